@@ -1,12 +1,12 @@
-//! Tells the user who has rebuilt an image that the tasks run the registry's.
+//! Asks this host's Docker about images that the user has built.
 
 use std::time::Duration;
 
-use model::{ServiceSpec, spec::image::without_digest};
+use model::{ApiError, ServiceSpec, spec::image::without_digest};
 use netd_client::Client;
 use serde_json::Value;
 
-use crate::output::stderr;
+use crate::{docker_credentials::registry_auth, output::stderr};
 
 const DOCKER_SOCKET: &str = "/run/docker.sock";
 
@@ -20,6 +20,22 @@ pub(crate) async fn note_difference(stored: &ServiceSpec) {
     if let Some(note) = local.ok().and_then(|local| difference(pinned, &local)) {
         stderr(&note);
     }
+}
+
+/// `None` also if this host has no Docker to ask the registry.
+pub(crate) async fn why_not_in_registry(image: &str) -> Result<Option<String>, ApiError> {
+    let docker = Client::new(DOCKER_SOCKET).with_timeout(Duration::from_secs(30));
+    if docker.get::<Value>("/version").await.is_err() {
+        return Ok(None);
+    }
+    let docker = docker.with_header("x-registry-auth", &registry_auth(image)?.unwrap_or_default());
+    let answer = docker.get::<Value>(&format!("/distribution/{image}/json")).await;
+    // The client quotes the start of an answer that is not netd's.
+    let dockers_words = |e: ApiError| {
+        let words = e.message.rsplit(r#"{"message":""#).next().unwrap_or_default();
+        words.trim_end_matches(['"', '}']).to_owned()
+    };
+    Ok(answer.err().map(dockers_words))
 }
 
 fn difference(pinned: &str, local: &Value) -> Option<String> {

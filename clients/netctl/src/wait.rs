@@ -210,6 +210,14 @@ impl Poller {
         Duration::from_millis(u64::try_from(tenths).unwrap_or_default() * 100)
     }
 
+    /// Whether the user has pressed Ctrl-C since this poller's last wait.
+    pub(crate) async fn was_interrupted(&mut self) -> bool {
+        match &mut self.interrupt {
+            Some(interrupt) => tokio::time::timeout(Duration::ZERO, interrupt.recv()).await.is_ok(),
+            None => false,
+        }
+    }
+
     /// Sleeps until the next poll. Returns `false` on timeout or Ctrl-C.
     pub(crate) async fn wait(&mut self) -> bool {
         if Instant::now() >= self.end {
@@ -473,7 +481,10 @@ pub(crate) async fn rolled_out(
     }
 }
 
-async fn read_service_and_tasks(cx: &Context, name: &Name) -> Result<(ServiceView, Vec<TaskView>), ApiError> {
+pub(crate) async fn read_service_and_tasks(
+    cx: &Context,
+    name: &Name,
+) -> Result<(ServiceView, Vec<TaskView>), ApiError> {
     let service: ServiceView = cx.client.get(&format!("/v1/services/{name}")).await?;
     let tasks: Vec<TaskView> = cx.client.get(&format!("/v1/services/{name}/tasks")).await?;
     Ok((service, tasks))

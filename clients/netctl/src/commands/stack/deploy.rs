@@ -1,15 +1,20 @@
 //! `netctl stack deploy`
 
 use clap::{Arg, ArgAction, Args, ValueEnum};
-use model::{ApiError, api::ServiceInfo, intent::RolloutState};
-use netd_compose::IMAGE_LABEL;
+use model::{ApiError, Code, api::ServiceInfo};
+use netd_compose::Conversion;
 use netd_swarm::{file, network, service};
 use serde_json::Value;
 
 use super::{
+    built_images,
+    compose::{ComposeArgs, Loaded},
+    depends_on::{self, Conditions},
+    dry_run, file_versions,
     files::Files,
+    homes,
     inventory::{Inventory, stack_of},
-    plan::{Plan, PlannedService, Planner, name_in},
+    plan::{Plan, PlannedService, Planner, name_in, restart},
     remove::remove,
     report::{Report, about},
 };
@@ -18,17 +23,27 @@ use crate::{
     commands::service::tasks_ended,
     context::{Context, WaitArgs},
     docker_credentials, local_image,
+    output::stderr,
     progress::Progress,
-    wait::{self, RolloutTarget},
+    wait,
 };
 
 #[derive(Debug, Args)]
 #[command(mut_arg("detach", with_optional_value))]
 pub(crate) struct Deploy {
-    /// Stack name; it prefixes the names of the stack's objects.
-    stack: String,
+    /// Stack name; it prefixes the names of the stack's objects. Default with --spec compose: the project's name.
+    #[arg(required_unless_present = "spec", required_if_eq("spec", "stack"))]
+    stack: Option<String>,
     #[command(flatten)]
     files: Files,
+    /// Read the files as `docker stack` does (default), or as `docker compose` does.
+    #[arg(long, value_enum, ignore_case = true, value_name = "FORMAT")]
+    spec: Option<Spec>,
+    #[command(flatten)]
+    compose: ComposeArgs,
+    /// Show what would change and each key without effect, and change nothing.
+    #[arg(long)]
+    dry_run: bool,
     /// Remove the stack's services that the files no longer name.
     #[arg(long)]
     prune: bool,
@@ -40,6 +55,12 @@ pub(crate) struct Deploy {
     resolve_image: Resolve,
     #[command(flatten)]
     wait: WaitArgs,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Spec {
+    Stack,
+    Compose,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -62,25 +83,51 @@ pub(super) fn with_optional_value(flag: Arg) -> Arg {
 }
 
 pub(super) async fn run(cx: &Context, args: &Deploy) -> Run {
-    let stack = args.stack.as_str();
-    let requests = &args.files.requests(stack)?;
-    let cluster = &Inventory::read(&cx.client).await?;
-    let planner = Planner {
-        netd: &cx.client,
-        stack,
-        requests,
-        cluster,
-    };
+    let (stack, mut wanted) = read(args).await?;
+    let (netd, cluster) = (&cx.client, &Inventory::read(&cx.client).await?);
+    let mut notes = std::mem::take(&mut wanted.notes);
+    if args.spec == Some(Spec::Compose) {
+        file_versions::choose(netd, cluster, &mut wanted.requests).await?;
+        let planner = Planner::new(netd, &stack, &wanted, cluster);
+        wanted.requests.services = homes::pin(&planner, &wanted.data_groups, &mut notes).await?;
+    }
+    notes.iter().for_each(|note| stderr(&format!("note: {note}\n")));
+    let planner = Planner::new(netd, &stack, &wanted, cluster);
     let plan = planner.plan(args.prune).await?;
+    match args.dry_run {
+        true => dry_run::show(cx, &planner, &plan, &notes).await,
+        false => deploy(cx, args, &stack, cluster, &plan).await,
+    }
+}
+
+/// Returns the stack's name too. Needs no netd.
+async fn read(args: &Deploy) -> Result<(String, Conversion), ApiError> {
+    let stack = args.stack.as_deref();
+    if args.spec == Some(Spec::Compose) {
+        let loaded = Loaded::load(&args.files.compose_file, &args.compose, stack)?;
+        built_images::check(&loaded, args.resolve_image != Resolve::Never).await?;
+        let stack = stack.unwrap_or(loaded.project.name());
+        return Ok((stack.to_owned(), loaded.convert(stack)?));
+    }
+    if args.compose.are_given() {
+        let message = "a stack file has neither --profile nor --env-file";
+        return Err(ApiError::new(Code::Invalid, message, "--spec compose"));
+    }
+    let stack = stack.unwrap_or_default();
+    Ok((stack.to_owned(), args.files.convert(stack)?))
+}
+
+async fn deploy(cx: &Context, args: &Deploy, stack: &str, cluster: &Inventory, plan: &Plan<'_>) -> Run {
     let mut report = Report::new(cx, stack);
-    let services = match apply(cx, args, &plan, &mut report).await {
+    let services = match apply(cx, args, plan, &mut report).await {
         Ok(services) => services,
         Err(mut error) => {
             let existed = cluster
                 .services
                 .iter()
                 .any(|info| stack_of(&info.service.spec.labels) == Some(stack));
-            if existed || undo(cx, &args.wait, &mut report).await.is_err() {
+            // The logs of a failed dependency would go with it.
+            if existed || error.code == Code::NotConverged || undo(cx, &args.wait, &mut report).await.is_err() {
                 error
                     .hint
                     .push_str("\nthe changes listed above stay; deploy again to make the others");
@@ -94,7 +141,7 @@ pub(super) async fn run(cx: &Context, args: &Deploy) -> Run {
             &format!("deployed; not waiting for its tasks (revision {})", report.revision),
         );
     }
-    let (healthy, wanted) = settle(cx, &args.wait, &plan, &services, report.revision).await?;
+    let (healthy, wanted) = settle(cx, args, plan, &services, report.revision).await?;
     report.print(cx, &format!("deployed ({healthy}/{wanted} healthy)"))
 }
 
@@ -126,9 +173,25 @@ async fn apply(
     for info in &plan.pruned {
         report.add_outcome("service", "removed", service::remove(netd, info).await?);
     }
-    let mut services = Vec::new();
-    for (PlannedService { name, stored, .. }, (body, options)) in plan.services.iter().zip(&requests) {
-        let outcome = service::apply(netd, body, options)
+    apply_services(cx, &args.wait, plan, requests, report).await
+}
+
+async fn apply_services(
+    cx: &Context,
+    wait: &WaitArgs,
+    plan: &Plan<'_>,
+    requests: Vec<(Value, service::Options)>,
+    report: &mut Report,
+) -> Result<Vec<ServiceInfo>, ApiError> {
+    let (netd, mut conditions) = (&cx.client, Conditions::default());
+    let (mut services, mut replaced) = (Vec::new(), Vec::new());
+    for (planned, (mut body, options)) in plan.services.iter().zip(requests) {
+        let PlannedService { name, stored, .. } = planned;
+        let warnings = conditions.wait_for(cx, wait, planned, &services).await?;
+        if planned.restarts_with(&replaced) {
+            restart(&mut body);
+        }
+        let mut outcome = service::apply(netd, &body, &options)
             .await
             .map_err(about("service", name))?;
         let now: ServiceInfo = netd.get(&format!("/v1/services/{name}")).await?;
@@ -140,35 +203,27 @@ async fn apply(
             Some(before) if before.service.spec == now.service.spec => "unchanged",
             _ => "updated",
         };
+        outcome.warnings.extend(warnings);
+        replaced.extend(planned.is_replaced_by(&now.service.spec).then_some(name));
         report.add_outcome("service", action, outcome);
         services.push(now);
     }
     Ok(services)
 }
 
-/// Carries over the fields that earlier deployments and restarts have set, so that an unchanged file replaces no task.
 fn request(args: &Deploy, planned: &PlannedService) -> Result<(Value, service::Options), ApiError> {
-    let mut body = planned.body.clone();
-    let task = &mut body["TaskTemplate"];
+    let body = planned.next_body(args.resolve_image != Resolve::Always);
     let mut options = service::Options {
-        resolve_image: args.resolve_image != Resolve::Never,
+        resolve_image: match args.resolve_image {
+            Resolve::Always => true,
+            Resolve::Changed => !planned.has_same_image(),
+            Resolve::Never => false,
+        },
         ..Default::default()
     };
     if args.with_registry_auth {
-        options.registry_auth =
-            docker_credentials::registry_auth(task["ContainerSpec"]["Image"].as_str().unwrap_or_default())?;
-    }
-    if let Some(stored) = planned.stored {
-        let old = service::spec(&stored.name, &stored.service.spec, &());
-        let old_task = &old["TaskTemplate"];
-        task["ForceUpdate"] = old_task["ForceUpdate"].clone();
-        if old["Labels"][IMAGE_LABEL] == planned.body["Labels"][IMAGE_LABEL] {
-            task["Placement"]["Platforms"] = old_task["Placement"]["Platforms"].clone();
-            if args.resolve_image != Resolve::Always {
-                task["ContainerSpec"]["Image"] = old_task["ContainerSpec"]["Image"].clone();
-                options.resolve_image = false;
-            }
-        }
+        let image = planned.body["TaskTemplate"]["ContainerSpec"]["Image"].as_str();
+        options.registry_auth = docker_credentials::registry_auth(image.unwrap_or_default())?;
     }
     Ok((body, options))
 }
@@ -191,7 +246,7 @@ async fn undo(cx: &Context, wait: &WaitArgs, report: &mut Report) -> Run {
 /// Returns the numbers of healthy and of wanted tasks.
 async fn settle(
     cx: &Context,
-    args: &WaitArgs,
+    Deploy { wait: args, spec, .. }: &Deploy,
     plan: &Plan<'_>,
     services: &[ServiceInfo],
     revision: u64,
@@ -199,18 +254,23 @@ async fn settle(
     let progress = &mut Progress::new(cx.out);
     wait::everywhere(cx, args, revision, progress).await?;
     let (mut healthy, mut wanted) = (0, 0);
-    for ServiceInfo { name, service, .. } in services {
-        // A rollback that is complete already belongs to an earlier change.
-        if service
-            .rollout
-            .as_ref()
-            .is_some_and(|rollout| rollout.state != RolloutState::RollbackCompleted)
-        {
-            wait::rolled_out(cx, args, name, RolloutTarget::Update, progress).await?;
+    for info in services {
+        let args = &match spec {
+            Some(Spec::Compose) => depends_on::with_time_for_health(args, &info.service.spec),
+            _ => args.clone(),
+        };
+        let steady = async {
+            depends_on::rolled_out(cx, args, info, progress).await?;
+            wait::service_steady(cx, args, &info.name, progress).await
+        };
+        match steady.await {
+            Ok(tasks) => (healthy, wanted) = (healthy + tasks.ready, wanted + tasks.wanted),
+            Err(e) if plan.is_optional(&info.name) => {
+                stderr(&format!("warning: {}\n", e.message));
+                wanted += info.service.spec.replicas as usize;
+            }
+            Err(e) => return Err(e),
         }
-        let tasks = wait::service_steady(cx, args, name, progress).await?;
-        healthy += tasks.ready;
-        wanted += tasks.wanted;
     }
     for info in &plan.pruned {
         tasks_ended(cx, &info.name, args, progress).await?;

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use model::{ApiError, Code};
-use netd_compose::{Options, Requests, StackFile};
+use netd_compose::{Conversion, Options, StackFile, Variables};
 
 use crate::{
     Run,
@@ -16,18 +16,15 @@ use crate::{
 pub(crate) struct Files {
     /// Compose file, or - for standard input; may be repeated, and later files override earlier ones.
     #[arg(short, long, value_name = "FILE", value_delimiter = ',')]
-    compose_file: Vec<PathBuf>,
+    pub(super) compose_file: Vec<PathBuf>,
 }
 
 impl Files {
     fn load(&self, skip_interpolation: bool) -> Result<StackFile, ApiError> {
-        let variables = std::env::vars_os()
-            .map(|(name, value)| (name.to_string_lossy().into(), value.to_string_lossy().into()))
-            .collect();
         StackFile::load(
             &self.compose_file,
             &Options {
-                variables,
+                variables: variables(),
                 skip_interpolation,
                 keep_port_addresses: true,
             },
@@ -44,19 +41,45 @@ impl Files {
         }
     }
 
-    /// Also prints the notices about ignored keys.
-    pub(super) fn requests(&self, stack: &str) -> Result<Requests, ApiError> {
-        let file = self.load(false)?;
+    /// Also prints the notices of Docker's client.
+    pub(super) fn convert(&self, stack: &str) -> Result<Conversion, ApiError> {
+        let file = self.load(false).map_err(suggest_compose)?;
         for notice in file.notices() {
             stderr(&format!("{notice}\n"));
         }
-        for key in file.keys_without_effect() {
-            stderr(&format!("note: the key {key} has no effect in a stack\n"));
-        }
-        file.requests(stack).map_err(refused)
+        let ignored = |key| format!("the key {key} has no effect in a stack without --spec compose");
+        let labelled = |key: &str| {
+            format!(
+                "the key {key} needs --spec compose, or netd.{} under deploy.labels",
+                key.replace('_', "-")
+            )
+        };
+        let notes = file.keys_without_effect().into_iter().map(ignored);
+        Ok(Conversion {
+            requests: file.requests(stack).map_err(refused).map_err(suggest_compose)?,
+            notes: notes.chain(file.keys_with_labels().into_iter().map(labelled)).collect(),
+            ..Conversion::default()
+        })
     }
 }
 
-fn refused(error: netd_compose::Error) -> ApiError {
+/// Compose has more keys, more forms of them, and the variables of `.env`. It cannot mend an unreadable file.
+fn suggest_compose(mut error: ApiError) -> ApiError {
+    if !["open ", "read ", "yaml: ", "top-level ", "invalid stack name"]
+        .iter()
+        .any(|start| error.message.starts_with(start))
+    {
+        error.hint = "if the file is written for `docker compose`, add --spec compose".into();
+    }
+    error
+}
+
+pub(super) fn variables() -> Variables {
+    std::env::vars_os()
+        .map(|(name, value)| (name.to_string_lossy().into(), value.to_string_lossy().into()))
+        .collect()
+}
+
+pub(super) fn refused(error: netd_compose::Error) -> ApiError {
     ApiError::new(Code::Invalid, error.to_string(), "")
 }

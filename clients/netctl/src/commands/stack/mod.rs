@@ -1,7 +1,13 @@
 //! `netctl stack ...`. A stack is the objects that bear its name in a label, as in Swarm.
 
+mod built_images;
+mod compose;
+mod depends_on;
 mod deploy;
+mod dry_run;
+mod file_versions;
 mod files;
+mod homes;
 mod inventory;
 mod list;
 mod plan;
@@ -20,7 +26,7 @@ pub(crate) enum Verb {
     /// Create or update a stack from Compose files.
     #[command(
         visible_alias = "up",
-        after_help = "Examples:\n  netctl stack deploy -c compose.yml shop\n  netctl stack deploy -c compose.yml -c production.yml --prune shop"
+        after_help = "Examples:\n  netctl stack deploy -c compose.yml shop\n  netctl stack deploy -c compose.yml -c production.yml --prune shop\n  netctl stack deploy --spec compose -c compose.yaml --dry-run"
     )]
     Deploy(deploy::Deploy),
     /// List the stacks.

@@ -6,7 +6,7 @@ use model::{
     spec::PortList,
 };
 use netd_client::Client;
-use netd_compose::Requests;
+use netd_compose::{Conversion, Dependency, IMAGE_LABEL, Requests};
 use netd_swarm::{file, network, service};
 use serde_json::Value;
 
@@ -28,7 +28,62 @@ pub(super) struct PlannedService<'a> {
     pub(super) name: Name,
     pub(super) body: &'a Value,
     pub(super) stored: Option<&'a ServiceInfo>,
+    dependencies: Vec<&'a Dependency>,
     spec: ServiceSpec,
+}
+
+impl Plan<'_> {
+    /// Whether others depend on the service, but none requires it.
+    pub(super) fn is_optional(&self, name: &Name) -> bool {
+        let dependencies = self.services.iter().filter_map(|planned| planned.dependency_on(name));
+        dependencies.map(|dependency| dependency.required).max() == Some(false)
+    }
+}
+
+impl PlannedService<'_> {
+    pub(super) fn dependency_on(&self, other: &Name) -> Option<&Dependency> {
+        let mut all = self.dependencies.iter().copied();
+        all.find(|dependency| dependency.on.eq_ignore_ascii_case(other.as_str()))
+    }
+
+    pub(super) fn restarts_with(&self, replaced: &[&Name]) -> bool {
+        let mut affected = replaced.iter().filter_map(|other| self.dependency_on(other));
+        self.stored.is_some() && affected.any(|dependency| dependency.restart)
+    }
+
+    pub(super) fn is_replaced_by(&self, spec: &ServiceSpec) -> bool {
+        self.stored
+            .is_some_and(|stored| spec.job.is_none() && stored.service.spec.replaces(spec))
+    }
+
+    /// Whether the file names the same image as at the last deployment.
+    pub(super) fn has_same_image(&self) -> bool {
+        let label = self
+            .stored
+            .and_then(|stored| stored.service.spec.labels.get(IMAGE_LABEL));
+        label.is_some_and(|image| self.body["Labels"][IMAGE_LABEL] == *image)
+    }
+
+    /// Carries over the fields that earlier deployments and restarts have set, so that an unchanged file replaces no task.
+    pub(super) fn next_body(&self, keep_digest: bool) -> Value {
+        let mut body = self.body.clone();
+        let Some(stored) = self.stored else { return body };
+        let old = service::spec(&stored.name, &stored.service.spec, &());
+        let (task, old_task) = (&mut body["TaskTemplate"], &old["TaskTemplate"]);
+        task["ForceUpdate"] = old_task["ForceUpdate"].clone();
+        if self.has_same_image() {
+            task["Placement"]["Platforms"] = old_task["Placement"]["Platforms"].clone();
+            if keep_digest {
+                task["ContainerSpec"]["Image"] = old_task["ContainerSpec"]["Image"].clone();
+            }
+        }
+        body
+    }
+}
+
+pub(super) fn restart(body: &mut Value) {
+    let count = &mut body["TaskTemplate"]["ForceUpdate"];
+    *count = count.as_u64().unwrap_or(0).wrapping_add(1).into();
 }
 
 pub(super) fn name_in(body: &Value) -> &str {
@@ -39,10 +94,21 @@ pub(super) struct Planner<'a> {
     pub(super) netd: &'a Client,
     pub(super) stack: &'a str,
     pub(super) requests: &'a Requests,
+    dependencies: &'a [Dependency],
     pub(super) cluster: &'a Inventory,
 }
 
 impl<'a> Planner<'a> {
+    pub(super) fn new(netd: &'a Client, stack: &'a str, wanted: &'a Conversion, cluster: &'a Inventory) -> Self {
+        Planner {
+            netd,
+            stack,
+            requests: &wanted.requests,
+            dependencies: &wanted.dependencies,
+            cluster,
+        }
+    }
+
     pub(super) async fn plan(&self, prune: bool) -> Result<Plan<'a>, ApiError> {
         self.check_external_networks()?;
         let mut plan = Plan {
@@ -142,10 +208,21 @@ impl<'a> Planner<'a> {
                 name,
                 body,
                 stored,
+                dependencies: self
+                    .dependencies
+                    .iter()
+                    .filter(|d| d.service == name_in(body))
+                    .collect(),
                 spec,
             });
         }
         Ok(services)
+    }
+
+    /// Why some of the service's tasks would have no node.
+    pub(super) async fn placement_problem(&self, body: &Value) -> Result<Option<String>, ApiError> {
+        let (name, spec) = service::dry_run(self.netd, body).await?;
+        Ok(self.preview(&name, spec).await?.problem)
     }
 
     fn is_held(&self, port: &PortRange, except: &Name) -> bool {
@@ -154,7 +231,15 @@ impl<'a> Planner<'a> {
     }
 
     /// Lets the leader check a service, less the parts that depend on earlier steps of the plan.
-    async fn preview(&self, name: &Name, mut spec: ServiceSpec) -> Run {
+    async fn preview(&self, name: &Name, mut spec: ServiceSpec) -> Result<PlacementView, ApiError> {
+        if spec
+            .networks
+            .iter()
+            .any(|network| self.cluster.network(network).is_none())
+        {
+            spec.fields.fixed_ips.clear();
+            spec.fields.fixed_vips.clear();
+        }
         spec.networks.retain(|network| self.cluster.network(network).is_some());
         spec.aliases.retain(|network, _| spec.networks.contains(network));
         spec.fields
@@ -182,15 +267,19 @@ impl<'a> Planner<'a> {
             }
         }
         let (path, change) = (format!("/v1/services/{name}/preview"), Preview::Spec(Box::new(spec)));
-        self.netd.post::<PlacementView>(&path, &change).await.map(drop)
+        self.netd.post(&path, &change).await
     }
 }
 
-/// A service must give up a port before another takes it.
+/// A service must give up a port before another takes it, and still comes after those that it depends on.
 fn order_by_ports(services: &mut [PlannedService]) -> Run {
     for done in 0..services.len() {
         let rest = &mut services[done..];
-        let is_free = |planned| !rest.iter().any(|other| takes_port_of(planned, other));
+        let is_free = |planned: &PlannedService| {
+            !rest
+                .iter()
+                .any(|other| takes_port_of(planned, other) || planned.dependency_on(&other.name).is_some())
+        };
         let Some(next) = rest.iter().position(is_free) else {
             let names = Vec::from_iter(rest.iter().map(|planned| planned.name.as_str())).join(", ");
             let message = format!("the services {names} wait for each other's published ports");
