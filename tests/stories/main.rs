@@ -22,6 +22,7 @@ mod docker_addresses;
 mod docker_all_nodes;
 mod docker_api_tasks;
 mod docker_cni;
+mod docker_compose;
 mod docker_deployments;
 mod docker_devices;
 mod docker_exec;

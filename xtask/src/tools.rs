@@ -58,11 +58,20 @@ fn unpack(tool: Tool, scratch: &Path) -> anyhow::Result<PathBuf> {
             Apt::default().unpack(&["prometheus"], &root)?;
             Ok(root.join("usr/bin").join(tool.name()))
         }
-        Tool::Traefik => {
-            let create = ["create", "-y", "-c", "conda-forge", "traefik=3", "-p"];
-            output(Command::new("micromamba").args(create).arg(&root))
-                .context("it comes from conda-forge, by micromamba")?;
-            Ok(root.join("bin/traefik"))
-        }
+        Tool::Compose => from_conda_forge("docker-compose", "5", &root),
+        Tool::Traefik => from_conda_forge("traefik", "3", &root),
     }
+}
+
+fn from_conda_forge(program: &str, release: &str, root: &Path) -> anyhow::Result<PathBuf> {
+    let create = [
+        "create",
+        "-y",
+        "-c",
+        "conda-forge",
+        &format!("{program}={release}"),
+        "-p",
+    ];
+    output(Command::new("micromamba").args(create).arg(root)).context("it comes from conda-forge, by micromamba")?;
+    Ok(root.join("bin").join(program))
 }

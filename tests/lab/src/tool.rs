@@ -8,6 +8,7 @@ use crate::Engine;
 
 #[derive(Debug, Clone, Copy)]
 pub enum Tool {
+    Compose,
     DockerPy,
     Prometheus,
     Promtool,
@@ -15,10 +16,17 @@ pub enum Tool {
 }
 
 impl Tool {
-    pub const ALL: [Tool; 4] = [Tool::DockerPy, Tool::Prometheus, Tool::Promtool, Tool::Traefik];
+    pub const ALL: [Tool; 5] = [
+        Tool::Compose,
+        Tool::DockerPy,
+        Tool::Prometheus,
+        Tool::Promtool,
+        Tool::Traefik,
+    ];
 
     pub fn name(self) -> &'static str {
         match self {
+            Tool::Compose => "compose",
             Tool::DockerPy => "docker_py",
             Tool::Prometheus => "prometheus",
             Tool::Promtool => "promtool",

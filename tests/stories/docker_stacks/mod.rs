@@ -2,8 +2,8 @@
 //!
 //! `NETD_LAB_STACKS=FOLDER` replaces the files in `stacks`.
 
-mod adapt;
-mod cluster;
+pub(crate) mod adapt;
+pub(crate) mod cluster;
 mod life_cycle;
 mod netctl;
 mod recorder;

@@ -1,0 +1,24 @@
+//! `netctl stack deploy --spec compose`
+
+mod foreign;
+mod plugin;
+mod resolved;
+mod scene;
+
+#[test]
+fn a_resolved_project_starts_in_order_beside_its_data() {
+    tests::in_lab("compose-resolved", 2, resolved::story);
+}
+
+#[test]
+#[ignore = "lane docker"]
+fn the_real_compose_reads_the_files() {
+    tests::in_lab("compose-plugin", 2, plugin::story);
+}
+
+/// `NETD_LAB_PROJECTS` names a folder with outputs of `docker compose config --format json`.
+#[test]
+#[ignore = "lane docker"]
+fn foreign_projects_find_their_peers() {
+    tests::in_lab("compose-foreign", 3, foreign::story);
+}
