@@ -46,10 +46,8 @@ pub fn gossip_address(intent: &Intent, me: NodeId, node: NodeId, advertised: Soc
 
 /// The patch that records a node as behind NAT.
 pub fn mark(node: NodeId) -> ObjectPatch {
-    let marked = NodeFields {
-        behind_nat: true,
-        ..NodeFields::default()
-    };
+    let mut marked = NodeFields::default();
+    marked.behind_nat = true;
     ObjectPatch::Node(node, Patch::between(&NodeFields::default(), &marked))
 }
 
