@@ -100,7 +100,7 @@ impl ClusterTasks {
         let mut to = intent.placements.get(name).into_iter().flat_map(|p| p.iter());
         let to = to.find(|(_, s)| s.contains(slot)).map(|(n, _)| n);
         let lost = intent.nodes.get(&from).is_none_or(|n| n.down);
-        let stops_first = |s: &model::intent::Service| s.spec.policies().move_order == model::spec::Order::StopFirst;
+        let stops_first = |s: &model::intent::Service| cluster::moves::order(s) == model::spec::Order::StopFirst;
         let was_leaving = before.slots(name, from).is_none_or(|slots| !slots.contains(slot));
         if was_leaving && !lost && intent.services.get(name).is_some_and(stops_first) {
             // The node has reported the end already.

@@ -61,6 +61,10 @@ impl DeviceWatch {
         }
     }
 
+    #[allow(
+        deprecated,
+        reason = "its replacement is unsafe, and OwnedFd keeps the descriptor open"
+    )]
     pub(super) async fn changed(self) {
         match self.0.and_then(|inotify| AsyncFd::new(OwnedFd::from(inotify)).ok()) {
             Some(events) if events.readable().await.is_ok() => sleep(SETTLE).await,
