@@ -25,6 +25,7 @@ pub(super) struct Scene<'a> {
 impl<'a> Scene<'a> {
     pub(super) fn new(lab: &'a Lab) -> Result<Self> {
         form_docker_cluster(lab, false)?;
+        lab.host("n1")?.netctl("network rm app")?.ok()?;
         let (desk, registry) = (lab.nodes().last().context("no node")?, lab.client()?.start_registry()?);
         let image = format!("{registry}/idle:1");
         desk.docker_login(&registry)?;
