@@ -194,6 +194,10 @@ impl EventSource {
         match self {
             EventSource::Loading(thread) => {
                 let events = thread.await.ok().flatten();
+                #[allow(
+                    deprecated,
+                    reason = "its replacement is unsafe, and the ring keeps the descriptor open"
+                )]
                 let events = events.and_then(|e| AsyncFd::with_interest(Arc::new(e), Interest::READABLE).ok());
                 *self = events.map_or(EventSource::Unavailable, EventSource::Loaded);
             }
