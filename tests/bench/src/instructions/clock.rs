@@ -30,9 +30,9 @@ pub(super) fn at_rest(time: Duration) -> anyhow::Result<f64> {
     Ok((1.0 - idle.div_duration_f64(start.elapsed())) * PER_SECOND)
 }
 
-/// Fails if `load`, which lasts `seconds`, lets the CPU idle: its wait for a timer would count as instructions. A
+/// Fails if `load`, which returns its seconds, lets the CPU idle: its wait for a timer would count as instructions. A
 /// program also idles while it starts, so this looks for one unbroken stretch of work.
-pub(super) fn ensure_busy(seconds: f64, load: impl FnOnce() -> anyhow::Result<()> + Send) -> anyhow::Result<()> {
+pub(super) fn ensure_busy(load: impl FnOnce() -> anyhow::Result<f64> + Send) -> anyhow::Result<()> {
     thread::scope(|scope| {
         let load = scope.spawn(load);
         let (mut since, mut idle, mut longest) = (Instant::now(), idle_time()?, Duration::ZERO);
@@ -44,7 +44,7 @@ pub(super) fn ensure_busy(seconds: f64, load: impl FnOnce() -> anyhow::Result<()
                 (since, idle) = (Instant::now(), now);
             }
         }
-        load.join().map_err(|_| anyhow!("the load panicked"))??;
+        let seconds = load.join().map_err(|_| anyhow!("the load panicked"))??;
         ensure!(
             longest.as_secs_f64() >= 0.9 * seconds,
             "a load of {seconds} s kept the CPU busy for only {longest:?} in a row, so its time is no count of instructions"

@@ -10,25 +10,23 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use lab::{Lab, Options};
+use lab::{Lab, Options, traffic::Transfer};
 use xtask::bench::{Contender, Extra, Tunnel};
 use xtask::{packages, test_kernels, ui};
 
 use super::figure::{Figure, median};
-use super::mesh::{self, Side, Way};
+use super::mesh::{self, Side};
 use super::{Effort, direct, guest, ipvs};
 
-/// A load of `lab-tool`, its unit here, and the operations in one unit of the tool's rate.
-const LOADS: [(&str, &str, f64); 3] = [
-    ("short", "instructions/connection", 1.0),
-    ("requests", "instructions/request", 1.0),
-    ("bulk", "instructions/KiB", 1e9 / 8.0 / 1024.0),
+/// The loads of `lab-tool`, and their units here.
+const LOADS: [(&str, &str); 3] = [
+    ("short", "instructions/connection"),
+    ("requests", "instructions/request"),
+    ("bulk", "instructions/KiB"),
 ];
 
-/// Seconds of a round: 50 million instructions.
-const ROUND: f64 = 0.05;
-/// Connections before the first round: enough to make the eBPF maps grow.
-const WARM_UP: f64 = 2200.0;
+/// Seconds of a round of connections or requests: 40 million instructions.
+const ROUND: f64 = 0.04;
 /// Includes one of netd's comparisons of all kernel objects.
 const REST: Duration = Duration::from_secs(10);
 
@@ -57,7 +55,8 @@ pub(super) fn inside(programs: &Path, effort: Effort, extra: &Extra) -> anyhow::
         for &contender in &extra.contenders {
             all.push(ui::during(&format!("{}{}", prefix(tunnel), name(contender)), || {
                 let side = set_up(programs, contender, tunnel)?;
-                count(&side, contender, effort, &extra.profile).inspect_err(|_| eprintln!("{}", side.lab.tail(20)))
+                count(&side, contender, tunnel, effort, &extra.profile)
+                    .inspect_err(|_| eprintln!("{}", side.lab.tail(20)))
             })?);
         }
         figures.extend(all.iter().flat_map(|own| compare(own, &all, tunnel)));
@@ -97,6 +96,8 @@ fn netd(programs: &Path, data_path: Contender, tunnel: Tunnel) -> anyhow::Result
     let lab = Lab::new("bench-netd", Options::new(2, 1, programs))?;
     for node in lab.nodes() {
         node.use_data_path(name(data_path))?;
+        // The first size of the eBPF maps, so that they do not grow during a round.
+        node.configure("[datapath]\nflows = 32768\n")?;
     }
     lab.form_cluster()?;
     if tunnel == Tunnel::Encrypted {
@@ -114,39 +115,41 @@ fn netd(programs: &Path, data_path: Contender, tunnel: Tunnel) -> anyhow::Result
 
 /// Fails unless a download reaches n1 through netd's WireGuard.
 fn ensure_encrypted(side: &Side) -> anyhow::Result<()> {
-    const BYTES: u64 = 1_000_000;
-    side.lab
-        .client()?
-        .sh(&format!("lab-tool fetch --to {} --octets {BYTES}", side.target))?
-        .ok()?;
+    const BYTES: u32 = 100_000;
+    download(side, BYTES)?;
     let peer = side
         .lab
         .host("n1")?
         .sh_in(Some("/run/netd/tunnel"), "wg show nw0 transfer")?
         .ok()?
         .stdout;
-    let received: u64 = peer.split_whitespace().nth(1).context("nw0 has no peer")?.parse()?;
+    let received: u32 = peer.split_whitespace().nth(1).context("nw0 has no peer")?.parse()?;
     ensure!(received > BYTES, "WireGuard carried only {received} of {BYTES} bytes");
     Ok(())
 }
 
-fn count(side: &Side, contender: Contender, effort: Effort, profiled: &[String]) -> anyhow::Result<Counts> {
-    let way = side.way(name(contender))?;
-    warm_up(side, &way)?;
-    if contender == Contender::Ebpf {
-        mesh::wait_for_grown_maps(&side.lab)?;
-    }
+fn count(
+    side: &Side,
+    contender: Contender,
+    tunnel: Tunnel,
+    effort: Effort,
+    profiled: &[String],
+) -> anyhow::Result<Counts> {
     let at_rest = is_netd(contender).then(|| clock::at_rest(REST)).transpose()?;
     let mut loads = Vec::new();
-    for (load, unit, operations) in LOADS {
-        clock::ensure_busy(2.0 * ROUND, || way.measure(load, 2.0 * ROUND).map(drop)).context(load)?;
-        let round = |_| Ok(clock::PER_SECOND / (way.measure(load, ROUND)? * operations));
-        let rounds: Vec<f64> = (0..effort.rounds).map(round).collect::<anyhow::Result<_>>()?;
+    for (load, unit) in LOADS {
+        // This round is also the warm-up.
+        clock::ensure_busy(|| Ok(round(side, tunnel, load)?.0)).context(load)?;
+        let cost = |_| round(side, tunnel, load).map(|(seconds, operations)| seconds * clock::PER_SECOND / operations);
+        let rounds: Vec<f64> = (0..effort.rounds).map(cost).collect::<anyhow::Result<_>>()?;
         eprintln!("    {rounds:.0?} {unit}");
-        if profiled.iter().any(|wanted| wanted == load) {
-            profile::print(side, load, median(&rounds).unwrap_or_default())?;
-        }
         loads.push(rounds);
+    }
+    for ((load, unit), rounds) in LOADS.into_iter().zip(&loads) {
+        if profiled.iter().any(|wanted| wanted == load) {
+            eprintln!("    {unit} by function:");
+            profile::print(side, load, median(rounds).unwrap_or_default())?;
+        }
     }
     Ok(Counts {
         contender,
@@ -155,16 +158,27 @@ fn count(side: &Side, contender: Contender, effort: Effort, profiled: &[String])
     })
 }
 
-fn warm_up(side: &Side, way: &Way<'_>) -> anyhow::Result<()> {
-    // With the usual range, later rounds would meet the closed connections of earlier ones.
-    side.lab
-        .client()?
-        .script("echo 1024 65535 >/proc/sys/net/ipv4/ip_local_port_range", &[])?;
-    let mut connections = 0.0;
-    while connections < WARM_UP {
-        connections += way.measure("short", ROUND)? * ROUND;
+/// Returns the seconds and the operations of one round.
+fn round(side: &Side, tunnel: Tunnel, load: &'static str) -> anyhow::Result<(f64, f64)> {
+    if load != "bulk" {
+        return Ok((ROUND, ROUND * side.way(load)?.measure(load, ROUND)?));
     }
-    Ok(())
+    // A stream must run to its end: cut off, it has paid for megabytes that are still in queues.
+    let kib = match tunnel {
+        Tunnel::Plain => 64 << 10,
+        Tunnel::Encrypted => 6 << 10,
+    };
+    Ok((download(side, kib << 10)?.as_secs_f64(), f64::from(kib)))
+}
+
+fn download(side: &Side, bytes: u32) -> anyhow::Result<Duration> {
+    let line = format!("lab-tool fetch --to {} --octets {bytes}", side.target);
+    let got: Transfer = side.lab.client()?.sh(&line)?.json()?;
+    ensure!(
+        got.received == got.wanted && got.wrong == 0,
+        "a download failed: {got:?}"
+    );
+    Ok(Duration::from_millis(got.took_ms))
 }
 
 /// The figures of `own`: for netd against each path made by hand, otherwise alone.
@@ -179,7 +193,7 @@ fn compare(own: &Counts, all: &[Counts], tunnel: Tunnel) -> Vec<Figure> {
             .filter(|other| is_netd(own.contender) && !is_netd(other.contender)),
     );
     let mut figures = Vec::new();
-    for (at, (load, unit, _)) in LOADS.into_iter().enumerate() {
+    for (at, (load, unit)) in LOADS.into_iter().enumerate() {
         if others.is_empty() {
             figures.push(Figure::own("mesh", metric(load), unit, &own.loads[at]));
         }

@@ -7,8 +7,8 @@ use anyhow::{Context, ensure};
 use crate::mesh::Side;
 
 /// About 10,000 samples, at a prime distance and without idle time. `/tmp` is the guest's own.
-const SCRIPT: &str = r#"perf record -q -a -B -N --synth=no --no-bpf-event -e cpu-clock:I -c 30011 -o /tmp/profile -- \
-        nsenter -t "$1" -n "$2" load "$3" --to "$4" --duration 0.3 >/dev/null
+const SCRIPT: &str = r#"perf record -q -a -B -N --synth=no --no-bpf-event -e cpu-clock:I -c 20011 -o /tmp/profile -- \
+        nsenter -t "$1" -n "$2" load "$3" --to "$4" --duration 0.2 >/dev/null
     perf report -q -i /tmp/profile --stdio --kallsyms /proc/kallsyms --sort symbol"#;
 
 /// Prints each function's part of `total`, the instructions of one operation.

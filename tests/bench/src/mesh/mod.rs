@@ -189,7 +189,10 @@ pub(super) fn netd(name: &str, programs: &Path) -> anyhow::Result<Side> {
     let side = publish(lab)?;
     if !tests::by_ipvs() {
         side.way("netd")?.measure("short", 1.0)?;
-        wait_for_grown_maps(&side.lab)?;
+        for node in side.lab.nodes() {
+            let has_grown = || Ok(node.netd_log()?.contains("the eBPF maps have grown"));
+            eventually("the maps of a node with traffic", Duration::from_secs(30), has_grown)?;
+        }
     }
     Ok(side)
 }
@@ -203,15 +206,6 @@ pub(super) fn publish(lab: Lab) -> anyhow::Result<Side> {
     let side = Side { target: n1.at(80), lab };
     side.way("netd")?.answers()?;
     Ok(side)
-}
-
-/// The eBPF maps grow once, after 2,048 flows. That must not fall into a measurement.
-pub(super) fn wait_for_grown_maps(lab: &Lab) -> anyhow::Result<()> {
-    for node in lab.nodes() {
-        let has_grown = || Ok(node.netd_log()?.contains("the eBPF maps have grown"));
-        eventually("the maps of a node with traffic", Duration::from_secs(30), has_grown)?;
-    }
-    Ok(())
 }
 
 /// Creates a service with one backend on `node`.
