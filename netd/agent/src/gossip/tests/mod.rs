@@ -433,11 +433,6 @@ async fn a_lost_disk_does_not_lose_rows() {
 async fn a_removed_node_is_forgotten_and_refused() {
     let w = World::new(3);
     let g = w.all().await;
-    let alone = watch::Sender::new(w.intent.borrow().clone());
-    // Node 3 itself does not hear of it.
-    let (key3, c) = &w.nodes[&3];
-    let tls3 = Tls::new(c, key3).unwrap();
-    drop(alone);
     w.change(|i| {
         i.nodes.remove(&NodeId(3));
     });
@@ -447,7 +442,8 @@ async fn a_removed_node_is_forgotten_and_refused() {
         })
         .await;
     }
-    let outcome = tcp::ping(&tls3, g[0].listen(), NodeId(1)).await;
+    let limits = cluster::membership::Allowance::default().ping();
+    let outcome = tcp::ping(&g[2].shared, g[0].listen(), NodeId(1), limits).await;
     assert_ne!(outcome, cluster::membership::PingOutcome::Pong);
     // Its packets change nothing, for longer than a probe takes.
     let seq = g[0].facts().borrow().seq;
