@@ -6,7 +6,7 @@ use std::time::{Duration, Instant, SystemTime};
 use cluster::raft::MessageKind;
 use fuzz::{FuzzTarget, drive};
 
-/// Time per target; `NETD_FUZZ_MS` overrides it. 25 targets take about ten seconds.
+/// Time per target; `NETD_FUZZ_MS` overrides it.
 const EACH: Duration = Duration::from_millis(400);
 
 #[test]

@@ -146,6 +146,11 @@ pub fn all() -> Vec<FuzzTarget> {
             seeds: devices::seeds,
             open: devices::open,
         },
+        FuzzTarget {
+            name: "compose-project",
+            seeds: stack_file::project_seeds,
+            open: stack_file::open_project,
+        },
     ];
     out.extend(daemon::all());
     out

@@ -1,8 +1,8 @@
-//! The fuzz target for stack files: YAML, variables, the schema, short forms and merging.
+//! Fuzz targets for stack files, and for the output of `docker compose config`.
 
 use std::path::Path;
 
-use netd_compose::{Error, Options, Requests, StackFile, parse_yaml};
+use netd_compose::{Conversion, Error, Options, Project, Requests, StackFile, parse_yaml};
 use serde_json::Value;
 
 use super::sure;
@@ -25,15 +25,16 @@ pub(super) fn example_requests() -> Requests {
     sure(sure(parse(&[&example("every-key.yml")])).requests("shop"))
 }
 
-/// Whether a document names another file than the examples do, or thousands of ports, which take a debug build seconds.
+/// Whether a document names another file than the examples do, or tens of thousands of ports, which take a debug build seconds.
 fn is_out_of_bounds(key: &str, value: &Value) -> bool {
     match (key, value) {
         (_, Value::Object(map)) => map.iter().any(|(key, value)| is_out_of_bounds(key, value)),
         (_, Value::Array(items)) => items.iter().any(|item| is_out_of_bounds(key, item)),
         ("file" | "env_file", Value::String(path)) => !["app.env", "./app.env", "a.json"].contains(&path.as_str()),
+        ("security_opt", Value::String(option)) => option.starts_with("seccomp") && option.contains('/'),
         ("ports" | "published", Value::String(ports)) => {
             let mut ends = ports.split('-').skip(1);
-            ends.any(|end| end.bytes().take_while(u8::is_ascii_digit).count() > 3)
+            ends.any(|end| end.bytes().take_while(u8::is_ascii_digit).count() > 4)
         }
         _ => false,
     }
@@ -64,12 +65,35 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
     vec![every_key, json.into(), small.into(), utf16]
 }
 
+pub(super) fn open_project(bytes: &[u8]) {
+    for body in convert(bytes).unwrap_or_default().requests.services {
+        let _ = netd_swarm::service::translate(&body);
+    }
+}
+
+fn convert(bytes: &[u8]) -> Option<Conversion> {
+    let project = Project::parse(str::from_utf8(bytes).ok()?).ok()?;
+    if is_out_of_bounds("", &serde_json::from_slice(bytes).ok()?) {
+        return None;
+    }
+    let variables = project
+        .needed_variables()
+        .into_iter()
+        .map(|name| (name.into(), "a".into()));
+    project.convert("shop", Path::new(FOLDER), &variables.collect()).ok()
+}
+
+pub(super) fn project_seeds() -> Vec<Vec<u8>> {
+    vec![example("project.json")]
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn the_examples_are_read_to_the_end() {
+        assert!(project_seeds().iter().all(|seed| convert(seed).is_some()));
         for seed in seeds() {
             assert!(!is_out_of_bounds("", &parse_yaml(&seed).unwrap()));
             parse(&[&seed]).unwrap().requests("shop").unwrap();
