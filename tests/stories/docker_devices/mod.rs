@@ -24,13 +24,13 @@ mount --bind pts /run/dev/pts
 mount --rbind /run/dev /dev
 mount -t tmpfs tmpfs /proc/driver";
 
-/// A runtime that leaves its first argument in the container's environment.
+/// A runtime that puts its first argument before the container's host name.
 const RUNTIME: &str = r#"
 cat > /usr/local/bin/marking <<'END'
 #!/bin/sh
 mark=$1; shift
 for word; do
-    [ "$last" != --bundle ] || sed -i "s/\"PATH=/\"RUNTIME=$mark\",&/" "$word/config.json"
+    [ "$last" != --bundle ] || sed -i "s/\"hostname\":\"/&$mark-/" "$word/config.json"
     last=$word
 done
 exec runc "$@"
@@ -47,7 +47,7 @@ fn form(lab: &Lab, equip: impl FnOnce(&Host) -> Result<()>) -> Result<(&Host, &H
         json!({"runtimes": {"marking": {"path": "/usr/local/bin/marking", "runtimeArgs": ["marked"]}}}),
     )?;
     n2.script(RUNTIME, &[])?;
-    n2.script("cp -a /run/machine-dev/fuse /dev; mkdir -p /etc/cdi", &[])?;
+    n2.script("cp -a /run/machine-dev/fuse /dev", &[])?;
     equip(n2)?;
     docker_api::form_cluster(lab)?;
     for node in ["n1", "n2"] {

@@ -20,6 +20,7 @@ echo plugged
 exec sleep 900"#;
 
 const CDI_FILES: &str = r#"
+mkdir -p /etc/cdi
 echo 'cdiVersion: 0.5.0
 kind: example.org/fuse
 devices:
@@ -76,18 +77,18 @@ pub(super) fn plugged_in_later(n1: &Host, n2: &Host) -> Result<()> {
 }
 
 pub(super) fn cdi(n1: &Host, n2: &Host) -> Result<()> {
-    n2.script(CDI_FILES, &[])?;
     if Engine::of_environment()? != Engine::V28 {
         return Ok(());
     }
+    n2.script(CDI_FILES, &[])?;
     shows(n1, "node inspect n2", "example.org/seat=a")?;
     let flags = "--device example.org/fuse=0 --device example.org/seat=a";
     create(n1, "cdi", flags)?.ok()?;
     sees(
         n1,
         "cdi.1",
-        ": <>/dev/by-cdi && stat -c %t:%T /dev/by-cdi; echo $SEAT",
-        "a:e5 a",
+        ": <>/dev/by-cdi && stat -c %t:%T /dev/by-cdi; grep -ao SEAT=. /proc/1/environ",
+        "a:e5 SEAT=a",
     )?;
     equals_dockers(n2, "cdi.1", flags)
 }

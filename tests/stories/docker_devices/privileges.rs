@@ -12,7 +12,7 @@ mount -t tmpfs tmpfs /home && echo privileged
 pidof dockerd >/dev/null && echo pid
 test -e /dev/shm/of-host && echo ipc
 grep ' /dev/shm ' /proc/mounts | grep -o size=3072k
-echo $RUNTIME
+hostname | grep -o marked
 ls /sys/class/net | grep eth0";
 
 const LABELS: &str = "netd.devices: '/dev/fuse:/dev/f', netd.shm-size: 3m, netd.runtime: marking, netd.pid: host";
@@ -42,7 +42,7 @@ pub(super) fn by_flags(n1: &Host, n2: &Host) -> Result<()> {
     sees(n1, "agent.1", EFFECTS, "privileged pid ipc marked eth0")?;
 
     create(n1, "outside", "--host-network --runtime marking")?.ok()?;
-    sees(n1, "outside.1", "echo $RUNTIME", "marked")?;
+    sees(n1, "outside.1", "hostname | grep -o marked", "marked")?;
     n1.netctl("service rm agent outside")?.ok().map(drop)
 }
 
