@@ -43,7 +43,8 @@ pub(super) fn by_flags(n1: &Host, n2: &Host) -> Result<()> {
 
     create(n1, "outside", "--host-network --runtime marking")?.ok()?;
     sees(n1, "outside.1", "hostname | grep -o marked", "marked")?;
-    n1.netctl("service rm agent outside")?.ok().map(drop)
+    n1.netctl("service rm agent")?.ok()?;
+    n1.netctl("service rm outside")?.ok().map(drop)
 }
 
 pub(super) fn by_labels(n1: &Host, n2: &Host) -> Result<()> {
