@@ -24,7 +24,8 @@ tar -xf "$2" -C /run/root
 const INSTALL_PODMAN: &str = r#"
 test -d "$1" || { echo "$1 is missing; try: cargo xtask packages --docker"; exit 1; }
 ln -s "$1/podman" /usr/local/bin/
-mkdir -p /etc/containers
+mkdir -p /etc/containers "$DOCKER_CONFIG"
+echo {} > "$DOCKER_CONFIG/config.json"
 cat > /etc/containers/containers.conf <<END
 [containers]
 default_ulimits = []

@@ -19,7 +19,7 @@ fn a_container_gets_its_address_names_ports_and_service() {
         create_app_network(n1)?;
         n1.netctl("service create web --network app -p 8000:80")?.ok()?;
         let db = Container::new(n2, "db")?.mapping(&[("", 8080), ("127.0.0.1", 8081), ("0.0.0.0", 8082)]);
-        db.env("CNI_ARGS=NETD_ALIASES=web")
+        db.env("CNI_ARGS=NETD_ALIASES=db.example.org")
             .fails("ADD", 100, "--access operate")?;
         let db = db.env("CNI_ARGS=IP=10.77.9.9;NETD_ALIASES=store;NETD_SERVICE=web");
         db.fails("ADD", 100, "netctl node update n2 --access operate")?;
