@@ -57,6 +57,12 @@ pub fn veth(id: &EndpointId) -> String {
     format!("{VETH_PREFIX}{:010x}", (hash ^ (hash >> 40)) & 0xff_ffff_ffff)
 }
 
+/// Whether a name has the form of [`veth`].
+pub fn is_task_veth(name: &str) -> bool {
+    name.strip_prefix(VETH_PREFIX)
+        .is_some_and(|hash| hash.len() == 10 && hash.bytes().all(|b| b.is_ascii_hexdigit()))
+}
+
 /// Alias of an endpoint's devices.
 pub fn endpoint_alias(id: &EndpointId) -> String {
     format!("{MARK}ep:{id}")

@@ -10,6 +10,7 @@ use std::{
 use netlink_sys::protocols::NETLINK_ROUTE;
 use overlay::{Ns, ObservedNamespace, OverlayPlan, WantedNamespace, WantedObjects};
 
+use super::host_reading::HostReading;
 use crate::{
     netlink::{Attrs, Changes},
     netns::{self, Netns, NetnsId},
@@ -29,6 +30,7 @@ const NDA_PROTOCOL: u16 = 12;
 #[derive(Default)]
 pub struct NamespaceCache {
     host: Option<Changes>,
+    pub(super) host_reading: HostReading,
     sandboxes: BTreeMap<PathBuf, Subscription>,
     tasks: BTreeMap<PathBuf, CachedTask>,
     /// The host's sysctls as last read, without those of its veths.
@@ -79,9 +81,17 @@ impl NamespaceCache {
             || self.host_sysctls.iter().any(differs)
     }
 
+    /// Makes the next round read all of the host, also its sysctls and its packet filter.
+    pub fn forget_host(&mut self) {
+        self.host_reading = HostReading::default();
+    }
+
     /// Precedes a reading of the host and all sandboxes. Drops the tasks that must be read too.
     pub(super) fn begin_reading(&mut self, wanted: &WantedObjects) {
         self.wanted = (wanted.sandboxes.len(), wanted.tasks.len());
+        if self.host.as_ref().is_none_or(Changes::take) {
+            self.host_reading.note_event();
+        }
         self.host = self.host.take().or_else(subscribe);
         self.sandboxes
             .retain(|path, sandbox| wanted.sandboxes.contains_key(path) && sandbox.is_at(path));
@@ -93,7 +103,7 @@ impl NamespaceCache {
                 self.sandboxes.insert(path.clone(), subscription);
             }
         }
-        for changes in self.sandboxes.values().map(|s| &s.changes).chain(&self.host) {
+        for changes in self.sandboxes.values().map(|s| &s.changes) {
             changes.take();
         }
         self.tasks
@@ -122,6 +132,7 @@ impl NamespaceCache {
 
     /// Drops the tasks that a plan writes to, since not every write raises an event.
     pub(super) fn invalidate(&mut self, plan: &OverlayPlan) {
+        self.host_reading.invalidate(plan);
         for step in &plan.steps {
             if let Ns::Task(path) = step.ns() {
                 self.tasks.remove(path);

@@ -37,7 +37,7 @@ pub(super) fn wait(plan: &OverlayPlan) {
             Ns::Host => running(&names, until),
             Ns::Sandbox(path) | Ns::Task(path) => {
                 // A namespace that has vanished needs no wait.
-                let _ = Netns::open(path).and_then(|netns| netns::run_in(&netns, || running(&names, until)));
+                let _ = Netns::open(path).and_then(|netns| netns::visit(&netns, || running(&names, until)));
             }
         }
     }

@@ -9,6 +9,7 @@
 mod apply;
 mod cache;
 mod carrier;
+mod host_reading;
 mod observe;
 mod read_namespace;
 mod sandbox;

@@ -10,14 +10,12 @@ use overlay::{LinkKind, Ns, ObservedNamespace, ObservedObjects, WantedNamespace,
 use super::{
     ObserveError, StepError, Survey,
     cache::{CachedTask, NamespaceCache, Subscription},
+    host_reading::HostReading,
     read_namespace::{space, sysctls},
     sandbox,
 };
 use crate::{
-    firewall::{
-        FirewallError,
-        ebpf_table::{self, TableState},
-    },
+    firewall::{FirewallError, ebpf_table::TableState},
     netns::{self, Netns},
     rtnl::Rtnl,
 };
@@ -47,10 +45,10 @@ pub(super) fn observe_with(
         }) => !sandboxes.sandboxes.contains_key(path),
         _ => false,
     };
-    let host = ObservedNamespace {
-        sysctls: sysctls(&wanted.host, passed_over)?,
-        ..space(&mut Rtnl::open()?)?
-    };
+    let mut uncached = HostReading::default();
+    let reading = cache.as_mut().map_or(&mut uncached, |cache| &mut cache.host_reading);
+    let host = reading.read(&wanted.host, passed_over)?;
+    let filter = (!wanted.filter_elsewhere).then(|| reading.compare_filter(wanted.filter.as_ref()));
     if let Some(cache) = &mut cache {
         cache.store_host(&wanted.host, &host);
     }
@@ -60,8 +58,8 @@ pub(super) fn observe_with(
         strays: sandboxes.strays,
         ..ObservedObjects::default()
     };
-    if !wanted.filter_elsewhere {
-        match ebpf_table::compare(wanted.filter.as_ref()) {
+    if let Some(compared) = filter {
+        match compared {
             Ok(TableState::Equal) => (observed.filter, observed.filter_present) = (wanted.filter.clone(), true),
             Ok(TableState::Different) => observed.filter_present = true,
             Ok(TableState::Absent) => {}
@@ -98,7 +96,7 @@ fn task(
         return Ok(seen.clone());
     }
     let netns = Netns::open(path)?;
-    netns::run_in(&netns, || {
+    netns::visit(&netns, || {
         let subscribed = cache.and_then(|cache| Some((cache, Subscription::open(&netns)?)));
         let seen = ObservedNamespace {
             sysctls: sysctls(wanted, |_| false)?,

@@ -19,7 +19,7 @@ pub(super) fn create(path: &Path, alias: &str) -> Result<(), StepError> {
     match netns::create_marked(path, alias) {
         Ok(_) => Ok(()),
         Err(e @ NetnsError::Exists { .. }) => {
-            let marked = netns::run_in(&Netns::open(path)?, || is_marked(&mut Rtnl::open()?, alias))??;
+            let marked = netns::visit(&Netns::open(path)?, || is_marked(&mut Rtnl::open()?, alias))??;
             if marked { Ok(()) } else { Err(e.into()) }
         }
         Err(e) => Err(e.into()),
@@ -124,7 +124,7 @@ fn one(
         Err(e) if e.is_absent() => return Ok(ObservedSandbox::Absent),
         other => other?,
     };
-    netns::run_in(&netns, || {
+    netns::visit(&netns, || {
         let mut rtnl = Rtnl::open()?;
         if !is_marked(&mut rtnl, alias)? {
             return Ok(ObservedSandbox::Foreign);

@@ -142,7 +142,7 @@ impl Netns {
 
     /// Opens an rtnetlink socket in this namespace. Any thread may use it.
     pub fn rtnl(&self) -> Result<Rtnl, NetnsError> {
-        run_in(self, Rtnl::open)?.map_err(NetnsError::Rtnl)
+        visit(self, Rtnl::open)?.map_err(NetnsError::Rtnl)
     }
 }
 
@@ -161,6 +161,28 @@ pub fn run_in<T: Send>(netns: &Netns, f: impl FnOnce() -> T + Send) -> Result<T,
         setns(netns, CloneFlags::CLONE_NEWNET).map_err(|e| NetnsError::Enter(e.into()))?;
         Ok(f())
     })
+}
+
+/// Like [`run_in`], but the calling thread enters and returns, which saves two wake-ups. `f` must leave the thread as it is.
+pub fn visit<T: Send>(netns: &Netns, f: impl FnOnce() -> T + Send) -> Result<T, NetnsError> {
+    struct WayBack(Netns);
+    impl Drop for WayBack {
+        fn drop(&mut self) {
+            // A thread that stayed would take the task for the host.
+            if let Err(e) = setns(&self.0, CloneFlags::CLONE_NEWNET) {
+                tracing::error!("cannot return to the host's network namespace: {e}");
+                std::process::abort();
+            }
+        }
+    }
+    // /proc/self shows the main thread's namespace. And in a user namespace, the way back may be forbidden.
+    let own = Netns::current()?;
+    if nix::unistd::gettid() == nix::unistd::getpid() || setns(&own, CloneFlags::CLONE_NEWNET).is_err() {
+        return run_in(netns, f);
+    }
+    setns(netns, CloneFlags::CLONE_NEWNET).map_err(|e| NetnsError::Enter(e.into()))?;
+    let _back = WayBack(own);
+    Ok(f())
 }
 
 /// Runs `f` on its own thread in a new anonymous namespace with the loopback up. The namespace lasts as long as

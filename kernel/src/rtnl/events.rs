@@ -1,8 +1,14 @@
 //! Subscribes to changes of links, addresses, routes and policy rules.
 
-use std::os::fd::{AsFd, BorrowedFd};
+use std::{
+    os::fd::{AsFd, BorrowedFd},
+    time::Duration,
+};
 
-use netlink_packet_route::RouteNetlinkMessage as Message;
+use netlink_packet_route::{
+    RouteNetlinkMessage as Message,
+    route::{RouteAttribute, RouteMessage},
+};
 use netlink_sys::protocols::NETLINK_ROUTE;
 use nix::{
     poll::{PollFd, PollFlags, PollTimeout, poll},
@@ -29,7 +35,10 @@ pub enum Event {
         index: u32,
     },
     /// A route or a policy rule came or went.
-    Route,
+    Route {
+        /// The only device of a route.
+        index: Option<u32>,
+    },
     /// The reader was too slow and lost events. It must resync.
     Lost,
 }
@@ -57,6 +66,14 @@ impl Events {
     )]
     pub fn next(&mut self) -> Result<Vec<Event>, RtnlError> {
         self.take(MsgFlags::empty())
+    }
+
+    /// Like [`Events::next`], but the answer is empty after `limit`.
+    pub fn next_within(&mut self, limit: Duration) -> Result<Vec<Event>, RtnlError> {
+        // poll(2) counts whole milliseconds.
+        let limit = PollTimeout::try_from(limit + Duration::from_millis(1)).unwrap_or(PollTimeout::MAX);
+        let readable = poll(&mut [PollFd::new(self.as_fd(), PollFlags::POLLIN)], limit) == Ok(1);
+        if readable { self.ready() } else { Ok(Vec::new()) }
     }
 
     /// Returns the queued events without blocking, for readers that poll the descriptor.
@@ -96,14 +113,23 @@ impl AsFd for Events {
     }
 }
 
+fn route_event(route: &RouteMessage) -> Event {
+    let index = route.attributes.iter().find_map(|attribute| match attribute {
+        RouteAttribute::Oif(index) => Some(*index),
+        _ => None,
+    });
+    Event::Route { index }
+}
+
 fn event(answer: &Answer) -> Option<Event> {
     match decode::message(answer)? {
         Message::NewLink(l) => Some(Event::Link(decode::link(l))),
         Message::DelLink(l) => Some(Event::LinkGone(decode::link(l))),
         Message::NewAddress(a) | Message::DelAddress(a) => Some(Event::Address { index: a.header.index }),
-        Message::NewRoute(r) if u8::from(r.header.protocol) != PROTOCOL => Some(Event::Route),
-        Message::NewRule(r) => (decode::rule(r)?.protocol != PROTOCOL).then_some(Event::Route),
-        Message::DelRoute(_) | Message::DelRule(_) => Some(Event::Route),
+        Message::NewRoute(r) if u8::from(r.header.protocol) != PROTOCOL => Some(route_event(&r)),
+        Message::NewRule(r) => (decode::rule(r)?.protocol != PROTOCOL).then_some(Event::Route { index: None }),
+        Message::DelRoute(r) => Some(route_event(&r)),
+        Message::DelRule(_) => Some(Event::Route { index: None }),
         _ => None,
     }
 }

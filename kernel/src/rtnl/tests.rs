@@ -396,11 +396,16 @@ fn the_deletion_of_our_routes_and_rules_is_an_event() {
         ("-4 rule", "fwmark 7 table 7"),
         ("-6 rule", "fwmark 7 table 7"),
     ] {
-        for (verb, expected) in [("add", &[][..]), ("delete", &[Event::Route])] {
+        for (verb, expected) in [("add", &[][..]), ("delete", &[true])] {
             let line = format!("{object} {verb} {what} protocol {PROTOCOL}");
             let ip = || std::process::Command::new("ip").args(line.split(' ')).status();
             assert!(netns::run_in(&ns, ip).unwrap().unwrap().success(), "{line}");
-            assert_eq!(events.ready().unwrap(), expected, "{line}");
+            let are_routes = events
+                .ready()
+                .unwrap()
+                .into_iter()
+                .map(|event| matches!(event, Event::Route { .. }));
+            assert_eq!(Vec::from_iter(are_routes), expected, "{line}");
         }
     }
 }

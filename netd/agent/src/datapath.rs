@@ -98,6 +98,8 @@ pub trait Reconcile: Send + Sync {
     fn resync(&self);
     /// Facts or this node's endpoints have changed.
     fn facts_changed(&self);
+    /// The same, and a client waits for the pass.
+    fn hurry(&self);
     /// The intent has changed.
     fn intent_changed(&self);
     fn chosen(&self) -> &ChosenDatapath;

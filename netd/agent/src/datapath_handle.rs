@@ -48,6 +48,10 @@ impl DatapathHandle {
             .unwrap_or_default()
     }
 
+    pub(crate) fn hurry(&self) {
+        self.reconciler.hurry();
+    }
+
     pub(crate) fn facts_changed(&self) {
         self.reconciler.facts_changed();
     }

@@ -116,6 +116,10 @@ impl Reconcile for Reconciler {
         let _ = self.wake.try_send(Wake::FactsChanged);
     }
 
+    fn hurry(&self) {
+        let _ = self.wake.try_send(Wake::Awaited);
+    }
+
     /// Signals a new intent.
     fn intent_changed(&self) {
         let _ = self.wake.try_send(Wake::IntentChanged);

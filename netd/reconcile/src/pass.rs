@@ -164,6 +164,7 @@ impl KernelHandles {
 
     /// Makes the next pass resync all objects, including unchanged ones.
     pub fn request_resync(&mut self) {
+        self.namespaces.forget_host();
         self.cached_host = None;
         self.encryption.request_resync();
         match &mut self.datapath {

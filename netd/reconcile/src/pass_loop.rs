@@ -64,6 +64,7 @@ enum WakeEffect {
     Pass,
     /// The same, or at once after [`QUIET_PERIOD`].
     PassPromptly,
+    PassNow,
     Wait,
     Stop,
 }
@@ -168,6 +169,7 @@ impl PassLoop {
             match self.wakes.recv_timeout(left) {
                 Ok(wake) => match self.handle_wake(wake) {
                     WakeEffect::Pass => break,
+                    WakeEffect::PassNow => return self.gather(Duration::ZERO),
                     WakeEffect::PassPromptly => {
                         delay = debounce_delay(began.elapsed(), self.resync_requested.load(Ordering::Acquire));
                         break;
@@ -195,11 +197,17 @@ impl PassLoop {
                 }
             }
         }
-        std::thread::sleep(delay);
-        // One pass handles all pending wakes.
-        while let Ok(wake) = self.wakes.try_recv() {
-            if matches!(self.handle_wake(wake), WakeEffect::Stop) {
-                return false;
+        self.gather(delay)
+    }
+
+    /// Takes the wakes of the next `delay`, since one pass handles them all. Returns `false` to stop.
+    fn gather(&mut self, delay: Duration) -> bool {
+        let mut until = Instant::now() + delay;
+        while let Ok(wake) = self.wakes.recv_timeout(until.saturating_duration_since(Instant::now())) {
+            match self.handle_wake(wake) {
+                WakeEffect::Stop => return false,
+                WakeEffect::PassNow => until = Instant::now(),
+                _ => {}
             }
         }
         true
@@ -209,6 +217,7 @@ impl PassLoop {
         match wake {
             Wake::Resync => WakeEffect::Pass,
             Wake::FactsChanged => WakeEffect::PassPromptly,
+            Wake::Awaited => WakeEffect::PassNow,
             Wake::ForeignChainsChanged => {
                 if self.kernel.recheck_foreign_chains() {
                     WakeEffect::Pass

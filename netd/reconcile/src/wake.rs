@@ -16,6 +16,8 @@ pub(crate) enum Wake {
     Resync,
     /// The facts or this node's endpoints have changed.
     FactsChanged,
+    /// A client waits for the pass.
+    Awaited,
     /// Another program has changed its packet filter.
     ForeignChainsChanged,
     /// The intent has changed, perhaps without affecting this kernel.

@@ -12,7 +12,7 @@ use ebpf_abi::names::MAX_NETWORKS;
 use super::pins::PROGRAM;
 use crate::{
     bpf::{error::BpfError, sys},
-    netns::{Netns, NetnsError, run_in},
+    netns::{Netns, NetnsError, visit},
     rtnl::{
         Rtnl, RtnlError,
         tc::{self, EgressProgram},
@@ -43,7 +43,7 @@ pub enum AttachError {
 
 pub(super) fn attach(netns: &Netns, program: BorrowedFd<'_>, class: u32) -> Result<(), AttachError> {
     let id = sys::program_id(program).map_err(AttachError::Program)?;
-    run_in(netns, || {
+    visit(netns, || {
         // A reply enters `lo` without a route, so the kernel checks its loopback addresses.
         sysctl::set("net/ipv4/conf/lo/route_localnet", "1")?;
         sysctl::set("net/ipv4/conf/lo/accept_local", "1")?;

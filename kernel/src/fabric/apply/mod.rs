@@ -3,6 +3,7 @@
 mod broken;
 mod devices;
 mod requests;
+mod veth_removal;
 mod worker;
 
 use std::path::Path;
@@ -42,7 +43,7 @@ pub fn apply(plan: &OverlayPlan) -> Report {
 
 fn in_other(path: &Path, group: &[OverlayStep], broken: &mut Broken) -> StepOutcome {
     let netns = Netns::open(path);
-    let outcome = netns.and_then(|netns| netns::run_in(&netns, || in_namespace(group, broken)));
+    let outcome = netns.and_then(|netns| netns::visit(&netns, || in_namespace(group, broken)));
     match outcome {
         Ok(outcome) => outcome,
         // The namespace has vanished, as the next observation will show. One step reports the error; the others refer

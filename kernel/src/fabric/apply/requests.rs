@@ -21,8 +21,8 @@ use crate::{
 /// A namespace's socket, with the devices and programs that requests refer to by number.
 pub(super) struct StepSocket {
     pub(super) rtnl: Rtnl,
-    /// Cache of ifindex by name. Creating a device resets it to `None`.
-    indices: Option<BTreeMap<String, u32>>,
+    /// Cache of ifindex by name. Creating a device empties it.
+    indices: BTreeMap<String, u32>,
     /// Open programs by id.
     programs: BTreeMap<u32, OwnedFd>,
 }
@@ -31,20 +31,21 @@ impl StepSocket {
     pub(super) fn new(rtnl: Rtnl) -> Self {
         StepSocket {
             rtnl,
-            indices: None,
+            indices: BTreeMap::new(),
             programs: BTreeMap::new(),
         }
     }
 
     pub(super) fn forget_indices(&mut self) {
-        self.indices = None;
+        self.indices.clear();
     }
 
     pub(super) fn index(&mut self, name: &str) -> Result<u32, StepError> {
-        if self.indices.is_none() {
-            self.indices = Some(self.rtnl.links()?.into_iter().map(|l| (l.name, l.index)).collect());
+        if !self.indices.contains_key(name) {
+            self.indices
+                .extend(self.rtnl.link(name)?.map(|link| (link.name, link.index)));
         }
-        let found = self.indices.as_ref().and_then(|m| m.get(name)).copied();
+        let found = self.indices.get(name).copied();
         found.ok_or_else(|| StepError::NoLink(name.to_owned()))
     }
 
@@ -67,7 +68,7 @@ impl StepSocket {
                 alias,
                 ..
             } => {
-                self.indices = None;
+                self.indices.clear();
                 vec![
                     request::create_external_vxlan(name, *port, *mac, *mtu),
                     mark(name, alias),

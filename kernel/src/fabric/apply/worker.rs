@@ -9,6 +9,7 @@ use super::{
     broken::{Broken, is_removal},
     devices::{create_encrypted_vxlan, create_tunnel, create_veth},
     requests::StepSocket,
+    veth_removal,
 };
 use crate::{
     fabric::{StepError, sandbox},
@@ -105,6 +106,10 @@ impl NamespaceWorker {
             } => self.create_from(origin, step).map(|()| None),
             OverlayStep::CreateTunnel { sandbox, .. } => self.with_far(step, sandbox, create_tunnel).map(|()| None),
             OverlayStep::CreateSandbox { path, alias } => sandbox::create(path, alias).map(|()| None),
+            OverlayStep::DeleteLink { name, .. } if overlay::names::is_task_veth(name) => {
+                self.flush(group, broken);
+                self.delete_veth(step, name).map(|()| None)
+            }
             OverlayStep::RemoveSandbox { path } => netns::remove(path).map(|()| None).map_err(StepError::from),
             _ => self.socket.requests(step).map(Some),
         };
@@ -187,6 +192,11 @@ impl NamespaceWorker {
                 }
             }
         }
+    }
+
+    fn delete_veth(&mut self, step: &OverlayStep, name: &str) -> Result<(), StepError> {
+        self.socket.forget_indices();
+        verdict(step, veth_removal::delete(&mut self.socket.rtnl, name)?)
     }
 
     /// Removes devices in groups.

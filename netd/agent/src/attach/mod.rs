@@ -94,6 +94,7 @@ impl Agent {
             if e.owns_netns {
                 self.open_namespace(&req, &id).await?;
             }
+            self.datapath.resync();
             return self.wait_until_usable(&wanted).await;
         }
         if let Some(w) = wanted.iter().find(|w| self.endpoints().get(&w.id).is_some()) {
@@ -297,7 +298,7 @@ impl Agent {
 
     /// Waits until an endpoint is programmed in the kernel.
     async fn wait_until_attached(&self, id: &EndpointId) -> Result<EndpointView, ApiError> {
-        self.datapath.resync();
+        self.datapath.hurry();
         let mut status = self.reconcile_changes();
         let wait = status.wait_for(|s| s.attached.contains_key(id) || s.endpoints.contains_key(id));
         let problem = match tokio::time::timeout(KERNEL_TIMEOUT, wait).await {
@@ -374,7 +375,7 @@ impl Agent {
             return Ok(());
         }
         self.endpoints.notify_changed();
-        self.datapath.resync();
+        self.datapath.hurry();
         let mut status = self.reconcile_changes();
         let gone = status.wait_for(|s| {
             removed

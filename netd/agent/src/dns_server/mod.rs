@@ -33,7 +33,7 @@ use forward::{DnsForwarder, ForwardConfig};
 use host_listener::HostListener;
 use kernel::{
     bpf::names::NamespaceView,
-    netns::{Netns, NetnsError, NetnsId, loopback_up, run_in},
+    netns::{Netns, NetnsError, NetnsId, loopback_up, visit},
 };
 use kernel_driver::KernelNamesDriver;
 use kernel_names::{KernelNames, Namespace, Namespaces, networks_of};
@@ -371,7 +371,7 @@ fn open_sockets(netns: Arc<Netns>, wanted: EndpointNs) -> Result<(Sockets, Upstr
         host_stands_in,
         docker,
     } = wanted;
-    let opened = run_in(&netns, || {
+    let opened = visit(&netns, || {
         // `ip netns add` leaves `lo` down. If this fails, binding reports the problem.
         if let Err(e) = loopback_up() {
             tracing::warn!(netns = %path.display(), error = %e, "cannot bring up the loopback device");
@@ -380,7 +380,7 @@ fn open_sockets(netns: Arc<Netns>, wanted: EndpointNs) -> Result<(Sockets, Upstr
     });
     let mut sockets = opened?.map_err(|why| DnsProblem::Listen { address, path, why })?;
     if docker {
-        let bypass = run_in(&netns, || docker::bypass(address))?;
+        let bypass = visit(&netns, || docker::bypass(address))?;
         sockets.bypass = Some(bypass.map_err(|e| DnsProblem::Bypass(Box::new(e)))?);
     }
     let servers = OwnServers::new(servers, netns.clone(), address, host_stands_in);

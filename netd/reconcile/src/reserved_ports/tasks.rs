@@ -151,7 +151,7 @@ fn in_namespace<T: Send>(
     f: impl FnOnce() -> Result<T, SysctlError> + Send,
 ) -> Result<Option<T>, KernelError> {
     match Netns::open(path) {
-        Ok(ns) => Ok(Some(netns::run_in(&ns, f)??)),
+        Ok(ns) => Ok(Some(netns::visit(&ns, f)??)),
         Err(e) if e.is_absent() => Ok(None),
         Err(e) => Err(e.into()),
     }

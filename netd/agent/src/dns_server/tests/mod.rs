@@ -28,6 +28,8 @@ use model::{
     spec::ServiceSpec,
 };
 
+use kernel::netns::run_in;
+
 use super::*;
 
 /// Prefix of test directories, followed by the process id and a number.

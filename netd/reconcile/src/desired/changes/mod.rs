@@ -111,6 +111,7 @@ fn same_attachments(a: &BTreeMap<EndpointId, Endpoint>, b: &BTreeMap<EndpointId,
         origin: None,
         listening: BTreeSet::new(),
         served: false,
+        attached: false,
         loopback: Default::default(),
         names: Default::default(),
         ..e.clone()
