@@ -250,6 +250,8 @@ fn addresses_ports_and_encryption_wait_for_the_last_old_node() {
         "service create vip --network wide --vip 10.80.0.53",
         "service create kept --network wide --ip keep --detach -- sleep 600",
         "service create near --network wide --prefer node",
+        "service create shm --network wide --image web --no-resolve-image --replicas 0 --shm-size 1G",
+        "cluster update privileged-tasks=deny",
         "service create rtp --network wide --publish 10000-30000/udp",
         "address add 198.18.0.80",
         "cluster update encryption=on --detach",
