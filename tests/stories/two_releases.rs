@@ -243,7 +243,7 @@ fn old_programs_meet_a_new_cluster() {
 #[test]
 #[ignore = "needs old programs: cargo xtask test --old-release REV"]
 fn addresses_ports_and_encryption_wait_for_the_last_old_node() {
-    const NEWER: [&str; 9] = [
+    const NEWER: [&str; 11] = [
         "network create small --subnet 10.81.0.0/29",
         "network create ranged --subnet 10.82.0.0/24 --ip-range 10.82.0.128/25",
         "network update wide --subnet-add 10.83.0.0/24",
