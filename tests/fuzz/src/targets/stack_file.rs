@@ -21,8 +21,20 @@ pub(super) fn parse(files: &[&[u8]]) -> Result<StackFile, Error> {
     StackFile::parse(files, Path::new(FOLDER), &options)
 }
 
+/// The bodies for a stack with every key, less the lines that netd would refuse.
 pub(super) fn example_requests() -> Requests {
-    sure(sure(parse(&[&example("every-key.yml")])).requests("shop"))
+    const REFUSED: [&str; 5] = [
+        "type: npipe",
+        "type: cluster",
+        "type: image",
+        "DNSRR",
+        "credential_spec: {config",
+    ];
+    let text = sure(String::from_utf8(example("every-key.yml"))).replace("5us", "5s");
+    let lines = text
+        .split_inclusive('\n')
+        .filter(|line| !REFUSED.iter().any(|word| line.contains(word)));
+    sure(sure(parse(&[String::from_iter(lines).as_bytes()])).requests("shop"))
 }
 
 /// Whether a document names another file than the examples do, or tens of thousands of ports, which take a debug build seconds.
