@@ -124,7 +124,7 @@ fn move_binds(scene: &Scene, service: &mut Value) -> Result<()> {
         mount["source"] = source.into();
     }
     let folders = Vec::from_iter(folders.iter().map(String::as_str));
-    scene.desk.script(r#"mkdir -p "$@""#, &folders).map(drop)
+    scene.manager.script(r#"mkdir -p "$@""#, &folders).map(drop)
 }
 
 /// Each lasting service asks each on its networks, by every name. Returns the number of answers.

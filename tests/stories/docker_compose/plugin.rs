@@ -35,10 +35,10 @@ secrets:
 
 pub(super) fn story(lab: &Lab) -> Result<()> {
     let scene = Scene::new(lab)?;
-    let install = "mkdir -p $DOCKER_CONFIG/cli-plugins; ln -s $1 $DOCKER_CONFIG/cli-plugins/docker-compose";
-    scene.desk.script(install, &[&Tool::Compose.find()?])?;
+    let install = "mkdir -p $DOCKER_CONFIG/cli-plugins; ln -sf $1 $DOCKER_CONFIG/cli-plugins/docker-compose";
+    scene.manager.script(install, &[&Tool::Compose.find()?])?;
     let printed: Value = scene
-        .desk
+        .manager
         .docker(&format!("compose -f {TESTDATA}/project.yaml config --format json"))?
         .json()?;
     let stored: Value = std::fs::read_to_string(format!("{TESTDATA}/project.json"))?.parse()?;
@@ -93,7 +93,10 @@ fn keys_have_their_effect(scene: &Scene) -> Result<()> {
     let limits = "docker inspect -f '{{.HostConfig.Memory}} {{.HostConfig.NanoCpus}}' $(docker ps -qf name=web-test)";
     says(&scene.shell(limits)?, &["67108864 500000000"])?;
     says(&scene.shell("curl -sSm 9 127.0.0.1:8080")?, &["web"])?;
-    let outside = scene.lab.client()?.sh(&format!("curl -sm 2 {}", scene.desk.at(8080)))?;
+    let outside = scene
+        .lab
+        .client()?
+        .sh(&format!("curl -sm 2 {}", scene.manager.at(8080)))?;
     ensure!(!outside.success(), "the port is open to other hosts");
     Ok(())
 }

@@ -1,9 +1,9 @@
-//! A cluster with the image `idle`, and a project's folder that only its last node has.
+//! A cluster with the image `idle`, and a project's folder that only its manager has.
 
 use std::fs;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use lab::{Host, Lab, Output};
 use serde_json::Value;
 use tests::containers::{form_docker_cluster, in_task};
@@ -16,8 +16,6 @@ const IDLE: &str = r#"ENTRYPOINT ["/bin/sh", "-c", "trap 'exit 0' TERM; echo $WH
 pub(super) struct Scene<'a> {
     pub(super) lab: &'a Lab,
     pub(super) manager: &'a Host,
-    /// The user types here.
-    pub(super) desk: &'a Host,
     /// The lab's registry has it too.
     pub(super) image: String,
 }
@@ -26,28 +24,23 @@ impl<'a> Scene<'a> {
     pub(super) fn new(lab: &'a Lab) -> Result<Self> {
         form_docker_cluster(lab, false)?;
         lab.host("n1")?.netctl("network rm app")?.ok()?;
-        let (desk, registry) = (lab.nodes().last().context("no node")?, lab.client()?.start_registry()?);
+        let (manager, registry) = (lab.host("n1")?, lab.client()?.start_registry()?);
         let image = format!("{registry}/idle:1");
-        desk.docker_login(&registry)?;
-        desk.import_image(&image, &[], &[IDLE])?;
-        desk.script("docker push $1; mkdir $2", &[&image, FOLDER])?;
-        Ok(Scene {
-            lab,
-            manager: lab.host("n1")?,
-            desk,
-            image,
-        })
+        manager.docker_login(&registry)?;
+        manager.import_image(&image, &[], &[IDLE])?;
+        manager.script("docker push $1; mkdir $2", &[&image, FOLDER])?;
+        Ok(Scene { lab, manager, image })
     }
 
     pub(super) fn write(&self, name: &str, content: &str) -> Result<()> {
         let arguments = [&format!("{FOLDER}/{name}"), content];
-        self.desk.script(r#"printf %s "$2" >$1"#, &arguments).map(drop)
+        self.manager.script(r#"printf %s "$2" >$1"#, &arguments).map(drop)
     }
 
     /// Runs a line in the project's folder. It may take long.
     pub(super) fn shell(&self, line: &str) -> Result<Output> {
         let line = format!("cd {FOLDER}; {line}");
-        self.desk
+        self.manager
             .spawn("shell", &["sh", "-c", &line])?
             .wait(Duration::from_secs(1200))
     }
