@@ -17,7 +17,9 @@ use std::{
     time::Duration,
 };
 
-use foca::{Codec as _, Foca, Message, NoCustomBroadcast, Notification, PeriodicParams, Runtime, State, Timer};
+use foca::{
+    Codec as _, Foca, Message, NoCustomBroadcast, Notification, PeriodicParams, ProbeNumber, Runtime, State, Timer,
+};
 use model::ids::NodeId;
 use rand::{SeedableRng, rngs::StdRng};
 use ring::digest::{Context, SHA256};
@@ -100,8 +102,31 @@ struct FocaOutput {
     count: u64,
     now: Duration,
     patience: Patience,
-    /// That of the member which is being probed.
-    probing: Allowance,
+    probe: Option<Probe>,
+}
+
+/// The current probe, until it is answered.
+#[derive(Debug)]
+struct Probe {
+    node: NodeId,
+    number: ProbeNumber,
+    allowance: Allowance,
+    /// The keys of its timers, each with the time that was added.
+    timers: Vec<((Duration, u64), Duration)>,
+}
+
+impl FocaOutput {
+    /// An answered probe needs no extra time, and must not delay those of other members.
+    fn answered(&mut self, node: NodeId, number: ProbeNumber) {
+        self.patience.answered(node, number);
+        let probe = self.probe.take_if(|probe| (probe.node, probe.number) == (node, number));
+        for ((at, count), extra) in probe.into_iter().flat_map(|probe| probe.timers) {
+            if let Some(timer) = self.timers.remove(&(at, count)) {
+                // An overdue timer keeps its time, by which the next tick measures its lateness.
+                self.timers.insert((self.now.clamp(at - extra, at), count), timer);
+            }
+        }
+    }
 }
 
 impl Runtime<Member> for &mut FocaOutput {
@@ -118,7 +143,12 @@ impl Runtime<Member> for &mut FocaOutput {
     fn send_to(&mut self, to: Member, data: &[u8]) {
         if let Ok(Message::Ping(number)) = codec::Codec.decode_header(data).map(|header| header.message) {
             self.patience.probed(to.node, number);
-            self.probing = self.patience.allowance(to.node);
+            self.probe = Some(Probe {
+                node: to.node,
+                number,
+                allowance: self.patience.allowance(to.node),
+                timers: Vec::new(),
+            });
         }
         self.out.push_back(Output::Send {
             to,
@@ -127,13 +157,20 @@ impl Runtime<Member> for &mut FocaOutput {
     }
 
     fn submit_after(&mut self, event: Timer<Member>, after: Duration) {
+        self.count += 1;
+        let mut of_probe = |extra: fn(Allowance) -> Duration| {
+            self.probe.as_mut().map_or(Duration::ZERO, |probe| {
+                let extra = extra(probe.allowance);
+                probe.timers.push(((self.now + after + extra, self.count), extra));
+                extra
+            })
+        };
         let extra = match &event {
-            Timer::SendIndirectProbe { .. } => self.probing.direct_answer(),
-            Timer::ProbeRandomMember(_) => self.probing.probe(),
+            Timer::SendIndirectProbe { .. } => of_probe(Allowance::direct_answer),
+            Timer::ProbeRandomMember(_) => of_probe(Allowance::probe),
             Timer::ChangeSuspectToDown { member_id, .. } => self.patience.allowance(member_id.node).suspicion(),
             _ => Duration::ZERO,
         };
-        self.count += 1;
         self.timers.insert((self.now + after + extra, self.count), event);
     }
 }
@@ -239,7 +276,7 @@ impl Membership {
             return Err(MembershipError::Removed(header.src.node));
         }
         if let Message::Ack(number) = header.message {
-            self.pending.patience.answered(header.src.node, number);
+            self.pending.answered(header.src.node, number);
         }
         self.foca
             .handle_data(bytes, &mut self.pending)
