@@ -69,3 +69,14 @@ pub fn accusations(lab: &Lab) -> Result<usize> {
     }
     Ok(count)
 }
+
+/// The events in which a node has seen a host or a daemon as down, each with the observer's name.
+pub fn deaths(lab: &Lab) -> Result<Vec<String>> {
+    let mut all = Vec::new();
+    for node in lab.nodes() {
+        let events = node.netctl("events --since 1h --kind node --no-follow")?.ok()?.stdout;
+        let deaths = events.lines().filter(|line| line.contains("down"));
+        all.extend(deaths.map(|line| format!("on {}: {line}", node.name())));
+    }
+    Ok(all)
+}

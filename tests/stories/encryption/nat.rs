@@ -10,11 +10,13 @@ use lab::{Host, Lab, Output, eventually};
 use model::api::{DoctorReport, DoctorVerdict, HopKind, NodeHealth};
 use tests::{
     all_answered, create_app_network,
-    encryption::{SWITCHED, encryption_of, set_encryption},
+    encryption::{SWITCHED, encryption_of, provide_wireguard, set_encryption},
     fetch_whole, in_lab_with, inspect_node, known, list_nodes, resolve,
-    sites::{accusations, join_with, put_behind, put_in_cloud, start_daemons, with_routers},
+    sites::{deaths, join_with, put_behind, put_in_cloud, start_daemons, with_routers},
     status, tasks_of, trace_fails, trace_passes, vip_of,
 };
+
+use super::scene::TUNNEL;
 
 /// The nodes whose tasks each node uses.
 const REACH: [&str; 5] = [
@@ -75,8 +77,9 @@ fn form(lab: &Lab) -> Result<()> {
     settled(lab, REACH)
 }
 
+/// The patient client tells a lost packet from one that wireguard-go delays in a slow guest.
 fn answered_by(host: &Host, netns: Option<&str>, to: &str, nodes: &str) -> Result<()> {
-    let seen = all_answered(host, netns, &format!("--to {to} -n 20"))?;
+    let seen = all_answered(host, netns, &format!("--to {to} -n 20 --timeout-ms 15000"))?;
     let hosts = BTreeSet::from_iter(seen.answered.keys().filter_map(|task| task.split('/').next()));
     ensure!(
         hosts.into_iter().eq(nodes.split(' ')),
@@ -128,7 +131,6 @@ fn two_homes_and_a_cloud_take_part_in_everything() {
     in_lab_with("homes", with_routers(5, 3), |lab| {
         form(lab)?;
         let [n1, n2, n3, _, n5] = nodes(lab);
-        let before = accusations(lab)?;
         let vip = vip_of(n1, "web")?;
         for (node, reached) in lab.nodes().iter().zip(REACH) {
             answered_by(node, Some("probe"), &format!("{}:80 --udp", vip.v4), reached)?;
@@ -176,7 +178,8 @@ fn two_homes_and_a_cloud_take_part_in_everything() {
 
         refused(n1.netctl("node promote n3")?, "n3 is behind NAT")?;
         refused(n1.netctl("cluster update encryption=off")?, "n3 is behind NAT")?;
-        ensure!(accusations(lab)? == before, "a living node was accused");
+        let deaths = deaths(lab)?;
+        ensure!(deaths.is_empty(), "{deaths:#?}");
         Ok(())
     });
 }
@@ -206,6 +209,9 @@ fn homes_outlast_restarts_new_addresses_and_new_keys() {
             ensure!(writes.total == 0, "{} after its restart: {writes:?}", node.name());
         }
 
+        let of_restarts = deaths(lab)?;
+        ensure!(!of_restarts.is_empty(), "the events lack the deaths");
+
         // The kernel forgets the mappings of an address that it loses.
         let script = "ip -4 address flush dev eth0; ip address add 198.18.0.200/24 dev eth0";
         lab.host("client3")?.script(script, &[])?;
@@ -229,10 +235,16 @@ fn homes_outlast_restarts_new_addresses_and_new_keys() {
         settled(lab, ["n1 n3 n4 n5", "n2 n3 n4 n5", REACH[2], REACH[3], REACH[4]])?;
         cloud.script(partition, &["-D", &n2.v4().to_string()])?;
         settled(lab, REACH)?;
-        ensure!(
-            !n1.netd_log()?.contains("health=Down"),
-            "a living node was declared dead"
-        );
+        let since = deaths(lab)?;
+        ensure!(since == of_restarts, "a living node was declared dead: {since:#?}");
+
+        // As after a reboot, n2 forgets its sessions and where the homes are.
+        n2.script("umount $1; rm $1", &[TUNNEL])?;
+        provide_wireguard(n2)?;
+        eventually("n2 to reach n5 again", SWITCHED, || {
+            Ok(n2.sh_in(Some(TUNNEL), "ping -c 1 -W 1 10.0.0.5")?.success())
+        })?;
+        settled(lab, REACH)?;
 
         lab.host("client4")?.cut()?;
         for on in [n1, n3] {
