@@ -1,6 +1,10 @@
 //! What protects the tunnel: netd's WireGuard, or a device of the user's (docs/design/encryption.md).
 
-use std::{net::Ipv4Addr, path::PathBuf};
+use std::{
+    collections::BTreeSet,
+    net::{IpAddr, Ipv4Addr},
+    path::PathBuf,
+};
 
 use model::{Mac, NodeId, Vni, encryption::EncryptionPhase};
 
@@ -17,6 +21,8 @@ pub struct Protection {
     pub device: Option<String>,
     /// Set unless that device is a card or the like, whose routes may need gateways.
     pub vpn: Option<VpnState>,
+    /// Data-path addresses that name no single member of the encrypted tunnel.
+    pub ambiguous: BTreeSet<IpAddr>,
 }
 
 /// The state of a VPN's device. A missing device counts as one that is down.

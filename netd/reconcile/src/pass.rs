@@ -317,6 +317,9 @@ impl KernelHandles {
             protection.vpn = host::vpn_state(&mut self.rtnl, device)?;
         }
         let phase = protection.phase;
+        if phase == model::encryption::EncryptionPhase::On {
+            protection.ambiguous = desired::ambiguous_addresses(intent, facts);
+        }
 
         let mut addresses = observed_host.addresses.clone();
         addresses.extend(desired::routed_addresses(&observed_host.local_routes).map(|(address, _)| address));

@@ -17,7 +17,7 @@ use model::{EndpointId, NodeId, row::Datapath};
 
 pub(crate) use changes::ViewInputs;
 pub(crate) use packet_rules::{host_rules, sandbox_rules};
-pub(crate) use underlay::unreachable_nodes;
+pub(crate) use underlay::{ambiguous_addresses, unreachable_nodes};
 
 pub use balancing::desired_mesh;
 pub use network::desired_overlay;

@@ -1,7 +1,10 @@
 //! Reachability over the underlay. Each node advertises one tunnel address, so nodes of different address families
 //! cannot reach each other, and report that.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::{
+    collections::BTreeSet,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+};
 
 use cluster::{nat, rows::Facts, view::node_row};
 use model::{Intent, NodeId, NodeRow};
@@ -19,7 +22,7 @@ pub(super) fn tunnel_destination(
     to: &NodeRow,
 ) -> Result<IpAddr, (String, &'static str)> {
     // Private addresses repeat. The encrypted tunnel needs only a name for the node.
-    if nat::is_between(intent, host.me, id) {
+    if nat::is_between(intent, host.me, id) || host.protection.ambiguous.contains(&to.datapath_addr) {
         return Ok(nat::handle(id));
     }
     let remote = to.datapath_addr;
@@ -30,6 +33,20 @@ pub(super) fn tunnel_destination(
         format!("its data-path address is {remote}, and this node's {}", host.vtep),
         "use a datapath.address of one family on all nodes",
     ))
+}
+
+/// The data-path addresses that several members claim, or that look like a handle. The eBPF maps name members by address,
+/// so a member could otherwise send and receive as another by claiming its address.
+pub(crate) fn ambiguous_addresses(intent: &Intent, facts: &Facts) -> BTreeSet<IpAddr> {
+    let is_handle = |address: &IpAddr| matches!(address, IpAddr::V4(v4) if v4.octets()[0] == 0);
+    let mut seen = BTreeSet::new();
+    let claimed = intent
+        .nodes
+        .keys()
+        .filter_map(|id| Some(node_row(facts, *id)?.datapath_addr));
+    claimed
+        .filter(|address| !seen.insert(*address) || is_handle(address))
+        .collect()
 }
 
 /// Problem reports for members that this node cannot tunnel to. Their blocks are unreachable here, and their endpoints
@@ -135,6 +152,16 @@ mod tests {
         let programs = host_facts("fd18::1", Datapath::Ebpf, &["fd18::1"]);
         assert_eq!(remotes(&programs), remotes(&six));
         assert_eq!(unreachable_nodes(&intent, &facts, &programs), warnings);
+    }
+
+    #[test]
+    fn a_claimed_address_gives_no_member_the_name_of_another() {
+        let (intent, facts) = members(&["198.18.0.1", "198.18.0.2", "198.18.0.2", "0.0.0.2", "198.18.0.5"]);
+        let mut host = host_facts("198.18.0.1", Datapath::Ebpf, &[]);
+        host.protection.ambiguous = ambiguous_addresses(&intent, &facts);
+        let desired = crate::desired::network::desired_overlay(&intent, &facts, &host, &BTreeMap::new());
+        let names = Vec::from_iter(desired.remotes.values().map(|remote| remote.vtep.to_string()));
+        assert_eq!(names, ["0.0.0.2", "0.0.0.3", "0.0.0.4", "198.18.0.5"]);
     }
 
     #[test]
