@@ -131,9 +131,22 @@ pub struct Datagrams {
 impl Datagrams {
     /// `rate` is in datagrams a second. The load lasts from `seconds` to ten times as long.
     pub fn start(client: &Host, name: &str, to: &str, rate: u32, seconds: u32) -> anyhow::Result<Datagrams> {
+        Datagrams::start_with_timeout(client, name, to, rate, seconds, Duration::from_secs(2))
+    }
+
+    /// A datagram counts as lost after `timeout`.
+    pub fn start_with_timeout(
+        client: &Host,
+        name: &str,
+        to: &str,
+        rate: u32,
+        seconds: u32,
+        timeout: Duration,
+    ) -> anyhow::Result<Datagrams> {
+        let ms = timeout.as_millis();
         let over = client.folder().join(format!("{name}.over"));
         let (rate, until) = (crate::rate(rate), over.display());
-        let words = format!("--to {to} --udp --rate {rate} --duration {seconds} --until {until} --timeout-ms 2000");
+        let words = format!("--to {to} --udp --rate {rate} --duration {seconds} --until {until} --timeout-ms {ms}");
         let process = crate::start_tally(client, name, &words)?;
         Ok(Datagrams { process, over })
     }

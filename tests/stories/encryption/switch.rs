@@ -6,7 +6,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use lab::{Host, Lab, eventually, traffic::Tally, until};
+use lab::{Host, Lab, eventually, until};
 use model::{api::EncryptionProgress, encryption::EncryptionPhase};
 use tests::{
     all_answered, by_ipvs, create_app_network,
@@ -14,13 +14,14 @@ use tests::{
     in_cluster, in_lab,
     load::{Datagrams, Load},
     managers::{all_reached, form, fresh, http_within, leader},
-    start_tally,
 };
 
 use super::scene::Scene;
 
 /// A phase may end before its leader is killed. Another round then catches it.
 const ROUNDS: usize = 8;
+/// A guest runs all nodes and their WireGuard on one slow CPU, where an answer can wait for seconds.
+const LOST_IN_GUEST: Duration = Duration::from_secs(20);
 
 #[test]
 #[ignore = "lane packets"]
@@ -29,7 +30,11 @@ fn no_request_is_lost_when_each_phase_loses_its_leader() {
         form(lab, 3)?;
         let to = serve(lab)?;
         let client = lab.client()?;
-        let datagrams = Datagrams::start(client, "datagrams", &to, 200, 60)?;
+        let datagrams = if std::env::var_os("NETD_LANE").is_some() {
+            Datagrams::start_with_timeout(client, "datagrams", &to, 100, 60, LOST_IN_GUEST)?
+        } else {
+            Datagrams::start(client, "datagrams", &to, 200, 60)?
+        };
         let connections = Load::start_long(client, "connections", &to, 60)?;
         let steps = |on| {
             EncryptionPhase::ALL
@@ -50,27 +55,17 @@ fn no_request_is_lost_when_each_phase_loses_its_leader() {
     });
 }
 
-/// Light enough for a slow guest. Its patient client tells a lost datagram from a late one.
+/// Light enough for a slow guest.
 #[test]
 #[ignore = "lane packets"]
 fn no_datagram_is_lost_between_two_nodes() {
     in_cluster("switched-pair", 2, |lab| {
         let to = serve(lab)?;
-        let over = lab.folder().join("over");
-        let words = format!(
-            "--to {to} --udp --rate 20 --duration 30 --until {} --timeout-ms 20000",
-            over.display()
-        );
-        let mut load = start_tally(lab.client()?, "datagrams", &words)?;
+        let datagrams = Datagrams::start_with_timeout(lab.client()?, "datagrams", &to, 20, 30, LOST_IN_GUEST)?;
         for value in ["on", "off"] {
             set_encryption(lab.host("n1")?, value)?;
         }
-        ensure!(load.ended().is_none(), "the datagrams ended early");
-        std::fs::write(over, "")?;
-        let seen: Tally = load.report(SWITCHED)?;
-        println!("on and off: {seen}");
-        ensure!(seen.errors() == 0 && seen.tried > 0, "{seen}");
-        Ok(())
+        datagrams.unharmed("on and off")
     });
 }
 
