@@ -35,14 +35,6 @@ secrets:
 
 pub(super) fn story(lab: &Lab) -> Result<()> {
     let scene = Scene::new(lab)?;
-    let install = "mkdir -p $DOCKER_CONFIG/cli-plugins; ln -sf $1 $DOCKER_CONFIG/cli-plugins/docker-compose";
-    scene.manager.script(install, &[&Tool::Compose.find()?])?;
-    let printed: Value = scene
-        .manager
-        .docker(&format!("compose -f {TESTDATA}/project.yaml config --format json"))?
-        .json()?;
-    let stored: Value = std::fs::read_to_string(format!("{TESTDATA}/project.json"))?.parse()?;
-    ensure!(printed == stored, "project.json is outdated: {printed:#}");
     for (name, content) in [
         ("compose.yaml", MAIN),
         (
@@ -58,9 +50,23 @@ pub(super) fn story(lab: &Lab) -> Result<()> {
     bad_files_change_nothing(&scene).context("bad files")?;
     scene.deploy("--profile more")?.ok()?;
     keys_have_their_effect(&scene).context("the first deployment")?;
+    change_to_compose_5(&scene)?;
     a_dependant_restarts(&scene).context("deploying again")?;
     scene.shell("netctl stack rm shop")?.ok()?;
     check_no_objects(scene.manager)
+}
+
+/// The lab's hosts start with Debian's release.
+fn change_to_compose_5(scene: &Scene) -> Result<()> {
+    let install = "ln -sf $1 $DOCKER_CONFIG/cli-plugins/docker-compose";
+    scene.manager.script(install, &[&Tool::Compose.find()?])?;
+    let printed: Value = scene
+        .manager
+        .docker(&format!("compose -f {TESTDATA}/project.yaml config --format json"))?
+        .json()?;
+    let stored: Value = std::fs::read_to_string(format!("{TESTDATA}/project.json"))?.parse()?;
+    ensure!(printed == stored, "project.json is outdated: {printed:#}");
+    Ok(())
 }
 
 fn bad_files_change_nothing(scene: &Scene) -> Result<()> {

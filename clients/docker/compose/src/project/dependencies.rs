@@ -7,7 +7,7 @@ use serde_json::Value;
 use crate::error::{Result, refuse};
 use crate::tree::{entries, text};
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Condition {
     Started,
     Healthy,
@@ -54,7 +54,7 @@ pub(super) fn of(document: &Value) -> Result<Vec<Dependency>> {
     Ok(all)
 }
 
-/// The keys of the services, layer by layer, so that those of a layer start together.
+/// The keys of the services, each after those that it depends on.
 pub(super) fn order(document: &Value, dependencies: &[Dependency]) -> Result<Vec<String>> {
     let mut left = BTreeMap::new();
     for (key, service) in entries(&document["services"]) {

@@ -1,65 +1,94 @@
 //! Holds back a service until those that it depends on meet their conditions.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::time::Duration;
 
 use model::{
-    ApiError, Code, Name, ServiceSpec,
+    ApiError, Code, ServiceSpec,
     api::{ServiceInfo, TaskState, TaskView},
     intent::RolloutState,
 };
 use netd_compose::Condition;
+use tokio::sync::{OnceCell, SetOnce};
 
 use super::plan::PlannedService;
 use crate::{
     Run,
     context::{Context, WaitArgs},
+    output::{Format, Output, stderr},
     progress::Progress,
     wait::{self, Poller, RolloutTarget},
 };
 
-/// The conditions that a deployment has seen met.
-#[derive(Default)]
-pub(super) struct Conditions(BTreeSet<(Name, Condition)>);
+/// A service of a deployment, and what the others wait for.
+pub(super) struct Step<'a> {
+    pub(super) planned: &'a PlannedService<'a>,
+    pub(super) deployed: SetOnce<ServiceInfo>,
+    started: OnceCell<Run>,
+    /// Healthy, or completed if it is a job.
+    ready: OnceCell<Run>,
+}
 
-impl Conditions {
-    /// `deployed` has the services before this one. Returns a warning for each optional one that has failed.
-    pub(super) async fn wait_for(
-        &mut self,
+impl<'a> Step<'a> {
+    pub(super) fn new(planned: &'a PlannedService<'a>) -> Self {
+        Step {
+            planned,
+            deployed: SetOnce::new(),
+            started: OnceCell::new(),
+            ready: OnceCell::new(),
+        }
+    }
+
+    pub(super) fn has_new_tasks(&self) -> bool {
+        self.deployed
+            .get()
+            .is_some_and(|info| self.planned.is_replaced_by(&info.service.spec))
+    }
+
+    /// Returns a warning for each optional dependency that has failed.
+    pub(super) async fn wait_for_turn(
+        &self,
         cx: &Context,
         args: &WaitArgs,
-        planned: &PlannedService<'_>,
-        deployed: &[ServiceInfo],
+        all: &[Step<'_>],
     ) -> Result<Vec<String>, ApiError> {
         let mut warnings = Vec::new();
-        for info in deployed {
-            let Some(dependency) = planned.dependency_on(&info.name) else {
+        for other in all.iter().filter(|other| self.planned.comes_after(other.planned)) {
+            let info = other.deployed.wait().await;
+            let Some(dependency) = self.planned.dependency_on(&info.name) else {
                 continue;
             };
-            let key = (info.name.clone(), dependency.condition);
-            if self.0.contains(&key) {
-                continue;
-            }
+            let result = match dependency.condition {
+                Condition::Started => &other.started,
+                Condition::Healthy | Condition::Completed => &other.ready,
+            };
             let mut poller = Poller::new(args.timeout);
-            match meet(cx, args, info, dependency.condition).await {
-                Ok(()) => self.0.extend([key]),
-                Err(e) if !dependency.required && !poller.was_interrupted().await => {
-                    warnings.push(format!("goes on without {}: {}", info.name, e.message));
-                }
-                Err(e) => {
-                    let message = format!("service {} depends on {}: {}", planned.name, info.name, e.message);
-                    return Err(ApiError::new(Code::NotConverged, message, e.hint));
-                }
+            let Err(e) = result.get_or_init(|| meet(cx, args, info, dependency.condition)).await else {
+                continue;
+            };
+            if dependency.required || poller.was_interrupted().await {
+                let message = format!("service {} depends on {}: {}", self.planned.name, info.name, e.message);
+                return Err(ApiError::new(Code::NotConverged, message, e.hint.clone()));
             }
+            warnings.push(format!("goes on without {}: {}", info.name, e.message));
         }
         Ok(warnings)
     }
 }
 
 async fn meet(cx: &Context, args: &WaitArgs, info: &ServiceInfo, condition: Condition) -> Run {
-    let progress = &mut Progress::new(cx.out);
+    if cx.out.format != Format::Name {
+        let aim = match condition {
+            Condition::Started => "has started",
+            Condition::Healthy => "is healthy",
+            Condition::Completed => "has completed",
+        };
+        stderr(&format!("waiting until {} {aim}\n", info.name));
+    }
+    // Several waits run at once, and their lines of progress would overwrite each other.
+    let progress = &mut Progress::new(Output::new(Format::Name));
     let args = &with_time_for_health(args, &info.service.spec);
     if condition == Condition::Started {
-        return started(cx, args, info, progress).await;
+        return started(cx, args, info).await;
     }
     rolled_out(cx, args, info, progress).await?;
     // For a job, this waits for its end.
@@ -85,7 +114,7 @@ pub(super) async fn rolled_out(cx: &Context, args: &WaitArgs, info: &ServiceInfo
 }
 
 /// Waits for the first task of today's specification, whatever becomes of it.
-async fn started(cx: &Context, args: &WaitArgs, info: &ServiceInfo, progress: &mut Progress) -> Run {
+async fn started(cx: &Context, args: &WaitArgs, info: &ServiceInfo) -> Run {
     let (name, mut poller) = (&info.name, Poller::new(args.timeout));
     let has_run = |task: &TaskView| {
         task.generation >= info.service.generation
@@ -105,7 +134,6 @@ async fn started(cx: &Context, args: &WaitArgs, info: &ServiceInfo, progress: &m
             Err(e) => return Err(e),
         };
         let line = [vec![format!("{name} has not started")], lag].concat().join("; ");
-        progress.say(&line);
         if !poller.wait().await {
             return Err(wait::not_converged(line, &format!("netctl service ps {name}")));
         }

@@ -1,15 +1,17 @@
 //! `netctl stack deploy`
 
 use clap::{Arg, ArgAction, Args, ValueEnum};
+use futures_util::{TryStreamExt, stream::FuturesUnordered};
 use model::{ApiError, Code, api::ServiceInfo};
 use netd_compose::Conversion;
 use netd_swarm::{file, network, service};
 use serde_json::Value;
+use tokio::sync::Mutex;
 
 use super::{
     built_images,
     compose::{ComposeArgs, Loaded},
-    depends_on::{self, Conditions},
+    depends_on::{self, Step},
     dry_run, file_versions,
     files::Files,
     homes,
@@ -176,6 +178,7 @@ async fn apply(
     apply_services(cx, &args.wait, plan, requests, report).await
 }
 
+/// All services wait at once, since one may become healthy only through another. They are written one at a time.
 async fn apply_services(
     cx: &Context,
     wait: &WaitArgs,
@@ -183,32 +186,53 @@ async fn apply_services(
     requests: Vec<(Value, service::Options)>,
     report: &mut Report,
 ) -> Result<Vec<ServiceInfo>, ApiError> {
-    let (netd, mut conditions) = (&cx.client, Conditions::default());
-    let (mut services, mut replaced) = (Vec::new(), Vec::new());
-    for (planned, (mut body, options)) in plan.services.iter().zip(requests) {
-        let PlannedService { name, stored, .. } = planned;
-        let warnings = conditions.wait_for(cx, wait, planned, &services).await?;
-        if planned.restarts_with(&replaced) {
-            restart(&mut body);
-        }
-        let mut outcome = service::apply(netd, &body, &options)
-            .await
-            .map_err(about("service", name))?;
-        let now: ServiceInfo = netd.get(&format!("/v1/services/{name}")).await?;
-        if options.resolve_image {
-            local_image::note_difference(&now.service.spec).await;
-        }
-        let action = match stored {
-            _ if outcome.created => "created",
-            Some(before) if before.service.spec == now.service.spec => "unchanged",
-            _ => "updated",
-        };
-        outcome.warnings.extend(warnings);
-        replaced.extend(planned.is_replaced_by(&now.service.spec).then_some(name));
-        report.add_outcome("service", action, outcome);
-        services.push(now);
+    let steps = &Vec::from_iter(plan.services.iter().map(Step::new));
+    let report = &Mutex::new(report);
+    let turns = steps
+        .iter()
+        .zip(requests)
+        .map(|(step, (mut body, options))| async move {
+            let waited = step.wait_for_turn(cx, wait, steps).await;
+            // A failure takes the lock too, so that it cancels no write.
+            let mut report = report.lock().await;
+            let replaced = steps.iter().filter(|other| other.has_new_tasks());
+            if step
+                .planned
+                .restarts_with(&Vec::from_iter(replaced.map(|other| &other.planned.name)))
+            {
+                restart(&mut body);
+            }
+            let now = apply_service(cx, step.planned, &body, &options, waited?, &mut report).await?;
+            // Nobody else sets it.
+            let _ = step.deployed.set(now.clone());
+            Ok::<_, ApiError>(now)
+        });
+    FuturesUnordered::from_iter(turns).try_collect().await
+}
+
+async fn apply_service(
+    cx: &Context,
+    PlannedService { name, stored, .. }: &PlannedService<'_>,
+    body: &Value,
+    options: &service::Options,
+    warnings: Vec<String>,
+    report: &mut Report,
+) -> Result<ServiceInfo, ApiError> {
+    let mut outcome = service::apply(&cx.client, body, options)
+        .await
+        .map_err(about("service", name))?;
+    let now: ServiceInfo = cx.client.get(&format!("/v1/services/{name}")).await?;
+    if options.resolve_image {
+        local_image::note_difference(&now.service.spec).await;
     }
-    Ok(services)
+    let action = match stored {
+        _ if outcome.created => "created",
+        Some(before) if before.service.spec == now.service.spec => "unchanged",
+        _ => "updated",
+    };
+    outcome.warnings.extend(warnings);
+    report.add_outcome("service", action, outcome);
+    Ok(now)
 }
 
 fn request(args: &Deploy, planned: &PlannedService) -> Result<(Value, service::Options), ApiError> {

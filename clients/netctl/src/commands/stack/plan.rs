@@ -46,6 +46,10 @@ impl PlannedService<'_> {
         all.find(|dependency| dependency.on.eq_ignore_ascii_case(other.as_str()))
     }
 
+    pub(super) fn comes_after(&self, other: &PlannedService) -> bool {
+        takes_port_of(self, other) || self.dependency_on(&other.name).is_some()
+    }
+
     pub(super) fn restarts_with(&self, replaced: &[&Name]) -> bool {
         let mut affected = replaced.iter().filter_map(|other| self.dependency_on(other));
         self.stored.is_some() && affected.any(|dependency| dependency.restart)
@@ -275,11 +279,7 @@ impl<'a> Planner<'a> {
 fn order_by_ports(services: &mut [PlannedService]) -> Run {
     for done in 0..services.len() {
         let rest = &mut services[done..];
-        let is_free = |planned: &PlannedService| {
-            !rest
-                .iter()
-                .any(|other| takes_port_of(planned, other) || planned.dependency_on(&other.name).is_some())
-        };
+        let is_free = |planned: &PlannedService| !rest.iter().any(|other| planned.comes_after(other));
         let Some(next) = rest.iter().position(is_free) else {
             let names = Vec::from_iter(rest.iter().map(|planned| planned.name.as_str())).join(", ");
             let message = format!("the services {names} wait for each other's published ports");
