@@ -100,6 +100,10 @@ fn replace_programs(service: &mut Value, image: &str) {
     {
         service["user"] = "app".into();
     }
+    // Without CAP_SYS_RESOURCE, a lab cannot exceed the machine's limits.
+    for limit in values_mut(service, "ulimits") {
+        *limit = 4096.into();
+    }
     for (index, device) in values_mut(service, "devices").into_iter().enumerate() {
         *device = json!({"source": "/dev/null", "target": format!("/dev/device{index}")});
     }
