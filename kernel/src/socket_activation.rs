@@ -54,6 +54,11 @@ impl SocketActivation {
             return asleep;
         }
         let listeners = self.listeners();
+        // The search reads the name of every process, and a host without the daemon would repeat it for ever.
+        if listeners.is_empty() {
+            known.absent = Some((Instant::now(), false));
+            return false;
+        }
         if let Some(found) = self.daemons().find_map(|process| descriptor(&process, &listeners)) {
             (known.descriptor, known.absent) = (Some(found), None);
             return false;
