@@ -325,11 +325,12 @@ pub(crate) async fn keep(m: Weak<Manager>) {
     let mut tick = tokio::time::interval(LOOK);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
+        let mut ticked = false;
         tokio::select! {
-            r = intents.changed() => if r.is_err() { return },
-            r = reports.changed() => if r.is_err() { return },
-            _ = tick.tick() => {}
-        }
+        r = intents.changed() => if r.is_err() { return },
+                   r = reports.changed() => if r.is_err() { return },
+                   _ = tick.tick() => ticked = true,
+               }
         intents.mark_unchanged();
         reports.mark_unchanged();
         let Some(m) = m.upgrade() else {
@@ -344,7 +345,9 @@ pub(crate) async fn keep(m: Weak<Manager>) {
         }
         drop(m);
         // Coalesce a burst of reports.
-        tokio::time::sleep(PAUSE).await;
+        if !ticked {
+            tokio::time::sleep(PAUSE).await;
+        }
     }
 }
 

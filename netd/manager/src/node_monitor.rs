@@ -33,11 +33,12 @@ pub(crate) async fn run(m: Weak<Manager>) {
     let mut tick = tokio::time::interval(OVERSEE);
     loop {
         let leads = *leader.borrow() == Leader::Me;
+        let mut ticked = false;
         tokio::select! {
             r = intents.changed(), if leads => if r.is_err() { return },
             r = reports.changed(), if leads => if r.is_err() { return },
             r = leader.changed() => if r.is_err() { return },
-            _ = tick.tick() => {}
+            _ = tick.tick() => ticked = true,
         }
         let Some(m) = m.upgrade() else {
             return;
@@ -94,7 +95,9 @@ pub(crate) async fn run(m: Weak<Manager>) {
         failed.note(crate::encryption::STEP, crate::encryption::advance(&m, &intent).await);
         move_exhausted(&m, &intent, &mut monitor, now).await;
         drop(m);
-        tokio::time::sleep(ROUNDS_APART).await;
+        if !ticked {
+            tokio::time::sleep(ROUNDS_APART).await;
+        }
     }
 }
 
