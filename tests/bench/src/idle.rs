@@ -113,6 +113,8 @@ async fn create_services(host: &Host) -> anyhow::Result<()> {
     };
     let mut spec = serde_json::to_value(spec)?;
     (spec["run"]["image"], spec["replicas"]) = ("app".into(), 0.into());
+    // netd-run would refuse an image on a node without Docker.
+    spec["runner"] = "none".into();
     for n in 0..SERVICES {
         socket
             .ask(Method::PUT, &format!("/v1/services/s{n}"), spec.to_string())
