@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use lab::{Host, eventually};
 use model::Proto;
 use tests::{by_ipvs, create_app_network, in_lab, inspect_service, tunnel};
@@ -96,10 +96,14 @@ fn listeners_are_followed(host: &Host) -> Result<()> {
     Ok(())
 }
 
-/// netd starts a thread to enter a namespace, and each takes a process id of the host.
 fn rests(host: &Host) -> Result<()> {
-    let count = "sleep 1; readlink /proc/self | { read last; echo $((last - $$)); }";
-    let rests = || Ok(host.script(count, &[])?.stdout.trim().parse::<usize>()? < SOCKETS.len());
+    let rests = || {
+        let trace = host
+            .run(&["sh", "-c", "timeout 1.5 strace -f -e trace=setns -p $(pidof -s netd)"])?
+            .all();
+        ensure!(trace.contains("attached"), "{trace}");
+        Ok(!trace.contains("setns"))
+    };
     eventually("netd to enter no namespace for a second", NOTICED * 4, rests).map(drop)
 }
 

@@ -47,7 +47,7 @@ pub(crate) fn read_namespace(
         let cookie = events.and_then(|events| events.arm().ok());
         Some((sockdiag::listening_ports(ADDRESS).ok()?, cookie))
     };
-    netns::run_in(&Netns::open(path).ok()?, read).ok()?
+    netns::visit(&Netns::open(path).ok()?, read).ok()?
 }
 
 impl Endpoints {
