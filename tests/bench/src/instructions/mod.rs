@@ -135,6 +135,7 @@ fn count(
     effort: Effort,
     profiled: &[String],
 ) -> anyhow::Result<Counts> {
+    fix_tcp_sizes(side)?;
     let at_rest = is_netd(contender).then(|| clock::at_rest(REST)).transpose()?;
     let mut loads = Vec::new();
     for (load, unit) in LOADS {
@@ -156,6 +157,15 @@ fn count(
         loads,
         at_rest,
     })
+}
+
+/// TCP sizes its window and its bursts by round-trip times, which here follow the scheduler. A stream's cost would
+/// vary by half.
+fn fix_tcp_sizes(side: &Side) -> anyhow::Result<()> {
+    let window = "echo 4096 524288 524288 >/proc/sys/net/ipv4/tcp_rmem";
+    let bursts = "ip -all netns exec sh -c 'echo 64 >/proc/sys/net/ipv4/tcp_min_tso_segs'";
+    side.lab.client()?.script(window, &[])?;
+    side.lab.host("n2")?.script(bursts, &[]).map(drop)
 }
 
 /// Returns the seconds and the operations of one round.
