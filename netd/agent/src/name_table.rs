@@ -88,7 +88,9 @@ pub fn served_namespaces(
     endpoints: &BTreeMap<EndpointId, Endpoint>,
     address: Ipv4Addr,
 ) -> BTreeMap<EndpointNs, dns::View> {
-    let mut sorted: Vec<&Endpoint> = endpoints.values().filter(|e| e.attached).collect();
+    // A runtime waits for a new attachment, so its sockets open while the reconciler makes its interface.
+    let is_coming = |e: &Endpoint| e.attachment.is_some() && !e.ended && e.problem.is_none();
+    let mut sorted: Vec<&Endpoint> = endpoints.values().filter(|e| e.attached || is_coming(e)).collect();
     // A task may choose the names of its interfaces, and its first endpoint has its settings.
     sorted.sort_by_key(|e| (e.slot.is_none() || e.primary.is_some(), e.interface.len(), &e.interface));
     let mut out = BTreeMap::new();
