@@ -300,8 +300,8 @@ fn an_encrypted_network_waits_for_a_worker_of_0_2() {
             Ok(true)
         })?;
         ensure!(n2.attach("early", "secure", None).is_err());
-        create_app_network(n1)?;
-        n2.attach("unaffected", "app", None)?;
+        n1.netctl("network create plain")?.ok()?;
+        n2.attach("unaffected", "plain", None)?;
 
         n2.stop_netd()?;
         n2.use_programs(None)?;
