@@ -32,7 +32,7 @@ services:
     container_name: the-db
     restart: unless-stopped
     healthcheck: {test: ping db}
-    volumes: ["data:/data"]
+    volumes: ["data:/data:z"]
     networks: {default: {ipv4_address: 10.77.0.2}}
   migrate:
     image: app

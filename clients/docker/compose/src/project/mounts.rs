@@ -28,6 +28,17 @@ pub(super) fn rewrite(document: &mut Value, order: &[String], notes: &mut Vec<St
 fn all_mounts(services: &Value, key: &str, notes: &mut Vec<String>) -> Result<Vec<Value>> {
     let service = &services[key];
     let mut mounts = items(&service["volumes"]).to_vec();
+    for mount in &mut mounts {
+        // `data:/data:z` gives a volume the options of a bind.
+        if mount["type"] != "bind"
+            && let Some(bind) = mount.as_object_mut().and_then(|mount| mount.remove("bind"))
+            && !is_empty(&bind["propagation"])
+        {
+            notes.push(format!(
+                "services.{key}.volumes.bind.propagation has no effect on a volume"
+            ));
+        }
+    }
     for line in items(&service["tmpfs"]) {
         let (mount, dropped) = tmpfs(text(line));
         notes.extend(

@@ -86,6 +86,7 @@ fn each_key_without_effect_gets_a_note() {
         "services.app.test.tmpfs: mode=700 has no effect",
         "services.app.test.tmpfs: uid=1 has no effect",
         "services.app.test.volumes_from shares only named volumes and binds",
+        "services.db.volumes.bind.selinux has no effect",
         "services.migrate.ports has no effect with network_mode: host",
     ];
     assert_eq!(convert(PROJECT).unwrap().notes, expected);
