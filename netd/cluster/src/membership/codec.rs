@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use bytes::{Buf, BufMut};
-use foca::{Header, Identity, Message, State};
+use foca::{Codec as _, Header, Identity, Message, State};
 use model::ids::NodeId;
 use serde::{Deserialize, Serialize};
 
@@ -100,7 +100,6 @@ fn get_member(buf: &mut impl Buf) -> Result<Member, CodecError> {
 ///
 /// foca's own limit cannot do that: it is the same for all peers, and also refuses longer messages from older nodes.
 pub(crate) fn shorten(message: &mut Vec<u8>, room: usize) {
-    use foca::Codec as _;
     if message.len() <= room {
         return;
     }
@@ -116,6 +115,27 @@ pub(crate) fn shorten(message: &mut Vec<u8>, room: usize) {
     }
     message.truncate(end);
     message[first - 2..first].copy_from_slice(&count.to_be_bytes());
+}
+
+/// A ping whose only update suspects its receiver. The answer then has a higher incarnation, which refutes that.
+pub(super) fn ping_with_suspicion(
+    src: Member,
+    dst: Member,
+    incarnation: u16,
+    number: u8,
+) -> Result<Vec<u8>, CodecError> {
+    let header = Header {
+        src,
+        // foca does not tell its own. The receiver ignores one that is too low.
+        src_incarnation: 0,
+        dst,
+        message: Message::Ping(number),
+    };
+    let mut out = Vec::new();
+    Codec.encode_header(&header, &mut out)?;
+    out.put_u16(1);
+    Codec.encode_member(&foca::Member::new(dst, incarnation, State::Suspect), &mut out)?;
+    Ok(out)
 }
 
 /// Writes all or nothing.

@@ -308,8 +308,37 @@ impl Membership {
             if self.is_refuted(&event) {
                 continue;
             }
+            let begins_probe = matches!(event, Timer::ProbeRandomMember(_));
             // An incomplete probe cycle (after a pause) heals itself; nothing else can fail here.
             let _ = self.foca.handle_timer(event, &mut self.pending);
+            if begins_probe {
+                self.ask_suspects();
+            }
+        }
+    }
+
+    /// Tells each member that this node suspects, and asks for an answer. Random gossip alone may fail to carry the
+    /// suspicion there, or the refutation back.
+    fn ask_suspects(&mut self) {
+        let mut suspects = BTreeMap::new();
+        for timer in self.pending.timers.values().filter(|timer| !self.is_refuted(timer)) {
+            if let Timer::ChangeSuspectToDown {
+                member_id, incarnation, ..
+            } = timer
+            {
+                suspects.insert(*member_id, *incarnation);
+            }
+        }
+        // Far from the numbers in use, so that the answer is not taken for that of a probe.
+        let number = self
+            .pending
+            .probe
+            .as_ref()
+            .map_or(0, |probe| probe.number.wrapping_add(128));
+        for (to, incarnation) in suspects {
+            if let Ok(bytes) = codec::ping_with_suspicion(self.me(), to, incarnation, number) {
+                self.pending.out.push_back(Output::Send { to, bytes });
+            }
         }
     }
 
