@@ -239,7 +239,7 @@ fn homes_outlast_restarts_new_addresses_and_new_keys() {
         ensure!(since == of_restarts, "a living node was declared dead: {since:#?}");
 
         // As after a reboot, n2 forgets its sessions and where the homes are.
-        n2.script("umount $1; rm $1", &[TUNNEL])?;
+        n2.script("umount --lazy $1; rm $1", &[TUNNEL])?;
         provide_wireguard(n2)?;
         eventually("n2 to reach n5 again", SWITCHED, || {
             Ok(n2.sh_in(Some(TUNNEL), "ping -c 1 -W 1 10.0.0.5")?.success())
