@@ -67,7 +67,7 @@ fn resources(service: &Value, resources: &mut Value) -> Result<()> {
             _ if amount.is_null() => continue,
             // No limit.
             (_, number) if number.starts_with('-') => Value::Null,
-            ("cpus", number) => format!("{:.3}", units::float(&number)?).into(),
+            ("cpus", number) => format!("{:.3}", units::float(&number).map_err(|e| e.within(key))?).into(),
             ("memory", number) => number.into(),
             _ => amount,
         };
