@@ -61,8 +61,9 @@ fn change_to_compose_5(scene: &Scene) -> Result<()> {
     let install = "ln -sf $1 $DOCKER_CONFIG/cli-plugins/docker-compose";
     scene.manager.script(install, &[&Tool::Compose.find()?])?;
     let printed: Value = scene
-        .manager
-        .docker(&format!("compose -f {TESTDATA}/project.yaml config --format json"))?
+        .shell(&format!(
+            "docker compose -f {TESTDATA}/project.yaml config --format json"
+        ))?
         .json()?;
     let stored: Value = std::fs::read_to_string(format!("{TESTDATA}/project.json"))?.parse()?;
     ensure!(printed == stored, "project.json is outdated: {printed:#}");
@@ -78,7 +79,6 @@ fn bad_files_change_nothing(scene: &Scene) -> Result<()> {
     ] {
         scene.write("bad.yaml", &format!("services: {{a: {service}}}"))?;
         let output = scene.deploy("-c compose.yaml -c bad.yaml")?;
-        println!("{}", output.all());
         is_refused_at_once(&output, words)?;
     }
     check_no_objects(scene.manager)
