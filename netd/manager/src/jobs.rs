@@ -63,11 +63,13 @@ impl Ends {
     }
 }
 
-pub(crate) async fn record_ends(m: &Manager, intent: &Intent) -> Result<(), ApiError> {
+/// Whether [`record_ends`] can find anything. Reads every service.
+pub(crate) fn any_can_end(intent: &Intent) -> bool {
     let mut specs = intent.services.values().map(|service| &service.spec);
-    if !specs.any(|spec| job::can_complete(spec) || job::can_fail(spec)) {
-        return Ok(());
-    }
+    specs.any(|spec| job::can_complete(spec) || job::can_fail(spec))
+}
+
+pub(crate) async fn record_ends(m: &Manager, intent: &Intent) -> Result<(), ApiError> {
     let (mut ends, mut count) = (Ends::default(), 0);
     m.dispatcher.each(|node, report| {
         for (id, status) in report.tasks.iter().filter(|(_, status)| status.state.is_end()) {

@@ -30,6 +30,7 @@ pub(crate) async fn run(m: Weak<Manager>) {
         return;
     };
     let (mut monitor, started) = (NodeMonitor::default(), Instant::now());
+    let (mut checked_revision, mut any_can_end) = (None, false);
     let mut tick = tokio::time::interval(OVERSEE);
     loop {
         let leads = *leader.borrow() == Leader::Me;
@@ -76,6 +77,9 @@ pub(crate) async fn run(m: Weak<Manager>) {
         };
         let now = now - started;
         let failed = &m.failed_steps;
+        if checked_revision != Some(intent.revision) {
+            (checked_revision, any_can_end) = (Some(intent.revision), jobs::any_can_end(&intent));
+        }
         // This comes first, or the completed slots of a dead node would be placed again.
         failed.note("record the end of tasks", jobs::record_ends(&m, &intent).await);
         failed.note(
