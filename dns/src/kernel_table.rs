@@ -54,6 +54,7 @@ impl KernelTable {
             }
         }
         let aliases = before.names.aliases.diff(&self.names.aliases);
+        let aliases = aliases.chain(before.names.short_only.diff(&self.names.short_only));
         for (vni, alias) in aliases.filter_map(|(key, ..)| split_alias_key(key)) {
             diff.name(self, vni, alias, Form::Alias);
         }

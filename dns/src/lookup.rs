@@ -128,7 +128,21 @@ fn alias<'t>(table: &'t NameTable, view: &View, labels: &[&[u8]]) -> Option<Cow<
     if services.next().is_some() {
         return None;
     }
-    readings.find_map(|(vni, labels)| alias_on_network(table, vni, labels))
+    readings.find_map(|(vni, alias)| match alias.len() == labels.len() {
+        true => alias_on_network(table, vni, alias),
+        false => qualified_alias(table, vni, alias),
+    })
+}
+
+/// The answer to `ALIAS.NETWORK`.
+fn qualified_alias<'t>(table: &'t NameTable, vni: Vni, alias: &[&[u8]]) -> Option<Cow<'t, Addresses>> {
+    let mut found = alias_on_network(table, vni, alias)?;
+    let Some(hidden) = table.short_only.get(&*NameBuffer::alias_key(vni, alias)) else {
+        return Some(found);
+    };
+    found.to_mut().v4.retain(|ip| !hidden.v4.contains(ip));
+    found.to_mut().v6.retain(|ip| !hidden.v6.contains(ip));
+    (*found != Addresses::default()).then_some(found)
 }
 
 /// Joins all that answer to a name on one network. A service's alias also has the forms `tasks.ALIAS` and `SLOT.ALIAS`.

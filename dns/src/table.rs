@@ -58,6 +58,8 @@ pub struct NameTable {
     pub(crate) services: Map<Label, ServiceNames>,
     /// Names of single endpoints, with dots. An address appears once for each endpoint that claims it.
     pub(crate) aliases: Map<AliasKey, Addresses>,
+    /// The part of `aliases` that lacks the form `ALIAS.NETWORK`.
+    pub(crate) short_only: Map<AliasKey, Addresses>,
     /// The services that have each alias.
     pub(crate) service_aliases: Map<AliasKey, BTreeSet<Label>>,
     /// The names that claim each address, sorted. PTR queries get the first.
@@ -229,6 +231,30 @@ impl NameTable {
             remove_one(claims, Some(&to));
             if claims.is_empty() {
                 self.reverse.remove(&ip);
+            }
+        }
+    }
+
+    /// Takes `ALIAS.NETWORK` from an endpoint that nobody vouches for, if that could be a public name. `false` undoes it.
+    pub fn set_untrusted(&mut self, row: &EndpointRow, is_untrusted: bool) {
+        let may_be_public = |name: &[u8]| name.iter().all(u8::is_ascii_alphabetic) || name.starts_with(b"xn--");
+        if !self
+            .by_vni
+            .get(&row.vni)
+            .is_some_and(|network| may_be_public(&network.name))
+        {
+            return;
+        }
+        for key in aliases(row).map(|alias| alias_key(row.vni, alias)) {
+            let addresses = self.short_only.or_default(key.clone());
+            if is_untrusted {
+                addresses.add(row.v4, row.v6);
+            } else {
+                remove_one(&mut addresses.v4, row.v4.as_ref());
+                remove_one(&mut addresses.v6, row.v6.as_ref());
+            }
+            if *addresses == Addresses::default() {
+                self.short_only.remove(&key);
             }
         }
     }

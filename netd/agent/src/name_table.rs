@@ -6,7 +6,7 @@ use cluster::{
     rows::Facts,
     view::{self, EndpointIndex, endpoints, endpoints_at, is_reached},
 };
-use model::{EndpointId, EndpointRow, Intent, Row, RowBody};
+use model::{EndpointId, EndpointRow, Intent, NodeId, Row, RowBody};
 
 use crate::{
     dns_server::{ADDRESS, EndpointNs},
@@ -40,7 +40,7 @@ impl NameTableUpdater {
         let old = &self.intent;
         let new = &intent;
         let same_nodes = old.nodes.keys().eq(new.nodes.keys()) && self.facts.rows.keys().eq(facts.rows.keys());
-        if !same_nodes || old.networks != new.networks || !self.facts.has_same_peers(&facts) {
+        if !same_nodes || !same_access(old, new) || old.networks != new.networks || !self.facts.has_same_peers(&facts) {
             *self = NameTableUpdater::new(intent, facts);
             return;
         }
@@ -56,14 +56,35 @@ impl NameTableUpdater {
             }
             if let Some(row) = before.and_then(with_aliases) {
                 Arc::make_mut(&mut self.table).remove_aliases(row);
+                if is_untrusted(&intent, node, row) {
+                    Arc::make_mut(&mut self.table).set_untrusted(row, false);
+                }
             }
             if let Some(row) = now.and_then(with_aliases) {
                 Arc::make_mut(&mut self.table).add_aliases(row);
+                if is_untrusted(&intent, node, row) {
+                    Arc::make_mut(&mut self.table).set_untrusted(row, true);
+                }
             }
         });
         self.intent = intent;
         self.facts = facts;
     }
+}
+
+fn same_access(old: &Intent, new: &Intent) -> bool {
+    let is_unchanged =
+        old.nodes == new.nodes && old.fields.nodes == new.fields.nodes && old.fields.cluster == new.fields.cluster;
+    is_unchanged
+        || new
+            .nodes
+            .keys()
+            .all(|node| old.is_confined(*node) == new.is_confined(*node))
+}
+
+/// Whether a confined worker has chosen the row's names. Those of a task come from the log.
+fn is_untrusted(intent: &Intent, node: NodeId, row: &EndpointRow) -> bool {
+    row.slot.is_none() && intent.is_confined(node)
 }
 
 fn with_aliases(row: &Row) -> Option<&EndpointRow> {
@@ -75,12 +96,12 @@ fn with_aliases(row: &Row) -> Option<&EndpointRow> {
 
 /// Builds the whole table. Omits endpoints of dead and unreached nodes, to avoid stale answers.
 pub fn build(intent: &Intent, facts: &Facts) -> dns::NameTable {
-    dns::NameTable::new(
-        intent,
-        endpoints(intent, facts)
-            .filter(|e| is_reached(facts, e.node))
-            .map(|e| e.row),
-    )
+    let reached = || endpoints(intent, facts).filter(|e| is_reached(facts, e.node));
+    let mut table = dns::NameTable::new(intent, reached().map(|e| e.row));
+    for e in reached().filter(|e| is_untrusted(intent, e.node, e.row)) {
+        table.set_untrusted(e.row, true);
+    }
+    table
 }
 
 /// The namespaces to serve, each with the networks of its endpoints, starting with the first interface's.

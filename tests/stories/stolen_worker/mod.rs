@@ -160,7 +160,7 @@ fn it_captures_no_name() {
             })
             .map(drop)
         };
-        let names = || foreign.into_iter().chain(["tasks.web"]);
+        let names = || foreign.into_iter().chain(["tasks.web", "guest.app"]);
         names().try_for_each(|name| is_captured(name, true))?;
 
         // Its rows stay as they are, so only their readers can disregard them.
@@ -170,7 +170,7 @@ fn it_captures_no_name() {
         ensure!(inspect_service(n2, "web")?.ready == 1);
         ensure!(resolve(n2, "asker", "web")? == [vip_of(n1, "web")?.v4.to_string()].into());
         ensure!(resolve(n2, "asker", "own-host")? == resolve(n2, "asker", "tasks.own")?);
-        for name in ["guest", "guest.app", "later"] {
+        for name in ["guest", "later"] {
             is_captured(name, true)?;
         }
         n1.netctl("service update web --alias later --detach")?.ok()?;
