@@ -81,7 +81,9 @@ pub(crate) async fn run(m: Weak<Manager>) {
             (checked_revision, any_can_end) = (Some(intent.revision), jobs::any_can_end(&intent));
         }
         // This comes first, or the completed slots of a dead node would be placed again.
-        failed.note("record the end of tasks", jobs::record_ends(&m, &intent).await);
+        if any_can_end {
+            failed.note("record the end of tasks", jobs::record_ends(&m, &intent).await);
+        }
         failed.note(
             "mark a node as up or down",
             mark_nodes(&m, &intent, monitor.handle_health(now, &intent, view)).await,
