@@ -48,6 +48,7 @@ fn no_request_is_lost_when_each_phase_loses_its_leader() {
                 switch(lab, false, &mut left)?;
             }
         }
+        print_overflows(lab)?;
         datagrams.unharmed("the switches")?;
         connections.unharmed("the switches")?;
         ensure!(left.is_empty(), "no leader died in {left:?}");
@@ -105,6 +106,16 @@ fn serve(lab: &Lab) -> Result<String> {
         })?;
     }
     Ok(n1.at(80))
+}
+
+/// A starved wireguard-go or server loses packets in these queues, through no fault of the switch.
+fn print_overflows(lab: &Lab) -> Result<()> {
+    let (n1, n2) = (lab.host("n1")?, lab.host("n2")?);
+    for (host, netns) in [(n1, None), (n2, None), (n2, Some("web"))] {
+        let counters = host.sh_in(netns, "grep -h -e Udp: -e nw0: /proc/net/snmp /proc/net/dev")?;
+        println!("{} {}:\n{}", host.name(), netns.unwrap_or("host"), counters.stdout);
+    }
+    Ok(())
 }
 
 fn phase(host: &Host) -> Result<EncryptionPhase> {
