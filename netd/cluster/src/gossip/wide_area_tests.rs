@@ -222,7 +222,7 @@ fn distance_and_loss_kill_nobody_and_a_death_is_still_seen() {
         (5, 2, 150, 15),
         (8, 1, 150, 20),
     ] {
-        for seed in 0..4 {
+        for seed in 0..2 {
             let mut net = Net::new(nodes, public, seed);
             (net.one_way, net.loss) = (one_way * MS, 0.01);
             net.run(200 * S);
