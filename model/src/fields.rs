@@ -55,9 +55,6 @@ field_set! {
         /// Whether the setting `privileged-tasks` is `deny`.
         #[since(0, 3)]
         pub deny_privileged_tasks: bool,
-        /// Release 0.3 or later has set `worker-access=read`. See [`crate::Intent::is_confined`].
-        #[since(0, 3)]
-        pub confines_workers: bool,
     }
 }
 

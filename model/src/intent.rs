@@ -199,12 +199,21 @@ impl Intent {
             .filter(move |(_, p)| p.spec.meets(&port))
     }
 
+    /// The cluster's annotation that says: release 0.3 or later has set `worker-access=read`. A stored field would keep
+    /// nodes of 0.2 out, which that setting never did.
+    pub const CONFINES_WORKERS: &str = "netd.confines-workers";
+
+    pub fn confines_workers(&self) -> bool {
+        self.record(&ObjectKey::Cluster)
+            .annotations
+            .contains_key(Self::CONFINES_WORKERS)
+    }
+
     /// Whether a node is a worker with the access `read`. Other nodes then believe it only about its own tasks.
     pub fn is_confined(&self, node: NodeId) -> bool {
         let own = self.fields.nodes.get(&node).and_then(|fields| fields.access);
-        own.map_or(self.fields.cluster.confines_workers, |access| {
-            access == CallerRole::Read
-        }) && self.nodes.get(&node).is_some_and(|node| node.role == Role::Worker)
+        self.nodes.get(&node).is_some_and(|node| node.role == Role::Worker)
+            && own.map_or_else(|| self.confines_workers(), |access| access == CallerRole::Read)
     }
 
     pub fn slots(&self, service: &Name, node: NodeId) -> Option<&SlotSet> {

@@ -277,6 +277,36 @@ fn addresses_ports_and_encryption_wait_for_the_last_old_node() {
 
 #[test]
 #[ignore = "needs old programs: cargo xtask test --old-release REV"]
+fn a_worker_of_0_2_joins_a_cluster_that_confines_workers() {
+    in_lab("old-confined", 2, |lab| {
+        let (n1, n2) = (lab.host("n1")?, lab.host("n2")?);
+        n2.use_programs(Some(&old_programs()?))?;
+        for (node, old) in [(n1, false), (n2, true)] {
+            start_netd(node, old)?;
+            node.start_runner()?;
+        }
+        n1.init_cluster_with("--set worker-access=read")?;
+        n2.join(n1, &n1.join_token()?)?.ok()?;
+        n1.sees_ready(2, SETTLED)?;
+        create_app_network(n1)?;
+        create_and_publish(lab, n1)?;
+        let report = n1.netctl("doctor")?.stdout;
+        ensure!(report.contains("names and reports of workers"), "{report}");
+
+        n2.stop_netd()?;
+        n2.use_programs(None)?;
+        start_netd(n2, false)?;
+        let netns = n2.make_netns("t1")?;
+        let refused = n2.netctl(&format!(
+            "endpoint add t1 --netns {netns} --network app --service {SERVICE}"
+        ))?;
+        ensure!(refused.stderr.contains("--access operate"), "{refused:?}");
+        Ok(())
+    });
+}
+
+#[test]
+#[ignore = "needs old programs: cargo xtask test --old-release REV"]
 fn an_encrypted_network_waits_for_a_worker_of_0_2() {
     in_lab("old-encrypted", 2, |lab| {
         form(lab, &["n2"], 2)?;

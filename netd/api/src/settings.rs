@@ -7,12 +7,13 @@ use cluster::{
 };
 use ipnet::Ipv4Net;
 use model::{
-    Code, Release,
+    ApiError, Code, Intent, Release,
     api::{CallerRole, ChangeAnswer, ClusterUpdate, ClusterView, SettingView, worker_access as cap_setting},
     fields::{ObjectPatch, Patch},
     intent::{ObjectKey, Role},
     settings::{Change, Key, take_further_pools},
 };
+use netd_lifecycle::ClusterMember;
 use netd_manager::Changed;
 
 use crate::{
@@ -41,8 +42,9 @@ pub(crate) async fn inspect(State(d): State<ApiState>) -> Result<Tagged<ClusterV
         .roots
         .iter()
         .find(|pem| netd_identity::fingerprint(pem) == intent.trust.issuer);
-    let annotations = intent.record(&ObjectKey::Cluster).annotations.clone();
+    let mut annotations = intent.record(&ObjectKey::Cluster).annotations.clone();
     let tag = etag::annotated(etag::of_settings(&intent.settings), &annotations);
+    annotations.remove(Intent::CONFINES_WORKERS);
     Ok(Tagged(
         etag::with_fields(tag, &intent.fields, &ObjectKey::Cluster),
         ClusterView {
@@ -78,34 +80,24 @@ pub(crate) async fn update(
         ));
     }
     let access = worker_access::take_update(&mut req, &condition)?;
-    let further_pools = take_further_pools(&mut req.set).map_err(model::ApiError::from)?;
+    let further_pools = take_further_pools(&mut req.set).map_err(ApiError::from)?;
     let before = c.intent().fields.cluster.clone();
     let mut fields = (*before).clone();
     if let Some(pools) = further_pools {
         fields.further_addr_pools = pools;
     }
-    // Release 0.2 has the value too, so an older node is no reason to refuse it.
-    let mut unconfined = None;
-    if let Some(role) = access {
-        if role == CallerRole::Read && !before.confines_workers {
-            unconfined = c
-                .manager()?
-                .require_fields(Release(0, 3), "checking the names and reports of workers")
-                .err();
-        }
-        fields.confines_workers = role == CallerRole::Read && unconfined.is_none();
-    }
     let encryption = EncryptionChange::take(&mut req.set)?;
     encryption.apply(&mut fields);
     let privileges = privileged_tasks::take(&mut req.set, &mut fields)?;
     let changes = req.set.iter().map(|(k, v)| Change::parse(k, v));
-    let changes: Vec<Change> = changes.collect::<Result<_, _>>().map_err(model::ApiError::from)?;
+    let changes: Vec<Change> = changes.collect::<Result<_, _>>().map_err(ApiError::from)?;
     let mut set: Vec<String> = changes
         .iter()
         .map(|change| with_pools(change.key, change.show(), &fields.further_addr_pools))
         .collect();
     set.extend(encryption.show().chain(privileges));
     set.extend((!req.annotations.is_empty()).then(|| "annotations".to_owned()));
+    let unconfined = mark_confinement(&c, access, &mut req)?;
     let command = Command::UpdateSettings(changes)
         .with_fields(ObjectPatch::Cluster(Patch::between(&*before, &fields)))
         .annotated(req.annotations);
@@ -143,6 +135,36 @@ pub(crate) async fn update(
         }
     }
     Ok(Answer(ChangeAnswer { revision, message }))
+}
+
+/// Makes the update set or remove the mark of confinement. Returns the reason if an older node prevents the mark.
+fn mark_confinement(
+    c: &ClusterMember,
+    access: Option<CallerRole>,
+    req: &mut ClusterUpdate,
+) -> Result<Option<ApiError>, Fail> {
+    let key = Intent::CONFINES_WORKERS;
+    if req.annotations.contains_key(key) {
+        let message = format!("the annotation {key} belongs to netd");
+        return Err(Fail::new(
+            Code::Invalid,
+            message,
+            "netctl cluster update worker-access=read",
+        ));
+    }
+    let manager = c.manager()?;
+    let is_marked = manager.store.with(|state| state.intent().confines_workers());
+    let confines = access.map_or(is_marked, |role| role == CallerRole::Read);
+    if confines == is_marked {
+        return Ok(None);
+    }
+    // Release 0.2 has the value too, so an older node is no reason to refuse it.
+    if confines && let Err(older) = manager.require_fields(Release(0, 3), "checking the names and reports of workers") {
+        return Ok(Some(older));
+    }
+    req.annotations
+        .insert(key.to_owned(), confines.then(|| "true".to_owned()));
+    Ok(None)
 }
 
 /// Appends the further pools to the text of `default-addr-pool`.

@@ -85,7 +85,7 @@ pub(crate) async fn confirm(c: &ClusterMember) -> Result<(), ApiError> {
 pub(crate) async fn read(c: &ClusterMember) -> Option<CallerRole> {
     match c.manager_now() {
         Some(manager) => Some(manager.worker_access()),
-        None if c.intent().fields.cluster.confines_workers => Some(CallerRole::Read),
+        None if c.intent().confines_workers() => Some(CallerRole::Read),
         None => timeout(READ_TIMEOUT, from_manager(c, PATH)).await.ok()?.ok(),
     }
 }

@@ -7,7 +7,7 @@ use cluster::{
     state::{Command, privileged_tasks},
 };
 use model::{
-    ApiError, ClusterSettings,
+    ApiError, ClusterSettings, Intent,
     api::{CallerRole, ClusterInit, ClusterInitAnswer, worker_access},
     encryption::EncryptionPhase,
     fields::{ClusterFields, ObjectPatch, Patch},
@@ -55,7 +55,6 @@ impl Daemon {
         cluster::state::check_pools(&further_pools)?;
         let mut fields = ClusterFields::default();
         fields.further_addr_pools = further_pools;
-        fields.confines_workers = access == CallerRole::Read;
         EncryptionChange::take(&mut req.settings)?.apply(&mut fields);
         privileged_tasks::take(&mut req.settings, &mut fields)?;
         if fields.encryption {
@@ -80,6 +79,12 @@ impl Daemon {
                 let patch = ObjectPatch::Cluster(Patch::between(&ClusterFields::default(), &fields));
                 c.manager()?
                     .propose(Command::SetFields { patch, command: None })
+                    .await?;
+            }
+            if access == CallerRole::Read {
+                let mark = [(Intent::CONFINES_WORKERS.to_owned(), Some("true".to_owned()))];
+                c.manager()?
+                    .propose(Command::UpdateSettings(Vec::new()).annotated(mark.into()))
                     .await?;
             }
             self.save_credentials(&credentials)?;

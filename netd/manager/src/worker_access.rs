@@ -17,11 +17,10 @@ pub(crate) fn stored(role: CallerRole) -> (String, Secret) {
 impl Manager {
     /// The highest role of a request that comes through a worker.
     pub fn worker_access(&self) -> CallerRole {
-        self.store
-            .with(|state| match state.intent().fields.cluster.confines_workers {
-                true => CallerRole::Read,
-                false => from_stored(state.secret(KEY)),
-            })
+        self.store.with(|state| match state.intent().confines_workers() {
+            true => CallerRole::Read,
+            false => from_stored(state.secret(KEY)),
+        })
     }
 
     /// The same for one worker, which may have a value of its own.

@@ -28,7 +28,7 @@ impl Lab {
             .map(drop)
     }
 
-    /// Like [`Lab::form_cluster`], with only these flags of `cluster init`. Without any, older releases can join.
+    /// Like [`Lab::form_cluster`], with only these flags of `cluster init`.
     pub fn form_cluster_with(&self, flags: &str) -> anyhow::Result<()> {
         let (first, others) = self.nodes().split_first().context("a cluster needs a node")?;
         for node in self.nodes() {

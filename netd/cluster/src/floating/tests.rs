@@ -246,7 +246,15 @@ fn an_older_node_is_named() {
 fn a_confined_workers_row_needs_answers_on_the_link() {
     for (is_confined, holders) in [(false, "-"), (true, "- 1")] {
         let mut link = Link::new();
-        link.intent.fields.cluster.confines_workers = is_confined;
+        if is_confined {
+            let mut record = model::intent::ObjectRecord::default();
+            record
+                .annotations
+                .insert(model::Intent::CONFINES_WORKERS.into(), "true".into());
+            link.intent
+                .records
+                .insert(model::intent::ObjectKey::Cluster.to_string(), record);
+        }
         assert_eq!(link.run(), "- 0");
         link.hosts[0].holds = false;
         link.hosts[0].lies = true;

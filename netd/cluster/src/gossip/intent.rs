@@ -55,7 +55,7 @@ impl GossipNode {
     /// The owners whose rows the new intent may accept or reject differently ([`grant`]).
     fn owners_to_recheck(&self, now: &Intent) -> Vec<NodeId> {
         let before = &self.intent;
-        let same_access = before.fields.cluster.confines_workers == now.fields.cluster.confines_workers
+        let same_access = before.confines_workers() == now.confines_workers()
             && before
                 .fields
                 .nodes

@@ -155,7 +155,13 @@ mod tests {
         };
         let all = || report(&[1, 2, 3]);
         let mut intent = example_intent();
-        intent.fields.cluster.confines_workers = true;
+        let mut record = model::intent::ObjectRecord::default();
+        record
+            .annotations
+            .insert(model::Intent::CONFINES_WORKERS.into(), "true".into());
+        intent
+            .records
+            .insert(model::intent::ObjectKey::Cluster.to_string(), record);
         let mut filter = ReportFilter::new(HeldSlots::default(), &intent);
         assert_eq!(filter.admit(NodeId(1), all()), all());
         assert_eq!(filter.admit(worker, all()), report(&[3]));

@@ -66,7 +66,13 @@ fn a_confined_worker_names_its_own_tasks_and_plain_containers() {
             },
         };
         assert_eq!(NameCheck::default().refused(&intent, WORKER, &row), []);
-        intent.fields.cluster.confines_workers = true;
+        let mut record = model::intent::ObjectRecord::default();
+        record
+            .annotations
+            .insert(model::Intent::CONFINES_WORKERS.into(), "true".into());
+        intent
+            .records
+            .insert(model::intent::ObjectKey::Cluster.to_string(), record);
         assert_eq!(NameCheck::default().refused(&intent, NodeId(1), &row), [], "a manager");
         let found = NameCheck::default().refused(&intent, WORKER, &row);
         assert_eq!(Vec::from_iter(found.into_iter().map(|(name, _)| name)), names(refused));
