@@ -52,7 +52,7 @@ pub(super) fn check(intent: &Intent, name: &Name, spec: &ServiceSpec) -> Result<
 pub fn check_host_access(intent: &Intent, name: &Name, spec: &ServiceSpec) -> Result<(), ApiError> {
     check(intent, name, spec)?;
     let mut plain = spec.clone();
-    plain.fields.host_access = Box::default();
+    *plain.fields.host_access = Default::default();
     let mut nodes = nodes_within_constraints(intent, name, &plain);
     if nodes.is_empty() {
         // The service may wait for a label.
