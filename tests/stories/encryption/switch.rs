@@ -30,8 +30,10 @@ fn no_request_is_lost_when_each_phase_loses_its_leader() {
         form(lab, 3)?;
         let to = serve(lab)?;
         let client = lab.client()?;
-        let datagrams = if std::env::var_os("NETD_LANE").is_some() {
-            Datagrams::start_with_timeout(client, "datagrams", &to, 100, 60, LOST_IN_GUEST)?
+        let datagrams = if let Ok(lane) = std::env::var("NETD_LANE") {
+            // The emulated lanes send a tenth of the given rate.
+            let rate = if lane.starts_with("kernel") { 2000 } else { 200 };
+            Datagrams::start_with_timeout(client, "datagrams", &to, rate, 60, LOST_IN_GUEST)?
         } else {
             Datagrams::start(client, "datagrams", &to, 200, 60)?
         };
