@@ -15,6 +15,7 @@ use super::refused;
 fn a_completed_task_never_runs_again() {
     in_cluster("jobs", 2, |lab| {
         let (n1, n2) = (lab.host("n1")?, lab.host("n2")?);
+        lab.trust_workers()?;
         complete(lab, n2).context("completion")?;
         fail(lab, n1).context("failures")?;
         reboot_before_the_managers_know(lab, n1, n2).context("reboot")?;

@@ -239,6 +239,8 @@ fn it_speaks_for_no_other_node() {
         Thief::on(n2)?.gossip(n1, &[forged])?;
         shows_version(n1, HONEST, Some("0.3.91"))?;
 
+        // The first access of a single node needs every node's release, which the next row hides.
+        set_access(n1, "read")?;
         // Its own row, with the MAC by which the data paths know n2.
         thief.gossip(n1, &[(STOLEN, node_row(n3, HONEST, "0.3.93"))])?;
         shows_version(n1, STOLEN, None)?;

@@ -252,7 +252,9 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
                 );
             }
             if !body.settings.contains_key(model::api::worker_access::KEY) {
-                sentence.push_str(
+                // Scripts take the join command from the last line.
+                sentence.insert_str(
+                    sentence.find('\n').unwrap_or(sentence.len()),
                     "\nroot on any worker can run commands on all nodes; to prevent that: netctl cluster update worker-access=read",
                 );
             }

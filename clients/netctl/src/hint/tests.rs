@@ -32,6 +32,7 @@ const VALUES: &[&str] = &[
     "--subnet",
     "--lb=maglev",
     "add",
+    "operate",
 ];
 
 fn files(folder: &Path, out: &mut Vec<PathBuf>) {

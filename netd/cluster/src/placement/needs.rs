@@ -59,7 +59,7 @@ impl Need {
             Need::Device(HostDevice::Cdi(_)) => {
                 "put its file into /etc/cdi on a node whose docker info lists CDI spec directories"
             }
-            Need::Device(_) => "plug it in or load its driver; netctl node inspect NODE lists a node's devices",
+            Need::Device(_) => "plug it in or load its driver; to list a node's devices: netctl node inspect NODE",
             Need::Gpus(_) | Need::Gpu(_) => {
                 "load NVIDIA's driver on a node, or list its GPUs in daemon.json: \"node-generic-resources\": [\"gpu=2\"]"
             }
