@@ -68,8 +68,12 @@ async fn main() -> ExitCode {
 
 fn read_input() -> Result<Value, ApiError> {
     let mut bytes = Vec::new();
-    let read = io::stdin().take(MAX_INPUT).read_to_end(&mut bytes);
+    let read = io::stdin().take(MAX_INPUT + 1).read_to_end(&mut bytes);
     read.map_err(|e| ApiError::new(Code::Invalid, format!("cannot read standard input: {e}"), ""))?;
+    if bytes.len() as u64 > MAX_INPUT {
+        let message = format!("the configuration has more than {} MiB", MAX_INPUT >> 20);
+        return Err(ApiError::new(Code::Invalid, message, "fewer port mappings"));
+    }
     parse_json(if bytes.trim_ascii().is_empty() { b"{}" } else { &bytes })
 }
 
