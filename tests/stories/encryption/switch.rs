@@ -21,7 +21,8 @@ use super::scene::Scene;
 /// A phase may end before its leader is killed. Another round then catches it.
 const ROUNDS: usize = 8;
 /// A guest runs all nodes and their WireGuard on one slow CPU, where an answer can wait for seconds.
-const LOST_IN_GUEST: Duration = Duration::from_secs(20);
+/// The client keeps at most 2,000 tries open.
+const LOST_IN_GUEST: Duration = Duration::from_secs(9);
 
 #[test]
 #[ignore = "lane packets"]
