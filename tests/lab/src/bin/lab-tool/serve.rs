@@ -19,6 +19,8 @@ const MOST_THREADS: usize = 1024;
 
 /// Connections that wait to be accepted; the kernel allows no more (`net.core.somaxconn`).
 const QUEUE: i32 = 4096;
+/// Bytes for datagrams that wait. The default holds 256 small ones: about a second of a story's load.
+const RECEIVE_BUFFER: usize = 8 << 20;
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
@@ -110,7 +112,11 @@ fn sockets(port: u16) -> std::io::Result<(TcpListener, UdpSocket)> {
     listen(&tcp, Backlog::new(QUEUE)?)?;
     // Accepted sockets inherit it.
     setsockopt(&tcp, sockopt::TcpNoDelay, &true)?;
-    Ok((tcp, UdpSocket::bind(at)?))
+    let udp = UdpSocket::bind(at)?;
+    // Only root may exceed `net.core.rmem_max`.
+    setsockopt(&udp, sockopt::RcvBufForce, &RECEIVE_BUFFER)
+        .or_else(|_| setsockopt(&udp, sockopt::RcvBuf, &RECEIVE_BUFFER))?;
+    Ok((tcp, udp))
 }
 
 /// Starts a thread that accepts and serves. Reusing threads keeps the server from being a benchmark's bottleneck.
