@@ -293,6 +293,10 @@ fn a_vacancy_is_reported_and_nothing_is_left_behind() {
         held_by(n3, [n1, n3])?;
         refused(n3, "address handover", "no other node took it")?;
         shows(n1, "netctl doctor", "no other node could take over")?;
+        n3.sh("netd-run stop-tasks")?.ok()?;
+        eventually("the task's end to name the address", SOON, || {
+            shows(n1, "netctl service ps web -o json", &format!("no other node took {V4}")).map(|()| true)
+        })?;
 
         n3.kill_netd()?;
         n1.netctl(&format!("address rm -d {V4}"))?.ok()?;

@@ -18,6 +18,7 @@ pub(crate) async fn send_reports(agent: &Agent) {
     let mut addresses = agent.address_changes();
     let mut dns_problems = agent.names.server().problems();
     let mut encryption_wait = agent.tasks.encryption_wait.subscribe();
+    let mut sweep_problem = agent.endpoints.sweep_problem.subscribe();
     let runners = agent.tasks.runners();
     let mut runner_changes = runners.changes();
     loop {
@@ -34,6 +35,7 @@ pub(crate) async fn send_reports(agent: &Agent) {
         problems.extend(agent.tasks.disk_problem());
         problems.extend(pass.endpoints.iter().map(|(id, why)| format!("endpoint {id}: {why}")));
         problems.extend(agent.endpoints().address_problems(&placed, agent.me));
+        problems.extend(sweep_problem.borrow_and_update().clone());
         problems.extend(agent.confinement_problems());
         dns_problems.mark_unchanged();
         problems.extend(agent.names.problems());
@@ -57,6 +59,7 @@ pub(crate) async fn send_reports(agent: &Agent) {
             r = holding.changed() => r,
             r = encryption_wait.changed() => r,
             r = dns_problems.changed() => r,
+            r = sweep_problem.changed() => r,
             r = addresses.changed() => r,
             r = reconciled.changed() => r,
             r = tasks.changed() => r,

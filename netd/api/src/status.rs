@@ -109,6 +109,8 @@ pub(crate) fn local_problems(d: &Daemon, c: &ClusterMember) -> Vec<String> {
     problems.extend(c.credentials().renewal_problem());
     problems.extend(c.names().problems());
     problems.extend(c.confinement_problems());
+    problems.extend(c.sweep_problem());
+    problems.extend(c.manager_now().and_then(|m| m.held_slots_problem()));
     problems.extend(c.endpoints().address_problems(&c.intent(), c.me));
     problems.extend(
         c.role_problem()

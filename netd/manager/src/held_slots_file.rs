@@ -22,20 +22,39 @@ pub(crate) fn load(state_dir: &Path) -> HeldSlots {
     serde_json::from_slice(&json).unwrap_or_default()
 }
 
-pub(crate) async fn keep(state_dir: PathBuf, dispatcher: Dispatcher, mut intents: watch::Receiver<Arc<Intent>>) {
+/// Repeats a failed write, and keeps its cause in `problem` meanwhile.
+pub(crate) async fn keep(
+    state_dir: PathBuf,
+    dispatcher: Dispatcher,
+    mut intents: watch::Receiver<Arc<Intent>>,
+    problem: watch::Sender<Option<String>>,
+) {
     let mut saved = HeldSlots::default();
     while intents.changed().await.is_ok() {
         tokio::time::sleep(SAVE_DELAY).await;
         let intent = intents.borrow().clone();
         let slots = dispatcher.held_slots();
         if slots == saved || !intent.nodes.keys().any(|node| intent.is_confined(*node)) {
+            problem.send_replace(None);
             continue;
         }
         let path = state_dir.join(FILE);
         let write = move || netd_config::write_atomic(&path, &serde_json::to_vec(&slots)?, 0o600).map(|()| slots);
         match tokio::task::spawn_blocking(write).await {
-            Ok(Ok(slots)) => saved = slots,
-            Ok(Err(e)) => tracing::warn!("cannot write {FILE}; the next change tries again: {e}"),
+            Ok(Ok(slots)) => {
+                saved = slots;
+                problem.send_replace(None);
+            }
+            Ok(Err(e)) => {
+                let message = format!(
+                    "cannot write {FILE}, so a restart would lose the history of moved tasks: {e}; try: df {}",
+                    state_dir.display()
+                );
+                if problem.send_replace(Some(message.clone())).is_none() {
+                    tracing::warn!("{message}");
+                }
+                intents.mark_changed();
+            }
             Err(_) => return,
         }
     }

@@ -103,6 +103,7 @@ pub struct Manager {
     board: Mutex<ClusterTasks>,
     stuck: rollouts::StuckServices,
     failed_steps: failed_steps::FailedSteps,
+    held_slots_problem: watch::Sender<Option<String>>,
     addresses: watch::Receiver<NodeAddresses>,
     leader: watch::Sender<Leader>,
     secrets: LastRead,
@@ -171,6 +172,7 @@ impl Manager {
             wall_clock: Mutex::default(),
             stuck: rollouts::StuckServices::default(),
             failed_steps: failed_steps::FailedSteps::default(),
+            held_slots_problem: watch::Sender::new(None),
             addresses,
             leader: watch::Sender::new(Leader::Nobody),
             secrets: LastRead::default(),
@@ -191,6 +193,7 @@ impl Manager {
             node.state_dir.clone(),
             dispatcher.clone(),
             known.watch(),
+            m.held_slots_problem.clone(),
         ));
         running.spawn(async move { dispatcher.serve(listener, tls).await });
         running.spawn(leadership::follow(weak.clone(), reach));
@@ -214,6 +217,11 @@ impl Manager {
         self.peers.stop();
         self.store.shutdown().await;
         self.leader.send_replace(Leader::Nobody);
+    }
+
+    /// Why the last write of [`held_slots_file::FILE`] has failed.
+    pub fn held_slots_problem(&self) -> Option<String> {
+        self.held_slots_problem.borrow().clone()
     }
 
     /// Id in Raft.

@@ -183,7 +183,14 @@ fn survives_kills(n1: &Host) -> anyhow::Result<()> {
     // The namespace stays, as after `podman network disconnect`.
     n1.kill_netd()?;
     cut.call("DEL")?;
+    // A folder among the notes makes the sweep fail.
+    let obstacle = n1.socket().with_file_name(model::api::DETACH_FOLDER).join("obstacle");
+    fs::create_dir(&obstacle)?;
     n1.start_netd()?;
+    eventually("status to name the failed sweep", LIMIT, || {
+        Ok(status(n1)?.problems.iter().any(|problem| problem.contains("obstacle")))
+    })?;
+    fs::remove_dir(obstacle)?;
     has_endpoints(n1, 1)
 }
 

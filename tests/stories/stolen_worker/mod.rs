@@ -194,10 +194,18 @@ fn it_invents_no_history() {
     with_two_services("stolen-history", |_, [n1, _, n3]| {
         let has_end = |service: &str| anyhow::Ok(tasks_of(n1, service)?.iter().any(|task| task.message == "invented"));
         // A slot that it has held counts, also for a manager that has restarted since.
-        n1.netctl("service scale own=0")?.ok()?;
         let file = n1.folder().join("state/held-slots.json");
+        let write_fails = || anyhow::Ok(n1.netctl("status")?.all().contains("cannot write held-slots.json"));
+        eventually("a folder in the note's place", SOON, || {
+            let _ = std::fs::remove_file(&file);
+            Ok(std::fs::create_dir(&file).is_ok())
+        })?;
+        n1.netctl("service scale own=2 --detach")?.ok()?;
+        n1.netctl("service scale own=0")?.ok()?;
+        eventually("status to name the failed write", SOON, write_fails)?;
+        std::fs::remove_dir(&file)?;
         eventually("the manager's note", SOON, || {
-            Ok(std::fs::read_to_string(&file)?.contains("\"own\""))
+            Ok(std::fs::read_to_string(&file)?.contains("\"own\"") && !write_fails()?)
         })?;
         n3.kill_netd()?;
         n1.kill_netd()?;

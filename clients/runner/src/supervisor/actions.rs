@@ -1,7 +1,11 @@
 //! Executes one action of a task's state machine.
 
 use kernel::netns::Netns;
-use model::{EndpointId, api::TaskStatus, spec::Health};
+use model::{
+    EndpointId,
+    api::{TaskState, TaskStatus},
+    spec::Health,
+};
 
 use super::Supervisor;
 use crate::{
@@ -81,6 +85,9 @@ impl Supervisor {
             }
             TaskAction::Report(mut status) => {
                 slot.identify(&mut status);
+                if let (TaskState::Shutdown, Some(problem)) = (status.state, &self.handover_problem) {
+                    status.message.clone_from(problem);
+                }
                 status.log = Some(self.logs.path(&id).display().to_string());
                 if status.at == 0 {
                     status.at = slot.since(status.state, status.restarts);

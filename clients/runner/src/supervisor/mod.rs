@@ -67,6 +67,8 @@ pub(crate) struct Supervisor {
     started: Instant,
     /// netd may have restarted and forgotten the reports, so resend them after the next assignments.
     reconnected: bool,
+    /// Why this host kept a floating address at its shutdown. The tasks' last reports carry it, since they outlive the host.
+    handover_problem: Option<String>,
 }
 
 impl Supervisor {
@@ -96,6 +98,7 @@ impl Supervisor {
             inbox,
             started: Instant::now(),
             reconnected: true,
+            handover_problem: None,
         };
         for record in supervisor.store.load()? {
             supervisor.adopt(record);

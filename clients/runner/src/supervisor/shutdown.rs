@@ -2,7 +2,11 @@
 
 use std::time::Duration;
 
-use model::api::{AddressHandover, Done};
+use model::{
+    Code,
+    api::{AddressHandover, Done},
+};
+use netd_client::Client;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::Supervisor;
@@ -20,8 +24,11 @@ impl Supervisor {
     pub(crate) async fn stop_tasks(&mut self) {
         // Ports of mode host stop answering with their tasks, so the cluster's addresses go first. If that fails, the
         // other nodes take them when this host is gone.
-        let handover = self.client.post::<AddressHandover>("/v1/addresses/handover", &Done {});
-        let _ = timeout(HANDOVER, handover).await;
+        if let Err(why) = hand_over(&self.client).await {
+            let problem = format!("the host shut down without a handover of the cluster's addresses: {why}");
+            tracing::warn!("{problem}");
+            self.handover_problem = Some(problem);
+        }
         tracing::info!("stopping the tasks");
         let mut drains_end = Instant::now() + LONGEST_DRAIN;
         self.feed_all(&TaskEvent::HostStops);
@@ -54,5 +61,20 @@ impl Supervisor {
         for id in Vec::from_iter(self.slots.keys().cloned()) {
             self.feed(&id, event.clone());
         }
+    }
+}
+
+async fn hand_over(netd: &Client) -> Result<(), String> {
+    let request = netd.post::<AddressHandover>("/v1/addresses/handover", &Done {});
+    match timeout(HANDOVER, request).await {
+        Ok(Ok(answer)) if answer.kept.is_empty() => Ok(()),
+        Ok(Ok(answer)) => {
+            let kept = Vec::from_iter(answer.kept.iter().map(ToString::to_string));
+            Err(format!("no other node took {}", kept.join(", ")))
+        }
+        // Neither a netd of 0.2 nor one outside a cluster holds an address.
+        Ok(Err(e)) if matches!(e.code, Code::NotFound | Code::NoCluster) => Ok(()),
+        Ok(Err(e)) => Err(e.message),
+        Err(_) => Err(format!("netd did not answer within {} s", HANDOVER.as_secs())),
     }
 }

@@ -21,16 +21,22 @@ use crate::{
 
 const INTERVAL: Duration = Duration::from_secs(5);
 
-/// Sweeps at the start, and then as long as there are attachments.
+/// Sweeps at the start, and then as long as there are attachments or the sweep fails.
 pub(crate) async fn reap_attachments(agent: Arc<Agent>) {
     let mut changes = agent.endpoints.changes();
     loop {
         let turn = agent.endpoints.lock_attach().await;
-        if let Err(e) = agent.sweep(|_, _| true).await {
-            tracing::warn!("cannot remove the endpoints of ended containers: {}", e.message);
-        }
+        let failure = agent.sweep(|_, _| true).await.err();
         drop(turn);
-        while agent.endpoints().all().values().all(|e| e.attachment.is_none()) {
+        let problem = failure.map(|e| {
+            let message = format!("cannot remove the endpoints of ended containers: {}", e.message);
+            model::hint::inline(&message, &e.hint)
+        });
+        if problem != agent.sweep_problem() {
+            problem.iter().for_each(|problem| tracing::warn!("{problem}"));
+            agent.endpoints.sweep_problem.send_replace(problem.clone());
+        }
+        while problem.is_none() && agent.endpoints().all().values().all(|e| e.attachment.is_none()) {
             if changes.changed().await.is_err() {
                 return;
             }
@@ -40,6 +46,10 @@ pub(crate) async fn reap_attachments(agent: Arc<Agent>) {
 }
 
 impl Agent {
+    pub fn sweep_problem(&self) -> Option<String> {
+        self.endpoints.sweep_problem.borrow().clone()
+    }
+
     /// Removes the ended attachments that could hold what a request asks for. The caller holds the attach lock.
     pub(super) async fn make_way(&self, id: &EndpointId, req: &AttachmentCreate) -> Result<(), ApiError> {
         let path = Path::new(&req.netns);

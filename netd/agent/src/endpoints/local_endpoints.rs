@@ -19,6 +19,8 @@ pub(crate) struct LocalEndpoints {
     /// Shared with the reconciler.
     table: Arc<Mutex<Endpoints>>,
     version: watch::Sender<u64>,
+    /// Why the last sweep of attachments has failed.
+    pub(crate) sweep_problem: watch::Sender<Option<String>>,
 }
 
 impl LocalEndpoints {
@@ -28,6 +30,7 @@ impl LocalEndpoints {
             asking: Mutex::default(),
             table,
             version: watch::Sender::new(0),
+            sweep_problem: watch::Sender::new(None),
         }
     }
 
