@@ -179,7 +179,7 @@ async fn http(at: &CheckedTask, port: u16, path: &str) -> Result<(), String> {
 }
 
 /// The number in `HTTP/1.1 200 OK` (RFC 9112 4).
-fn status(answer: &[u8]) -> Option<u16> {
+pub(crate) fn status(answer: &[u8]) -> Option<u16> {
     let line = answer.split(|b| *b == b'\n').next()?;
     let mut words = std::str::from_utf8(line).ok()?.split_ascii_whitespace();
     words.next().filter(|w| w.starts_with("HTTP/1."))?;

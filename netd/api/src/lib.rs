@@ -22,6 +22,7 @@ mod exec;
 mod feed;
 mod files;
 mod flows;
+pub mod fuzz;
 mod guard;
 mod internal;
 mod labels;

@@ -127,7 +127,7 @@ pub async fn query(router: Router, node: NodeId, query: String) -> (u16, String)
         .unwrap_or_else(|e| (e.code.http(), serde_json::to_string(&e).unwrap_or_default()))
 }
 
-fn request(query: &str) -> Option<Request> {
+pub(crate) fn request(query: &str) -> Option<Request> {
     let (head, body) = if let Some(logs) = query.strip_prefix("logs ") {
         let (name, body) = logs.split_once(' ')?;
         let name: model::EndpointId = name.parse().ok()?;

@@ -21,13 +21,13 @@ mod managers;
 mod names;
 mod network;
 mod node;
-mod service;
+pub(crate) mod service;
 mod settings;
 mod stack;
 mod status;
-mod support_bundle;
+pub(crate) mod support_bundle;
 mod task;
-mod top;
+pub(crate) mod top;
 mod trace;
 mod ui;
 

@@ -16,7 +16,7 @@ const DAEMON_JSON: &str = "/etc/docker/daemon.json";
 
 #[derive(Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case", default)]
-struct EngineDns {
+pub(super) struct EngineDns {
     dns: Vec<IpAddr>,
     dns_search: Vec<String>,
     dns_opts: Vec<String>,
@@ -66,7 +66,7 @@ impl Engine {
 
 impl EngineDns {
     /// dockerd starts neither with a broken file, nor with one setting in both places.
-    fn parse(words: &[&str], daemon_json: &str) -> EngineDns {
+    pub(super) fn parse(words: &[&str], daemon_json: &str) -> EngineDns {
         let mut all: EngineDns = serde_json::from_str(daemon_json).unwrap_or_default();
         let servers = flag(words, "--dns").join(",");
         all.dns

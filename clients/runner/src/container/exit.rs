@@ -122,7 +122,7 @@ impl Engine {
     }
 }
 
-fn parse_signal(text: &str) -> Option<Signal> {
+pub(super) fn parse_signal(text: &str) -> Option<Signal> {
     match text.parse::<i32>() {
         Ok(number) => Signal::try_from(number).ok(),
         Err(_) => format!("SIG{}", text.to_uppercase().trim_start_matches("SIG"))

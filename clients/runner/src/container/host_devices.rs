@@ -11,7 +11,6 @@ use model::api::{DeviceList, EngineDescription, GenericResource};
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
 use serde_json::Value;
 use tokio::{io::unix::AsyncFd, time::sleep};
-use yaml_rust2::YamlLoader;
 
 /// These hold no devices of the host.
 const SKIPPED: [&str; 6] = [
@@ -45,7 +44,7 @@ pub(super) fn describe(engine: &mut EngineDescription, cdi_folders: &[String]) -
     engine.devices.shrink_to(EngineDescription::MAX_BYTES / 4);
     for folder in cdi_folders {
         watch.add(folder, AddWatchFlags::IN_CLOSE_WRITE);
-        let files = entries(folder).filter_map(|file| cdi_names(&file.path()));
+        let files = entries(folder).filter_map(|file| read_cdi(&file.path()));
         engine.cdi_devices.extend(files.flatten());
     }
     add_gpus(engine);
@@ -94,24 +93,26 @@ fn add_nodes(list: &mut DeviceList, folder: &str, watch: &DeviceWatch) {
 }
 
 /// Engines before 28.2 use these files, but do not list their devices.
-fn cdi_names(file: &Path) -> Option<Vec<String>> {
+fn read_cdi(file: &Path) -> Option<Vec<String>> {
     file.extension()
         .filter(|extension| *extension == "json" || *extension == "yaml")?;
-    let text = fs::read_to_string(file).ok()?;
-    let text = text.trim_start_matches('\u{feff}');
+    cdi_names(&fs::read(file).ok()?)
+}
+
+pub(super) fn cdi_names(bytes: &[u8]) -> Option<Vec<String>> {
     // JSON is YAML, except for its tabs.
-    let text = text
-        .parse::<Value>()
-        .map_or_else(|_| text.to_owned(), |json| format!("{json:#}"));
-    let spec = YamlLoader::load_from_str(&text).ok()?.into_iter().next()?;
+    let json = model::text::decode(bytes).ok()?.parse::<Value>();
+    let spec = json.or_else(|_| netd_compose::parse_yaml(bytes)).ok()?;
     let kind = spec["kind"].as_str()?;
-    let names = spec["devices"].as_vec()?.iter().map(|device| &device["name"]);
-    let names = names.filter_map(|name| {
-        name.as_str()
-            .map(str::to_owned)
-            .or(name.as_i64().map(|n| n.to_string()))
-    });
-    Some(names.map(|name| format!("{kind}={name}")).collect())
+    let names = spec["devices"]
+        .as_array()?
+        .iter()
+        .filter_map(|device| match &device["name"] {
+            Value::String(name) => Some(format!("{kind}={name}")),
+            Value::Number(index) => Some(format!("{kind}={index}")),
+            _ => None,
+        });
+    Some(names.collect())
 }
 
 /// GPUs that daemon.json lists take the place of those of the driver.
@@ -133,4 +134,20 @@ fn add_gpus(engine: &mut EngineDescription) {
     let (kind, count) = (engine.gpu_kind().to_owned(), gpus.len() as u64);
     let names = (0..count).map(|index| index.to_string()).collect();
     engine.resources.entry(kind).or_insert(GenericResource { count, names });
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cdi_files_in_yaml_and_json() {
+        for text in [
+            "---\r\nkind: a.io/gpu\r\ndevices:\r\n- name: 0\r\n- name: all\r\n",
+            "\u{feff}{\n\t\"kind\":\t\"a.io/gpu\",\n\t\"devices\": [{\"name\": \"0\"}, {\"name\": \"all\"}]}",
+        ] {
+            assert_eq!(cdi_names(text.as_bytes()).unwrap(), ["a.io/gpu=0", "a.io/gpu=all"]);
+        }
+        assert_eq!(cdi_names("- ".repeat(100_000).as_bytes()), None);
+    }
 }

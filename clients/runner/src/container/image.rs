@@ -113,7 +113,7 @@ fn split(reference: &str) -> (&str, &str) {
 }
 
 /// Withholds credentials that name another registry. A service keeps its secret when its image changes.
-fn credentials<'a>(reference: &str, auth: Option<&'a [u8]>) -> Option<&'a [u8]> {
+pub(super) fn credentials<'a>(reference: &str, auth: Option<&'a [u8]>) -> Option<&'a [u8]> {
     let fields: Value = serde_json::from_slice(auth?).ok()?;
     let address = fields["serveraddress"].as_str().unwrap_or_default();
     auth.filter(|_| address.is_empty() || server(address) == registry(reference))
@@ -128,7 +128,7 @@ fn stalled(limit: Duration) -> DockerError {
 }
 
 /// Drops the context that precedes the cause of a failed pull. A task's message has room for 300 characters.
-fn cause(message: &str, reference: &str) -> String {
+pub(super) fn cause(message: &str, reference: &str) -> String {
     let (repository, version) = split(reference);
     let is_context = |part: &str| {
         let starts = [

@@ -15,6 +15,7 @@ mod engine_events;
 mod engine_setup;
 mod exit;
 mod forgotten;
+pub(crate) mod fuzz;
 mod health_file;
 mod history;
 mod host_access;

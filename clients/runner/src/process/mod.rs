@@ -127,7 +127,7 @@ pub(crate) fn kill_all(members: &[Member]) {
     }
 }
 
-struct Stat {
+pub(crate) struct Stat {
     dead: bool,
     session: u32,
     start: u64,
@@ -140,7 +140,7 @@ impl Stat {
     }
 
     /// Parses fields 3, 6 and 22 of proc(5). The name before them may contain anything, including parentheses.
-    fn parse(text: &[u8]) -> Option<Stat> {
+    pub(crate) fn parse(text: &[u8]) -> Option<Stat> {
         let after = text.iter().rposition(|b| *b == b')')? + 1;
         let rest = std::str::from_utf8(text.get(after..)?).ok()?;
         let mut fields = rest.split_ascii_whitespace();

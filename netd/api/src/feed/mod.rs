@@ -9,7 +9,7 @@ mod follow;
 pub(crate) mod handlers;
 mod journal;
 mod objects;
-mod position;
+pub(crate) mod position;
 mod task_history;
 mod task_mirror;
 #[cfg(test)]

@@ -97,6 +97,7 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
 /// Names, ports, settings, sockets.
 pub(super) fn open_text(octets: &[u8]) {
     let text = String::from_utf8_lossy(octets);
+    netd_api::fuzz::open(&text);
     let _ = text.parse::<model::Name>();
     let _ = text.parse::<model::NodeId>();
     let _ = text.parse::<model::EndpointId>();
@@ -137,6 +138,12 @@ pub(super) fn text_seeds() -> Vec<Vec<u8>> {
         "1.5GiB",
         "node.labels.zone!=/^a.*/",
         "2001-09-09T03:46:40.5+02:00",
+        "1f-2-a0",
+        "a=b,c!=d,!e",
+        "logs web.1 {}",
+        "/v1/nodes/n2/tasks",
+        r#"request {"method":"PUT","path":"/v1/a?b=c","content":{"headers":[["if-match","*"]],"body":"e30="}}"#,
+        r#"{"status":200,"revision":7,"content":{"headers":[["etag","1"]],"body":"e30="}}"#,
         "1h30m",
         "90d",
         "250ms",

@@ -1,4 +1,4 @@
-//! The fuzz target for files that people edit: netd's configuration, resolv.conf, and a stack's `env_file`.
+//! The fuzz target for files that people edit: netd's configuration, resolv.conf, saved iptables rules, and a stack's `env_file`.
 
 use std::{fs::File, io::Write, os::fd::AsRawFd, path::Path};
 
@@ -7,6 +7,7 @@ use nix::sys::memfd::{MFdFlags, memfd_create};
 use super::{stack_file, sure};
 
 pub(super) fn open(bytes: &[u8]) {
+    mesh::lower::ipvs::rules::iptables::Saved::parse(&String::from_utf8_lossy(bytes));
     let mut file = File::from(sure(memfd_create("input", MFdFlags::MFD_CLOEXEC)));
     sure(file.write_all(bytes));
     let path = format!("/proc/self/fd/{}", file.as_raw_fd());
@@ -20,6 +21,7 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
         "[node]\nname = \"n1\"\n[cluster]\nlisten = \"[::]:2377\"\n[datapath]\nmode = \"ebpf\"\naddress = \"eth0\"\nport = 4789\n",
         "nameserver 192.0.2.1\nnameserver fe80::1%1\nsearch a.example b.\noptions ndots:2 timeout:1 # why\n",
         "\u{feff}# why\r\nA=1=2\r\nBARE\r\n",
+        "*nat\n:OUTPUT ACCEPT [0:0]\n:NETD-OUT - [0:0]\n-A OUTPUT -m comment --comment \"netd: a\" -j NETD-OUT\nCOMMIT\n",
     ];
     examples.map(Vec::from).into()
 }

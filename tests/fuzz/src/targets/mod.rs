@@ -12,6 +12,7 @@ mod exec;
 mod gossip;
 mod host_files;
 mod neighbours;
+mod programs;
 mod raft;
 mod raft_log;
 mod rpc;
@@ -150,6 +151,16 @@ pub fn all() -> Vec<FuzzTarget> {
             name: "compose-project",
             seeds: stack_file::project_seeds,
             open: stack_file::open_project,
+        },
+        FuzzTarget {
+            name: "netctl",
+            seeds: programs::netctl_seeds,
+            open: netctl::fuzz::open,
+        },
+        FuzzTarget {
+            name: "netd-run",
+            seeds: programs::runner_seeds,
+            open: netd_run::fuzz::open,
         },
     ];
     out.extend(daemon::all());

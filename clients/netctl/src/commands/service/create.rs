@@ -33,7 +33,7 @@ pub(crate) struct Create {
     command: Vec<String>,
 }
 
-fn spec(args: &Create) -> Result<ServiceSpec, ApiError> {
+pub(crate) fn spec(args: &Create) -> Result<ServiceSpec, ApiError> {
     let mut spec = ServiceSpec {
         command: args.command.clone(),
         ..ServiceSpec::default()

@@ -1,8 +1,8 @@
 //! `netctl service ...`
 
-mod create;
+pub(crate) mod create;
 mod dry_run;
-mod flags;
+pub(crate) mod flags;
 mod help;
 mod list_flags;
 mod publish;

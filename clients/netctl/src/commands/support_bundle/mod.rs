@@ -1,6 +1,6 @@
 //! `netctl support-bundle`: one archive for a bug report.
 
-mod redact;
+pub(crate) mod redact;
 mod sources;
 
 use std::{

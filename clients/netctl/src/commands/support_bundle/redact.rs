@@ -23,7 +23,7 @@ const TOKENS: &[&str] = &["NETD1-", "NETDKEY-"];
 /// Shorter words, such as `true` or `8080`, are too common to remove from logs.
 const SHORTEST: usize = 6;
 
-pub(super) fn all(files: &mut BTreeMap<&str, String>) {
+pub(crate) fn all(files: &mut BTreeMap<&str, String>) {
     let (mut secrets, mut names) = (BTreeSet::new(), BTreeSet::new());
     let mut documents = BTreeMap::new();
     for (name, text) in files.iter().filter(|(name, _)| name.ends_with(".json")) {

@@ -1,7 +1,7 @@
 //! Turns a terminal's bytes into keys.
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Key {
+pub(crate) enum Key {
     Quit,
     Suspend,
     Sort,
@@ -12,7 +12,7 @@ pub(super) enum Key {
 }
 
 /// Skips unknown keys.
-pub(super) fn parse(mut bytes: &[u8]) -> Vec<Key> {
+pub(crate) fn parse(mut bytes: &[u8]) -> Vec<Key> {
     let mut keys = Vec::new();
     while !bytes.is_empty() {
         let length = match bytes {

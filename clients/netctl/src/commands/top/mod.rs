@@ -1,7 +1,7 @@
 //! `netctl top`: live traffic by service and backend.
 
 mod frame;
-mod keys;
+pub(crate) mod keys;
 mod plain;
 mod readings;
 mod rows;

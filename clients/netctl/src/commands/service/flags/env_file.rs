@@ -48,7 +48,7 @@ fn load(path: &Path) -> Result<String, String> {
 }
 
 /// Values are literal, with their quotes and blanks. Errors quote no line, since it may hold a password.
-fn parse(text: &str, inherited: impl Fn(&str) -> Option<String>) -> Result<Vec<(String, String)>, String> {
+pub(crate) fn parse(text: &str, inherited: impl Fn(&str) -> Option<String>) -> Result<Vec<(String, String)>, String> {
     let mut variables = Vec::new();
     for (number, line) in (1..).zip(text.lines()) {
         // Concatenated files have a byte order mark in the middle.

@@ -2,7 +2,7 @@
 
 mod addresses;
 pub(super) mod aliases;
-mod env_file;
+pub(crate) mod env_file;
 mod files;
 mod health;
 mod host_access;

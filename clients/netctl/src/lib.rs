@@ -1,0 +1,180 @@
+//! `netctl`: sends requests to netd's Unix socket and waits until each change has taken effect.
+//!
+//! [`commands`] has a file for each noun. The other modules hold what the nouns share.
+#![allow(clippy::disallowed_methods, reason = "the I/O shell may read the clock")]
+
+mod commands;
+mod context;
+mod crash_loop;
+mod docker_credentials;
+pub mod fuzz;
+mod hint;
+mod local_image;
+mod output;
+mod progress;
+mod shell_words;
+mod swarm_syntax;
+mod tab_candidates;
+mod terminal;
+mod timestamps;
+mod wait;
+mod words;
+
+#[cfg(test)]
+mod fixture;
+
+use std::process::ExitCode;
+
+use clap::{
+    Parser,
+    error::{ContextKind, ContextValue},
+};
+use model::{ApiError, Code};
+
+use commands::{Cli, Noun};
+use shell_words::{quoted, typed};
+
+type Run = Result<(), ApiError>;
+
+pub fn main() -> ExitCode {
+    kernel::nss::avoid_modules_if_static();
+    netd_startup::man::answer::<Cli>("1");
+    tab_candidates::answer();
+    let cli = match Cli::try_parse() {
+        Ok(cli) => cli,
+        Err(e) => match understood(&e) {
+            Ok(cli) => cli,
+            Err(code) => return code,
+        },
+    };
+    // These hold the terminal in raw mode, and only unwinding restores it.
+    if !matches!(cli.noun, Noun::Exec(_) | Noun::Top(_)) {
+        netd_startup::panic::exit_on_panic(&[]);
+    }
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let outcome = match runtime {
+        Ok(runtime) => {
+            let outcome = runtime.block_on(commands::run(cli));
+            // A read of standard input may still be blocked.
+            runtime.shutdown_background();
+            outcome
+        }
+        Err(e) => Err(ApiError::new(Code::Internal, format!("cannot start: {e}"), "ulimit -n")),
+    };
+    match outcome {
+        Ok(code) => code,
+        Err(e) => {
+            output::stderr(&explain(&e, &typed()));
+            ExitCode::from(e.code.exit())
+        }
+    }
+}
+
+/// Tries to translate a command line that clap rejected. Otherwise prints the error.
+fn understood(e: &clap::Error) -> Result<Cli, ExitCode> {
+    let typed = typed();
+    let meant = match e.exit_code() {
+        0 => None,
+        _ => swarm_syntax::meant(&typed, e),
+    };
+    let Some(meant) = meant else {
+        return Err(usage(e));
+    };
+    let words = meant.refusal().map_err(|e| {
+        output::stderr(&explain(&e, &typed));
+        ExitCode::from(e.code.exit())
+    })?;
+    output::stderr(&format!("note: this is netctl {}\n", quoted(&words)));
+    hint::parse(&words).map_err(|e| usage(&e))
+}
+
+/// Prints help to standard output, or a usage error with a suggested command to standard error.
+fn usage(e: &clap::Error) -> ExitCode {
+    // There is nowhere to report a failure to print.
+    let _ = e.print();
+    if let Some(meant) = meant(e, typed().into_iter()) {
+        output::stderr(&format!("try: netctl {meant}\n"));
+    }
+    // clap's own: 0 for help and version, else 2.
+    ExitCode::from(u8::try_from(e.exit_code()).unwrap_or(2))
+}
+
+/// The typed command, with the unknown noun or verb replaced by the closest known one.
+fn meant(e: &clap::Error, words: impl Iterator<Item = String>) -> Option<String> {
+    let ContextValue::String(wrong) = e.get(ContextKind::InvalidSubcommand)? else {
+        return None;
+    };
+    let known = match e.get(ContextKind::SuggestedSubcommand)? {
+        ContextValue::String(one) => one.clone(),
+        // Sorted by similarity, best last.
+        ContextValue::Strings(all) => all.last()?.clone(),
+        _ => return None,
+    };
+    let mut words: Vec<String> = words.collect();
+    let at = words.iter().position(|w| w == wrong)?;
+    words.get_mut(at)?.clone_from(&known);
+    hint::parse(&words).is_ok().then(|| quoted(&words))
+}
+
+/// Formats an error and its hint. `typed` holds the arguments after `netctl`.
+fn explain(e: &ApiError, typed: &[String]) -> String {
+    if e.message.is_empty() {
+        // The output already explains it; only the exit code is needed.
+        return String::new();
+    }
+    let mut text = format!("error: {}\n{}", e.message, hint::show(&e.hint, typed));
+    // Point to netd's log only for errors that the user cannot fix.
+    if e.code == Code::Internal && !e.request_id.is_empty() {
+        text.push_str(&format!("request {} in netd's log\n", e.request_id));
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory;
+
+    use super::*;
+
+    #[test]
+    fn the_command_line_is_sound() {
+        Cli::command().debug_assert();
+    }
+
+    #[test]
+    fn errors_say_what_why_and_what_to_try() {
+        let mut e = ApiError::new(
+            Code::Conflict,
+            "port 80/tcp is in use on n2 (beta) by nginx",
+            "netctl service publish web 8080:80\nnetctl service ls",
+        );
+        assert_eq!(
+            explain(&e, &[]),
+            "error: port 80/tcp is in use on n2 (beta) by nginx\ntry: netctl service publish web 8080:80\ntry: netctl service ls\n"
+        );
+        e = ApiError::new(Code::Internal, "disk full", "");
+        e.request_id = "00ff".into();
+        assert_eq!(explain(&e, &[]), "error: disk full\nrequest 00ff in netd's log\n");
+    }
+
+    /// Every verb's help has a sentence and an example, so that nobody needs the manual for a first try.
+    #[test]
+    fn every_help_has_an_example() {
+        fn walk(command: &clap::Command, path: &str, missing: &mut Vec<String>) {
+            if command.has_subcommands() {
+                for sub in command.get_subcommands().filter(|c| c.get_name() != "help") {
+                    walk(sub, &format!("{path} {}", sub.get_name()), missing);
+                }
+                return;
+            }
+            let example = command.get_after_help().map(|h| h.to_string());
+            let shown = example.is_some_and(|e| e.contains(path));
+            if !shown || command.get_about().is_none() {
+                missing.push(path.to_owned());
+            }
+        }
+        let mut missing = Vec::new();
+        walk(&Cli::command(), "netctl", &mut missing);
+        assert_eq!(missing, Vec::<String>::new());
+    }
+}
