@@ -7,11 +7,15 @@ use std::{
     time::{Duration, Instant},
 };
 
+use nix::sys::{
+    resource::{UsageWho, getrusage},
+    time::TimeValLike,
+};
 use rand::{SeedableRng, rngs::StdRng};
 
 use crate::{FuzzTarget, mutate};
 
-/// Time limit for one input. A slower one could be replayed as a denial of service.
+/// Limit of CPU time for one input. A slower one could be replayed as a denial of service.
 pub const SLOW: Duration = Duration::from_secs(2);
 /// Attempts at minimising an input.
 const CUTS: usize = 4000;
@@ -46,27 +50,31 @@ fn quietly() {
     });
 }
 
+/// The CPU time of this thread, which a busy machine does not stretch.
+pub fn cpu_time() -> Duration {
+    let usage = getrusage(UsageWho::RUSAGE_THREAD).expect("Linux counts each thread's time");
+    Duration::from_micros(
+        (usage.user_time() + usage.system_time())
+            .num_microseconds()
+            .unsigned_abs(),
+    )
+}
+
 /// Runs a target on one input and returns the fault, if any.
 pub fn once(target: &FuzzTarget, input: &[u8]) -> Option<String> {
     quietly();
-    let begun = Instant::now();
+    let begun = cpu_time();
     TRYING.with(|t| *t.borrow_mut() = true);
     let done = catch_unwind(AssertUnwindSafe(|| (target.open)(input)));
     TRYING.with(|t| *t.borrow_mut() = false);
-    let took = begun.elapsed();
+    let took = cpu_time().saturating_sub(begun);
     match done {
         Err(_) => Some(
             PANIC
                 .with(|p| p.borrow_mut().take())
                 .unwrap_or_else(|| "a panic".into()),
         ),
-        // Measure again: another process may have had the CPU.
-        Ok(()) if took > SLOW => {
-            let begun = Instant::now();
-            (target.open)(input);
-            (begun.elapsed() > SLOW).then(|| format!("it took longer than {} s", SLOW.as_secs()))
-        }
-        Ok(()) => None,
+        Ok(()) => (took > SLOW).then(|| format!("it took more than {} s of CPU time", SLOW.as_secs())),
     }
 }
 

@@ -107,10 +107,10 @@ mod planted {
         let [b'S', step, rest @ ..] = octets else {
             return;
         };
-        let begun = std::time::Instant::now();
+        let end = fuzz::drive::cpu_time() + fuzz::drive::SLOW;
         let mut at = 0;
         // So that the test ends.
-        while at < rest.len() && begun.elapsed() < fuzz::drive::SLOW + std::time::Duration::from_millis(100) {
+        while at < rest.len() && fuzz::drive::cpu_time() <= end {
             at += usize::from(*step);
         }
     }
