@@ -10,6 +10,7 @@ use anyhow::{Context, ensure};
 use lab::{Host, eventually};
 use model::api::TaskFiles;
 use serde_json::{Value, json};
+use tests::encryption::{provide_wireguard, set_encryption};
 use tests::{in_lab, inspect_service, managers::http};
 
 /// A netctl command, and the parts of its output that must not change.
@@ -47,6 +48,21 @@ const RECORDS: &[Asked] = &[
 const FIELDS: &[Asked] = &[
     ("service inspect 2048 -o json", &["/spec", "/policies"]),
     ("service inspect seed -o json", &["/spec", "/complete"]),
+    ("service inspect fixed -o json", &["/spec", "/vips"]),
+    ("service inspect kept -o json", &["/spec"]),
+    ("service inspect device -o json", &["/spec"]),
+    (
+        "network inspect small -o json",
+        &["/subnet", "/further_subnets", "/addresses/ipam", "/addresses/fixed"],
+    ),
+    ("address inspect 198.18.0.84 -o json", &["/address", "/constraints"]),
+];
+const NODE_FIELDS: &[Asked] = &[
+    ("node inspect n2 -o json", &["/access"]),
+    (
+        "node inspect n1 -o json",
+        &["/encryption/phase", "/encryption/port", "/encryption/networks"],
+    ),
 ];
 const NODE_RECORD: &[Asked] = &[("node inspect n1 -o json", &["/meta", "/annotations"])];
 /// Node state that a restored backup lacks.
@@ -181,6 +197,69 @@ fn set_fields(host: &Host) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Sets the fields of encryption, of a worker, and of addresses.
+fn set_network_fields(manager: &Host, worker: &Host) -> anyhow::Result<()> {
+    provide_wireguard(manager)?;
+    provide_wireguard(worker)?;
+    manager
+        .netctl("cluster update encryption-port=7950 worker-access=read privileged-tasks=deny")?
+        .ok()?;
+    set_encryption(manager, "on")?;
+    worker.start_netd()?;
+    let token = manager.netctl("cluster token worker -q")?.ok()?.stdout;
+    let flags = "--behind-nat --availability drain";
+    worker
+        .netctl(&format!("cluster join {} {} {flags}", token.trim(), manager.v4()))?
+        .ok()?;
+    for line in [
+        "node update n2 --access operate",
+        "node rekey n2",
+        "address add 198.18.0.84 --constraint node.role==manager",
+        "network create small --encrypted --subnet 10.78.0.0/27 --ip-range 10.78.0.16/28 --gateway 10.78.0.1 \
+         --aux-address nas=10.78.0.2",
+        "network update small --subnet-add 10.79.0.0/28",
+        "service create fixed --network small --runner mine --vip 10.78.0.5 --ip 10.78.0.6 --prefer node,label:zone \
+         --publish 10000-20000/udp --detach",
+        "service create kept --network small --runner mine --ip keep --detach",
+    ] {
+        manager.netctl(line)?.ok()?;
+    }
+    Ok(())
+}
+
+/// Lifts `privileged-tasks=deny`, which excludes these fields.
+fn set_container_fields(host: &Host) -> anyhow::Result<()> {
+    host.netctl("cluster update privileged-tasks=allow")?.ok()?;
+    let service = json!({
+        "networks": ["back"], "replicas": 0, "runner": "mine",
+        "run": {"image": "web", "mounts": [{"type": "bind", "source": "/srv", "target": "/data", "read_only": true}]},
+        "bind_options": {"/data": {"create_source": true, "submounts": "writable"}},
+        "network_options": {"back": {"com.docker.network.endpoint.ifname": "back0"}}, "default_bridge": {},
+        "host_access": {
+            "devices": ["/dev/sdb:/dev/xvda:r", "example.com/card=0"], "gpus": [{"ids": ["0"]}], "privileged": true,
+            "shm_size": 1 << 30, "host_pid": true, "ipc": "shareable", "runtime": "other",
+        },
+    });
+    let (status, answer) = http(&host.socket(), "PUT", "/v1/services/device", None, &service.to_string())?;
+    ensure!(status == 200, "{answer}");
+    Ok(())
+}
+
+/// Writes to the log until a new snapshot holds all of it.
+fn force_snapshot(host: &Host) -> anyhow::Result<()> {
+    let files = || {
+        let entries = fs::read_dir(host.folder().join("state/raft"))?.flatten();
+        anyhow::Ok(Vec::from_iter(entries.map(|entry| entry.file_name())))
+    };
+    let before = files()?;
+    eventually("a snapshot", Duration::from_secs(60), || {
+        host.netctl("node label n1 more=one")?.ok()?;
+        host.netctl("node label n1 more-")?.ok()?;
+        Ok(files()? != before)
+    })
+    .map(drop)
+}
+
 /// Annotates an object of each kind.
 fn annotate(host: &Host) -> anyhow::Result<()> {
     let service = json!({
@@ -215,12 +294,17 @@ fn what_an_older_release_wrote_opens_whole() {
             let log = n1.folder().join("state/raft");
             fs::write(n1.folder().join("state/log-dir"), log.as_os_str().as_encoded_bytes())?;
             n1.make_netns("own")?;
+            if has_fields(&format) {
+                provide_wireguard(n1)?;
+            }
             n1.start_netd()?;
             let record = if has_records(&format) { NODE_RECORD } else { &[] };
-            as_written(n1, &format, &[CLUSTER, NODE, record])?;
+            let fields = if has_fields(&format) { NODE_FIELDS } else { &[] };
+            as_written(n1, &format, &[CLUSTER, NODE, record, fields])?;
             let access = n1.netctl("cluster inspect -f key=worker-access")?.ok()?.stdout;
+            let reads_only = format.ends_with("1") || has_fields(&format);
             ensure!(
-                access.contains(if format.ends_with("1") { " read " } else { " operate " }),
+                access.contains(if reads_only { " read " } else { " operate " }),
                 "an upgrade gives workers no rights: {access}"
             );
             n1.netctl("service scale db=2 --detach")?.ok()?;
@@ -234,6 +318,9 @@ fn an_older_backup_is_restored_whole() {
     for format in formats().unwrap() {
         in_lab("formats-backup", 2, |lab| {
             let (n1, n2) = (lab.host("n1")?, lab.host("n2")?);
+            if has_fields(&format) {
+                lab.nodes().iter().try_for_each(provide_wireguard)?;
+            }
             restore(n1, &format.join("backup.netd"))?;
             as_written(n1, &format, &[CLUSTER])?;
             if has_records(&format) {
@@ -272,7 +359,7 @@ fn restore(host: &Host, file: &Path) -> anyhow::Result<()> {
 #[ignore = "writes into the folder that NETD_WRITE_FORMAT names"]
 fn write() {
     let folder = PathBuf::from(std::env::var(WRITE).expect(WRITE));
-    in_lab("formats-write", 1, |lab| {
+    in_lab("formats-write", 2, |lab| {
         let n1 = lab.host("n1")?;
         n1.start_netd()?;
         for line in [
@@ -294,24 +381,18 @@ fn write() {
         annotate(n1)?;
         begin_job(n1, &key)?;
         set_fields(n1)?;
-        // A whole interval of entries puts all of the above into a snapshot.
-        for number in 0..10 {
-            n1.netctl(&format!("node label n1 more={number}"))?.ok()?;
-        }
-        eventually("a snapshot", Duration::from_secs(20), || {
-            n1.netctl("node label n1 more=one")?.ok()?;
-            n1.netctl("node label n1 more-")?.ok()?;
-            Ok(fs::read_dir(n1.folder().join("state/raft"))?.count() > 2)
-        })?;
+        set_network_fields(n1, lab.host("n2")?)?;
+        force_snapshot(n1)?;
         eventually("the last view on disk", Duration::from_secs(60), || {
             let has_job = |file| fs::read_to_string(n1.folder().join(file)).is_ok_and(|view| view.contains("ran_on"));
             Ok(has_job("state/intent.json") || has_job("state/intent-changes.json"))
         })?;
-        // This command stays in the log, after the snapshot.
+        // These commands stay in the log, after the snapshot.
+        set_container_fields(n1)?;
         let labels = r#"{"labels":{"late":"yes"},"annotations":{"late":"too"}}"#;
         ensure!(http(&n1.socket(), "PATCH", "/v1/secrets/key", None, labels)?.0 == 200);
         let mut said = json!({});
-        for (asked, parts) in [CLUSTER, NODE, FILES_AND_JOBS, RECORDS, FIELDS, NODE_RECORD].concat() {
+        for (asked, parts) in [CLUSTER, NODE, FILES_AND_JOBS, RECORDS, FIELDS, NODE_RECORD, NODE_FIELDS].concat() {
             for part in parts {
                 said[asked][*part] = told(n1, asked, part)?.with_context(|| format!("{asked} has no {part}"))?;
             }
