@@ -39,6 +39,7 @@ mod docker_scenarios;
 mod docker_services;
 mod docker_socket;
 mod docker_stacks;
+mod docker_storm;
 mod docker_tools;
 mod docker_under_load;
 mod encryption;

@@ -16,6 +16,7 @@ pub mod packages;
 mod process;
 mod qemu;
 pub mod sim;
+pub mod storm;
 mod suite;
 pub mod test;
 pub mod test_kernels;

@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
-use xtask::{bench, demo, deny, ebpf, engines, fuzz, package, packages, sim, test, ui};
+use xtask::{bench, demo, deny, ebpf, engines, fuzz, package, packages, sim, storm, test, ui};
 
 #[derive(Parser)]
 #[command(name = "cargo xtask", about = "Builds, shows, tests and measures netd")]
@@ -22,6 +22,8 @@ enum Verb {
     Bench(bench::Args),
     /// Managers, agents and clients in one thread, with faults by seed and an oracle.
     Sim(sim::Args),
+    /// Five real nodes with containers, under faults by seed.
+    Storm(storm::Args),
     /// Fuzz every reader of bytes from a wire or a disk.
     Fuzz(fuzz::Args),
     /// Build the eBPF objects, or check that they are what the sources say.
@@ -48,6 +50,7 @@ fn main() -> ExitCode {
         Verb::Test(args) => test::run(&args),
         Verb::Bench(args) => bench::run(&args),
         Verb::Sim(args) => sim::run(&args),
+        Verb::Storm(args) => storm::run(&args),
         Verb::Fuzz(args) => fuzz::run(&args),
         Verb::Ebpf { check } => ebpf::run(check),
         Verb::Deny => deny::run(),
