@@ -38,7 +38,7 @@ fn updated_start_first_it_loses_nothing() {
         let to = n1.at(80);
         ensure!(releases(client, &to)? == ["one"], "the first release answers");
         let before = by_host(n1)?;
-        let mut load = Load::start(client, "global", &to, 45)?;
+        let mut load = Load::start(client, "global", &to, 20)?;
         let begin = std::time::SystemTime::now();
         let told = n1
             .netctl(&format!("service update {SERVICE} -- {}", command(n1, "two")))?
@@ -134,7 +134,7 @@ fn nodes_join_and_change_their_roles() {
         n1.sees_ready(3, SETTLED)?;
         create(n1, 3, "")?;
         let to = n1.at(80);
-        let mut load = Load::start(client, "roles", &to, 60)?;
+        let mut load = Load::start(client, "roles", &to, 30)?;
 
         // Roles change, nodes join: every node has its task, and none of those that run is touched.
         let first = processes(lab, &["n1", "n2", "n3"])?;

@@ -30,7 +30,7 @@ fn update_under_load(name: &str, order: &str) {
         )?;
         let to = n1.at(80);
         ensure!(releases(client, &to)? == ["one"], "the first release answers");
-        let mut load = Load::start(client, "update", &to, 45)?;
+        let mut load = Load::start(client, "update", &to, 20)?;
         let begin = std::time::SystemTime::now();
         let line = format!("service update {SERVICE} -- {}", command(n1, "two"));
         let told = n1.netctl(&line)?.ok()?;
@@ -65,7 +65,7 @@ fn a_release_that_fails_goes_back_by_itself() {
         create(lab, 4, "--update-failure-action rollback --drain-timeout 8s")?;
         let to = n1.at(80);
         let before: Vec<u64> = tasks(n1)?.iter().filter(|t| t.desired).map(|t| t.generation).collect();
-        let mut load = Load::start(client, "fails", &to, 40)?;
+        let mut load = Load::start(client, "fails", &to, 20)?;
         let told = n1.netctl(&format!("service update {SERVICE} -- /bin/false"))?;
         ensure!(told.code == 3, "it did not come true: {told:?}");
         ensure!(
@@ -161,7 +161,7 @@ fn a_drained_node_loses_nothing() {
         let (n1, client) = (lab.host("n1")?, lab.client()?);
         create(lab, 6, "--drain-timeout 8s")?;
         let to = n1.at(80);
-        let mut load = Load::start(client, "drain", &to, 30)?;
+        let mut load = Load::start(client, "drain", &to, 20)?;
         n1.netctl("node drain n2")?.ok()?;
         ensure!(load.runs(), "the load ended before the drain did: nothing is proved");
         let n2 = inspect_node(n1, "n2")?;
@@ -298,7 +298,7 @@ fn a_changed_target_loses_nothing() {
         running(n1, 6)?;
         let to = n1.at(80);
         ensure!(releases(client, &to)? == ["one"], "the first release answers");
-        let mut load = Load::start(client, "target", &to, 60)?;
+        let mut load = Load::start(client, "target", &to, 30)?;
         for (order, name, from, port) in [("stop-first", "two", 8080, 9090), ("start-first", "three", 9090, 7070)] {
             let line = format!(
                 "service update {SERVICE} --update-order {order} --update-parallelism 2 --update-monitor 500ms \

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, ensure};
-use lab::{Process, eventually};
+use lab::{Process, time_until};
 use serde::Deserialize;
 
 use super::Effort;
@@ -75,7 +75,7 @@ fn round(programs: &Path) -> anyhow::Result<Vec<f64>> {
         leader
             .netctl(&format!("service scale web={} --detach", step * AGENTS))?
             .ok()?;
-        let now = eventually("each node to hear of its slot", LIMIT, || {
+        let now = time_until("each node to hear of its slot", LIMIT, || {
             let all = heard(&agents)?;
             Ok(all.iter().map(|h| h.new_slots).sum::<usize>() >= step * AGENTS)
         })

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use lab::traffic::Tally;
-use lab::{Host, Lab, Options, eventually};
+use lab::{Host, Lab, Options, time_until};
 use model::EndpointId;
 use model::api::{ServiceView, TaskState};
 use tests::{desired_tasks, running, start_steady, tally};
@@ -88,7 +88,7 @@ fn round(lab: &Lab) -> anyhow::Result<Round> {
     ))?
     .ok()?;
     let one = format!("--to {} -n 1 --timeout-ms 200", n1.at(80));
-    eventually("the first answer", LIMIT, || Ok(tally(client, None, &one)?.ok() == 1))?;
+    time_until("the first answer", LIMIT, || Ok(tally(client, None, &one)?.ok() == 1))?;
     took("create_first_s", start);
     running(n1, 3)?;
     let publishing = (publish(n1, "10000-29999/udp")?, publish(n1, "10000:80/udp")?);
@@ -124,7 +124,7 @@ fn round(lab: &Lab) -> anyhow::Result<Round> {
     n1.sees_ready(3, Duration::from_secs(30))?;
 
     n1.netctl("service rm web")?.ok()?;
-    eventually("no task to be left", LIMIT, || {
+    time_until("no task to be left", LIMIT, || {
         let left: usize = lab
             .nodes()
             .iter()
@@ -164,7 +164,7 @@ fn kill_task(lab: &Lab) -> anyhow::Result<Instant> {
         .context("a task without a process")?;
     let start = Instant::now();
     host.kill_process(pid)?;
-    eventually("the task to be replaced", LIMIT, || {
+    time_until("the task to be replaced", LIMIT, || {
         let now = desired_tasks(n1)?;
         let again = now
             .iter()
@@ -185,7 +185,7 @@ fn lost_node(lab: &Lab) -> anyhow::Result<&Host> {
         "no task is on n3: its loss would prove nothing"
     );
     victim.power_cut()?;
-    eventually("all tasks elsewhere", LIMIT, || {
+    time_until("all tasks elsewhere", LIMIT, || {
         let view: ServiceView = n1.netctl("service inspect web")?.json()?;
         let elsewhere = view.backends.iter().filter(|b| b.in_use && b.hostname != "n3");
         Ok(elsewhere.count() == 6)

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use lab::{Engine, eventually};
+use lab::{Engine, time_until};
 use serde_json::json;
 use tests::swarm::{form_swarm, publish_image};
 use tests::{all_answered, docker_api};
@@ -85,7 +85,7 @@ impl Contender {
             self.docker("service ls --format {{.Replicas}}"),
         );
         let all = format!("{replicas}/{replicas}");
-        eventually("all tasks to run", LIMIT, || {
+        time_until("all tasks to run", LIMIT, || {
             Ok(manager.sh(&list)?.ok()?.stdout.trim() == all)
         })
         .map(drop)
@@ -103,7 +103,7 @@ impl Contender {
         let begin = Instant::now();
         self.cluster
             .run(&self.docker(&format!("{CREATE} --name web {place} {} lab-tool serve", self.image)))?;
-        eventually("the first answer", LIMIT, || {
+        time_until("the first answer", LIMIT, || {
             all_answered(lab.client()?, None, &request).map(|_| true)
         })?;
         let took = begin.elapsed();

@@ -53,4 +53,4 @@ pub use lab::{Lab, Options};
 pub use podman::Podman;
 pub use proc::resident;
 pub use tool::Tool;
-pub use wait::{eventually, until};
+pub use wait::{eventually, time_until, until};

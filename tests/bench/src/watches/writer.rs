@@ -77,7 +77,7 @@ impl Writer {
         let (writer, changes) = writing.await??;
         *self = writer;
         let (last, _) = changes.last().context("nothing was written")?;
-        lab::eventually("the last change", LIMIT, || {
+        lab::time_until("the last change", LIMIT, || {
             Ok(host.netctl(&format!("service inspect {last}"))?.success())
         })?;
         Ok((result, changes))
