@@ -44,9 +44,9 @@ pub(crate) enum Check {
     All,
 }
 
-const SHORT_SEEDS: &str = "300";
+const SHORT_SEEDS: &str = "100";
 /// They follow the short run's.
-const LONG_SEEDS: &str = "2000";
+const LONG_SEEDS: &str = "2200";
 /// Each planted fault must be found within so many seeds.
 const MUTANTS_SEEDS: &str = "2000";
 

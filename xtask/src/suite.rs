@@ -223,7 +223,7 @@ pub(crate) fn named(name: &str, all: &[Suite]) -> anyhow::Result<Suite> {
 /// Runs the examples in documentation comments.
 pub(crate) fn doc_tests() -> anyhow::Result<()> {
     let arguments = ["test", "--quiet", "--locked", "--workspace", "--doc"];
-    let mut cargo = build::cargo();
+    let mut cargo = build::cargo_at_low_priority();
     let done = cargo.args(arguments).stderr(Stdio::inherit()).output();
     let done = done.context("running cargo test --doc")?;
     ensure!(done.status.success(), "{}", String::from_utf8_lossy(&done.stdout));

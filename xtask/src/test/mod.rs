@@ -142,7 +142,7 @@ fn short_run(args: &Args, report: &Report) -> anyhow::Result<()> {
         // The registry comes with 20, and the default client with 28.
         engines::ensure(&Engine::ALL)
     };
-    let stories = build_while_installing(suite::stories, install, report)?;
+    let stories = build_while_installing(install, report)?;
     let mut main = stories.clone();
     main.retain(schedule::is_main);
     // Stories mostly wait, and so do many unit tests. Work of low priority uses the idle CPU time.
@@ -152,39 +152,48 @@ fn short_run(args: &Args, report: &Report) -> anyhow::Result<()> {
     )?;
     units.retain(|suite| !suite.is_story);
     beside(
-        || report.check("simulator, fixed seeds", || sim::check_beside(sim::Check::Short)),
+        || {
+            report.check("simulator, fixed seeds", || sim::check_beside(sim::Check::Short));
+            report.check("examples in docs", suite::doc_tests);
+        },
         || report.check("unit and property tests", || run_suites(&units, &[], report)),
     );
-    report.check("examples in docs", suite::doc_tests);
     Ok(())
 }
 
 fn long_run(args: &Args, report: &Report) -> anyhow::Result<()> {
+    let all = report.prepare("build", suite::everything)?;
+    // The simulator takes the CPU time that downloads, stories and guests leave.
+    beside(
+        || report.check("simulator, planted faults", || sim::check_beside(sim::Check::Long)),
+        || other_stories_and_guests(&all, args, report),
+    )
+}
+
+fn other_stories_and_guests(all: &[Suite], args: &Args, report: &Report) -> anyhow::Result<()> {
     // Debian has User-Mode Linux and the stock kernel's package for this architecture alone.
     let has_guests = cfg!(target_arch = "x86_64");
     let install = || {
         packages::ensure(&[packages::STORIES, packages::REGISTRIES].concat())?;
         if has_guests {
             packages::ensure(&[packages::IPVS, packages::KERNEL61].concat())?;
+            test_kernels::unpack_kernel61()?;
         }
         engines::ensure(&Engine::ALL)
     };
-    let all = build_while_installing(suite::everything, install, report)?;
+    report.prepare("install", install)?;
     let stories: Vec<Suite> = all.iter().filter(|suite| suite.is_story).cloned().collect();
     let others: Vec<Suite> = stories
         .iter()
         .filter(|story| !schedule::is_main(story))
         .cloned()
         .collect();
-    beside(
-        || report.check("simulator, planted faults", || sim::check_beside(sim::Check::Long)),
-        || report.check("other stories", || run_stories(&others, &stories, args, report)),
-    );
+    report.check("other stories", || run_stories(&others, &stories, args, report));
     if has_guests {
         report.check("IPVS in User-Mode Linux", || {
-            test_kernels::check_ipvs(&all, args.guests())
+            test_kernels::check_ipvs(all, args.guests())
         });
-        report.check("eBPF programs on Linux 6.1", || test_kernels::load_programs(&all));
+        report.check("eBPF programs on Linux 6.1", || test_kernels::load_programs(all));
     } else {
         println!("IPVS and Linux 6.1 are left out: their guests are for x86-64 alone");
     }
@@ -219,14 +228,13 @@ fn selected_run(args: &Args, report: &Report) -> anyhow::Result<()> {
 }
 
 fn build_while_installing(
-    build: fn() -> anyhow::Result<Vec<Suite>>,
     install: impl FnOnce() -> anyhow::Result<()> + Send,
     report: &Report,
 ) -> anyhow::Result<Vec<Suite>> {
     let mut installed = Ok(());
     let built = beside(
         || installed = report.prepare("install", install),
-        || report.prepare("build", build),
+        || report.prepare("build", suite::stories),
     );
     installed.and(built)
 }

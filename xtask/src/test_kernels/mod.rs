@@ -8,8 +8,8 @@ mod parallel_guests;
 mod stock;
 mod test_output;
 
-pub(crate) use stock::load_programs;
 pub use stock::run_counting_instructions;
+pub(crate) use stock::{load_programs, unpack_kernel61};
 
 use crate::suite::Suite;
 

@@ -118,6 +118,12 @@ pub fn run_counting_instructions(
     guest::run(KERNEL61.lane, &linux, guest::COUNTING, &script, &visible, limit, each)
 }
 
+/// Fetches what [`load_programs`] needs, ahead of its time.
+pub(crate) fn unpack_kernel61() -> anyhow::Result<()> {
+    crate::qemu::Qemu::get()?;
+    unpacked(&KERNEL61).map(drop)
+}
+
 fn unpacked(stock: &Stock) -> anyhow::Result<linux::Linux> {
     linux::get(&build::target_dir()?.join("lanes").join(stock.lane), stock)
 }
