@@ -164,6 +164,7 @@ fn a_web_tier_keeps_its_data_in_a_database_cluster() {
         known(lab, "db", 3)?;
         known(lab, SERVICE, 3)?;
         ensure!(homes(n1)?.len() == 3, "the web tier is not on all nodes");
+        n3.ask_for_operate()?;
         let members = in_task(n3, "db.1", "etcdctl member list")?;
         ensure!(members.matches(", started, ").count() == 3, "{members}");
 

@@ -5,7 +5,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use lab::{Engine, Host, Lab};
@@ -18,6 +18,8 @@ use super::scenario::{self, Needs, Run, Scenario};
 
 /// Ends a script that hangs, also if this process is killed.
 const LIMIT_SECONDS: &str = "240";
+/// The image `programs:1` holds a whole Debian, and other labs run beside its import.
+const IMPORT_LIMIT: Duration = Duration::from_secs(600);
 /// Marks a line of a script's output that asks for a step of the lab. steps.bash has the same text.
 const REQUEST: &str = "@lab ";
 
@@ -88,7 +90,8 @@ impl Stage<'_> {
         ensure!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
         let archive = String::from_utf8(made.stdout)?;
         for node in self.lab.nodes() {
-            node.run(&["docker", "import", archive.trim(), "programs:1"])?.ok()?;
+            let mut import = node.spawn("import", &["docker", "import", archive.trim(), "programs:1"])?;
+            import.wait(IMPORT_LIMIT)?.ok()?;
         }
         Ok(())
     }

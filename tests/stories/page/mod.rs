@@ -38,6 +38,7 @@ fn top_in_a_terminal() {
 #[ignore = "lane operations"]
 fn chromium_at_three_nodes() {
     in_cluster("page-three", 3, |lab| {
+        lab.trust_workers()?;
         clusters::shop(lab)?;
         chromium::run(lab, lab.host("n2")?, "three_nodes.js")
     });

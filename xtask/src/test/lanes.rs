@@ -74,6 +74,9 @@ impl LongLane {
     }
 }
 
+/// These compare with answers of Swarm 28, and install that engine themselves.
+const ALWAYS_28: &[&str] = &["docker_recordings", "docker_scenarios"];
+
 /// Runs the stories `docker_*` on each engine. `NETD_LAB_DOCKER` limits the run to one.
 pub(super) fn docker(filter: Option<&str>, report: &Report) -> anyhow::Result<()> {
     let engines = match std::env::var_os(Engine::VARIABLE) {
@@ -87,7 +90,9 @@ pub(super) fn docker(filter: Option<&str>, report: &Report) -> anyhow::Result<()
     let all = report.prepare("build", suite::stories)?;
     let mut runs = Vec::new();
     for story in whole(&all, filter).into_iter().filter(Suite::needs_docker) {
-        runs.extend(engines.iter().map(|engine| Suite {
+        let is_repeat =
+            |engine: &Engine| engines.len() > 1 && *engine != Engine::V28 && ALWAYS_28.contains(&story.name.as_str());
+        runs.extend(engines.iter().filter(|engine| !is_repeat(engine)).map(|engine| Suite {
             engine: Some(*engine),
             ..story.clone()
         }));

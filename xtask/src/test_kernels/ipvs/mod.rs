@@ -1,6 +1,7 @@
 //! Runs tests in User-Mode Linux, because not every machine's kernel has IPVS.
 //!
-//! Each test program gets its own guest, so a kernel crash affects no other. One guest runs per host CPU.
+//! Each test program, and each test of a story, gets its own guest, so a kernel crash affects no other. One guest runs
+//! per host CPU.
 //!
 //! Limits of this kernel (Debian's 6.1):
 //!
@@ -45,7 +46,7 @@ const LACKING: &[Feature] = &[features::NF_TABLES, features::UNALIGNED_PACKET_AC
 const LANE: &str = "test_kernels::ipvs::uml::tests::";
 /// The name of the check of rules made by hand.
 const BY_HAND: &str = "rules-by-hand";
-/// How long one test program may take.
+/// How long one guest may take.
 const LIMIT: Duration = Duration::from_secs(15 * 60);
 
 /// Runs the lane in `guests` concurrent guests. Fails unless every test ran and passed.
@@ -84,8 +85,13 @@ pub(crate) fn run_with_old_programs(story: &Suite, old: &Path) -> anyhow::Result
     let built = build::programs(Profile::Release, build::ALL)?;
     let old = quoted(&old.display().to_string());
     let environment = format!("{}export NETD_OLD_BIN_DIR={old}\n", program::environment(&built));
-    let work = Work::of(story, " --test-threads=1 --include-ignored", |_| true).context("the story has no test")?;
-    run_in_guests(vec![work.after(&environment)], 1)
+    run_in_guests(guest_for_each_test(story, " --include-ignored", &environment), 1)
+}
+
+/// A whole story may take longer than [`LIMIT`].
+fn guest_for_each_test(story: &Suite, options: &str, environment: &str) -> Vec<Work> {
+    let of = |name: &str| Work::of(story, options, |test| test == name).map(|work| work.after(environment));
+    story.tests.iter().filter_map(|test| of(&test.name)).collect()
 }
 
 fn kernel_tests(kernel: &Suite, wanted: &str) -> Vec<Work> {
@@ -107,9 +113,9 @@ fn stories(wanted: &str) -> anyhow::Result<Vec<Work>> {
     let mut sieve = Sieve::new(LACKING);
     let mut work = Vec::new();
     for story in suite::stories_alone()?.iter().filter(|story| !story.needs_docker()) {
-        let keep = |test: &str| test.contains(wanted) && sieve.admits(test);
-        // One lab at a time in a guest.
-        work.extend(Work::of(story, " --test-threads=1", keep).map(|work| work.after(&environment)));
+        if let Some(chosen) = story.select(|test| test.contains(wanted) && sieve.admits(test)) {
+            work.extend(guest_for_each_test(&chosen, "", &environment));
+        }
     }
     print!("{}", sieve.reasons());
     Ok(work)
