@@ -3,9 +3,12 @@
 //! `NETD_OLD_BIN_DIR` names the folder of the old programs. `cargo xtask test --old-release REV` builds and sets it.
 
 mod newer_features;
+mod release_0_1;
 
 use std::collections::BTreeSet;
+use std::io::Write as _;
 use std::path::PathBuf;
+use std::process::Command;
 
 use anyhow::{Context, ensure};
 use lab::{Host, Lab, eventually};
@@ -26,9 +29,11 @@ fn after_a_downgrade_the_kernel_gives_no_stale_name() {
         n1.netctl("service create web --network app")?.ok()?;
         n2.attach("t1", "app", None)?;
         let rcode = || anyhow::Ok(tests::rcode_in(&tests::dig(n2, "t1", "web A")?.stdout).to_owned());
-        // The step of docs/upgrades.md before a return to 0.1.
-        tests::restart_with_data_path_settings(n2, "flows = 262144\nlookup_cells = 4194304")?;
-        n2.configure("")?;
+        if old_is("0.1")? {
+            // The step of docs/upgrades.md before a return to 0.1.
+            tests::restart_with_data_path_settings(n2, "flows = 262144\nlookup_cells = 4194304")?;
+            n2.configure("")?;
+        }
         n2.stop_netd()?;
         ensure!(rcode()? == "NOERROR", "the kernel does not answer");
         n2.use_programs(Some(&old_programs()?))?;
@@ -36,7 +41,10 @@ fn after_a_downgrade_the_kernel_gives_no_stale_name() {
         n1.netctl("service rm web")?.ok()?;
         eventually("the name to go", SETTLED, || Ok(rcode()? == "NXDOMAIN"))?;
         n2.stop_netd()?;
-        ensure!(rcode()? == "no answer", "the old table is back");
+        // Release 0.1 has no program that answers without netd.
+        let silent = if old_is("0.1")? { "no answer" } else { "SERVFAIL" };
+        let seen = rcode()?;
+        ensure!(seen == silent, "the old table is back: {seen}");
         Ok(())
     });
 }
@@ -46,11 +54,6 @@ fn after_a_downgrade_the_kernel_gives_no_stale_name() {
 fn an_old_worker_works_with_new_managers() {
     in_lab("old-worker", 3, |lab| {
         form(lab, &["n3"], 2)?;
-        rows_stay_readable(lab)?;
-        exec_names_the_old_node(lab.host("n1")?)?;
-        let report = lab.host("n1")?.netctl("doctor")?.stdout;
-        let skips = |line: &str| line.contains("skipped  n3") && line.contains("n3 runs 0.1");
-        ensure!(report.lines().any(skips), "{report}");
         use_cluster(lab, "n1", "n2")
     });
 }
@@ -60,11 +63,15 @@ fn an_old_worker_works_with_new_managers() {
 fn a_new_worker_works_with_old_managers() {
     in_lab("new-worker", 3, |lab| {
         form(lab, &["n1", "n2"], 2)?;
-        let refused = lab.host("n3")?.netctl("network create x")?;
-        ensure!(
-            refused.code == 1 && refused.stderr.contains("is a worker"),
-            "{refused:?}"
-        );
+        let relayed = lab.host("n3")?.netctl("network create x")?;
+        if old_is("0.1")? {
+            ensure!(
+                relayed.code == 1 && relayed.stderr.contains("is a worker"),
+                "{relayed:?}"
+            );
+        } else {
+            relayed.ok()?;
+        }
         use_cluster(lab, "n1", "n2")
     });
 }
@@ -96,15 +103,21 @@ fn an_upgrade_in_place_keeps_tasks_and_connections() {
                 .collect())
         };
         let before = processes(n1)?;
-        let mut load = Load::start(lab.client()?, "upgrade", &n1.at(80), 15)?;
-        let datagrams = Datagrams::start(lab.client()?, "datagrams", &n1.at(80), 500, 15)?;
-        for node in lab.nodes() {
+        let mut load = Load::start(lab.client()?, "upgrade", &n1.at(80), 30)?;
+        let datagrams = Datagrams::start(lab.client()?, "datagrams", &n1.at(80), 500, 30)?;
+        let old = old_programs()?;
+        let mut steps = Vec::from_iter(lab.nodes().iter().map(|node| (node, None)));
+        // The first node goes back once. A return to 0.1 needs more steps.
+        if !old_is("0.1")? {
+            steps.splice(1..1, [(n1, Some(old.as_path())), (n1, None)]);
+        }
+        for (node, programs) in steps {
             // The order of docs/upgrades.md: the runner first.
-            node.use_programs(None)?;
+            node.use_programs(programs)?;
             ensure!(node.stop_runner()? == 0, "netd-run failed on SIGTERM");
             node.start_runner()?;
             ensure!(node.stop_netd()? == 0, "netd failed on SIGTERM");
-            start_netd(node, false)?;
+            start_netd(node, programs.is_some())?;
             node.sees_ready(4, SETTLED)?;
             all_reached(node, 3)?;
             eventually(
@@ -172,45 +185,10 @@ time.sleep(60)";
 
 #[test]
 #[ignore = "needs old programs: cargo xtask test --old-release REV"]
-fn old_programs_meet_a_new_cluster() {
-    in_lab("old-meets-new", 2, |lab| {
-        let (n1, n2) = (lab.host("n1")?, lab.host("n2")?);
-        n1.start_netd()?;
-        n1.init_cluster_with("")?;
-        n1.netctl("service create vm --runner mine --replicas 0")?.ok()?;
-        old_runner_gets_plain_tasks_only(n1)?;
-        n2.use_programs(Some(&old_programs()?))?;
-        start_netd(n2, true)?;
-        let refused = n2.join(n1, &n1.join_token()?)?;
-        ensure!(
-            refused.code == 1 && refused.stderr.contains("service vm needs netd 0.2"),
-            "{refused:?}"
-        );
-        n1.netctl("service rm vm")?.ok()?;
-        for kind in ["service", "network"] {
-            n1.netctl(&format!("{kind} create a_b"))?.ok()?;
-            let refused = n2.join(n1, &n1.join_token()?)?;
-            ensure!(
-                refused.stderr.contains(&format!("{kind} a_b needs netd 0.2")),
-                "{refused:?}"
-            );
-            n1.netctl(&format!("{kind} rm a_b"))?.ok()?;
-        }
-        n2.join(n1, &n1.join_token()?)?.ok()?;
-        for line in [
-            "network create a_b",
-            "service create a_b",
-            "service create a --network a_b",
-            "service create a --alias b",
-        ] {
-            let refused = n1.netctl(line)?;
-            ensure!(refused.stderr.contains("upgrade netd on n2"), "{refused:?}");
-        }
-        n1.netctl("network create labelled --label a=b")?.ok()?;
-        let refused = n1.netctl("service create vm --user 7 -- sleep 1")?;
-        ensure!(refused.stderr.contains("upgrade netd on n2"), "{refused:?}");
-
-        // The old netctl keeps its exit codes with the new netd.
+fn the_old_netctl_keeps_its_exit_codes() {
+    in_lab("old-codes", 1, |lab| {
+        let n1 = lab.host("n1")?;
+        lab.form_cluster()?;
         n1.use_programs(Some(&old_programs()?))?;
         for (line, code) in [
             ("network create app", 0),
@@ -225,50 +203,43 @@ fn old_programs_meet_a_new_cluster() {
             let output = n1.netctl(line)?;
             ensure!(output.code == code, "{output:?}");
         }
-
-        n2.stop_netd()?;
-        n2.use_programs(None)?;
-        start_netd(n2, false)?;
-        eventually(
-            "the upgraded worker to get the labels that 0.1 ignored",
-            SETTLED,
-            || {
-                let network: serde_json::Value = n2.netctl("network inspect labelled")?.json()?;
-                Ok(network["labels"]["a"] == "b")
-            },
-        )
-        .map(drop)
+        Ok(())
     });
 }
 
-fn exec_names_the_old_node(manager: &Host) -> anyhow::Result<()> {
-    manager
-        .netctl("service create old --network app --constraint node.hostname==n3 -- sleep 999")?
-        .ok()?;
-    let refused = manager.netctl("exec old -- true")?;
-    ensure!(
-        refused.code == 1 && refused.stderr.contains("n3 runs 0.1"),
-        "{refused:?}"
-    );
-    manager.netctl("service rm old")?.ok().map(drop)
+/// The log has a node before the leader has the row with its release.
+#[test]
+#[ignore = "needs old programs: cargo xtask test --old-release REV"]
+fn a_node_that_is_joining_is_not_taken_for_an_old_one() {
+    const AT_ONCE: &str = "while said=$(netctl node update n2 --access operate -d 2>&1); echo $said | grep -q 'no node'; do :; done; echo $said";
+    in_lab("newcomer", 2, |lab| {
+        let (n1, n2) = (lab.host("n1")?, lab.host("n2")?);
+        n1.start_netd()?;
+        n2.start_netd()?;
+        n1.init_cluster()?;
+        let mut update = n1.spawn("update", &["sh", "-c", AT_ONCE])?;
+        n2.join(n1, &n1.join_token()?)?.ok()?;
+        let said = update.wait(SETTLED)?.all();
+        ensure!(said.contains("n2 has the access operate"), "{said}");
+        Ok(())
+    });
 }
 
-fn old_runner_gets_plain_tasks_only(node: &Host) -> anyhow::Result<()> {
-    node.use_programs(Some(&old_programs()?))?;
-    node.start_runner()?;
-    let newer = |method, body| tests::managers::http(&node.socket(), method, "/v1/services/a_b", None, body);
-    ensure!(newer("PUT", r#"{"command":["sleep","600"]}"#)?.0 == 200);
-    node.netctl("service create first -- sleep 600")?.ok()?;
-    newer("DELETE", "")?;
-    node.use_programs(None)?;
-    node.netctl("service create confined --detach --user 7 -- sleep 601")?
-        .ok()?;
-    node.netctl("service create plain -- sleep 602")?.ok()?;
-    ensure!(node.processes("sleep 601")?.is_empty(), "it runs as root");
-    for name in ["first", "confined", "plain"] {
-        node.netctl(&format!("service rm {name}"))?.ok()?;
-    }
-    Ok(())
+/// Like [`in_lab`], if the old programs are of `release`.
+fn in_lab_beside(release: &str, name: &str, nodes: u8, story: impl FnOnce(&Lab) -> anyhow::Result<()>) {
+    in_lab(name, nodes, |lab| {
+        if old_is(release)? {
+            return story(lab);
+        }
+        // Past the capture of the test harness.
+        Ok(write!(std::io::stdout(), "NOT RUN, only beside release {release}: ")?)
+    });
+}
+
+fn old_is(release: &str) -> anyhow::Result<bool> {
+    let version = Command::new(old_programs()?.join("netctl")).arg("--version").output()?;
+    ensure!(version.status.success(), "{version:?}");
+    Ok(String::from_utf8(version.stdout)?.contains(&format!(" {release}.")))
 }
 
 fn old_programs() -> anyhow::Result<PathBuf> {
@@ -311,29 +282,6 @@ fn form(lab: &Lab, old: &[&str], managers: usize) -> anyhow::Result<()> {
     create_app_network(n2).map(drop)
 }
 
-/// The old n3 must see an endpoint whose row would have extras among new nodes.
-fn rows_stay_readable(lab: &Lab) -> anyhow::Result<()> {
-    let n1 = lab.host("n1")?;
-    n1.netctl("service create db --network app")?.ok()?;
-    n1.attach("db", "app", Some("db"))?;
-    let newer = [
-        "endpoint update db --weight 2",
-        "service update db --runner vm",
-        "service update db --sticky source-ip",
-    ];
-    let newer_with_ebpf = (!tests::by_ipvs()).then_some("service update db --lb rr");
-    for words in newer.into_iter().chain(newer_with_ebpf) {
-        let refused = n1.netctl(words)?;
-        ensure!(refused.stderr.contains("upgrade netd on n3"), "{refused:?}");
-    }
-    for healthy in [true, false, true] {
-        n1.netctl(&format!("endpoint update db --healthy {healthy}"))?.ok()?;
-        known(lab, "db", healthy.into())?;
-    }
-    n1.netctl("endpoint rm db")?.ok()?;
-    n1.netctl("service rm db")?.ok().map(drop)
-}
-
 /// Two managers and two workers, one of each from the old release.
 fn each_leads(lab: &Lab, old: &[&str]) -> anyhow::Result<()> {
     form(lab, old, 2)?;
@@ -347,6 +295,9 @@ fn use_cluster(lab: &Lab, leading: &str, follower: &str) -> anyhow::Result<()> {
     let follower = lab.host(follower)?;
     create_and_publish(lab, follower)?;
     read_everywhere(lab, lab.host(leading)?)?;
+    if !old_is("0.1")? {
+        diagnose_everywhere(lab)?;
+    }
     change_and_remove(lab, follower)?;
     ensure!(leader(lab, follower)?.name() == leading, "{leading} lost the lead");
     Ok(())
@@ -378,6 +329,19 @@ fn read_everywhere(lab: &Lab, leading: &Host) -> anyhow::Result<()> {
             read_nodes(lab, node, leading)?;
             Ok(true)
         })?;
+    }
+    Ok(())
+}
+
+/// These verbs open streams from each release to the other.
+fn diagnose_everywhere(lab: &Lab) -> anyhow::Result<()> {
+    for node in lab.nodes() {
+        for task in desired_tasks(node)? {
+            ensure!(tests::containers::in_task(node, &task.id.to_string(), "echo in")? == "in");
+        }
+        node.netctl(&format!("trace {SERVICE}.1 {SERVICE}:80"))?.ok()?;
+        let flows = node.netctl("flows --total")?.ok()?;
+        ensure!(flows.stderr.is_empty() && flows.stdout.contains(SERVICE), "{flows:?}");
     }
     Ok(())
 }

@@ -7,9 +7,9 @@ use lab::eventually;
 use model::api::ServiceView;
 use tests::encryption::{encryption_of, provide_wireguard};
 use tests::managers::SETTLED;
-use tests::{SERVICE, create_app_network, desired_tasks, in_lab, running};
+use tests::{SERVICE, create_app_network, desired_tasks, running};
 
-use super::{create_and_publish, form, old_programs, start_netd};
+use super::{create_and_publish, form, in_lab_beside, old_programs, start_netd};
 
 #[test]
 #[ignore = "needs old programs: cargo xtask test --old-release REV"]
@@ -27,7 +27,7 @@ fn addresses_ports_and_encryption_wait_for_the_last_old_node() {
         "address add 198.18.0.80",
         "cluster update encryption=on --detach",
     ];
-    in_lab("old-gate", 3, |lab| {
+    in_lab_beside("0.2", "old-gate", 3, |lab| {
         form(lab, &["n3"], 2)?;
         let n1 = lab.host("n1")?;
         let n3 = lab.host("n3")?;
@@ -42,6 +42,11 @@ fn addresses_ports_and_encryption_wait_for_the_last_old_node() {
         for line in NEWER {
             eventually(line, SETTLED, || Ok(n1.netctl(line)?.ok()?.success()))?;
         }
+        let late = lab.client()?;
+        late.use_programs(Some(&old_programs()?))?;
+        start_netd(late, true)?;
+        let refused = late.join(n1, &n1.join_token()?)?;
+        ensure!(refused.stderr.contains("has used fields of netd 0.3"), "{refused:?}");
         Ok(())
     });
 }
@@ -49,7 +54,7 @@ fn addresses_ports_and_encryption_wait_for_the_last_old_node() {
 #[test]
 #[ignore = "needs old programs: cargo xtask test --old-release REV"]
 fn a_worker_of_0_2_joins_a_cluster_that_confines_workers() {
-    in_lab("old-confined", 2, |lab| {
+    in_lab_beside("0.2", "old-confined", 2, |lab| {
         let (n1, n2) = (lab.host("n1")?, lab.host("n2")?);
         n2.use_programs(Some(&old_programs()?))?;
         for (node, old) in [(n1, false), (n2, true)] {
@@ -79,7 +84,7 @@ fn a_worker_of_0_2_joins_a_cluster_that_confines_workers() {
 #[test]
 #[ignore = "needs old programs: cargo xtask test --old-release REV"]
 fn an_encrypted_network_waits_for_a_worker_of_0_2() {
-    in_lab("old-encrypted", 2, |lab| {
+    in_lab_beside("0.2", "old-encrypted", 2, |lab| {
         form(lab, &["n2"], 2)?;
         lab.nodes().iter().try_for_each(provide_wireguard)?;
         let (n1, n2) = (lab.host("n1")?, lab.host("n2")?);
@@ -117,7 +122,8 @@ fn an_encrypted_network_waits_for_a_worker_of_0_2() {
 #[test]
 #[ignore = "needs old programs: cargo xtask test --old-release REV"]
 fn netctl_0_2_lists_and_updates_a_service_with_newer_fields() {
-    tests::in_cluster("old-netctl", 2, |lab| {
+    in_lab_beside("0.2", "old-netctl", 2, |lab| {
+        lab.form_cluster()?;
         lab.trust_workers()?;
         let worker = lab.host("n2")?;
         worker.netctl("network create app --subnet 10.80.0.0/24")?.ok()?;
@@ -126,10 +132,6 @@ fn netctl_0_2_lists_and_updates_a_service_with_newer_fields() {
             .netctl("service create db --network app --alias sql --vip 10.80.0.53 --prefer node")?
             .ok()?;
         worker.use_programs(Some(&old_programs()?))?;
-        if worker.netctl("--version")?.stdout.contains(" 0.1.") {
-            println!("NOT RUN: these are the programs of 0.1");
-            return Ok(());
-        }
         for line in [
             "service ls",
             "service update db --label-add a=b",
