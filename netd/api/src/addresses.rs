@@ -91,7 +91,7 @@ async fn change<F: Future<Output = Result<Command, ApiError>>>(
     let prepare = async {
         let manager = c.manager()?;
         // An older node would not even answer the check.
-        manager.require_fields(Release(0, 3), "an address of the cluster")?;
+        manager.await_fields(Release(0, 3), "an address of the cluster").await?;
         let (intent, tag) = manager
             .store
             .with(|state| (state.intent(), state.tag(&ObjectKey::Cluster)));

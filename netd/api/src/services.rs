@@ -300,7 +300,7 @@ pub(crate) async fn rollback(
     let prepare = async {
         let intent = c.manager()?.store.intent().borrow().clone();
         if let Some(previous) = intent.services.get(&name).and_then(|service| service.previous.as_ref()) {
-            task_check::host_access(&c, &name, previous)?;
+            task_check::host_access(&c, &name, previous).await?;
         }
         Ok(Command::Rollback { name: name.clone() })
     };

@@ -97,7 +97,7 @@ pub(crate) async fn update(
         .collect();
     set.extend(encryption.show().chain(privileges));
     set.extend((!req.annotations.is_empty()).then(|| "annotations".to_owned()));
-    let unconfined = mark_confinement(&c, access, &mut req)?;
+    let unconfined = mark_confinement(&c, access, &mut req).await?;
     let command = Command::UpdateSettings(changes)
         .with_fields(ObjectPatch::Cluster(Patch::between(&*before, &fields)))
         .annotated(req.annotations);
@@ -138,7 +138,7 @@ pub(crate) async fn update(
 }
 
 /// Makes the update set or remove the mark of confinement. Returns the reason if an older node prevents the mark.
-fn mark_confinement(
+async fn mark_confinement(
     c: &ClusterMember,
     access: Option<CallerRole>,
     req: &mut ClusterUpdate,
@@ -159,7 +159,11 @@ fn mark_confinement(
         return Ok(None);
     }
     // Release 0.2 has the value too, so an older node is no reason to refuse it.
-    if confines && let Err(older) = manager.require_fields(Release(0, 3), "checking the names and reports of workers") {
+    if confines
+        && let Err(older) = manager
+            .await_fields(Release(0, 3), "checking the names and reports of workers")
+            .await
+    {
         return Ok(Some(older));
     }
     req.annotations

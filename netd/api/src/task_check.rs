@@ -43,7 +43,7 @@ pub(crate) async fn before_update(
     had: &ServiceSpec,
     query: CheckQuery,
 ) -> Result<(), Fail> {
-    host_access(c, name, spec)?;
+    host_access(c, name, spec).await?;
     let mut task = question(spec);
     if !spec.has_tasks() || task == TaskCheck::default() || (had.has_tasks() && task == question(had)) {
         return Ok(());
@@ -73,7 +73,7 @@ pub(crate) async fn before_update(
 }
 
 /// Checks devices and privileges, unless the service has the same already.
-pub(crate) fn host_access(c: &ClusterMember, name: &Name, spec: &ServiceSpec) -> Result<(), Fail> {
+pub(crate) async fn host_access(c: &ClusterMember, name: &Name, spec: &ServiceSpec) -> Result<(), Fail> {
     let (m, access) = (c.manager()?, &spec.fields.host_access);
     let intent = m.store.intent().borrow().clone();
     if access.is_empty()
@@ -84,7 +84,8 @@ pub(crate) fn host_access(c: &ClusterMember, name: &Name, spec: &ServiceSpec) ->
     {
         return Ok(());
     }
-    m.require_fields(Release(0, 3), "a service with devices or privileges")?;
+    m.await_fields(Release(0, 3), "a service with devices or privileges")
+        .await?;
     Ok(check_host_access(&intent, name, spec)?)
 }
 

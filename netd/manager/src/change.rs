@@ -1,11 +1,13 @@
 //! A client's change on the leader: it takes effect once, and only if its condition holds.
 
-use std::sync::atomic::Ordering;
+use std::{sync::atomic::Ordering, time::Duration};
 
 use cluster::{
     encryption::older_nodes::only_requires_encryption,
     state::{Applied, Command, Note, State, extended_syntax},
-    view::{Release, fields_known_to_all, known_to_all, known_to_managers, name_known_to_all, some_run_older},
+    view::{
+        Release, fields_known_to_all, known_to_all, known_to_managers, name_known_to_all, node_row, some_run_older,
+    },
 };
 use model::{ApiError, Code};
 
@@ -14,6 +16,9 @@ use crate::{
     request_id::{self, REQUEST, RequestId},
     store::ProposeError,
 };
+
+/// Longest wait for the row in which a node tells its release.
+const ROW_PATIENCE: Duration = Duration::from_secs(3);
 
 /// A client's demand on the object that it changes.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -101,7 +106,7 @@ impl Manager {
         let Some(what) = needed.filter(|_| !intent.fields.cluster.extended_syntax) else {
             return Ok(());
         };
-        self.require_fields(Release(0, 3), &what)?;
+        self.await_fields(Release(0, 3), &what).await?;
         self.store.with(State::clone).try_with_extended_syntax(command)?;
         // Under an id of its own, so that a repeat of the request finds its commands under theirs.
         self.propose_as(None, extended_syntax::switch()).await.map(drop)
@@ -114,6 +119,22 @@ impl Manager {
             true => Ok(()),
             false => known_to_all(&intent, &facts, release, what),
         }
+    }
+
+    /// Like [`Manager::require_fields`], but gives a node that has just joined the time to tell its release.
+    pub async fn await_fields(&self, release: Release, what: &str) -> Result<(), ApiError> {
+        self.with_all_rows(|| self.require_fields(release, what)).await
+    }
+
+    /// Repeats a failed check of releases once every node has a row, because a node without one counts as older.
+    async fn with_all_rows(&self, check: impl Fn() -> Result<(), ApiError>) -> Result<(), ApiError> {
+        if check().is_ok() {
+            return Ok(());
+        }
+        let (intent, mut facts) = (self.node.intent(), self.node.facts.clone());
+        let complete = facts.wait_for(|facts| intent.nodes.keys().all(|id| node_row(facts, *id).is_some()));
+        drop(tokio::time::timeout(ROW_PATIENCE, complete).await);
+        check()
     }
 
     /// Adds the object's entity tag if `tags` has its version. `apply` must not depend on stamps.
@@ -163,7 +184,7 @@ impl Manager {
         }
         let checked = async {
             let command = prepare.await?;
-            self.check_releases(&command)?;
+            self.with_all_rows(|| self.check_releases(&command)).await?;
             let reservation = self
                 .annotation_quota
                 .reserve(&command, || self.store.with(State::intent))?;

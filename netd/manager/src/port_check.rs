@@ -45,7 +45,7 @@ impl Manager {
     pub async fn ranges_free(&self, name: &Name, spec: &ServiceSpec, programs: &[&str]) -> Result<(), ApiError> {
         let ranges = &spec.fields.port_ranges;
         let Some(first) = ranges.first() else { return Ok(()) };
-        self.require_fields(Release(0, 3), &format!("the range {first}"))?;
+        self.await_fields(Release(0, 3), &format!("the range {first}")).await?;
         self.store.with(|state| state.check_ranges(name, spec))?;
         let parts = self
             .store
