@@ -12,11 +12,13 @@ use model::Vni;
 
 use crate::{
     lookup::{LookupResult, alias_on_network, find},
-    name_buffer::split_alias_key,
+    name_buffer::{NameBuffer, split_alias_key},
     ports,
     table::{Addresses, Form, NameTable, ServiceNames, View, wire},
     wire::{QName, Reader, rtype},
 };
+
+pub use ebpf_abi::names::MAX_NAMES;
 
 /// Entries to write, and with `None` keys to delete.
 pub type NameChanges = BTreeMap<NameKey, Option<NameEntry>>;
@@ -27,9 +29,24 @@ pub struct KernelTable {
     pub names: Arc<NameTable>,
     /// The networks that a namespace of this node sees.
     pub networks: BTreeSet<Vni>,
+    /// Leaves the names of slots and endpoints to netd, and of a service's aliases all but the short form.
+    pub services_only: bool,
 }
 
 impl KernelTable {
+    /// An upper limit of the entries without `services_only`. Reads all services and aliases.
+    pub fn most_entries(&self) -> usize {
+        let of_service = |service: &ServiceNames| -> usize {
+            let seen = service.on.iter().filter(|(vni, _)| self.networks.contains(vni));
+            seen.map(|(_, on)| 2 * (1 + service.aliases.len()) + on.slots.len())
+                .sum()
+        };
+        let aliases = self.names.aliases.keys().filter_map(|key| split_alias_key(key));
+        let aliases = aliases.filter(|(vni, _)| self.networks.contains(vni)).count();
+        // With and without the network's name.
+        2 * (aliases + self.names.services.values().map(of_service).sum::<usize>())
+    }
+
     /// The writes that turn the map of `before` into this one. Reads only changed services and aliases, unless a
     /// network comes or goes.
     pub fn changes_since(&self, before: &KernelTable) -> NameChanges {
@@ -38,7 +55,9 @@ impl KernelTable {
             after: self,
             changes: NameChanges::new(),
         };
-        let hides_others = !self.networks_of_tasks().eq(before.networks_of_tasks());
+        let hides_others = !self.networks_of_tasks().eq(before.networks_of_tasks())
+            || self.services_only != before.services_only
+            || (self.services_only && self.networks != before.networks);
         for vni in self.networks.union(&before.networks) {
             if hides_others || self.network_name(*vni) != before.network_name(*vni) {
                 diff.network(before, *vni);
@@ -58,7 +77,25 @@ impl KernelTable {
         for (vni, alias) in aliases.filter_map(|(key, ..)| split_alias_key(key)) {
             diff.name(self, vni, alias, Form::Alias);
         }
+        if self.services_only {
+            let aliases = before.names.service_aliases.diff(&self.names.service_aliases);
+            for (_, alias) in aliases.filter_map(|(key, ..)| split_alias_key(key)) {
+                self.networks
+                    .iter()
+                    .for_each(|vni| diff.name(self, *vni, alias, Form::Alias));
+            }
+        }
         diff.changes
+    }
+
+    /// A name must have its entries on all networks or on none. Otherwise the wrong network might answer.
+    fn omits_alias(&self, labels: &[&[u8]]) -> bool {
+        let is_of_service = |vni: &Vni| {
+            self.names
+                .service_aliases
+                .contains_key(&*NameBuffer::alias_key(*vni, labels))
+        };
+        self.services_only && !self.networks.iter().any(is_of_service)
     }
 
     fn network_name(&self, vni: Vni) -> Option<&[u8]> {
@@ -83,12 +120,13 @@ impl KernelTable {
             [first, service, ..] if let Some(slot) = ports::number(first) => {
                 let addresses = common_slot(self.names.services.get(service)?, vni, slot)?;
                 let is_slot = self.find(vni, name) == LookupResult::Addresses(addresses);
-                return is_slot.then(|| lower(rank::SERVICE, addresses));
+                return (is_slot && !self.services_only).then(|| lower(rank::SERVICE, addresses));
             }
             _ => {}
         }
         match self.find(vni, name) {
             LookupResult::Addresses(addresses) => Some(lower(rank::SERVICE, addresses)),
+            LookupResult::Alias(_) if self.omits_alias(&labels) => None,
             LookupResult::Alias(addresses) => match alias_on_network(&self.names, vni, &labels) {
                 Some(_) => Some(lower(rank::ALIAS, &addresses)),
                 None => Some(lower(rank::QUALIFIED_ALIAS, &addresses)),
@@ -140,6 +178,14 @@ impl Diff<'_> {
         for (name, service) in &source.names.services {
             self.service(source, vni, name, service, None);
         }
+        if source.services_only {
+            let aliases = source
+                .names
+                .service_aliases
+                .keys()
+                .filter_map(|key| split_alias_key(key));
+            return aliases.for_each(|(_, alias)| self.name(source, vni, alias, Form::Alias));
+        }
         for alias in aliases_on(vni, source.names.aliases.keys()) {
             self.name(source, vni, alias, Form::Alias);
         }
@@ -158,6 +204,9 @@ impl Diff<'_> {
         for name in aliases_on(vni, service.aliases.iter()).chain([name]) {
             self.name(source, vni, name, Form::Vip);
             self.name(source, vni, name, Form::Tasks);
+        }
+        if source.services_only {
+            return;
         }
         for slot in on.slots.keys() {
             if common_slot(service, vni, *slot) != other.and_then(|other| common_slot(other, vni, *slot)) {

@@ -88,21 +88,78 @@ pub(crate) struct ServiceNames {
     points_to_containers: bool,
     /// The tasks whose aliases count only because of `early`, as if they were ready.
     early_rows: Vec<EndpointRow>,
-    /// The service's addresses in `NameTable::reverse`, sorted.
+    /// Sorted. The names of tasks and slots follow from them.
+    members: Vec<Member>,
+    /// The service's VIPs in `NameTable::reverse`, sorted.
     claims: Vec<IpAddr>,
     /// Its keys in `NameTable::service_aliases`.
     pub(crate) aliases: Vec<AliasKey>,
 }
 
+/// An endpoint of a service.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Member {
+    vni: Vni,
+    v4: Option<Ipv4Addr>,
+    v6: Option<Ipv6Addr>,
+    slot: Option<u32>,
+    /// Without this, it has only its reverse name.
+    is_named: bool,
+    /// It listens on no port. So it counts as still starting, and appears in `tasks` only if all others do so too.
+    is_quiet: bool,
+}
+
+impl Member {
+    fn new(row: &EndpointRow, early: bool) -> Member {
+        Member {
+            vni: row.vni,
+            v4: row.v4,
+            v6: row.v6,
+            slot: row.slot,
+            is_named: row.state == EndpointState::Ready || (early && row.state == EndpointState::Starting),
+            is_quiet: row.listening.is_empty() && !early,
+        }
+    }
+
+    fn addresses(self) -> impl Iterator<Item = IpAddr> {
+        [self.v4.map(IpAddr::V4), self.v6.map(IpAddr::V6)].into_iter().flatten()
+    }
+
+    fn pointer(self, service: &Label) -> Pointer {
+        Pointer {
+            vni: self.vni,
+            service: service.clone(),
+            form: self.slot.map_or(Form::Tasks, Form::Slot),
+        }
+    }
+}
+
 impl ServiceNames {
+    /// The entry of `early_rows` for a row, if it has one.
+    fn early_row(&self, row: &EndpointRow) -> Option<EndpointRow> {
+        let counts = self.early && row.state == EndpointState::Starting && !row.extras.aliases.names().is_empty();
+        let state = EndpointState::Ready;
+        counts.then(|| EndpointRow { state, ..row.clone() })
+    }
+
     fn seal(&mut self) {
-        for on in self.on.values_mut() {
-            let quiet = std::mem::take(&mut on.quiet);
-            if on.tasks == Addresses::default() {
-                on.tasks = quiet;
+        self.members.sort();
+        for (vni, on) in &mut self.on {
+            let named = self.members.iter().filter(|m| m.vni == *vni && m.is_named);
+            let all_quiet = named.clone().all(|m| m.is_quiet);
+            let mut slots: BTreeMap<u32, Addresses> = BTreeMap::new();
+            on.tasks = Addresses::default();
+            for member in named {
+                if all_quiet || !member.is_quiet {
+                    on.tasks.add(member.v4, member.v6);
+                }
+                if let Some(slot) = member.slot {
+                    slots.entry(slot).or_default().add(member.v4, member.v6);
+                }
             }
             on.tasks.seal();
-            on.slots.values_mut().for_each(Addresses::seal);
+            slots.values_mut().for_each(Addresses::seal);
+            on.slots = Arc::new(slots);
         }
         self.early_rows.sort_unstable_by_key(|row| (row.vni, row.v4, row.v6));
         self.claims.sort_unstable();
@@ -117,11 +174,8 @@ pub(crate) struct ServiceNetworkNames {
     pub(crate) vip: Addresses,
     /// `tasks.web`
     pub(crate) tasks: Addresses,
-    /// Ready tasks that listen on no port. They count as still starting, and appear in `tasks` only if no other task
-    /// does.
-    pub(crate) quiet: Addresses,
     /// `<slot>.web`
-    pub(crate) slots: BTreeMap<u32, Addresses>,
+    pub(crate) slots: Arc<BTreeMap<u32, Addresses>>,
 }
 
 /// The reverse name of an address. VIPs sort first, so an endpoint that claims a VIP's address cannot take over its
@@ -197,7 +251,7 @@ impl NameTable {
         }
         let endpoints: Vec<&EndpointRow> = endpoints.into_iter().collect();
         endpoints.iter().for_each(|row| out.add_aliases(row));
-        out.add_endpoints(endpoints);
+        out.replace_endpoints([], endpoints);
         out
     }
 
@@ -209,11 +263,7 @@ impl NameTable {
             addresses.v4.sort_unstable();
             addresses.v6.sort_unstable();
         }
-        for (ip, to) in alias_pointers(row) {
-            let claims = self.reverse.or_default(ip);
-            claims.push(to);
-            claims.sort_unstable();
-        }
+        alias_pointers(row).for_each(|(ip, to)| self.claim(ip, to));
     }
 
     /// Undoes [`NameTable::add_aliases`] for the same row.
@@ -226,13 +276,7 @@ impl NameTable {
                 self.aliases.remove(&key);
             }
         }
-        for (ip, to) in alias_pointers(row) {
-            let claims = self.reverse.or_default(ip);
-            remove_one(claims, Some(&to));
-            if claims.is_empty() {
-                self.reverse.remove(&ip);
-            }
-        }
+        alias_pointers(row).for_each(|(ip, to)| self.unclaim(ip, &to));
     }
 
     /// Takes `ALIAS.NETWORK` from an endpoint that nobody vouches for, if that could be a public name. `false` undoes it.
@@ -249,6 +293,8 @@ impl NameTable {
             let addresses = self.short_only.or_default(key.clone());
             if is_untrusted {
                 addresses.add(row.v4, row.v6);
+                addresses.v4.sort_unstable();
+                addresses.v6.sort_unstable();
             } else {
                 remove_one(&mut addresses.v4, row.v4.as_ref());
                 remove_one(&mut addresses.v6, row.v6.as_ref());
@@ -275,7 +321,7 @@ impl NameTable {
             }
         }
         let of_them = |row: &&EndpointRow| row.service.as_ref().is_some_and(|s| services.contains(s));
-        self.add_endpoints(endpoints.into_iter().filter(of_them));
+        self.replace_endpoints([], endpoints.into_iter().filter(of_them));
     }
 
     fn remove_service(&mut self, name: &Label) {
@@ -290,11 +336,11 @@ impl NameTable {
                 self.service_aliases.remove(&key);
             }
         }
-        for ip in &names.claims {
-            if let Some(claims) = self.reverse.get_mut(ip) {
+        for ip in names.members.iter().flat_map(|m| m.addresses()).chain(names.claims) {
+            if let Some(claims) = self.reverse.get_mut(&ip) {
                 claims.retain(|to| to.service != *name || to.form == Form::Alias);
                 if claims.is_empty() {
-                    self.reverse.remove(ip);
+                    self.reverse.remove(&ip);
                 }
             }
         }
@@ -312,7 +358,7 @@ impl NameTable {
             points_to_containers: service.spec.follows_swarm(),
             ..ServiceNames::default()
         };
-        for network in service.spec.networks.iter().chain(service.vips.keys()) {
+        for network in BTreeSet::from_iter(service.spec.networks.iter().chain(service.vips.keys())) {
             let Some(vni) = intent.networks.get(network).map(|n| n.vni) else {
                 continue;
             };
@@ -327,7 +373,10 @@ impl NameTable {
                 service: name.clone(),
                 form: Form::Vip,
             };
-            names.claims.extend(self.point(Some(vip.v4), vip.v6, &to));
+            for ip in vip.v6.map(IpAddr::V6).into_iter().chain([vip.v4.into()]) {
+                self.claim(ip, to.clone());
+                names.claims.push(ip);
+            }
         }
         for (network_name, network) in service.networks().filter_map(|n| intent.networks.get_key_value(n)) {
             let plain = service
@@ -353,21 +402,31 @@ impl NameTable {
         self.services.insert(name, names);
     }
 
-    fn add_endpoints<'a>(&mut self, rows: impl IntoIterator<Item = &'a EndpointRow>) {
-        let mut of: BTreeMap<&Name, Vec<&EndpointRow>> = BTreeMap::new();
-        for row in rows {
+    /// Takes the rows `gone`, which the table has, out of their services, and adds `new`. Leaves their aliases alone.
+    pub fn replace_endpoints<'a>(
+        &mut self,
+        gone: impl IntoIterator<Item = &'a EndpointRow>,
+        new: impl IntoIterator<Item = &'a EndpointRow>,
+    ) {
+        let mut of: BTreeMap<&Name, Vec<(&EndpointRow, bool)>> = BTreeMap::new();
+        let gone = gone.into_iter().map(|row| (row, false));
+        for (row, is_new) in gone.chain(new.into_iter().map(|row| (row, true))) {
             if let Some(service) = &row.service {
-                of.entry(service).or_default().push(row);
+                of.entry(service).or_default().push((row, is_new));
             }
         }
-        for (service, rows) in of {
+        for (service, mut rows) in of {
             let label = label(service);
-            // Removed during the update, because the reverse names borrow the same table.
-            let Some(mut names) = self.services.remove(&*label) else {
+            // Taken out during the update, because the reverse names borrow the same table.
+            let Some(mut names) = self.services.get_mut(&*label).map(std::mem::take) else {
                 continue;
             };
-            for row in rows {
-                self.add_endpoint(&label, &mut names, row);
+            rows.retain(|(row, _)| names.on.contains_key(&row.vni));
+            for (row, is_new) in rows {
+                match is_new {
+                    true => self.add_endpoint(&label, &mut names, row),
+                    false => self.remove_endpoint(&label, &mut names, row),
+                }
             }
             names.seal();
             self.services.insert(label, names);
@@ -375,46 +434,41 @@ impl NameTable {
     }
 
     fn add_endpoint(&mut self, name: &Label, names: &mut ServiceNames, row: &EndpointRow) {
-        let early = names.early;
-        let Some(on) = names.on.get_mut(&row.vni) else { return };
-        if row.state == EndpointState::Ready || (early && row.state == EndpointState::Starting) {
-            match row.listening.is_empty() && !early {
-                true => on.quiet.add(row.v4, row.v6),
-                false => on.tasks.add(row.v4, row.v6),
-            }
-            if let Some(slot) = row.slot {
-                on.slots.entry(slot).or_default().add(row.v4, row.v6);
-            }
-        }
-        if early && row.state == EndpointState::Starting && !row.extras.aliases.names().is_empty() {
-            let state = EndpointState::Ready;
-            let row = EndpointRow { state, ..row.clone() };
+        let member = Member::new(row, names.early);
+        names.members.push(member);
+        member.addresses().for_each(|ip| self.claim(ip, member.pointer(name)));
+        if let Some(row) = names.early_row(row) {
             self.add_aliases(&row);
             names.early_rows.push(row);
         }
-        let to = Pointer {
-            vni: row.vni,
-            service: name.clone(),
-            form: row.slot.map_or(Form::Tasks, Form::Slot),
-        };
-        names.claims.extend(self.point(row.v4, row.v6, &to));
     }
 
-    /// Adds reverse entries for a name, and returns the addresses claimed.
-    fn point(
-        &mut self,
-        v4: Option<Ipv4Addr>,
-        v6: Option<Ipv6Addr>,
-        to: &Pointer,
-    ) -> impl Iterator<Item = IpAddr> + use<> {
-        let both = [v4.map(IpAddr::V4), v6.map(IpAddr::V6)];
-        for ip in both.into_iter().flatten() {
-            let claims = self.reverse.or_default(ip);
-            if let Err(at) = claims.binary_search(to) {
-                claims.insert(at, to.clone());
-            }
+    fn remove_endpoint(&mut self, name: &Label, names: &mut ServiceNames, row: &EndpointRow) {
+        let member = Member::new(row, names.early);
+        remove_one(&mut names.members, Some(&member));
+        member
+            .addresses()
+            .for_each(|ip| self.unclaim(ip, &member.pointer(name)));
+        if let Some(row) = names.early_row(row) {
+            self.remove_aliases(&row);
+            remove_one(&mut names.early_rows, Some(&row));
         }
-        both.into_iter().flatten()
+    }
+
+    /// Adds a reverse name, also if the address has it already.
+    fn claim(&mut self, ip: IpAddr, to: Pointer) {
+        let claims = self.reverse.or_default(ip);
+        claims.reserve_exact(1);
+        claims.push(to);
+        claims.sort_unstable();
+    }
+
+    fn unclaim(&mut self, ip: IpAddr, to: &Pointer) {
+        let claims = self.reverse.or_default(ip);
+        remove_one(claims, Some(to));
+        if claims.is_empty() {
+            self.reverse.remove(&ip);
+        }
     }
 
     pub(crate) fn pointer(&self, ip: IpAddr) -> Option<&Pointer> {

@@ -13,6 +13,7 @@ fn with_services(numbers: impl Iterator<Item = u32>) -> KernelTable {
         intent.services.insert(format!("s{n}").parse().unwrap(), service);
     }
     KernelTable {
+        services_only: false,
         names: Arc::new(NameTable::new(&intent, &endpoints())),
         networks: [vni(APP)].into(),
     }

@@ -62,6 +62,16 @@ impl FlowCounters {
 }
 
 impl DataPath {
+    /// Like [`DataPath::sweep_flow_counters`], for these backends alone.
+    pub fn remove_flow_counters(&self, gone: &[mesh::ebpf::PurgedBackend]) -> Result<(), BpfError> {
+        let addresses = gone
+            .iter()
+            .flat_map(|g| [Addr::v4_word(g.backend.addr4), g.backend.addr6]);
+        let addresses: BTreeSet<Addr> = addresses.filter(|address| *address != Addr::default()).collect();
+        let is_stale = |key: &FlowCounterKey, _: &u64| addresses.contains(&key.backend);
+        batch::purge(&open(&self.dir, MAP)?, MAP, is_stale).map(drop)
+    }
+
     /// Deletes the counters of removed backends and services, so that the next holder of an address starts at 0.
     pub fn sweep_flow_counters(&self) -> Result<(), BpfError> {
         // Built on first use: most maps hold no drops, and an idle node's is empty.

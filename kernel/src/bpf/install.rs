@@ -243,6 +243,7 @@ fn sizes_of(found: &Shapes) -> Sizes {
         lut: of("lut", own.lut),
         targets: of("targets", own.targets),
         options: of("options", own.options),
+        routes: of("routes", own.routes),
     }
 }
 
@@ -256,6 +257,7 @@ fn resize(shapes: &mut Shapes, sizes: Sizes) {
             "lut" => sizes.lut,
             "targets" => sizes.targets,
             "options" => sizes.options,
+            "routes" => sizes.routes,
             _ => shape.entries,
         };
     }

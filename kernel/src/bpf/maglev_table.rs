@@ -2,18 +2,57 @@
 
 use std::{os::fd::OwnedFd, sync::atomic::Ordering};
 
+use mesh::ebpf::{KnownRows, RowContent};
+
 use super::{BpfError, sys::Words};
+
+/// Cells that one [`Lut::repair`] compares, in about 25 ms.
+const REPAIR_CELLS: u32 = 1 << 20;
 
 /// The array `lut`. A row is mapped while it is read or written.
 #[derive(Debug)]
 pub struct Lut {
     fd: OwnedFd,
     cells: u32,
+    pub(super) known: KnownRows,
+    /// The row that was compared last.
+    repaired: u32,
 }
 
 impl Lut {
     pub(super) fn new(fd: OwnedFd, cells: u32) -> Lut {
-        Lut { fd, cells }
+        Lut {
+            fd,
+            cells,
+            known: KnownRows::default(),
+            repaired: 0,
+        }
+    }
+
+    /// The rows that [`Lut::set`] has written.
+    pub fn known(&self) -> &KnownRows {
+        &self.known
+    }
+
+    /// Like [`Lut::write_row`], and remembers the row.
+    pub fn set(&mut self, off: u32, row: &RowContent) -> Result<usize, BpfError> {
+        let changed = self.write_row(off, &row.cells())?;
+        self.known.insert(off, row.clone());
+        Ok(changed)
+    }
+
+    /// Undoes other programs' changes to the next known rows. Returns how many cells changed.
+    pub fn repair(&mut self) -> Result<usize, BpfError> {
+        let (mut compared, mut changed) = (0, 0);
+        for (off, row) in self.known.clone().after(self.repaired) {
+            changed += self.write_row(*off, &row.cells())?;
+            self.repaired = *off;
+            compared += row.length();
+            if compared >= REPAIR_CELLS {
+                break;
+            }
+        }
+        Ok(changed)
     }
 
     /// Cells of the whole table.

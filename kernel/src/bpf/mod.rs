@@ -206,10 +206,13 @@ impl DataPath {
     }
 
     pub fn finish_resize(&mut self, prepared: Installation) -> Result<(), BpfError> {
-        let (path, outcome) = match DataPath::adopt(&self.dir, prepared) {
+        let (mut path, outcome) = match DataPath::adopt(&self.dir, prepared) {
             Ok((path, _)) => (path, Ok(())),
             Err(e) => (DataPath::open(&self.dir)?.0, Err(e)),
         };
+        if outcome.is_ok() && path.sizes.lut >= self.sizes.lut {
+            path.lut.known = std::mem::take(&mut self.lut.known);
+        }
         *self = DataPath {
             clsact: self.clsact,
             behind: std::mem::take(&mut self.behind),

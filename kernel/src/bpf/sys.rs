@@ -363,7 +363,8 @@ impl Words {
     pub(super) fn cells(&self) -> impl Iterator<Item = &AtomicU32> {
         // SAFETY: the mapping is page-aligned, has two words per cell, and lives until drop.
         let words = unsafe { std::slice::from_raw_parts(self.at.as_ptr(), (self.first + self.len) * 2) };
-        words.iter().skip(self.first * 2).step_by(2)
+        let (cells, _) = words.as_chunks::<2>();
+        cells.split_at(self.first).1.iter().map(|[cell, _padding]| cell)
     }
 }
 

@@ -8,7 +8,7 @@ use std::{
 
 use cluster::{encryption::EncryptionReport, rows::Facts};
 use model::{
-    ApiError, EndpointId, Intent, NodeId, Vni,
+    ApiError, EndpointId, Intent, NodeId, Shared, Vni,
     api::{DatapathLocation, KernelWrites},
     row::Datapath,
 };
@@ -38,7 +38,7 @@ pub struct Reconciled {
     pub applied: u64,
     /// Revision of the intent that was tried last.
     pub tried: u64,
-    /// Highest version of each owner's rows that the kernel holds.
+    /// Highest version that the kernel holds, of each owner with a draining endpoint.
     pub held: BTreeMap<NodeId, u64>,
     pub writes: KernelWrites,
     pub problems: Vec<String>,
@@ -56,7 +56,7 @@ pub struct Reconciled {
     pub floating: BTreeSet<IpAddr>,
     pub locations: RuleLocations,
     /// `None` while encryption is off.
-    pub encryption: Option<EncryptionStatus>,
+    pub encryption: Option<Shared<EncryptionStatus>>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq)]

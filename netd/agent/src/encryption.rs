@@ -58,7 +58,8 @@ pub(crate) async fn follow_probes(agent: Arc<Agent>) {
     let mut told = BTreeMap::new();
     loop {
         let mut verdicts = BTreeMap::new();
-        if let Some(status) = &passes.borrow_and_update().encryption {
+        let seen = passes.borrow_and_update().encryption.clone();
+        if let Some(status) = &seen {
             verdicts.extend(status.reached.iter().map(|id| (*id, true)));
             verdicts.extend(status.silent.iter().map(|id| (*id, false)));
         }
@@ -66,7 +67,11 @@ pub(crate) async fn follow_probes(agent: Arc<Agent>) {
             agent.gossip.set_probed(&verdicts);
             told = verdicts;
         }
-        if passes.changed().await.is_err() {
+        let is_new = |pass: &Arc<crate::datapath::Reconciled>| match (&pass.encryption, &seen) {
+            (Some(now), Some(seen)) => !now.same(seen),
+            (now, seen) => now != seen,
+        };
+        if passes.wait_for(is_new).await.is_err() {
             return;
         }
     }

@@ -26,7 +26,7 @@ pub mod host;
 pub mod join_client;
 mod listener_watch;
 mod local_tasks;
-mod local_view;
+pub mod local_view;
 mod manager_outages;
 mod manager_queries;
 pub mod name_service;
@@ -370,6 +370,10 @@ impl Agent {
 
     pub fn facts_changes(&self) -> watch::Receiver<Arc<Facts>> {
         self.view.facts_changes()
+    }
+
+    pub fn node_facts_changes(&self) -> local_view::NodeFactsChanges {
+        self.view.node_facts_changes()
     }
 
     /// The result of the last reconciler pass.

@@ -6,7 +6,7 @@ use cluster::{
     rows::Facts,
     view::{self, EndpointIndex, endpoints, endpoints_at, is_reached},
 };
-use model::{EndpointId, EndpointRow, Intent, NodeId, Row, RowBody};
+use model::{EndpointId, EndpointRow, Intent, NodeId};
 
 use crate::{
     dns_server::{ADDRESS, EndpointNs},
@@ -37,61 +37,71 @@ impl NameTableUpdater {
 
     /// Brings the table up to date.
     pub fn update(&mut self, intent: Arc<Intent>, facts: Arc<Facts>) {
-        let old = &self.intent;
-        let new = &intent;
-        let same_nodes = old.nodes.keys().eq(new.nodes.keys()) && self.facts.rows.keys().eq(facts.rows.keys());
-        if !same_nodes || !same_access(old, new) || old.networks != new.networks || !self.facts.has_same_peers(&facts) {
+        let (old, new) = ((&*self.intent, &*self.facts), (&*intent, &*facts));
+        if old.0.networks != intent.networks || old.0.confines_workers() != intent.confines_workers() {
             *self = NameTableUpdater::new(intent, facts);
             return;
         }
-        let services = view::changed_services((old, &self.facts), (new, &facts));
-        if !services.is_empty() {
-            let changed = self.index.follow(&self.facts, &facts, services);
+        let changes = view::changed_endpoints(&self.facts, &facts, &view::changed_nodes(old, new));
+        self.index.follow(&changes);
+        let (mut gone, mut added) = (Vec::new(), Vec::new());
+        for change in changes {
+            let (before, now) = (
+                named(old, change.node, change.before),
+                named(new, change.node, change.now),
+            );
+            if before != now {
+                gone.extend(before);
+                added.extend(now);
+            }
+        }
+        if !gone.is_empty() || !added.is_empty() {
+            replace_rows(Arc::make_mut(&mut self.table), &gone, &added);
+        }
+        let changed = self.index.select(view::changed_services(old.0, &intent));
+        if !changed.services.is_empty() {
             let alive = endpoints_at(&intent, &facts, &changed.rows).filter(|e| is_reached(&facts, e.node));
             Arc::make_mut(&mut self.table).follow(&intent, &changed.services, alive.map(|e| e.row));
         }
-        view::each_row(&self.facts, &facts, |node, _, before, now| {
-            if !intent.nodes.contains_key(&node) || !is_reached(&facts, node) {
-                return;
-            }
-            if let Some(row) = before.and_then(with_aliases) {
-                Arc::make_mut(&mut self.table).remove_aliases(row);
-                if is_untrusted(&intent, node, row) {
-                    Arc::make_mut(&mut self.table).set_untrusted(row, false);
-                }
-            }
-            if let Some(row) = now.and_then(with_aliases) {
-                Arc::make_mut(&mut self.table).add_aliases(row);
-                if is_untrusted(&intent, node, row) {
-                    Arc::make_mut(&mut self.table).set_untrusted(row, true);
-                }
-            }
-        });
         self.intent = intent;
         self.facts = facts;
     }
 }
 
-fn same_access(old: &Intent, new: &Intent) -> bool {
-    let is_unchanged =
-        old.nodes == new.nodes && old.fields.nodes == new.fields.nodes && old.fields.cluster == new.fields.cluster;
-    is_unchanged
-        || new
-            .nodes
-            .keys()
-            .all(|node| old.is_confined(*node) == new.is_confined(*node))
+/// A row that the table has.
+#[derive(PartialEq)]
+struct NamedRow<'a> {
+    row: &'a EndpointRow,
+    is_untrusted: bool,
+}
+
+fn named<'a>((intent, facts): (&Intent, &Facts), node: NodeId, row: Option<&'a EndpointRow>) -> Option<NamedRow<'a>> {
+    let row = row.filter(|_| intent.nodes.contains_key(&node) && is_reached(facts, node))?;
+    Some(NamedRow {
+        row,
+        is_untrusted: is_untrusted(intent, node, row),
+    })
+}
+
+fn replace_rows(table: &mut dns::NameTable, gone: &[NamedRow<'_>], added: &[NamedRow<'_>]) {
+    table.replace_endpoints(gone.iter().map(|e| e.row), added.iter().map(|e| e.row));
+    for e in gone {
+        table.remove_aliases(e.row);
+        if e.is_untrusted {
+            table.set_untrusted(e.row, false);
+        }
+    }
+    for e in added {
+        table.add_aliases(e.row);
+        if e.is_untrusted {
+            table.set_untrusted(e.row, true);
+        }
+    }
 }
 
 /// Whether a confined worker has chosen the row's names. Those of a task come from the log.
 fn is_untrusted(intent: &Intent, node: NodeId, row: &EndpointRow) -> bool {
     row.slot.is_none() && intent.is_confined(node)
-}
-
-fn with_aliases(row: &Row) -> Option<&EndpointRow> {
-    match &row.body {
-        RowBody::Endpoint(row) if !row.extras.aliases.names().is_empty() => Some(row),
-        _ => None,
-    }
 }
 
 /// Builds the whole table. Omits endpoints of dead and unreached nodes, to avoid stale answers.
@@ -130,4 +140,26 @@ pub fn served_namespaces(
         }
     }
     out.into_values().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use cluster::testing::ChangingView;
+    use proptest::{collection::vec, prelude::*};
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn an_updated_table_equals_a_rebuilt_one(history in vec(vec(any::<[u8; 4]>(), 1..4), 1..30)) {
+            let mut view = ChangingView::default();
+            let mut updater = NameTableUpdater::new(view.intent.clone().into(), view.facts.clone().into());
+            for changes in history {
+                changes.into_iter().for_each(|change| view.change(change));
+                updater.update(view.intent.clone().into(), view.facts.clone().into());
+                prop_assert_eq!(&*updater.table, &build(&view.intent, &view.facts));
+                prop_assert_eq!(&updater.index, &EndpointIndex::new(&view.facts));
+            }
+        }
+    }
 }

@@ -179,13 +179,12 @@ impl RowPublisher<'_> {
         let mut intent = self.view.intent_changes();
         let mut endpoints = self.endpoints.changes();
         let mut attachments = self.datapath.attachment_changes();
-        let mut facts = self.view.facts_changes();
         let mut listeners = ListenerWatch::new();
         loop {
             // Mark the inputs as seen first, so that a change during the reading triggers another round.
             let now = intent.borrow_and_update().clone();
             endpoints.mark_unchanged();
-            facts.mark_unchanged();
+            let mut facts = self.view.node_facts_changes();
             self.endpoints.table().apply_intent(&now);
             let status = self.datapath.status();
             listeners.follow(&self.endpoints.table(), &status.attached);

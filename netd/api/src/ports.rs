@@ -309,7 +309,7 @@ mod tests {
         };
         let rows = Arc::new(BTreeMap::from([(key, row)]));
         let facts = Facts {
-            rows: BTreeMap::from([(NodeId(1), rows)]),
+            rows: BTreeMap::from([(NodeId(1), rows)]).into(),
             ..Facts::default()
         };
         (intent, facts)

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use cluster::rows::Facts;
 use futures_util::stream;
 use model::{
-    Code, Name, NodeId,
-    api::{EndpointInfo, EndpointKey, EndpointsUpdate, NodesUpdate},
+    Code, Name, NodeId, Shared,
+    api::{EndpointInfo, EndpointKey, EndpointsUpdate, NodeHealth, NodesUpdate},
     row::{Row, RowBody, RowKey},
 };
 use netd_agent::assignments::AssignmentWatch;
@@ -59,7 +59,7 @@ pub(crate) struct WatchQuery {
 /// The state that a stream has sent so far.
 enum WatchPosition {
     Assignments(RunnerWatch),
-    Nodes(Option<NodesUpdate>),
+    Nodes(Option<Shared<BTreeMap<NodeId, NodeHealth>>>),
     Endpoints(Option<Arc<Facts>>),
 }
 
@@ -77,13 +77,11 @@ impl WatchPosition {
         match self {
             WatchPosition::Assignments(runner) => runner.line(c, assigned),
             WatchPosition::Nodes(last) => {
-                let now = NodesUpdate {
-                    nodes: c.map(|c| c.facts().health.clone()).unwrap_or_default(),
-                };
+                let now = c.map(|c| c.facts().health.clone()).unwrap_or_default();
                 if last.as_ref() == Some(&now) {
                     return None;
                 }
-                let line = serde_json::to_vec(&now).ok();
+                let line = serde_json::to_vec(&NodesUpdate { nodes: (*now).clone() }).ok();
                 *last = Some(now);
                 line
             }
@@ -104,35 +102,13 @@ fn endpoints_since(last: Option<&Facts>, now: &Facts) -> EndpointsUpdate {
         snapshot: last.is_none(),
         ..EndpointsUpdate::default()
     };
-    let nobody = BTreeMap::new();
-    let before = last.map_or(&nobody, |l| &l.rows);
-    let none: Arc<BTreeMap<RowKey, Row>> = Arc::default();
-    for (node, rows) in &now.rows {
-        let old = before.get(node).unwrap_or(&none);
-        if Arc::ptr_eq(old, rows) {
-            continue;
+    cluster::view::each_row(last.unwrap_or(&Facts::default()), now, |node, key, _, row| {
+        match (key, row) {
+            (_, Some(row)) => seen.changed.extend(endpoint(node, key, row)),
+            (RowKey::Endpoint(id), None) => seen.removed.push(EndpointKey { node, id: id.clone() }),
+            (RowKey::Node | RowKey::Address(_), None) => {}
         }
-        let differs = |(key, row): &(&RowKey, &Row)| old.get(*key) != Some(*row);
-        seen.changed.extend(
-            rows.iter()
-                .filter(differs)
-                .filter_map(|(key, row)| endpoint(*node, key, row)),
-        );
-    }
-    for (node, old) in before {
-        let rows = now.rows.get(node).unwrap_or(&none);
-        if Arc::ptr_eq(old, rows) {
-            continue;
-        }
-        let gone = old.keys().filter(|key| !rows.contains_key(*key));
-        seen.removed.extend(gone.filter_map(|key| match key {
-            RowKey::Endpoint(id) => Some(EndpointKey {
-                node: *node,
-                id: id.clone(),
-            }),
-            RowKey::Node | RowKey::Address(_) => None,
-        }));
-    }
+    });
     seen
 }
 

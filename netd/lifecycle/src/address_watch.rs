@@ -133,11 +133,11 @@ impl ClusterMember {
     /// Passes the managers' addresses from gossip to the RPC clients. A manager that has moved must be reachable before
     /// the log can record the move.
     pub(crate) async fn follow_managers(self: Arc<Self>) {
-        let mut facts = self.facts_changes();
+        let mut facts = self.node_facts_changes();
         let mut intent = self.intent_changes();
         let mut dead = Vec::new();
         loop {
-            let known = facts.borrow_and_update().clone();
+            let known = self.facts();
             let now = intent.borrow_and_update().clone();
             let managers = now
                 .nodes

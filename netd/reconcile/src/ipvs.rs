@@ -7,7 +7,7 @@ use std::{
     sync::Arc,
 };
 
-use cluster::view::EndpointIndex;
+use cluster::rows::Facts;
 use kernel::{
     bpf::ipvs_flows::{self, FlowProgram},
     fabric::{self, Extent, OverlayKind},
@@ -19,13 +19,13 @@ use mesh::{
     MeshProblem,
     ipvs::{Family, IpvsStep, IpvsTable, Sandbox, Scheduler, lower, rules},
 };
-use model::{Proto, Vni, error::chain};
+use model::{Intent, Proto, Vni, error::chain};
 use netd_agent::datapath::RuleLocations;
 use overlay::{DesiredOverlay, ObservedSandbox, names};
 
 use crate::{
     conntrack::Conntrack,
-    desired::{self, ViewInputs},
+    desired::{self, MeshFollower, ViewInputs},
     error::KernelError,
     outcome::{PassOutcome, failed_steps},
     pass_inputs::PassInputs,
@@ -50,6 +50,8 @@ pub(crate) struct Ipvs {
     conntrack: Conntrack,
     /// The last pass, if it had no problems.
     last_clean: Option<CleanPass>,
+    /// Exists while all services and rules match its view.
+    balanced: Option<MeshFollower>,
     /// Forces the next pass to resync all objects.
     resync_due: bool,
 }
@@ -60,7 +62,6 @@ struct CleanPass {
     desired: Arc<DesiredOverlay>,
     /// Networks whose sandbox exists.
     sandboxes_present: BTreeSet<Vni>,
-    index: EndpointIndex,
 }
 
 /// Handles into a network's namespace. They keep it alive, so drop them before deleting it.
@@ -95,6 +96,7 @@ impl Ipvs {
             omitted_sctp_ports: Vec::new(),
             conntrack: Conntrack::default(),
             last_clean: None,
+            balanced: None,
             resync_due: true,
         })
     }
@@ -187,6 +189,7 @@ impl Ipvs {
     pub(crate) fn unload(&mut self) -> Result<(), KernelError> {
         self.networks.clear();
         self.last_clean = None;
+        self.balanced = None;
         self.host.installed = None;
         // Remove published ports first, while their targets still exist.
         self.host.firewall.remove()?;
@@ -218,6 +221,7 @@ impl Ipvs {
         // After any failure below, the next pass is a full one.
         let last = self.last_clean.take().filter(|_| extent == Extent::All);
         let resync = std::mem::replace(&mut self.resync_due, false);
+        let balanced = self.balanced.take();
         let mut now = pass.view();
         let (desired, sandboxes_present) = match &last {
             Some(last) if !resync && now.has_same_overlay(&last.view) => {
@@ -229,17 +233,18 @@ impl Ipvs {
         outcome.mtu = desired.node.as_ref().map_or(0, |n| n.mtu);
         now.host.ifindex.clone_from(&outcome.attached);
         pass.host.ifindex.clone_from(&outcome.attached);
-        let mut unchanged = last.filter(|last| last.desired == desired && last.sandboxes_present == sandboxes_present);
-        let patched = unchanged
+        let unchanged = last.filter(|last| last.desired == desired && last.sandboxes_present == sandboxes_present);
+        let mut balanced = balanced.filter(|_| unchanged.is_some() && self.is_cached(&sandboxes_present));
+        if !balanced
             .as_mut()
-            .is_some_and(|last| self.apply_changed_services(last, &now, outcome));
-        if !patched {
-            self.apply_balancing(pass, &desired, &sandboxes_present, extent, outcome)?;
+            .is_some_and(|mesh| self.apply_changed_services(mesh, &now, outcome))
+        {
+            let wanted = balanced.insert(MeshFollower::new(now.clone())).whole();
+            self.apply_balancing(pass, wanted, &desired, &sandboxes_present, extent, outcome)?;
         }
         if extent == Extent::All && outcome.problems.is_empty() && outcome.endpoints.is_empty() {
-            let index = unchanged.filter(|_| patched).map(|last| last.index);
+            self.balanced = balanced;
             self.last_clean = Some(CleanPass {
-                index: index.unwrap_or_else(|| EndpointIndex::new(&now.facts)),
                 view: now,
                 desired,
                 sandboxes_present,
@@ -285,12 +290,12 @@ impl Ipvs {
     fn apply_balancing(
         &mut self,
         pass: &PassInputs<'_>,
+        mut wanted: mesh::DesiredMesh,
         desired: &DesiredOverlay,
         sandboxes_present: &BTreeSet<Vni>,
         extent: Extent,
         outcome: &mut PassOutcome,
     ) -> Result<(), KernelError> {
-        let mut wanted = desired::desired_mesh(pass.intent, pass.facts, &pass.host, pass.endpoints);
         self.omitted_sctp_ports.clear();
         let mut ports = wanted.services.values().flat_map(|s| &s.ports);
         let mut ranges = wanted.services.values().flat_map(|s| &s.ranges);
@@ -345,23 +350,40 @@ impl Ipvs {
         Ok(())
     }
 
-    /// Fast path for changes of backends only, which affect no rule. Returns `false` if a full pass is needed.
-    fn apply_changed_services(&mut self, last: &mut CleanPass, now: &ViewInputs, outcome: &mut PassOutcome) -> bool {
+    /// Writes changed backends alone. Returns `false` if a pass is needed.
+    pub(crate) fn follow_backends(
+        &mut self,
+        intent: &Arc<Intent>,
+        facts: &Arc<Facts>,
+        outcome: &mut PassOutcome,
+    ) -> bool {
+        let is_cached = self
+            .last_clean
+            .as_ref()
+            .is_some_and(|last| self.is_cached(&last.sandboxes_present));
+        if let Some(mut mesh) = self.balanced.take().filter(|_| is_cached) {
+            let now = mesh.view().with(intent, facts);
+            let is_applied = self.apply_changed_services(&mut mesh, &now, outcome) && outcome.problems.is_empty();
+            self.balanced = is_applied.then_some(mesh);
+        }
+        self.balanced.is_some()
+    }
+
+    /// Whether all tables and rules are known, and none had to be adapted to the kernel.
+    fn is_cached(&self, sandboxes: &BTreeSet<Vni>) -> bool {
         let is_cached = |n: &SandboxHandles| n.table.is_some() && n.filter.installed.is_some();
-        let mut networks = last.sandboxes_present.iter().map(|vni| self.networks.get(vni));
-        let all_cached = self.host.installed.is_some() && networks.all(|n| n.is_some_and(is_cached));
-        if !all_cached || !self.missing_schedulers.is_empty() || !self.omitted_sctp_ports.is_empty() {
-            return false;
-        }
-        let Some(services) = now.services_changed(&last.view) else {
-            return false;
-        };
-        let services = last.index.follow(&last.view.facts, &now.facts, services);
-        if services.services.is_empty() {
-            return true;
-        }
-        let mut before = lower(&last.view.desired_mesh_for(&services));
-        let mut after = lower(&now.desired_mesh_for(&services));
+        self.host.installed.is_some()
+            && sandboxes
+                .iter()
+                .all(|vni| self.networks.get(vni).is_some_and(is_cached))
+            && self.missing_schedulers.is_empty()
+            && self.omitted_sctp_ports.is_empty()
+    }
+
+    /// Fast path for changes of backends only, which affect no rule. Returns `false` if a full pass is needed.
+    fn apply_changed_services(&mut self, mesh: &mut MeshFollower, now: &ViewInputs, outcome: &mut PassOutcome) -> bool {
+        let Some(change) = mesh.follow(now) else { return false };
+        let (mut before, mut after) = (lower(&change.before), lower(&change.after));
         if !before.differs_in_backends_alone(&after) {
             return false;
         }

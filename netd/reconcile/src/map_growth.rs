@@ -75,6 +75,24 @@ impl MapGrowth {
             .then(|| self.sizing.for_traffic(datapath.sizes(), entries()))?
     }
 
+    /// The cells that `lut` has, or may grow to.
+    pub(crate) fn most_cells(&self, datapath: &DataPath) -> u32 {
+        self.sizing.most_cells(datapath.sizes())
+    }
+
+    pub(crate) fn grow_for_routes(&mut self, datapath: &mut DataPath, routes: usize, outcome: &mut PassOutcome) {
+        while routes > datapath.sizes().routes as usize {
+            let full = [MeshProblem::Full {
+                map: "routes",
+                size: datapath.sizes().routes,
+                what: "a block of addresses".into(),
+            }];
+            if !self.grow_for_services(datapath, &full, outcome) {
+                return outcome.problems.extend(full.map(|problem| problem.to_string()));
+            }
+        }
+    }
+
     pub(crate) fn clear_failure(&mut self) {
         self.failure = None;
     }

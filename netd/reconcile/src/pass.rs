@@ -198,7 +198,7 @@ impl KernelHandles {
         self.polls_own_rules()
             || self.encryption.needs_polling()
             || self.foreign_chains.needs_polling()
-            || matches!(&self.datapath, DatapathHandles::Ebpf(e) if e.awaits_traffic())
+            || matches!(&self.datapath, DatapathHandles::Ebpf(e) if e.needs_polling())
     }
 
     /// Whether something that raises no event needs a pass: another program's change to our objects, or the first
@@ -206,7 +206,7 @@ impl KernelHandles {
     pub fn poll_for_changes(&mut self) -> bool {
         let foreign_changed = self.foreign_chains.needs_polling() && self.foreign_chains.recheck();
         let datapath_changed = match &mut self.datapath {
-            DatapathHandles::Ebpf(e) => e.must_grow(),
+            DatapathHandles::Ebpf(e) => e.is_pass_due(),
             DatapathHandles::Ipvs(i) => i.was_changed_externally(),
         };
         self.encryption.poll() || datapath_changed || foreign_changed
@@ -245,6 +245,17 @@ impl KernelHandles {
         self.sysctl_restore.restore_unwanted(&BTreeMap::new())?;
         self.encryption.remove()?;
         Ok(())
+    }
+
+    /// Stands in for a pass if only other nodes' endpoints have changed since the last one. Returns the number of
+    /// writes, or `None` if a pass is needed after all.
+    pub fn follow_backends(&mut self, intent: &Arc<Intent>, facts: &Arc<Facts>) -> Option<u64> {
+        let mut outcome = PassOutcome::default();
+        let is_done = match &mut self.datapath {
+            DatapathHandles::Ebpf(e) => e.follow_backends(intent, facts, &mut outcome),
+            DatapathHandles::Ipvs(i) => i.follow_backends(intent, facts, &mut outcome),
+        };
+        is_done.then_some(outcome.writes)
     }
 
     /// Runs one pass. Calls `publish_addresses` with this host's addresses before writing anything, so that subscribers

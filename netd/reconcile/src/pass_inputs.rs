@@ -52,8 +52,8 @@ impl PassInputs<'_> {
         ViewInputs {
             intent: self.intent.clone(),
             facts: self.facts.clone(),
-            host: self.host.clone(),
-            endpoints: self.endpoints.clone(),
+            host: self.host.clone().into(),
+            endpoints: self.endpoints.clone().into(),
         }
     }
 }

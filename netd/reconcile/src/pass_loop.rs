@@ -11,9 +11,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use cluster::view;
-use model::{Intent, api::KernelWrites};
-use netd_agent::datapath::{DatapathInputs, Reconciled};
+use cluster::{rows::Facts, view};
+use model::{EndpointId, Intent, Shared, api::KernelWrites};
+use netd_agent::{
+    datapath::{DatapathInputs, Reconciled},
+    endpoints::Endpoint,
+};
 use tokio::sync::watch;
 
 use crate::{
@@ -32,6 +35,8 @@ const CACHE_LIFETIME: Duration = Duration::from_secs(60);
 /// A full resync enters every task. Its interval grows by this much with each, up to the limit.
 const FULL_RESYNC_PER_ENDPOINT: Duration = Duration::from_secs(2);
 const FULL_RESYNC_LIMIT: Duration = Duration::from_secs(300);
+/// Both intervals last at least this long for each member, since each has entries that a resync reads.
+const RESYNC_PER_MEMBER: Duration = Duration::from_millis(100);
 /// Poll interval for outside changes to our rules.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// First and longest pause after a pass that failed in part.
@@ -57,6 +62,12 @@ pub(crate) struct PassLoop {
     applied_intent: Option<Arc<Intent>>,
     /// When the maps were read last.
     caches_read_at: Instant,
+    polled_at: Instant,
+    /// The facts of the last pass, and this node's endpoints in it.
+    facts: Arc<Facts>,
+    endpoints: BTreeMap<EndpointId, Endpoint>,
+    /// Something other than the view has asked for the next pass.
+    needs_whole_pass: bool,
 }
 
 enum WakeEffect {
@@ -80,14 +91,17 @@ enum PassEnd {
 
 /// Whether two intents need the same kernel state. Many changes, such as new keys, do not affect it.
 fn needs_same_kernel_state(a: &Intent, b: &Intent) -> bool {
+    differ_in_placements_alone(a, b) && a.placements == b.placements && a.leaving == b.leaving
+}
+
+/// Like `needs_same_kernel_state`. The placements of other nodes reach the kernel only through their rows.
+fn differ_in_placements_alone(a: &Intent, b: &Intent) -> bool {
     let parts = |i: &Intent| (i.cluster.is_empty(), i.revision == 0);
     parts(a) == parts(b)
         && a.nodes == b.nodes
         && a.networks == b.networks
         && a.services == b.services
         && a.has_same_address_holders(b)
-        && a.placements == b.placements
-        && a.leaving == b.leaving
         && a.fields == b.fields
         && a.settings.data_path_port == b.settings.data_path_port
 }
@@ -123,13 +137,21 @@ impl PassLoop {
             last_full_resync: Instant::now(),
             applied_intent: None,
             caches_read_at: Instant::now(),
+            polled_at: Instant::now(),
+            facts: Arc::default(),
+            endpoints: BTreeMap::new(),
+            needs_whole_pass: true,
         }
     }
 
     pub(crate) fn run(mut self) {
         let mut retry = RETRY.0;
         loop {
-            let end = self.pass();
+            let end = if self.follow_backends() {
+                PassEnd::Clean
+            } else {
+                self.pass()
+            };
             if !matches!(end, PassEnd::Clean) {
                 self.applied_intent = None;
             }
@@ -163,8 +185,16 @@ impl PassLoop {
         let mut delay = DEBOUNCE;
         loop {
             let mut left = until.saturating_duration_since(Instant::now());
-            if self.kernel.needs_polling() && left > POLL_INTERVAL {
-                left = POLL_INTERVAL;
+            if self.kernel.needs_polling() {
+                // Steady wakes must not put it off.
+                if self.polled_at.elapsed() >= POLL_INTERVAL {
+                    self.polled_at = Instant::now();
+                    if self.kernel.poll_for_changes() {
+                        self.needs_whole_pass = true;
+                        break;
+                    }
+                }
+                left = left.min(POLL_INTERVAL.saturating_sub(self.polled_at.elapsed()));
             }
             match self.wakes.recv_timeout(left) {
                 Ok(wake) => match self.handle_wake(wake) {
@@ -180,16 +210,13 @@ impl PassLoop {
                     WakeEffect::Stop => return false,
                 },
                 Err(RecvTimeoutError::Disconnected) => return false,
-                Err(RecvTimeoutError::Timeout) if Instant::now() < until => {
-                    if self.kernel.poll_for_changes() {
-                        break;
-                    }
-                }
+                Err(RecvTimeoutError::Timeout) if Instant::now() < until => {}
                 Err(RecvTimeoutError::Timeout) => {
                     // A retry trusts nothing that the failed pass has read of the host.
                     self.resync_requested
                         .fetch_or(self.applied_intent.is_none(), Ordering::AcqRel);
-                    if self.caches_read_at.elapsed() >= CACHE_LIFETIME {
+                    self.needs_whole_pass = true;
+                    if self.caches_read_at.elapsed() >= CACHE_LIFETIME.max(self.pause_for_members()) {
                         self.caches_read_at = Instant::now();
                         self.kernel.invalidate_caches();
                     }
@@ -217,9 +244,13 @@ impl PassLoop {
         match wake {
             Wake::Resync => WakeEffect::Pass,
             Wake::FactsChanged => WakeEffect::PassPromptly,
-            Wake::Awaited => WakeEffect::PassNow,
+            Wake::Awaited => {
+                self.needs_whole_pass = true;
+                WakeEffect::PassNow
+            }
             Wake::ForeignChainsChanged => {
                 if self.kernel.recheck_foreign_chains() {
+                    self.needs_whole_pass = true;
                     WakeEffect::Pass
                 } else {
                     WakeEffect::Wait
@@ -275,7 +306,11 @@ impl PassLoop {
         }
         self.last_resync = Instant::now();
         let interval = FULL_RESYNC_PER_ENDPOINT * self.status.borrow().attached.len() as u32;
-        if self.last_full_resync.elapsed() >= interval.clamp(RESYNC_INTERVAL, FULL_RESYNC_LIMIT) {
+        if self.last_full_resync.elapsed()
+            >= interval
+                .clamp(RESYNC_INTERVAL, FULL_RESYNC_LIMIT)
+                .max(self.pause_for_members())
+        {
             self.last_full_resync = self.last_resync;
             self.kernel.request_full_resync();
         } else if requested {
@@ -285,7 +320,50 @@ impl PassLoop {
         }
     }
 
+    fn pause_for_members(&self) -> Duration {
+        RESYNC_PER_MEMBER * self.facts.rows.len() as u32
+    }
+
+    /// Handles the commonest change, that of other nodes' endpoints, without visiting nodes or the host. Returns `false`
+    /// if a pass is needed.
+    fn follow_backends(&mut self) -> bool {
+        let intent = self.inputs.intent.borrow().clone();
+        let facts = self.inputs.facts.borrow().clone();
+        let resyncs = self.resync_requested.load(Ordering::Acquire) || self.last_resync.elapsed() >= RESYNC_INTERVAL;
+        let suffices = !self.needs_whole_pass
+            && !resyncs
+            && self
+                .applied_intent
+                .as_ref()
+                .is_some_and(|applied| differ_in_placements_alone(applied, &intent))
+            && view::differ_in_remote_endpoints_alone(&self.facts, &facts, self.inputs.me)
+            && self
+                .inputs
+                .endpoints
+                .lock()
+                .is_ok_and(|table| *table.all() == self.endpoints);
+        let Some(writes) = suffices.then(|| self.kernel.follow_backends(&intent, &facts)).flatten() else {
+            return false;
+        };
+        tracing::debug!(writes, "followed other nodes' endpoints");
+        self.total_writes += writes;
+        self.runs += 1;
+        self.status.send_modify(|status| {
+            let status = Arc::make_mut(status);
+            (status.applied, status.tried) = (intent.revision, intent.revision);
+            status.writes = KernelWrites {
+                last: writes,
+                total: self.total_writes,
+                runs: self.runs,
+            };
+            view::follow_held(&mut status.held, &self.facts, &facts);
+        });
+        (self.applied_intent, self.facts) = (Some(intent), facts);
+        true
+    }
+
     fn pass(&mut self) -> PassEnd {
+        self.needs_whole_pass = false;
         self.choose_resync();
         let began = Instant::now();
         let intent = self.inputs.intent.borrow().clone();
@@ -296,6 +374,7 @@ impl PassLoop {
             .lock()
             .map(|e| e.all().clone())
             .unwrap_or_default();
+        self.endpoints.clone_from(&endpoints);
         // The namespace path of an ended process may lead to another process by now.
         let (ended, endpoints): (BTreeMap<_, _>, BTreeMap<_, _>) = endpoints.into_iter().partition(|(_, e)| e.ended);
         let before = self.status.borrow().clone();
@@ -364,11 +443,14 @@ impl PassLoop {
                 }
             }
         }
+        let mut held = before.held.clone();
+        view::follow_held(&mut held, &self.facts, &facts);
+        self.facts = facts;
         let status = Reconciled {
             // A single endpoint's problem, such as a vanished namespace, does not hold the revision back.
             applied: if clean { intent.revision } else { before.applied },
             tried: intent.revision,
-            held: view::held(&facts),
+            held,
             writes: KernelWrites {
                 last: outcome.writes,
                 total: self.total_writes,
@@ -382,7 +464,7 @@ impl PassLoop {
             addresses: outcome.addresses.unwrap_or(before.addresses.clone()),
             floating: outcome.floating,
             locations: outcome.locations,
-            encryption: outcome.encryption,
+            encryption: outcome.encryption.map(Shared::new),
         };
         self.status.send_replace(Arc::new(status));
         self.applied_intent = Some(intent);

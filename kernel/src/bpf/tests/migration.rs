@@ -163,6 +163,7 @@ fn silent_flows_and_counters_outlast_a_change_of_size_and_of_build() {
             flows: 131_072,
             backends: 100_000,
             lut: 1 << 20,
+            routes: 1 << 19,
             services: 100_000,
             ..b.path.sizes()
         };

@@ -9,10 +9,11 @@ use super::{
     desired::{BackendSet, DesiredMaps},
     free_ranges::Space,
     maps::ObservedMaps,
+    row_content::RowContent,
     scheduler,
 };
 use crate::{
-    desired::MeshProblem,
+    desired::{DesiredMesh, MeshProblem},
     maglev::{self, LENGTHS},
 };
 
@@ -20,14 +21,14 @@ use crate::{
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct LutRow {
     pub(super) off: u32,
-    pub(super) cells: Vec<u32>,
+    pub(super) content: RowContent,
     /// Whether a service named this row before, so that it is rewritten in place.
     pub(super) kept: bool,
 }
 
 impl LutRow {
     pub(super) fn len(&self) -> u32 {
-        self.cells.len() as u32
+        self.content.length()
     }
 }
 
@@ -46,13 +47,19 @@ pub(super) fn assign<'o>(
     problems: &mut BTreeSet<MeshProblem>,
 ) -> Vec<Option<LutRow>> {
     let mut claimed: BTreeMap<u32, u32> = BTreeMap::new();
-    let placed: Vec<PlacedSet<'_>> = desired.sets.iter().map(|set| PlacedSet::new(set, cells)).collect();
+    let placed: Vec<PlacedSet<'_>> = desired
+        .sets
+        .iter()
+        .map(|set| PlacedSet::new(set, cells, observed.longest_row))
+        .collect();
 
     let mut offs: Vec<Option<u32>> = Vec::with_capacity(placed.len());
     for p in &placed {
+        // A row above the limit shrinks in place, since the table has no other room.
+        let fits = |len: u32| len == p.want || (len > p.want && observed.longest_row == Some(p.want));
         let off = p
             .named(observed)
-            .find(|(off, len)| *len == p.want && space.claim(*off, *len))
+            .find(|(off, len)| fits(*len) && space.claim(*off, *len))
             .map(|(at, _)| at);
         if let Some(off) = off {
             claimed.insert(off, p.want);
@@ -82,7 +89,7 @@ pub(super) fn assign<'o>(
         }
         out.push(span.map(|(off, len, kept)| LutRow {
             off,
-            cells: p.fill(len),
+            content: p.content(len),
             kept,
         }));
     }
@@ -100,7 +107,7 @@ struct PlacedSet<'d> {
 }
 
 impl<'d> PlacedSet<'d> {
-    fn new(set: &'d BackendSet, cells: &Cells) -> Self {
+    fn new(set: &'d BackendSet, cells: &Cells, longest: Option<u32>) -> Self {
         let members: Vec<(usize, u32)> = set
             .cells
             .iter()
@@ -113,8 +120,10 @@ impl<'d> PlacedSet<'d> {
         let want = if set.keys.is_empty() {
             0
         } else {
-            list.as_ref()
-                .map_or(maglev::row_len(members.len()), |list: &Vec<u32>| list.len() as u32)
+            list.as_ref().map_or(
+                maglev::row_len(members.len()).min(longest.unwrap_or(u32::MAX)),
+                |list: &Vec<u32>| list.len() as u32,
+            )
         };
         PlacedSet {
             set,
@@ -158,21 +167,33 @@ impl<'d> PlacedSet<'d> {
         Some(found)
     }
 
-    fn fill(&self, len: u32) -> Vec<u32> {
-        let seeds: Vec<_> = self
-            .members
-            .iter()
-            .filter_map(|(i, _)| self.set.seeds.get(*i).copied())
-            .collect();
-        let mut row = match &self.list {
-            Some(list) => list.iter().copied().take(len as usize).collect(),
-            None => maglev::fill(&seeds, len),
-        };
-        for cell in &mut row {
-            *cell = self.members.get(*cell as usize).map_or(0, |(_, cell)| *cell);
+    fn content(&self, length: u32) -> RowContent {
+        let cell = |member: &u32| self.members.get(*member as usize).map_or(0, |(_, cell)| *cell);
+        let seeds = self.members.iter().filter_map(|(i, _)| self.set.seeds.get(*i));
+        match &self.list {
+            Some(list) => RowContent::Listed(list.iter().take(length as usize).map(cell).collect()),
+            None => RowContent::Hashed {
+                length,
+                seeds: seeds.copied().collect(),
+                backends: self.members.iter().map(|(_, cell)| *cell).collect(),
+            },
         }
-        row
     }
+}
+
+/// The limit for Maglev rows with which all rows fit into `room` cells, or else the lowest. `None` if they need none.
+pub fn longest_row(wanted: &DesiredMesh, room: u32) -> Option<u32> {
+    let desired = DesiredMaps::new(wanted);
+    let fits = |longest: &u32| {
+        let length = |set: &BackendSet| match scheduler::row(set.lb, set.seeds.iter().map(|seed| seed.weight())) {
+            Some(list) => list.len() as u64,
+            None => maglev::row_len(set.seeds.len()).min(*longest).into(),
+        };
+        let used = desired.sets.iter().filter(|set| !set.keys.is_empty());
+        used.map(length).sum::<u64>() <= room.into()
+    };
+    let lengths = LENGTHS.map(|(_, length)| length);
+    (!fits(&u32::MAX)).then(|| lengths.into_iter().rfind(fits).unwrap_or(lengths[0]))
 }
 
 fn overlaps(claimed: &BTreeMap<u32, u32>, off: u32, len: u32) -> bool {

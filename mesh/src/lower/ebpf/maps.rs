@@ -4,7 +4,10 @@ use std::collections::BTreeMap;
 
 use ebpf_abi::{Backend, SvcKey, SvcVal, TargetKey, TargetVal, options::OptionKey};
 
-use super::sizes::Sizes;
+use super::{
+    row_content::{KnownRows, RowContent},
+    sizes::Sizes,
+};
 
 /// This node's maps, as read from the kernel.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -12,9 +15,10 @@ pub struct ObservedMaps {
     pub services: BTreeMap<SvcKey, SvcVal>,
     /// Array `backends`, from cell 0 on; cells past the end of this vector are zeros.
     pub backends: Vec<Backend>,
-    /// Array `lut`, from cell 0 on; cells past the end are zeros. The reader may stop at the highest cell that a row
-    /// of `services` reaches.
-    pub lut: Vec<u32>,
+    /// A plan writes each row that is not known. That changes only the cells that differ.
+    pub lut: KnownRows,
+    /// A limit for all Maglev rows, if `lut` cannot hold them otherwise.
+    pub longest_row: Option<u32>,
     pub targets: BTreeMap<TargetKey, TargetVal>,
     pub options: BTreeMap<OptionKey, u32>,
     pub sizes: Sizes,
@@ -38,8 +42,7 @@ pub enum MapStep {
     Lut {
         /// First cell.
         off: u32,
-        /// Cells of `backends`.
-        cells: Vec<u32>,
+        row: RowContent,
     },
     /// Write an entry of `services`.
     Service { key: SvcKey, value: SvcVal },
@@ -71,21 +74,12 @@ impl ObservedMaps {
         self.backends.get(cell as usize).copied().unwrap_or_default()
     }
 
-    /// A cell of `lut`; 0 past the end.
-    pub fn lut_cell(&self, cell: u32) -> u32 {
-        self.lut.get(cell as usize).copied().unwrap_or_default()
-    }
-
     /// Carries a step out, as the kernel would: the model that tests and simulations plan against. Cells beyond the
     /// sizes of the arrays are ignored, as no such cell exists.
     pub fn apply(&mut self, step: &MapStep) {
         match step {
             MapStep::Backend { cell, value } if *cell < self.sizes.backends => put(&mut self.backends, *cell, *value),
-            MapStep::Lut { off, cells } => {
-                for (cell, backend) in (*off..self.sizes.lut).zip(cells) {
-                    put(&mut self.lut, cell, *backend);
-                }
-            }
+            MapStep::Lut { off, row } => self.lut.insert(*off, row.clone()),
             MapStep::Target { key, value } => drop(self.targets.insert(*key, *value)),
             MapStep::Service { key, value } => drop(self.services.insert(*key, *value)),
             MapStep::RemoveService { key } => drop(self.services.remove(key)),

@@ -1,7 +1,7 @@
 //! Lowering to the BPF maps `services`, `backends`, `lut`, `targets` and `options` (layouts in `ebpf-abi`).
 //!
 //! Allocations are stable, and the maps are their only record. Network and MAC identify a backend's cell; service keys
-//! identify a row. So a restart yields an empty plan, and changing a service writes only its cells.
+//! identify a row. So a restart changes no cell, and changing a service writes only its cells.
 
 mod applied;
 mod backend_cells;
@@ -12,13 +12,18 @@ mod maps;
 mod options;
 mod plan;
 mod published_keys;
+mod purge_queue;
 mod round_robin;
+mod row_content;
 mod scheduler;
 mod sizes;
 #[cfg(test)]
 mod tests;
 
 pub use applied::AppliedMaps;
+pub use maglev_rows::longest_row;
 pub use maps::{MapStep, ObservedMaps, PurgedBackend};
 pub use plan::{MapPlan, plan};
+pub use purge_queue::PurgeQueue;
+pub use row_content::{KnownRows, RowContent};
 pub use sizes::{Sizes, Sizing};

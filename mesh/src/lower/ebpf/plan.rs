@@ -48,10 +48,7 @@ impl MapPlan {
             MapStep::Backend { cell, value } => {
                 observed.backend(*cell) == Backend::default() && *value != Backend::default()
             }
-            MapStep::Lut { off, cells } => {
-                let len = u32::try_from(cells.len()).unwrap_or(u32::MAX);
-                !in_held(*off, off.saturating_add(len))
-            }
+            MapStep::Lut { off, row } => !in_held(*off, off.saturating_add(row.length())),
             // Postpone a new service whose row would overlap an existing one.
             MapStep::Service { key, value } => {
                 let end = value.lut_off.saturating_add(value.lut_len);
@@ -134,14 +131,10 @@ pub(super) fn steps<'o>(
 
     write_options(desired, observed, &mut steps, problems);
 
-    let changed = |row: &&maglev_rows::LutRow| {
-        (row.off..)
-            .zip(&row.cells)
-            .any(|(at, cell)| observed.lut_cell(at) != *cell)
-    };
+    let changed = |row: &&maglev_rows::LutRow| observed.lut.get(row.off) != Some(&row.content);
     let write = |row: &maglev_rows::LutRow| MapStep::Lut {
         off: row.off,
-        cells: row.cells.clone(),
+        row: row.content.clone(),
     };
     steps.extend(rows.iter().flatten().filter(|row| !row.kept).filter(changed).map(write));
 

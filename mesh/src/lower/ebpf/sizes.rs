@@ -12,6 +12,10 @@ const FLOWS_OF_0_1: u32 = 262_144;
 const FLOWS_PER_CPU: u32 = 512;
 /// Each growth reloads the programs, so the steps are large.
 const GROWTH: u64 = 4;
+/// Most entries that a growth adds beyond the need: 64 MiB of `lut`.
+const MAX_SPARE: u64 = 1 << 23;
+/// Cells of `lut` in release 0.1.
+const LUT_OF_0_1: u32 = 1 << 22;
 
 /// How many entries each map has room for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -23,6 +27,7 @@ pub struct Sizes {
     pub lut: u32,
     pub targets: u32,
     pub options: u32,
+    pub routes: u32,
 }
 
 impl Default for Sizes {
@@ -34,6 +39,7 @@ impl Default for Sizes {
             lut: size::LUT,
             targets: size::TARGETS,
             options: size::OPTIONS,
+            routes: size::ROUTES,
         }
     }
 }
@@ -83,11 +89,10 @@ impl Sizing {
             };
             problems.iter().map(lack).sum()
         };
-        // `least` is the size in release 0.1, which even a small machine may reach. `bytes` is the cost of an entry.
         let grown = |name: &str, now: u32, least: u32, bytes: u64| match lacks(name) {
             0 => now,
             lack => {
-                let limit = (self.memory / 32 / bytes).clamp(least.into(), 1 << 27);
+                let limit = self.limit(least, bytes).min(u64::from(now) + lack + MAX_SPARE);
                 let wanted = (u64::from(now) + lack).next_power_of_two().max(u64::from(now) * GROWTH);
                 now.max(wanted.min(limit) as u32)
             }
@@ -96,11 +101,22 @@ impl Sizing {
             flows: now.flows,
             services: grown("services", now.services, size::SERVICES, 128),
             backends: grown("backends", now.backends, size::BACKENDS, 128),
-            lut: grown("lut", now.lut, 1 << 22, 8),
+            lut: grown("lut", now.lut, LUT_OF_0_1, 8),
             targets: grown("targets", now.targets, size::TARGETS, 128),
             options: grown("options", now.options, size::OPTIONS, 128),
+            routes: grown("routes", now.routes, size::ROUTES, 128),
         };
         (sizes != now).then_some(sizes)
+    }
+
+    /// The cells that `lut` has, or may grow to.
+    pub fn most_cells(&self, now: Sizes) -> u32 {
+        now.lut.max(self.limit(LUT_OF_0_1, 8) as u32)
+    }
+
+    /// `least` is the size in release 0.1, which even a small machine may reach. `bytes` is the cost of an entry.
+    fn limit(&self, least: u32, bytes: u64) -> u64 {
+        (self.memory / 32 / bytes).clamp(least.into(), 1 << 27)
     }
 
     /// A flow costs about 340 bytes. So the maps take 2 to 4 % of a small machine, and less of a large one.

@@ -139,6 +139,7 @@ fn small() -> ObservedMaps {
             services: 1000,
             backends: 64,
             lut: 40_000,
+            routes: 0,
             targets: 1000,
             options: 1000,
         },
@@ -158,7 +159,13 @@ fn check(o: &ObservedMaps) {
         assert!(*off >= end, "rows overlap");
         end = off + len;
         assert!(end <= o.sizes.lut);
-        let gone = (*off..end).find(|at| o.backend(o.lut_cell(*at)).state == BACKEND_GONE);
+        let row = o
+            .lut
+            .get(*off)
+            .filter(|row| row.length() >= *len)
+            .expect("a written row");
+        let (RowContent::Listed(backends) | RowContent::Hashed { backends, .. }) = row;
+        let gone = backends.iter().find(|cell| o.backend(**cell).state == BACKEND_GONE);
         assert_eq!(gone, None, "service {owner} leads to a backend that is gone");
     }
 }
@@ -192,10 +199,18 @@ fn settle(w: &DesiredMesh, o: &mut ObservedMaps) -> MapPlan {
     p
 }
 
+fn row_of(o: &ObservedMaps, val: &SvcVal) -> impl Iterator<Item = u32> {
+    o.lut
+        .get(val.lut_off)
+        .into_iter()
+        .flat_map(RowContent::cells)
+        .take(val.lut_len as usize)
+}
+
 /// The endpoints that a key leads to, by the last byte of their MACs. `None` if the key is absent.
 fn leads_to(o: &ObservedMaps, key: &SvcKey) -> Option<BTreeSet<u8>> {
     let val = o.services.get(key)?;
-    let macs = (val.lut_off..val.lut_off + val.lut_len).map(|at| o.backend(o.lut_cell(at)).mac[2].to_ne_bytes()[1]);
+    let macs = row_of(o, val).map(|cell| o.backend(cell).mac[2].to_ne_bytes()[1]);
     Some(macs.collect())
 }
 
@@ -387,7 +402,7 @@ fn a_change_of_one_service_touches_its_own_cells() {
     let p = settle(&w, &mut o);
     assert_eq!(p.steps.len(), 2, "{:?}", p.steps);
     assert!(matches!(&p.steps[0], MapStep::Backend { value, .. } if value.mac == ebpf_abi::mac([2, 0x6e, 0, 0, 2, 9])));
-    assert!(matches!(&p.steps[1], MapStep::Lut { off, cells } if *off == own.lut_off && cells.len() == 1021));
+    assert!(matches!(&p.steps[1], MapStep::Lut { off, row } if *off == own.lut_off && row.length() == 1021));
     // A longer row moves; the other service stays.
     w.services
         .get_mut(&8)
@@ -438,9 +453,7 @@ fn equal_services_are_balanced_alike_on_two_nodes() {
     settle(&there, &mut b);
     let macs = |o: &ObservedMaps| -> Vec<_> {
         let v = o.services[&key("127.0.0.1", 0, 80, 6)];
-        (v.lut_off..v.lut_off + v.lut_len)
-            .map(|at| o.backend(o.lut_cell(at)).mac)
-            .collect()
+        row_of(o, &v).map(|cell| o.backend(cell).mac).collect()
     };
     assert_eq!(macs(&a), macs(&b));
 }

@@ -8,7 +8,10 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
-use dns::{NameTable, kernel_table::KernelTable};
+use dns::{
+    NameTable,
+    kernel_table::{KernelTable, MAX_NAMES},
+};
 use kernel::{
     bpf::{
         BpfError,
@@ -51,6 +54,8 @@ pub(super) fn networks_of<'n>(namespaces: impl Iterator<Item = &'n Namespace>) -
 struct Loaded {
     program: NameProgram,
     written: KernelTable,
+    /// The last check of whether all names fit.
+    counted_at: Instant,
     /// Namespaces without the program, and why.
     refused: BTreeMap<u64, String>,
 }
@@ -110,9 +115,19 @@ impl KernelNames {
     }
 
     pub(super) fn follow_table(&mut self) {
-        let table = self.wanted_table();
+        let mut table = self.wanted_table();
         let State::Loaded(loaded) = &mut self.state else { return };
-        match loaded.program.apply(&table.changes_since(&loaded.written)) {
+        table.services_only = loaded.written.services_only;
+        let is_due = table.services_only && loaded.counted_at.elapsed() >= RETRY;
+        if is_due || table.networks != loaded.written.networks {
+            (table.services_only, loaded.counted_at) = (is_crowded(&table), Instant::now());
+        }
+        let mut changes = table.changes_since(&loaded.written);
+        if !table.services_only && loaded.program.name_count() + changes.values().flatten().count() > MAX_NAMES {
+            table.services_only = true;
+            changes = table.changes_since(&loaded.written);
+        }
+        match loaded.program.apply(&changes) {
             Ok(()) => loaded.written = table,
             Err(e) => self.fail(&e),
         }
@@ -125,6 +140,9 @@ impl KernelNames {
                 State::Loaded(loaded) => self.attach(&Vec::from_iter(loaded.refused.keys().copied())),
                 _ => self.load(),
             }
+        }
+        if matches!(&self.state, State::Loaded(loaded) if loaded.written.services_only) {
+            self.follow_table();
         }
         self.record_refresh();
     }
@@ -146,6 +164,11 @@ impl KernelNames {
                 status.kernel_names = loaded.program.name_count() as u64;
                 status.kernel_answers = loaded.program.answers().unwrap_or_default();
                 status.reason = loaded.refused.values().next().cloned();
+                if loaded.written.services_only {
+                    status.reason.get_or_insert_with(|| {
+                        format!("the kernel has room for {MAX_NAMES} names, so netd answers those of single tasks")
+                    });
+                }
             }
         }
         status
@@ -179,6 +202,7 @@ impl KernelNames {
         KernelTable {
             names: self.table.borrow().clone(),
             networks: networks_of(self.namespaces.values()),
+            services_only: false,
         }
     }
 
@@ -194,7 +218,8 @@ impl KernelNames {
             Ok(program) => program,
             Err(e) => return self.load_failed(&e),
         };
-        let written = self.wanted_table();
+        let mut written = self.wanted_table();
+        written.services_only = is_crowded(&written);
         if let Err(e) = program.replace(written.changes_since(&KernelTable::default())) {
             return self.fail(&e);
         }
@@ -203,6 +228,7 @@ impl KernelNames {
             program,
             written,
             refused,
+            counted_at: Instant::now(),
         }));
         self.attach(&Vec::from_iter(self.namespaces.keys().copied()));
     }
@@ -272,6 +298,11 @@ impl KernelNames {
             _ => fs::File::create(&self.refreshed_file).and_then(|file| file.set_modified(SystemTime::now())),
         };
     }
+}
+
+/// Whether all names would leave the map too little room to grow.
+fn is_crowded(table: &KernelTable) -> bool {
+    table.most_entries() > MAX_NAMES / 8 * 7
 }
 
 fn detach<'a>(namespaces: impl IntoIterator<Item = (&'a u64, &'a Namespace)>) {

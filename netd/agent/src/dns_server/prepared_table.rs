@@ -33,7 +33,7 @@ impl PreparedTable {
     /// Returns `None` until it has caught up with `table` and `view`. So no query waits, and none gets a stale answer.
     pub(super) fn get(&self, table: &Arc<NameTable>, view: &View) -> Option<RwLockReadGuard<'_, Prepared>> {
         let current = self.current.try_read().ok()?;
-        let KernelTable { names, networks } = &current.source;
+        let KernelTable { names, networks, .. } = &current.source;
         (Arc::ptr_eq(names, table) && view.networks.iter().all(|vni| networks.contains(vni))).then_some(current)
     }
 
@@ -59,7 +59,13 @@ impl PreparedTable {
                 false => Arc::default(),
             };
             let this = self.clone();
-            let follow = move || this.follow(KernelTable { names, networks });
+            let follow = move || {
+                this.follow(KernelTable {
+                    names,
+                    networks,
+                    services_only: false,
+                })
+            };
             if changed.is_err() || super::blocking(follow).await.is_none() {
                 return;
             }

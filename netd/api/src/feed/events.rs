@@ -5,7 +5,7 @@ use std::{
     time::{SystemTime, UNIX_EPOCH},
 };
 
-use cluster::view::each_difference;
+use cluster::view::{each_difference, each_row};
 use model::{
     Intent,
     api::{Event, EventAction, FileKind, NodeHealth, TaskInfo},
@@ -15,7 +15,7 @@ use serde::Serialize;
 
 use super::{
     change_log::{Change, ChangeLog, Object},
-    objects::{Sources, changed_nodes, each_changed_row},
+    objects::{Sources, changed_nodes},
 };
 use crate::{
     labels::{self, Labels},
@@ -143,7 +143,7 @@ fn services(before: &Sources, now: &Sources) -> Vec<Change> {
 
 fn endpoints(before: &Sources, now: &Sources) -> Vec<Change> {
     let mut events = Vec::new();
-    each_changed_row(before, now, |node, key, old, new| {
+    each_row(&before.facts, &now.facts, |node, key, old, new| {
         let [old, new] = [old, new].map(|row| endpoint(node, key, row?));
         if old.as_ref().map(|e| e.state) != new.as_ref().map(|e| e.state)
             && let Some((action, info)) = action(old, new)

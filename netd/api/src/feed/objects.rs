@@ -8,7 +8,7 @@ use std::{
 
 use cluster::{
     rows::Facts,
-    view::{each_difference, node_row, service_of},
+    view::{changed_node_rows, each_difference, each_row, node_row, service_of},
 };
 use model::{
     EndpointId, Intent, Name, NodeId, Row, RowKey, ServiceSpec,
@@ -138,7 +138,7 @@ pub(super) fn changed_nodes(before: &Sources, now: &Sources) -> BTreeSet<NodeId>
     if !before.intent.nodes.same(&now.intent.nodes) {
         each_difference(&before.intent.nodes, &now.intent.nodes, |id, _, _| _ = ids.insert(*id));
     }
-    if !Arc::ptr_eq(&before.facts, &now.facts) {
+    if !before.facts.health.same(&now.facts.health) {
         each_difference(&before.facts.health, &now.facts.health, |id, _, _| _ = ids.insert(*id));
     }
     ids
@@ -149,10 +149,7 @@ pub(super) fn nodes(before: &Sources, now: &Sources) -> Vec<Change> {
     if before.leader != now.leader {
         ids.extend(before.leader.into_iter().chain(now.leader));
     }
-    if !Arc::ptr_eq(&before.facts, &now.facts) {
-        let owners = replaced(&before.facts.rows, &now.facts.rows).map(|(id, _)| id);
-        ids.extend(owners.filter(|id| node_row(&before.facts, *id) != node_row(&now.facts, *id)));
-    }
+    ids.extend(changed_node_rows(&before.facts, &now.facts));
     let changes = ids.into_iter().map(|id| {
         let (key, row) = (ObjectKey::Node(id), node_row(&now.facts, id));
         let info = now.intent.nodes.get(&id).map(|node| NodeInfo {
@@ -192,23 +189,6 @@ pub(super) fn replaced<'a, T>(
         .map(move |id| (*id, [before, now].map(|map| map.get(id).map(Arc::as_ref))))
 }
 
-/// Visits every row that differs, with its former and its present value.
-pub(super) fn each_changed_row(
-    before: &Sources,
-    now: &Sources,
-    mut visit: impl FnMut(NodeId, &RowKey, Option<&Row>, Option<&Row>),
-) {
-    if Arc::ptr_eq(&before.facts, &now.facts) {
-        return;
-    }
-    let none = BTreeMap::new();
-    for (node, [old, new]) in replaced(&before.facts.rows, &now.facts.rows) {
-        each_difference(old.unwrap_or(&none), new.unwrap_or(&none), |key, old, new| {
-            visit(node, key, old, new)
-        });
-    }
-}
-
 /// The services whose labels differ.
 fn relabelled<'a>(before: &'a Intent, now: &'a Intent) -> BTreeSet<&'a Name> {
     let changed = before.services.diff(&now.services).map(|(name, _, _)| name);
@@ -229,7 +209,7 @@ pub(super) fn endpoints(before: &Sources, now: &Sources) -> Vec<Change> {
             ));
         }
     };
-    each_changed_row(before, now, |node, key, _, row| add(node, key, row));
+    each_row(&before.facts, &now.facts, |node, key, _, row| add(node, key, row));
     let relabelled = relabelled(&before.intent, &now.intent);
     if !relabelled.is_empty() {
         let rows = now.facts.rows.values().flat_map(|rows| rows.values());

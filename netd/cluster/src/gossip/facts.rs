@@ -35,7 +35,9 @@ impl GossipNode {
             };
         }
         let dirty = std::mem::take(&mut self.health_dirty);
-        let health = dirty.then(|| self.health()).filter(|h| *h != self.facts.health);
+        let health = dirty
+            .then(|| model::Shared::new(self.health()))
+            .filter(|h| *h != self.facts.health);
         if rows.is_none() && health.is_none() && self.facts.unreached == self.reach.unreached {
             return;
         }

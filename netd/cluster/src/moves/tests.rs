@@ -29,7 +29,8 @@ impl Scene {
     /// Slot 1 moves from `OLD` to `NEW`.
     fn moving(fields: &str, release: &str) -> Scene {
         let (mut intent, mut facts) = members(&["198.18.0.1", "198.18.0.2"]);
-        for rows in facts.rows.values_mut() {
+        for node in intent.nodes.keys() {
+            let rows = facts.rows.get_mut(node).unwrap();
             if let RowBody::Node(row) = &mut Arc::make_mut(rows).get_mut(&RowKey::Node).unwrap().body {
                 row.version = release.into();
             }

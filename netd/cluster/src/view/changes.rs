@@ -1,18 +1,16 @@
-//! Finds the services that differ between two views, at a cost that follows the change.
+//! Finds the nodes and rows that differ between two views, at a cost that follows the change.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
-use model::{EndpointId, Intent, Name, NodeId, Row, RowBody, RowKey};
+use model::{EndpointId, EndpointRow, Intent, Name, NodeId, Row, RowBody, RowKey};
 
+use super::{forwards, node_row};
 use crate::rows::Facts;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ServiceSelection {
     pub services: BTreeSet<Name>,
-    /// A superset of these services' endpoint rows.
+    /// These services' endpoint rows.
     pub rows: BTreeSet<(NodeId, EndpointId)>,
 }
 
@@ -53,19 +51,23 @@ impl EndpointIndex {
         }
     }
 
-    /// Updates the index; both facts must have the same nodes. Returns `services` with their current and former rows.
-    pub fn follow(&mut self, before: &Facts, now: &Facts, services: BTreeSet<Name>) -> ServiceSelection {
-        let of = |index: &EndpointIndex| -> Vec<(NodeId, EndpointId)> {
-            let rows = services.iter().filter_map(|name| index.0.get(name));
-            rows.flatten().cloned().collect()
-        };
-        let mut rows: BTreeSet<_> = of(self).into_iter().collect();
-        each_row(before, now, |node, key, a, b| {
-            self.set(node, key, a.and_then(service_of), false);
-            self.set(node, key, b.and_then(service_of), true);
-        });
-        rows.extend(of(self));
-        ServiceSelection { services, rows }
+    pub fn follow(&mut self, changes: &[EndpointChange<'_>]) {
+        for change in changes {
+            let [before, now] = [change.before, change.now].map(|row| row?.service.as_ref());
+            if before != now {
+                let key = RowKey::Endpoint(change.id.clone());
+                self.set(change.node, &key, before, false);
+                self.set(change.node, &key, now, true);
+            }
+        }
+    }
+
+    pub fn select(&self, services: BTreeSet<Name>) -> ServiceSelection {
+        let rows = services.iter().filter_map(|name| self.0.get(name));
+        ServiceSelection {
+            rows: rows.flatten().cloned().collect(),
+            services,
+        }
     }
 }
 
@@ -76,30 +78,93 @@ pub fn service_of(row: &Row) -> Option<&Name> {
     }
 }
 
-/// Visits every differing row of the nodes present in both.
-pub fn each_row(a: &Facts, b: &Facts, mut show: impl FnMut(NodeId, &RowKey, Option<&Row>, Option<&Row>)) {
-    for (node, now) in &b.rows {
-        if let Some(was) = a.rows.get(node).filter(|was| !Arc::ptr_eq(was, now)) {
-            each_difference(was, now, |key, a, b| show(*node, key, a, b));
-        }
+/// Visits every row that differs, or that only one side has.
+pub fn each_row<'a>(
+    a: &'a Facts,
+    b: &'a Facts,
+    mut show: impl FnMut(NodeId, &'a RowKey, Option<&'a Row>, Option<&'a Row>),
+) {
+    static NONE: BTreeMap<RowKey, Row> = BTreeMap::new();
+    for (node, was, now) in a.rows.diff(&b.rows) {
+        let [was, now] = [was, now].map(|rows| rows.map_or(&NONE, |rows| &**rows));
+        each_difference(was, now, |key, a, b| show(*node, key, a, b));
     }
 }
 
-/// The services whose intent or rows differ. Compares only the rows of nodes present in both facts.
-pub fn changed_services(before: (&Intent, &Facts), now: (&Intent, &Facts)) -> BTreeSet<Name> {
-    let services = before.0.services.diff(&now.0.services);
-    let mut out: BTreeSet<Name> = services.map(|(name, _, _)| name.clone()).collect();
-    each_row(before.1, now.1, |_, _, a, b| {
-        out.extend([a, b].into_iter().flatten().filter_map(service_of).cloned());
+/// An endpoint's row in two versions of the facts.
+#[derive(Debug, Clone, Copy)]
+pub struct EndpointChange<'a> {
+    pub node: NodeId,
+    pub id: &'a EndpointId,
+    pub before: Option<&'a EndpointRow>,
+    pub now: Option<&'a EndpointRow>,
+}
+
+/// The endpoints whose rows differ, and all endpoints of `nodes`. Each appears once.
+pub fn changed_endpoints<'a>(before: &'a Facts, now: &'a Facts, nodes: &BTreeSet<NodeId>) -> Vec<EndpointChange<'a>> {
+    let mut rows = BTreeMap::new();
+    for node in nodes {
+        let all = now.rows.get(node).into_iter().flat_map(|rows| rows.iter());
+        rows.extend(all.map(|(key, row)| ((*node, key), [Some(row); 2])));
+    }
+    each_row(before, now, |node, key, a, b| _ = rows.insert((node, key), [a, b]));
+    let changes = rows.into_iter().filter_map(|((node, key), versions)| {
+        let RowKey::Endpoint(id) = key else { return None };
+        let [before, now] = versions.map(|row| match &row?.body {
+            RowBody::Endpoint(row) => Some(row),
+            _ => None,
+        });
+        Some(EndpointChange { node, id, before, now })
     });
-    out
+    changes.collect()
+}
+
+/// The nodes whose own rows differ in content.
+pub fn changed_node_rows<'a>(before: &'a Facts, now: &'a Facts) -> impl Iterator<Item = NodeId> + 'a {
+    let owners = before.rows.diff(&now.rows).map(|(node, ..)| *node);
+    owners.filter(|node| node_row(before, *node) != node_row(now, *node))
+}
+
+/// The nodes that differ in the log, in their own row, or in whether they get new connections.
+pub fn changed_nodes((old, before): (&Intent, &Facts), (new, now): (&Intent, &Facts)) -> BTreeSet<NodeId> {
+    let mut nodes: BTreeSet<NodeId> = changed_node_rows(before, now).collect();
+    nodes.extend(old.fields.nodes.diff(&new.fields.nodes).map(|(node, ..)| node));
+    nodes.extend(before.unreached.symmetric_difference(&now.unreached));
+    if !old.nodes.same(&new.nodes) {
+        each_difference(&old.nodes, &new.nodes, |node, _, _| _ = nodes.insert(*node));
+    }
+    if !before.health.same(&now.health) {
+        each_difference(&before.health, &now.health, |node, _, _| {
+            if forwards(before, *node) != forwards(now, *node) {
+                nodes.insert(*node);
+            }
+        });
+    }
+    nodes
+}
+
+/// Whether health, the nodes' own rows and all rows of `me` are unchanged. In a large cluster they mostly are.
+pub fn differ_in_remote_endpoints_alone(before: &Facts, now: &Facts, me: NodeId) -> bool {
+    before.health == now.health
+        && before.unreached == now.unreached
+        && before.rows.get(&me) == now.rows.get(&me)
+        && changed_node_rows(before, now).next().is_none()
+}
+
+/// The services that differ in the log.
+pub fn changed_services(before: &Intent, now: &Intent) -> BTreeSet<Name> {
+    before
+        .services
+        .diff(&now.services)
+        .map(|(name, ..)| name.clone())
+        .collect()
 }
 
 /// Visits every key whose values differ, or that only one map has.
-pub fn each_difference<K: Ord, V: PartialEq>(
-    a: &BTreeMap<K, V>,
-    b: &BTreeMap<K, V>,
-    mut show: impl FnMut(&K, Option<&V>, Option<&V>),
+pub fn each_difference<'a, K: Ord, V: PartialEq>(
+    a: &'a BTreeMap<K, V>,
+    b: &'a BTreeMap<K, V>,
+    mut show: impl FnMut(&'a K, Option<&'a V>, Option<&'a V>),
 ) {
     let (mut a, mut b) = (a.iter().peekable(), b.iter().peekable());
     loop {

@@ -19,7 +19,10 @@ use model::{
 
 use crate::rows::Facts;
 
-pub use changes::{EndpointIndex, ServiceSelection, changed_services, each_difference, each_row, service_of};
+pub use changes::{
+    EndpointChange, EndpointIndex, ServiceSelection, changed_endpoints, changed_node_rows, changed_nodes,
+    changed_services, differ_in_remote_endpoints_alone, each_difference, each_row, service_of,
+};
 pub use locality::distance;
 pub use release::{
     Release, fields_known_to_all, fields_known_to_newcomer, known_to_all, known_to_managers, known_to_node,
@@ -177,13 +180,16 @@ pub fn backends(intent: &Intent, facts: &Facts, wanted: impl Fn(&Name) -> bool) 
     out
 }
 
-/// The highest row version of each owner, to acknowledge once these facts are applied.
-pub fn held(facts: &Facts) -> BTreeMap<NodeId, u64> {
-    facts
-        .rows
-        .iter()
-        .map(|(node, rows)| (*node, rows.values().map(|r| r.version).max().unwrap_or(0)))
-        .collect()
+/// Updates the versions to acknowledge once `now` is applied: the highest of each owner that has a draining endpoint.
+pub fn follow_held(held: &mut BTreeMap<NodeId, u64>, before: &Facts, now: &Facts) {
+    for (owner, _, rows) in before.rows.diff(&now.rows) {
+        let rows = || rows.into_iter().flat_map(|rows| rows.values());
+        let drains = rows().any(|row| matches!(&row.body, RowBody::Endpoint(e) if e.state == EndpointState::Draining));
+        match rows().map(|row| row.version).max() {
+            Some(version) if drains => held.insert(*owner, version),
+            _ => held.remove(owner),
+        };
+    }
 }
 
 /// A service's published ports that have a listener on an endpoint, or those that lack one. Yields each with its

@@ -15,7 +15,7 @@ use std::{
 
 use model::{EndpointId, NodeId, row::Datapath};
 
-pub(crate) use changes::ViewInputs;
+pub(crate) use changes::{MeshFollower, ViewInputs};
 pub(crate) use packet_rules::{host_rules, sandbox_rules};
 pub(crate) use underlay::{ambiguous_addresses, unreachable_nodes};
 

@@ -6,22 +6,23 @@ mod objects;
 use std::{
     collections::BTreeMap,
     path::{Path, PathBuf},
+    sync::Arc,
+    time::Instant,
 };
 
-use balancing::{apply_balancing, apply_step};
-use cluster::view::EndpointIndex;
+use balancing::Balanced;
+use cluster::rows::Facts;
 use ebpf_abi::options::SVC_LEAST_LOADED;
 use kernel::{
     bpf::{self, BpfError, DataPath},
     fabric,
 };
-use mesh::ebpf::AppliedMaps;
 use model::{Intent, api::DatapathLocation};
 use netd_agent::datapath::RuleLocations;
 use objects::{apply_objects, sync_vip_routes};
 
 use crate::{
-    desired::{self, ViewInputs},
+    desired::ViewInputs,
     error::KernelError,
     map_growth::MapGrowth,
     network_timeouts::NetworkTimeouts,
@@ -43,6 +44,7 @@ pub(crate) struct Ebpf {
     timeouts: NetworkTimeouts,
     /// The last pass, if it had no problems.
     last_clean: Option<CleanPass>,
+    balanced: Option<Balanced>,
     /// Forces the next pass to resync all objects.
     resync_due: bool,
 }
@@ -53,8 +55,6 @@ struct CleanPass {
     mtu: u16,
     /// Warnings about the objects.
     warnings: Vec<String>,
-    index: EndpointIndex,
-    applied: AppliedMaps,
 }
 
 impl Ebpf {
@@ -68,6 +68,7 @@ impl Ebpf {
             caches_stale: false,
             timeouts: NetworkTimeouts::default(),
             last_clean: None,
+            balanced: None,
             resync_due: true,
         })
     }
@@ -78,14 +79,19 @@ impl Ebpf {
         self.growth.clear_failure();
     }
 
-    /// Whether [`Self::must_grow`] must be polled.
-    pub(crate) fn awaits_traffic(&self) -> bool {
-        self.datapath.as_ref().is_some_and(|dp| self.growth.awaits_traffic(dp))
+    /// Whether [`Self::is_pass_due`] must be polled.
+    pub(crate) fn needs_polling(&self) -> bool {
+        self.purge_due().is_some() || self.datapath.as_ref().is_some_and(|dp| self.growth.awaits_traffic(dp))
     }
 
-    /// Whether the next pass will take a step to enlarge the maps of flows.
-    pub(crate) fn must_grow(&self) -> bool {
-        self.datapath.as_ref().is_some_and(|dp| self.growth.is_due(dp))
+    /// Whether the next pass will purge the maps of flows, or take a step to enlarge them.
+    pub(crate) fn is_pass_due(&self) -> bool {
+        self.purge_due().is_some_and(|at| at <= Instant::now())
+            || self.datapath.as_ref().is_some_and(|dp| self.growth.is_due(dp))
+    }
+
+    fn purge_due(&self) -> Option<Instant> {
+        self.balanced.as_ref()?.purge_due()
     }
 
     /// Makes the next pass resync all objects.
@@ -135,6 +141,7 @@ impl Ebpf {
     /// Removes this data path from the kernel.
     pub(crate) fn unload(&mut self) -> Result<(), KernelError> {
         self.last_clean = None;
+        self.balanced = None;
         let round = fabric::reconcile(&overlay::DesiredOverlay::default())?;
         for failure in failed_steps(&round) {
             tracing::warn!("{failure}");
@@ -160,9 +167,13 @@ impl Ebpf {
         let reread = std::mem::take(&mut self.caches_stale);
         let resync = std::mem::take(&mut self.resync_due);
         // After any failure below, the next pass is a full one.
-        let mut last = self.last_clean.take().filter(|_| !only_add && !reread);
+        let last = self.last_clean.take().filter(|_| !only_add && !reread);
         if reread {
+            if let Some(mut balanced) = self.balanced.take() {
+                balanced.purge(dp, outcome)?;
+            }
             reread_maps(dp)?;
+            outcome.writes += dp.lut().repair()? as u64;
         }
         let timeouts = self.timeouts.update(pass.intent);
         if !only_add {
@@ -179,73 +190,52 @@ impl Ebpf {
                 outcome.writes += sync_vip_routes(dp, &last.view.intent, pass.intent)?;
                 last.warnings.clone()
             }
-            None => apply_objects(dp, &self.netns_dir, pass, only_add, outcome)?,
+            None => apply_objects(dp, &mut self.growth, &self.netns_dir, pass, only_add, outcome)?,
         };
         outcome.warnings.extend_from_slice(&warnings);
         pass.host.ifindex.clone_from(&outcome.attached);
         let now = pass.view();
-        let patched = match &mut last {
-            Some(last) => last.apply_changed_services(dp, &now, outcome)?,
-            None => false,
-        };
-        let services_removed = last.as_ref().is_some_and(|last| {
-            let mut changes = last.view.intent.services.diff(&now.intent.services);
+        let services_removed = self.balanced.as_ref().is_none_or(|balanced| {
+            let mut changes = balanced.view().intent.services.diff(&now.intent.services);
             changes.any(|(_, _, is)| is.is_none())
         });
-        let clean_state = match last.filter(|_| patched) {
-            Some(last) => Some((last.index, last.applied)),
-            None => {
-                let wanted = desired::desired_mesh(pass.intent, pass.facts, &pass.host, pass.endpoints);
-                let observed = apply_balancing(dp, &mut self.growth, &wanted, only_add, outcome)?;
-                let clean = !only_add && outcome.problems.is_empty();
-                clean.then(|| (EndpointIndex::new(&now.facts), AppliedMaps::new(&wanted, observed)))
-            }
-        };
+        if let Some(balanced) = self.balanced.take() {
+            self.balanced = balanced.follow(dp, &now, outcome)?;
+        }
+        if self.balanced.is_none() {
+            self.balanced = Balanced::write(dp, &mut self.growth, now.clone(), only_add, outcome)?;
+        }
+        outcome
+            .warnings
+            .extend(self.balanced.as_ref().and_then(Balanced::warning));
         if services_removed {
             // The next service may get the same index.
             dp.sweep_flow_counters()?;
         }
         self.growth.grow_for_traffic(dp, outcome);
-        if let Some((index, applied)) =
-            clean_state.filter(|_| outcome.problems.is_empty() && outcome.endpoints.is_empty())
-        {
+        if outcome.problems.is_empty() && outcome.endpoints.is_empty() {
             self.last_clean = Some(CleanPass {
                 view: now,
                 mtu: outcome.mtu,
                 warnings,
-                index,
-                applied,
             });
         }
         Ok(())
     }
-}
 
-impl CleanPass {
-    /// Updates only the changed services. Returns `false` if a full pass is needed.
-    fn apply_changed_services(
+    /// Writes changed backends alone. Returns `false` if a pass is needed.
+    pub(crate) fn follow_backends(
         &mut self,
-        dp: &mut DataPath,
-        now: &ViewInputs,
+        intent: &Arc<Intent>,
+        facts: &Arc<Facts>,
         outcome: &mut PassOutcome,
-    ) -> Result<bool, KernelError> {
-        let Some(services) = now.services_changed(&self.view) else {
-            return Ok(false);
-        };
-        let services = self.index.follow(&self.view.facts, &now.facts, services);
-        if services.services.is_empty() {
-            return Ok(true);
+    ) -> bool {
+        if let Some((dp, balanced)) = self.datapath.as_mut().zip(self.balanced.take()) {
+            let now = balanced.view().with(intent, facts);
+            // That pass repeats a failed write, and reports it.
+            self.balanced = balanced.follow(dp, &now, outcome).unwrap_or_default();
         }
-        let before = self.view.desired_mesh_for(&services);
-        let after = now.desired_mesh_for(&services);
-        let Some(steps) = self.applied.plan(&before, &after) else {
-            return Ok(false);
-        };
-        for step in &steps {
-            outcome.writes += apply_step(dp, step)?;
-            self.applied.apply(step);
-        }
-        Ok(true)
+        self.balanced.is_some()
     }
 }
 

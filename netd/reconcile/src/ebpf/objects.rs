@@ -10,7 +10,7 @@ use kernel::{
 use model::{Intent, error::chain, intent::Service};
 use netd_agent::host::{self, Host};
 
-use crate::{desired, error::KernelError, outcome::PassOutcome, pass_inputs::PassInputs};
+use crate::{desired, error::KernelError, map_growth::MapGrowth, outcome::PassOutcome, pass_inputs::PassInputs};
 
 /// Index of the loopback in every namespace (LOOPBACK_IFINDEX of linux/net_namespace.h).
 const LO: u32 = 1;
@@ -18,6 +18,7 @@ const LO: u32 = 1;
 /// Applies network objects, local endpoints and remote routes. Returns warnings for the operator.
 pub(super) fn apply_objects(
     dp: &mut DataPath,
+    growth: &mut MapGrowth,
     netns_dir: &Path,
     pass: &mut PassInputs<'_>,
     only_add: bool,
@@ -39,6 +40,7 @@ pub(super) fn apply_objects(
     let round = pass.apply_objects(kind.want(&desired), outcome)?;
     let observed = &round.survey.observed;
     let mut rows = overlay::rows(&desired, observed);
+    growth.grow_for_routes(dp, rows.routes.len(), outcome);
     let l3_devices = pass.observed_host.l3_devices.iter().map(|index| (*index, 1)).collect();
     outcome.writes += write_count(dp.l3_devices.sync(&l3_devices)?);
     if let Some(config) = rows.config.as_mut().filter(|_| !l3_devices.is_empty()) {

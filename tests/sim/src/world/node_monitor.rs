@@ -25,7 +25,7 @@ impl World {
     /// The nodes' health as a leader sees it. A run without agents has no gossip, so there it follows from the faults.
     pub(super) fn health(&self, leader: usize) -> BTreeMap<NodeId, NodeHealth> {
         if let Some(agent) = &self.hosts[leader].agent {
-            return agent.gossip.facts().health.clone();
+            return (*agent.gossip.facts().health).clone();
         }
         let hosts = self.hosts.iter().enumerate().filter_map(|(host, h)| {
             let health = match self.connected(host, leader) {

@@ -87,6 +87,7 @@ fn table<'a>(services: impl IntoIterator<Item = (&'a str, Service)>, endpoints: 
         intent.services.insert(name.parse().unwrap(), service);
     }
     KernelTable {
+        services_only: false,
         names: Arc::new(NameTable::new(&intent, endpoints)),
         networks: (0..NETWORKS.len()).map(vni).collect(),
     }

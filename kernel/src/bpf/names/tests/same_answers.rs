@@ -126,10 +126,12 @@ fn the_kernel_and_user_space_give_the_same_answers() {
             let view = view(&random.networks());
             now.networks
                 .retain(|vni| view.networks.contains(vni) || random.below(4) > 0);
+            now.services_only = round % 40 >= 30;
             let changes = now.changes_since(&before);
             program.apply(&changes).unwrap();
             prepared.apply(&changes);
             let whole = now.changes_since(&KernelTable::default());
+            assert!(whole.len() <= now.most_entries(), "table {round}");
             assert_eq!(program.name_count(), whole.len(), "table {round}");
             assert_eq!(program.replace(whole).unwrap(), 0, "table {round}: a change was missed");
             program.attach(netns, &view).unwrap();

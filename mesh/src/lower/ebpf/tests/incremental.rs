@@ -62,6 +62,25 @@ fn only(w: &DesiredMesh, services: &BTreeSet<u32>) -> DesiredMesh {
 
 proptest! {
     #[test]
+    fn deferred_purges_leave_nothing_behind(history in proptest::collection::vec(any_wanted(), 2..6)) {
+        let (mut o, mut queue, mut before) = (small(), PurgeQueue::default(), nothing());
+        let mut held = AppliedMaps::new(&before, small());
+        let mut run = |held: &mut AppliedMaps, steps: Vec<MapStep>| {
+            steps.iter().for_each(|step| held.apply(step));
+            apply(&mut o, &MapPlan { steps, problems: Vec::new() });
+        };
+        for after in history {
+            if queue.blocks(&after) { run(&mut held, queue.take()) }
+            let mut steps = held.plan(&before, &after).expect("no retired backend is in the way");
+            queue.defer(&mut steps);
+            run(&mut held, steps);
+            before = after;
+        }
+        run(&mut held, queue.take());
+        prop_assert_eq!(plan(&before, &o).steps, vec![]);
+    }
+
+    #[test]
     fn a_few_services_are_changed_as_all_would_be(history in proptest::collection::vec(any_wanted(), 2..6)) {
         let mut o = small();
         for step in plan(&history[0], &o).steps { o.apply(&step) }

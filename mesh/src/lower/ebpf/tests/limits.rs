@@ -76,6 +76,7 @@ fn full_maps_are_said_and_do_not_stop_the_rest() {
         services: 4,
         backends: 3,
         lut: 1100,
+        routes: 0,
         targets: 1,
     };
     let mut w = web(&["80"], [backend(1, 1), backend(2, 2), backend(3, 3)]);
@@ -137,11 +138,30 @@ fn foreign_content_does_not_confuse() {
         ..Cell::default()
     };
     o.backends = vec![b, Cell { vni: 2, ..b }, Cell { vni: 2, ..b }];
-    o.lut = vec![1; 2000];
+    o.lut.insert(0, RowContent::Listed([1; 2000].into()));
     for step in plan(&w, &o).steps {
         o.apply(&step);
     }
     check(&o);
     assert!(plan(&w, &o).is_empty());
     assert_eq!(leads_to(&o, &key("198.18.0.1", 0, 80, 6)), Some([1].into()));
+}
+
+#[test]
+fn all_rows_shrink_before_a_service_goes_without_one() {
+    let mut o = small();
+    o.sizes.lut = 4500;
+    let mut w = web(&["80"], (1..=11).map(|n| backend(n, 2)));
+    assert_eq!(longest_row(&w, o.sizes.lut), None);
+    settle(&w, &mut o);
+    let mut second = service(&["81"], (12..=22).map(|n| backend(n, 2)));
+    second.vips.clear();
+    w.services.insert(8, second);
+    o.longest_row = longest_row(&w, o.sizes.lut);
+    assert_eq!(o.longest_row, Some(1021));
+    let makes_room = plan(&w, &o);
+    apply(&mut o, &makes_room);
+    assert_eq!(settle(&w, &mut o).problems, []);
+    assert_eq!(leads_to(&o, &key("198.18.0.1", 0, 80, 6)), Some((1..=11).collect()));
+    assert_eq!(leads_to(&o, &key("198.18.0.1", 0, 81, 6)), Some((12..=22).collect()));
 }

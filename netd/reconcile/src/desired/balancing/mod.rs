@@ -17,7 +17,7 @@ use model::{
     EndpointId, EndpointState, Intent, Name, NodeId, Proto, PublishAddress, PublishMode,
     intent::{PublishedPort, Service, Vip},
     row::listens,
-    spec::Lb,
+    spec::{Lb, Locality},
 };
 use netd_agent::endpoints::{Endpoint, endpoint_mac};
 
@@ -31,67 +31,114 @@ pub fn desired_mesh(
     host: &HostFacts,
     own: &BTreeMap<EndpointId, Endpoint>,
 ) -> mesh::DesiredMesh {
-    desired_mesh_for(intent, facts, host, own, None)
+    let inputs = MeshInputs {
+        intent,
+        facts,
+        host,
+        own,
+    };
+    inputs.finish_all(inputs.drafts(None))
 }
 
-/// Like `desired_mesh`, for selected services. `None` selects all.
-pub(super) fn desired_mesh_for(
-    intent: &Intent,
-    facts: &Facts,
-    host: &HostFacts,
-    own: &BTreeMap<EndpointId, Endpoint>,
-    only: Option<&ServiceSelection>,
-) -> mesh::DesiredMesh {
-    let known = |name: Option<&Name>| {
-        let name = name.filter(|n| only.is_none_or(|only| only.services.contains(*n)))?;
-        intent.services.get(name)
-    };
-    let all: Box<dyn Iterator<Item = &Service>> = match only {
-        None => Box::new(intent.services.values()),
-        Some(only) => Box::new(only.services.iter().filter_map(|n| intent.services.get(n))),
-    };
-    let rows: Box<dyn Iterator<Item = EndpointFact<'_>>> = match only {
-        None => Box::new(endpoints(intent, facts)),
-        Some(only) => Box::new(endpoints_at(intent, facts, &only.rows)),
-    };
-    let mut services: BTreeMap<u32, mesh::MeshService> = BTreeMap::new();
-    let mut preferences = BTreeMap::new();
-    for service in all {
-        if !service.spec.fields.prefer.is_empty() {
-            preferences.insert(service.index, &service.spec.fields.prefer);
+#[derive(Clone, Copy)]
+pub(super) struct MeshInputs<'a> {
+    pub intent: &'a Intent,
+    pub facts: &'a Facts,
+    pub host: &'a HostFacts,
+    pub own: &'a BTreeMap<EndpointId, Endpoint>,
+}
+
+/// A service before the rules that compare its backends with each other. So single backends can still be replaced.
+#[derive(Debug, Clone, PartialEq)]
+pub(super) struct Draft {
+    service: mesh::MeshService,
+    not_listening: BTreeSet<BackendId>,
+    prefer: Vec<Locality>,
+}
+
+/// By the services' indices.
+pub(super) type Drafts = BTreeMap<u32, Draft>;
+
+impl Draft {
+    pub(super) fn remove(&mut self, id: &BackendId) {
+        self.service.backends.remove(id);
+        self.service.others.remove(id);
+        self.service.silent.remove(id);
+        self.not_listening.remove(id);
+    }
+
+    fn finish(self, intent: &Intent, me: NodeId) -> mesh::MeshService {
+        let mut service = self.service;
+        drain_not_listening(&mut service, &self.not_listening);
+        open_unheard_ports(&mut service);
+        if !self.prefer.is_empty() {
+            let nodes = service.backends.keys().map(|id| id.node);
+            service.distances = nodes
+                .map(|node| (node, distance(intent, &self.prefer, me, node)))
+                .collect();
         }
+        service
+    }
+}
+
+impl<'a> MeshInputs<'a> {
+    /// `None` selects all services.
+    pub(super) fn drafts(self, only: Option<&ServiceSelection>) -> Drafts {
+        let MeshInputs { intent, facts, .. } = self;
+        let empty = |service: &Service| (service.index, self.without_backends(service));
+        let mut drafts: Drafts = match only {
+            None => intent.services.values().map(empty).collect(),
+            Some(only) => only
+                .services
+                .iter()
+                .filter_map(|name| intent.services.get(name))
+                .map(empty)
+                .collect(),
+        };
+        match only {
+            None => endpoints(intent, facts).for_each(|e| self.add_row(&mut drafts, e)),
+            Some(only) => endpoints_at(intent, facts, &only.rows).for_each(|e| self.add_row(&mut drafts, e)),
+        }
+        self.own.iter().for_each(|(id, e)| self.add_own(&mut drafts, id, e));
+        drafts
+    }
+
+    fn without_backends(self, service: &Service) -> Draft {
         let vips = || {
-            let known = |(net, vip): (_, &Vip)| Some((intent.networks.get(net)?, *vip));
+            let known = |(net, vip): (_, &Vip)| Some((self.intent.networks.get(net)?, *vip));
             service.vips.iter().filter_map(known)
         };
-        let ports = service.ports.values().map(|p| mesh_port(p, host)).collect();
-        services.insert(
-            service.index,
-            mesh::MeshService {
+        let ranges = service.spec.fields.port_ranges.iter();
+        Draft {
+            service: mesh::MeshService {
                 vips: vips().map(|(net, vip)| (net.vni, vip)).collect(),
                 vip_marks: vips()
                     .filter_map(|(net, vip)| Some((net.vni, net.offset(vip.v4)?)))
                     .collect(),
                 traffic: service.spec.traffic.clone(),
-                ports,
-                ranges: service
-                    .spec
-                    .fields
-                    .port_ranges
-                    .iter()
-                    .map(|range| mesh_range(range, host))
-                    .collect(),
+                ports: service.ports.values().map(|p| mesh_port(p, self.host)).collect(),
+                ranges: ranges.map(|range| mesh_range(range, self.host)).collect(),
                 ..mesh::MeshService::default()
             },
-        );
+            not_listening: BTreeSet::new(),
+            prefer: service.spec.fields.prefer.clone(),
+        }
     }
-    let mut not_listening: BTreeMap<u32, BTreeSet<BackendId>> = BTreeMap::new();
-    for e in rows {
-        let Some(service) = known(e.row.service.as_ref()) else {
-            continue;
-        };
-        let Some(wanted) = services.get_mut(&service.index) else {
-            continue;
+
+    pub(super) fn find<'d>(self, drafts: &'d mut Drafts, name: Option<&Name>) -> Option<(&'a Service, &'d mut Draft)> {
+        let service = self.intent.services.get(name?)?;
+        Some((service, drafts.get_mut(&service.index)?))
+    }
+
+    pub(super) fn add_row(self, drafts: &mut Drafts, e: EndpointFact<'_>) {
+        let MeshInputs {
+            intent,
+            facts,
+            host,
+            own,
+        } = self;
+        let Some((service, draft)) = self.find(drafts, e.row.service.as_ref()) else {
+            return;
         };
         let state = match (out_because(intent, facts, e), e.row.state) {
             // Local state overrides a row from before a restart.
@@ -101,10 +148,10 @@ pub(super) fn desired_mesh_for(
             (None, _) if e.row.extras.weight.get() == 0 => BackendState::Draining,
             (None, _) => BackendState::Active,
             (Some(_), EndpointState::Draining) if forwards(facts, e.node) => BackendState::Draining,
-            _ => continue,
+            _ => return,
         };
         let Some(location) = backend_location(intent, facts, host, e) else {
-            continue;
+            return;
         };
         let backend = Backend {
             vni: e.row.vni,
@@ -123,23 +170,29 @@ pub(super) fn desired_mesh_for(
         };
         if e.node != host.me {
             let listens = |port| listens(&e.row.listening, port);
-            set_target_ports(wanted, &id, service, host, |p| target_there(service, e.row, p), listens);
+            set_target_ports(
+                &mut draft.service,
+                &id,
+                service,
+                host,
+                |p| target_there(service, e.row, p),
+                listens,
+            );
             if e.row.listening.is_empty() {
-                not_listening.entry(service.index).or_default().insert(id.clone());
+                draft.not_listening.insert(id.clone());
             }
         }
-        wanted.backends.insert(id, backend);
+        draft.service.backends.insert(id, backend);
     }
-    for (id, e) in own {
-        let Some(service) = known(e.service.as_ref()) else {
-            continue;
-        };
-        let (Some(wanted), Some((_, network)), Some(ifindex)) = (
-            services.get_mut(&service.index),
+
+    fn add_own(self, drafts: &mut Drafts, id: &EndpointId, e: &Endpoint) {
+        let MeshInputs { intent, host, .. } = self;
+        let (Some((service, draft)), Some((_, network)), Some(ifindex)) = (
+            self.find(drafts, e.service.as_ref()),
             intent.network_by_vni(e.vni),
             host.ifindex.get(id),
         ) else {
-            continue;
+            return;
         };
         let key = BackendId {
             node: host.me,
@@ -147,11 +200,18 @@ pub(super) fn desired_mesh_for(
         };
         // For our own endpoints, local state overrides the row.
         let listens = |port| e.listening.contains(&port);
-        set_target_ports(wanted, &key, service, host, |p| e.target(service, p), listens);
+        set_target_ports(
+            &mut draft.service,
+            &key,
+            service,
+            host,
+            |p| e.target(service, p),
+            listens,
+        );
         if e.listening.is_empty() {
-            not_listening.entry(service.index).or_default().insert(key.clone());
+            draft.not_listening.insert(key.clone());
         }
-        wanted.backends.entry(key).or_insert_with(|| Backend {
+        draft.service.backends.entry(key).or_insert_with(|| Backend {
             vni: e.vni,
             v4: Some(network.v4(e.offset)),
             v6: network.v6(e.offset),
@@ -163,40 +223,31 @@ pub(super) fn desired_mesh_for(
             endpoint_weight: e.extras.weight.get(),
         });
     }
-    for (index, not_listening) in &not_listening {
-        services
-            .get_mut(index)
-            .into_iter()
-            .for_each(|s| drain_not_listening(s, not_listening));
+
+    /// The mesh of all services, with the port mappings.
+    pub(super) fn finish_all(self, drafts: Drafts) -> mesh::DesiredMesh {
+        let mut mesh = self.finish(drafts, some_translate_early(self.intent, self.facts));
+        port_mappings::add_services(&mut mesh.services, self.intent, self.host, self.own);
+        mesh
     }
-    services.values_mut().for_each(open_unheard_ports);
-    for (index, prefer) in preferences {
-        if let Some(service) = services.get_mut(&index) {
-            let nodes = service.backends.keys().map(|id| id.node);
-            service.distances = nodes
-                .map(|node| (node, distance(intent, prefer, host.me, node)))
-                .collect();
+
+    pub(super) fn finish(self, drafts: Drafts, early: bool) -> mesh::DesiredMesh {
+        let MeshInputs { intent, host, .. } = self;
+        let prefixes = host.local_routes.keys().copied();
+        mesh::DesiredMesh {
+            node: mesh::MeshNode {
+                id: host.me,
+                vtep: host.vtep,
+                datapath: host.datapath,
+            },
+            local: host.addresses.clone(),
+            local_prefixes: prefixes.filter(|to| to.prefix_len() < to.max_prefix_len()).collect(),
+            early,
+            services: drafts
+                .into_iter()
+                .map(|(index, draft)| (index, draft.finish(intent, host.me)))
+                .collect(),
         }
-    }
-    if only.is_none() {
-        port_mappings::add_services(&mut services, intent, host, own);
-    }
-    let node = mesh::MeshNode {
-        id: host.me,
-        vtep: host.vtep,
-        datapath: host.datapath,
-    };
-    mesh::DesiredMesh {
-        node,
-        local: host.addresses.clone(),
-        local_prefixes: host
-            .local_routes
-            .keys()
-            .copied()
-            .filter(|to| to.prefix_len() < to.max_prefix_len())
-            .collect(),
-        early: some_translate_early(intent, facts),
-        services,
     }
 }
 

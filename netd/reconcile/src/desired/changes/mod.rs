@@ -1,5 +1,6 @@
 //! Finds the differences between two views, so that one changed row does not cost a scan of ten thousand services.
 
+mod follower;
 #[cfg(test)]
 mod tests;
 
@@ -10,63 +11,77 @@ use std::{
 
 use cluster::{
     rows::Facts,
-    view::{ServiceSelection, changed_services, each_difference, service_of},
+    view::{changed_node_rows, changed_services, each_difference, service_of},
 };
-use model::{EndpointId, Intent, Name, Row, RowKey};
+use model::{EndpointId, Intent, Name, RowKey, Shared};
 use netd_agent::endpoints::Endpoint;
 
-use super::{HostFacts, balancing::desired_mesh_for};
+use super::{HostFacts, balancing::MeshInputs};
+
+pub(crate) use follower::MeshFollower;
 
 #[derive(Debug, Clone)]
 pub(crate) struct ViewInputs {
     pub intent: Arc<Intent>,
     pub facts: Arc<Facts>,
-    pub host: HostFacts,
+    pub host: Shared<HostFacts>,
     /// Endpoints of this node.
-    pub endpoints: BTreeMap<EndpointId, Endpoint>,
+    pub endpoints: Shared<BTreeMap<EndpointId, Endpoint>>,
 }
 
 impl ViewInputs {
-    /// The desired mesh for the selected services.
-    pub(crate) fn desired_mesh_for(&self, selection: &ServiceSelection) -> mesh::DesiredMesh {
-        desired_mesh_for(&self.intent, &self.facts, &self.host, &self.endpoints, Some(selection))
+    fn mesh_inputs(&self) -> MeshInputs<'_> {
+        MeshInputs {
+            intent: &self.intent,
+            facts: &self.facts,
+            host: &self.host,
+            own: &self.endpoints,
+        }
+    }
+
+    /// The same node in a later state of the cluster.
+    pub(crate) fn with(&self, intent: &Arc<Intent>, facts: &Arc<Facts>) -> ViewInputs {
+        ViewInputs {
+            intent: intent.clone(),
+            facts: facts.clone(),
+            ..self.clone()
+        }
     }
 
     /// Whether `desired_overlay` would certainly return the same as for `before`. Interface indices do not affect it.
     pub(crate) fn has_same_overlay(&self, before: &ViewInputs) -> bool {
-        self.has_same_topology(before) && self.intent.services == before.intent.services
+        let mut services = before.intent.services.diff(&self.intent.services);
+        self.has_same_topology(before) && services.all(|(_, was, is)| was.map(|s| &s.vips) == is.map(|s| &s.vips))
     }
 
     /// Like `has_same_overlay`, ignoring services and their VIPs.
     pub(crate) fn has_same_topology(&self, before: &ViewInputs) -> bool {
-        self.has_same_host(before)
-            && same_attachments(&before.endpoints, &self.endpoints)
-            && self.intent.has_same_address_holders(&before.intent)
-            && same_node_rows(&before.facts, &self.facts)
+        let (a, b) = (&before.intent, &self.intent);
+        self.has_same_devices(before)
+            && (a.nodes.same(&b.nodes) || a.nodes.keys().eq(b.nodes.keys()))
+            && a.fields.nodes == b.fields.nodes
+            && b.has_same_address_holders(a)
+            && changed_node_rows(&before.facts, &self.facts).next().is_none()
     }
 
-    /// Whether host, nodes and networks are unchanged.
+    /// Whether the host, the networks and the interfaces of this node's endpoints are unchanged.
+    pub(crate) fn has_same_devices(&self, before: &ViewInputs) -> bool {
+        self.has_same_host(before) && same_attachments(&before.endpoints, &self.endpoints)
+    }
+
+    /// Whether host and networks are unchanged.
     fn has_same_host(&self, before: &ViewInputs) -> bool {
-        let a = &before.intent;
-        let b = &self.intent;
         let stripped = |host: &HostFacts| HostFacts {
             ifindex: BTreeMap::new(),
             ..host.clone()
         };
-        stripped(&self.host) == stripped(&before.host)
-            && (Arc::ptr_eq(a, b) || a.nodes == b.nodes && a.networks == b.networks && a.fields.nodes == b.fields.nodes)
+        (self.host.same(&before.host) || stripped(&self.host) == stripped(&before.host))
+            && self.intent.networks == before.intent.networks
     }
 
-    /// The services whose mesh state may have changed. `None` means any of them.
-    pub(crate) fn services_changed(&self, before: &ViewInputs) -> Option<BTreeSet<Name>> {
-        if !self.has_same_host(before)
-            || !self.facts.has_same_peers(&before.facts)
-            || !same_node_rows(&before.facts, &self.facts)
-        {
-            return None;
-        }
-        // `same_node_rows` has checked that the set of nodes is the same.
-        let mut out = changed_services((&before.intent, &before.facts), (&self.intent, &self.facts));
+    /// The services that differ in the log, or in this node's endpoints.
+    fn services_changed(&self, before: &ViewInputs) -> BTreeSet<Name> {
+        let mut out = changed_services(&before.intent, &self.intent);
         if self.endpoints != before.endpoints {
             each_difference(&before.endpoints, &self.endpoints, |_, a, b| {
                 out.extend([a, b].into_iter().flatten().filter_map(|e| e.service.clone()));
@@ -81,7 +96,7 @@ impl ViewInputs {
             let row = rows.and_then(|rows| rows.get(&RowKey::Endpoint(id.clone())));
             out.extend(row.and_then(service_of).cloned());
         });
-        (!self.affects_port_mappings(before, &out)).then_some(out)
+        out
     }
 
     /// Only a full pass writes port mappings. They share their backend with the endpoint's service.
@@ -120,16 +135,4 @@ fn same_attachments(a: &BTreeMap<EndpointId, Endpoint>, b: &BTreeMap<EndpointId,
         && a.values()
             .zip(b.values())
             .all(|(a, b)| a == b || stripped(a) == stripped(b))
-}
-
-/// Whether both have the same nodes with the same node rows.
-fn same_node_rows(a: &Arc<Facts>, b: &Arc<Facts>) -> bool {
-    if Arc::ptr_eq(a, b) {
-        return true;
-    }
-    a.rows.len() == b.rows.len()
-        && a.rows.iter().zip(&b.rows).all(|((n, a), (m, b))| {
-            let body = |rows: &BTreeMap<RowKey, Row>| rows.get(&RowKey::Node).map(|r| r.body.clone());
-            n == m && (Arc::ptr_eq(a, b) || body(a) == body(b))
-        })
 }

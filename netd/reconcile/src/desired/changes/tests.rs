@@ -1,13 +1,14 @@
 use std::net::Ipv4Addr;
 
-use cluster::view::EndpointIndex;
+use cluster::testing::ChangingView;
 use model::{
-    EndpointRow, EndpointState, NodeId, NodeRow, RowBody, Vni,
+    EndpointRow, EndpointState, NodeId, NodeRow, Row, RowBody, Vni,
     api::NodeHealth,
     intent::{Network, Service},
     row::Datapath,
 };
 use netd_agent::endpoints::node_mac;
+use proptest::{collection::vec, prelude::*};
 
 use super::*;
 use crate::desired::balancing;
@@ -92,11 +93,11 @@ fn view() -> ViewInputs {
         intent: Arc::new(intent),
         facts: Arc::new(Facts {
             rows: rows.into_iter().map(|(n, rows)| (n, Arc::new(rows))).collect(),
-            health: [(NodeId(2), NodeHealth::Ready)].into(),
+            health: [(NodeId(2), NodeHealth::Ready)].into_iter().collect(),
             seq: 1,
             ..Facts::default()
         }),
-        host: HostFacts {
+        host: Shared::new(HostFacts {
             me: NodeId(1),
             datapath: Datapath::Ipvs,
             vtep: [198, 18, 0, 1].into(),
@@ -112,8 +113,8 @@ fn view() -> ViewInputs {
             addresses: BTreeSet::new(),
             devices: BTreeMap::new(),
             ifindex: BTreeMap::new(),
-        },
-        endpoints: BTreeMap::new(),
+        }),
+        endpoints: Shared::default(),
     }
 }
 
@@ -121,20 +122,40 @@ fn changed(facts: impl FnOnce(&mut Facts)) -> Option<Vec<String>> {
     let before = view();
     let mut now = before.clone();
     facts(Arc::make_mut(&mut now.facts));
-    let changed_names = now.services_changed(&before)?;
-    assert!(now.has_same_overlay(&before));
-    // The updated index finds the same as a rebuilt one, and both select enough rows.
-    let mut index = EndpointIndex::new(&before.facts);
-    let chosen = index.follow(&before.facts, &now.facts, changed_names.clone());
-    assert_eq!(index, EndpointIndex::new(&now.facts));
-    for view in [&before, &now] {
-        let mut all = balancing::desired_mesh(&view.intent, &view.facts, &view.host, &view.endpoints);
-        let of = |n: &Name| view.intent.services.get(n).map(|s| s.index);
-        let wanted: BTreeSet<u32> = changed_names.iter().filter_map(of).collect();
-        all.services.retain(|index, _| wanted.contains(index));
-        assert_eq!(view.desired_mesh_for(&chosen).services, all.services);
+    let after = MeshFollower::new(before).follow(&now)?.after;
+    let services = now
+        .intent
+        .services
+        .iter()
+        .filter(|(_, s)| after.services.contains_key(&s.index));
+    Some(services.map(|(name, _)| name.to_string()).collect())
+}
+
+proptest! {
+    #[test]
+    fn the_changes_lead_from_one_whole_mesh_to_the_next(history in vec(vec(any::<[u8; 4]>(), 1..4), 1..30)) {
+        let at = |c: &ChangingView| view().with(&c.intent.clone().into(), &c.facts.clone().into());
+        let mesh = |v: &ViewInputs| balancing::desired_mesh(&v.intent, &v.facts, &v.host, &v.endpoints);
+        let overlay = |v: &ViewInputs| crate::desired::desired_overlay(&v.intent, &v.facts, &v.host, &v.endpoints);
+        let mut cluster = ChangingView::default();
+        let mut follower = MeshFollower::new(at(&cluster));
+        for changes in history {
+            changes.into_iter().for_each(|change| cluster.change(change));
+            let (before, now) = (follower.view().clone(), at(&cluster));
+            prop_assert!(!now.has_same_overlay(&before) || overlay(&now) == overlay(&before));
+            let Some(change) = follower.follow(&now) else {
+                follower = MeshFollower::new(now);
+                continue;
+            };
+            let mut patched = mesh(&before);
+            for (index, service) in change.before.services {
+                prop_assert_eq!(patched.services.remove(&index), Some(service));
+            }
+            patched.services.extend(change.after.services);
+            prop_assert_eq!(&patched, &mesh(&now));
+            prop_assert_eq!(patched, follower.whole());
+        }
     }
-    Some(changed_names.iter().map(Name::to_string).collect())
 }
 
 fn set(facts: &mut Facts, (key, row): (RowKey, Row)) {
@@ -162,18 +183,23 @@ fn a_row_is_about_its_service_alone() {
 }
 
 #[test]
-fn a_node_is_about_all_services() {
+fn another_node_is_about_the_services_of_its_endpoints() {
+    let both = Some(vec!["api".to_owned(), "web".to_owned()]);
+    assert_eq!(
+        changed(|f| _ = f.health.insert(NodeId(3), NodeHealth::Down)),
+        Some(vec![])
+    );
     let dies = |f: &mut Facts| {
         f.health.insert(NodeId(2), NodeHealth::Down);
     };
-    assert_eq!(changed(dies), None);
+    assert_eq!(changed(dies), both);
     assert_eq!(changed(|f| drop(f.rows.remove(&NodeId(1)))), None);
     let moved = node(3).1.body;
     let moves = |f: &mut Facts| {
         let rows = Arc::make_mut(f.rows.get_mut(&NodeId(2)).unwrap());
         rows.get_mut(&RowKey::Node).unwrap().body = moved;
     };
-    assert_eq!(changed(moves), None);
+    assert_eq!(changed(moves), both);
 }
 
 #[test]
@@ -184,17 +210,17 @@ fn an_intent_change_affects_its_service_or_all() {
     intent.services.get_mut(&name("api")).unwrap().index = 7;
     intent.services.insert(name("new"), Service::default());
     intent.services.remove(&name("web"));
-    let changed_names = now.services_changed(&before).unwrap();
+    let changed_names = now.services_changed(&before);
     assert_eq!(changed_names, [name("api"), name("new"), name("web")].into());
     assert!(!now.has_same_overlay(&before), "VIPs have routes");
 
     let mut now = before.clone();
     Arc::make_mut(&mut now.intent).networks.clear();
-    assert_eq!(now.services_changed(&before), None);
+    assert!(MeshFollower::new(view()).follow(&now).is_none());
 
     let mut now = before.clone();
     now.host.addresses.insert(Ipv4Addr::LOCALHOST.into());
-    assert_eq!(now.services_changed(&before), None);
+    assert!(MeshFollower::new(view()).follow(&now).is_none());
     assert!(!now.has_same_overlay(&before));
 }
 
@@ -243,7 +269,7 @@ fn the_health_of_an_own_endpoint_changes_its_service_and_no_object() {
     let now =
         with(|e| (e.extras.healthy, e.healthy, e.running, e.draining) = (Some(false), Some(true), Some(true), true));
     assert!(now.has_same_overlay(&before) && overlay(&now) == overlay(&before));
-    assert_eq!(now.services_changed(&before), Some([name("web")].into()));
+    assert_eq!(now.services_changed(&before), [name("web")].into());
     assert!(!with(|e| e.offset += 1).has_same_overlay(&before));
     assert!(!with(|e| e.netns.push("other")).has_same_overlay(&before));
     assert!(!view().has_same_overlay(&before));

@@ -1,0 +1,101 @@
+//! Keeps the desired mesh up to date, one backend at a time.
+
+use std::collections::BTreeSet;
+
+use cluster::view::{self, EndpointChange, EndpointFact, EndpointIndex, some_translate_early};
+use mesh::{BackendId, DesiredMesh};
+use model::Name;
+
+use super::ViewInputs;
+use crate::desired::balancing::Drafts;
+
+pub(crate) struct MeshFollower {
+    view: ViewInputs,
+    index: EndpointIndex,
+    drafts: Drafts,
+    early: bool,
+}
+
+/// The services that may differ between two views.
+pub(crate) struct MeshChange {
+    pub before: DesiredMesh,
+    pub after: DesiredMesh,
+}
+
+impl MeshFollower {
+    pub(crate) fn new(view: ViewInputs) -> MeshFollower {
+        MeshFollower {
+            index: EndpointIndex::new(&view.facts),
+            drafts: view.mesh_inputs().drafts(None),
+            early: some_translate_early(&view.intent, &view.facts),
+            view,
+        }
+    }
+
+    pub(crate) fn view(&self) -> &ViewInputs {
+        &self.view
+    }
+
+    pub(crate) fn whole(&self) -> DesiredMesh {
+        self.view.mesh_inputs().finish_all(self.drafts.clone())
+    }
+
+    /// Advances to `now`. Returns `None`, and stays as it is, if the change may concern any service.
+    pub(crate) fn follow(&mut self, now: &ViewInputs) -> Option<MeshChange> {
+        let (last, me) = (self.view.clone(), now.host.me);
+        let nodes = view::changed_nodes((&last.intent, &last.facts), (&now.intent, &now.facts));
+        let is_as_early = nodes.is_empty() || self.early == some_translate_early(&now.intent, &now.facts);
+        if !now.has_same_host(&last) || nodes.contains(&me) || !is_as_early {
+            return None;
+        }
+        let changes = view::changed_endpoints(&last.facts, &now.facts, &nodes);
+        let mut rebuilt = now.services_changed(&last);
+        rebuilt.extend(changes.iter().filter(|change| change.node == me).flat_map(services_of));
+        let changed = changes.iter().flat_map(services_of).chain(rebuilt.clone()).collect();
+        if now.affects_port_mappings(&last, &changed) {
+            return None;
+        }
+
+        let before = self.part(&changed);
+        // A new service may have the index of a removed one.
+        for service in rebuilt.iter().filter_map(|name| last.intent.services.get(name)) {
+            self.drafts.remove(&service.index);
+        }
+        self.view = now.clone();
+        self.index.follow(&changes);
+        changes.iter().for_each(|change| self.replace_backend(change));
+        if !rebuilt.is_empty() {
+            self.drafts
+                .extend(now.mesh_inputs().drafts(Some(&self.index.select(rebuilt))));
+        }
+        Some(MeshChange {
+            before,
+            after: self.part(&changed),
+        })
+    }
+
+    fn replace_backend(&mut self, &EndpointChange { node, id, before, now }: &EndpointChange<'_>) {
+        let inputs = self.view.mesh_inputs();
+        if let Some((_, draft)) = inputs.find(&mut self.drafts, before.and_then(|row| row.service.as_ref())) {
+            draft.remove(&BackendId {
+                node,
+                endpoint: id.clone(),
+            });
+        }
+        if let Some(row) = now.filter(|_| inputs.intent.nodes.contains_key(&node)) {
+            inputs.add_row(&mut self.drafts, EndpointFact { node, id, row });
+        }
+    }
+
+    fn part(&self, services: &BTreeSet<Name>) -> DesiredMesh {
+        let known = services.iter().filter_map(|name| self.view.intent.services.get(name));
+        let drafts = known.filter_map(|service| Some((service.index, self.drafts.get(&service.index)?.clone())));
+        self.view.mesh_inputs().finish(drafts.collect(), self.early)
+    }
+}
+
+fn services_of(change: &EndpointChange<'_>) -> impl Iterator<Item = Name> {
+    [change.before, change.now]
+        .into_iter()
+        .filter_map(|row| row?.service.clone())
+}
