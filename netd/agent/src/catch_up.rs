@@ -14,15 +14,17 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Longest wait between a manager's greeting and its first increment.
 const DELTA_TIMEOUT: Duration = Duration::from_millis(200);
+/// Peers that a starting node asks, beside the seeds.
+const PEERS_ASKED: usize = 8;
 
 /// Syncs with the last known peers before the first reconciler pass. The view on disk may lack the last second, and the
 /// pass would withdraw whatever is missing. One answer suffices; with none, the saved view is used.
 pub(crate) async fn sync_with_peers(gossip: &Gossip, facts: &Facts, me: NodeId, seeds: &[SocketAddr]) {
-    let known = facts
-        .rows
-        .keys()
-        .filter(|id| **id != me)
-        .filter_map(|id| Some(gossip.way_to(*id, view::node_row(facts, *id)?.gossip)));
+    let mut peers = Vec::from_iter(facts.rows.keys().filter(|id| **id != me));
+    // Each node prefers other peers, in case that all start at once.
+    peers.sort_by_cached_key(|id| (!view::is_reached(facts, **id), id.0.wrapping_sub(me.0)));
+    let address = |id: &NodeId| Some(gossip.way_to(*id, view::node_row(facts, *id)?.gossip));
+    let known = peers.into_iter().filter_map(address).take(PEERS_ASKED);
     let all: BTreeSet<SocketAddr> = seeds.iter().copied().chain(known).collect();
     let mut attempts: FuturesUnordered<_> = all
         .iter()

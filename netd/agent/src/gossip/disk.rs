@@ -5,6 +5,10 @@ use std::{
     io::ErrorKind,
     os::unix::fs::DirBuilderExt,
     path::{Path, PathBuf},
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicU64, Ordering},
+    },
     time::SystemTime,
 };
 
@@ -20,6 +24,10 @@ const COUNTERS: &str = "counters.json";
 #[derive(Debug)]
 pub(super) struct GossipDisk {
     dir: PathBuf,
+    /// Numbers the changes of the view.
+    begun: AtomicU64,
+    /// The number of the last change on disk. An older one must not follow it.
+    done: Arc<Mutex<u64>>,
 }
 
 fn disk_error(path: &Path) -> impl FnOnce(std::io::Error) -> GossipError + use<> {
@@ -35,11 +43,28 @@ fn read(path: &Path) -> Result<Option<Vec<u8>>, GossipError> {
     }
 }
 
+fn encode_view(view: &SavedView) -> postcard::Result<Vec<u8>> {
+    // postcard would copy the rows byte by byte.
+    let mut bytes = postcard::to_allocvec(&(&view.members, &view.health, view.rows.len()))?;
+    bytes.extend(&view.rows);
+    postcard::to_extend(&(&view.tunnels, view.verified, crc32c::crc32c(&view.rows)), bytes)
+}
+
 fn decode_view(bytes: &[u8]) -> postcard::Result<SavedView> {
-    let (view, rest) = postcard::take_from_bytes(bytes)?;
+    let (view, rest): (SavedView, _) = postcard::take_from_bytes(bytes)?;
     // The file of an older release ends here.
-    let tunnels = postcard::from_bytes(rest).unwrap_or_default();
-    Ok(SavedView { tunnels, ..view })
+    let (tunnels, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
+    let (verified, checksum): (usize, u32) = postcard::from_bytes(rest).unwrap_or_default();
+    let verified = if checksum == crc32c::crc32c(&view.rows) {
+        verified
+    } else {
+        0
+    };
+    Ok(SavedView {
+        tunnels,
+        verified,
+        ..view
+    })
 }
 
 impl GossipDisk {
@@ -67,7 +92,11 @@ impl GossipDisk {
         let clock = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
         let clock = clock.map_or(0, |d| d.as_secs());
         let reservation = Reservation::after(counters, clock);
-        let disk = GossipDisk { dir };
+        let disk = GossipDisk {
+            dir,
+            begun: AtomicU64::new(0),
+            done: Arc::default(),
+        };
         disk.save_counters(reservation.counters())?;
         Ok((disk, reservation, view))
     }
@@ -82,8 +111,14 @@ impl GossipDisk {
     pub(super) fn save_view(&self, view: SavedView) -> impl Future<Output = Result<(), GossipError>> + use<> {
         let path = self.dir.join(VIEW);
         let disk_error = disk_error(&path);
+        let (number, done) = (self.begun.fetch_add(1, Ordering::Relaxed), self.done.clone());
         let writing = tokio::task::spawn_blocking(move || {
-            let bytes = postcard::to_allocvec(&(&view, &view.tunnels)).map_err(std::io::Error::other)?;
+            let mut done = done.lock().unwrap_or_else(PoisonError::into_inner);
+            if number < *done {
+                return Ok(());
+            }
+            *done = number;
+            let bytes = encode_view(&view).map_err(std::io::Error::other)?;
             write_atomic(&path, &bytes, 0o600)
         });
         async move { writing.await.unwrap_or_else(|e| Err(e.into())).map_err(disk_error) }
@@ -91,6 +126,26 @@ impl GossipDisk {
 
     /// Deletes the view, because this node is giving up its identity.
     pub(super) fn delete_view(&self) {
+        *self.done.lock().unwrap_or_else(PoisonError::into_inner) = self.begun.fetch_add(1, Ordering::Relaxed);
         let _ = fs::remove_file(self.dir.join(VIEW));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rows_count_as_verified_only_in_an_undamaged_file() {
+        let view = SavedView {
+            rows: vec![7; 300],
+            verified: 2,
+            ..SavedView::default()
+        };
+        let (mut bytes, older) = (encode_view(&view).unwrap(), postcard::to_allocvec(&view).unwrap());
+        assert_eq!(decode_view(&bytes).unwrap(), view);
+        assert!(bytes.starts_with(&older));
+        bytes[100] ^= 1;
+        assert_eq!([bytes, older].map(|file| decode_view(&file).unwrap().verified), [0, 0]);
     }
 }

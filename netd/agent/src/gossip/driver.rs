@@ -35,6 +35,7 @@ pub(super) async fn run(shared: Arc<GossipShared>, udp: UdpSocket) {
         udp,
         pings: JoinSet::new(),
         comparisons: JoinSet::new(),
+        saves: JoinSet::new(),
     };
     loop {
         let next_tick = driver.tick().await;
@@ -75,6 +76,7 @@ struct Driver {
     udp: UdpSocket,
     pings: JoinSet<(NodeId, PingOutcome)>,
     comparisons: JoinSet<()>,
+    saves: JoinSet<()>,
 }
 
 impl Driver {
@@ -109,10 +111,14 @@ impl Driver {
         }
         // Counted from here, so that sending a burst does not use up the pause after it.
         let next_tick = Instant::now() + wait;
-        if let Some(saving) = saving
-            && let Err(e) = saving.await
-        {
-            tracing::warn!(error = %e, "cannot save the gossip view");
+        if let Some(saving) = saving {
+            // Waits only for the previous save, so that views do not pile up in front of a stalled disk.
+            self.saves.join_next().await;
+            self.saves.spawn(async {
+                if let Err(e) = saving.await {
+                    tracing::warn!(error = %e, "cannot save the gossip view");
+                }
+            });
         }
         next_tick
     }

@@ -21,15 +21,13 @@ use super::{GossipAction, GossipNode};
 use crate::{
     membership::MemberState,
     nat,
-    rows::{Diff, Page, RowError, Summary},
+    rows::{Page, RowError, Summary},
 };
 
 /// Pool size. Large enough to route around a few hung nodes, small enough that the buffers do not matter.
 pub const POOL_SIZE: usize = 8;
 /// Maximum outgoing comparisons in flight.
 const MAX_SYNCS: usize = 4;
-/// Maximum bytes of rows in one message of a comparison.
-const SYNC_ROWS: usize = 512 << 10;
 
 /// Sent with postcard, so the order of variants and fields must stay.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -122,7 +120,7 @@ impl GossipNode {
             }
             (AwaitRows, Rows { rows, want }) => {
                 self.merge_all(now, &rows, Some(peer))?;
-                let rows = self.encode(&want);
+                let rows = self.table.encode(&want);
                 (AwaitDone, Some(Rows { rows, want: Vec::new() }))
             }
             (AwaitWantedRows, Rows { rows, .. }) => {
@@ -201,24 +199,7 @@ impl GossipNode {
 
     /// Returns the encoded rows that the peer lacks, and the keys that we lack.
     fn difference(&self, pages: &[Page]) -> TcpMessage {
-        let Diff { send, mut want } = self.table.compare(pages);
-        want.truncate(self.limits.page_rows);
-        let rows = self.encode(&send);
+        let (rows, want) = self.table.answer(pages, self.limits.page_rows);
         TcpMessage::Rows { rows, want }
-    }
-
-    /// Encodes as many of these rows as fit in one message.
-    fn encode(&self, keys: &[(NodeId, RowKey)]) -> Vec<u8> {
-        let mut out = Vec::new();
-        for (owner, key) in keys {
-            let Some(row) = self.table.get(*owner, key) else {
-                continue;
-            };
-            if out.len() + row.size() > SYNC_ROWS {
-                break;
-            }
-            row.encode(&mut out);
-        }
-        out
     }
 }

@@ -13,7 +13,7 @@ use crate::{
 };
 
 /// First byte of a datagram that holds a SWIM message.
-const SWIM_TAG: u8 = 1;
+pub const SWIM_TAG: u8 = 1;
 /// First byte of a datagram that holds rows.
 pub const ROWS_TAG: u8 = 2;
 /// First byte of a datagram for a third node. Its id and the datagram follow. Only encrypted clusters send it, so no
@@ -71,6 +71,7 @@ impl GossipNode {
     }
 
     pub(super) fn send_rows(&mut self, now: Duration) {
+        self.fan.clear();
         let mut more = false;
         for peer in self.deltas.peers() {
             let Some(addr) = self.addr(peer) else {

@@ -61,6 +61,7 @@ impl GossipNode {
             health: self.health(),
             rows: Vec::new(),
             tunnels: self.reach.verdicts.clone(),
+            verified: self.table.iter().count(),
         };
         view.members.retain(|m| living.contains(&m.member.node));
         for row in self.table.iter().chain(&self.pending) {

@@ -6,10 +6,10 @@ use model::{
     ids::NodeId,
     row::{RowBody, RowKey},
 };
-use rand::seq::IteratorRandom;
+use rand::seq::IndexedRandom;
 
 use super::{GossipAction, GossipLog, GossipNode};
-use crate::rows::{RowError, RowRejected, SignedRow, decode_all};
+use crate::rows::{RowError, SignedRow, decode_all};
 
 /// Up to this many live members, the owner sends a changed row directly to all.
 const ALL_AT_ONCE: usize = 32;
@@ -19,6 +19,8 @@ const FIRST_FAN: usize = 8;
 const FAN: usize = 6;
 /// Maximum rows held for nodes that the intent does not list yet. They are retried when it changes.
 const MAX_PENDING: usize = 4096;
+/// A node that gets more new rows in one message is catching up. The others have them already.
+const CATCHING_UP: usize = 256;
 
 impl GossipNode {
     /// Sets one of this node's rows and returns its version. An unchanged row keeps its version.
@@ -47,41 +49,67 @@ impl GossipNode {
         self.own.insert(key.clone(), body);
         if new {
             self.changed(self.me, &key);
-            let size = self.table.get(self.me, &key).map_or(0, SignedRow::size);
-            self.spread(self.me, &key, size, FIRST_FAN);
+            self.spread(self.me, &key, FIRST_FAN);
         }
         Ok(version)
     }
 
     /// `from` is the sender, if mutual TLS has proven it.
     pub(super) fn merge_all(&mut self, now: Duration, bytes: &[u8], from: Option<NodeId>) -> Result<(), RowError> {
-        for row in decode_all(bytes)? {
-            self.merge(now, row, from);
-        }
+        self.merge_and_spread(now, decode_all(bytes)?, from);
         Ok(())
     }
 
-    pub(super) fn merge(&mut self, now: Duration, row: SignedRow, from: Option<NodeId>) {
-        let (owner, key, size) = (row.row().owner, row.row().key.clone(), row.size());
-        match self.table.merge(now, &self.intent, row.clone(), from) {
+    fn merge_and_spread(&mut self, now: Duration, rows: Vec<SignedRow>, from: Option<NodeId>) {
+        let news = Vec::from_iter(rows.into_iter().filter_map(|row| self.merge(now, row, from)));
+        if news.len() > CATCHING_UP {
+            self.schedule.compare_again(now);
+        } else {
+            news.iter().for_each(|(owner, key)| self.spread(*owner, key, FAN));
+        }
+    }
+
+    /// Loads the saved rows. Of the first `verified`, one signature for each owner shows that its key is still the same.
+    pub(super) fn restore(&mut self, now: Duration, rows: Vec<SignedRow>, verified: usize) {
+        if self.intent.revision == 0 {
+            self.pending = rows;
+            return;
+        }
+        for (position, row) in rows.into_iter().enumerate() {
+            let owner = row.row().owner;
+            let is_proven = position < verified && self.table.newest(owner) > 0;
+            self.merge(now, row, is_proven.then_some(owner));
+        }
+    }
+
+    pub(super) fn merge_pending(&mut self, now: Duration) {
+        let rows = std::mem::take(&mut self.pending);
+        self.merge_and_spread(now, rows, None);
+    }
+
+    /// Returns the row's owner and key, if it is news about another node.
+    fn merge(&mut self, now: Duration, row: SignedRow, from: Option<NodeId>) -> Option<(NodeId, RowKey)> {
+        let (owner, key) = (row.row().owner, row.row().key.clone());
+        // The intent that adds the node is probably on its way; the signature is checked then.
+        if owner > self.highest && self.pending.len() < MAX_PENDING {
+            self.pending.push(row);
+            return None;
+        }
+        match self.table.merge(now, &self.intent, row, from) {
             Ok(false) => {}
             Ok(true) => {
                 self.changed(owner, &key);
-                if owner == self.me {
-                    self.reassert(now, key);
-                } else {
-                    self.spread(owner, &key, size, FAN);
+                if owner != self.me {
+                    return Some((owner, key));
                 }
-            }
-            // The intent that adds the node is probably on its way; the signature is checked then.
-            Err(RowRejected::Stranger(id)) if id > self.highest && self.pending.len() < MAX_PENDING => {
-                self.pending.push(row);
+                self.reassert(now, key);
             }
             Err(error) => {
                 self.stats.rows_refused += 1;
                 self.log(GossipLog::RowRefused { owner, error });
             }
         }
+        None
     }
 
     /// Republishes a row after a peer returned a higher version than our disk held. Our current content must win.
@@ -101,17 +129,20 @@ impl GossipNode {
     }
 
     /// Queues a changed row: for all live members if they are few and the row is ours, otherwise for `fan` of them.
-    fn spread(&mut self, owner: NodeId, key: &RowKey, size: usize, fan: usize) {
-        let living = self.membership.living().map(|m| m.node);
-        let living: Vec<NodeId> = living.filter(|n| *n != owner && *n != self.me).collect();
-        let few = living.len() <= ALL_AT_ONCE;
-        let to = match (few, owner == self.me) {
-            (true, true) => living,
+    fn spread(&mut self, owner: NodeId, key: &RowKey, fan: usize) {
+        let living = self.membership.living_ids();
+        let few = living.len() - usize::from(living.binary_search(&owner).is_ok()) <= ALL_AT_ONCE;
+        if !few && self.fan.is_empty() {
+            self.fan.extend(living.sample(&mut self.rng, FIRST_FAN));
+        }
+        let (to, most) = match (few, owner == self.me) {
+            (true, true) => (living, ALL_AT_ONCE),
             (true, false) => return,
-            (false, _) => living.into_iter().sample(&mut self.rng, fan),
+            (false, _) => (&self.fan[..], fan),
         };
-        for peer in to {
-            self.deltas.push(peer, owner, key, size);
+        let size = self.table.get(owner, key).map_or(0, SignedRow::size);
+        for peer in to.iter().filter(|peer| **peer != owner).take(most) {
+            self.deltas.push(*peer, owner, key, size);
         }
     }
 }

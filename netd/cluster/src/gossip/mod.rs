@@ -9,6 +9,8 @@ mod datagrams;
 mod event;
 mod facts;
 mod intent;
+#[cfg(test)]
+mod large_cluster_tests;
 mod merge;
 mod reach;
 mod saved_view;
@@ -34,7 +36,7 @@ use rand::{SeedableRng, rngs::StdRng};
 
 pub use comparison::{Comparison, ComparisonError, POOL_SIZE, TcpMessage};
 pub use counters::{Counters, Reservation};
-pub use datagrams::ROWS_TAG;
+pub use datagrams::{ROWS_TAG, SWIM_TAG};
 pub use event::{GossipAction, GossipEvent, GossipLog, GossipStats};
 pub use saved_view::SavedView;
 
@@ -46,6 +48,8 @@ use crate::{
 
 /// No node counts as missing this soon after startup.
 const START_GRACE: Duration = Duration::from_secs(2);
+/// Members that a restarted node greets. Gossip tells the others.
+const GREETED: usize = 32;
 
 /// Bounds on queues and messages. The simulator lowers them, so that a small cluster reaches them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -97,6 +101,8 @@ pub struct GossipNode {
     /// Other nodes' datagrams, which the next tick passes on.
     relayed: Vec<(NodeId, SocketAddr, Vec<u8>)>,
     deltas: Deltas,
+    /// The members that get the rows of this tick, so that these share datagrams.
+    fan: Vec<NodeId>,
     intent: Arc<Intent>,
     names: NameCheck,
     /// The highest node id seen in any intent. A lower unknown id belongs to a removed node.
@@ -154,13 +160,14 @@ impl GossipNode {
             reach: Reach::new(last.tunnels),
             relayed: Vec::new(),
             deltas: Deltas::new(limits.queue),
+            fan: Vec::new(),
             intent: Arc::default(),
             names: NameCheck::default(),
             highest: NodeId(0),
             addrs: last.members.iter().map(|m| (m.member.node, m.member.addr)).collect(),
             seeds: BTreeMap::new(),
             own: BTreeMap::new(),
-            pending: decode_all(&last.rows).unwrap_or_default(),
+            pending: Vec::new(),
             dirty: BTreeSet::new(),
             facts: Arc::default(),
             health_dirty: true,
@@ -171,9 +178,10 @@ impl GossipNode {
             actions: Vec::new(),
         };
         node.on_intent(now, intent);
+        node.restore(now, decode_all(&last.rows).unwrap_or_default(), last.verified);
         node.membership.apply(now, &last.members);
         // Former peers may not have noticed the restart, so announce the new generation to them.
-        for m in last.members.iter().filter(|m| m.member.node != me.node) {
+        for m in last.members.iter().filter(|m| m.member.node != me.node).take(GREETED) {
             node.membership.announce(now, m.member);
         }
         node
@@ -277,8 +285,8 @@ impl GossipNode {
         self.table.expire(now);
         self.stats.news_dropped = self.deltas.dropped();
         if now >= self.started + START_GRACE {
-            let living: BTreeSet<NodeId> = self.membership.living().map(|m| m.node).collect();
-            for node in self.health.unmet(|id| living.contains(&id)) {
+            let living = self.membership.living_ids();
+            for node in self.health.unmet(|id| living.binary_search(&id).is_ok()) {
                 self.health.down(now, node);
             }
         }

@@ -18,4 +18,7 @@ pub struct SavedView {
     /// Whether each peer answered through WireGuard. Stored after the rest, where older releases do not read.
     #[serde(skip)]
     pub tunnels: BTreeMap<NodeId, bool>,
+    /// So many of the first rows have had their signatures checked. A disk that cannot rule out damage returns 0.
+    #[serde(skip)]
+    pub verified: usize,
 }

@@ -68,6 +68,11 @@ impl Schedule {
         due
     }
 
+    /// Makes a comparison with a living member due.
+    pub(super) fn compare_again(&mut self, now: Duration) {
+        (self.compare_at, self.comparisons) = (now, 0);
+    }
+
     /// Whether the current comparison should go to a node that seems dead.
     pub(super) fn is_far_turn(&self) -> bool {
         self.comparisons.is_multiple_of(FAR_EACH)

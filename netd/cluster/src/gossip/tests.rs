@@ -6,17 +6,17 @@ use crate::{
     rows::tests::{endpoint, intent, key, signer},
 };
 
-const T0: Duration = Duration::ZERO;
+pub(super) const T0: Duration = Duration::ZERO;
 
 fn ms(n: u64) -> Duration {
     Duration::from_millis(n)
 }
 
-fn addr(n: u8) -> SocketAddr {
+pub(super) fn addr(n: u8) -> SocketAddr {
     SocketAddr::from(([198, 18, 0, n], 7946))
 }
 
-fn node(n: u8, saved: Counters) -> GossipNode {
+pub(super) fn node(n: u8, saved: Counters) -> GossipNode {
     let options = GossipOptions {
         me: NodeId(n.into()),
         addr: addr(n),
@@ -34,7 +34,7 @@ fn node(n: u8, saved: Counters) -> GossipNode {
 }
 
 /// Runs a whole comparison and returns the number of its messages.
-fn compare(a: &mut GossipNode, b: &mut GossipNode) -> usize {
+pub(super) fn compare(a: &mut GossipNode, b: &mut GossipNode) -> usize {
     let (state, offer) = a.offer();
     let (mut sender, mut receiver) = ((a, state), (b, Comparison::AwaitOffer));
     let (mut next, mut count) = (Some(offer), 0);
@@ -54,7 +54,7 @@ fn pair() -> [GossipNode; 2] {
     [a, b]
 }
 
-fn put(node: &mut GossipNode, now: Duration, n: u64) -> (u64, Vec<Action>) {
+pub(super) fn put(node: &mut GossipNode, now: Duration, n: u64) -> (u64, Vec<Action>) {
     node.put(now, key(&format!("e{n}")), RowBody::Endpoint(endpoint()))
         .unwrap()
 }
@@ -70,7 +70,7 @@ fn times(node: &mut GossipNode, from: Duration, until: Duration, wanted: fn(&Act
     times
 }
 
-fn sends_rows(action: &Action) -> bool {
+pub(super) fn sends_rows(action: &Action) -> bool {
     matches!(action, Action::Send { plain, .. } if plain[0] == ROWS_TAG)
 }
 

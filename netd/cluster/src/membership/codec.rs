@@ -38,7 +38,7 @@ impl Identity for Member {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(super) enum CodecError {
+pub enum CodecError {
     #[error("buffer full")]
     Full,
     #[error("cut short")]
@@ -49,7 +49,7 @@ pub(super) enum CodecError {
 
 /// The codec given to foca.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Codec;
+pub struct Codec;
 
 fn take<const N: usize>(buf: &mut impl Buf) -> Result<[u8; N], CodecError> {
     if buf.remaining() < N {

@@ -10,6 +10,8 @@ use model::{api::NodeHealth, ids::NodeId};
 
 /// Interval between direct pings of a node that SWIM considers dead.
 const AGAIN: Duration = Duration::from_secs(1);
+/// With more such nodes than this, that interval grows in proportion.
+const PINGS_PER_INTERVAL: u32 = 64;
 /// A node that loses most peers within this time suspects its own link. It waits this long before declaring them down.
 const DISTRUST: Duration = Duration::from_secs(15);
 
@@ -27,8 +29,6 @@ pub enum PingOutcome {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct PeerHealth {
     health: NodeHealth,
-    /// Set while SWIM considers it dead: the time of the next ping, or `None` during a ping.
-    doubt: Option<Option<Duration>>,
     /// Since when it is silent.
     silent: Option<Duration>,
 }
@@ -38,6 +38,8 @@ struct PeerHealth {
 pub struct HealthTracker {
     me: NodeId,
     peers: BTreeMap<NodeId, PeerHealth>,
+    /// The peers that SWIM considers dead, each with the time of its next ping, or `None` during a ping.
+    doubts: BTreeMap<NodeId, Option<Duration>>,
 }
 
 impl HealthTracker {
@@ -45,13 +47,13 @@ impl HealthTracker {
     pub fn new(me: NodeId, last: &BTreeMap<NodeId, NodeHealth>) -> Self {
         let peer = |h: &NodeHealth| PeerHealth {
             health: *h,
-            doubt: None,
             silent: None,
         };
         let peers = last.iter().filter(|(id, _)| **id != me);
         HealthTracker {
             me,
             peers: peers.map(|(id, h)| (*id, peer(h))).collect(),
+            doubts: BTreeMap::new(),
         }
     }
 
@@ -59,10 +61,10 @@ impl HealthTracker {
     /// nodes that SWIM has not met to `down`, so that they get pinged.
     pub fn nodes(&mut self, ids: impl Fn(NodeId) -> bool, all: impl Iterator<Item = NodeId>) {
         self.peers.retain(|id, _| ids(*id));
+        self.doubts.retain(|id, _| ids(*id));
         for id in all.filter(|id| *id != self.me) {
             self.peers.entry(id).or_insert(PeerHealth {
                 health: NodeHealth::Unknown,
-                doubt: None,
                 silent: None,
             });
         }
@@ -70,10 +72,10 @@ impl HealthTracker {
 
     /// SWIM has heard from a node.
     pub fn up(&mut self, node: NodeId) {
+        self.doubts.remove(&node);
         if let Some(p) = self.peers.get_mut(&node) {
             *p = PeerHealth {
                 health: NodeHealth::Ready,
-                doubt: None,
                 silent: None,
             };
         }
@@ -81,30 +83,28 @@ impl HealthTracker {
 
     /// Schedules a direct ping of a node that SWIM considers dead.
     pub fn down(&mut self, now: Duration, node: NodeId) {
-        if let Some(p) = self.peers.get_mut(&node)
-            && p.doubt.is_none()
-        {
-            p.doubt = Some(Some(now));
+        if self.peers.contains_key(&node) {
+            self.doubts.entry(node).or_insert(Some(now));
         }
     }
 
     /// The nodes to ping now. The caller must report each result to `pinged`.
     pub fn due(&mut self, now: Duration) -> Vec<NodeId> {
-        let due = |p: &PeerHealth| matches!(p.doubt, Some(Some(at)) if at <= now);
-        let mut out = Vec::new();
-        for (id, p) in self.peers.iter_mut().filter(|(_, p)| due(p)) {
-            p.doubt = Some(None);
-            out.push(*id);
-        }
-        out
+        let doubts = self.doubts.iter_mut();
+        doubts
+            .filter_map(|(id, next)| next.take_if(|at| *at <= now).map(|_| *id))
+            .collect()
     }
 
     /// A ping cannot tell now, because the address of the node or the way to it is still missing.
     pub fn skipped(&mut self, now: Duration, node: NodeId) {
-        if let Some(p) = self.peers.get_mut(&node)
-            && p.doubt.is_some()
-        {
-            p.doubt = Some(Some(now + AGAIN));
+        self.ping_later(now, node);
+    }
+
+    fn ping_later(&mut self, now: Duration, node: NodeId) {
+        let doubted = u32::try_from(self.doubts.len()).unwrap_or(u32::MAX);
+        if let Some(next) = self.doubts.get_mut(&node) {
+            *next = Some(now + AGAIN * doubted.div_ceil(PINGS_PER_INTERVAL));
         }
     }
 
@@ -123,19 +123,19 @@ impl HealthTracker {
 
     /// When a ping is due.
     pub fn next(&self) -> Option<Duration> {
-        self.peers.values().filter_map(|p| p.doubt.flatten()).min()
+        self.doubts.values().flatten().min().copied()
     }
 
     /// Records the result of a direct ping.
     pub fn pinged(&mut self, now: Duration, node: NodeId, outcome: PingOutcome) {
+        self.ping_later(now, node);
         let Some(p) = self.peers.get_mut(&node) else {
             return;
         };
-        if p.doubt.is_none() {
+        if !self.doubts.contains_key(&node) {
             // SWIM has heard from it meanwhile.
             return;
         }
-        p.doubt = Some(Some(now + AGAIN));
         p.silent = match outcome {
             PingOutcome::Silent => Some(p.silent.unwrap_or(now)),
             _ => None,
@@ -143,6 +143,7 @@ impl HealthTracker {
         match outcome {
             PingOutcome::Pong => p.health = NodeHealth::Ready,
             PingOutcome::Refused => p.health = NodeHealth::DaemonDown,
+            PingOutcome::Silent if p.health == NodeHealth::Down => {}
             PingOutcome::Silent => self.settle(now),
         }
     }

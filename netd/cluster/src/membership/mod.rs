@@ -6,6 +6,7 @@
 
 mod codec;
 mod health;
+mod member_state;
 mod patience;
 #[cfg(test)]
 mod tests;
@@ -22,12 +23,11 @@ use foca::{
 };
 use model::ids::NodeId;
 use rand::{SeedableRng, rngs::StdRng};
-use ring::digest::{Context, SHA256};
-use serde::{Deserialize, Serialize};
 
-pub use codec::Member;
 pub(crate) use codec::shorten;
+pub use codec::{Codec, CodecError, Member};
 pub use health::{HealthTracker, PingOutcome};
+pub use member_state::{Liveness, MemberState, digest};
 pub use patience::{Allowance, PingLimits};
 
 use self::patience::Patience;
@@ -45,6 +45,8 @@ pub const LAG: Duration = Duration::from_millis(200);
 pub const MAX_MESSAGE: usize = MAX_PLAIN - 1;
 /// Members notified directly of an address change. The others learn of it through gossip.
 const GREETED: usize = 8;
+/// A node that learns of more members at once is catching up, and does not pass them on.
+const CATCHING_UP: usize = 64;
 /// Maximum members read from a peer's [`Membership::state`].
 pub const MAX_MEMBERS: usize = 16_384;
 
@@ -65,25 +67,6 @@ pub enum Output {
     Rejoined(Member),
 }
 
-/// How SWIM sees a member.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Liveness {
-    Alive,
-    /// Did not answer lately.
-    Suspect,
-    /// Dead or gone.
-    Down,
-}
-
-/// A member's state, as sent to peers and saved on disk.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MemberState {
-    pub member: Member,
-    /// SWIM's count of refuted suspicions.
-    pub incarnation: u16,
-    pub liveness: Liveness,
-}
-
 #[derive(Debug, thiserror::Error)]
 pub enum MembershipError {
     /// Malformed or out of place.
@@ -98,6 +81,8 @@ pub enum MembershipError {
 #[derive(Debug, Default)]
 struct FocaOutput {
     out: VecDeque<Output>,
+    /// Sorted. foca can only search its members one by one.
+    living: Vec<NodeId>,
     timers: BTreeMap<(Duration, u64), Timer<Member>>,
     count: u64,
     now: Duration,
@@ -132,8 +117,16 @@ impl FocaOutput {
 impl Runtime<Member> for &mut FocaOutput {
     fn notify(&mut self, n: Notification<'_, Member>) {
         match n {
-            Notification::MemberUp(m) => self.out.push_back(Output::Up(*m)),
-            Notification::MemberDown(m) => self.out.push_back(Output::Down(*m)),
+            Notification::MemberUp(m) => {
+                if let Err(at) = self.living.binary_search(&m.node) {
+                    self.living.insert(at, m.node);
+                }
+                self.out.push_back(Output::Up(*m));
+            }
+            Notification::MemberDown(m) => {
+                self.living.retain(|node| *node != m.node);
+                self.out.push_back(Output::Down(*m));
+            }
             Notification::Rejoin(m) => self.out.push_back(Output::Rejoined(*m)),
             // A live member's new generation needs no event. The other notifications concern only this node.
             _ => {}
@@ -396,62 +389,40 @@ impl Membership {
             incarnation: 0,
             liveness: Liveness::Alive,
         };
-        let others = self.foca.iter_membership_state().map(|m| MemberState {
-            member: *m.id(),
-            incarnation: m.incarnation(),
-            liveness: match m.state() {
-                State::Alive => Liveness::Alive,
-                State::Suspect => Liveness::Suspect,
-                State::Down => Liveness::Down,
-            },
-        });
+        let others = self.foca.iter_membership_state().map(MemberState::from);
         std::iter::once(me).chain(others).collect()
     }
 
-    /// A digest of the live and suspected members and their addresses. Equal digests mean that there is nothing to
-    /// exchange. Excludes dead members, which nodes forget at different times; a node that still thinks one alive
-    /// differs anyway.
+    /// The [`digest`] of all members.
     pub fn digest(&self) -> u64 {
-        let others = self.foca.iter_members().map(|m| (*m.id(), m.state() == State::Suspect));
-        let all: BTreeMap<NodeId, (Member, bool)> = others
-            .chain([(self.me(), false)])
-            .map(|(m, suspect)| (m.node, (m, suspect)))
-            .collect();
-        let mut c = Context::new(&SHA256);
-        for (member, suspect) in all.values() {
-            let mut bytes = Vec::with_capacity(64);
-            codec::put_member(&mut bytes, member);
-            bytes.push(u8::from(*suspect));
-            c.update(&bytes);
-        }
-        c.finish()
-            .as_ref()
-            .first_chunk::<8>()
-            .map_or(0, |b| u64::from_be_bytes(*b))
+        digest(self.state())
     }
 
     /// Merges member states from a peer or the disk, up to [`MAX_MEMBERS`].
     pub fn apply(&mut self, now: Duration, states: &[MemberState]) {
         self.at(now);
-        let updates: Vec<_> = states
-            .iter()
-            .take(MAX_MEMBERS)
-            .filter(|s| !(self.removed)(s.member.node))
-            .map(|s| {
-                let state = match s.liveness {
-                    Liveness::Alive => State::Alive,
-                    Liveness::Suspect => State::Suspect,
-                    Liveness::Down => State::Down,
-                };
-                foca::Member::new(s.member, s.incarnation, state)
-            })
-            .collect();
-        let _ = self.foca.apply_many(updates.into_iter(), true, &mut self.pending);
+        let known = BTreeMap::from_iter(
+            self.foca
+                .iter_membership_state()
+                .map(|m| (m.id().node, MemberState::from(m))),
+        );
+        let states = states.iter().take(MAX_MEMBERS);
+        let news =
+            Vec::from_iter(states.filter(|s| known.get(&s.member.node) != Some(s) && !(self.removed)(s.member.node)));
+        let pass_on = news.len() <= CATCHING_UP;
+        let _ = self
+            .foca
+            .apply_many(news.into_iter().map(Into::into), pass_on, &mut self.pending);
     }
 
     /// The other members that SWIM considers alive or suspect.
     pub fn living(&self) -> impl Iterator<Item = Member> + '_ {
         self.foca.iter_members().map(|m| *m.id())
+    }
+
+    /// The ids of [`Membership::living`], sorted.
+    pub fn living_ids(&self) -> &[NodeId] {
+        &self.pending.living
     }
 
     /// The other members that SWIM considers alive.

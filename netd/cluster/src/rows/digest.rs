@@ -5,8 +5,14 @@ use std::{collections::BTreeMap, ops::Bound};
 use model::{ids::NodeId, row::RowKey};
 use serde::{Deserialize, Serialize};
 
-use super::table::{Owner, RowTable};
+use super::{
+    signed::SIGNATURE,
+    table::{Owner, RowTable},
+};
 use crate::fault_injection::{self, Mutant};
+
+/// Maximum bytes of rows in one message of a comparison.
+const BATCH: usize = 512 << 10;
 
 /// A hash per owner of rows.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -94,6 +100,34 @@ impl RowTable {
             // A page costs something even when it is empty.
             left = left.saturating_sub(page.rows.len().max(1));
             out.push(page);
+        }
+        out
+    }
+
+    /// One batch of the rows that a peer lacks, and up to `max` keys that this table lacks.
+    pub fn answer(&self, pages: &[Page], max: usize) -> (Vec<u8>, Vec<(NodeId, RowKey)>) {
+        let mut all = Diff::default();
+        for page in pages.chunks(1) {
+            // A new node lacks every row. Listing them all for each batch would take quadratic time.
+            if all.send.len() * SIGNATURE > BATCH {
+                break;
+            }
+            let diff = self.compare(page);
+            all.send.extend(diff.send);
+            all.want.extend(diff.want);
+        }
+        all.want.truncate(max);
+        (self.encode(&all.send), all.want)
+    }
+
+    /// Encodes as many of these rows as fit in one message.
+    pub fn encode(&self, keys: &[(NodeId, RowKey)]) -> Vec<u8> {
+        let mut out = Vec::new();
+        for row in keys.iter().filter_map(|(owner, key)| self.get(*owner, key)) {
+            if out.len() + row.size() > BATCH {
+                break;
+            }
+            row.encode(&mut out);
         }
         out
     }

@@ -10,6 +10,7 @@ mod facts;
 pub mod grant;
 mod macs;
 pub mod names;
+mod service_index;
 mod signed;
 mod table;
 #[cfg(test)]

@@ -3,13 +3,16 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use model::{
-    ids::NodeId,
+    ids::{Name, NodeId},
     intent::Intent,
     row::{Row, RowBody, RowKey},
 };
 use ring::digest::{Context, SHA256};
 
-use super::signed::{RowError, RowSigner, SignedRow};
+use super::{
+    service_index::ServiceIndex,
+    signed::{RowError, RowSigner, SignedRow},
+};
 use crate::fault_injection::{self, Mutant};
 
 /// Includes tombstones. Keeps a faulty member from exhausting its peers' memory.
@@ -18,6 +21,8 @@ pub const MAX_ROWS_PER_OWNER: usize = 65_536;
 /// How long a received tombstone is kept. A node cut off for longer may revive the row, until the owner repeats the
 /// tombstone. Owners keep theirs forever.
 pub const TOMBSTONE_KEEP: Duration = Duration::from_secs(24 * 3600);
+/// The search for expired tombstones reads all rows.
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum RowRejected {
@@ -41,7 +46,8 @@ pub(super) struct Entry {
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct Owner {
-    pub(super) rows: BTreeMap<RowKey, Entry>,
+    /// Boxed, because half the room in a B-tree is unused.
+    pub(super) rows: BTreeMap<RowKey, Box<Entry>>,
     /// Sum of the hashes of its rows: does not depend on their order, kept up to date at each change.
     pub(super) sum: u64,
     /// Highest version seen, also of rows forgotten since.
@@ -53,6 +59,9 @@ pub(super) struct Owner {
 pub struct RowTable {
     me: NodeId,
     pub(super) owners: BTreeMap<NodeId, Owner>,
+    services: ServiceIndex,
+
+    next_expiry: Duration,
 }
 
 fn hash(signed: &SignedRow) -> u64 {
@@ -70,6 +79,8 @@ impl RowTable {
         RowTable {
             me,
             owners: BTreeMap::new(),
+            services: ServiceIndex::default(),
+            next_expiry: TOMBSTONE_KEEP,
         }
     }
 
@@ -104,6 +115,7 @@ impl RowTable {
 
     fn insert(&mut self, now: Duration, signed: SignedRow) {
         let hash = hash(&signed);
+        self.services.add(signed.row());
         let owner = self.owners.entry(signed.row().owner).or_default();
         let entry = Entry {
             signed,
@@ -112,7 +124,8 @@ impl RowTable {
         };
         owner.sum = owner.sum.wrapping_add(hash);
         owner.newest = owner.newest.max(entry.signed.row().version);
-        if let Some(old) = owner.rows.insert(entry.signed.row().key.clone(), entry) {
+        if let Some(old) = owner.rows.insert(entry.signed.row().key.clone(), Box::new(entry)) {
+            self.services.remove(old.signed.row());
             owner.sum = owner.sum.wrapping_sub(old.hash);
         }
     }
@@ -159,6 +172,11 @@ impl RowTable {
         self.owners.keys().copied()
     }
 
+    /// Owners of a service's endpoints. With `None`, of those whose names depend on all services.
+    pub(crate) fn owners_in(&self, service: Option<&Name>) -> impl Iterator<Item = NodeId> {
+        self.services.owners(service)
+    }
+
     /// Rows of an owner, tombstones included.
     pub fn rows_of(&self, owner: NodeId) -> impl Iterator<Item = &SignedRow> {
         let rows = self.owners.get(&owner).into_iter().flat_map(|o| &o.rows);
@@ -177,13 +195,18 @@ impl RowTable {
         }
         let gone: Vec<NodeId> = self.owners().filter(|id| !intent.nodes.contains_key(id)).collect();
         for id in &gone {
-            self.owners.remove(id);
+            let rows = self.owners.remove(id).unwrap_or_default().rows;
+            rows.values().for_each(|entry| self.services.remove(entry.signed.row()));
         }
         gone
     }
 
     /// Forgets other nodes' tombstones that came [`TOMBSTONE_KEEP`] ago or earlier.
     pub fn expire(&mut self, now: Duration) {
+        if now < self.next_expiry {
+            return;
+        }
+        self.next_expiry = now + EXPIRY_INTERVAL;
         let me = self.me;
         for (_, owner) in self.owners.iter_mut().filter(|(id, _)| **id != me) {
             let Owner { rows, sum, .. } = owner;

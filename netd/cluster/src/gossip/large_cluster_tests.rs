@@ -1,0 +1,127 @@
+//! Work that must not grow with the number of nodes or rows.
+
+use model::{Shared, intent::SlotSet};
+
+use super::{
+    tests::{T0, addr, compare, node, put, sends_rows},
+    *,
+};
+use crate::{
+    membership::Liveness,
+    rows::tests::{endpoint, intent, signer},
+};
+
+fn many_members() -> Vec<MemberState> {
+    let alive = |n: u8| MemberState {
+        member: Member {
+            node: NodeId(n.into()),
+            generation: 1,
+            addr: addr(n),
+        },
+        incarnation: 0,
+        liveness: Liveness::Alive,
+    };
+    (10..250).map(alive).collect()
+}
+
+fn resumed(rows: Vec<u8>, verified: usize, intent: Intent) -> GossipNode {
+    let options = GossipOptions {
+        me: NodeId(2),
+        addr: addr(2),
+        signer: signer(2),
+        seed: 2,
+        limits: GossipLimits::default(),
+    };
+    let view = SavedView {
+        members: many_members(),
+        rows,
+        verified,
+        ..SavedView::default()
+    };
+    GossipNode::new(
+        T0,
+        options,
+        Reservation::after(Counters::default(), 0),
+        view,
+        Arc::new(intent),
+    )
+}
+
+fn owner_of(rows: u64) -> GossipNode {
+    let mut owner = node(1, Counters::default());
+    for n in 0..rows {
+        put(&mut owner, T0, n);
+    }
+    owner
+}
+
+#[test]
+fn a_restarted_node_greets_few_members() {
+    let actions = resumed(Vec::new(), 0, intent()).handle(T0, GossipEvent::Tick);
+    assert_eq!(
+        actions
+            .iter()
+            .filter(|a| matches!(a, GossipAction::Send { .. }))
+            .count(),
+        32
+    );
+}
+
+#[test]
+fn news_share_datagrams_and_a_node_that_catches_up_only_asks_for_more() {
+    for (rows, datagrams, asks_again) in [(5, 6, false), (300, 0, true)] {
+        let mut late = resumed(Vec::new(), 0, intent());
+        let _ = late.handle(T0, GossipEvent::Tick);
+        compare(&mut late, &mut owner_of(rows));
+        let actions = late.handle(T0, GossipEvent::Tick);
+        assert_eq!(actions.iter().filter(|a| sends_rows(a)).count(), datagrams);
+        assert_eq!(actions.contains(&GossipAction::ListConnections), asks_again);
+    }
+}
+
+#[test]
+fn saved_rows_are_trusted_only_if_verified_under_the_same_key() {
+    let mut rows = Vec::new();
+    owner_of(3).table().iter().for_each(|row| row.encode(&mut rows));
+    *rows.last_mut().unwrap() ^= 1;
+    let mut other_key = intent();
+    other_key.nodes.get_mut(&NodeId(1)).unwrap().key = signer(9).public().to_vec();
+    for (verified, intent, kept) in [(3, intent(), 3), (2, intent(), 2), (3, other_key, 0)] {
+        assert_eq!(resumed(rows.clone(), verified, intent).table().iter().count(), kept);
+    }
+}
+
+#[test]
+fn a_new_intent_rechecks_only_the_owners_that_it_concerns() {
+    let rechecks = |change: fn(&mut Intent)| {
+        let (mut owner, mut next) = (owner_of(1), intent());
+        let _ = owner.handle(T0, GossipEvent::Tick);
+        change(&mut next);
+        let _ = owner.handle(T0, GossipEvent::Intent(Arc::new(next)));
+        owner.dirty.contains(&NodeId(1))
+    };
+    fn give_away(intent: &mut Intent, block: u32) {
+        intent.blocks.get_mut(&endpoint().vni).unwrap().insert(block, NodeId(3));
+    }
+    fn place(intent: &mut Intent, service: &str) {
+        let placed = Shared::from_iter([(NodeId(3), SlotSet(vec![(1, 1)]))]);
+        intent.placements.insert(service.parse().unwrap(), placed);
+    }
+    assert!(rechecks(|intent| give_away(intent, 20)));
+    assert!(!rechecks(|intent| give_away(intent, 21)));
+    assert!(rechecks(|intent| place(intent, "web")));
+    assert!(!rechecks(|intent| place(intent, "other")));
+    assert!(!rechecks(|intent| drop(intent.nodes.remove(&NodeId(3)))));
+}
+
+#[test]
+fn many_dead_nodes_are_pinged_less_often() {
+    let mut health = HealthTracker::new(NodeId(0), &BTreeMap::new());
+    let ids = (1..=640).map(NodeId);
+    health.nodes(|_| true, ids.clone());
+    ids.for_each(|id| health.down(T0, id));
+    for id in health.due(T0) {
+        health.pinged(T0, id, crate::membership::PingOutcome::Refused);
+    }
+    assert_eq!(health.next(), Some(Duration::from_secs(10)));
+}
