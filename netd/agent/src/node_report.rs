@@ -68,6 +68,7 @@ pub(crate) async fn send_reports(agent: &Agent) {
         if r.is_err() {
             return;
         }
-        tokio::time::sleep(REPORT_DELAY).await;
+        let pause = netd_rpc::report_interval(&placed).saturating_sub(now.elapsed());
+        tokio::time::sleep(pause.max(REPORT_DELAY)).await;
     }
 }

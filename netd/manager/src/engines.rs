@@ -23,11 +23,10 @@ pub(crate) async fn record(m: &Manager, intent: &Intent) -> Result<(), ApiError>
     if changed.is_empty() || m.all_upgraded("an annotation").is_err() {
         return Ok(());
     }
-    for (node, text) in changed {
+    let commands = changed.into_iter().map(|(node, text)| {
         let update = NodeUpdate::default();
         let annotations = BTreeMap::from([(name.to_owned(), Some(text))]);
-        m.propose(Command::UpdateNode { node, update }.annotated(annotations))
-            .await?;
-    }
-    Ok(())
+        Command::UpdateNode { node, update }.annotated(annotations)
+    });
+    m.propose_some(commands.collect()).await
 }

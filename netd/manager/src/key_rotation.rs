@@ -346,7 +346,8 @@ pub(crate) async fn keep(m: Weak<Manager>) {
         drop(m);
         // Coalesce a burst of reports.
         if !ticked {
-            tokio::time::sleep(PAUSE).await;
+            let pause = PAUSE.max(netd_rpc::report_interval(&intents.borrow()));
+            tokio::time::sleep(pause).await;
         }
     }
 }

@@ -84,6 +84,8 @@ const ASK: Duration = Duration::from_secs(3);
 const PATIENCE: Duration = Duration::from_secs(10);
 /// Retry delay, unless an event prompts a retry.
 const AGAIN: Duration = Duration::from_millis(50);
+/// Commands about nodes that share a write of the log. A larger batch would delay the handling of a death.
+const BATCH: usize = 256;
 
 /// A running manager. Starts on promotion and stops completely on demotion.
 pub struct Manager {
@@ -232,6 +234,13 @@ impl Manager {
     /// Puts a command into the log, through whatever manager leads, and waits until it is applied here.
     pub async fn propose(&self, command: Command) -> Result<(u64, Applied), ApiError> {
         self.propose_as(request_id::next(), command).await
+    }
+
+    /// Proposes the first [`BATCH`] of these independent commands at once. The caller's next round repeats the others.
+    async fn propose_some(&self, mut commands: Vec<Command>) -> Result<(), ApiError> {
+        commands.truncate(BATCH);
+        let outcomes = join_all(commands.into_iter().map(|command| self.propose(command))).await;
+        outcomes.into_iter().try_for_each(|outcome| outcome.map(drop))
     }
 
     /// Like [`Manager::propose`], under this id or a random one.

@@ -32,6 +32,7 @@ pub(crate) async fn run(m: Weak<Manager>) {
     let (mut monitor, started) = (NodeMonitor::default(), Instant::now());
     let (mut checked_revision, mut any_can_end) = (None, false);
     let mut tick = tokio::time::interval(OVERSEE);
+    tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         let leads = *leader.borrow() == Leader::Me;
         let mut ticked = false;
@@ -102,7 +103,8 @@ pub(crate) async fn run(m: Weak<Manager>) {
         move_exhausted(&m, &intent, &mut monitor, now).await;
         drop(m);
         if !ticked {
-            tokio::time::sleep(ROUNDS_APART).await;
+            // A round reads every report.
+            tokio::time::sleep(netd_rpc::report_interval(&intent).clamp(ROUNDS_APART, OVERSEE)).await;
         }
     }
 }
@@ -143,17 +145,17 @@ impl Manager {
 
 /// Writes changed machine details from the nodes' reports to the log.
 async fn machines(m: &Manager, intent: &Intent) -> Result<(), ApiError> {
-    for (id, r) in m.dispatcher.snapshot() {
-        let (reported, node) = (&r.report.machine, intent.nodes.get(&id));
-        if *reported != Machine::default() && node.is_some_and(|n| n.machine != *reported) {
-            m.propose(Command::SetMachine {
-                node: id,
-                machine: reported.clone(),
-            })
-            .await?;
+    let mut commands = Vec::new();
+    m.dispatcher.each(|node, report| {
+        let machine = &report.machine;
+        if *machine != Machine::default() && intent.nodes.get(&node).is_some_and(|n| n.machine != *machine) {
+            commands.push(Command::SetMachine {
+                node,
+                machine: machine.clone(),
+            });
         }
-    }
-    Ok(())
+    });
+    m.propose_some(commands).await
 }
 
 /// Writes changed host names to the log. A confined worker keeps its name, or it could attract tasks with their secrets.

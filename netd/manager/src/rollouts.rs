@@ -43,8 +43,8 @@ pub(crate) async fn run(m: Weak<Manager>) {
         let leads = *leader.borrow() == Leader::Me;
         tokio::select! {
             r = intents.changed(), if leads => if r.is_err() { return },
-            r = reports.changed(), if leads => if r.is_err() { return },
-            r = facts.changed(), if leads => if r.is_err() { return },
+            r = reports.changed(), if !open.names.is_empty() => if r.is_err() { return },
+            r = facts.changed(), if !open.names.is_empty() => if r.is_err() { return },
             r = leader.changed() => if r.is_err() { return },
             () = sleep_until(timer.into()), if due.is_some() => {}
         }

@@ -9,6 +9,7 @@
 #![allow(clippy::disallowed_types, reason = "this crate is outside the deterministic core")]
 
 mod addresses;
+mod compact_delta;
 pub mod frame;
 mod heartbeat;
 mod intent_watch;
@@ -22,6 +23,7 @@ use std::time::Duration;
 use model::intent::Intent;
 
 pub use addresses::{NamedDevice, NodeAddresses};
+pub use compact_delta::CompactDelta;
 pub use heartbeat::Heartbeat;
 pub use intent_watch::IntentWatch;
 pub use local_manager::{LocalDispatcher, LocalManager};
@@ -50,4 +52,9 @@ pub const MAX_DOWN: usize = 64 << 20;
 /// The heartbeat interval of both sides: the setting `dispatcher-heartbeat`.
 fn beat(intent: &Intent) -> Duration {
     intent.settings.dispatcher_heartbeat()
+}
+
+/// The least time between two reports of a node. It holds the leader's load to 5,000 reports a second.
+pub fn report_interval(intent: &Intent) -> Duration {
+    Duration::from_micros(200 * intent.nodes.len() as u64)
 }

@@ -16,7 +16,10 @@ use model::{
 use netd_identity::{Credentials, Holding, Issued};
 use serde::{Deserialize, Serialize};
 
-use crate::task_reports::{LogFrom, LogPart, PastTasks};
+use crate::{
+    compact_delta::CompactDelta,
+    task_reports::{LogFrom, LogPart, PastTasks},
+};
 
 /// The single message that a client without a valid certificate may send.
 #[derive(Serialize, Deserialize)]
@@ -199,6 +202,8 @@ pub enum ToNode {
     Welcome { keys: Vec<GossipKey> },
     /// An increment of the intent. One from revision 0 is the full intent.
     Delta(Box<IntentDelta>),
+    /// Only for nodes of release 0.3 or later.
+    CompactDelta(Box<CompactDelta>),
     /// Answered by [`ToManager::Answer`].
     Ask { id: u64, ask: NodeQuery },
     /// All living nodes hold the node's rows up to this version.

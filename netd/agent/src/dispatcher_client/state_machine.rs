@@ -288,6 +288,11 @@ impl ClientMachine {
         match message {
             ToNode::Welcome { keys } => self.actions.push(ClientAction::PublishKeys(keys)),
             ToNode::Delta(delta) => self.apply(now, *delta),
+            ToNode::CompactDelta(delta) => {
+                if let ClientPhase::Streaming(stream) = &self.phase {
+                    self.apply(now, delta.expand(&stream.base));
+                }
+            }
             ToNode::Held { version } => self.actions.push(ClientAction::PublishAck(version)),
             ToNode::Reply { id, reply } => self.actions.push(ClientAction::DeliverReply(id, reply)),
             ToNode::Ask { id, ask } => self.actions.push(ClientAction::DeliverQuery(id, ask)),

@@ -13,7 +13,7 @@ use std::{
 
 use cluster::seal::GossipKey;
 use model::{error::ApiError, intent::Intent};
-use netd_rpc::{frame, message::ToNode};
+use netd_rpc::{CompactDelta, frame, message::ToNode};
 use tokio::sync::watch;
 
 use super::backend::DispatcherBackend;
@@ -26,12 +26,26 @@ const APART_MAX: Duration = Duration::from_millis(500);
 /// Shorter intervals are not worth a sleep.
 const APART_MIN: Duration = Duration::from_millis(1);
 
+type Frames = Mutex<BTreeMap<u64, Arc<[u8]>>>;
+
+fn encode_once(frames: &Frames, from: u64, message: impl FnOnce() -> ToNode) -> Result<Arc<[u8]>> {
+    // Held during encoding, since the waiters want the same frame.
+    let mut frames = frames.lock().unwrap_or_else(|e| e.into_inner());
+    if let Some(frame) = frames.get(&from) {
+        return Ok(frame.clone());
+    }
+    let frame: Arc<[u8]> = frame::encode(&message())?.into();
+    frames.insert(from, frame.clone());
+    Ok(frame)
+}
+
 /// One round of the broadcast.
 pub(super) struct IntentBroadcast {
     pub(super) intent: Arc<Intent>,
     keys: OnceLock<Arc<[GossipKey]>>,
     /// Encoded increments to this intent, by starting revision.
-    frames: Mutex<BTreeMap<u64, Arc<[u8]>>>,
+    frames: Frames,
+    compact_frames: Frames,
 }
 
 impl IntentBroadcast {
@@ -40,6 +54,7 @@ impl IntentBroadcast {
             intent,
             keys: OnceLock::new(),
             frames: Mutex::default(),
+            compact_frames: Mutex::default(),
         }
     }
 
@@ -54,15 +69,15 @@ impl IntentBroadcast {
 
     /// The encoded increment from an older intent.
     pub(super) fn frame(&self, from: &Intent) -> Result<Arc<[u8]>> {
-        // Held during encoding, since the waiters want the same frame.
-        let mut frames = self.frames.lock().unwrap_or_else(|e| e.into_inner());
-        if let Some(frame) = frames.get(&from.revision) {
-            return Ok(frame.clone());
-        }
-        let delta = ToNode::Delta(Box::new(from.delta_to(&self.intent)));
-        let frame: Arc<[u8]> = frame::encode(&delta)?.into();
-        frames.insert(from.revision, frame.clone());
-        Ok(frame)
+        encode_once(&self.frames, from.revision, || {
+            ToNode::Delta(Box::new(from.delta_to(&self.intent)))
+        })
+    }
+
+    pub(super) fn compact_frame(&self, from: &Intent) -> Result<Arc<[u8]>> {
+        encode_once(&self.compact_frames, from.revision, || {
+            ToNode::CompactDelta(Box::new(CompactDelta::between(from, &self.intent)))
+        })
     }
 
     #[cfg(test)]

@@ -377,11 +377,12 @@ fn bump(changed: &watch::Sender<u64>) {
 
 fn retain(state: &Mutex<DispatcherState>, changed: &watch::Sender<u64>, intent: &Intent) {
     let mut s = lock(state);
-    let before = s.nodes.len();
-    s.nodes.retain(|id, _| intent.nodes.contains_key(id));
-    let fewer = s.nodes.len() < before;
+    let gone = Vec::from_iter(s.nodes.extract_if(.., |id, _| !intent.nodes.contains_key(id)));
+    for (node, _) in &gone {
+        s.held.report(*node, &BTreeMap::new());
+    }
     let admitted = s.filter.follow(intent);
-    let differs = fewer || !admitted.is_empty();
+    let differs = !gone.is_empty() || !admitted.is_empty();
     for (node, report) in admitted {
         if let Some(entry) = s.nodes.get_mut(&node) {
             Arc::make_mut(entry).report = report;

@@ -146,6 +146,10 @@ pub(crate) fn manager_seeds() -> Vec<Vec<u8>> {
         ToNode::Delta(Box::new(first)),
         ToNode::Delta(Box::new(whole.delta_to(&later))),
         ToNode::Held { version: 3 },
+        ToNode::CompactDelta(Box::new(netd_rpc::CompactDelta::between(
+            &Default::default(),
+            &cluster::testing::example_intent(),
+        ))),
         ToNode::Leader {
             node: NodeId(2),
             addr: "198.18.0.2:2377".into(),

@@ -13,6 +13,7 @@ use std::{
 };
 
 use model::{
+    Release,
     error::{ApiError, Code},
     ids::NodeId,
     intent::Intent,
@@ -28,6 +29,9 @@ use tokio::{
 };
 
 use super::{Dispatcher, broadcast::IntentBroadcast};
+
+/// A shorter increment is not worth a second encoding. In bytes.
+const COMPACT_ABOVE: usize = 1024;
 
 /// Serves a stream until it ends. `revision` and `version` come from the node's hello. `peer` is `None` for this process.
 pub(super) async fn serve<S>(
@@ -49,12 +53,14 @@ where
     let result = match admitted {
         Err(e) => Err(Error::other(e)),
         Ok(()) => {
+            let reads_compact = Release::read(&version) >= Some(Release(0, 3));
             let (number, queue, acks_changed) = dispatcher.open(node, version, from);
             let mut session = NodeSession {
                 machine: SessionMachine::new(Instant::now(), node, peer, revision),
                 dispatcher,
                 node,
                 writer: &mut writer,
+                reads_compact,
                 intent: intent.clone(),
                 queue,
                 acks_changed,
@@ -67,7 +73,9 @@ where
     };
     // The stream of a removed node can end before the broadcast that drops its report.
     let newest = intent.borrow().clone();
-    dispatcher.retain(&newest);
+    if !newest.nodes.contains_key(&node) {
+        dispatcher.retain(&newest);
+    }
     if let Err(e) = &result
         && let Some(why) = e.get_ref().and_then(|e| e.downcast_ref::<IdentityError>())
     {
@@ -82,6 +90,7 @@ struct NodeSession<'a, W> {
     dispatcher: &'a Dispatcher,
     node: NodeId,
     writer: W,
+    reads_compact: bool,
     intent: watch::Receiver<Arc<Intent>>,
     queue: mpsc::Receiver<ToNode>,
     acks_changed: Arc<Notify>,
@@ -164,7 +173,13 @@ impl<W: AsyncWrite + Unpin> NodeSession<'_, W> {
         match action {
             SessionAction::Send(message) => frame::send(writer, &frame::encode(&message)?).await?,
             SessionAction::SendFrame(bytes) => frame::send(writer, &bytes).await?,
-            SessionAction::SendDelta { from, to } => frame::send(writer, &dispatcher.step(&from, &to)?).await?,
+            SessionAction::SendDelta { from, to } => {
+                let mut bytes = dispatcher.step(&from, &to)?;
+                if self.reads_compact && from.revision > 0 && bytes.len() > COMPACT_ABOVE {
+                    bytes = to.compact_frame(&from)?;
+                }
+                frame::send(writer, &bytes).await?;
+            }
             SessionAction::StoreReport(report) => dispatcher.report(self.node, *report),
             SessionAction::DeliverAnswer(id, answer) => dispatcher.answered(self.node, id, answer),
             SessionAction::Execute(id, request) => {
