@@ -22,6 +22,7 @@ impl Check {
     pub const NEIGHBOURS: Check = Check("neighbours");
     pub const CONNTRACK: Check = Check("conntrack");
     pub const NETWORKS: Check = Check("networks");
+    pub const SIZE: Check = Check("size");
     pub const DISK: Check = Check("disk");
     pub const NAMES: Check = Check("names");
     pub const PREFER: Check = Check("prefer");
@@ -30,7 +31,7 @@ impl Check {
     pub const STATUS: Check = Check("status");
 
     /// Causes come before their usual effects.
-    const ORDER: [Check; 18] = [
+    const ORDER: [Check; 19] = [
         Check::NETD,
         Check::KERNEL,
         Check::ADDRESS,
@@ -43,6 +44,7 @@ impl Check {
         Check::NEIGHBOURS,
         Check::CONNTRACK,
         Check::NETWORKS,
+        Check::SIZE,
         Check::DISK,
         Check::NAMES,
         Check::PREFER,

@@ -9,5 +9,6 @@ pub mod host;
 pub mod links;
 pub mod members;
 pub mod prefer;
+pub mod size;
 
 pub use check::{Check, assign, report};

@@ -208,6 +208,13 @@ fn counters(s: &Status, drops: bool) -> String {
 }
 
 fn problems(text: &mut String, s: &Status, out: Output) {
+    let backends = s.services.iter().map(|service| service.backends.len()).sum();
+    for finding in netd_doctor::size::examine(s.nodes.len(), backends) {
+        text.push_str(&format!(
+            "\nwarning: {}\n",
+            paint(&finding.reason, Tone::Warn, out.color)
+        ));
+    }
     let all = trouble(s);
     if !all.is_empty() {
         text.push_str("\nproblems\n");

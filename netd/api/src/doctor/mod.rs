@@ -53,6 +53,8 @@ pub(crate) async fn examine(
         None => c.intent().nodes.keys().copied().collect(),
     };
     let labels = netd_doctor::prefer::judge(&c.intent(), &nodes);
+    let endpoints = cluster::view::endpoints(&c.intent(), &c.facts()).count();
+    let size = netd_doctor::size::examine(c.intent().nodes.len(), endpoints);
     let examination = Examination::begin(&d, &caller, &nodes).await?;
     let (links, hosts, workers) = tokio::join!(examination.links(), examination.hosts(), workers::examine(&c));
     Ok(Answer(netd_doctor::report(
@@ -61,6 +63,7 @@ pub(crate) async fn examine(
             links,
             hosts,
             labels,
+            netd_doctor::assign(size, &d.hostname, Some(c.me)),
             workers,
             networks::examine(&c),
         ]
