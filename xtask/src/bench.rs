@@ -42,6 +42,8 @@ pub enum Name {
     Cni,
     /// The CPU time of a node with 100 and 1,000 quiet tasks, and of Traefik's poll of 2,000 services.
     Idle,
+    /// A real worker on each data path among 4,700 simulated nodes with 100,000 endpoints.
+    Scale,
 }
 
 #[derive(Clone, Copy, ValueEnum)]
@@ -86,6 +88,28 @@ pub struct Args {
     pub baseline: bool,
     #[command(flatten)]
     pub extra: Extra,
+    #[command(flatten)]
+    pub scale: Scale,
+}
+
+/// The cluster of the bench `scale`.
+#[derive(clap::Args)]
+pub struct Scale {
+    /// scale: simulated nodes.
+    #[arg(long, default_value_t = 4700, value_parser = clap::value_parser!(u32).range(1..=8000))]
+    pub simulated: u32,
+    /// scale: tasks of all services together.
+    #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u32).range(100..=2_000_000))]
+    pub endpoints: u32,
+    /// scale: services.
+    #[arg(long, default_value_t = 2000, value_parser = clap::value_parser!(u32).range(1..=20_000))]
+    pub services: u32,
+    /// scale: real managers.
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=5))]
+    pub managers: u8,
+    /// scale: a real worker for each of these, one after the other.
+    #[arg(long, value_delimiter = ',', default_value = "ebpf,ipvs", value_parser = ["ebpf", "ipvs"])]
+    pub datapaths: Vec<String>,
 }
 
 /// Settings of single benches.
@@ -154,11 +178,19 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
         "only the bench mesh takes --lane"
     );
     packages::ensure(packages::LAB)?;
-    if args.name == Name::Ipvs {
+    if matches!(args.name, Name::Ipvs | Name::Scale) {
         packages::ensure(packages::IPVS)?;
     }
+    if args.name == Name::Scale {
+        packages::ensure(packages::MAPS)?;
+    }
     let (programs, examples) = needs(args);
-    let folder = build::programs_and_examples(Profile::Dist, &[build::LAB, &["bench"]].concat(), examples)?;
+    let tools: &[&str] = if args.name == Name::Scale {
+        &["bench", "crowd"]
+    } else {
+        &["bench"]
+    };
+    let folder = build::programs_and_examples(Profile::Dist, &[build::LAB, tools].concat(), examples)?;
     // The benchmark measures the programs of the packages, and finds them beside itself.
     let programs: Vec<&str> = programs
         .iter()

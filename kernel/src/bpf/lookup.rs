@@ -3,13 +3,14 @@
 use std::{
     io,
     net::{IpAddr, Ipv6Addr, SocketAddr},
-    os::fd::AsFd,
+    ops::Range,
+    os::fd::{AsFd, OwnedFd},
     path::Path,
 };
 
 use ebpf_abi::{
-    Addr, AffVal, BACKEND_GONE, Backend, EpAddrKey, EpAddrVal, Flow, ROUTE_LOCAL, ROUTE_NODE, RouteKey, RouteVal,
-    SvcKey, SvcVal,
+    Addr, AffVal, BACKEND_ACTIVE, BACKEND_GONE, Backend, EpAddrKey, EpAddrVal, Flow, ROUTE_LOCAL, ROUTE_NODE, RouteKey,
+    RouteVal, SvcKey, SvcVal,
     options::OptionKey,
     port_ranges::{PortBlock, routed_address},
 };
@@ -116,6 +117,22 @@ impl PinnedMaps<'_> {
         }
     }
 
+    /// Those of these cells of `backends` that take new flows, each with its IPv4 address.
+    pub fn active_backends(self, cells: Range<u32>) -> io::Result<Vec<(IpAddr, u32)>> {
+        let map = self.open::<u32, Backend>("backends")?;
+        let mut active = Vec::new();
+        for cell in cells {
+            match sys::lookup::<_, Backend>(map.as_fd(), &cell)? {
+                Some(backend) if backend.state == BACKEND_ACTIVE => {
+                    active.push((ip(Addr::v4_word(backend.addr4)), cell))
+                }
+                Some(_) => {}
+                None => break,
+            }
+        }
+        Ok(active)
+    }
+
     fn node(self, vtep: u32) -> io::Result<NextHop> {
         // On an IPv6 underlay, `vtep` is a handle.
         let address = self.get("vtep_addrs", vtep)?.unwrap_or(Addr::v4_word(vtep));
@@ -123,13 +140,17 @@ impl PinnedMaps<'_> {
     }
 
     fn get<K: sys::Plain, V: sys::Plain + Default>(self, name: &str, key: K) -> io::Result<Option<V>> {
+        sys::lookup(self.open::<K, V>(name)?.as_fd(), &key)
+    }
+
+    fn open<K, V>(self, name: &str) -> io::Result<OwnedFd> {
         let map = sys::get(&object::map_pin(self.0, name))?;
         // The kernel copies as many bytes as the map says, and the pin may have been replaced.
         let shape = sys::shape(map.as_fd())?;
         if (shape.key as usize, shape.value as usize) != (size_of::<K>(), size_of::<V>()) {
             return Err(io::Error::other(format!("the map {name} has another layout")));
         }
-        sys::lookup(map.as_fd(), &key)
+        Ok(map)
     }
 }
 

@@ -14,7 +14,9 @@ mod message;
 mod probe;
 mod read;
 
-use mesh::ipvs::{DestKey, IpvsStep, IpvsTable, Scheduler, ServiceKey};
+use std::collections::BTreeMap;
+
+use mesh::ipvs::{Dest, DestKey, IpvsStep, IpvsTable, Scheduler, ServiceKey};
 use nix::errno::Errno;
 
 pub use self::probe::{Abilities, probe};
@@ -146,6 +148,10 @@ impl Ipvs {
     /// Reads netd's services.
     pub fn observe(&mut self) -> Result<IpvsTable, IpvsError> {
         read::table(&mut self.0)
+    }
+
+    pub fn backends_of(&mut self, service: &ServiceKey) -> Result<BTreeMap<DestKey, Dest>, IpvsError> {
+        read::backends(&mut self.0, service)
     }
 
     /// Sums the counters of netd's current services. The kernel updates them every 2 s

@@ -43,11 +43,15 @@ pub(super) fn table(genl: &mut Genl) -> Result<IpvsTable, IpvsError> {
         );
     }
     for (key, service) in &mut table.services {
-        let list = family.request(command::GET_DEST, |w| message::service(w, key));
-        let dests = genl.dump(&list).map_err(failed("list the backends"))?;
-        service.dests = dests.iter().filter_map(|a| dest(key.family, attrs(a))).collect();
+        service.dests = backends(genl, key)?;
     }
     Ok(table)
+}
+
+pub(super) fn backends(genl: &mut Genl, key: &ServiceKey) -> Result<BTreeMap<DestKey, Dest>, IpvsError> {
+    let list = genl.family().request(command::GET_DEST, |w| message::service(w, key));
+    let dests = genl.dump(&list).map_err(failed("list the backends"))?;
+    Ok(dests.iter().filter_map(|a| dest(key.family, attrs(a))).collect())
 }
 
 /// Sums the counters of all services.

@@ -10,11 +10,12 @@ use super::figure::Figure;
 /// How long a guest may take for the whole bench.
 const LIMIT: Duration = Duration::from_secs(60 * 60);
 
-/// Boots a guest that runs a program, passes on its lines and returns its status.
-type Boot = fn(&Path, &[&str], Duration, &mut dyn FnMut(&str)) -> anyhow::Result<i32>;
-
-/// Runs the program `bench` in a guest, with the flags of this process, and reads its figures.
-pub(super) fn rerun(bench: &Path, boot: Boot) -> anyhow::Result<Vec<Figure>> {
+/// Runs the program `bench` in a guest, with the flags of this process, and reads its figures. `boot` passes on the
+/// guest's lines and returns its status.
+pub(super) fn rerun(
+    bench: &Path,
+    boot: impl FnOnce(&Path, &[&str], Duration, &mut dyn FnMut(&str)) -> anyhow::Result<i32>,
+) -> anyhow::Result<Vec<Figure>> {
     let flags = Vec::from_iter(std::env::args().skip(1).filter(|flag| flag != "--json"));
     let words = Vec::from_iter(flags.iter().map(String::as_str).chain(["--json", "--inside"]));
     let mut figures = Vec::new();

@@ -21,6 +21,7 @@ mod mesh;
 mod placement;
 mod process;
 mod raft;
+mod scale;
 mod services;
 mod socket;
 mod swarm;
@@ -144,6 +145,7 @@ fn run(args: &Args) -> anyhow::Result<()> {
         Name::Swarm => swarm::run(&programs, effort)?,
         Name::Cni => cni::run(&programs, effort)?,
         Name::Idle => idle::run(&programs, effort)?,
+        Name::Scale => scale::run(&programs, effort, args)?,
         Name::Socket => watches::run(&programs, effort)?,
         Name::Gossip => gossip::run(&programs, effort, &args.extra)?,
         Name::Joins => joins::run(&programs, effort, args.extra.joiners, old.as_ref())?,

@@ -92,7 +92,7 @@ fn many_services(programs: &Path, services: &str, lb: &str) -> anyhow::Result<Fi
 }
 
 /// The kernel's own count for all pinned programs and their maps. Before Linux 6.4 it is only an estimate.
-fn memory(host: &Host, metric: &str) -> anyhow::Result<Figure> {
+pub(super) fn memory(host: &Host, metric: &str) -> anyhow::Result<Figure> {
     let show = |words: &str| host.sh(&format!("bpftool --json {words}"))?.json::<Value>();
     let bytes = |object: &Value| {
         object["bytes_memlock"]

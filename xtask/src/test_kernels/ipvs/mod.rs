@@ -31,8 +31,9 @@ use crate::build::{self, Profile};
 use crate::packages;
 use crate::process::{self, quoted};
 use crate::suite::{self, Suite};
-pub use program::run_program;
 pub(super) use program::{host, script, visible};
+pub use program::{run_program, run_wired};
+pub use uml::Wire;
 
 /// Name prefixes of this lane's tests in `kernel`: cgroup v2, IPVS, its rules and its overlay. Each part gets its own guest.
 const KERNEL: [(&str, &str); 4] = [

@@ -47,6 +47,14 @@ pub fn run_program(program: &Path, words: &[&str], limit: Duration, each: &mut d
     uml::run(&script(program, words)?, &visible, limit, each)
 }
 
+/// Like [`run_program`], for a command in a guest with a network card.
+pub fn run_wired(wire: &uml::Wire, words: &[&str], limit: Duration, each: &mut dyn FnMut(&str)) -> anyhow::Result<i32> {
+    let visible = visible()?;
+    let visible: Vec<&Path> = visible.iter().map(PathBuf::as_path).collect();
+    let script = Vec::from_iter(words.iter().map(|word| quoted(word))).join(" ");
+    uml::boot(Some(wire), &script, &visible, limit, each)
+}
+
 /// The guest script for [`run_program`].
 pub(in crate::test_kernels) fn script(program: &Path, words: &[&str]) -> anyhow::Result<String> {
     let mut script = environment(program.parent().context("the program is in no folder")?);

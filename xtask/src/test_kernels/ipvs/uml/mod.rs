@@ -60,9 +60,27 @@ const COMMAND_LINE: &[&str] = &[
     "panic=-1",
 ];
 
+/// Makes `eth0` of a lab's host the guest's card `vec0`. The guest reaches no other network.
+#[derive(Debug)]
+pub struct Wire {
+    /// A process of that host.
+    pub pid: u32,
+    pub mac: String,
+}
+
 /// Boots a guest that runs `script` with the `visible` host directories. Calls `each` with every output line and
 /// returns the script's status. On a boot failure, panic or timeout, the error has the console's tail.
 pub(crate) fn run(script: &str, visible: &[&Path], limit: Duration, each: &mut dyn FnMut(&str)) -> anyhow::Result<i32> {
+    boot(None, script, visible, limit, each)
+}
+
+pub(super) fn boot(
+    wire: Option<&Wire>,
+    script: &str,
+    visible: &[&Path],
+    limit: Duration,
+    each: &mut dyn FnMut(&str),
+) -> anyhow::Result<i32> {
     let guest = Guest {
         lane: "ipvs",
         terminal: "/dev/tty1",
@@ -76,17 +94,21 @@ pub(crate) fn run(script: &str, visible: &[&Path], limit: Duration, each: &mut d
         .context("writing the guest's first program")?;
     let root = nix::unistd::geteuid().is_root();
     let seat = Seat::take();
-    let machine = Machine::start(command(root, seat.as_ref()).stdin(first))
+    let machine = Machine::start(command(root, seat.as_ref(), wire).stdin(first))
         .context("running setpriv, unshare, taskset and linux.uml")?;
     init::follow(machine, limit, each)
 }
 
 /// Started by root, the guest runs as `nobody` with read access to everything. Otherwise it runs as the caller, in a
 /// user namespace.
-fn command(root: bool, seat: Option<&Seat>) -> Command {
+fn command(root: bool, seat: Option<&Seat>, wire: Option<&Wire>) -> Command {
     let mut command = Command::new("setpriv");
     // Killing xtask kills this process, which kills the guest's init.
-    command.args(["--pdeathsig", "KILL", "unshare", "--kill-child=KILL", "--fork"]);
+    command.args(["--pdeathsig", "KILL"]);
+    if let Some(wire) = wire {
+        command.args(["nsenter", "--net", "--target", &wire.pid.to_string()]);
+    }
+    command.args(["unshare", "--kill-child=KILL", "--fork"]);
     if !root {
         command.args(["--user", "--map-root-user"]);
     }
@@ -96,8 +118,9 @@ fn command(root: bool, seat: Option<&Seat>) -> Command {
     command.args(["--no-new-privs"]);
     if root {
         command.args(["--reuid", NOBODY, "--regid", NOBODY, "--clear-groups"]);
+        let raw = if wire.is_some() { ",+net_raw" } else { "" };
         for set in ["--bounding-set", "--inh-caps", "--ambient-caps"] {
-            command.args([set, "-all,+dac_read_search"]);
+            command.args([set, &format!("-all,+dac_read_search{raw}")]);
         }
     }
     if let Some(seat) = seat {
@@ -106,7 +129,8 @@ fn command(root: bool, seat: Option<&Seat>) -> Command {
     command
         .arg("linux.uml")
         .arg(format!("mem={MEMORY}M"))
-        .args(COMMAND_LINE);
+        .args(COMMAND_LINE)
+        .args(wire.map(|wire| format!("vec0:transport=raw,ifname=eth0,depth=128,gro=1,mac={}", wire.mac)));
     command.env("TMPDIR", OWN);
     command
 }

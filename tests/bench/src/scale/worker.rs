@@ -1,0 +1,198 @@
+//! Measures a real worker in the large cluster.
+
+use std::net::IpAddr;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, ensure};
+use lab::{Host, Lab};
+use xtask::ui;
+
+use super::backends::Backends;
+use super::crowd::{self, Crowd, PATIENCE};
+use crate::figure::Figure;
+use crate::process::cpu_seconds;
+use crate::{Effort, maps, mib};
+
+const CHANGES_PER_SECOND: u32 = 100;
+/// Endpoints whose changes are timed.
+const SAMPLES: usize = 25;
+
+struct Worker<'a> {
+    host: &'a Host,
+    datapath: &'a str,
+    crowd: Crowd,
+    endpoints: Vec<IpAddr>,
+    figures: Vec<Figure>,
+}
+
+pub(super) fn measure(
+    lab: &Lab,
+    host: &Host,
+    datapath: &str,
+    token: &str,
+    effort: Effort,
+) -> anyhow::Result<Vec<Figure>> {
+    crowd::add_route(lab, host)?;
+    host.use_data_path(datapath)?;
+    let mut crowd = Crowd::connect(lab, host)?;
+    let endpoints = crowd
+        .ask("addresses")?
+        .split(' ')
+        .map(str::parse)
+        .collect::<Result<_, _>>()?;
+    let mut worker = Worker {
+        host,
+        datapath,
+        crowd,
+        endpoints,
+        figures: Vec::new(),
+    };
+    let slab = proc_bytes("meminfo", "SUnreclaim:")?;
+    let mut backends = ui::during(&format!("a worker on {datapath} joins"), || {
+        worker.join(lab.host("n1")?, token)
+    })?;
+    ui::during("single changes", || worker.single_changes(&mut backends))?;
+    ui::during("100 changes a second", || worker.churn(effort))?;
+    worker.memory(slab)?;
+    ui::during("netd is killed and started", || worker.restart(&mut backends))?;
+    ui::during("status", || worker.problems())?;
+    host.kill_netd()?;
+    Ok(worker.figures)
+}
+
+impl Worker<'_> {
+    fn note(&mut self, metric: &str, unit: &str, values: &[f64]) {
+        let figure = Figure::own("scale", format!("{}_{metric}", self.datapath), unit, values);
+        eprintln!("    {}: {} {unit}", figure.metric, figure.value);
+        self.figures.push(figure);
+    }
+
+    fn cpu(&self) -> anyhow::Result<f64> {
+        cpu_seconds(self.host.netd_pid()?)
+    }
+
+    /// From an empty disk to a kernel with all endpoints.
+    fn join(&mut self, manager: &Host, token: &str) -> anyhow::Result<Backends> {
+        let began = Instant::now();
+        self.host.start_netd()?;
+        self.host.join(manager, token)?.ok()?;
+        // Only a node with an endpoint needs the network's VIPs.
+        self.host.attach("local", "wide", None)?;
+        self.crowd.wait_for_all_rows(self.host)?;
+        let backends = self.wait_for_all_backends()?;
+        self.note("cold_start_s", "s", &[began.elapsed().as_secs_f64()]);
+        self.note("cold_start_cpu_s", "CPU s", &[self.cpu()?]);
+        self.note("endpoints_in_kernel", "endpoints", &[self.endpoints.len() as f64]);
+        Ok(backends)
+    }
+
+    fn wait_for_all_backends(&mut self) -> anyhow::Result<Backends> {
+        let began = Instant::now();
+        loop {
+            let reading = Instant::now();
+            let backends = Backends::read(self.host, self.datapath)?;
+            let missing = self
+                .endpoints
+                .iter()
+                .filter(|address| !backends.was_active(address))
+                .count();
+            if missing == 0 {
+                return Ok(backends);
+            }
+            eprintln!("    the kernel lacks {missing} endpoints");
+            if began.elapsed() > PATIENCE / 3 {
+                self.problems()?;
+                anyhow::bail!("the kernel of {} lacks {missing} endpoints", self.host.name());
+            }
+            // Leaves netd most of the CPU.
+            sleep(reading.elapsed().max(began.elapsed() / 8) * 2);
+        }
+    }
+
+    /// The time from the command to the owner until the kernel has the change.
+    fn change(&mut self, backends: &mut Backends, endpoint: usize, active: bool) -> anyhow::Result<Duration> {
+        let (began, address) = (Instant::now(), self.endpoints[endpoint]);
+        self.crowd
+            .ask(&format!("{} {endpoint}", if active { "ready" } else { "drain" }))?;
+        while backends.is_active(&address)? != active {
+            ensure!(
+                began.elapsed() < PATIENCE,
+                "the change of {address} has not reached the kernel"
+            );
+            sleep(Duration::from_millis(1).max(began.elapsed() / 50));
+        }
+        Ok(began.elapsed())
+    }
+
+    fn single_changes(&mut self, backends: &mut Backends) -> anyhow::Result<()> {
+        let mut times = Vec::new();
+        for endpoint in (0..self.endpoints.len()).step_by(self.endpoints.len() / SAMPLES) {
+            for active in [false, true] {
+                sleep(Duration::from_millis(200));
+                times.push(self.change(backends, endpoint, active)?.as_secs_f64() * 1000.0);
+            }
+        }
+        self.note("change_ms", "ms", &times);
+        Ok(())
+    }
+
+    fn churn(&mut self, effort: Effort) -> anyhow::Result<()> {
+        let (began, before) = (Instant::now(), self.cpu()?);
+        self.crowd
+            .ask(&format!("churn {CHANGES_PER_SECOND} {}", effort.idle().as_secs()))?;
+        let share = (self.cpu()? - before) / began.elapsed().as_secs_f64();
+        self.note("churn_cpu_pct", "% of a core", &[share * 100.0]);
+        self.wait_for_all_backends().map(drop)
+    }
+
+    /// IPVS has no count of its own memory, so the growth of the kernel's since `slab` stands for it.
+    fn memory(&mut self, slab: u64) -> anyhow::Result<()> {
+        let peak = mib(proc_bytes(&format!("{}/status", self.host.netd_pid()?), "VmHWM:")?);
+        let mut kernel = maps::memory(self.host, "maps")?.value;
+        if self.datapath == "ipvs" {
+            kernel += mib(proc_bytes("meminfo", "SUnreclaim:")?.saturating_sub(slab));
+        }
+        self.note("kernel_mib", "MiB", &[kernel]);
+        self.note("peak_with_kernel_mib", "MiB", &[peak + kernel]);
+        Ok(())
+    }
+
+    /// From the start of netd until its kernel has a change that it has missed.
+    fn restart(&mut self, backends: &mut Backends) -> anyhow::Result<()> {
+        self.host.kill_netd()?;
+        self.host.begin_netd()?;
+        let took = self.change(backends, 0, false)?;
+        self.note("restart_s", "s", &[took.as_secs_f64()]);
+        self.note("restart_cpu_s", "CPU s", &[self.cpu()?]);
+        self.change(backends, 0, true).map(drop)
+    }
+
+    /// A full table of the kernel is one of them.
+    fn problems(&mut self) -> anyhow::Result<()> {
+        #[derive(serde::Deserialize)]
+        struct Status {
+            problems: Vec<String>,
+        }
+        let output = self.host.netctl("status -o json")?;
+        let status: Status = serde_json::from_str(&output.stdout).context(output.stderr)?;
+        status
+            .problems
+            .iter()
+            .take(10)
+            .for_each(|problem| eprintln!("    {problem}"));
+        self.note("problems", "in status", &[status.problems.len() as f64]);
+        Ok(())
+    }
+}
+
+/// A size from a file of proc(5).
+fn proc_bytes(file: &str, key: &str) -> anyhow::Result<u64> {
+    let text = std::fs::read_to_string(format!("/proc/{file}"))?;
+    let kib = text.lines().find_map(|line| line.strip_prefix(key)?.strip_suffix("kB"));
+    Ok(kib
+        .with_context(|| format!("/proc/{file} lacks {key}"))?
+        .trim()
+        .parse::<u64>()?
+        << 10)
+}
