@@ -11,7 +11,8 @@
 //!     iifname "lo" accept; iifname "nv*" accept; ip saddr @pools4 drop; ip6 saddr @pools6 drop }
 //!   chain guard   { type filter hook forward     priority filter; # tasks are reached through the overlay alone
 //!     oifname "nv*" ct state & (established | related) == 0 drop
-//!     oifname "nv*" accept; iifname "nv*" ip daddr @pools4 drop; iifname "nv*" ip6 daddr @pools6 drop }
+//!     oifname "nv*" accept; iifname "nv*" ip daddr @pools4 drop; iifname "nv*" ip6 daddr @pools6 drop
+//!     iifname "nv*" udp dport PORT drop }
 //!   chain outside { type nat    hook postrouting priority srcnat; # tasks reach the outside by their node's address
 //!     oifname "nv*" accept; ip saddr @outside4 masquerade; ip6 saddr @outside6 masquerade }
 //! }
@@ -97,7 +98,7 @@ fn table(filter: &Filter) -> NftTable {
     ]);
     // Without the programs, the host would route packets between tasks to its gateway, past any encryption.
     let stray = |text, key, set| rule(text, &[&from_task, &destination_in(key, set), &[DROP]]);
-    let guard = vec![
+    let mut guard = vec![
         rule(
             "oifname nv* ct state ! established,related drop",
             &[&to_task, &no_reply, &[DROP]],
@@ -106,6 +107,11 @@ fn table(filter: &Filter) -> NftTable {
         stray("iifname nv* ip daddr @pools4 drop", Field::V4, "pools4"),
         stray("iifname nv* ip6 daddr @pools6 drop", Field::V6, "pools6"),
     ];
+    if let Some((_, port)) = filter.tunnel {
+        // Masqueraded, it would pass as this node's VXLAN, at any address of another member.
+        let text = format!("iifname nv* udp dport {port} drop");
+        guard.push(rule(&text, &[&from_task, &to_udp_port(port), &[DROP]]));
+    }
     let masquerade = |text, key, set| rule(text, &[&source_in(key, set), &[Expression::Masquerade]]);
     let outside = vec![
         rule("oifname nv* accept", &[&to_task, &[ACCEPT]]),
@@ -166,8 +172,7 @@ fn untracked((address, port): (IpAddr, u16), side: &str, offsets: (u32, u32)) ->
         &[
             &meta_is(MetaKey::Family, &[family as u8]),
             &[field, value],
-            &meta_is(MetaKey::Transport, &[Transport::Udp.number()]),
-            &[load(Header::Transport, 2, 2), equal(&port.to_be_bytes())],
+            &to_udp_port(port),
             &[Expression::NoTrack, ACCEPT],
         ],
     )
@@ -180,8 +185,7 @@ fn confined(port: u16, side: &str, key: MetaKey, device: &str) -> NftRule {
     rule(
         &format!("udp dport {port} {side} != {device} drop"),
         &[
-            &meta_is(MetaKey::Transport, &[Transport::Udp.number()]),
-            &[load(Header::Transport, 2, 2), equal(&port.to_be_bytes())],
+            &to_udp_port(port),
             &[
                 Expression::Meta(key, 0),
                 Expression::Compare(0, Comparison::IsNot, name),
@@ -189,6 +193,11 @@ fn confined(port: u16, side: &str, key: MetaKey, device: &str) -> NftRule {
             ],
         ],
     )
+}
+
+fn to_udp_port(port: u16) -> Vec<Expression> {
+    let udp = meta_is(MetaKey::Transport, &[Transport::Udp.number()]);
+    [udp, [load(Header::Transport, 2, 2), equal(&port.to_be_bytes())]].concat()
 }
 
 fn source_in(key: Field, set: &str) -> [Expression; 4] {

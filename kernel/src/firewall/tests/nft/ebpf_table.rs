@@ -99,7 +99,8 @@ fn one_transaction_replaces_the_table_of_an_older_release_and_keeps_its_rules() 
         let added = concat!(
             "\t\toifname \"nv*\" accept",
             "\t\tiifname \"nv*\" ip daddr @pools4 drop",
-            "\t\tiifname \"nv*\" ip6 daddr @pools6 drop"
+            "\t\tiifname \"nv*\" ip6 daddr @pools6 drop",
+            "\t\tiifname \"nv*\" udp dport 4789 drop"
         );
         let mut expected = before;
         let guard = expected.iter_mut().find(|block| block.contains("chain guard"));

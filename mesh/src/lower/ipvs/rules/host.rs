@@ -147,6 +147,7 @@ impl HostRules {
         self.guard(&mut r);
         self.lead_back(&mut r);
         self.guard_loopback(&mut r);
+        self.guard_tunnel_port(&mut r);
         self.translate(&mut r);
         self.publish_ranges(&mut r);
         self.sources(&mut r);
@@ -292,6 +293,14 @@ impl HostRules {
         }
     }
 
+    /// Keeps a member's tunnel port from published ports. A task's reply would pass there as this node's VXLAN.
+    fn guard_tunnel_port(&self, r: &mut Rules) {
+        if let Some((address, port)) = self.tunnel {
+            let matches = [Match::Of(Family::of(address)), Match::SourcePort(Transport::Udp, port)];
+            r.add(TableName::Nat, Hook::Prerouting, matches, Action::AcceptBy(MEMBERS));
+        }
+    }
+
     /// DNATs published ports to VIPs, for external and local clients.
     fn translate(&self, r: &mut Rules) {
         use {Hook::*, Match::*, TableName::Nat};
@@ -389,6 +398,15 @@ impl HostRules {
             r.add(Filter, Forward, [In(itself.clone()), Out(itself)], Action::Accept);
         }
         r.add(Filter, Forward, [Out(self.inside())], Action::Drop);
+        if let Some((_, port)) = self.tunnel {
+            // Masqueraded, it would pass as this node's VXLAN, at any address of another member.
+            r.add(
+                Filter,
+                Forward,
+                [In(self.inside()), Port(Transport::Udp, port)],
+                Action::Drop,
+            );
+        }
         r.add(Filter, Forward, [In(self.inside())], Action::Accept);
     }
 }

@@ -136,6 +136,7 @@ pub enum Match {
     NotTo(IpNet),
     /// Its destination port.
     Port(Transport, u16),
+    SourcePort(Transport, u16),
     /// Its destination port is one from the first to the last.
     Ports(Transport, u16, u16),
     /// The destination is a local address. This costs a FIB lookup, so use it only for a flow's first packet.

@@ -203,6 +203,7 @@ impl Spec {
             Match::To(n) => self.to = net("-d", *n),
             Match::NotTo(n) => self.to = net("! -d", *n),
             Match::Port(t, p) => self.port = Some(port(*t, *p, *p)),
+            Match::SourcePort(t, p) => self.port = Some(format!("-p {t} -m {t} --sport {p}")),
             Match::Ports(t, first, last) => self.port = Some(port(*t, *first, *last)),
             Match::Local => self.rest.push("-m addrtype --dst-type LOCAL"),
             Match::New => self.rest.push("-m conntrack --ctstate NEW"),

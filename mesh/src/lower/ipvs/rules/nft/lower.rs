@@ -321,6 +321,7 @@ impl Draft {
             Match::To(n) => self.within(false, *n, Comparison::Is),
             Match::NotTo(n) => self.within(false, *n, Comparison::IsNot),
             Match::Port(t, p) => self.port(*t, *p),
+            Match::SourcePort(t, p) => self.source_port(*t, *p),
             Match::Ports(t, first, last) => self.ports(*t, *first, *last),
             Match::Local => {
                 self.say("fib daddr type local");
@@ -380,6 +381,21 @@ impl Draft {
         self.load_port(0);
         self.expressions
             .push(Compare(0, Comparison::Is, port.to_be_bytes().to_vec()));
+    }
+
+    fn source_port(&mut self, transport: Transport, port: u16) {
+        self.say(format!("{transport} sport {port}"));
+        self.expressions.extend([
+            Meta(MetaKey::Transport, 0),
+            Compare(0, Comparison::Is, vec![transport.number()]),
+            Payload {
+                header: Header::Transport,
+                offset: 0,
+                length: 2,
+                to: 0,
+            },
+            Compare(0, Comparison::Is, port.to_be_bytes().to_vec()),
+        ]);
     }
 
     fn ports(&mut self, transport: Transport, first: u16, last: u16) {
