@@ -19,6 +19,10 @@ pub mod role {
     pub const FROM_HERE: u32 = 2;
     /// At the ingress of a task's veth. Skips packets without [`super::mark::OWN_SOURCE`].
     pub const FROM_TASK: u32 = 3;
+    /// At the ingress of the user's VPN device, in the host. Stamps every packet.
+    pub const STAMP: u32 = 8;
+    /// First at the ingress of a plain VXLAN device. Drops packets without that stamp.
+    pub const ONLY_STAMPED: u32 = 9;
 }
 
 /// Marks of packets within a sandbox.

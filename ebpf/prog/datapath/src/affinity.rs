@@ -20,6 +20,8 @@ use crate::{
 
 /// A SYN repeats an earlier one if it comes within so many ticks.
 const SYN_GAP: u32 = 4;
+/// Stands for the sender of a reply that has its backend's own address, and so has passed a check of sources.
+const CHECKED: u32 = 0;
 
 /// The backend of a known flow. Records the packet in the flow's entry.
 #[inline(always)]
@@ -58,9 +60,10 @@ fn store(flow: &Flow, a: &mut AffVal, net_proto: u32, mut state: u32, ends: u8) 
     loads::change(a.backend, flow, old, state);
 }
 
-/// Records a reply that another node has translated, and returns its backend. `vni` is the VIP's network, or 0.
+/// Returns the backend of a reply that member `vtep` has translated, and records the reply if the backend runs there.
+/// `vni` is the VIP's network, or 0.
 #[inline(never)]
-pub(crate) fn on_reply(p: &Packet, vni: u32) -> Option<&'static Backend> {
+pub(crate) fn on_reply(p: &Packet, vni: u32, vtep: u32) -> Option<&'static Backend> {
     let request = &mut scratch()?.quoted;
     // The backend saw the node's address in place of 127.0.0.1.
     let loopback = !p.v6 && u32::from_be(p.flow.saddr.w[3]) >> 24 == 127;
@@ -68,7 +71,7 @@ pub(crate) fn on_reply(p: &Packet, vni: u32) -> Option<&'static Backend> {
     request.daddr = p.flow.saddr;
     (request.sport, request.dport) = (p.flow.dport, p.flow.sport);
     request.net_proto = vni << 8 | p.proto();
-    answered(request, p.ends)
+    answered(request, p.ends, vtep)
 }
 
 /// Records a reply that this node translates for one of its own clients.
@@ -81,16 +84,19 @@ pub(crate) fn on_local_reply(p: &Packet, way: &RevVal) {
     (request.sport, request.dport) = (way.cport, way.oport);
     // A task has used a VIP of this network, or a published port.
     request.net_proto = p.flow.net_proto;
-    if way.flags & (REV_OUTSIDE | REV_HOST) != 0 || answered(request, p.ends).is_none() {
+    if way.flags & (REV_OUTSIDE | REV_HOST) != 0 || answered(request, p.ends, CHECKED).is_none() {
         request.net_proto = p.proto();
-        answered(request, p.ends);
+        answered(request, p.ends, CHECKED);
     }
 }
 
 #[inline(never)]
-fn answered(request: &Flow, ends: u8) -> Option<&'static Backend> {
+fn answered(request: &Flow, ends: u8, sender: u32) -> Option<&'static Backend> {
     let a = AFFINITY.get(request)?;
     let b = BACKENDS.get(a.backend)?;
+    if sender != CHECKED && sender != b.vtep {
+        return Some(b);
+    }
     let proto = request.net_proto & 0xff;
     // The answers to a forged SYN must not keep its entry.
     let handshake = proto == TCP && a.state() & NEW != 0;

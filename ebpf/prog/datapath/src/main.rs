@@ -43,6 +43,7 @@ mod options;
 mod parse;
 mod port_ranges;
 mod probation;
+mod reply_check;
 mod reverse_entry;
 mod reverse_nat;
 mod routes;

@@ -12,6 +12,7 @@ use ebpf_abi::{
 use crate::{
     direct_tunnel::From,
     maps::{MEMBERS, ON_DEMAND},
+    parse::Packet,
     skb::Skb,
     tunnel_key::ShortKey,
 };
@@ -50,4 +51,10 @@ pub(crate) fn sender(skb: Skb, cfg: &NodeCfg) -> Result<From, u32> {
         return Err(D_SPOOF_MEMBER);
     }
     Ok(From { vni: key.vni, vtep })
+}
+
+/// Whether the source is a member's data-path address.
+#[inline(never)]
+pub(crate) fn is_from_member(p: &Packet) -> bool {
+    p.v6 && VTEP_HANDLES.get_ptr(&p.flow.saddr).is_some() || !p.v6 && MEMBERS.get_ptr(p.flow.saddr.w[3]).is_some()
 }

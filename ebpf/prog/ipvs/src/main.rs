@@ -38,12 +38,24 @@ pub fn netd_flows(ctx: TcContext) -> i32 {
         role::FROM_MEMBER if marked == mark::OUTSIDE => return PASS,
         role::FROM_MEMBER if marked & mark::KIND == mark::OUTSIDE => marked & !mark::KIND,
         role::FROM_HERE => HERE,
+        role::STAMP => {
+            packet.stamp();
+            return NEXT;
+        }
+        role::ONLY_STAMPED if !packet.is_stamped() => return DROP,
         _ => return NEXT,
     };
     let mut headers = Headers::default();
     let content = packet.parse(&mut headers);
     match role {
-        role::FROM_TASK => from_task(packet, &headers, content),
+        role::FROM_TASK => {
+            let verdict = from_task(packet, &headers, content);
+            // A reply for another node leaves by the redirect, or not at all.
+            if packet.mark() & mark::KIND != mark::LEAD_BACK {
+                packet.accept();
+            }
+            verdict
+        }
         _ => to_task(packet, &headers, content, ingress),
     }
 }

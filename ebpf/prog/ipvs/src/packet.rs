@@ -2,10 +2,15 @@
 
 use aya_ebpf::{
     bindings::__sk_buff,
-    helpers::generated::{bpf_skb_load_bytes, bpf_skb_store_bytes},
+    helpers::generated::{bpf_skb_change_type, bpf_skb_load_bytes, bpf_skb_store_bytes},
 };
 
 use crate::maps::FlowKey;
+
+const PACKET_HOST: u32 = 0;
+const PACKET_OTHERHOST: u32 = 3;
+/// A value of `tc_index`, ASCII "nt". Unlike a mark, it stays when the packet enters another namespace.
+const STAMP: u32 = 0x6e74;
 
 pub(crate) const TCP: u8 = 6;
 pub(crate) const UDP: u8 = 17;
@@ -122,6 +127,29 @@ impl Packet {
     pub(crate) fn set_mark(self, mark: u32) {
         // SAFETY: as above.
         unsafe { (*self.0).mark = mark }
+    }
+
+    #[inline(always)]
+    pub(crate) fn stamp(self) {
+        // SAFETY: as above.
+        unsafe { (*self.0).tc_index = STAMP }
+    }
+
+    #[inline(always)]
+    pub(crate) fn is_stamped(self) -> bool {
+        // SAFETY: as above.
+        unsafe { (*self.0).tc_index == STAMP }
+    }
+
+    /// Lets the sandbox route a frame that went to another MAC than its veth's.
+    #[inline(always)]
+    pub(crate) fn accept(self) {
+        // SAFETY: as above.
+        unsafe {
+            if (*self.0).pkt_type == PACKET_OTHERHOST {
+                bpf_skb_change_type(self.0, PACKET_HOST);
+            }
+        }
     }
 
     /// The class id of the filter that runs this program (`cls_bpf_classify`, net/sched/cls_bpf.c).

@@ -1,6 +1,6 @@
 //! Handles external clients and other nodes' VXLAN, at the ingress of a host device.
 
-use ebpf_abi::{CFG_DIRECT, D_NOT_MEMBER, NodeCfg, REV_OUTSIDE, underlay::CFG_VPN_ONLY};
+use ebpf_abi::{CFG_DIRECT, D_NOT_MEMBER, D_SPOOF_WIRE, NodeCfg, REV_OUTSIDE, underlay::CFG_VPN_ONLY};
 
 use crate::{
     balance::{Origin, Picked, pick, service},
@@ -9,6 +9,7 @@ use crate::{
     hooks::{forward, overlay},
     icmp_answer, icmp_error, link_layer,
     maps::config,
+    member_check,
     parse::{Packet, Parsed, UDP, parse},
     reverse_nat::Client,
     skb::{NEXT, Skb},
@@ -50,6 +51,10 @@ pub(crate) fn run(skb: Skb) -> i32 {
         return NEXT;
     }
     let Some(svc) = service(&p.flow, 0) else { return NEXT };
+    // A task's reply would pass there as this node's VXLAN.
+    if u32::from(p.flow.sport) == cfg.vxlan_port && p.proto() == UDP && member_check::is_from_member(&p) {
+        return drop(D_SPOOF_WIRE);
+    }
     match pick(&p, svc, Origin::Wire(skb)) {
         Picked::Backend(b) => {
             let c = Client {

@@ -14,7 +14,7 @@ use crate::{
     maps::{EP_BY_ADDR, EP_BY_MAC, REVERSE, TARGETS, Target, config, scratch},
     member_check, nat,
     parse::{Packet, Parsed, of_family, parse},
-    port_ranges, reverse_entry,
+    port_ranges, reply_check, reverse_entry,
     reverse_nat::Client,
     routes::route_of,
     skb::{NEXT, SHOT, Skb, same_mac},
@@ -122,23 +122,18 @@ fn to_this_node(skb: Skb, cfg: &NodeCfg, p: &Packet, seen: Parsed, vtep: u32) ->
         let outside = e.vni == vni && {
             match route_of(vni, &p.flow.saddr) {
                 Some(r) => {
-                    // A VIP's replies were translated back by the backend's node.
-                    if !(r.kind == ROUTE_NODE && r.vtep == vtep || r.kind == ROUTE_VIP) {
+                    if r.kind == ROUTE_NODE && r.vtep == vtep {
+                        reverse_entry::on_direct(p);
+                    } else if r.kind != ROUTE_VIP || !reply_check::admits_vip(skb, cfg, p, seen, vtep) {
                         return Ok(drop(D_SPOOF_MEMBER));
                     }
-                    if r.kind == ROUTE_NODE {
-                        reverse_entry::on_direct(p);
-                    }
                     count(C_OVERLAY_PLAIN);
-                    if r.kind == ROUTE_VIP {
-                        note_reply(skb, cfg, p, vni);
-                    }
                     return Ok(deliver::plain(skb, cfg, e.ifindex, &e.mac));
                 }
                 None => true,
             }
         };
-        if is_return(skb, cfg, p, seen) {
+        if is_return(skb, cfg, p, seen, vtep) {
             return Ok(deliver::plain(skb, cfg, e.ifindex, &e.mac));
         }
         return if early && outside {
@@ -147,7 +142,7 @@ fn to_this_node(skb: Skb, cfg: &NodeCfg, p: &Packet, seen: Parsed, vtep: u32) ->
             Ok(drop(D_SPOOF_MEMBER))
         };
     }
-    if !is_return(skb, cfg, p, seen) {
+    if !is_return(skb, cfg, p, seen, vtep) {
         return Ok(drop(D_NO_ENDPOINT));
     }
     Ok(to_client(skb, cfg, p))
@@ -236,26 +231,17 @@ fn is_early_target(p: &Packet) -> bool {
 
 /// Whether the packet is a reply from one of this node's published ports.
 #[inline(always)]
-fn is_return(skb: Skb, cfg: &NodeCfg, p: &Packet, seen: Parsed) -> bool {
+fn is_return(skb: Skb, cfg: &NodeCfg, p: &Packet, seen: Parsed, vtep: u32) -> bool {
     match seen {
         Parsed::Ports => {
-            let found = published_source(&p.flow);
+            let found = published_source(&p.flow) && reply_check::by_entry(skb, cfg, p, 0, vtep).unwrap_or(true);
             if found {
                 count(C_OVERLAY_RETURN);
-                note_reply(skb, cfg, p, 0);
             }
             found
         }
         Parsed::Icmp => icmp_error::is_return(skb, p),
         _ => false,
-    }
-}
-
-/// `vni` is the VIP's network, or 0 for a published port.
-#[inline(always)]
-fn note_reply(skb: Skb, cfg: &NodeCfg, p: &Packet, vni: u32) {
-    if let Some(b) = affinity::on_reply(p, vni) {
-        flow_counters::from_service(skb, cfg, p, b);
     }
 }
 
