@@ -24,7 +24,7 @@ pub(crate) const MAIN: u32 = 254;
 const VXLAN_MTU: u32 = 65_000;
 /// The host's MAC on tasks' veths while the tunnel is protected. Tasks send to the node's MAC, so the host drops each
 /// frame that the program has not accepted. Otherwise it would route them to its gateway when the program is missing.
-const CLOSED_VETH_MAC: Mac = Mac([0x0e, 0x6e, 2, 0, 0, 0]);
+pub(crate) const CLOSED_VETH_MAC: Mac = Mac([0x0e, 0x6e, 2, 0, 0, 0]);
 /// Below this a device has no IPv6 (RFC 8200 5).
 pub(crate) const IPV6_MIN_MTU: u32 = 1280;
 
@@ -342,6 +342,7 @@ fn task_side(
                 mark: None,
                 own: false,
                 udp_port: None,
+                blackhole_iif: None,
                 table,
                 priority: names::RULE_PRIORITY,
             });

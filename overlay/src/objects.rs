@@ -145,6 +145,8 @@ pub struct Rule {
     pub own: bool,
     /// Only UDP to this port.
     pub udp_port: Option<u16>,
+    /// Drops the packets from this device instead. `table` is then 0.
+    pub blackhole_iif: Option<String>,
     pub table: u32,
 }
 

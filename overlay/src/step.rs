@@ -302,7 +302,10 @@ impl fmt::Display for RuleText<'_> {
         if let Some(mark) = rule.mark {
             write!(f, " fwmark {:#x}/{:#x}", mark.value, mark.mask)?;
         }
-        write!(f, " table {}", rule.table)
+        match &rule.blackhole_iif {
+            Some(device) => write!(f, " iif {device} blackhole"),
+            None => write!(f, " table {}", rule.table),
+        }
     }
 }
 

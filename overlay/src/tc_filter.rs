@@ -58,6 +58,8 @@ pub enum Match {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum FilterAction {
     Pass,
+    /// Passes, also if the frame went to another MAC than the device's.
+    Accept,
     Drop,
     /// Gets a mark and goes on.
     SetMark(u32),
@@ -130,6 +132,7 @@ impl fmt::Display for Classifier {
         }
         match self.verdict {
             FilterAction::Pass => f.write_str(" pass"),
+            FilterAction::Accept => f.write_str(" ptype host pass"),
             FilterAction::Drop => f.write_str(" drop"),
             FilterAction::SetMark(mark) => write!(f, " mark {mark:#x}"),
             FilterAction::SetDestination(mac) => write!(f, " dst_mac {mac} mark 0x0"),

@@ -29,6 +29,7 @@ pub(crate) fn add(host: &mut WantedNamespace, node: &OverlayNode, protection: &P
         mark: None,
         own: true,
         udp_port: Some(node.vxlan_port),
+        blackhole_iif: None,
         table: TABLE,
     });
     let key = |to| RouteKey { table: TABLE, to };

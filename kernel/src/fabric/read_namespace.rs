@@ -153,6 +153,7 @@ pub(super) fn space(rtnl: &mut Rtnl) -> Result<ObservedNamespace, RtnlError> {
             }),
             own: r.own,
             udp_port: r.udp_port,
+            blackhole_iif: r.blackhole_iif,
             table: r.table,
             priority: r.priority,
         })

@@ -250,7 +250,8 @@ pub(super) fn fdb(m: NeighbourMessage) -> Option<Fdb> {
 }
 
 pub(super) fn rule(m: RuleMessage) -> Option<PolicyRule> {
-    if m.header.action != RuleAction::ToTable {
+    let is_blackhole = m.header.action == RuleAction::Blackhole;
+    if m.header.action != RuleAction::ToTable && !is_blackhole {
         return None;
     }
     let mut from: IpAddr = match m.header.family {
@@ -259,13 +260,13 @@ pub(super) fn rule(m: RuleMessage) -> Option<PolicyRule> {
         _ => return None,
     };
     let (mut table, mut priority, mut protocol) = (u32::from(m.header.table), 0, 0);
-    let (mut mark, mut own) = ((0, 0), false);
+    let (mut mark, mut iif) = ((0, 0), None);
     let (mut is_udp, mut port) = (false, None);
     for a in m.attributes {
         match a {
             RuleAttribute::FwMark(m) => mark.0 = m,
             RuleAttribute::FwMask(m) => mark.1 = m,
-            RuleAttribute::Iifname(name) => own = name == "lo",
+            RuleAttribute::Iifname(name) => iif = Some(name),
             RuleAttribute::IpProtocol(p) => is_udp = p == IpProtocol::Udp,
             RuleAttribute::DestinationPortRange(range) => port = Some(range.start),
             RuleAttribute::Source(ip) => from = ip,
@@ -278,7 +279,8 @@ pub(super) fn rule(m: RuleMessage) -> Option<PolicyRule> {
     Some(PolicyRule {
         from: IpNet::new(from, m.header.src_len).ok()?,
         mark,
-        own,
+        own: iif.as_deref() == Some("lo"),
+        blackhole_iif: if is_blackhole { Some(iif?) } else { None },
         udp_port: port.filter(|_| is_udp),
         table,
         priority,

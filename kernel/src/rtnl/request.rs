@@ -448,6 +448,10 @@ fn rule(r: &PolicyRule) -> RuleMessage {
             RuleAttribute::DestinationPortRange(RulePortRange { start: port, end: port }),
         ]);
     }
+    if let Some(device) = &r.blackhole_iif {
+        m.header.action = RuleAction::Blackhole;
+        m.attributes.push(RuleAttribute::Iifname(device.clone()));
+    }
     if r.own {
         m.attributes.push(RuleAttribute::Iifname("lo".to_owned()));
     }

@@ -437,7 +437,7 @@ mod tests {
                 FilterAction::SetDestination(member),
             ),
             at(FilterHook::Ingress, 7, to("10.77.0.0/16"), FilterAction::Pass),
-            at(FilterHook::Ingress, 8, to("fd00:77::/64"), FilterAction::Pass),
+            at(FilterHook::Ingress, 8, to("fd00:77::/64"), FilterAction::Accept),
             at(
                 FilterHook::Ingress,
                 9,

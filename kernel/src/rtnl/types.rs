@@ -137,7 +137,7 @@ pub struct Neighbour {
 }
 
 /// A policy rule: matching packets use `table`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PolicyRule {
     /// Source prefix; length 0 matches the whole family.
     pub from: IpNet,
@@ -147,6 +147,8 @@ pub struct PolicyRule {
     pub own: bool,
     /// Only UDP to this port.
     pub udp_port: Option<u16>,
+    /// Drops the packets from this device instead. `table` is then 0.
+    pub blackhole_iif: Option<String>,
     pub table: u32,
     /// Place among the rules; lower comes first.
     pub priority: u32,

@@ -24,7 +24,7 @@ use model::{Mac, Vni};
 use super::marks;
 use crate::{
     desired::{DesiredOverlay, OverlayEndpoint, OverlayNetwork, OverlayNode},
-    protection::TunnelKind,
+    protection::{Protection, TunnelKind},
     tc_filter::{Classifier, FIRST_PRIORITY, FilterAction, FilterHook, Match},
 };
 
@@ -37,7 +37,9 @@ const BALANCED: u16 = FIRST_PRIORITY + 6;
 // Release 0.1 has other filters at the lower priorities. They decide until an upgrade has added all of these.
 const MEMBER: u16 = FIRST_PRIORITY + 8;
 const REST: u16 = FIRST_PRIORITY + 9;
-/// The first priority at an endpoint's device.
+/// Two priorities ahead of [`ENDPOINT`], so that the filters exist for as long as the device's MAC needs them.
+const ACCEPTED: u16 = FIRST_PRIORITY + 0xe;
+/// The first priority of the other filters at an endpoint's device.
 const ENDPOINT: u16 = FIRST_PRIORITY + 0x10;
 
 fn ingress(priority: u16, mac: Option<model::Mac>, source: Option<IpNet>, verdict: FilterAction) -> Classifier {
@@ -106,9 +108,10 @@ pub(super) fn of_endpoint(
     network: &OverlayNetwork,
     host: Mac,
     program: u32,
-    kind: TunnelKind,
+    protection: &Protection,
 ) -> Vec<Classifier> {
     use FilterHook::{Egress, Ingress};
+    let kind = protection.sending();
     let mut out = Vec::new();
     let mut add = |hook, position, on, verdict| {
         out.push(Classifier {
@@ -145,12 +148,6 @@ pub(super) fn of_endpoint(
             frame(Some(pool), None),
             FilterAction::Pass,
         );
-        add(
-            Ingress,
-            of_family(pool, 0, 1),
-            frame(None, Some(pool)),
-            FilterAction::Pass,
-        );
     }
     add(Egress, 5, run(role::FROM_HERE), FilterAction::OfProgram);
 
@@ -183,5 +180,16 @@ pub(super) fn of_endpoint(
         // A redirect needs its device. Without one the reply would leave by the host's routes, plain.
         add(Ingress, first + 4, by_member, FilterAction::Drop);
     }
+    // With a protected tunnel the sandbox routes only the frames that a filter accepts: these, or the flow program.
+    let (first, verdict) = match protection.is_wanted() {
+        true => (ACCEPTED, FilterAction::Accept),
+        false => (ENDPOINT, FilterAction::Pass),
+    };
+    out.extend(pools().map(|pool| Classifier {
+        hook: Ingress,
+        priority: first + of_family(pool, 0, 1),
+        on: frame(None, Some(pool)),
+        verdict,
+    }));
     out
 }

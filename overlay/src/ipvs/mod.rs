@@ -32,7 +32,7 @@ use crate::{
     objects::{
         Link, LinkKind, Ns, Route, RouteKey, RouteKind, Rule, Sandbox, Sysctl, Tunnel, WantedNamespace, WantedObjects,
     },
-    protection::{TunnelKind, inner_address, inner_address_of},
+    protection::{Protection, TunnelKind, inner_address, inner_address_of},
     vpn_routes,
 };
 
@@ -81,6 +81,7 @@ pub fn want(desired: &DesiredOverlay, setting: &RoutedOptions<'_>) -> WantedObje
             mark: Some(marks::exactly(marks::answer(*table))),
             own: false,
             udp_port: None,
+            blackhole_iif: None,
             table: *table,
         });
     }
@@ -105,14 +106,33 @@ pub fn want(desired: &DesiredOverlay, setting: &RoutedOptions<'_>) -> WantedObje
             // Without tasks, only packets to VIPs are marked, and those are local addresses anyway.
             rules::marked(&mut sandbox.space, network);
             if let Some(program) = setting.program {
-                let kind = desired.protection.sending();
-                let filters = filters::of_endpoint(node, ep, network, end_macs(ep.vni).0, program, kind);
+                let filters = filters::of_endpoint(node, ep, network, end_macs(ep.vni).0, program, &desired.protection);
                 let at = filters.into_iter().map(|f| (names::veth(id), f));
                 sandbox.space.classifiers.extend(at);
+                fail_closed(&mut sandbox.space, &desired.protection, id, ep.vni, network);
             }
         }
     });
     out
+}
+
+/// Keeps an endpoint's replies to outside clients off the host's routes when filters are missing.
+fn fail_closed(
+    space: &mut WantedNamespace,
+    protection: &Protection,
+    id: &EndpointId,
+    vni: Vni,
+    network: &OverlayNetwork,
+) {
+    if protection.is_wanted()
+        && let Some(veth) = space.links.get_mut(&names::veth(id))
+    {
+        veth.mac = ebpf::CLOSED_VETH_MAC;
+    }
+    // Not for the plain device: after a downgrade, release 0.2 would remove all of these rules but the drop.
+    if protection.phase.receives_encrypted() {
+        rules::only_marked_from_outside(space, network, &names::encrypted_tunnel(vni));
+    }
 }
 
 /// MACs of both ends of the veth between the host and a sandbox: locally administered, of ranges of their own.

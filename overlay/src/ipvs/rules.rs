@@ -24,6 +24,7 @@ pub(super) fn marked(out: &mut WantedNamespace, network: &OverlayNetwork) {
                 mark: Some(mark),
                 own,
                 udp_port: None,
+                blackhole_iif: None,
                 table,
                 priority,
             });
@@ -34,5 +35,31 @@ pub(super) fn marked(out: &mut WantedNamespace, network: &OverlayNetwork) {
             out.routes.insert(RouteKey { table, to: all }, route);
         };
         default(BALANCED, Route::ends(RouteKind::Local));
+    }
+}
+
+/// Drops what `tunnel` brings from outside without a member's mark, as it does after the loss of its filters. Replies
+/// would leave by the host's routes.
+pub(super) fn only_marked_from_outside(out: &mut WantedNamespace, network: &OverlayNetwork, tunnel: &str) {
+    let to_main = |priority, from, mark| Rule {
+        priority,
+        from,
+        mark,
+        own: false,
+        udp_port: None,
+        blackhole_iif: None,
+        table: MAIN,
+    };
+    for subnet in network.subnets() {
+        let all = default_of(subnet.addr());
+        out.rules.extend([
+            to_main(910, subnet.trunc(), None),
+            to_main(911, all, Some(marks::any(marks::OUTSIDE))),
+            Rule {
+                blackhole_iif: Some(tunnel.to_owned()),
+                table: 0,
+                ..to_main(912, all, None)
+            },
+        ]);
     }
 }

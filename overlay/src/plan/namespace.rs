@@ -230,7 +230,8 @@ impl Planner<'_> {
                 },
             ));
         }
-        for rule in seen.rules.difference(&wanted.rules) {
+        // A rule goes before the exceptions that precede it.
+        for rule in seen.rules.iter().rev().filter(|rule| !wanted.rules.contains(rule)) {
             steps.push((
                 Stage::Remove,
                 OverlayStep::DeleteRule {

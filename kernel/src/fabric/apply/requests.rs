@@ -183,6 +183,7 @@ fn to_rule(rule: &Rule) -> rtnl::PolicyRule {
         mark: rule.mark.map_or((0, 0), |m| (m.value, m.mask)),
         own: rule.own,
         udp_port: rule.udp_port,
+        blackhole_iif: rule.blackhole_iif.clone(),
         table: rule.table,
         priority: rule.priority,
         protocol: PROTOCOL,

@@ -12,6 +12,8 @@ const PARMS: u16 = 2;
 /// `TCA_CT_PARMS` and `TCA_CONNMARK_PARMS`.
 const CT_PARMS: u16 = 1;
 const SKBEDIT_MARK: u16 = 5;
+const SKBEDIT_PTYPE: u16 = 7;
+const PACKET_HOST: &[u8] = &[0; 2];
 const SKBMOD_DMAC: u16 = 3;
 const SKBMOD_SMAC: u16 = 4;
 /// `SKBMOD_F_DMAC`, `SKBMOD_F_SMAC`.
@@ -66,6 +68,9 @@ pub(super) fn write(list: &mut Writer, verdict: FilterAction, by: u32) {
     match verdict {
         FilterAction::Pass => action("gact", &|o| {
             o.bytes(PARMS, &general(OK));
+        }),
+        FilterAction::Accept => action("skbedit", &|o| {
+            o.bytes(PARMS, &general(OK)).bytes(SKBEDIT_PTYPE, PACKET_HOST);
         }),
         FilterAction::Drop => action("gact", &|o| {
             o.bytes(PARMS, &general(SHOT));
@@ -168,6 +173,7 @@ pub(super) fn read(list: &[u8], device: &dyn Fn(u32) -> Option<String>) -> Optio
     match steps.as_slice() {
         [("gact", OK)] => Some(FilterAction::Pass),
         [("gact", SHOT)] => Some(FilterAction::Drop),
+        [("skbedit", OK)] if first.options.get(SKBEDIT_PTYPE) == Some(PACKET_HOST) => Some(FilterAction::Accept),
         [("skbedit", OK)] => Some(FilterAction::SetMark(first.number(SKBEDIT_MARK)?)),
         [("skbmod", PIPE), ("skbedit", OK)] => {
             let mac = first.mac(SKBMOD_DMAC)?;
