@@ -302,9 +302,9 @@ pub struct ObservedNamespace {
     pub rules: BTreeSet<Rule>,
     /// Entries of VXLAN devices with our alias: device, MAC, outer destination.
     pub fdb: BTreeSet<(String, Mac, IpAddr)>,
-    /// Devices with our alias that have a clsact qdisc.
+    /// VPN devices and those with our alias that have a clsact qdisc.
     pub clsact: BTreeSet<String>,
-    /// Filters of netd's priorities at devices with our alias; `None`: one that netd does not make.
+    /// Filters of netd's priorities at those devices; `None`: one that netd does not make.
     pub classifiers: BTreeMap<FilterPosition, Option<Classifier>>,
     /// Current values of the wanted sysctls. Keys that the kernel lacks are absent.
     pub sysctls: BTreeMap<String, String>,

@@ -21,6 +21,8 @@ pub struct Protection {
     pub device: Option<String>,
     /// Set unless that device is a card or the like, whose routes may need gateways.
     pub vpn: Option<VpnState>,
+    /// Another program filters that device's ingress, and may keep packets from a filter of netd's.
+    pub vpn_has_foreign_filters: bool,
     /// Data-path addresses that name no single member of the encrypted tunnel.
     pub ambiguous: BTreeSet<IpAddr>,
 }
@@ -45,6 +47,12 @@ impl Protection {
     /// Whether packets between tasks must stay off the host's other routes.
     pub(crate) fn is_wanted(&self) -> bool {
         self.phase.receives_encrypted() || self.device.is_some()
+    }
+
+    /// The VPN device whose stamp the IPVS data path demands of plain tunnel packets.
+    pub fn stamping_device(&self) -> Option<&str> {
+        let stamps = self.vpn.is_some() && !self.vpn_has_foreign_filters && self.phase != EncryptionPhase::On;
+        self.device.as_deref().filter(|_| stamps)
     }
 
     /// The kinds of devices that exist.

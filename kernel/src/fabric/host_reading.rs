@@ -38,7 +38,7 @@ impl HostReading {
         }
         let objects = match self.objects.take() {
             Some(objects) => objects,
-            None => read_namespace::space(&mut Rtnl::open()?)?,
+            None => read_namespace::host(&mut Rtnl::open()?)?,
         };
         Ok(ObservedNamespace {
             sysctls: self.sysctls.clone(),

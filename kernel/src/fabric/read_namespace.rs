@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 
+use ebpf_abi::ipvs::role;
 use overlay::{
-    FilterPosition, MaskedMark, ObservedLink, ObservedNamespace, Route, RouteKey, RouteKind, Rule, Tunnel,
+    FilterPosition, MaskedMark, Match, ObservedLink, ObservedNamespace, Route, RouteKey, RouteKind, Rule, Tunnel,
     WantedNamespace, names,
 };
 
 use crate::{
-    rtnl::{self, Link, PROTOCOL, Rtnl, RtnlError},
+    rtnl::{self, Link, PROTOCOL, Rtnl, RtnlError, tc::ObservedFilter},
     sysctl::{self, SysctlError},
 };
 
@@ -78,18 +79,41 @@ pub(super) fn forwarding(rtnl: &mut Rtnl, out: &mut ObservedNamespace) -> Result
             continue;
         }
         out.clsact.insert(link.clone());
-        out.classifiers
-            .extend(rtnl.classifiers(index, &device)?.into_iter().map(|c| {
-                let position = FilterPosition {
-                    link: link.clone(),
-                    hook: c.hook,
-                    priority: c.priority,
-                    handle: c.handle,
-                };
-                (position, c.classifier)
-            }));
+        out.classifiers.extend(
+            rtnl.classifiers(index, &device)?
+                .into_iter()
+                .map(|c| (position(&link, &c), c.classifier)),
+        );
     }
     Ok(())
+}
+
+fn position(link: &str, filter: &ObservedFilter) -> FilterPosition {
+    FilterPosition {
+        link: link.to_owned(),
+        hook: filter.hook,
+        priority: filter.priority,
+        handle: filter.handle,
+    }
+}
+
+/// Like [`space`], with netd's filters at VPN devices. Those have no MAC.
+pub(super) fn host(rtnl: &mut Rtnl) -> Result<ObservedNamespace, RtnlError> {
+    let mut out = space(rtnl)?;
+    let vpns = Vec::from_iter(out.links.iter().filter(|(_, l)| l.mac.is_none() && l.kind.is_some()));
+    if vpns.is_empty() {
+        return Ok(out);
+    }
+    let with_clsact = rtnl.clsact_devices()?;
+    for (name, link) in vpns.into_iter().filter(|(_, l)| with_clsact.contains(&l.index)) {
+        out.clsact.insert(name.clone());
+        for filter in rtnl.classifiers(link.index, &|_| None)? {
+            if let Some(Match::Program { role: role::STAMP, .. }) = filter.classifier.map(|c| c.on) {
+                out.classifiers.insert(position(name, &filter), filter.classifier);
+            }
+        }
+    }
+    Ok(out)
 }
 
 /// Reads everything except sysctls and the objects specific to sandboxes.

@@ -221,6 +221,21 @@ impl Rtnl {
         Ok(clsact.filter_map(|a| word(&a.body, 4)).collect())
     }
 
+    /// Whether another program has a filter or the qdisc `ingress` at the ingress of a device.
+    pub fn has_foreign_ingress(&mut self, device: &str) -> Result<bool, RtnlError> {
+        let Some(link) = self.link(device)? else {
+            return Ok(false);
+        };
+        let filters = self.tc(RTM_GETTFILTER, link.index, INGRESS)?;
+        let mut priorities = filters
+            .iter()
+            .filter_map(|filter| Some((word(&filter.body, 16)? >> 16) as u16));
+        Ok(
+            priorities.any(|priority| !(FIRST_PRIORITY..=LAST_PRIORITY).contains(&priority))
+                || self.filter_qdisc(link.index)?.is_some_and(|kind| kind != "clsact"),
+        )
+    }
+
     /// Packets that filters have dropped, on all devices of the namespace.
     pub fn filter_drops(&mut self) -> Result<u64, RtnlError> {
         let qdiscs = self.tc(RTM_GETQDISC, 0, 0)?;

@@ -265,7 +265,8 @@ impl Ipvs {
         if extent == Extent::All {
             self.close_stale_sandboxes(&desired);
         }
-        if self.flows.is_none() && (!desired.endpoints.is_empty() || self.pin_dir.exists()) {
+        let needs_program = !desired.endpoints.is_empty() || desired.protection.stamping_device().is_some();
+        if self.flows.is_none() && (needs_program || self.pin_dir.exists()) {
             self.flows = Some(FlowProgram::open(&self.pin_dir)?);
         }
         let round = pass.apply_objects(self.overlay_kind().want(&desired), outcome)?;

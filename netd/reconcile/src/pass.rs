@@ -327,6 +327,15 @@ impl KernelHandles {
         if let Some(device) = &protection.device {
             protection.vpn = host::vpn_state(&mut self.rtnl, device)?;
         }
+        if self.chosen.datapath == Datapath::Ipvs
+            && let Some(device) = protection.stamping_device()
+            && self.rtnl.has_foreign_ingress(device)?
+        {
+            outcome.warnings.push(format!(
+                "another program filters the ingress of {device}, so only the firewall keeps tunnel packets from other devices out; try: tc filter show dev {device} ingress"
+            ));
+            protection.vpn_has_foreign_filters = true;
+        }
         let phase = protection.phase;
         if phase == model::encryption::EncryptionPhase::On {
             protection.ambiguous = desired::ambiguous_addresses(intent, facts);

@@ -16,6 +16,7 @@
 mod filters;
 pub mod marks;
 mod rules;
+mod vpn_stamp;
 
 use std::{
     net::{IpAddr, Ipv6Addr},
@@ -98,6 +99,9 @@ pub fn want(desired: &DesiredOverlay, setting: &RoutedOptions<'_>) -> WantedObje
             out.socket_namespaces
                 .insert(names::encrypted_tunnel(*vni), desired.protection.namespace.clone());
         }
+    }
+    if let Some(program) = setting.program {
+        vpn_stamp::add(&mut out, &desired.protection, program);
     }
     ebpf::tasks(&mut out, desired, node, setting.abilities, |out, id, ep, mtu| {
         let path = names::sandbox(setting.folder, ep.vni);

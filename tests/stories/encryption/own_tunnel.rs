@@ -68,8 +68,9 @@ fn a_named_device_carries_the_tunnel_alone() {
             node.script(flush_firewall(), &[])?;
         }
         scene.stays_secret("without that route, netd and the firewall", without_route)?;
-        // With IPVS, only a rule knows the device on which a packet has arrived.
-        ensure!(by_ipvs() || scene.hand_made(client, None, "198.19.9.2")? == 0);
+        for to in ["198.19.9.2", &n2.v4().to_string()] {
+            ensure!(scene.hand_made(client, None, to)? == 0, "without the firewall");
+        }
         scene.stays_secret("with wg0 down", || {
             n1.sh("ip link set wg0 down")?.ok()?;
             scene.send(n1, "t1")?;
@@ -78,6 +79,9 @@ fn a_named_device_carries_the_tunnel_alone() {
                 .map(drop)
         })?;
         n2.start_netd()?;
+        if by_ipvs() {
+            yields_to_a_foreign_filter(&scene)?;
+        }
         let markers = scene.markers_during(|| {
             n1.sh("ip link del wg0")?.ok()?;
             scene.send(n1, "t1")?;
@@ -87,7 +91,25 @@ fn a_named_device_carries_the_tunnel_alone() {
         })?;
         ensure!(markers == 0, "{markers} markers on the wire without wg0");
         n2.netctl("cluster leave --force")?.ok()?;
-        n2.script("! { ip rule; ip route show table all; } | grep 'proto 110'", &[])?;
+        n2.script(
+            "! { ip rule; ip route show table all; tc filter show dev wg0 ingress; } | grep -E 'proto 110|netd'",
+            &[],
+        )?;
         Ok(())
     });
+}
+
+/// Such a filter keeps packets from netd's, which must not end the tunnel.
+fn yields_to_a_foreign_filter(scene: &Scene<'_>) -> Result<()> {
+    let n2 = scene.n2;
+    n2.script("tc filter add dev wg0 ingress pref 1 flower action pass", &[])?;
+    scene.connected()?;
+    eventually("the status to name the filter", SWITCHED, || {
+        Ok(n2.netctl("status")?.stdout.contains("filters the ingress of wg0"))
+    })?;
+    n2.script("tc filter del dev wg0 ingress pref 1", &[])?;
+    eventually("netd's filter to return", SWITCHED, || {
+        Ok(n2.sh("tc filter show dev wg0 ingress")?.stdout.contains("netd"))
+    })?;
+    scene.connected()
 }
