@@ -39,6 +39,18 @@ pub fn put_behind(lab: &Lab, router: &Host, nodes: &[&Host]) -> Result<()> {
     Ok(())
 }
 
+/// Leaves a node behind `router` with IPv6 alone, translated in the same way.
+pub fn change_to_ipv6(router: &Host, node: &Host) -> Result<()> {
+    let script = "ip address add fd18:2::1/64 dev lan nodad
+        echo 1 >/proc/sys/net/ipv6/conf/all/forwarding
+        ip6tables-legacy -t nat -A POSTROUTING -s fd18:2::/64 -o eth0 -j MASQUERADE --random
+        ip6tables-legacy -A INPUT -i eth0 ! -p icmpv6 -j DROP";
+    router.script(script, &[])?;
+    let script = "ip -4 address flush dev eth0; ip address add fd18:2::10/64 dev eth0 nodad
+        ip -6 route replace default via fd18:2::1";
+    node.script(script, &[]).map(drop)
+}
+
 /// Translates the router's address one-to-one to that of `node`, as clouds do.
 pub fn put_in_cloud(lab: &Lab, router: &Host, node: &Host) -> Result<()> {
     put_behind(lab, router, &[node])?;

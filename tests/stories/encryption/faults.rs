@@ -5,8 +5,8 @@ use std::fs;
 use anyhow::{Result, ensure};
 use lab::{Host, eventually};
 use tests::{
-    answers_ping, by_ipvs,
-    encryption::{SWITCHED, Wire, provide_wireguard, set_encryption},
+    all_answered, answers_ping, by_ipvs,
+    encryption::{MARKER, SWITCHED, Wire, provide_wireguard, set_encryption},
     in_cluster,
 };
 
@@ -69,6 +69,63 @@ fn deleted_objects_fail_closed_and_come_back() {
             .map(drop)
         })
     });
+}
+
+#[test]
+#[ignore = "lane packets"]
+fn replies_to_outside_clients_fail_closed() {
+    in_cluster("unfiltered", 2, |lab| {
+        let scene = Scene::new(lab)?;
+        let Scene { n1, n2, vni, .. } = scene;
+        let client = lab.client()?;
+        n1.netctl("service create web --network app")?.ok()?;
+        n2.attach("web", "app", Some("web"))?;
+        // The recording leaves out port 80, so it has only the replies that bypass n1.
+        n2.serve_in_netns("web", "serve", &["lab-tool", "serve", "--port", "81", "--task", MARKER])?;
+        set_encryption(n1, "on")?;
+        let requests = [n1.at(80), format!("[{}]:80", n1.v6())].map(|to| format!("--to {to} --udp -n 1"));
+        let answers = || {
+            eventually("the port to answer", SWITCHED, || {
+                n1.netctl("service publish web 80:81/udp")?;
+                requests
+                    .iter()
+                    .try_for_each(|words| all_answered(client, None, words).map(drop))?;
+                Ok(true)
+            })
+        };
+        let mut leaks = Vec::new();
+        for script in losses_of_filters(vni) {
+            answers()?;
+            n2.kill_netd()?;
+            n2.script(&script, &[])?;
+            let markers = scene.markers_during(|| {
+                requests
+                    .iter()
+                    .try_for_each(|words| client.sh(&format!("lab-tool tally {words}")).map(drop))
+            })?;
+            println!("{script}: {markers} markers on the wire");
+            leaks.extend((markers > 0).then_some(script));
+            n2.start_netd()?;
+        }
+        ensure!(leaks.is_empty(), "plain replies after {leaks:#?}");
+        answers().map(drop)
+    });
+}
+
+fn losses_of_filters(vni: u32) -> Vec<String> {
+    if !by_ipvs() {
+        return vec![UNLOAD.to_owned()];
+    }
+    let enter = format!("nsenter --net=/run/netd/netns/net-{vni}");
+    let at_veths = |words| {
+        format!("for veth in $({enter} ip -o link | grep -oE ' nv[0-9a-f]{{10}}'); do {enter} tc {words}; done")
+    };
+    vec![
+        at_veths("qdisc del dev $veth clsact"),
+        at_veths("filter del dev $veth ingress"),
+        at_veths("filter del dev $veth egress"),
+        format!("{enter} tc qdisc del dev nxe{vni} clsact"),
+    ]
 }
 
 /// The tasks' namespaces stay, as if their owner had made them again.

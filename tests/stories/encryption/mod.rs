@@ -1,6 +1,7 @@
 //! Encryption between nodes. The story `walks` has every kind of traffic under it.
 
 mod faults;
+mod forgeries;
 mod nat;
 mod networks;
 mod own_tunnel;

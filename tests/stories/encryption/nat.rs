@@ -3,7 +3,10 @@
 //! The manager n1 is in a cloud, and n2 has a public address. n3 and n4 are in one home, n5 in another. n1, n3 and n5
 //! have the same private address.
 
-use std::collections::BTreeSet;
+use std::{
+    collections::BTreeSet,
+    net::{IpAddr, SocketAddr},
+};
 
 use anyhow::{Result, ensure};
 use lab::{Host, Lab, Output, eventually};
@@ -12,7 +15,7 @@ use tests::{
     all_answered, create_app_network,
     encryption::{SWITCHED, encryption_of, provide_wireguard, set_encryption},
     fetch_whole, in_lab_with, inspect_node, known, list_nodes, resolve,
-    sites::{deaths, join_with, put_behind, put_in_cloud, start_daemons, with_routers},
+    sites::{change_to_ipv6, deaths, join_with, put_behind, put_in_cloud, start_daemons, with_routers},
     status, tasks_of, trace_fails, trace_passes, vip_of,
 };
 
@@ -293,4 +296,65 @@ fn a_join_from_behind_nat_names_what_it_lacks() {
         n2.netctl("cluster leave")?.ok()?;
         set_encryption(n1, "off")
     });
+}
+
+#[test]
+#[ignore = "lane packets"]
+fn a_home_joins_over_ipv4() {
+    in_lab_with("home4", with_routers(2, 1), |lab| one_home(lab, false));
+}
+
+#[test]
+#[ignore = "lane packets"]
+fn a_home_joins_over_ipv6() {
+    in_lab_with("home6", with_routers(2, 1), |lab| one_home(lab, true));
+}
+
+/// Light enough for a slow guest.
+fn one_home(lab: &Lab, ipv6: bool) -> Result<()> {
+    let [n1, n2] = nodes(lab);
+    let router = lab.host("client2")?;
+    put_behind(lab, router, &[n2])?;
+    let public = |host: &Host| {
+        if ipv6 {
+            IpAddr::from(host.v6())
+        } else {
+            host.v4().into()
+        }
+    };
+    if ipv6 {
+        change_to_ipv6(router, n2)?;
+    }
+    start_daemons(lab)?;
+    n1.netctl(&format!("cluster init --encrypt --advertise-addr {}", public(n1)))?
+        .ok()?;
+    let manager = SocketAddr::new(public(n1), 2377);
+    n2.netctl(&format!("cluster join {} {manager} --behind-nat", n1.join_token()?))?
+        .ok()?;
+    lab.nodes().iter().try_for_each(Host::start_runner)?;
+    create_app_network(n1)?;
+    create(n1, "web", "--global --lb rr --publish 8080:80")?;
+    known(lab, "web", 2)?;
+    n2.attach("probe", "app", None)?;
+    let vip = vip_of(n1, "web")?;
+    let vips = [
+        format!("{}:80", vip.v4),
+        format!("[{}]:80 --udp", vip.v6.expect("app has IPv6")),
+    ];
+    eventually("both nodes to answer each other", SWITCHED, || {
+        for to in &vips {
+            answered_by(n2, Some("probe"), to, "n1 n2")?;
+        }
+        answered_by(
+            lab.client()?,
+            None,
+            &SocketAddr::new(public(n1), 8080).to_string(),
+            "n1 n2",
+        )
+        .map(|()| true)
+    })?;
+    exec_on(n1, "n2")?;
+    let peers = n1.sh_in(Some(TUNNEL), "wg show nw0 endpoints")?.stdout;
+    ensure!(peers.contains(&public(router).to_string()), "{peers}");
+    Ok(())
 }

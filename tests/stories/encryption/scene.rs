@@ -14,10 +14,11 @@ use tests::{
 pub(super) const TUNNEL: &str = "/run/netd/tunnel";
 /// Datagrams in each trial.
 pub(super) const COUNT: usize = 10;
-const PORT: u16 = 9000;
+pub(super) const PORT: u16 = 9000;
 const RECEIVER: &str = "
 import socket, sys
 s = socket.socket(type=socket.SOCK_DGRAM)
+s.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
 s.bind(('', int(sys.argv[1])))
 while True: print(s.recv(9000).decode(), flush=True)";
 
@@ -140,6 +141,18 @@ impl<'a> Scene<'a> {
         netns: Option<&str>,
         to: &str,
     ) -> Result<usize> {
+        let (packet, payload) = self.vxlan_packet(node, source)?;
+        send_bytes(from, netns, &format!("{to}:4789"), &packet, COUNT)?;
+        let delivered = self.delivered(&payload)?;
+        println!(
+            "VXLAN from {} as @{node} {source} to {to}: {delivered} of {COUNT} delivered",
+            from.name()
+        );
+        Ok(delivered)
+    }
+
+    /// A VXLAN packet with a datagram for t2, and its payload.
+    pub(super) fn vxlan_packet(&self, node: u8, source: Ipv4Addr) -> Result<(Vec<u8>, String)> {
         let payload = self.payload();
         let length = u16::try_from(8 + payload.len())?;
         let mut ip = [0x4500, 20 + length, 0, 0, 0x4011, 0].map(u16::to_be_bytes).concat();
@@ -153,13 +166,7 @@ impl<'a> Scene<'a> {
         let ethernet = vec![6, 0x6e, 0, 0, 0, 2, 6, 0x6e, 0, 0, 0, node, 8, 0];
         let udp = [PORT, PORT, length, 0].map(u16::to_be_bytes).concat();
         let packet = [vxlan, ethernet, ip, udp, payload.clone().into_bytes()].concat();
-        send_bytes(from, netns, &format!("{to}:4789"), &packet, COUNT)?;
-        let delivered = self.delivered(&payload)?;
-        println!(
-            "VXLAN from {} as @{node} {source} to {to}: {delivered} of {COUNT} delivered",
-            from.name()
-        );
-        Ok(delivered)
+        Ok((packet, payload))
     }
 
     /// Lets the lab's client reach `to` on n2's card, with the address `source`.

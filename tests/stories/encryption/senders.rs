@@ -34,6 +34,9 @@ fn only_members_send_and_each_as_itself() {
             scene.hand_made(lab.client()?, None, SECOND_ADDRESS)? == 0,
             "a stranger sent as n1"
         );
+        for to in [&outer, SECOND_ADDRESS] {
+            ensure!(scene.hand_made(n1, Some("t1"), to)? == 0, "a task sent as its node");
+        }
         n3.netctl("endpoint rm t3")?.ok()?;
 
         set_encryption(n1, "on")?;
