@@ -53,7 +53,13 @@ const FIELDS: &[Asked] = &[
     ("service inspect device -o json", &["/spec"]),
     (
         "network inspect small -o json",
-        &["/subnet", "/further_subnets", "/addresses/ipam", "/addresses/fixed"],
+        &[
+            "/subnet",
+            "/further_subnets",
+            "/encrypted",
+            "/addresses/ipam",
+            "/addresses/fixed",
+        ],
     ),
     ("address inspect 198.18.0.84 -o json", &["/address", "/constraints"]),
 ];

@@ -2,7 +2,7 @@
 
 use clap::Args;
 use model::{
-    api::{ChangeAnswer, Done, EncryptionProgress, EncryptionView, NodeView},
+    api::{ChangeAnswer, Done, EncryptionProgress, EncryptionView, NetworkView, NodeView},
     encryption::EncryptionPhase,
 };
 use serde::Serialize;
@@ -84,4 +84,19 @@ pub(crate) async fn with_tunnels<'a>(cx: &Context, node: &'a NodeView) -> Inspec
         encryption = there.get("/v1/encryption").await.ok();
     }
     InspectedNode { node, encryption }
+}
+
+#[derive(Serialize)]
+pub(crate) struct InspectedNetwork<'a> {
+    #[serde(flatten)]
+    network: &'a NetworkView,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    encrypted: bool,
+}
+
+/// Adds whether a network requires encryption. netd 0.2 lacks the route, and has no such network.
+pub(crate) async fn with_requirement<'a>(cx: &Context, network: &'a NetworkView) -> InspectedNetwork<'a> {
+    let here = cx.client.get::<EncryptionView>("/v1/encryption").await;
+    let encrypted = here.is_ok_and(|here| here.networks.contains(&network.name));
+    InspectedNetwork { network, encrypted }
 }

@@ -117,7 +117,10 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
         }
         Verb::Inspect { name } => {
             let view: NetworkView = cx.client.get(&format!("/v1/networks/{name}")).await?;
-            cx.out.one(view.name.as_str(), &view)
+            cx.out.one(
+                view.name.as_str(),
+                &super::encryption::with_requirement(cx, &view).await,
+            )
         }
         Verb::Update { name, subnet_add, wait } => {
             let path = format!("/v1/networks/{name}/subnets");
