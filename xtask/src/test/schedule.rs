@@ -22,10 +22,10 @@ const MAIN: &[&str] = &[
     "services",
     "stored_formats",
 ];
-/// These measure short times, or start 50 nodes, so they run alone.
-const ALONE: &[&str] = &["node_failures", "mesh", "page"];
+/// These measure short times, load containers, or start 50 nodes, so they run alone.
+const ALONE: &[&str] = &["node_failures", "mesh", "page", "docker_under_load"];
 /// These make hundreds of connections per second for minutes, so they start first and run one at a time.
-const LOADED: &[&str] = &["rolling_updates", "global_services", "docker_under_load"];
+const LOADED: &[&str] = &["rolling_updates", "global_services"];
 /// The tests of these stories share files that they make once, so they share a process.
 const UNDIVIDED: &[&str] = &["package", "page"];
 
