@@ -239,7 +239,7 @@ fn forward_policy_drop(lab: &Lab) -> Result<()> {
     if by_ipvs() {
         return Ok(());
     }
-    let fault = faults::drop_rule(n2, &format!("FORWARD -s {}", lab.client()?.v4()))?;
+    let fault = faults::drop_rule(n2, &format!("FORWARD -s {}", lab.client()?.address()))?;
     n1.netctl("service create open --publish 8099 --detach")?.ok()?;
     eventually("a warning of the rule that eBPF bypasses", doctor::SOON, || {
         let (_, findings) = doctor::run(n2, "--node n2")?;
