@@ -153,6 +153,9 @@ pub struct Extra {
     /// services: measure only the cost of one more service among 100 and among 4,000.
     #[arg(long)]
     pub create: bool,
+    /// idle: measure only the 2,000 services and Traefik's poll.
+    #[arg(long)]
+    pub poll: bool,
     /// raft, joins: build this git revision, and measure it in turns with today's programs.
     #[arg(long, value_name = "REV")]
     pub old_release: Option<String>,

@@ -21,10 +21,15 @@ const SETTLE: Duration = Duration::from_secs(15);
 /// Tasks that start at once.
 const BATCH: u32 = 50;
 const SERVICES: usize = 2000;
+const TASKS_EACH: usize = 10;
 
-pub(super) fn run(programs: &Path, effort: Effort) -> anyhow::Result<Vec<Figure>> {
+pub(super) fn run(programs: &Path, effort: Effort, only_poll: bool) -> anyhow::Result<Vec<Figure>> {
     let programs = std::env::var_os("NETD_BIN_DIR").map_or(programs.to_owned(), PathBuf::from);
-    let mut figures = quiet_tasks(&node(&programs)?, effort)?;
+    let mut figures = if only_poll {
+        Vec::new()
+    } else {
+        quiet_tasks(&node(&programs)?, effort)?
+    };
     figures.extend(quiet_services(&node(&programs)?, effort)?);
     Ok(figures)
 }
@@ -99,10 +104,14 @@ fn quiet_services(lab: &Lab, effort: Effort) -> anyhow::Result<Vec<Figure>> {
     // It watches every resource.
     n1.start_docker_api()?;
     let watched = at_rest(n1, "cpu_2000_services", effort.idle())?;
-    traefik_poll(n1)?;
-    let polls = (0..effort.rounds).map(|_| traefik_poll(n1));
-    let polls: Vec<f64> = polls.collect::<anyhow::Result<_>>()?;
-    Ok(vec![watched, Figure::own("idle", "traefik_poll_cpu", "ms", &polls)])
+    let poll = || runtime.block_on(traefik_poll(n1));
+    let first = Figure::own("idle", "traefik_first_poll_cpu", "ms", &[poll()?]);
+    let polls: Vec<f64> = (0..effort.rounds).map(|_| poll()).collect::<anyhow::Result<_>>()?;
+    Ok(vec![
+        watched,
+        first,
+        Figure::own("idle", "traefik_poll_cpu", "ms", &polls),
+    ])
 }
 
 async fn create_services(host: &Host) -> anyhow::Result<()> {
@@ -112,7 +121,9 @@ async fn create_services(host: &Host) -> anyhow::Result<()> {
         ..ServiceSpec::default()
     };
     let mut spec = serde_json::to_value(spec)?;
-    (spec["run"]["image"], spec["replicas"]) = ("app".into(), 0.into());
+    (spec["run"]["image"], spec["replicas"]) = ("app".into(), TASKS_EACH.into());
+    // The tasks stay pending, and are listed.
+    spec["placement"]["constraints"] = serde_json::json!(["node.hostname==absent"]);
     // netd-run would refuse an image on a node without Docker.
     spec["runner"] = "none".into();
     for n in 0..SERVICES {
@@ -123,16 +134,21 @@ async fn create_services(host: &Host) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Lists the services, then the tasks of each. Returns the CPU milliseconds of netd and netd-docker-api.
-fn traefik_poll(host: &Host) -> anyhow::Result<f64> {
+/// Lists services and networks, then the tasks of each. Returns the CPU milliseconds of netd and netd-docker-api.
+async fn traefik_poll(host: &Host) -> anyhow::Result<f64> {
     let cpu = || anyhow::Ok(cpu_seconds(host.netd_pid()?)? + cpu_seconds(host.docker_api_pid()?)?);
     let before = cpu()?;
-    let services = docker_api::get(host, "/v1.24/services")?;
+    let mut socket = Socket::connect_to(&host.path_from_outside(docker_api::SOCKET)).await?;
+    let mut get = async |path: &str| socket.ask(Method::GET, &path.replace('"', "%22"), String::new()).await;
+    let services: serde_json::Value = serde_json::from_slice(&get("/v1.24/services").await?)?;
+    get(r#"/v1.24/networks?filters={"scope":["swarm"]}"#).await?;
     let services = services.as_array().context("the services are no list")?;
     ensure!(services.len() == SERVICES, "{} services are listed", services.len());
     for service in services {
         let filters = serde_json::json!({"service": [service["ID"]], "desired-state": ["running"]});
-        docker_api::get(host, &format!("/v1.24/tasks?filters={filters}"))?;
+        let tasks: Vec<serde_json::Value> =
+            serde_json::from_slice(&get(&format!("/v1.24/tasks?filters={filters}")).await?)?;
+        ensure!(tasks.len() == TASKS_EACH, "{} tasks are listed", tasks.len());
     }
     Ok((cpu()? - before) * 1000.0)
 }

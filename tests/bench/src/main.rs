@@ -144,7 +144,7 @@ fn run(args: &Args) -> anyhow::Result<()> {
         Name::Containers => containers::run(&programs, effort)?,
         Name::Swarm => swarm::run(&programs, effort)?,
         Name::Cni => cni::run(&programs, effort)?,
-        Name::Idle => idle::run(&programs, effort)?,
+        Name::Idle => idle::run(&programs, effort, args.extra.poll)?,
         Name::Scale => scale::run(&programs, effort, args)?,
         Name::Socket => watches::run(&programs, effort)?,
         Name::Gossip => gossip::run(&programs, effort, &args.extra)?,

@@ -16,7 +16,11 @@ pub(super) struct Socket {
 impl Socket {
     /// Connects to the netd of a host.
     pub(super) async fn connect(host: &Host) -> anyhow::Result<Socket> {
-        let stream = UnixStream::connect(host.socket()).await.context("connecting to netd")?;
+        Socket::connect_to(&host.socket()).await
+    }
+
+    pub(super) async fn connect_to(path: &std::path::Path) -> anyhow::Result<Socket> {
+        let stream = UnixStream::connect(path).await.context("connecting to netd")?;
         let (send, connection) = handshake(TokioIo::new(stream)).await.context("HTTP with netd")?;
         tokio::spawn(connection);
         Ok(Socket { send })

@@ -1,13 +1,24 @@
 //! The state that handlers share.
 
-use std::{path::Path, sync::Arc};
+use std::{path::Path, sync::Arc, time::Instant};
 
+use bytes::Bytes;
 use netd_client::Client;
+use netd_swarm::Filters;
+use serde_json::Value;
 
 use crate::{
-    config_contents::ConfigContents, departed_nodes::DepartedNodes, dockerd::Dockerd, event_log::EventLog,
-    health_files::HealthFiles, mirror::Mirror, orphaned_credentials, removed_services::RemovedServices,
+    config_contents::ConfigContents,
+    departed_nodes::DepartedNodes,
+    dockerd::Dockerd,
+    event_log::EventLog,
+    health_files::HealthFiles,
+    last_answer::LastAnswer,
+    mirror::{Cluster, Mirror},
+    orphaned_credentials,
+    removed_services::RemovedServices,
     rendered_services::RenderedServices,
+    task_lists::TaskLists,
 };
 
 #[derive(Clone)]
@@ -17,6 +28,9 @@ pub(crate) struct Api {
     pub(crate) mirror: Mirror,
     pub(crate) events: EventLog,
     pub(crate) services: RenderedServices,
+    pub(crate) tasks: TaskLists,
+    pub(crate) overlays: LastAnswer<(Filters, Arc<Cluster>), Bytes>,
+    pub(crate) tls_info: LastAnswer<Instant, Value>,
     pub(crate) removed: RemovedServices,
     pub(crate) configs: ConfigContents,
     pub(crate) departed: DepartedNodes,
@@ -42,6 +56,9 @@ impl Api {
             mirror,
             events,
             services: RenderedServices::default(),
+            tasks: TaskLists::default(),
+            overlays: LastAnswer::default(),
+            tls_info: LastAnswer::default(),
             removed: RemovedServices::default(),
             configs: ConfigContents::default(),
             departed,

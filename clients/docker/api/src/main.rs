@@ -14,6 +14,7 @@ mod event_log;
 mod events;
 mod files;
 mod health_files;
+mod last_answer;
 mod listen;
 mod logs;
 mod membership;
@@ -32,6 +33,7 @@ mod swarm;
 mod system;
 mod task_containers;
 mod task_label;
+mod task_lists;
 mod tasks;
 
 use std::path::{PathBuf, absolute};

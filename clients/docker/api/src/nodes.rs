@@ -1,5 +1,7 @@
 //! `/nodes`
 
+use std::time::{Duration, Instant};
+
 use model::{
     api::{ChangeAnswer, NodeHealth, RoleAnswer, RoleChange},
     intent::Role,
@@ -12,6 +14,9 @@ use crate::{
     mirror::Kind,
     swarm,
 };
+
+/// Traefik inspects the node of every task. Those requests share one reading of the CA for this long.
+const TLS_INFO_LIFETIME: Duration = Duration::from_millis(200);
 
 pub(crate) async fn list(api: &Api, request: Request) -> Answer {
     let cluster = api.mirror.manager().await?;
@@ -26,8 +31,13 @@ pub(crate) async fn list(api: &Api, request: Request) -> Answer {
 
 pub(crate) async fn inspect(api: &Api, name: &str) -> Answer {
     let cluster = api.mirror.manager().await?;
-    let found = node::find(cluster.nodes.values(), name)?;
-    let tls = tls_info(&swarm::view(api).await?);
+    let found = cluster
+        .node_by_id(name)
+        .map_or_else(|| node::find(cluster.nodes.values(), name), Ok)?;
+    let tls = match api.tls_info.get(|read| read.elapsed() < TLS_INFO_LIFETIME) {
+        Some(tls) => tls,
+        None => api.tls_info.set(Instant::now(), tls_info(&swarm::view(api).await?)),
+    };
     Ok(Response::ok(&node::to_docker(found, &tls)))
 }
 

@@ -56,27 +56,37 @@ impl Texts {
 
     fn advance(&mut self, now: Arc<Cluster>) {
         let before = std::mem::replace(&mut self.cluster, now.clone());
-        for name in changed(&before.services, &now.services) {
+        for name in outdated_services(&before, &now) {
             self.by_name.remove(name);
-        }
-        // A text has the ids of other objects, whose watches may lag behind.
-        let others: BTreeSet<_> = changed(&before.networks, &now.networks)
-            .chain(changed(&before.secrets, &now.secrets))
-            .chain(changed(&before.configs, &now.configs))
-            .collect();
-        if others.is_empty() {
-            return;
-        }
-        for (name, ServiceInfo { service, .. }) in &now.services {
-            let specs = service.previous.as_deref().into_iter().chain([&service.spec]);
-            if specs.flat_map(references).any(|other| others.contains(other)) {
-                self.by_name.remove(name);
-            }
         }
     }
 }
 
-fn changed<'m, V: Clone + PartialEq>(
+/// The services that have changed, or refer to an object that has. The watches of those may lag behind.
+pub(crate) fn outdated_services<'c>(before: &'c Cluster, now: &'c Cluster) -> Vec<&'c str> {
+    let mut names = Vec::from_iter(changed(&before.services, &now.services));
+    let others: BTreeSet<_> = changed(&before.networks, &now.networks)
+        .chain(changed(&before.secrets, &now.secrets))
+        .chain(changed(&before.configs, &now.configs))
+        .collect();
+    if others.is_empty() {
+        return names;
+    }
+    for (name, ServiceInfo { service, .. }) in &now.services {
+        let pending = service
+            .rollout
+            .iter()
+            .flat_map(|rollout| &rollout.pending)
+            .map(|group| &*group.spec);
+        let specs = pending.chain(service.previous.as_deref()).chain([&service.spec]);
+        if specs.flat_map(references).any(|other| others.contains(other)) {
+            names.push(name);
+        }
+    }
+    names
+}
+
+pub(crate) fn changed<'m, V: Clone + PartialEq>(
     before: &'m Map<String, V>,
     now: &'m Map<String, V>,
 ) -> impl Iterator<Item = &'m str> {

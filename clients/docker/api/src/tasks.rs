@@ -10,6 +10,13 @@ use crate::{
 pub(crate) async fn list(api: &Api, request: Request) -> Answer {
     let cluster = api.mirror.manager().await?;
     let filters = Filters::parse(request.query.text("filters"), FILTERS)?;
+    if let ([service], []) = (filters.values("service"), filters.values("node")) {
+        return Ok(Response::bytes(
+            200,
+            "application/json",
+            api.tasks.get(&api.mirror, service, &filters)?,
+        ));
+    }
     let tasks = cluster.docker_tasks().select(&filters)?;
     let removed = api.removed.tasks(&cluster, &filters)?;
     Ok(Response::bytes(

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use model::{
-    ApiError, Code, Map, NodeId,
+    ApiError, Code, Map, NodeId, Vni,
     api::{EndpointInfo, FileInfo, FileKind, JobInfo, NetworkInfo, NodeInfo, ServiceInfo, TaskHistory},
     intent::Role,
 };
@@ -47,6 +47,10 @@ pub(crate) struct Cluster {
     pub(crate) configs: Map<String, FileInfo>,
     /// Keys of `services` by id.
     pub(super) service_names: Map<String, String>,
+    /// The same for `nodes`.
+    pub(super) node_keys: Map<String, String>,
+    /// The number of endpoints of each node on each network, unless it is 0.
+    pub(crate) presence: Map<(Vni, NodeId), u32>,
     pub(super) me: Option<NodeId>,
     pub(super) loaded: BTreeSet<Kind>,
     /// The watches that are down. Their maps keep the last objects.
@@ -65,7 +69,25 @@ impl Cluster {
         }
     }
 
-    pub(super) fn index_services(&mut self, before: &Cluster) {
+    pub(super) fn update_indices(&mut self, before: &Cluster) {
+        for (key, was, is) in before.nodes.diff(&self.nodes) {
+            if let Some(was) = was {
+                self.node_keys.remove(&was.meta.id);
+            }
+            self.node_keys.extend(is.map(|is| (is.meta.id.clone(), key.clone())));
+        }
+        for (_, was, is) in before.endpoints.diff(&self.endpoints) {
+            let [was, is] = [was, is].map(|endpoint| endpoint.map(|e| (e.vni, e.at.node)));
+            if let Some(was) = was
+                && let Some(count @ 2..) = self.presence.remove(&was)
+            {
+                self.presence.insert(was, count - 1);
+            }
+            if let Some(is) = is {
+                *self.presence.or_default(is) += 1;
+            }
+        }
+
         for (name, was, is) in before.services.diff(&self.services) {
             if let Some(was) = was {
                 self.service_names.remove(&was.meta.id);
@@ -78,6 +100,19 @@ impl Cluster {
 
     pub(crate) fn node(&self, id: NodeId) -> Option<&NodeInfo> {
         self.nodes.get(&id.0.to_string())
+    }
+
+    /// Finds a node by its whole Docker id.
+    pub(crate) fn node_by_id(&self, id: &str) -> Option<&NodeInfo> {
+        self.nodes.get(self.node_keys.get(id)?)
+    }
+
+    /// Whether the networks and their peers are unchanged.
+    pub(crate) fn has_same_overlays(&self, other: &Cluster) -> bool {
+        let mut presence = self.presence.diff(&other.presence);
+        self.networks == other.networks
+            && self.nodes == other.nodes
+            && presence.all(|(_, a, b)| a.is_some() && b.is_some())
     }
 
     pub(crate) fn files(&self, kind: FileKind) -> &Map<String, FileInfo> {

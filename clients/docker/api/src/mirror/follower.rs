@@ -37,7 +37,7 @@ impl Shared {
             let before = cluster.clone();
             let now = Arc::make_mut(cluster);
             edit(now);
-            now.index_services(&before);
+            now.update_indices(&before);
             (self.observer)(&before, cluster);
         });
     }

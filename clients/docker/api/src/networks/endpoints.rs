@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use model::{
-    Mac, NodeId, Vni,
+    Mac, Vni,
     api::{EndpointInfo, NetworkInfo},
 };
 use netd_swarm::{derived_id, network};
@@ -16,7 +16,7 @@ pub(super) fn networks_in_use(cluster: &Cluster) -> BTreeSet<Vni> {
     let names = cluster.services.values().flat_map(|info| info.service.networks());
     let used = names.filter_map(|name| cluster.networks.get(name.as_str()));
     let used = used.chain(cluster.networks.values().filter(|info| network::is_ingress(info)));
-    let endpoints = cluster.endpoints.values().map(|endpoint| endpoint.vni);
+    let endpoints = cluster.presence.keys().map(|(vni, _)| *vni);
     used.map(|info| info.network.vni).chain(endpoints).collect()
 }
 
@@ -75,11 +75,10 @@ fn text(value: Option<impl ToString>) -> String {
 
 /// Returns a function that describes an overlay with its `Peers`: the nodes that have an endpoint on it.
 pub(super) fn with_peers(cluster: &Cluster) -> impl Fn(&NetworkInfo) -> Value {
-    let present: BTreeSet<(Vni, NodeId)> = cluster.endpoints.values().map(|e| (e.vni, e.at.node)).collect();
     move |info| {
         let nodes = cluster.nodes.values();
         let peers: Vec<Value> = nodes
-            .filter(|node| present.contains(&(info.network.vni, node.id)) || network::is_ingress(info))
+            .filter(|node| cluster.presence.contains_key(&(info.network.vni, node.id)) || network::is_ingress(info))
             .filter_map(|node| Some(json!({"Name": node.hostname, "IP": node.addr.as_ref()?})))
             .collect();
         let mut answer = network::to_docker(info);

@@ -26,6 +26,21 @@ pub(crate) async fn list(api: &Api, request: Request) -> Answer {
     if let Some(outage) = cluster.why_networks_unknown().filter(|_| only_overlays) {
         return Err(outage.into());
     }
+    // Traefik asks this at each poll.
+    if filters.values("scope") == ["swarm"] && filters.values("dangling").is_empty() {
+        let json = match api
+            .overlays
+            .get(|(asked, then)| *asked == filters && then.has_same_overlays(&cluster))
+        {
+            Some(json) => json,
+            None => format!("{}\n", Value::from(overlays(&cluster, &filters)?)).into(),
+        };
+        return Ok(Response::bytes(
+            200,
+            "application/json",
+            api.overlays.set((filters, cluster), json),
+        ));
+    }
     let mut all = overlays(&cluster, &filters)?;
     if filters.exact("scope", "local") || filters.exact("scope", "global") {
         match within(DOCKERD_TIMEOUT, api.dockerd.forward(request)).await {

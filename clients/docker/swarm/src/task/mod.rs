@@ -58,6 +58,15 @@ impl<'a> Tasks<'a> {
         json!({"RunningTasks": running, "DesiredTasks": desired, "CompletedTasks": completed})
     }
 
+    /// The nodes that a service's tasks refer to, known or not.
+    pub fn nodes_of(self, info: &ServiceInfo) -> BTreeSet<NodeId> {
+        let ended = self.job(info).into_iter().flat_map(|job| job.ran_on.keys().copied());
+        self.histories_of(info)
+            .map(|history| history.node)
+            .chain(ended)
+            .collect()
+    }
+
     /// The tasks that Swarm would list: it forgets the slots that scaling has removed.
     fn listed(self, info: &'a ServiceInfo) -> Vec<Task<'a>> {
         let (mut tasks, spec) = (self.all(info), &info.service.spec);
