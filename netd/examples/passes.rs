@@ -124,12 +124,20 @@ impl Load {
         let begun = Instant::now();
         let mut kernel = KernelHandles::open(&inputs.config, false)?;
         println!("open_s={:.4}", begun.elapsed().as_secs_f64());
+        let mut seen = facts.seq;
         let mut pass = |facts: &Arc<Facts>, resync: bool| -> anyhow::Result<(PassOutcome, Duration)> {
             if resync {
                 kernel.request_resync();
             }
             let begun = Instant::now();
-            let outcome = kernel.pass(&inputs, &intent, facts, &BTreeMap::new(), &|_| {});
+            let has_changed = std::mem::replace(&mut seen, facts.seq) != facts.seq;
+            let outcome = match has_changed.then(|| kernel.follow_backends(&intent, facts)).flatten() {
+                Some(writes) => PassOutcome {
+                    writes,
+                    ..PassOutcome::default()
+                },
+                None => kernel.pass(&inputs, &intent, facts, &BTreeMap::new(), &|_| {}),
+            };
             let took = begun.elapsed();
             ensure!(
                 outcome.problems.is_empty(),

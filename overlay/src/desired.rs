@@ -26,6 +26,17 @@ pub struct DesiredOverlay {
 }
 
 impl DesiredOverlay {
+    pub fn differs_in_remotes_alone(&self, other: &DesiredOverlay) -> bool {
+        let DesiredOverlay {
+            node,
+            networks,
+            endpoints,
+            protection,
+            remotes: _,
+        } = self;
+        (node, networks, endpoints, protection) == (&other.node, &other.networks, &other.endpoints, &other.protection)
+    }
+
     /// Strips IPv6, for a kernel that lacks it and would otherwise refuse whole endpoints.
     pub fn without_ipv6(&self) -> DesiredOverlay {
         let mut out = self.clone();

@@ -103,11 +103,15 @@ impl NamespaceCache {
                 self.sandboxes.insert(path.clone(), subscription);
             }
         }
-        for changes in self.sandboxes.values().map(|s| &s.changes) {
-            changes.take();
-        }
+        self.skip_sandbox_events();
         self.tasks
             .retain(|path, task| wanted.tasks.get(path) == Some(&task.wanted) && task.subscription.is_unchanged(path));
+    }
+
+    pub(super) fn skip_sandbox_events(&self) {
+        for sandbox in self.sandboxes.values() {
+            sandbox.changes.take();
+        }
     }
 
     pub(super) fn task(&self, path: &Path) -> Option<&ObservedNamespace> {

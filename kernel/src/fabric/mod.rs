@@ -227,6 +227,15 @@ pub fn reconcile_cached(
     round_with(wanted, None, Some(cache), extent)
 }
 
+/// Applies a plan that rests on the last round with this cache. Returns `false` if another round is needed.
+pub fn apply_unread(plan: &OverlayPlan, cache: &mut NamespaceCache) -> bool {
+    let is_applied = !cache.has_changes() && apply(plan).failed.is_empty();
+    if is_applied {
+        cache.skip_sandbox_events();
+    }
+    is_applied
+}
+
 /// How much of a plan is carried out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Extent {

@@ -1,13 +1,14 @@
 //! Reconciles the IPVS data path: network objects, then each sandbox's virtual servers and marking rules, then the
 //! host's rules.
 
+mod incremental;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::{Path, PathBuf},
     sync::Arc,
 };
 
-use cluster::rows::Facts;
 use kernel::{
     bpf::ipvs_flows::{self, FlowProgram},
     fabric::{self, Extent, OverlayKind},
@@ -19,7 +20,7 @@ use mesh::{
     MeshProblem,
     ipvs::{Family, IpvsStep, IpvsTable, Sandbox, Scheduler, lower, rules},
 };
-use model::{Intent, Proto, Vni, error::chain};
+use model::{Proto, Vni, error::chain};
 use netd_agent::datapath::RuleLocations;
 use overlay::{DesiredOverlay, ObservedSandbox, names};
 
@@ -223,17 +224,23 @@ impl Ipvs {
         let resync = std::mem::replace(&mut self.resync_due, false);
         let balanced = self.balanced.take();
         let mut now = pass.view();
-        let (desired, sandboxes_present) = match &last {
-            Some(last) if !resync && now.has_same_overlay(&last.view) => {
+        let followed = last
+            .as_ref()
+            .filter(|_| !resync)
+            .and_then(|last| Some((last, self.follow_overlay(last, &now, pass, outcome)?)));
+        let (desired, sandboxes_present) = match followed {
+            Some((last, desired)) => {
                 outcome.attached.clone_from(&last.view.host.ifindex);
-                (last.desired.clone(), last.sandboxes_present.clone())
+                (desired, last.sandboxes_present.clone())
             }
-            _ => self.apply_objects(pass, extent, outcome)?,
+            None => self.apply_objects(pass, extent, outcome)?,
         };
         outcome.mtu = desired.node.as_ref().map_or(0, |n| n.mtu);
         now.host.ifindex.clone_from(&outcome.attached);
         pass.host.ifindex.clone_from(&outcome.attached);
-        let unchanged = last.filter(|last| last.desired == desired && last.sandboxes_present == sandboxes_present);
+        let unchanged = last.filter(|last| {
+            last.desired.differs_in_remotes_alone(&desired) && last.sandboxes_present == sandboxes_present
+        });
         let mut balanced = balanced.filter(|_| unchanged.is_some() && self.is_cached(&sandboxes_present));
         if !balanced
             .as_mut()
@@ -241,6 +248,8 @@ impl Ipvs {
         {
             let wanted = balanced.insert(MeshFollower::new(now.clone())).whole();
             self.apply_balancing(pass, wanted, &desired, &sandboxes_present, extent, outcome)?;
+        } else if unchanged.is_some_and(|last| last.desired != desired) {
+            outcome.writes += self.apply_members(&desired)?;
         }
         if extent == Extent::All && outcome.problems.is_empty() && outcome.endpoints.is_empty() {
             self.balanced = balanced;
@@ -349,67 +358,6 @@ impl Ipvs {
         let rules = desired::host_rules(desired, &lowered, &pass.host);
         outcome.writes += self.host.apply(rules, extent, |host| host.rules())?;
         Ok(())
-    }
-
-    /// Writes changed backends alone. Returns `false` if a pass is needed.
-    pub(crate) fn follow_backends(
-        &mut self,
-        intent: &Arc<Intent>,
-        facts: &Arc<Facts>,
-        outcome: &mut PassOutcome,
-    ) -> bool {
-        let is_cached = self
-            .last_clean
-            .as_ref()
-            .is_some_and(|last| self.is_cached(&last.sandboxes_present));
-        if let Some(mut mesh) = self.balanced.take().filter(|_| is_cached) {
-            let now = mesh.view().with(intent, facts);
-            let is_applied = self.apply_changed_services(&mut mesh, &now, outcome) && outcome.problems.is_empty();
-            self.balanced = is_applied.then_some(mesh);
-        }
-        self.balanced.is_some()
-    }
-
-    /// Whether all tables and rules are known, and none had to be adapted to the kernel.
-    fn is_cached(&self, sandboxes: &BTreeSet<Vni>) -> bool {
-        let is_cached = |n: &SandboxHandles| n.table.is_some() && n.filter.installed.is_some();
-        self.host.installed.is_some()
-            && sandboxes
-                .iter()
-                .all(|vni| self.networks.get(vni).is_some_and(is_cached))
-            && self.missing_schedulers.is_empty()
-            && self.omitted_sctp_ports.is_empty()
-    }
-
-    /// Fast path for changes of backends only, which affect no rule. Returns `false` if a full pass is needed.
-    fn apply_changed_services(&mut self, mesh: &mut MeshFollower, now: &ViewInputs, outcome: &mut PassOutcome) -> bool {
-        let Some(change) = mesh.follow(now) else { return false };
-        let (mut before, mut after) = (lower(&change.before), lower(&change.after));
-        if !before.differs_in_backends_alone(&after) {
-            return false;
-        }
-        for sandbox in before.networks.values_mut().chain(after.networks.values_mut()) {
-            self.adapt_to_kernel(&mut sandbox.table);
-        }
-        if !self.missing_schedulers.is_empty() {
-            return false;
-        }
-        for (vni, after) in after.networks {
-            let before = before.networks.remove(&vni).unwrap_or_default();
-            let Some(network) = self.networks.get_mut(&vni) else {
-                continue;
-            };
-            let Some(mut cached) = network.table.take() else {
-                continue;
-            };
-            let before = before.table_after(&cached);
-            let after = after.table_after(&cached);
-            if network.apply_table(vni, &before, &after, Extent::All, outcome) {
-                cached.services.extend(after.services);
-                network.table = Some(cached);
-            }
-        }
-        true
     }
 
     /// Closes the handles of unwanted or vanished sandboxes. An open handle keeps a namespace and its VXLAN device

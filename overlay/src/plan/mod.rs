@@ -1,5 +1,6 @@
 //! Diffs wanted against observed objects and orders the resulting steps.
 
+mod growth;
 mod links;
 mod namespace;
 
@@ -13,6 +14,8 @@ use crate::{
     objects::{Ns, ObservedNamespace, ObservedObjects, ObservedSandbox, WantedObjects},
     step::{OverlayStep, device_of},
 };
+
+pub use growth::plan_growth;
 
 /// A foreign object that has the name of a wanted one. netd leaves it alone.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

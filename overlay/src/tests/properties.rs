@@ -129,6 +129,33 @@ fn wish(d: &DesiredOverlay, routed: bool, abilities: Abilities) -> WantedObjects
     }
 }
 
+/// Adds member `n` if it is missing. The kinds up to 3 only add.
+fn change_remote(d: &mut DesiredOverlay, kind: u8, n: u8) {
+    let remote = d.remotes.entry(NodeId(n.into())).or_insert(RemoteNode {
+        vtep: [198, 18, 0, n].into(),
+        mac: Mac([6, 0x6e, 0, 0, 0, n]),
+        blocks: BTreeSet::new(),
+        singles: BTreeSet::new(),
+    });
+    match kind {
+        0 => {}
+        1 => {
+            _ = remote
+                .blocks
+                .insert((vni(4097), format!("10.78.3{n}.0/28").parse().unwrap()))
+        }
+        2 => _ = remote.singles.insert((vni(4096), ip(&format!("fd00:77::99:{n}")))),
+        3 => {
+            _ = d
+                .networks
+                .get_mut(&vni(4096))
+                .map(|net| net.vips.insert([10, 77, 0, n].into()))
+        }
+        4 => remote.vtep = [198, 18, 1, n].into(),
+        _ => remote.blocks.clear(),
+    }
+}
+
 fn happen(k: &mut Kernel, accident: &Accident) {
     match accident {
         Accident::Killed(_) => {}
@@ -296,6 +323,22 @@ proptest! {
         prop_assert_eq!(&again.conflicts, &p.conflicts);
         let after: Vec<_> = theirs.iter().map(|(ns, n)| k.space(ns).unwrap().links[n].clone()).collect();
         prop_assert_eq!(before, after);
+    }
+
+    #[test]
+    fn growth_leaves_nothing_for_a_plan(before in view(), changes in prop::collection::vec((0u8..6, 2u8..5), 1..4)) {
+        let want = |d: &DesiredOverlay| wish(d, true, Abilities { ipv6: true, force_forwarding: false });
+        let mut now = before.clone();
+        changes.iter().for_each(|(kind, n)| change_remote(&mut now, *kind, *n));
+        let Some(growth) = plan_growth(&before, &now, want) else {
+            prop_assert!(changes.iter().any(|(kind, _)| *kind > 3), "additions need no reading");
+            return Ok(());
+        };
+        let (mut k, had) = (Kernel::new(&TASKS), want(&before));
+        k.observe_sandboxes(&had);
+        k.run(&plan(&had, &k.seen)).map_err(TestCaseError::fail)?;
+        k.run(&growth).map_err(TestCaseError::fail)?;
+        prop_assert_eq!(plan(&want(&now), &k.seen).steps, vec![]);
     }
 
     /// Ranges hold exactly the addresses of the subnets, in order, and do not touch.
