@@ -68,6 +68,10 @@ pub(crate) fn save_address(state_dir: &Path, address: &impl Serialize) -> io::Re
         address: serde_json::to_value(address)?,
         encryption: encryption(state_dir),
     };
+    // Every start saves the address, also on a full disk.
+    if NodeFile::read(state_dir).is_ok_and(|saved| saved.address == file.address) {
+        return Ok(());
+    }
     file.write(state_dir)
 }
 

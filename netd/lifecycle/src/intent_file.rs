@@ -99,6 +99,9 @@ const SAVE_INTERVAL: Duration = Duration::from_millis(200);
 /// The same on a manager.
 const MANAGER_SAVE_INTERVAL: Duration = Duration::from_secs(5);
 
+/// The pause after a failed write. The next change of the intent may be days away.
+const RETRY_AFTER: Duration = Duration::from_secs(2);
+
 /// Keeps the last intent on disk, so that the node can reboot without managers.
 pub(crate) async fn keep_intent_saved(
     state: PathBuf,
@@ -119,6 +122,8 @@ pub(crate) async fn keep_intent_saved(
             if let Ok(Err(e)) = done.await {
                 tracing::warn!("cannot save the last view: {e}");
                 written = 0;
+                tokio::time::sleep(RETRY_AFTER).await;
+                continue;
             }
         }
         // Coalesce bursts. A manager writes less often, since its disk is busy with the log, which holds everything. It

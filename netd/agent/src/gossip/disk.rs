@@ -3,7 +3,7 @@
 use std::{
     fs,
     io::ErrorKind,
-    os::unix::fs::DirBuilderExt,
+    os::unix::fs::{DirBuilderExt, FileExt},
     path::{Path, PathBuf},
     sync::{
         Arc, Mutex, PoisonError,
@@ -48,6 +48,14 @@ fn encode_view(view: &SavedView) -> postcard::Result<Vec<u8>> {
     let mut bytes = postcard::to_allocvec(&(&view.members, &view.health, view.rows.len()))?;
     bytes.extend(&view.rows);
     postcard::to_extend(&(&view.tunnels, view.verified, crc32c::crc32c(&view.rows)), bytes)
+}
+
+/// Needs no free block, except with copy-on-write. The bytes must fit in one sector, which a disk writes whole.
+fn overwrite(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
+    let file = fs::File::options().write(true).open(path)?;
+    file.write_all_at(bytes, 0)?;
+    file.set_len(bytes.len() as u64)?;
+    file.sync_all()
 }
 
 fn decode_view(bytes: &[u8]) -> postcard::Result<SavedView> {
@@ -104,7 +112,11 @@ impl GossipDisk {
     pub(super) fn save_counters(&self, counters: Counters) -> Result<(), GossipError> {
         let path = self.dir.join(COUNTERS);
         let json = serde_json::to_vec(&counters).unwrap_or_default();
-        write_atomic(&path, &json, 0o600).map_err(disk_error(&path))
+        let written = write_atomic(&path, &json, 0o600).or_else(|e| match e.kind() {
+            ErrorKind::StorageFull | ErrorKind::QuotaExceeded => overwrite(&path, &json).or(Err(e)),
+            _ => Err(e),
+        });
+        written.map_err(disk_error(&path))
     }
 
     /// Starts writing at once, on another thread. Dropping the future does not cancel the write.
