@@ -99,6 +99,58 @@ fn a_full_disk_is_told_and_recovers_and_a_failing_one_ends_the_daemon() {
     });
 }
 
+/// Runs `steps` on a manager with the endpoint `box`, after its state directory has filled. They get a way to make room.
+fn with_full_state(steps: impl FnOnce(&Host, &dyn Fn() -> anyhow::Result<()>) -> anyhow::Result<()>) {
+    in_lab("full-state", 1, |lab| {
+        let n1 = lab.host("n1")?;
+        let state = n1.folder().join("state").display().to_string();
+        n1.script("mkdir -p $1; mount -t tmpfs -o size=24m,mode=700 none $1", &[&state])?;
+        n1.start_netd()?;
+        n1.init_cluster()?;
+        n1.netctl("network create app")?.ok()?;
+        ensure!(call_endpoint(n1, "PUT", r#"{"network":"app"}"#)? == 200);
+        n1.script("! cat /dev/zero >$1/filler", &[&state])?;
+        steps(n1, &|| n1.script("rm $1/filler", &[&state]).map(drop))
+    });
+}
+
+fn call_endpoint(host: &Host, method: &str, body: &str) -> anyhow::Result<u16> {
+    Ok(http_within(SETTLED, &host.socket(), method, "/v1/endpoints/box", None, body)?.0)
+}
+
+#[test]
+fn netd_starts_with_a_full_state_directory_and_saves_its_view_later() {
+    with_full_state(|n1, make_room| {
+        n1.kill_netd()?;
+        n1.start_netd()?;
+        n1.netctl("network create meanwhile")?.ok()?;
+        eventually("a failed write", SETTLED, || {
+            Ok(n1.netd_log()?.contains("cannot save the last view"))
+        })?;
+        make_room()?;
+        eventually("the view to be saved", SETTLED, || {
+            n1.script(
+                "grep -q meanwhile $1/state/intent*.json",
+                &[&n1.folder().to_string_lossy()],
+            )
+            .map(|_| true)
+        })
+        .map(drop)
+    });
+}
+
+#[test]
+fn a_detach_that_a_full_state_directory_refused_can_be_repeated() {
+    with_full_state(|n1, make_room| {
+        ensure!(call_endpoint(n1, "DELETE", "")? == 500);
+        make_room()?;
+        ensure!(call_endpoint(n1, "DELETE", "")? == 200);
+        let left = tests::attached(n1)?;
+        ensure!(left == (Vec::new(), 0), "namespaces and veths: {left:?}");
+        Ok(())
+    });
+}
+
 /// Creates and removes large services until the disk is full, and returns netd's error.
 fn fill(at: &Path) -> anyhow::Result<String> {
     let body = format!("{{\"env\":{{\"A\":\"{}\"}}}}", "x".repeat(700_000));

@@ -383,29 +383,44 @@ impl Endpoints {
     }
 
     /// Removes an endpoint and its secondary endpoints, quarantines their addresses, and returns them.
+    ///
+    /// After a failure they stay, so that the caller's next try still finds their namespace.
     pub fn remove(&mut self, id: &EndpointId) -> std::io::Result<BTreeMap<EndpointId, Endpoint>> {
-        let now = now_s();
         let group = self.group(id);
         if group.is_empty() {
             return Ok(group);
         }
+        let quarantined = self.stored.quarantined.clone();
+        self.remove_from_memory(&group);
+        if let Err(e) = self.save() {
+            self.stored.endpoints.extend(group);
+            self.stored.quarantined = quarantined;
+            return Err(e);
+        }
+        Ok(group)
+    }
+
+    fn remove_from_memory(&mut self, group: &BTreeMap<EndpointId, Endpoint>) {
+        let now = now_s();
         self.stored.quarantined.retain(|(_, _, until)| *until > now);
-        for (id, e) in &group {
+        for (id, e) in group {
             self.stored.endpoints.remove(id);
             self.stored
                 .quarantined
                 .push((e.vni, e.offset, now + QUARANTINE.as_secs()));
         }
-        self.save()?;
-        Ok(group)
     }
 
     /// Removes the endpoints of tasks whose namespaces a reboot has taken. Their runners attach those that still belong here.
     pub(crate) fn remove_lost_tasks(&mut self) -> std::io::Result<()> {
         let is_lost = |e: &Endpoint| e.slot.is_some() && e.owns_netns && matches!(e.netns.try_exists(), Ok(false));
         let lost = self.all().iter().filter(|(_, e)| e.primary.is_none() && is_lost(e));
-        let lost: Vec<EndpointId> = lost.map(|(id, _)| id.clone()).collect();
-        lost.iter().try_for_each(|id| self.remove(id).map(drop))
+        let lost: BTreeMap<_, _> = lost.flat_map(|(id, _)| self.group(id)).collect();
+        if lost.is_empty() {
+            return Ok(());
+        }
+        self.remove_from_memory(&lost);
+        self.save()
     }
 
     fn save(&mut self) -> std::io::Result<()> {

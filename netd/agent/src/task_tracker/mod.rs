@@ -200,23 +200,23 @@ impl TaskTracker {
             recorded.is_ok()
         });
         recorded?;
-        let changed = self
-            .endpoints
-            .table()
-            .record_status(&self.view.intent(), &id, &status)
-            .map_err(|e| ApiError::internal("the endpoints on disk", e))?;
+        let changed = self.endpoints.table().record_status(&self.view.intent(), &id, &status);
         let intent = self.view.intent();
         let renamed = self
             .endpoints
             .table()
             .record_names(&intent, self.view.me(), &id, &status);
-        if changed || renamed {
+        // An unhealthy task must lose its traffic even if the disk is full.
+        if !matches!(changed, Ok(false)) || renamed {
             rows.publish_now(&id);
             self.endpoints.notify_changed();
         }
         self.ended_jobs
             .record(&self.view.intent(), self.view.me(), &id, &status)
-            .map_err(|e| ApiError::internal("storing the end of a task", e))
+            .map_err(|e| ApiError::internal("storing the end of a task", e))?;
+        changed
+            .map(drop)
+            .map_err(|e| ApiError::internal("the endpoints on disk", e))
     }
 
     /// Checks a report's run, and adds the task's addresses.
