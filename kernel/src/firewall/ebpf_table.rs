@@ -5,10 +5,10 @@
 //!   set pools4, pools6     { addresses of all networks }
 //!   set outside4, outside6 { those of networks that are not internal }
 //!   chain tunnel  { type filter hook output      priority raw;    # our own VXLAN is not tracked
-//!     ip saddr VTEP udp dport PORT notrack accept }
+//!     udp dport PORT ip saddr VTEP notrack accept }
 //!   chain spoof   { type filter hook prerouting  priority raw;    # a source in our pools comes from a task or not at all
-//!     ip daddr VTEP udp dport PORT notrack accept
-//!     iifname "lo" accept; iifname "nv*" accept; ip saddr @pools4 drop; ip6 saddr @pools6 drop }
+//!     udp dport PORT ip daddr VTEP notrack accept
+//!     ip saddr @pools4 iifname != "nv*" iifname != "lo" drop; the same for ip6 }
 //!   chain guard   { type filter hook forward     priority filter; # tasks are reached through the overlay alone
 //!     oifname "nv*" ct state & (established | related) == 0 drop
 //!     oifname "nv*" accept; iifname "nv*" ip daddr @pools4 drop; iifname "nv*" ip6 daddr @pools6 drop
@@ -90,12 +90,17 @@ fn table(filter: &Filter) -> NftTable {
         tunnel.insert(0, confined(port, "oifname", MetaKey::Out, device));
         spoof.insert(0, confined(port, "iifname", MetaKey::In, device));
     }
-    spoof.extend([
-        rule("iifname lo accept", &[&meta_is(MetaKey::In, &loopback), &[ACCEPT]]),
-        rule("iifname nv* accept", &[&from_task, &[ACCEPT]]),
-        rule("ip saddr @pools4 drop", &[&source_in(Field::V4, "pools4"), &[DROP]]),
-        rule("ip6 saddr @pools6 drop", &[&source_in(Field::V6, "pools6"), &[DROP]]),
-    ]);
+    // The names come last, since the kernel copies one for each comparison.
+    let from_outside = [
+        Expression::Meta(MetaKey::In, 0),
+        Expression::Compare(0, Comparison::IsNot, VETH_PREFIX.into()),
+        Expression::Meta(MetaKey::In, 0),
+        Expression::Compare(0, Comparison::IsNot, loopback),
+    ];
+    for (ip, key, set) in [("ip", Field::V4, "pools4"), ("ip6", Field::V6, "pools6")] {
+        let text = format!("{ip} saddr @{set} iifname != nv* iifname != lo drop");
+        spoof.push(rule(&text, &[&source_in(key, set), &from_outside, &[DROP]]));
+    }
     // Without the programs, the host would route packets between tasks to its gateway, past any encryption.
     let stray = |text, key, set| rule(text, &[&from_task, &destination_in(key, set), &[DROP]]);
     let mut guard = vec![
@@ -168,11 +173,11 @@ fn untracked((address, port): (IpAddr, u16), side: &str, offsets: (u32, u32)) ->
         ),
     };
     rule(
-        &format!("{ip} {side} {address} udp dport {port} notrack accept"),
+        &format!("udp dport {port} {ip} {side} {address} notrack accept"),
         &[
+            &to_udp_port(port),
             &meta_is(MetaKey::Family, &[family as u8]),
             &[field, value],
-            &to_udp_port(port),
             &[Expression::NoTrack, ACCEPT],
         ],
     )

@@ -153,7 +153,6 @@ fn sandbox(services: u32) -> SandboxRules {
         port: None,
     };
     SandboxRules {
-        tunnel: "nx100".into(),
         prefix: "nv".into(),
         up: "nvup".into(),
         marks: (0..services).map(mark).chain([(any, MARK_BASE + 0x1000)]).collect(),

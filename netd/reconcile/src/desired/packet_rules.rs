@@ -76,7 +76,6 @@ pub(crate) fn sandbox_rules(
 ) -> BTreeMap<Vni, rules::SandboxRules> {
     let of = |vni: &Vni| {
         let sandbox = rules::SandboxRules {
-            tunnel: desired.protection.sending().network_device(*vni),
             prefix: names::VETH_PREFIX.to_owned(),
             up: names::SANDBOX_END.to_owned(),
             marks: lowered.networks.get(vni).map(destination_marks).unwrap_or_default(),

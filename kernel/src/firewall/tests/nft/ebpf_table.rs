@@ -103,6 +103,23 @@ fn one_transaction_replaces_the_table_of_an_older_release_and_keeps_its_rules() 
             "\t\tiifname \"nv*\" udp dport 4789 drop"
         );
         let mut expected = before;
+        for (old, reordered) in [
+            (
+                "ip saddr 198.18.0.1 udp dport 4789",
+                "udp dport 4789 ip saddr 198.18.0.1",
+            ),
+            (
+                "ip daddr 198.18.0.1 udp dport 4789",
+                "udp dport 4789 ip daddr 198.18.0.1",
+            ),
+            ("\t\tiifname \"lo\" accept\t\tiifname \"nv*\" accept", ""),
+            ("@pools4 drop", "@pools4 iifname != \"nv*\" iifname != \"lo\" drop"),
+            ("@pools6 drop", "@pools6 iifname != \"nv*\" iifname != \"lo\" drop"),
+        ] {
+            expected
+                .iter_mut()
+                .for_each(|block| *block = block.replace(old, reordered));
+        }
         let guard = expected.iter_mut().find(|block| block.contains("chain guard"));
         guard.unwrap().push_str(added);
         assert_eq!(listing(), expected);

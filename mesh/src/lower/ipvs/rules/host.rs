@@ -161,12 +161,13 @@ impl HostRules {
 
     /// Exempts the tunnel from conntrack, and drops outside packets with a source in the cluster's subnets. Keeps
     /// tasks from link-local addresses, also from those of the host.
+    ///
+    /// Every packet of the host passes here, so each rule begins with the match that rules out most.
     fn raw(&self, r: &mut Rules) {
         use {Hook::*, Match::*, TableName::Raw};
         if let Some((address, port)) = self.tunnel {
             let own = IpNet::from(address);
-            r.add(Raw, Prerouting, [To(own), Port(Transport::Udp, port)], Action::NoTrack);
-            r.add(Raw, Output, [From(own), Port(Transport::Udp, port)], Action::NoTrack);
+            r.add(Raw, Output, [Port(Transport::Udp, port), From(own)], Action::NoTrack);
             let members = self.members.iter().filter(|m| m.is_ipv4() == address.is_ipv4());
             let members = List {
                 key: SOURCE,
@@ -182,28 +183,32 @@ impl HostRules {
                 r.add(
                     Raw,
                     Prerouting,
-                    [To(own), In(device.clone()), tunnel()],
-                    Action::AcceptBy(MEMBERS),
+                    [tunnel(), To(own), In(device.clone())],
+                    Action::AcceptUntrackedBy(MEMBERS),
                 );
                 r.add(Raw, Prerouting, [tunnel()], Action::Drop);
-                r.add(Raw, Output, [Out(device), tunnel()], Action::Return);
+                r.add(Raw, Output, [tunnel(), Out(device)], Action::Return);
                 r.add(Raw, Output, [tunnel()], Action::Drop);
             } else {
                 let family = || Of(Family::of(address));
-                r.add(Raw, Prerouting, [family(), tunnel()], Action::AcceptBy(MEMBERS));
-                r.add(Raw, Prerouting, [family(), tunnel(), Local], Action::Drop);
+                r.add(Raw, Prerouting, [tunnel(), To(own)], Action::AcceptUntrackedBy(MEMBERS));
+                r.add(Raw, Prerouting, [tunnel(), family()], Action::AcceptBy(MEMBERS));
+                r.add(Raw, Prerouting, [tunnel(), family(), Local], Action::Drop);
             }
         }
         r.add(
             Raw,
             Prerouting,
-            [In(self.inside()), To(LINK_LOCAL.into())],
+            [To(LINK_LOCAL.into()), In(self.inside())],
             Action::Drop,
         );
-        for device in [self.inside(), Device::named("lo")] {
-            r.add(Raw, Prerouting, [In(device)], Action::Return);
-        }
-        r.add(Raw, Prerouting, [Listed(POOLS)], Action::Drop);
+        r.add(Raw, Prerouting, [In(self.inside())], Action::Return);
+        r.add(
+            Raw,
+            Prerouting,
+            [Listed(POOLS), NotIn(Device::named("lo"))],
+            Action::Drop,
+        );
         let sources = |nets: Vec<IpNet>| List {
             key: SOURCE,
             holds: Holds::Nothing,
@@ -389,7 +394,8 @@ impl HostRules {
     /// otherwise forwards nothing.
     fn forward(&self, r: &mut Rules) {
         use {Hook::Forward, Match::*, TableName::Filter};
-        // Established flows hit only these two rules, however many networks exist.
+        // Established flows hit only these rules, however many networks exist.
+        r.add(Filter, Forward, [Nftables, Known], Action::Accept);
         r.add(Filter, Forward, [Out(self.inside()), Known], Action::Accept);
         r.add(Filter, Forward, [In(self.inside()), Known], Action::Accept);
         r.add(Filter, Forward, [Out(self.inside()), Translated], Action::Accept);

@@ -126,6 +126,8 @@ pub enum Match {
     Of(Family),
     /// Input device. At [`Hook::Postrouting`] this needs Linux 5.7.
     In(Device),
+    /// Any other input device.
+    NotIn(Device),
     /// Output device.
     Out(Device),
     /// Its source.
@@ -155,6 +157,8 @@ pub enum Match {
     NoWayBack,
     /// It is in a list.
     Listed(&'static str),
+    /// The chain is one of nf_tables. Only there does an accepted packet still meet the rules of other programs.
+    Nftables,
 }
 
 /// The action on a matching packet.
@@ -164,6 +168,8 @@ pub enum Action {
     Accept,
     /// Accepts the packet if it is in a list of any length.
     AcceptBy(&'static str),
+    /// The same, and the packet is not tracked. With iptables, neither is a matching packet that the list lacks.
+    AcceptUntrackedBy(&'static str),
     Drop,
     /// Skips the rest of the chain.
     Return,
@@ -171,7 +177,7 @@ pub enum Action {
     NoTrack,
     /// Sets the mark and continues.
     Mark(Mark),
-    /// Sets the mark from the packet's list entry, if any, and continues.
+    /// If the packet is in a list, sets that entry's service mark and skips the rest of the chain.
     MarkBy(&'static str),
     /// DNATs to the destination in the packet's list entry, if any.
     TranslateBy(&'static str),

@@ -10,8 +10,6 @@ use super::{
 /// The input for a sandbox's rules.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct SandboxRules {
-    /// The network's VXLAN device: `nx<vni>`.
-    pub tunnel: String,
     /// Name prefix of the tasks' veths and of the veth to the host: `nv`.
     pub prefix: String,
     /// The veth to the host: `nvup`.
@@ -38,11 +36,10 @@ impl SandboxRules {
     pub fn rules(&self) -> Rules {
         use {Hook::*, Match::*, TableName::*};
         let mut r = Rules::default();
-        let (tunnel, tasks) = (Device::named(&self.tunnel), Device::prefix(&self.prefix));
 
         // No rule here uses conntrack, so the kernel registers no hooks for it. The overlay's tc filters track flows
         // from outside.
-        r.add(Raw, Prerouting, [In(tunnel)], Action::Return);
+        r.add(Raw, Prerouting, [NotIn(Device::prefix(&self.prefix))], Action::Return);
 
         let key = |port| ListKey {
             from: false,
@@ -51,7 +48,8 @@ impl SandboxRules {
             port,
         };
         let list = |port| List::new(key(port), Holds::Marks);
-        let mut lists = [(ANY_PORT, list(false)), (MARKS, list(true))];
+        // A port's own mark comes first and wins.
+        let mut lists = [(MARKS, list(true)), (ANY_PORT, list(false))];
         for (d, mark) in &self.marks {
             let entry = ListEntry {
                 family: Family::of(d.address),
@@ -60,27 +58,29 @@ impl SandboxRules {
                 transport: Some(d.transport),
                 port: d.port,
             };
-            lists[usize::from(d.port.is_some())]
+            lists[usize::from(d.port.is_none())]
                 .1
                 .entries
                 .insert(entry, ListValue::Mark(*mark));
         }
-        for (name, list) in lists {
-            if name == ANY_PORT && list.entries.is_empty() {
-                continue;
+        let lists = Vec::from_iter(
+            lists
+                .into_iter()
+                .filter(|(name, list)| *name == MARKS || !list.entries.is_empty()),
+        );
+        // This is in `raw`, because each further table adds hooks for every packet.
+        let mark = |r: &mut Rules, family| {
+            for (name, _) in &lists {
+                r.add(Raw, Prerouting, [Of(family)], Action::MarkBy(name));
             }
-            // A port's own mark comes last and wins. This is in `raw`, because each further table adds hooks for every
-            // packet.
-            r.add(Raw, Prerouting, [In(tasks.clone())], Action::MarkBy(name));
-            r.lists.insert(name, list);
-        }
-
+        };
+        mark(&mut r, Family::V4);
         // For IPv4, rp_filter on the tasks' devices does this. The veth to the host is exempt: hairpin replies return
         // through it with the task's address.
-        let up = [Of(Family::V6), In(Device::named(&self.up))];
-        r.add(Raw, Prerouting, up, Action::Return);
-        let spoofed = [Of(Family::V6), In(tasks), NoWayBack];
+        let spoofed = [Of(Family::V6), NotIn(Device::named(&self.up)), NoWayBack];
         r.add(Raw, Prerouting, spoofed, Action::Drop);
+        mark(&mut r, Family::V6);
+        r.lists.extend(lists);
         r
     }
 }

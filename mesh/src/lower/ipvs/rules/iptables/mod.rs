@@ -13,7 +13,7 @@ use ipnet::IpNet;
 
 pub use self::saved::{OccupiedChain, RestoreRun, Saved, change, change_between, removal};
 use super::{
-    super::Family,
+    super::{Family, MARK_BASE},
     fingerprint,
     rule::{Action, Device, List, ListEntry, ListValue, Match, Rule, Rules, TableName, Transport, families_of},
 };
@@ -21,6 +21,7 @@ use super::{
 pub const CHAIN_PREFIX: &str = "NETD-";
 /// Comment of the rules in the kernel's own chains that lead into ours.
 pub const JUMP_COMMENT: &str = "netd";
+const NO_TRACK: &str = "-j CT --notrack";
 
 /// The chains of one table and family.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -96,6 +97,9 @@ pub fn text(tables: &BTreeMap<(TableName, Family), Chains>) -> String {
 type More = BTreeMap<String, Vec<String>>;
 
 fn lower(rule: &Rule, rules: &Rules, family: Family, lines: &mut Vec<String>, more: &mut More) {
+    if rule.matches.contains(&Match::Nftables) {
+        return;
+    }
     let listed = rule.matches.iter().find_map(|m| match m {
         Match::Listed(name) => Some(rules.lists.get(name)),
         _ => None,
@@ -115,16 +119,22 @@ fn lower(rule: &Rule, rules: &Rules, family: Family, lines: &mut Vec<String>, mo
         if let Some(entry) = entry {
             spec.entry(entry);
         }
+        if matches!(rule.action, Action::AcceptUntrackedBy(_)) {
+            lines.push(spec.line(NO_TRACK));
+        }
         let target = match &rule.action {
             Action::Accept => "-j ACCEPT".to_owned(),
             Action::Drop => "-j DROP".to_owned(),
             Action::Return => "-j RETURN".to_owned(),
-            Action::NoTrack => "-j CT --notrack".to_owned(),
+            Action::NoTrack => NO_TRACK.to_owned(),
             Action::Mark(mark) => set_mark(*mark),
             Action::Source(a) => format!("-j SNAT --to-source {a}"),
             Action::Translate(a) => format!("-j DNAT --to-destination {a}"),
             Action::Masquerade => "-j MASQUERADE".to_owned(),
-            Action::AcceptBy(name) | Action::MarkBy(name) | Action::TranslateBy(name) => {
+            Action::AcceptBy(name)
+            | Action::AcceptUntrackedBy(name)
+            | Action::MarkBy(name)
+            | Action::TranslateBy(name) => {
                 let Some(chain) = rules.lists.get(name).and_then(|l| by_list(name, l, family, more)) else {
                     continue;
                 };
@@ -132,6 +142,9 @@ fn lower(rule: &Rule, rules: &Rules, family: Family, lines: &mut Vec<String>, mo
             }
         };
         lines.push(spec.line(&target));
+        if matches!(rule.action, Action::MarkBy(_)) {
+            lines.push(format!("-m mark --mark {MARK_BASE:#x}/0xff000000 -j RETURN"));
+        }
     }
 }
 
@@ -196,8 +209,9 @@ impl Spec {
     fn add(&mut self, m: &Match) {
         match m {
             // Each family has its own program, and the caller adds a list's entries.
-            Match::Of(_) | Match::Listed(_) => {}
+            Match::Of(_) | Match::Listed(_) | Match::Nftables => {}
             Match::In(d) => self.input = device("-i", d),
+            Match::NotIn(d) => self.input = device("! -i", d),
             Match::Out(d) => self.output = device("-o", d),
             Match::From(n) => self.from = net("-s", *n),
             Match::To(n) => self.to = net("-d", *n),

@@ -90,7 +90,10 @@ fn lower(said: &Said, rules: &Rules, out: &mut NftTable, lowered: &mut Vec<NftRu
     });
     let lists: Vec<&str> = lists
         .chain(match &said.action {
-            Action::AcceptBy(name) | Action::MarkBy(name) | Action::TranslateBy(name) => Some(*name),
+            Action::AcceptBy(name)
+            | Action::AcceptUntrackedBy(name)
+            | Action::MarkBy(name)
+            | Action::TranslateBy(name) => Some(*name),
             _ => None,
         })
         .collect();
@@ -284,7 +287,8 @@ impl Draft {
         self.expressions.push(Compare(0, is, octets(net.addr())));
     }
 
-    fn device(&mut self, input: bool, device: &Device) {
+    fn device(&mut self, input: bool, device: &Device, is: Comparison) {
+        let not = if is == Comparison::IsNot { "!= " } else { "" };
         let (key, word) = if input {
             (MetaKey::In, "iifname")
         } else {
@@ -293,17 +297,17 @@ impl Draft {
         self.expressions.push(Meta(key, 0));
         let octets = match device {
             Device::Named(name) => {
-                self.say(format!("{word} \"{name}\""));
+                self.say(format!("{word} {not}\"{name}\""));
                 let mut octets = name.clone().into_bytes();
                 octets.resize(NAME_OCTETS, 0);
                 octets
             }
             Device::Prefix(name) => {
-                self.say(format!("{word} \"{name}*\""));
+                self.say(format!("{word} {not}\"{name}*\""));
                 name.clone().into_bytes()
             }
         };
-        self.expressions.push(Compare(0, Comparison::Is, octets));
+        self.expressions.push(Compare(0, is, octets));
     }
 
     /// Matches if any of `bits` is set, in host byte order.
@@ -314,9 +318,11 @@ impl Draft {
 
     fn matched(&mut self, m: &Match, rules: &Rules) {
         match m {
+            Match::Nftables => {}
             Match::Of(_) => self.of_family(true),
-            Match::In(d) => self.device(true, d),
-            Match::Out(d) => self.device(false, d),
+            Match::In(d) => self.device(true, d, Comparison::Is),
+            Match::NotIn(d) => self.device(true, d, Comparison::IsNot),
+            Match::Out(d) => self.device(false, d, Comparison::Is),
             Match::From(n) => self.within(true, *n, Comparison::Is),
             Match::To(n) => self.within(false, *n, Comparison::Is),
             Match::NotTo(n) => self.within(false, *n, Comparison::IsNot),
@@ -373,14 +379,15 @@ impl Draft {
         }
     }
 
+    /// The port comes first: the kernel reads it without a call, and it rules out more packets.
     fn port(&mut self, transport: Transport, port: u16) {
-        self.say(format!("{transport} dport {port}"));
-        self.expressions.push(Meta(MetaKey::Transport, 0));
-        self.expressions
-            .push(Compare(0, Comparison::Is, vec![transport.number()]));
+        self.say(format!("th dport {port} meta l4proto {transport}"));
         self.load_port(0);
-        self.expressions
-            .push(Compare(0, Comparison::Is, port.to_be_bytes().to_vec()));
+        self.expressions.extend([
+            Compare(0, Comparison::Is, port.to_be_bytes().to_vec()),
+            Meta(MetaKey::Transport, 0),
+            Compare(0, Comparison::Is, vec![transport.number()]),
+        ]);
     }
 
     fn source_port(&mut self, transport: Transport, port: u16) {
@@ -453,6 +460,11 @@ impl Draft {
                 self.matched(&Match::Listed(name), rules);
                 self.verdict("accept", Verdict::Accept);
             }
+            Action::AcceptUntrackedBy(name) => {
+                self.matched(&Match::Listed(name), rules);
+                self.action(&Action::NoTrack, rules);
+                self.verdict("accept", Verdict::Accept);
+            }
             Action::Drop => self.verdict("drop", Verdict::Drop),
             Action::Return => self.verdict("return", Verdict::Return),
             Action::NoTrack => {
@@ -467,6 +479,7 @@ impl Draft {
             Action::MarkBy(name) => {
                 if self.map(name, rules, "meta mark set") {
                     self.expressions.push(SetMark(0));
+                    self.verdict("accept", Verdict::Accept);
                 }
             }
             Action::TranslateBy(name) => {

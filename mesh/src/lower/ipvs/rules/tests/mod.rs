@@ -90,7 +90,6 @@ fn sandbox() -> SandboxRules {
         (to("fd18::1", Tcp, Some(8080)), 1),
     ];
     SandboxRules {
-        tunnel: "nx100".into(),
         prefix: "nv".into(),
         up: "nvup".into(),
         marks: marks
@@ -397,7 +396,7 @@ proptest! {
         let marks: BTreeMap<_, _> = vips.iter().map(|((a, t, p), m)| {
             (Destination { address: address(*a), transport: *t, port: Some(*p) }, super::super::MARK_BASE + m)
         }).collect();
-        let rules = SandboxRules { marks: marks.clone(), prefix: "nv".into(), tunnel: "nx1".into(), up: "nvup".into() }.rules();
+        let rules = SandboxRules { marks: marks.clone(), prefix: "nv".into(), up: "nvup".into() }.rules();
         let family = if wide { Family::V6 } else { Family::V4 };
         let tables = iptables::tables(&rules);
         let chains = &tables[&(TableName::Raw, family)].ours;
