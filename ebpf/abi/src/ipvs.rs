@@ -2,12 +2,14 @@
 //!
 //! Addresses and ports are in network byte order. IPv4 addresses are IPv4-mapped.
 
-use crate::port_ranges::PortBlock;
+use crate::{Addr, Mac, port_ranges::PortBlock};
 
 /// Part of the names of the maps' pins. Raise it when a map's layout or size changes.
 pub const ABI: u32 = 1;
 
 pub const MAX_TARGETS: usize = 65_536;
+/// Entries of `tasks`, and of `members`.
+pub const MAX_SHORTCUTS: usize = 16_384;
 /// Cells of `crc_factors`: one for each length of a packet, in words.
 pub const CRC_FACTORS: usize = 16_384;
 
@@ -19,10 +21,20 @@ pub mod role {
     pub const FROM_HERE: u32 = 2;
     /// At the ingress of a task's veth. Skips packets without [`super::mark::OWN_SOURCE`].
     pub const FROM_TASK: u32 = 3;
+    /// First at the ingress of a VXLAN device: the shortcut to a task.
+    pub const FROM_TUNNEL: u32 = 4;
     /// At the ingress of the user's VPN device, in the host. Stamps every packet.
     pub const STAMP: u32 = 8;
-    /// First at the ingress of a plain VXLAN device. Drops packets without that stamp.
+    /// Like [`FROM_TUNNEL`] at a plain VXLAN device, but drops packets without that stamp.
     pub const ONLY_STAMPED: u32 = 9;
+    /// The lowest value of [`from_veth`].
+    pub const FROM_VETH: u32 = 0x8000;
+
+    /// First at the ingress of a task's veth: the shortcut to the tunnel. Veths of two sandboxes may have one ifindex,
+    /// so the role holds as much of the VNI as fits the 16 bits that a program sees.
+    pub const fn from_veth(vni: u32) -> u32 {
+        FROM_VETH | vni & 0x7fff
+    }
 }
 
 /// Marks of packets within a sandbox.
@@ -75,4 +87,28 @@ impl TargetRangeKey {
     }
 }
 
+/// Value of map `tasks`, by an address of a local task.
+#[repr(C)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct ShortcutTask {
+    /// The network's only subnet of that family.
+    pub subnet: Addr,
+    pub netmask: Addr,
+    /// Ifindex of the task's veth in the sandbox.
+    pub veth: u32,
+    /// Ifindex of the VXLAN device that sends. Its low 24 bits are the VNI.
+    pub tunnel: u32,
+    pub mac: Mac,
+    pub node_mac: Mac,
+}
+
+impl ShortcutTask {
+    #[inline(always)]
+    pub fn is_in_subnet(&self, address: &[u32; 4]) -> bool {
+        let differs = |word: usize| (address[word] ^ self.subnet.w[word]) & self.netmask.w[word];
+        differs(0) | differs(1) | differs(2) | differs(3) == 0
+    }
+}
+
+const _: () = assert!(size_of::<ShortcutTask>() == 52);
 const _: () = assert!(size_of::<TargetKey>() == 20 && size_of::<TargetRangeKey>() == 24);

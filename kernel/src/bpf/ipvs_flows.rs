@@ -9,10 +9,12 @@ use std::{
 };
 
 use ebpf_abi::{
-    ipvs::{CRC_FACTORS, TargetKey, TargetRangeKey},
+    Addr, Mac,
+    ipvs::{CRC_FACTORS, ShortcutTask, TargetKey, TargetRangeKey},
     port_ranges::PortBlock,
 };
 use mesh::ipvs::{Target, TargetRange, rules::Transport};
+use overlay::ipvs::Shortcuts;
 
 pub use super::pinned_program::remove;
 use super::{
@@ -24,6 +26,8 @@ use crate::rtnl::tc::FLOW_PROGRAM;
 
 const TARGETS: &str = "targets";
 const TARGET_RANGES: &str = "target_ranges";
+const TASKS: &str = "tasks";
+const MEMBERS: &str = "members";
 const FACTORS: &str = "crc_factors";
 
 static PINNED: PinnedProgram = PinnedProgram {
@@ -33,6 +37,8 @@ static PINNED: PinnedProgram = PinnedProgram {
     maps: &[
         TARGETS,
         TARGET_RANGES,
+        TASKS,
+        MEMBERS,
         FACTORS,
         "transient",
         "streams",
@@ -61,6 +67,8 @@ pub struct FlowProgram {
     id: u32,
     targets: MirroredMap<TargetKey, u32>,
     ranges: MirroredMap<TargetRangeKey, u32>,
+    tasks: MirroredMap<Addr, ShortcutTask>,
+    members: MirroredMap<u32, Mac>,
     is_stale: bool,
 }
 
@@ -73,6 +81,8 @@ impl FlowProgram {
             _program: program,
             targets: MirroredMap::open(TARGETS, PINNED.map(dir, TARGETS)?, false)?,
             ranges: MirroredMap::open(TARGET_RANGES, PINNED.map(dir, TARGET_RANGES)?, false)?,
+            tasks: MirroredMap::open(TASKS, PINNED.map(dir, TASKS)?, false)?,
+            members: MirroredMap::open(MEMBERS, PINNED.map(dir, MEMBERS)?, false)?,
             is_stale: false,
         })
     }
@@ -82,7 +92,7 @@ impl FlowProgram {
         self.id
     }
 
-    /// Makes the next write reread the targets, which another program may have changed.
+    /// Makes the next write reread the maps, which another program may have changed.
     pub fn forget_targets(&mut self) {
         self.is_stale = true;
     }
@@ -91,6 +101,8 @@ impl FlowProgram {
         if self.is_stale {
             self.targets.refresh()?;
             self.ranges.refresh()?;
+            self.tasks.refresh()?;
+            self.members.refresh()?;
             self.is_stale = false;
         }
         Ok(())
@@ -127,12 +139,30 @@ impl FlowProgram {
         self.refresh()?;
         Ok(self.ranges.add(&range_keys(ranges))?.added)
     }
+
+    /// Gives the shortcut exactly these tasks and members. Returns the number of writes.
+    pub fn set_shortcuts(&mut self, wanted: &Shortcuts) -> Result<usize, BpfError> {
+        self.refresh()?;
+        let counts = [self.members.sync(&wanted.members)?, self.tasks.sync(&wanted.tasks)?];
+        Ok(counts
+            .iter()
+            .map(|count| count.added + count.changed + count.removed)
+            .sum())
+    }
+
+    /// For a view that may be old: keeps the entries that it confirms, and leaves other packets to the filters.
+    pub fn confirm_shortcuts(&mut self, mut wanted: Shortcuts) -> Result<usize, BpfError> {
+        let (tasks, members) = (self.tasks.get_all(), self.members.get_all());
+        wanted.tasks.retain(|address, task| tasks.get(address) == Some(&*task));
+        wanted.members.retain(|id, mac| members.get(id) == Some(&*mac));
+        self.set_shortcuts(&wanted)
+    }
 }
 
 fn words(address: IpAddr) -> [u32; 4] {
     match address {
-        IpAddr::V4(address) => ebpf_abi::Addr::v4(address.octets()).w,
-        IpAddr::V6(address) => ebpf_abi::Addr::v6(address.octets()).w,
+        IpAddr::V4(address) => Addr::v4(address.octets()).w,
+        IpAddr::V6(address) => Addr::v6(address.octets()).w,
     }
 }
 

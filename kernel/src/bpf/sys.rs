@@ -52,6 +52,8 @@ plain!(
     u32,
     u64,
     ebpf_abi::Addr,
+    ebpf_abi::Mac,
+    ebpf_abi::ipvs::ShortcutTask,
     ebpf_abi::NodeCfg,
     ebpf_abi::SvcKey,
     ebpf_abi::SvcVal,

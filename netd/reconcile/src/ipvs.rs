@@ -279,6 +279,17 @@ impl Ipvs {
             self.flows = Some(FlowProgram::open(&self.pin_dir)?);
         }
         let round = pass.apply_objects(self.overlay_kind().want(&desired), outcome)?;
+        if let Some(flows) = &mut self.flows {
+            let shortcuts = overlay::ipvs::shortcuts(&desired, &round.survey.observed, &self.netns_dir);
+            let written = match extent {
+                Extent::All => flows.set_shortcuts(&shortcuts),
+                Extent::Additions => flows.confirm_shortcuts(shortcuts),
+            };
+            match written {
+                Ok(writes) => outcome.writes += writes as u64,
+                Err(e) => outcome.problems.push(chain(&e)),
+            }
+        }
         let sandboxes = &round.survey.observed.sandboxes;
         let space = |vni: Vni| match sandboxes.get(&names::sandbox(&self.netns_dir, vni)) {
             Some(ObservedSandbox::Ours(space)) => Some(space),

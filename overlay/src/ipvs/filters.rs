@@ -14,6 +14,8 @@
 //! replies. With a member's mark they are redirected to the VXLAN device. Routing them would expose them to IPVS, which
 //! cannot tell apart equal 4-tuples that entered through different nodes.
 //!
+//! Ahead of all that, the program's shortcut carries the common packets of these flows between both devices.
+//!
 //! A forged source gets no mark and meets the source check. Hairpin traffic goes to the host, whose conntrack gives it
 //! another source.
 
@@ -37,6 +39,8 @@ const BALANCED: u16 = FIRST_PRIORITY + 6;
 // Release 0.1 has other filters at the lower priorities. They decide until an upgrade has added all of these.
 const MEMBER: u16 = FIRST_PRIORITY + 8;
 const REST: u16 = FIRST_PRIORITY + 9;
+/// Ahead of all other filters at an endpoint's device, except those of release 0.1.
+const SHORTCUT: u16 = FIRST_PRIORITY + 0xd;
 /// Two priorities ahead of [`ENDPOINT`], so that the filters exist for as long as the device's MAC needs them.
 const ACCEPTED: u16 = FIRST_PRIORITY + 0xe;
 /// The first priority of the other filters at an endpoint's device.
@@ -100,6 +104,27 @@ pub(super) fn of_tunnel(desired: &DesiredOverlay, vni: Vni, network: &OverlayNet
     out
 }
 
+fn shortcut(priority: u16, program: u32, role: u32) -> Classifier {
+    Classifier {
+        hook: FilterHook::Ingress,
+        priority,
+        on: Match::Program { id: program, role },
+        verdict: FilterAction::OfProgram,
+    }
+}
+
+/// The first filter of the VXLAN device that sends, unless the check of a VPN's stamp has that place and job.
+pub(super) fn tunnel_shortcut(protection: &Protection, vni: Vni, program: u32) -> Option<(String, Classifier)> {
+    let kind = protection.sending();
+    let is_free = kind == TunnelKind::Encrypted || protection.stamping_device().is_none();
+    is_free.then(|| {
+        (
+            kind.network_device(vni),
+            shortcut(FIRST_PRIORITY, program, role::FROM_TUNNEL),
+        )
+    })
+}
+
 /// Filters at the device of an endpoint. `host`: MAC of the host's end of its veth to the sandbox. `program`: id of the
 /// flow program.
 pub(super) fn of_endpoint(
@@ -112,7 +137,7 @@ pub(super) fn of_endpoint(
 ) -> Vec<Classifier> {
     use FilterHook::{Egress, Ingress};
     let kind = protection.sending();
-    let mut out = Vec::new();
+    let mut out = vec![shortcut(SHORTCUT, program, role::from_veth(ep.vni.get()))];
     let mut add = |hook, position, on, verdict| {
         out.push(Classifier {
             hook,

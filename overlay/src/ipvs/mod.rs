@@ -16,6 +16,7 @@
 mod filters;
 pub mod marks;
 mod rules;
+mod shortcut;
 mod vpn_stamp;
 
 use std::{
@@ -26,6 +27,7 @@ use std::{
 use ipnet::IpNet;
 use model::{EndpointId, Mac, Vni};
 
+pub use self::shortcut::{Shortcuts, shortcuts};
 use crate::{
     desired::{DesiredOverlay, OverlayEndpoint, OverlayNetwork, OverlayNode},
     ebpf::{self, Abilities, IPV6_MIN_MTU, MAIN, set},
@@ -113,6 +115,10 @@ pub fn want(desired: &DesiredOverlay, setting: &RoutedOptions<'_>) -> WantedObje
                 let filters = filters::of_endpoint(node, ep, network, end_macs(ep.vni).0, program, &desired.protection);
                 let at = filters.into_iter().map(|f| (names::veth(id), f));
                 sandbox.space.classifiers.extend(at);
+                sandbox
+                    .space
+                    .classifiers
+                    .extend(filters::tunnel_shortcut(&desired.protection, ep.vni, program));
                 fail_closed(&mut sandbox.space, &desired.protection, id, ep.vni, network);
             }
         }

@@ -78,7 +78,7 @@ fn an_upgrade_leaves_no_device_without_filters() {
         .classifiers
         .extend(old.clone().map(|position| (position, None)));
     let p = planned(&d, &mut k);
-    let (added, deleted) = p.steps.split_at(3);
+    let (added, deleted) = p.steps.split_at(5);
     assert!(
         added.iter().all(|step| step.to_string().contains("bpf id 7")),
         "{added:#?}"
@@ -90,6 +90,29 @@ fn an_upgrade_leaves_no_device_without_filters() {
     );
     k.run(&p).unwrap();
     assert!(planned(&d, &mut k).is_empty());
+}
+
+#[test]
+fn a_task_has_a_shortcut_only_where_the_program_can_check_its_packets() {
+    let mut d = cluster();
+    d.endpoints.insert(id("web.1"), endpoint(4096, 5, "/t", "eth0"));
+    let mut k = Kernel::new(&["/t"]);
+    let p = planned(&d, &mut k);
+    k.run(&p).unwrap();
+    let addresses = |d: &DesiredOverlay, k: &Kernel| shortcuts(d, &k.seen, Path::new("/n")).tasks.len();
+    assert_eq!(addresses(&d, &k), 0, "the tunnel's index lacks the VNI");
+    let sandbox = k.space(&Ns::Sandbox("/n/net-4096".into())).unwrap();
+    sandbox.links.get_mut("nx4096").unwrap().index = 0x4e00_1000;
+    assert_eq!(addresses(&d, &k), 2);
+    let mut encrypted = d.clone();
+    encrypted.protection.phase = model::encryption::EncryptionPhase::Send;
+    assert_eq!(addresses(&encrypted, &k), 0, "only the plain device exists");
+    let network = d.networks.get_mut(&vni(4096)).unwrap();
+    network.further_subnets.push("10.99.0.0/24".parse().unwrap());
+    assert_eq!(addresses(&d, &k), 1, "IPv4 has two subnets");
+    let other = d.networks[&vni(4097)].clone();
+    d.networks.insert(vni(4096 + 0x8000), other);
+    assert_eq!(addresses(&d, &k), 0, "two networks have one role");
 }
 
 /// Any policy rule slows every route lookup, so a sandbox without tasks has none.

@@ -10,29 +10,23 @@ mod flows;
 mod maps;
 mod packet;
 mod rewrite;
+mod shortcut;
 
 use aya_ebpf::{macros::classifier, programs::TcContext};
-use ebpf_abi::ipvs::{mark, role};
+use ebpf_abi::ipvs::{ShortcutTask, mark, role};
 
 use crate::{
     flows::{Admission, HERE, WayBack},
     maps::{FlowKey, FragmentKey},
-    packet::{Content, Headers, Packet},
+    packet::{Content, DROP, Headers, NEXT, PASS, Packet},
 };
-
-/// `TC_ACT_UNSPEC`: on to the next filter.
-const NEXT: i32 = -1;
-/// `TC_ACT_OK`.
-const PASS: i32 = 0;
-/// `TC_ACT_SHOT`.
-const DROP: i32 = 2;
 
 #[classifier]
 pub fn netd_flows(ctx: TcContext) -> i32 {
     let packet = Packet(ctx.skb.skb);
     let marked = packet.mark();
     let role = packet.class_id();
-    let ingress = match role {
+    let mut ingress = match role {
         role::FROM_TASK if marked == mark::OWN_SOURCE => HERE,
         // The filters of release 0.1 name no node. They run until an upgrade has replaced them.
         role::FROM_MEMBER if marked == mark::OUTSIDE => return PASS,
@@ -43,20 +37,31 @@ pub fn netd_flows(ctx: TcContext) -> i32 {
             return NEXT;
         }
         role::ONLY_STAMPED if !packet.is_stamped() => return DROP,
+        role::FROM_TUNNEL | role::ONLY_STAMPED | role::FROM_VETH.. => HERE,
         _ => return NEXT,
     };
     let mut headers = Headers::default();
     let content = packet.parse(&mut headers);
+    let mut task = ShortcutTask::default();
     match role {
+        role::FROM_VETH.. => return shortcut::from_task(packet, &headers, content),
         role::FROM_TASK => {
             let verdict = from_task(packet, &headers, content);
             // A reply for another node leaves by the redirect, or not at all.
             if packet.mark() & mark::KIND != mark::LEAD_BACK {
                 packet.accept();
             }
-            verdict
+            return verdict;
         }
-        _ => to_task(packet, &headers, content, ingress),
+        role::FROM_TUNNEL | role::ONLY_STAMPED => match shortcut::member(packet, &headers, content, &mut task) {
+            Some(member) => ingress = member,
+            None => return NEXT,
+        },
+        _ => {}
+    }
+    match to_task(packet, &headers, content, ingress) {
+        PASS if task.veth != 0 => shortcut::deliver(packet, &task),
+        verdict => verdict,
     }
 }
 

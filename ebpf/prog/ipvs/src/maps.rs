@@ -5,7 +5,10 @@ use aya_ebpf::{
     btf_maps::{Array, HashMap, LpmTrie, LruHashMap, PerCpuArray},
     macros::btf_map,
 };
-use ebpf_abi::ipvs::{CRC_FACTORS, MAX_TARGETS, TargetKey};
+use ebpf_abi::{
+    Mac,
+    ipvs::{CRC_FACTORS, MAX_SHORTCUTS, MAX_TARGETS, ShortcutTask, TargetKey},
+};
 
 /// A flow as its task sees it.
 #[repr(C)]
@@ -70,6 +73,23 @@ pub(crate) static NEW_KEY: PerCpuArray<FlowKey, 1> = PerCpuArray::new();
 /// Cell n holds x^(32n), modulo the polynomial of CRC32c.
 #[btf_map(name = "crc_factors")]
 pub(crate) static FACTORS: Array<u32, CRC_FACTORS> = Array::new();
+#[btf_map(name = "tasks")]
+static TASKS: HashMap<[u32; 4], ShortcutTask, MAX_SHORTCUTS, { BPF_F_NO_PREALLOC as usize }> = HashMap::new();
+/// The MAC of each other member, by the low 24 bits of its id.
+#[btf_map(name = "members")]
+static MEMBERS: HashMap<u32, Mac, MAX_SHORTCUTS, { BPF_F_NO_PREALLOC as usize }> = HashMap::new();
+
+#[inline(always)]
+pub(crate) fn task(address: &[u32; 4]) -> Option<&'static ShortcutTask> {
+    // SAFETY: the memory of a map's value stays valid for this run.
+    TASKS.get_ptr(address).map(|task| unsafe { &*task })
+}
+
+#[inline(always)]
+pub(crate) fn member(id: u32) -> Option<&'static Mac> {
+    // SAFETY: as above.
+    MEMBERS.get_ptr(&id).map(|mac| unsafe { &*mac })
+}
 
 #[inline(always)]
 pub(crate) fn copied(value: Option<*const u32>) -> Option<u32> {

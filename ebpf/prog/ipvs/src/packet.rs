@@ -2,10 +2,20 @@
 
 use aya_ebpf::{
     bindings::__sk_buff,
-    helpers::generated::{bpf_skb_change_type, bpf_skb_load_bytes, bpf_skb_store_bytes},
+    helpers::generated::{
+        bpf_redirect, bpf_redirect_peer, bpf_skb_change_type, bpf_skb_load_bytes, bpf_skb_store_bytes,
+    },
 };
+use ebpf_abi::Mac;
 
 use crate::maps::FlowKey;
+
+/// `TC_ACT_UNSPEC`: on to the next filter.
+pub(crate) const NEXT: i32 = -1;
+/// `TC_ACT_OK`.
+pub(crate) const PASS: i32 = 0;
+/// `TC_ACT_SHOT`.
+pub(crate) const DROP: i32 = 2;
 
 const PACKET_HOST: u32 = 0;
 const PACKET_OTHERHOST: u32 = 3;
@@ -157,6 +167,44 @@ impl Packet {
     pub(crate) fn class_id(self) -> u32 {
         // SAFETY: as above.
         unsafe { (*self.0).tc_classid }
+    }
+
+    #[inline(always)]
+    pub(crate) fn ifindex(self) -> u32 {
+        // SAFETY: as above.
+        unsafe { (*self.0).ifindex }
+    }
+
+    /// Whether `address` is of the packet's family. An IPv6 header may hold an IPv4-mapped one.
+    #[inline(always)]
+    pub(crate) fn is_of_family(self, address: &[u32; 4]) -> bool {
+        // SAFETY: as above.
+        address[0] != 0 || unsafe { (*self.0).protocol } == ETH_P_IP
+    }
+
+    /// The destination and the source.
+    #[inline(always)]
+    pub(crate) fn macs(self) -> Option<[Mac; 2]> {
+        self.read(0)
+    }
+
+    #[inline(always)]
+    pub(crate) fn set_macs(self, destination: Mac, source: Mac) -> Option<()> {
+        self.write(0, &[destination, source], 0)
+    }
+
+    /// The verdict that sends the packet out of a device.
+    #[inline(always)]
+    pub(crate) fn redirect(self, ifindex: u32) -> i32 {
+        // SAFETY: the call takes no pointer.
+        unsafe { bpf_redirect(ifindex, 0) as i32 }
+    }
+
+    /// The verdict that delivers the packet at the other end of a veth, without a queue.
+    #[inline(always)]
+    pub(crate) fn redirect_to_peer(self, ifindex: u32) -> i32 {
+        // SAFETY: as above.
+        unsafe { bpf_redirect_peer(ifindex, 0) as i32 }
     }
 
     #[inline(always)]

@@ -231,7 +231,12 @@ impl Cluster {
     }
     /// A round that must leave nothing to do.
     pub(super) fn settle(&self, host: u8, d: &DesiredOverlay) -> Round {
-        self.settle_wanted(host, self.wanted(host, d))
+        let round = self.settle_wanted(host, self.wanted(host, d));
+        if let Some(flows) = self.flows.get(&host) {
+            let shortcuts = overlay::ipvs::shortcuts(d, &round.survey.observed, &self.folder(host));
+            flows.lock().unwrap().set_shortcuts(&shortcuts).unwrap();
+        }
+        round
     }
     /// Hosts 1 and 2, with tasks `a` (10.77.16.5) and `b` (10.77.16.21).
     pub(super) fn two(&self) -> (Netns, Netns) {

@@ -78,6 +78,40 @@ fn members_alone_may_send() {
     assert_eq!(round.report.done, seen.len());
 }
 
+#[test]
+fn the_shortcut_needs_no_route_and_stays_in_its_network() {
+    if !*CLASSIFIERS {
+        return;
+    }
+    let c = Cluster::new("routed-shortcut");
+    let (a, neighbour, stranger) = (c.task("a"), c.task("neighbour"), c.task("stranger"));
+    let tasks = [("a", 4096, 5), ("neighbour", 4096, 6), ("stranger", 4097, 5)];
+    c.settle(1, &c.desired(1, &tasks));
+    publish(&c, 700);
+    let (second, server) = (Member::new(&c, 2), socket(&a, "10.77.16.5:700"));
+    let sandbox = Netns::open(&c.sandbox(1, 4096)).unwrap();
+    let forward = |on| netns::run_in(&sandbox, || crate::sysctl::set("net/ipv4/ip_forward", on).unwrap()).unwrap();
+    forward("0");
+    second.brings(&server, 1);
+
+    // The flow's next packet, in the tunnel of another network.
+    let mut astray = frame(second.mac, MACS[1], [203, 0, 113, 9], [10, 77, 16, 5], 2);
+    astray[4..8].copy_from_slice(&(4097u32 << 8).to_be_bytes());
+    second.at.send_to(&astray, "198.18.0.1:4789").unwrap();
+    for (liar, device) in [(&neighbour, "eth0"), (&stranger, "eth1")] {
+        set_up(liar, device, &["10.77.16.5/32"], None);
+        socket(liar, "10.77.16.5:700")
+            .send_to(b"a lie", "203.0.113.9:12345")
+            .unwrap();
+    }
+    second.brings(&server, 3);
+
+    // The filters and routes carry on the same flow.
+    forward("1");
+    c.flows[&1].lock().unwrap().set_shortcuts(&Default::default()).unwrap();
+    assert_eq!(second.brings(&server, 4), 12345);
+}
+
 /// Makes this UDP port of task `a` the only target on host 1.
 fn publish(c: &Cluster, port: u16) {
     let target = Target {
@@ -163,7 +197,6 @@ fn each_ingress_node_has_its_own_flow() {
         port: Some(80),
     };
     let rules = SandboxRules {
-        tunnel: "nx4096".to_owned(),
         prefix: "nv".to_owned(),
         up: "nvup".to_owned(),
         marks: [(destination, mark)].into(),
