@@ -4,6 +4,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
     sync::{Arc, Mutex},
+    time::Duration,
 };
 
 use cluster::{encryption::EncryptionReport, rows::Facts};
@@ -17,6 +18,11 @@ use netd_rpc::NodeAddresses;
 use tokio::sync::watch;
 
 use crate::endpoints::Endpoints;
+
+/// Interval of the periodic checks that visit each endpoint. It grows with them, so that their share of a core does not.
+pub fn check_interval(endpoints: usize) -> Duration {
+    (Duration::from_millis(50) * endpoints as u32).clamp(Duration::from_secs(10), Duration::from_secs(60))
+}
 
 pub struct DatapathInputs {
     pub me: NodeId,

@@ -11,6 +11,7 @@ use netd_config::Config;
 use tokio::sync::watch;
 
 use crate::{
+    datapath::check_interval,
     datapath_handle::DatapathHandle,
     dns_server::DnsServer,
     endpoints::LocalEndpoints,
@@ -21,8 +22,6 @@ use crate::{
 
 /// Retry interval for a namespace whose DNS port is taken. No event signals when it becomes free.
 const RETRY: Duration = Duration::from_secs(5);
-/// Interval of the check that each path still leads to the same namespace, and that its sockets are served.
-const RESYNC: Duration = Duration::from_secs(10);
 
 /// A node's DNS server, and the table that it answers from.
 pub struct NameService {
@@ -93,8 +92,10 @@ impl NameService {
         loop {
             self.sync_namespaces(endpoints).await;
             let failed = !self.server.problems().borrow().is_empty();
+            // Checks that each path still leads to the same namespace, and that its sockets are served.
+            let resync = check_interval(endpoints.table().all().len());
             let r = tokio::select! {
-                () = tokio::time::sleep(if failed { RETRY } else { RESYNC }) => continue,
+                () = tokio::time::sleep(if failed { RETRY } else { resync }) => continue,
                 r = attachments.changed() => r,
                 r = endpoint_changes.changed() => r,
             };

@@ -14,7 +14,7 @@ use std::{
 use cluster::{rows::Facts, view};
 use model::{EndpointId, Intent, Shared, api::KernelWrites};
 use netd_agent::{
-    datapath::{DatapathInputs, Reconciled},
+    datapath::{DatapathInputs, Reconciled, check_interval},
     endpoints::Endpoint,
 };
 use tokio::sync::watch;
@@ -163,7 +163,7 @@ impl PassLoop {
                 PassEnd::Clean => {
                     retry = RETRY.0;
                     // Passes for changed facts do not postpone the resync.
-                    RESYNC_INTERVAL.saturating_sub(self.last_resync.elapsed())
+                    self.until_resync()
                 }
                 PassEnd::Failed => {
                     let now = retry;
@@ -301,7 +301,7 @@ impl PassLoop {
     /// Decides how much of the kernel the next pass reads.
     fn choose_resync(&mut self) {
         let requested = self.resync_requested.swap(false, Ordering::AcqRel);
-        if !requested && self.last_resync.elapsed() < RESYNC_INTERVAL {
+        if !requested && !self.until_resync().is_zero() {
             return;
         }
         self.last_resync = Instant::now();
@@ -320,6 +320,10 @@ impl PassLoop {
         }
     }
 
+    fn until_resync(&self) -> Duration {
+        check_interval(self.endpoints.len()).saturating_sub(self.last_resync.elapsed())
+    }
+
     fn pause_for_members(&self) -> Duration {
         RESYNC_PER_MEMBER * self.facts.rows.len() as u32
     }
@@ -329,7 +333,7 @@ impl PassLoop {
     fn follow_backends(&mut self) -> bool {
         let intent = self.inputs.intent.borrow().clone();
         let facts = self.inputs.facts.borrow().clone();
-        let resyncs = self.resync_requested.load(Ordering::Acquire) || self.last_resync.elapsed() >= RESYNC_INTERVAL;
+        let resyncs = self.resync_requested.load(Ordering::Acquire) || self.until_resync().is_zero();
         let suffices = !self.needs_whole_pass
             && !resyncs
             && self

@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-/// Interval of the check for changes in the kernel that do not wake the reconciler.
+/// Shortest interval of the check for changes in the kernel that do not wake the reconciler.
 pub(crate) const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
 
 pub(crate) enum Wake {

@@ -84,7 +84,7 @@ impl Balanced {
         (!self.retired.is_empty()).then_some(self.next_purge)
     }
 
-    pub(super) fn purge(&mut self, dp: &mut DataPath, outcome: &mut PassOutcome) -> Result<(), BpfError> {
+    fn purge(&mut self, dp: &mut DataPath, outcome: &mut PassOutcome) -> Result<(), BpfError> {
         let steps = self.retired.take();
         if !steps.is_empty() {
             let pause = PURGE_PAUSE_PER_BACKEND * dp.backends.get_all().len() as u32;

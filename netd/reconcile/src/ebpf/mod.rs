@@ -167,12 +167,14 @@ impl Ebpf {
         let reread = std::mem::take(&mut self.caches_stale);
         let resync = std::mem::take(&mut self.resync_due);
         // After any failure below, the next pass is a full one.
-        let last = self.last_clean.take().filter(|_| !only_add && !reread);
+        let mut last = self.last_clean.take().filter(|_| !only_add);
         if reread {
-            if let Some(mut balanced) = self.balanced.take() {
-                balanced.purge(dp, outcome)?;
+            // Only a full plan finds out that shortened rows have room again.
+            let balanced = self.balanced.take().filter(|balanced| balanced.warning().is_none());
+            match reread_maps(dp)? {
+                true => last = None,
+                false => self.balanced = balanced,
             }
-            reread_maps(dp)?;
             outcome.writes += dp.lut().repair()? as u64;
         }
         let timeouts = self.timeouts.update(pass.intent);
@@ -239,25 +241,28 @@ impl Ebpf {
     }
 }
 
-fn reread_maps(dp: &mut DataPath) -> Result<(), BpfError> {
-    dp.pools.refresh()?;
-    dp.members.refresh()?;
-    dp.vtep_addrs.refresh()?;
-    dp.vtep_handles.refresh()?;
-    dp.l3_devices.refresh()?;
-    dp.ep_config.refresh()?;
-    dp.ep_extra.refresh()?;
-    dp.ep_by_addr.refresh()?;
-    dp.ep_by_mac.refresh()?;
-    dp.routes.refresh()?;
-    dp.services.refresh()?;
-    dp.backends.refresh()?;
-    dp.targets.refresh()?;
+/// Returns whether a map has differed from its copy.
+fn reread_maps(dp: &mut DataPath) -> Result<bool, BpfError> {
+    let differed = [
+        dp.pools.refresh()?,
+        dp.members.refresh()?,
+        dp.vtep_addrs.refresh()?,
+        dp.vtep_handles.refresh()?,
+        dp.l3_devices.refresh()?,
+        dp.ep_config.refresh()?,
+        dp.ep_extra.refresh()?,
+        dp.ep_by_addr.refresh()?,
+        dp.ep_by_mac.refresh()?,
+        dp.routes.refresh()?,
+        dp.services.refresh()?,
+        dp.backends.refresh()?,
+        dp.targets.refresh()?,
+        dp.balancing.options.refresh()?,
+        dp.balancing.timeouts.refresh()?,
+    ];
     dp.sweep_flow_counters()?;
-    dp.balancing.options.refresh()?;
-    dp.balancing.timeouts.refresh()?;
     if dp.services.get_all().values().any(|s| s.flags & SVC_LEAST_LOADED != 0) {
         dp.balancing.recount_loads(dp.backends.get_all())?;
     }
-    Ok(())
+    Ok(differed.contains(&true))
 }
