@@ -19,6 +19,10 @@ impl GossipNode {
     pub(super) fn publish(&mut self) {
         let mut rows = None;
         for owner in std::mem::take(&mut self.dirty) {
+            if self.withholds(owner) {
+                self.withheld.insert(owner);
+                continue;
+            }
             let all = self.table.rows_of(owner).map(SignedRow::row);
             let new: BTreeMap<RowKey, Row> = all
                 .filter_map(|r| grant::with_allowed_names(&self.intent, &self.names, r))

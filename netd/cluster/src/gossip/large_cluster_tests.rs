@@ -80,6 +80,16 @@ fn news_share_datagrams_and_a_node_that_catches_up_only_asks_for_more() {
 }
 
 #[test]
+fn a_new_node_publishes_several_batches_at_once() {
+    let (mut new, mut owner) = (node(2, Counters::default()), owner_of(5000));
+    for (second, published) in [(1, None), (2, Some(5000))] {
+        compare(&mut new, &mut owner);
+        let _ = new.handle(Duration::from_secs(second), GossipEvent::Tick);
+        assert_eq!(new.facts().rows.get(&NodeId(1)).map(|rows| rows.len()), published);
+    }
+}
+
+#[test]
 fn saved_rows_are_trusted_only_if_verified_under_the_same_key() {
     let mut rows = Vec::new();
     owner_of(3).table().iter().for_each(|row| row.encode(&mut rows));

@@ -4,12 +4,13 @@ use std::time::Duration;
 
 use model::{
     ids::NodeId,
+    intent::Role,
     row::{RowBody, RowKey},
 };
 use rand::seq::IndexedRandom;
 
 use super::{GossipAction, GossipLog, GossipNode};
-use crate::rows::{RowError, SignedRow, decode_all};
+use crate::rows::{RowError, SignedRow, decode_all, is_full_batch};
 
 /// Up to this many live members, the owner sends a changed row directly to all.
 const ALL_AT_ONCE: usize = 32;
@@ -21,6 +22,8 @@ const FAN: usize = 6;
 const MAX_PENDING: usize = 4096;
 /// A node that gets more new rows in one message is catching up. The others have them already.
 const CATCHING_UP: usize = 256;
+/// The longest wait for the batch that follows a full one.
+const NEXT_BATCH: Duration = Duration::from_secs(2);
 
 impl GossipNode {
     /// Sets one of this node's rows and returns its version. An unchanged row keeps its version.
@@ -56,8 +59,24 @@ impl GossipNode {
 
     /// `from` is the sender, if mutual TLS has proven it.
     pub(super) fn merge_all(&mut self, now: Duration, bytes: &[u8], from: Option<NodeId>) -> Result<(), RowError> {
+        let owners = self.table.owners().len();
         self.merge_and_spread(now, decode_all(bytes)?, from);
+        if is_full_batch(bytes) && self.table.owners().len() > owners {
+            self.filling_until = Some(now + NEXT_BATCH);
+        }
         Ok(())
+    }
+
+    /// While full batches bring new owners, those stay out of the facts. Each batch would change nearly every service.
+    pub(super) fn withholds(&self, owner: NodeId) -> bool {
+        self.filling_until.is_some()
+            && owner != self.me
+            && !self.facts.rows.contains_key(&owner)
+            && self
+                .intent
+                .nodes
+                .get(&owner)
+                .is_some_and(|node| node.role == Role::Worker)
     }
 
     fn merge_and_spread(&mut self, now: Duration, rows: Vec<SignedRow>, from: Option<NodeId>) {

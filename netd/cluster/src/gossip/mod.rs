@@ -115,6 +115,9 @@ pub struct GossipNode {
     own: BTreeMap<RowKey, RowBody>,
     pending: Vec<SignedRow>,
     dirty: BTreeSet<NodeId>,
+    /// See [`GossipNode::withholds`].
+    filling_until: Option<Duration>,
+    withheld: BTreeSet<NodeId>,
     facts: Arc<Facts>,
     /// The health of nodes may have changed since it was published.
     health_dirty: bool,
@@ -169,6 +172,8 @@ impl GossipNode {
             own: BTreeMap::new(),
             pending: Vec::new(),
             dirty: BTreeSet::new(),
+            filling_until: None,
+            withheld: BTreeSet::new(),
             facts: Arc::default(),
             health_dirty: true,
             unsaved: false,
@@ -259,6 +264,9 @@ impl GossipNode {
 
     fn tick(&mut self, now: Duration) {
         self.membership.tick(now);
+        if self.filling_until.take_if(|until| now >= *until).is_some() {
+            self.dirty.append(&mut self.withheld);
+        }
         if self.schedule.take_housekeeping(now) {
             self.housekeeping(now);
         }

@@ -6,13 +6,18 @@ use model::{ids::NodeId, row::RowKey};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    signed::SIGNATURE,
+    signed::{MAX_ROW, SIGNATURE},
     table::{Owner, RowTable},
 };
 use crate::fault_injection::{self, Mutant};
 
 /// Maximum bytes of rows in one message of a comparison.
 const BATCH: usize = 512 << 10;
+
+/// Whether the sender may have left out rows for lack of room.
+pub(crate) fn is_full_batch(rows: &[u8]) -> bool {
+    rows.len() + 2 * MAX_ROW > BATCH
+}
 
 /// A hash per owner of rows.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]

@@ -17,6 +17,7 @@ mod table;
 pub(crate) mod tests;
 
 pub use deltas::Deltas;
+pub(crate) use digest::is_full_batch;
 pub use digest::{Diff, Page, PageRow, Summary};
 pub use facts::Facts;
 pub use macs::{endpoint_mac, node_mac};

@@ -168,7 +168,7 @@ impl RowTable {
     }
 
     /// Owners of rows, tombstones included.
-    pub fn owners(&self) -> impl Iterator<Item = NodeId> + '_ {
+    pub fn owners(&self) -> impl ExactSizeIterator<Item = NodeId> + '_ {
         self.owners.keys().copied()
     }
 
