@@ -92,7 +92,7 @@ fn start_managers(lab: &Lab, leader: &Host, managers: &[Host]) -> anyhow::Result
     }
     tests::managers::all_reached(leader, managers.len())?;
     leader
-        .netctl(&format!("network create wide --subnet 10.64.0.0/10 --vni {VNI}"))?
+        .netctl(&format!("network create wide --subnet 10.192.0.0/10 --vni {VNI}"))?
         .ok()
         .map(drop)
 }
