@@ -126,10 +126,11 @@ async fn create_services(leader: &Host, size: &Scale) -> anyhow::Result<()> {
 fn spec(n: u32, replicas: u32) -> anyhow::Result<String> {
     let mut spec = serde_json::to_value(ServiceSpec {
         networks: vec!["wide".parse()?],
+        command: vec!["/usr/bin/app".to_owned()],
         replicas,
         ..ServiceSpec::default()
     })?;
-    (spec["run"]["image"], spec["runner"]) = ("app".into(), "crowd".into());
+
     if n.is_multiple_of(PUBLISHED_EACH) {
         spec["publish"] = serde_json::json!([{"published": 10_000 + n, "target": 80, "proto": "tcp"}]);
     }
