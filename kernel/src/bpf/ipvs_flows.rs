@@ -82,7 +82,7 @@ impl FlowProgram {
             targets: MirroredMap::open(TARGETS, PINNED.map(dir, TARGETS)?, false)?,
             ranges: MirroredMap::open(TARGET_RANGES, PINNED.map(dir, TARGET_RANGES)?, false)?,
             tasks: MirroredMap::open(TASKS, PINNED.map(dir, TASKS)?, false)?,
-            members: MirroredMap::open(MEMBERS, PINNED.map(dir, MEMBERS)?, false)?,
+            members: MirroredMap::open(MEMBERS, PINNED.map(dir, MEMBERS)?, true)?,
             is_stale: false,
         })
     }

@@ -18,14 +18,13 @@ use crate::{
     objects::{ObservedObjects, ObservedSandbox},
 };
 
-/// The bits of a VNI, and those of a node id that a flow records.
-const LOW_BITS: u32 = 0x00ff_ffff;
+const VNI_BITS: u32 = 0x00ff_ffff;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Shortcuts {
     /// By each address of a local task.
     pub tasks: BTreeMap<Addr, ShortcutTask>,
-    /// By the low bits of the node id.
+    /// By the node id modulo the map's size. Of two members with one cell, the newer has it.
     pub members: BTreeMap<u32, Mac>,
 }
 
@@ -44,7 +43,7 @@ pub fn shortcuts(desired: &DesiredOverlay, observed: &ObservedObjects, folder: &
         let veth = index(ep.vni, names::veth(id));
         // The program knows the network by this index.
         let tunnel = index(ep.vni, desired.protection.sending().network_device(ep.vni))
-            .filter(|index| index & LOW_BITS == ep.vni.get());
+            .filter(|index| index & VNI_BITS == ep.vni.get());
         ep.addresses().filter_map(move |address| {
             let subnet = only_subnet(network?, address)?;
             let task = ShortcutTask {
@@ -59,10 +58,10 @@ pub fn shortcuts(desired: &DesiredOverlay, observed: &ObservedObjects, folder: &
         })
     });
     let members = desired.remotes.iter();
-    let members = members.map(|(id, remote)| (id.0 as u32 & LOW_BITS, ebpf_abi::mac(remote.mac.0)));
+    let members = members.map(|(id, remote)| (id.0 as u32 % MAX_SHORTCUTS as u32, ebpf_abi::mac(remote.mac.0)));
     Shortcuts {
         tasks: tasks.take(MAX_SHORTCUTS).collect(),
-        members: members.take(MAX_SHORTCUTS).collect(),
+        members: members.collect(),
     }
 }
 

@@ -75,9 +75,9 @@ pub(crate) static NEW_KEY: PerCpuArray<FlowKey, 1> = PerCpuArray::new();
 pub(crate) static FACTORS: Array<u32, CRC_FACTORS> = Array::new();
 #[btf_map(name = "tasks")]
 static TASKS: HashMap<[u32; 4], ShortcutTask, MAX_SHORTCUTS, { BPF_F_NO_PREALLOC as usize }> = HashMap::new();
-/// The MAC of each other member, by the low 24 bits of its id.
+/// The MAC of each other member, in the cell of its id modulo the size.
 #[btf_map(name = "members")]
-static MEMBERS: HashMap<u32, Mac, MAX_SHORTCUTS, { BPF_F_NO_PREALLOC as usize }> = HashMap::new();
+static MEMBERS: Array<Mac, MAX_SHORTCUTS> = Array::new();
 
 #[inline(always)]
 pub(crate) fn task(address: &[u32; 4]) -> Option<&'static ShortcutTask> {
@@ -87,8 +87,15 @@ pub(crate) fn task(address: &[u32; 4]) -> Option<&'static ShortcutTask> {
 
 #[inline(always)]
 pub(crate) fn member(id: u32) -> Option<&'static Mac> {
-    // SAFETY: as above.
-    MEMBERS.get_ptr(&id).map(|mac| unsafe { &*mac })
+    MEMBERS
+        .get(id % MAX_SHORTCUTS as u32)
+        .filter(|mac| mac[0] != 0 && node_id(mac) == id)
+}
+
+/// The low 24 bits of a node's id, with which its MAC ends.
+#[inline(always)]
+pub(crate) fn node_id(mac: &Mac) -> u32 {
+    u32::from(u16::from_be(mac[1]) & 0xff) << 16 | u32::from(u16::from_be(mac[2]))
 }
 
 #[inline(always)]

@@ -1,4 +1,4 @@
-//! Access to the packet. It goes through the kernel's copy functions, so the packet need not be linear or aligned.
+//! Access to the packet. Common headers are read in place, all else through the kernel's copy functions.
 
 use aya_ebpf::{
     bindings::__sk_buff,
@@ -73,6 +73,18 @@ pub(crate) struct Headers {
 
 impl Headers {
     #[inline(always)]
+    fn set_transport(&mut self, protocol: u8, ip_length: usize, transport: &Transport) -> Option<()> {
+        match protocol {
+            TCP => self.tcp_flags = transport.tcp_flags,
+            UDP => {}
+            _ => return None,
+        }
+        (self.protocol, self.ports) = (protocol, transport.ports);
+        self.transport = ETHERNET + ip_length as u32;
+        Some(())
+    }
+
+    #[inline(always)]
     pub(crate) fn key_to_task(&self, key: &mut FlowKey) {
         (key.client, key.task) = (self.source, self.destination);
         [key.client_port, key.task_port] = self.ports;
@@ -111,6 +123,28 @@ struct Ipv6 {
     hop_limit: u8,
     source: [u32; 4],
     destination: [u32; 4],
+}
+
+#[repr(C)]
+struct Plain<Ip> {
+    ip: Ip,
+    transport: Transport,
+}
+
+/// The start of a TCP header, or of a datagram.
+#[repr(C)]
+struct Transport {
+    ports: [u16; 2],
+    skipped: [u8; 9],
+    tcp_flags: u8,
+}
+
+/// Copies word by word. A verifier that checks alignment refuses wider reads of the packet.
+#[inline(always)]
+fn words(address: &[u32; 4]) -> [u32; 4] {
+    // SAFETY: a reference is readable.
+    let word = |at: usize| unsafe { core::ptr::read_volatile(&address[at]) };
+    [word(0), word(1), word(2), word(3)]
 }
 
 /// The last two fields are those of a fragment header.
@@ -185,7 +219,10 @@ impl Packet {
     /// The destination and the source.
     #[inline(always)]
     pub(crate) fn macs(self) -> Option<[Mac; 2]> {
-        self.read(0)
+        let Some(macs) = self.in_place::<[u16; 6]>(0) else {
+            return self.read(0);
+        };
+        Some([[macs[0], macs[1], macs[2]], [macs[3], macs[4], macs[5]]])
     }
 
     #[inline(always)]
@@ -209,7 +246,46 @@ impl Packet {
 
     #[inline(always)]
     pub(crate) fn parse(self, headers: &mut Headers) -> Content {
+        if self.parse_in_place(headers).is_some() {
+            return Content::Ports;
+        }
         self.try_parse(headers).unwrap_or(Content::Other)
+    }
+
+    /// Parses TCP and UDP right behind an IP header without options. It leaves out `end`, which only SCTP needs.
+    #[inline(always)]
+    fn parse_in_place(self, headers: &mut Headers) -> Option<()> {
+        // SAFETY: as above.
+        match unsafe { (*self.0).protocol } {
+            ETH_P_IP => {
+                let Plain::<Ipv4> { ip, transport } = self.in_place(ETHERNET)?;
+                if ip.version != 0x45 || ip.fragment & 0x3fffu16.to_be() != 0 {
+                    return None;
+                }
+                headers.source = [0, 0, MAPPED, ip.source];
+                headers.destination = [0, 0, MAPPED, ip.destination];
+                headers.set_transport(ip.protocol, size_of::<Ipv4>(), transport)
+            }
+            ETH_P_IPV6 => {
+                let Plain::<Ipv6> { ip, transport } = self.in_place(ETHERNET)?;
+                (headers.source, headers.destination) = (words(&ip.source), words(&ip.destination));
+                headers.set_transport(ip.next, size_of::<Ipv6>(), transport)
+            }
+            _ => None,
+        }
+    }
+
+    /// Returns `None` unless the bytes are in the packet's linear part. A write ends the reference, as the verifier checks.
+    #[inline(always)]
+    fn in_place<T>(self, offset: u32) -> Option<&'static T> {
+        // SAFETY: as above, and the bounds are checked. Callers ask for integers, or structures of them.
+        unsafe {
+            let start = (*self.0).data as usize + offset as usize;
+            if start + size_of::<T>() > (*self.0).data_end as usize {
+                return None;
+            }
+            Some(&*(start as *const T))
+        }
     }
 
     #[inline(always)]

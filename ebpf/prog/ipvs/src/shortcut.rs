@@ -22,7 +22,7 @@ pub(crate) fn member(packet: Packet, headers: &Headers, content: Content, task: 
         return None;
     }
     let [to, from] = packet.macs()?;
-    let id = u32::from(u16::from_be(from[1]) & 0xff) << 16 | u32::from(u16::from_be(from[2]));
+    let id = maps::node_id(&from);
     (is_same(&to, &task.node_mac) && is_same(&from, maps::member(id)?)).then_some(id)
 }
 
