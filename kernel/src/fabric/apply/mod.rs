@@ -2,6 +2,7 @@
 
 mod broken;
 mod devices;
+mod gro;
 mod requests;
 mod veth_removal;
 mod worker;

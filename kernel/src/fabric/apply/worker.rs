@@ -8,6 +8,7 @@ use overlay::{Ns, OverlayStep};
 use super::{
     broken::{Broken, is_removal},
     devices::{create_encrypted_vxlan, create_tunnel, create_veth},
+    gro,
     requests::StepSocket,
     veth_removal,
 };
@@ -88,6 +89,7 @@ impl NamespaceWorker {
         if let Some(link) = broken.blocks(step) {
             return self.settle(i, step, Err(StepError::Skipped(link)), broken);
         }
+        gro::disable_before(step);
         let result = match step {
             OverlayStep::SetSysctl { key, value, .. } => sysctl::set(key, value).map(|_| None).map_err(StepError::from),
             OverlayStep::SetFilter(filter) => ebpf_table::set(filter).map(|_| None).map_err(StepError::from),
