@@ -278,6 +278,7 @@ impl Ipvs {
         if self.flows.is_none() && (needs_program || self.pin_dir.exists()) {
             self.flows = Some(FlowProgram::open(&self.pin_dir)?);
         }
+        outcome.writes += self.guard_first_tasks(&desired, extent)?;
         let round = pass.apply_objects(self.overlay_kind().want(&desired), outcome)?;
         if let Some(flows) = &mut self.flows {
             let shortcuts = overlay::ipvs::shortcuts(&desired, &round.survey.observed, &self.netns_dir);
@@ -305,6 +306,20 @@ impl Ipvs {
         let sandboxes_present = desired.networks.keys().copied().filter(|vni| space(*vni).is_some());
         let sandboxes_present = sandboxes_present.collect();
         Ok((Arc::new(desired), sandboxes_present))
+    }
+
+    /// Gives vacant sandboxes the check of tasks' sources before their first veth exists. Returns the number of writes.
+    fn guard_first_tasks(&mut self, desired: &DesiredOverlay, extent: Extent) -> Result<u64, KernelError> {
+        let mut writes = 0;
+        for endpoint in desired.endpoints.values() {
+            if let Some(SandboxHandles { filter, .. }) = self.networks.get_mut(&endpoint.vni)
+                && let Some(mut wanted) = filter.installed.as_ref().filter(|held| held.is_vacant).cloned()
+            {
+                wanted.is_vacant = false;
+                writes += filter.apply(wanted, extent, |sandbox| sandbox.rules())?;
+            }
+        }
+        Ok(writes)
     }
 
     /// Applies all services and their marking rules.

@@ -107,9 +107,12 @@ impl Counter<'_> {
 
 #[test]
 fn a_packet_is_marked_by_its_vip_and_port() {
-    for kind in kinds() {
-        let p = topology(&format!("fw-mark-{kind}"));
-        let mut to = sandbox(0);
+    for (kind, is_vacant) in kinds().into_iter().flat_map(|kind| [(kind, false), (kind, true)]) {
+        let p = topology(&format!("fw-mark-{kind}-{is_vacant}"));
+        let mut to = SandboxRules {
+            is_vacant,
+            ..sandbox(0)
+        };
         to.marks.clear();
         // The node's end stands for VIPs: what is sent there arrives by nv1 in any case.
         let cases: [(&str, u16, u32); 6] = [

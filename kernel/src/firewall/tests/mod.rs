@@ -155,6 +155,7 @@ fn sandbox(services: u32) -> SandboxRules {
     SandboxRules {
         prefix: "nv".into(),
         up: "nvup".into(),
+        is_vacant: false,
         marks: (0..services).map(mark).chain([(any, MARK_BASE + 0x1000)]).collect(),
     }
 }

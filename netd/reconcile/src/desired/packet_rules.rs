@@ -78,6 +78,7 @@ pub(crate) fn sandbox_rules(
         let sandbox = rules::SandboxRules {
             prefix: names::VETH_PREFIX.to_owned(),
             up: names::SANDBOX_END.to_owned(),
+            is_vacant: desired.endpoints.values().all(|endpoint| endpoint.vni != *vni),
             marks: lowered.networks.get(vni).map(destination_marks).unwrap_or_default(),
         };
         (*vni, sandbox)

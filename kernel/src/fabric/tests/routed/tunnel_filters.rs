@@ -199,6 +199,7 @@ fn each_ingress_node_has_its_own_flow() {
     let rules = SandboxRules {
         prefix: "nv".to_owned(),
         up: "nvup".to_owned(),
+        is_vacant: false,
         marks: [(destination, mark)].into(),
     };
     Firewall::open(&sandbox).unwrap().apply(&rules.rules()).unwrap();

@@ -86,6 +86,8 @@ impl fmt::Display for TableName {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Hook {
     Prerouting,
+    /// For `raw` only, and never beside [`Hook::Prerouting`]: iptables has no INPUT there, and takes that hook instead.
+    Input,
     Forward,
     Output,
     Postrouting,
@@ -95,7 +97,7 @@ impl Hook {
     /// iptables' name of the chain there.
     pub const fn as_str(self) -> &'static str {
         match self {
-            Hook::Prerouting => "PREROUTING",
+            Hook::Prerouting | Hook::Input => "PREROUTING",
             Hook::Forward => "FORWARD",
             Hook::Output => "OUTPUT",
             Hook::Postrouting => "POSTROUTING",

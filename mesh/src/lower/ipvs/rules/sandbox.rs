@@ -14,6 +14,8 @@ pub struct SandboxRules {
     pub prefix: String,
     /// The veth to the host: `nvup`.
     pub up: String,
+    /// No task of the network runs on this node.
+    pub is_vacant: bool,
     /// Marks by destination, for packets from tasks or the host. Covers VIPs, and the ports that this network's
     /// services publish on the node's addresses.
     pub marks: BTreeMap<Destination, Mark>,
@@ -36,10 +38,12 @@ impl SandboxRules {
     pub fn rules(&self) -> Rules {
         use {Hook::*, Match::*, TableName::*};
         let mut r = Rules::default();
+        // Without tasks, only packets to VIPs need a mark. Those are local addresses, so replies pass no rule.
+        let hook = if self.is_vacant { Input } else { Prerouting };
 
         // No rule here uses conntrack, so the kernel registers no hooks for it. The overlay's tc filters track flows
         // from outside.
-        r.add(Raw, Prerouting, [NotIn(Device::prefix(&self.prefix))], Action::Return);
+        r.add(Raw, hook, [NotIn(Device::prefix(&self.prefix))], Action::Return);
 
         let key = |port| ListKey {
             from: false,
@@ -71,14 +75,16 @@ impl SandboxRules {
         // This is in `raw`, because each further table adds hooks for every packet.
         let mark = |r: &mut Rules, family| {
             for (name, _) in &lists {
-                r.add(Raw, Prerouting, [Of(family)], Action::MarkBy(name));
+                r.add(Raw, hook, [Of(family)], Action::MarkBy(name));
             }
         };
         mark(&mut r, Family::V4);
         // For IPv4, rp_filter on the tasks' devices does this. The veth to the host is exempt: hairpin replies return
         // through it with the task's address.
         let spoofed = [Of(Family::V6), NotIn(Device::named(&self.up)), NoWayBack];
-        r.add(Raw, Prerouting, spoofed, Action::Drop);
+        if !self.is_vacant {
+            r.add(Raw, hook, spoofed, Action::Drop);
+        }
         mark(&mut r, Family::V6);
         r.lists.extend(lists);
         r

@@ -54,6 +54,7 @@ impl NftChain {
     pub fn new(table: TableName, hook: Hook, rules: Vec<NftRule>) -> Self {
         let (number, hook_name) = match hook {
             Hook::Prerouting => (0, "prerouting"),
+            Hook::Input => (1, "input"),
             Hook::Forward => (2, "forward"),
             Hook::Output => (3, "output"),
             Hook::Postrouting => (4, "postrouting"),

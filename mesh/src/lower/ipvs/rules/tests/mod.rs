@@ -92,6 +92,7 @@ fn sandbox() -> SandboxRules {
     SandboxRules {
         prefix: "nv".into(),
         up: "nvup".into(),
+        is_vacant: false,
         marks: marks
             .into_iter()
             .map(|(d, n)| (d, super::super::MARK_BASE + n))
@@ -396,7 +397,7 @@ proptest! {
         let marks: BTreeMap<_, _> = vips.iter().map(|((a, t, p), m)| {
             (Destination { address: address(*a), transport: *t, port: Some(*p) }, super::super::MARK_BASE + m)
         }).collect();
-        let rules = SandboxRules { marks: marks.clone(), prefix: "nv".into(), up: "nvup".into() }.rules();
+        let rules = SandboxRules { marks: marks.clone(), prefix: "nv".into(), up: "nvup".into(), is_vacant: false }.rules();
         let family = if wide { Family::V6 } else { Family::V4 };
         let tables = iptables::tables(&rules);
         let chains = &tables[&(TableName::Raw, family)].ours;
