@@ -169,7 +169,7 @@ impl<'a> Node<'a> {
             }
             let from_task = |vip| (self.host, Some(&*self.netns), SocketAddr::new(vip, 80).to_string());
             for (host, netns, to) in vips.into_iter().map(from_task).chain([(client, None, published)]) {
-                let seen = all_answered(host, netns, &format!("--to {to} -n 50 --rate 1000 --timeout-ms 3000"))?;
+                let seen = all_answered(host, netns, &format!("--to {to} -n 50 --rate 1000 --timeout-ms 2000"))?;
                 same(
                     &format!("tasks behind {to}"),
                     self.tasks

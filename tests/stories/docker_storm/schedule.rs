@@ -130,6 +130,11 @@ fn faults(rng: &mut StdRng, seconds: u64, survivors: [usize; 2]) -> BTreeMap<(us
         for (at, kind) in spread(rng, minute, Kind::ALL.to_vec()) {
             let mut nodes = Vec::from_iter((0..NODES).filter(|n| !(kind.ends_a_daemon() && survivors.contains(n))));
             nodes.shuffle(rng);
+            // A fault waits for the last one of its track, which would prolong the storm.
+            nodes.sort_by_key(|node| {
+                let last = tracks.get(&(*node, kind.layer())).and_then(|track| track.last());
+                last.map_or(at, |(start, fault)| at.max(start + fault.seconds))
+            });
             let fault = Fault {
                 kind,
                 node: nodes[0],
