@@ -105,6 +105,7 @@ fn an_upgrade_in_place_keeps_tasks_and_connections() {
         let before = processes(n1)?;
         let mut load = Load::start(lab.client()?, "upgrade", &n1.at(80), 30)?;
         let datagrams = Datagrams::start(lab.client()?, "datagrams", &n1.at(80), 500, 30)?;
+        await_grown_maps(lab)?;
         let old = old_programs()?;
         let mut steps = Vec::from_iter(lab.nodes().iter().map(|node| (node, None)));
         // The first node goes back once. A return to 0.1 needs more steps.
@@ -136,6 +137,19 @@ fn an_upgrade_in_place_keeps_tasks_and_connections() {
         read_everywhere(lab, leader(lab, n1)?)?;
         change_and_remove(lab, n1)
     });
+}
+
+/// A node in use has maps of full size. A stop during their growth would wait for the verifier.
+fn await_grown_maps(lab: &Lab) -> anyhow::Result<()> {
+    if tests::by_ipvs() || old_is("0.1")? {
+        return Ok(());
+    }
+    for node in lab.nodes() {
+        eventually("the maps of flows to grow", 3 * SETTLED, || {
+            Ok(node.netd_log()?.contains("the eBPF maps have grown"))
+        })?;
+    }
+    Ok(())
 }
 
 /// The backend's node cannot learn the way back from a client that stays silent.
