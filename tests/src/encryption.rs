@@ -30,7 +30,12 @@ pub fn start_wireguard_go(host: &Host, device: &str) -> anyhow::Result<()> {
     })?;
     host.keep(host.spawn(device, &argv)?)?;
     eventually("wireguard-go to listen", SWITCHED, || {
-        Ok(host.sh(&format!("wg show {device} listen-port"))?.success())
+        // `wg` deletes a socket that is bound but does not listen yet.
+        let listens = host
+            .sh("ss -Hx state listening")?
+            .stdout
+            .contains(&format!("/{device}.sock"));
+        Ok(listens && host.sh(&format!("wg show {device} listen-port"))?.success())
     })?;
     Ok(())
 }
