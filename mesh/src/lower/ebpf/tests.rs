@@ -199,7 +199,7 @@ fn settle(w: &DesiredMesh, o: &mut ObservedMaps) -> MapPlan {
     p
 }
 
-fn row_of(o: &ObservedMaps, val: &SvcVal) -> impl Iterator<Item = u32> {
+fn row_of(o: &ObservedMaps, val: &ebpf_abi::SvcVal) -> impl Iterator<Item = u32> {
     o.lut
         .get(val.lut_off)
         .into_iter()

@@ -20,3 +20,11 @@ pub struct Facts {
     /// Rises with each change.
     pub seq: u64,
 }
+
+impl Facts {
+    /// The highest version among an owner's rows.
+    pub fn newest(&self, owner: NodeId) -> u64 {
+        let rows = self.rows.get(&owner).into_iter().flat_map(|r| r.values());
+        rows.map(|r| r.version).max().unwrap_or(0)
+    }
+}

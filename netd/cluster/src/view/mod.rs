@@ -183,11 +183,10 @@ pub fn backends(intent: &Intent, facts: &Facts, wanted: impl Fn(&Name) -> bool) 
 /// Updates the versions to acknowledge once `now` is applied: the highest of each owner that has a draining endpoint.
 pub fn follow_held(held: &mut BTreeMap<NodeId, u64>, before: &Facts, now: &Facts) {
     for (owner, _, rows) in before.rows.diff(&now.rows) {
-        let rows = || rows.into_iter().flat_map(|rows| rows.values());
-        let drains = rows().any(|row| matches!(&row.body, RowBody::Endpoint(e) if e.state == EndpointState::Draining));
-        match rows().map(|row| row.version).max() {
-            Some(version) if drains => held.insert(*owner, version),
-            _ => held.remove(owner),
+        let mut rows = rows.into_iter().flat_map(|rows| rows.values());
+        match rows.any(|row| matches!(&row.body, RowBody::Endpoint(e) if e.state == EndpointState::Draining)) {
+            true => held.insert(*owner, now.newest(*owner)),
+            false => held.remove(owner),
         };
     }
 }
