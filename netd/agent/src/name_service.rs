@@ -22,6 +22,8 @@ use crate::{
 
 /// Retry interval for a namespace whose DNS port is taken. No event signals when it becomes free.
 const RETRY: Duration = Duration::from_secs(5);
+/// Each so many nodes add a millisecond to the pause after an update of the table, so that changes share the next.
+const NODES_PER_MS: u64 = 200;
 
 /// A node's DNS server, and the table that it answers from.
 pub struct NameService {
@@ -135,10 +137,14 @@ impl NameService {
             // Two statements, so that neither channel stays locked during the update.
             let new_intent = intent.borrow_and_update().clone();
             let new_facts = facts.borrow_and_update().clone();
+            let pause = Duration::from_millis(new_intent.nodes.len() as u64 / NODES_PER_MS);
             updater.update(new_intent, new_facts);
             let now = updater.table();
             self.table
                 .send_if_modified(|table| !Arc::ptr_eq(&std::mem::replace(table, now), table));
+            if !pause.is_zero() {
+                tokio::time::sleep(pause).await;
+            }
         }
     }
 }

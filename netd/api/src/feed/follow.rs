@@ -14,6 +14,8 @@ use crate::ApiState;
 const PACE: Duration = Duration::from_millis(10);
 /// Added for each watcher, since an update costs a write to each. That leaves CPU for short requests.
 const PACE_PER_WATCHER: Duration = Duration::from_micros(100);
+/// Added for each node if the feed follows gossip, whose changes never end in a large cluster.
+const PACE_PER_NODE: Duration = Duration::from_micros(20);
 /// Pause after a failed update.
 const RETRY: Duration = Duration::from_millis(500);
 
@@ -69,7 +71,13 @@ async fn update_and_wait(c: &ClusterMember, feeds: &Feeds, resource: Resource) -
         feed.start_journal(c).await?;
     }
     let on_leader = feed.writer.lock().await.baseline.on_leader();
-    sleep(PACE + PACE_PER_WATCHER * u32::try_from(feed.log.receiver_count()).unwrap_or(0)).await;
+    let nodes = if resource.follows_facts() {
+        c.intent().nodes.len() as u32
+    } else {
+        0
+    };
+    sleep(PACE + PACE_PER_NODE * nodes + PACE_PER_WATCHER * u32::try_from(feed.log.receiver_count()).unwrap_or(0))
+        .await;
     match on_leader {
         Some(position) => {
             let reached = *feed.reached.borrow();
