@@ -140,6 +140,19 @@ fn netd_starts_with_a_full_state_directory_and_saves_its_view_later() {
 }
 
 #[test]
+fn a_full_state_directory_allows_a_drain_and_is_not_taken_for_damage() {
+    with_full_state(|n1, _| {
+        n1.netctl("endpoint drain box")?.ok()?;
+        ensure!(n1.netctl("endpoint ls")?.ok()?.stdout.contains("draining"));
+        n1.netctl("cluster ca rotate --detach")?.ok()?;
+        eventually("the advice to make room", SETTLED, || {
+            Ok(n1.netd_log()?.contains("credentials.json: the disk is full"))
+        })
+        .map(drop)
+    });
+}
+
+#[test]
 fn a_detach_that_a_full_state_directory_refused_can_be_repeated() {
     with_full_state(|n1, make_room| {
         ensure!(call_endpoint(n1, "DELETE", "")? == 500);

@@ -97,9 +97,13 @@ impl Agent {
             let targets: Vec<(Proto, u16)> = targets.unwrap_or_default();
             let ports: BTreeSet<(Proto, u16)> = e.listening.iter().chain(&targets).copied().collect();
             let netns = e.netns.clone();
-            table
-                .put(group.clone())
-                .map_err(|e| ApiError::internal("the endpoints on disk", e))?;
+            // Operators drain a node because its disk is full. The next write of the table saves the drain.
+            if let Err(error) = table.put(group.clone()) {
+                tracing::warn!("cannot save the drain of {id}, so a restart of netd would end it: {error}");
+                for id in group.keys() {
+                    table.update_volatile(id, |e| e.draining = true);
+                }
+            }
             (group, netns, ports, limit)
         };
         let version = group.keys().map(|id| self.rows().publish_row(id)).max().unwrap_or(0);

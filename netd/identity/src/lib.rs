@@ -35,6 +35,9 @@ pub enum IdentityError {
     /// The key or certificate on disk cannot be used.
     #[error("{path}: {why}; hint: restore the state directory, or remove it and join again")]
     Disk { path: std::path::PathBuf, why: String },
+    /// A file cannot be replaced. Its old content is intact.
+    #[error("cannot write {0}: the disk is full; hint: free some space")]
+    DiskFull(std::path::PathBuf),
     /// A malformed join token.
     #[error("the token {0}; hint: on a manager: netctl cluster token worker")]
     Token(&'static str),

@@ -146,9 +146,12 @@ impl std::fmt::Debug for Vault {
 
 fn failed(path: &Path) -> impl Fn(std::io::Error) -> IdentityError {
     let path = path.to_owned();
-    move |e| IdentityError::Disk {
-        path: path.clone(),
-        why: e.to_string(),
+    move |e| match e.kind() {
+        std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded => IdentityError::DiskFull(path.clone()),
+        _ => IdentityError::Disk {
+            path: path.clone(),
+            why: e.to_string(),
+        },
     }
 }
 
