@@ -27,15 +27,24 @@ pub(super) fn equals_intent(storm: &Storm, workload: &Workload) -> Result<()> {
     same("acknowledged services", workload.names().chain([ASKER]), found)?;
     storm.retry("the cluster to equal the intent", || {
         let tasks = settled_tasks(storm, workload)?;
-        for host in storm.lab.nodes() {
+        let check = |host: &Host| {
             let node = Node::new(host, &tasks, &services)?;
-            let checked = node
-                .has_no_leftovers()
-                .and_then(|()| node.resolves())
-                .and_then(|()| node.forwards(storm));
-            checked.with_context(|| format!("on {}", host.name()))?;
-        }
-        Ok(())
+            node.has_no_leftovers()?;
+            node.resolves()?;
+            node.forwards(storm)
+        };
+        std::thread::scope(|scope| {
+            let threads = Vec::from_iter(
+                storm
+                    .lab
+                    .nodes()
+                    .iter()
+                    .map(|host| (host, scope.spawn(move || check(host)))),
+            );
+            threads
+                .into_iter()
+                .try_for_each(|(host, thread)| thread.join().unwrap().with_context(|| format!("on {}", host.name())))
+        })
     })?;
     storm.count(
         "check: a node's tasks, names and forwarding equal the intent",

@@ -19,7 +19,7 @@ use model::api::CustodyView;
 use serde_json::{Value, json};
 use tests::containers::form_docker_cluster;
 use tests::encryption::{Wire, provide_wireguard};
-use tests::{in_lab, managers};
+use tests::{in_lab, managers, tally};
 
 use invariants::{Monitor, Writes};
 use judges::Usage;
@@ -112,7 +112,9 @@ fn deploy_in_plain(storm: &Storm) -> Result<Workload> {
         workload.apply(storm, change, 0)?;
     }
     calm::settle(storm, &workload)?;
-    storm.pause(TICK)?;
+    for node in &storm.lab.nodes()[..2] {
+        tally(storm.lab.client()?, None, &format!("--to {} -n 5", node.at(80)))?;
+    }
     let markers = wire.markers()?;
     ensure!(markers > 0, "no marker shows without encryption");
     storm.count("check: markers on the plain wire", markers as u64);

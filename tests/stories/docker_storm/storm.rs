@@ -15,6 +15,8 @@ use super::schedule::MANAGERS;
 
 /// Longest wait for anything, also across overlapping faults.
 pub(super) const PATIENCE: Duration = Duration::from_secs(120);
+/// A long wait prints its reason so often.
+const PROGRESS: Duration = Duration::from_secs(10);
 /// The pause between two tries.
 pub(super) const TICK: Duration = Duration::from_millis(500);
 
@@ -90,10 +92,16 @@ impl<'a> Storm<'a> {
 
     /// Repeats `step` until it succeeds, for at most [`PATIENCE`].
     pub(super) fn retry<T>(&self, what: &str, mut step: impl FnMut() -> Result<T>) -> Result<T> {
-        let start = Instant::now();
+        let (start, mut next_line) = (Instant::now(), PROGRESS);
         loop {
             match step() {
-                Err(_) if start.elapsed() < PATIENCE => self.pause(TICK)?,
+                Err(error) if start.elapsed() < PATIENCE => {
+                    if start.elapsed() >= next_line {
+                        self.say(&format!("waiting for {what}: {:.300}", format!("{error:#}")));
+                        next_line = start.elapsed() + PROGRESS;
+                    }
+                    self.pause(TICK)?;
+                }
                 last => return last.with_context(|| format!("waited {PATIENCE:?} for {what}")),
             }
         }
