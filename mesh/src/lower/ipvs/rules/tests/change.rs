@@ -56,7 +56,6 @@ fn marks(vips: impl IntoIterator<Item = u32>) -> Rules {
     SandboxRules {
         marks: marks.collect(),
         prefix: "nv".into(),
-        tunnel: "nx1".into(),
         ..SandboxRules::default()
     }
     .rules()
