@@ -87,7 +87,7 @@ impl<'a> Storm<'a> {
         while self.second() < second {
             self.pause(TICK / 2)?;
         }
-        Ok(())
+        self.verdict()
     }
 
     /// Repeats `step` until it succeeds, for at most [`PATIENCE`].

@@ -112,6 +112,8 @@ fn server_spec(name: &str, server: &Server) -> Result<Value> {
 fn job_spec(lab: &Lab) -> Value {
     json!({
         "networks": ["small"],
+        // Completed jobs stay, and their VIPs would fill the network.
+        "endpoint_mode": "dnsrr",
         "job": {},
         "replicas": 1,
         "command": ["sh", "-c", "echo $NETD_NODE $(date -u +%T) >>/shared/$NETD_SERVICE; sleep 2"],
