@@ -36,7 +36,8 @@ impl Load {
         let over = client.folder().join(format!("{name}.over"));
         let until = over.display().to_string();
         // A closed connection holds its port for a minute, which would exhaust the default range.
-        let ports = "echo 1024 65535 > /proc/sys/net/ipv4/ip_local_port_range";
+        // Once the 32,256 even ports are held, each connect(2) searches them all.
+        let ports = "cd /proc/sys/net/ipv4 && echo 1024 65535 >ip_local_port_range && echo 28000 >tcp_max_tw_buckets";
         client.run(&["sh", "-c", ports])?.ok()?;
         let mut short = client.spawn(
             &format!("{name}-short"),

@@ -12,6 +12,8 @@ use crate::crowd::{self, Interest, Line, Progress};
 
 /// How often to check whether the file [`Plan::until`] exists.
 const LOOK: Duration = Duration::from_millis(50);
+/// Overdue attempts that a stalled client makes at once. More would stall it again, and overflow the servers' queues.
+const LARGEST_BURST: u64 = 64;
 
 pub(crate) struct Plan {
     pub(crate) to: SocketAddr,
@@ -46,15 +48,17 @@ pub(crate) fn run(plan: &Plan, start: Instant) -> anyhow::Result<Vec<Try>> {
     let mut tries = Vec::new();
     let mut open: Vec<Open> = Vec::new();
     let (mut made, mut most, mut look) = (0, plan.most, start);
+    let mut origin = start;
     loop {
         let now = Instant::now();
+        origin += now.saturating_duration_since(due(made + LARGEST_BURST, plan.rate, origin));
         if made >= plan.count && made < most && now >= look {
             look = now + LOOK;
             if plan.until.as_ref().is_none_or(|file| file.exists()) {
                 most = made;
             }
         }
-        while made < most && due(made, plan.rate, start) <= now {
+        while made < most && due(made, plan.rate, origin) <= now {
             // The actual start. After a stall of the client, many attempts are due, and each takes time to begin.
             let now = Instant::now();
             let started = millis(since_1970 + (now - start));
@@ -75,7 +79,7 @@ pub(crate) fn run(plan: &Plan, start: Instant) -> anyhow::Result<Vec<Try>> {
             }
             made += 1;
         }
-        let next = (made < most).then(|| due(made, plan.rate, start));
+        let next = (made < most).then(|| due(made, plan.rate, origin));
         let Some(first) = open.iter().map(|o| o.deadline).chain(next).min() else {
             return Ok(tries);
         };
