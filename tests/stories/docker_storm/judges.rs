@@ -59,7 +59,7 @@ pub(super) struct Usage {
 
 /// For the history of watches and events, and for holes in the heap.
 const SPARE_KIB: u64 = 8 * 1024;
-/// For connections between nodes, which stay with the manager that they last found.
+/// For idle connections to the leader and to Docker.
 const SPARE_FILES: usize = 4;
 
 pub(super) fn returned(before: &Usage, after: &Usage) -> Result<()> {

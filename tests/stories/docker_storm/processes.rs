@@ -83,8 +83,30 @@ pub(super) fn usage(pid: u32) -> Result<Usage> {
     let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
     let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:"));
     let files = fs::read_dir(format!("/proc/{pid}/fd"))?.flatten();
+    let gossip = gossip_links(pid)?;
     Ok(Usage {
         kib: line.context("no RssAnon")?.trim_end_matches("kB").trim().parse()?,
-        files: files.filter_map(|file| fs::read_link(file.path()).ok()).collect(),
+        files: files
+            .filter_map(|file| fs::read_link(file.path()).ok())
+            .filter(|file| !gossip.contains(file))
+            .collect(),
     })
+}
+
+/// Gossip keeps one connection to each peer and one from it, from their first use on. A second one would be a leak.
+fn gossip_links(pid: u32) -> Result<BTreeSet<PathBuf>> {
+    const PORT: &str = ":1F0A";
+    const ESTABLISHED: &str = "01";
+    let table = |name| fs::read_to_string(format!("/proc/{pid}/net/{name}"));
+    let tables = table("tcp")? + &table("tcp6")?;
+    let mut links = BTreeMap::new();
+    for line in tables.lines() {
+        if let [_, local, remote, ESTABLISHED, _, _, _, _, _, inode, ..] = Vec::from_iter(line.split_whitespace())[..]
+            && (local.ends_with(PORT) || remote.ends_with(PORT))
+        {
+            let key = (remote.split(':').next(), remote.ends_with(PORT));
+            links.insert(key, PathBuf::from(format!("socket:[{inode}]")));
+        }
+    }
+    Ok(links.into_values().collect())
 }
