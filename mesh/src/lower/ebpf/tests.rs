@@ -154,9 +154,11 @@ fn check(o: &ObservedMaps) {
         let owner = *rows.entry((val.lut_off, val.lut_len)).or_insert(val.id);
         assert_eq!(owner, val.id, "a row of two services");
     }
-    let mut end = 0;
+    let (mut end, mut last) = (0, None);
     for ((off, len), owner) in &rows {
-        assert!(*off >= end, "rows overlap");
+        // While a row shrinks in place, the keys of its service name both lengths.
+        let shrinks = last.replace((off, owner)) == Some((off, owner)) && o.longest_row.is_some();
+        assert!(*off >= end || shrinks, "rows overlap");
         end = off + len;
         assert!(end <= o.sizes.lut);
         let row = o
