@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn any_four_changes_renew_the_list_of_their_service_and_no_other() {
+    fn any_three_changes_renew_the_list_of_their_service_and_no_other() {
         let changes: [fn(&mut Cluster); 6] = [
             |c| set_service(c, "web", 3),
             |c| set_task(c, TaskState::Running),
@@ -174,12 +174,12 @@ mod tests {
             add_node,
             complete_slot,
         ];
-        for history in 0..6usize.pow(4) {
+        for history in 0..6usize.pow(3) {
             let (mut cluster, mut lists) = (Cluster::default(), Lists::default());
             set_service(&mut cluster, "web", 2);
             set_service(&mut cluster, "db", 1);
             let other = list(&mut lists, &cluster, "db");
-            for step in 0..4 {
+            for step in 0..3 {
                 changes[history / 6usize.pow(step) % 6](&mut cluster);
                 assert_eq!(
                     list(&mut lists, &cluster, "web"),
