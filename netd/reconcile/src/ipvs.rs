@@ -39,7 +39,7 @@ pub(crate) struct Ipvs {
     netns_dir: PathBuf,
     /// Folder of the flow program's pins.
     pin_dir: PathBuf,
-    /// Loaded for the node's first endpoint, since its maps take 32 MiB.
+    /// Loaded for the node's first endpoint, since its maps take about 34 MiB.
     flows: Option<FlowProgram>,
     abilities: Abilities,
     host: NamespaceFirewall<rules::HostRules>,

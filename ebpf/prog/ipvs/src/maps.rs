@@ -73,8 +73,9 @@ pub(crate) static NEW_KEY: PerCpuArray<FlowKey, 1> = PerCpuArray::new();
 /// Cell n holds x^(32n), modulo the polynomial of CRC32c.
 #[btf_map(name = "crc_factors")]
 pub(crate) static FACTORS: Array<u32, CRC_FACTORS> = Array::new();
+/// Preallocated, because a batch of writes can outrun the allocator of Linux 6.1.
 #[btf_map(name = "tasks")]
-static TASKS: HashMap<[u32; 4], ShortcutTask, MAX_SHORTCUTS, { BPF_F_NO_PREALLOC as usize }> = HashMap::new();
+static TASKS: HashMap<[u32; 4], ShortcutTask, MAX_SHORTCUTS> = HashMap::new();
 /// The MAC of each other member, in the cell of its id modulo the size.
 #[btf_map(name = "members")]
 static MEMBERS: Array<Mac, MAX_SHORTCUTS> = Array::new();

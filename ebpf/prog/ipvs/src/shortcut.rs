@@ -40,7 +40,8 @@ pub(crate) fn from_task(packet: Packet, headers: &Headers, content: Content) -> 
     if content != Content::Ports || headers.is_fragment || !packet.is_of_family(&headers.source) {
         return NEXT;
     }
-    let Some(task) = maps::task(&headers.source) else {
+    // A copy, since the map reuses a removed entry at once.
+    let Some(&task) = maps::task(&headers.source) else {
         return NEXT;
     };
     if task.veth != packet.ifindex() || role::from_veth(task.tunnel) != packet.class_id() {
