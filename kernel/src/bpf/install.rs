@@ -19,7 +19,7 @@ use ebpf_abi::{
 use mesh::ebpf::Sizes;
 
 use super::{
-    BpfError, bpffs,
+    BpfError, Lut, bpffs,
     hooks::{self, Hook, HookState},
     map_copy::UntypedMap,
     object::{self, Build, Shapes, map_pin},
@@ -159,6 +159,8 @@ impl Installation {
                 let former = former_pin(&self.dir, name);
                 bpffs::unpin(&former)?;
                 sys::pin(old.fd.as_fd(), &former).map_err(|e| bpffs::path("pin a map at", &former, e))?;
+            } else if name == "lut" && [old.shape.value, new.shape.value] == [4; 2] {
+                Lut::new(old.fd, old.shape.entries).copy_to(&mut Lut::new(new.fd, new.shape.entries))?;
             } else {
                 old.copy_to(&new).map_err(|e| bpffs::path("copy the map", &pin, e))?;
             }

@@ -8,6 +8,8 @@ use super::{BpfError, sys::Words};
 
 /// Cells that one [`Lut::repair`] compares, in about 25 ms.
 const REPAIR_CELLS: u32 = 1 << 20;
+/// Cells that a copy maps at a time.
+const COPY_CELLS: u32 = 1 << 16;
 
 /// The array `lut`. A row is mapped while it is read or written.
 #[derive(Debug)]
@@ -53,6 +55,15 @@ impl Lut {
             }
         }
         Ok(changed)
+    }
+
+    /// Fills an empty table, as far as both reach. Through bpf(2), each cell would take a third of a microsecond.
+    pub(super) fn copy_to(&self, to: &mut Lut) -> Result<(), BpfError> {
+        let end = self.cells.min(to.cells);
+        for off in (0..end).step_by(COPY_CELLS as usize) {
+            to.write_row(off, &self.read_row(off, COPY_CELLS.min(end - off))?)?;
+        }
+        Ok(())
     }
 
     /// Cells of the whole table.
