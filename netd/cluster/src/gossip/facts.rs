@@ -23,12 +23,17 @@ impl GossipNode {
                 self.withheld.insert(owner);
                 continue;
             }
+            let old = self.facts.rows.get(&owner);
+            let is_regranted = self.regranted.remove(&owner);
+            let has_passed = |row: &Row| !is_regranted && old.and_then(|old| old.get(&row.key)) == Some(row);
             let all = self.table.rows_of(owner).map(SignedRow::row);
             let new: BTreeMap<RowKey, Row> = all
-                .filter_map(|r| grant::with_allowed_names(&self.intent, &self.names, r))
+                .filter_map(|r| match has_passed(r) {
+                    true => Some(r.clone()),
+                    false => grant::with_allowed_names(&self.intent, &self.names, r),
+                })
                 .map(|r| (r.key.clone(), r))
                 .collect();
-            let old = self.facts.rows.get(&owner);
             if old.map_or(new.is_empty(), |o| **o == new) {
                 continue;
             }

@@ -17,7 +17,8 @@ use crate::{rows::names::NameCheck, view::each_difference};
 
 impl GossipNode {
     pub(super) fn on_intent(&mut self, now: Duration, intent: Arc<Intent>) {
-        self.dirty.extend(self.owners_to_recheck(&intent));
+        self.regranted.extend(self.owners_to_recheck(&intent));
+        self.dirty.extend(&self.regranted);
         self.highest = self
             .highest
             .max(intent.nodes.keys().next_back().copied().unwrap_or(NodeId(0)));

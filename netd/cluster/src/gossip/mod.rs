@@ -115,6 +115,8 @@ pub struct GossipNode {
     own: BTreeMap<RowKey, RowBody>,
     pending: Vec<SignedRow>,
     dirty: BTreeSet<NodeId>,
+    /// The owners whose unchanged rows must be checked again, because their grants may have changed.
+    regranted: BTreeSet<NodeId>,
     /// See [`GossipNode::withholds`].
     filling_until: Option<Duration>,
     withheld: BTreeSet<NodeId>,
@@ -172,6 +174,7 @@ impl GossipNode {
             own: BTreeMap::new(),
             pending: Vec::new(),
             dirty: BTreeSet::new(),
+            regranted: BTreeSet::new(),
             filling_until: None,
             withheld: BTreeSet::new(),
             facts: Arc::default(),
