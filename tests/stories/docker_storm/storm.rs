@@ -145,5 +145,6 @@ impl<'a> Storm<'a> {
 
 /// Fails if the answer may be stale.
 pub(super) fn get<T: DeserializeOwned>(host: &Host, path: &str) -> Result<T> {
-    serde_json::from_str(&fresh(host, path)?).with_context(|| format!("{path} of {}", host.name()))
+    let answer = fresh(host, path).and_then(|text| Ok(serde_json::from_str(&text)?));
+    answer.with_context(|| format!("asking {} for {path}", host.name()))
 }

@@ -18,9 +18,9 @@ const RENEWAL_WINDOW: Range<f64> = 0.5..0.8;
 /// Pause after the first failed renewal. It doubles with each further one.
 const RENEW_PAUSE_MIN: Duration = Duration::from_millis(250);
 const RENEW_PAUSE_MAX: Duration = Duration::from_secs(600);
-/// Pause after the first failed trade-in. It doubles with each further one.
+/// Pause after the first trade-in. It doubles with each further one.
 const TRADE_PAUSE_MIN: Duration = Duration::from_secs(2);
-/// Also the pause after a successful trade-in.
+/// So long without the need for one, the pauses begin anew.
 const TRADE_PAUSE_MAX: Duration = Duration::from_secs(60);
 /// Bounds how long a step of the wall clock goes unnoticed.
 const WAIT_MAX: Duration = Duration::from_secs(60);
@@ -102,6 +102,9 @@ impl RenewalMachine {
                 self.wanted = wanted;
                 if self.trade_in_due(now) {
                     self.needs_trade_in = false;
+                    if self.trade_ins.at.is_some_and(|at| at + TRADE_PAUSE_MAX < now.time) {
+                        self.trade_ins = RetryTimer::default();
+                    }
                     actions.push(RenewalAction::TradeIn);
                 } else {
                     actions.push(self.renew_or_wait(now));
@@ -115,10 +118,8 @@ impl RenewalMachine {
             }
             RenewalEvent::TradedIn => {
                 self.reschedule(now);
-                self.trade_ins = RetryTimer {
-                    pause: Duration::ZERO,
-                    at: Some(now.time + TRADE_PAUSE_MAX),
-                };
+                // Peers may refuse again: the disk was full, or a manager that lags has signed with a retired root.
+                self.trade_ins.back_off(now.time, TRADE_PAUSE_MIN, TRADE_PAUSE_MAX);
                 actions.push(self.renew_or_wait(now));
             }
             RenewalEvent::TradeInFailed(error) => {
@@ -127,7 +128,13 @@ impl RenewalMachine {
                 self.rejection = Some(problem.clone());
                 actions.extend([RenewalAction::ReportProblem(problem), self.renew_or_wait(now)]);
             }
-            RenewalEvent::Renewed => self.reschedule(now),
+            RenewalEvent::Renewed => {
+                self.reschedule(now);
+                // A manager that lags would give the same answer at once.
+                if self.reason_to_renew(now).is_some() {
+                    self.renewals.back_off(now.time, RENEW_PAUSE_MIN, RENEW_PAUSE_MAX);
+                }
+            }
             RenewalEvent::RenewalFailed(error) => actions.push(self.renewal_failed(now, &error)),
             RenewalEvent::RenewalRefused => {
                 self.needs_trade_in = true;

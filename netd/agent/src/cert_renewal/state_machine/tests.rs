@@ -126,7 +126,7 @@ fn trade_ins_are_rate_limited_until_a_token_is_presented() {
         (2000, check(), &[TradeIn]),
         (2000, TradedIn, &[wait(60_000)]),
         (3000, Refused, &[]),
-        (3000, check(), &[wait(59_000)]),
+        (3000, check(), &[wait(3000)]),
         (4000, Rejoined, &[]),
         (4000, check(), &[wait(60_000)]),
         (4000, Refused, &[]),
@@ -154,5 +154,35 @@ fn a_rejection_stays_in_the_status_until_a_certificate_arrives() {
         (801_000, Rejoined, &[]),
         (801_000, check(), &[DUE]),
         (801_000, RenewalFailed("timeout".into()), &[not_renewed("timeout")]),
+    ]);
+}
+
+#[test]
+fn a_trade_in_that_did_not_help_is_soon_repeated() {
+    let mut s = Script::new(0);
+    for (ms, pause) in [(0, 2000), (2000, 4000), (6000, 8000), (100_000, 2000)] {
+        s.run([
+            (ms, Refused, &[]),
+            (ms, check(), &[TradeIn]),
+            (ms, TradedIn, &[wait(60_000)]),
+            (ms, Refused, &[]),
+            (ms, check(), &[wait(pause)]),
+        ]);
+    }
+}
+
+#[test]
+fn a_renewal_from_the_wrong_ca_is_repeated_after_a_pause() {
+    let wants_b = || {
+        Check(WantedCertificate {
+            role: None,
+            issuer: Some("b".into()),
+        })
+    };
+    Script::new(0).run([
+        (0, wants_b(), &[Renew("the CA has changed")]),
+        (0, Renewed, &[]),
+        (0, wants_b(), &[wait(250)]),
+        (250, wants_b(), &[Renew("the CA has changed")]),
     ]);
 }
