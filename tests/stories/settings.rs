@@ -127,3 +127,36 @@ fn a_cluster_begins_as_configured() {
         Ok(())
     });
 }
+
+#[test]
+fn a_replaced_leader_loses_no_setting() {
+    use std::io::{Read, Write};
+    use tests::managers::{SETTLED, form, fresh, leader};
+
+    tests::in_lab("replaced-leader", 3, |lab| {
+        form(lab, 3)?;
+        let old = leader(lab, lab.host("n1")?)?;
+        let other = lab.host(if old.name() == "n2" { "n3" } else { "n2" })?;
+        old.netctl("cluster update encryption=on --detach")?.ok()?;
+        old.pause_netd()?;
+        old.cut()?;
+        lab::eventually("a new leader", SETTLED, || {
+            let members = tests::managers::members(other)?;
+            Ok(members.iter().any(|m| m.leader && m.hostname != old.name()))
+        })?;
+        other.netctl("cluster update encryption=off --detach")?.ok()?;
+
+        // The request is there before the old leader can hear of its successor.
+        let body = r#"{"set":{"encryption":"on"}}"#;
+        let mut socket = std::os::unix::net::UnixStream::connect(old.socket())?;
+        let head = "POST /v1/cluster/update HTTP/1.1\r\nhost: netd\r\nconnection: close";
+        write!(socket, "{head}\r\ncontent-length: {}\r\n\r\n{body}", body.len())?;
+        old.resume_netd()?;
+        old.heal()?;
+        let mut answer = String::new();
+        socket.read_to_string(&mut answer)?;
+        let now: model::api::EncryptionProgress = serde_json::from_str(&fresh(other, "/v1/cluster/encryption")?)?;
+        anyhow::ensure!(now.wanted || answer.starts_with("HTTP/1.1 503"), "{answer}\n{now:?}");
+        Ok(())
+    });
+}

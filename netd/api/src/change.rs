@@ -37,6 +37,10 @@ pub(crate) async fn bind_id(m: &Manager, req: Request, next: Next) -> Result<Res
         Err(_) if m.store.status().disk_full => {}
         Err(e) => return Err(Fail(e.into())),
     }
+    // A paused leader may have been replaced. Against its old state the difference can be empty, and the change lost.
+    if writes_a_difference(req.uri().path()) && !m.store.status().disk_full && m.settle().await.is_err() {
+        return Ok(not_leader());
+    }
     let (head, body) = req.into_parts();
     // The road to the leader has read and bounded the body.
     let body = axum::body::to_bytes(body, usize::MAX).await;
@@ -50,6 +54,14 @@ pub(crate) async fn bind_id(m: &Manager, req: Request, next: Next) -> Result<Res
         let error = ApiError::new(Code::Conflict, message, "send a new id with each new request");
         Fail(error.because("request_id_reused").about("request", "self"))
     })
+}
+
+/// Whether the route's command is a patch between the fields that this manager knows and the wanted ones.
+fn writes_a_difference(path: &str) -> bool {
+    path == "/v1/cluster/update"
+        || path.starts_with("/v1/addresses/")
+        || path.ends_with("/rekey")
+        || path.ends_with("/subnets")
 }
 
 /// Everything that makes two requests the same. Blanks and the order of keys in the body do not count.
