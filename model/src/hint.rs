@@ -22,6 +22,7 @@ const PROGRAMS: &[&str] = &[
     "sudo",
     "sysctl",
     "systemctl",
+    "tc",
     "timedatectl",
     "touch",
     "ulimit",
