@@ -8,6 +8,8 @@
 //!
 //! A backend lighter than the heaviest skips turns in proportion. With equal weights none is skipped.
 
+use std::hint::select_unpredictable;
+
 use crate::desired::BackendId;
 
 /// Row lengths, primes, by the largest number of backends that they serve: at least 100 cells a backend, so that
@@ -72,45 +74,93 @@ fn mix(mut z: u64) -> u64 {
     z ^ (z >> 31)
 }
 
+/// A backend's position in its permutation of `len` cells.
+struct Walk {
+    at: usize,
+    skip: usize,
+    /// The steps from a cell to the next higher one. 0 until it is needed.
+    inverse: u32,
+    credit: u32,
+    weight: u32,
+}
+
+impl Walk {
+    /// `taken` has a prime length, so the walk meets every cell.
+    fn take_next(&mut self, taken: &mut [bool]) -> usize {
+        let (mut at, len) = (self.at, taken.len());
+        let back = len - self.skip;
+        let step = |at: usize| select_unpredictable(at >= back, at.wrapping_sub(back), at + self.skip);
+        while taken[at] {
+            at = step(at);
+        }
+        (self.at, taken[at]) = (step(at), true);
+        at
+    }
+
+    /// Takes the same cell as `take_next`, by computing the steps to each of the `free` ones.
+    fn take_nearest(&mut self, free: &mut Vec<usize>, len: u32) -> usize {
+        if self.inverse == 0 {
+            self.inverse = inverse(self.skip as u32, len);
+        }
+        let steps = |cell: usize| (cell + len as usize - self.at) as u64 * u64::from(self.inverse) % u64::from(len);
+        let nearest = (0..free.len()).min_by_key(|position| steps(free[*position]));
+        free.swap_remove(nearest.unwrap_or_default())
+    }
+}
+
+/// By Fermat's little theorem.
+fn inverse(n: u32, prime: u32) -> u32 {
+    let times = |a: u32, b: u32| (u64::from(a) * u64::from(b) % u64::from(prime)) as u32;
+    (0..=prime.ilog2())
+        .rev()
+        .fold(1, |power, bit| match (prime - 2) >> bit & 1 {
+            0 => times(power, power),
+            _ => times(times(power, power), n),
+        })
+}
+
 /// Fills a row of `len` cells (a prime). Each cell holds an index into `seeds`, which the caller gives in the same order
 /// on every node (by identity). Empty when there is no backend.
 pub fn fill(seeds: &[Seed], len: u32) -> Vec<u32> {
-    const FREE: u32 = u32::MAX;
     if seeds.is_empty() || len < 2 {
         return Vec::new();
     }
-    let m = u64::from(len);
-    let mut walks: Vec<(u64, u64)> = seeds.iter().map(|s| (s.offset % m, s.skip % (m - 1) + 1)).collect();
-    let mut row = vec![FREE; len as usize];
-    let mut left = len;
     let turn_cost = seeds.iter().map(|s| s.weight).max().unwrap_or(1);
-    // Every backend can afford the first turn, so that none is left without a cell.
-    let mut credits: Vec<(u32, u32)> = seeds.iter().map(|s| (turn_cost - s.weight, s.weight)).collect();
-    'turns: loop {
-        for (index, ((at, skip), (credit, weight))) in walks.iter_mut().zip(&mut credits).enumerate() {
-            *credit += *weight;
-            if *credit < turn_cost {
+    let start = |seed: &Seed| Walk {
+        at: (seed.offset % u64::from(len)) as usize,
+        skip: (seed.skip % u64::from(len - 1) + 1) as usize,
+        inverse: 0,
+        // Every backend can afford the first turn, so that none is left without a cell.
+        credit: turn_cost - seed.weight,
+        weight: seed.weight,
+    };
+    let mut walks: Vec<Walk> = seeds.iter().map(start).collect();
+    let (mut row, mut taken) = (vec![0; len as usize], vec![false; len as usize]);
+    // Half of all steps would go into finding so many last cells.
+    let few = len.isqrt() / 2;
+    let (mut left, mut last_cells) = (len, Vec::new());
+    loop {
+        for (index, walk) in (0..).zip(&mut walks) {
+            walk.credit += walk.weight;
+            if walk.credit < turn_cost {
                 continue;
             }
-            *credit -= turn_cost;
-            // `len` is prime, so a walk meets every cell: a free one is found while `left` is above 0.
-            while let Some(cell) = row.get_mut(*at as usize) {
-                *at += *skip;
-                if *at >= m {
-                    *at -= m;
-                }
-                if *cell == FREE {
-                    *cell = index as u32;
-                    break;
-                }
+            walk.credit -= turn_cost;
+            if left == few {
+                last_cells.extend((0..taken.len()).filter(|cell| !taken[*cell]));
             }
+            let cell = if left > few {
+                walk.take_next(&mut taken)
+            } else {
+                walk.take_nearest(&mut last_cells, len)
+            };
+            row[cell] = index;
             left -= 1;
             if left == 0 {
-                break 'turns;
+                return row;
             }
         }
     }
-    row
 }
 
 #[cfg(test)]
@@ -189,6 +239,31 @@ mod tests {
                 .count();
             // Of the 919 cells that need not move; the paper's figure 11 has some percent at such a size.
             assert!(moved < 150, "backend {gone}: {moved} cells moved");
+        }
+    }
+
+    /// Pseudocode 1 of the paper.
+    fn populate(seeds: &[Seed], m: u64) -> Vec<u32> {
+        let permutation = |s: Seed| (0..m).map(move |j| ((s.offset % m + j * (s.skip % (m - 1) + 1)) % m) as usize);
+        let mut permutations = Vec::from_iter(seeds.iter().copied().map(permutation));
+        let mut row = vec![None; m as usize];
+        for backend in (0..seeds.len()).cycle().take(row.len()) {
+            let cell = permutations[backend].find(|cell| row[*cell].is_none()).unwrap();
+            row[cell] = Some(backend as u32);
+        }
+        row.into_iter().flatten().collect()
+    }
+
+    #[test]
+    fn rows_equal_those_of_the_paper() {
+        for len in LENGTHS.map(|(_, len)| len).into_iter().chain([2, 3, 5, 13]) {
+            for seeds in [1, 2, 7, 50, 700].map(seeds) {
+                assert!(
+                    fill(&seeds, len) == populate(&seeds, len.into()),
+                    "{len} cells for {}",
+                    seeds.len()
+                );
+            }
         }
     }
 

@@ -348,8 +348,9 @@ impl Words {
         let position = libc::off_t::try_from(begin).map_err(io::Error::other)?;
         let protection = libc::PROT_READ | libc::PROT_WRITE;
         let fd = fd.as_fd().as_raw_fd();
+        let flags = libc::MAP_SHARED | libc::MAP_POPULATE;
         // SAFETY: a new mapping, at an address of the kernel's choice.
-        let at = unsafe { libc::mmap(std::ptr::null_mut(), octets, protection, libc::MAP_SHARED, fd, position) };
+        let at = unsafe { libc::mmap(std::ptr::null_mut(), octets, protection, flags, fd, position) };
         if at == libc::MAP_FAILED {
             return Err(io::Error::last_os_error());
         }
