@@ -18,7 +18,7 @@ use kernel::{
 };
 use mesh::{
     MeshProblem,
-    ipvs::{Family, IpvsStep, IpvsTable, Sandbox, Scheduler, lower, rules},
+    ipvs::{Family, IpvsTable, Sandbox, Scheduler, lower, rules},
 };
 use model::{Proto, Vni, error::chain};
 use netd_agent::datapath::RuleLocations;
@@ -450,10 +450,10 @@ impl SandboxHandles {
         extent: Extent,
         outcome: &mut PassOutcome,
     ) -> bool {
-        let mut steps = mesh::ipvs::plan(observed, wanted);
-        if extent == Extent::Additions {
-            steps.retain(is_addition);
-        }
+        let steps = match extent {
+            Extent::All => mesh::ipvs::plan(observed, wanted),
+            Extent::Additions => mesh::ipvs::plan_additions(observed, wanted),
+        };
         for step in &steps {
             tracing::debug!("network {vni}: {step:?}");
         }
@@ -465,14 +465,6 @@ impl SandboxHandles {
             .extend(failed.map(|(step, e)| format!("network {vni}, {step:?}: {}", chain(e))));
         report.failed.is_empty() && extent == Extent::All
     }
-}
-
-/// Whether a step takes nothing away and replaces nothing.
-fn is_addition(step: &IpvsStep) -> bool {
-    matches!(
-        step,
-        IpvsStep::SetService { new: true, .. } | IpvsStep::SetDest { new: true, .. }
-    )
 }
 
 impl<T: PartialEq> NamespaceFirewall<T> {

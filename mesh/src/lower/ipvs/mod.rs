@@ -12,7 +12,7 @@ mod table;
 mod tests;
 
 pub use lower::{Lowered, PublishedKey, PublishedTarget, Sandbox, VIP_MARKS, VipMarks, lower};
-pub use plan::{IpvsStep, plan};
+pub use plan::{IpvsStep, plan, plan_additions};
 pub use scheduler::{SchedFlags, Scheduler};
 pub use table::{
     BY_ADDRESS, Dest, DestKey, Family, Forward, IpvsService, IpvsTable, IpvsTimeouts, MARK_BASE, MARK_COUNT, Mark,

@@ -5,6 +5,9 @@ use super::{
     table::{Dest, DestKey, IpvsService, IpvsTable, IpvsTimeouts, ServiceKey, Settings},
 };
 
+/// An empty hashing service is created anew for so many backends.
+const MANY: usize = 8;
+
 /// One write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum IpvsStep {
@@ -57,12 +60,32 @@ pub fn plan(seen: &IpvsTable, wanted: &IpvsTable) -> Vec<IpvsStep> {
     for (key, new) in &wanted.services {
         match seen.services.get(key) {
             None => create(*key, new, &mut steps),
+            // Taking its scheduler away instead would wait for an RCU grace period.
+            Some(old) if old.dests.is_empty() && old.scheduler == Scheduler::Mh && new.dests.len() >= MANY => {
+                steps.push(IpvsStep::RemoveService { key: *key });
+                create(*key, new, &mut steps);
+            }
             Some(old) => change(*key, old, new, &mut steps),
         }
     }
     let gone = seen.services.keys().filter(|key| !wanted.services.contains_key(key));
     steps.extend(gone.map(|key| IpvsStep::RemoveService { key: *key }));
     steps
+}
+
+/// Like [`plan`], but keeps every backend and setting. For a view that may be older than the table.
+pub fn plan_additions(seen: &IpvsTable, wanted: &IpvsTable) -> Vec<IpvsStep> {
+    let mut both = seen.clone();
+    for (key, new) in &wanted.services {
+        let service = both.services.entry(*key).or_insert_with(|| new.clone());
+        if service.scheduler == Scheduler::None {
+            service.scheduler = new.scheduler;
+        }
+        for (dest, value) in &new.dests {
+            service.dests.entry(*dest).or_insert(*value);
+        }
+    }
+    plan(seen, &both)
 }
 
 fn merge(seen: IpvsTimeouts, wanted: IpvsTimeouts) -> IpvsTimeouts {

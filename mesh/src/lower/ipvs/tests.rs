@@ -68,6 +68,11 @@ fn each_change_has_its_order() {
         // One table is built, not three.
         (empty.clone(), table(Mh, &[(1, 1), (2, 1)]), "+none +1=1 +2=1 mh"),
         (empty.clone(), table(Mh, &[(1, 1)]), "+mh +1=1"),
+        (
+            table(Mh, &[]),
+            table(Mh, &[1, 2, 3, 4, 5, 6, 7, 8].map(|n| (n, 1))),
+            "- +none +1=1 +2=1 +3=1 +4=1 +5=1 +6=1 +7=1 +8=1 mh",
+        ),
         (table(None, &[(1, 1)]), table(Mh, &[(1, 1), (2, 1)]), "+2=1 mh"),
         (table(Rr, &[(1, 1)]), table(Mh, &[(1, 1)]), "mh"),
         (table(Scheduler::Other, &[(1, 1)]), table(Rr, &[(1, 1)]), "rr"),
@@ -92,6 +97,19 @@ fn each_change_has_its_order() {
     for (seen, wanted, expected) in cases {
         assert_eq!(words(&plan(&seen, &wanted)), expected, "{seen:?} -> {wanted:?}");
     }
+}
+
+#[test]
+fn additions_change_nothing_and_leave_no_service_without_a_scheduler() {
+    let wanted = table(Scheduler::Mh, &[(1, 1), (2, 1)]);
+    for (seen, expected) in [
+        (IpvsTable::default(), "+none +1=1 +2=1 mh"),
+        (table(Scheduler::None, &[(1, 1)]), "+2=1 mh"),
+        (table(Scheduler::Rr, &[(1, 0), (3, 1)]), "+2=1"),
+    ] {
+        assert_eq!(words(&plan_additions(&seen, &wanted)), expected);
+    }
+    assert_eq!(plan_additions(&wanted, &IpvsTable::default()), []);
 }
 
 #[test]
