@@ -1,6 +1,6 @@
 //! Ids and names. Each type rejects invalid values at construction.
 
-use std::{fmt, str::FromStr};
+use std::{fmt, str::FromStr, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 
@@ -119,7 +119,7 @@ impl fmt::Display for Vni {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(try_from = "String", into = "String")]
-pub struct Name(String);
+pub struct Name(Arc<str>);
 
 impl Name {
     /// Whether release 0.1 cannot read it.
@@ -129,7 +129,7 @@ impl Name {
 
     /// Whether it is a number or `tasks`, which release 0.2 cannot read.
     pub fn is_task_prefix(&self) -> bool {
-        self.0 == "tasks" || self.0.bytes().all(|b| b.is_ascii_digit())
+        self.as_str() == "tasks" || self.0.bytes().all(|b| b.is_ascii_digit())
     }
 
     pub fn as_str(&self) -> &str {
@@ -156,7 +156,7 @@ impl FromStr for Name {
         if s.eq_ignore_ascii_case("localhost") {
             return bad("is reserved: resolvers answer it with the client's own address");
         }
-        Ok(Name(s.to_ascii_lowercase()))
+        Ok(Name(s.to_ascii_lowercase().into()))
     }
 }
 
@@ -169,7 +169,7 @@ impl TryFrom<String> for Name {
 
 impl From<Name> for String {
     fn from(n: Name) -> String {
-        n.0
+        n.as_str().to_owned()
     }
 }
 
@@ -184,7 +184,7 @@ impl fmt::Display for Name {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(try_from = "String", into = "String")]
-pub struct EndpointId(String);
+pub struct EndpointId(Arc<str>);
 
 impl EndpointId {
     /// Longest id, in characters. Fits the longest service name and slot on the longest further network, with some
@@ -192,11 +192,11 @@ impl EndpointId {
     pub const MAX: usize = 160;
     /// Endpoint of a service's task.
     pub fn task(service: &Name, slot: u32) -> Self {
-        EndpointId(format!("{service}.{slot}"))
+        EndpointId(format!("{service}.{slot}").into())
     }
     /// Endpoint of a task on a further network: `web.1` on `db` is `web.1.db`.
     pub fn on(&self, network: &Name) -> Self {
-        EndpointId(format!("{}.{network}", self.0))
+        EndpointId(format!("{}.{network}", self.0).into())
     }
     /// Service and slot, if the id has the form of [`EndpointId::task`]. An id that a client chose may have it by
     /// chance.
@@ -224,7 +224,7 @@ impl FromStr for EndpointId {
                 "--id web.1",
             ));
         }
-        Ok(EndpointId(s.to_owned()))
+        Ok(EndpointId(s.into()))
     }
 }
 
@@ -237,7 +237,7 @@ impl TryFrom<String> for EndpointId {
 
 impl From<EndpointId> for String {
     fn from(n: EndpointId) -> String {
-        n.0
+        n.as_str().to_owned()
     }
 }
 

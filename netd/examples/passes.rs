@@ -263,7 +263,7 @@ impl Load {
     }
 
     fn facts(&self) -> anyhow::Result<Facts> {
-        let mut rows: BTreeMap<NodeId, BTreeMap<RowKey, Row>> = BTreeMap::new();
+        let mut rows: BTreeMap<NodeId, BTreeMap<RowKey, model::Shared<Row>>> = BTreeMap::new();
         for n in 0..=NODES {
             let id = NodeId(1 + u64::from(n));
             let address = IpAddr::V4(Ipv4Addr::from(0xc612_0064 + n));
@@ -278,7 +278,7 @@ impl Load {
             };
             rows.entry(id)
                 .or_default()
-                .insert(RowKey::Node, row_of(id, RowKey::Node, RowBody::Node(row)));
+                .insert(RowKey::Node, row_of(id, RowKey::Node, RowBody::Node(row)).into());
         }
         for service in 0..self.services {
             for backend in 0..self.backends {
@@ -298,7 +298,7 @@ impl Load {
                 let key = RowKey::Endpoint(Self::endpoint(service, backend)?);
                 rows.entry(node)
                     .or_default()
-                    .insert(key.clone(), row_of(node, key, RowBody::Endpoint(row)));
+                    .insert(key.clone(), row_of(node, key, RowBody::Endpoint(row)).into());
             }
         }
         Ok(Facts {

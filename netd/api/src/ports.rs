@@ -307,7 +307,7 @@ mod tests {
                 extras: Default::default(),
             }),
         };
-        let rows = Arc::new(BTreeMap::from([(key, row)]));
+        let rows = Arc::new(BTreeMap::from([(key, row.into())]));
         let facts = Facts {
             rows: BTreeMap::from([(NodeId(1), rows)]).into(),
             ..Facts::default()

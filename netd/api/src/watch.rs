@@ -218,7 +218,7 @@ mod tests {
     use super::*;
 
     fn facts(endpoints: &[(u64, &str, u64)]) -> Facts {
-        let mut rows: BTreeMap<NodeId, BTreeMap<RowKey, Row>> = BTreeMap::new();
+        let mut rows: BTreeMap<NodeId, BTreeMap<RowKey, model::Shared<Row>>> = BTreeMap::new();
         for (node, id, version) in endpoints {
             let key = RowKey::Endpoint(id.parse().unwrap());
             let body = RowBody::Endpoint(EndpointRow {
@@ -238,7 +238,7 @@ mod tests {
                 version: *version,
                 body,
             };
-            rows.entry(NodeId(*node)).or_default().insert(key, row);
+            rows.entry(NodeId(*node)).or_default().insert(key, row.into());
         }
         Facts {
             rows: rows.into_iter().map(|(n, r)| (n, Arc::new(r))).collect(),

@@ -42,7 +42,9 @@ pub fn members(at: &[&str]) -> (Intent, Facts) {
             version: 1,
             body,
         };
-        facts.rows.insert(id, Arc::new(BTreeMap::from([(RowKey::Node, row)])));
+        facts
+            .rows
+            .insert(id, Arc::new(BTreeMap::from([(RowKey::Node, row.into())])));
     }
     (intent, facts)
 }
@@ -171,6 +173,6 @@ impl ChangingView {
             version: self.facts.seq,
             body,
         };
-        Arc::make_mut(self.facts.rows.or_default(owner)).insert(key, row);
+        Arc::make_mut(self.facts.rows.or_default(owner)).insert(key, row.into());
     }
 }

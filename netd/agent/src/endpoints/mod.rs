@@ -256,7 +256,7 @@ impl Endpoints {
     }
 
     /// Restores `served` and `names` from this node's last rows after a restart.
-    pub fn restore_served<'a>(&mut self, rows: impl IntoIterator<Item = (&'a RowKey, &'a Row)>) {
+    pub fn restore_served<'a>(&mut self, rows: impl IntoIterator<Item = (&'a RowKey, &'a model::Shared<Row>)>) {
         for (key, row) in rows {
             if let (RowKey::Endpoint(id), RowBody::Endpoint(row)) = (key, &row.body) {
                 self.update_volatile(id, |e| {

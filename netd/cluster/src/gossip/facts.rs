@@ -7,6 +7,7 @@ use std::{
 };
 
 use model::{
+    Shared,
     api::NodeHealth,
     ids::NodeId,
     row::{Row, RowKey},
@@ -25,12 +26,15 @@ impl GossipNode {
             }
             let old = self.facts.rows.get(&owner);
             let is_regranted = self.regranted.remove(&owner);
-            let has_passed = |row: &Row| !is_regranted && old.and_then(|old| old.get(&row.key)) == Some(row);
-            let all = self.table.rows_of(owner).map(SignedRow::row);
-            let new: BTreeMap<RowKey, Row> = all
-                .filter_map(|r| match has_passed(r) {
-                    true => Some(r.clone()),
-                    false => grant::with_allowed_names(&self.intent, &self.names, r),
+            let has_passed = |row: &Shared<Row>| !is_regranted && old.and_then(|old| old.get(&row.key)) == Some(row);
+            let all = self.table.rows_of(owner).map(SignedRow::shared);
+            let new: BTreeMap<RowKey, Shared<Row>> = all
+                .filter_map(|r| {
+                    if has_passed(r) {
+                        Some(r.clone())
+                    } else {
+                        self.granted(r)
+                    }
                 })
                 .map(|r| (r.key.clone(), r))
                 .collect();
@@ -45,7 +49,7 @@ impl GossipNode {
         }
         let dirty = std::mem::take(&mut self.health_dirty);
         let health = dirty
-            .then(|| model::Shared::new(self.health()))
+            .then(|| Shared::new(self.health()))
             .filter(|h| *h != self.facts.health);
         if rows.is_none() && health.is_none() && self.facts.unreached == self.reach.unreached {
             return;
@@ -58,6 +62,12 @@ impl GossipNode {
             seq: self.facts.seq + 1,
         });
         self.actions.push(GossipAction::Publish(self.facts.clone()));
+    }
+
+    /// A row that is granted whole shares its memory with the table.
+    fn granted(&self, row: &Shared<Row>) -> Option<Shared<Row>> {
+        let granted = grant::with_allowed_names(&self.intent, &self.names, row)?;
+        Some(if granted == **row { row.clone() } else { granted.into() })
     }
 
     pub(super) fn save_view(&mut self, now: Duration) {

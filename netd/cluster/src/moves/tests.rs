@@ -68,7 +68,7 @@ impl Scene {
             version: 2,
             body,
         };
-        Arc::make_mut(self.facts.rows.get_mut(&OLD).unwrap()).insert(key, row);
+        Arc::make_mut(self.facts.rows.get_mut(&OLD).unwrap()).insert(key, row.into());
     }
 
     /// Whether the old task stops, and whether the new one waits.

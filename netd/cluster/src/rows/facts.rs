@@ -12,7 +12,7 @@ use model::{Map, NodeId, Row, RowKey, Shared, api::NodeHealth};
 pub struct Facts {
     /// All rows that the intent grants, including this node's, without tombstones. Rows of dead nodes remain, so check
     /// `health`.
-    pub rows: Map<NodeId, Arc<BTreeMap<RowKey, Row>>>,
+    pub rows: Map<NodeId, Arc<BTreeMap<RowKey, Shared<Row>>>>,
     /// Health of the nodes of the intent as seen from here.
     pub health: Shared<BTreeMap<NodeId, NodeHealth>>,
     /// The nodes that this one does not reach through the encrypted tunnel, dead or alive.

@@ -1,6 +1,6 @@
 //! Encodes, signs and verifies rows.
 
-use model::row::{EndpointRow, Row, RowBody, RowKey};
+use model::{EndpointRow, Row, RowBody, RowKey, Shared};
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
 
 /// In bytes, without the signature. A signed row fits one packet.
@@ -33,13 +33,17 @@ pub enum RowError {
 /// A row with its signature. Keeps the original bytes, so that a relay forwards exactly what the owner signed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SignedRow {
-    row: Row,
+    row: Shared<Row>,
     bytes: Box<[u8]>,
     signature: [u8; SIGNATURE],
 }
 
 impl SignedRow {
     pub fn row(&self) -> &Row {
+        &self.row
+    }
+
+    pub(crate) fn shared(&self) -> &Shared<Row> {
         &self.row
     }
 
@@ -85,7 +89,7 @@ impl SignedRow {
         check(&row)?;
         *from = rest;
         Ok(SignedRow {
-            row,
+            row: row.into(),
             bytes: bytes.into(),
             signature: *signature,
         })
@@ -149,7 +153,11 @@ impl RowSigner {
             .as_ref()
             .try_into()
             .map_err(|_| RowError::Malformed("its signature has a wrong length"))?;
-        Ok(SignedRow { row, bytes, signature })
+        Ok(SignedRow {
+            row: row.into(),
+            bytes,
+            signature,
+        })
     }
 }
 

@@ -1,8 +1,11 @@
 //! Finds the nodes and rows that differ between two views, at a cost that follows the change.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Deref,
+};
 
-use model::{EndpointId, EndpointRow, Intent, Name, NodeId, Row, RowBody, RowKey};
+use model::{EndpointId, EndpointRow, Intent, Name, NodeId, Row, RowBody, RowKey, Shared};
 
 use super::{forwards, node_row};
 use crate::rows::Facts;
@@ -84,10 +87,12 @@ pub fn each_row<'a>(
     b: &'a Facts,
     mut show: impl FnMut(NodeId, &'a RowKey, Option<&'a Row>, Option<&'a Row>),
 ) {
-    static NONE: BTreeMap<RowKey, Row> = BTreeMap::new();
+    static NONE: BTreeMap<RowKey, Shared<Row>> = BTreeMap::new();
     for (node, was, now) in a.rows.diff(&b.rows) {
         let [was, now] = [was, now].map(|rows| rows.map_or(&NONE, |rows| &**rows));
-        each_difference(was, now, |key, a, b| show(*node, key, a, b));
+        each_difference(was, now, |key, a, b| {
+            show(*node, key, a.map(Deref::deref), b.map(Deref::deref))
+        });
     }
 }
 
@@ -105,7 +110,7 @@ pub fn changed_endpoints<'a>(before: &'a Facts, now: &'a Facts, nodes: &BTreeSet
     let mut rows = BTreeMap::new();
     for node in nodes {
         let all = now.rows.get(node).into_iter().flat_map(|rows| rows.iter());
-        rows.extend(all.map(|(key, row)| ((*node, key), [Some(row); 2])));
+        rows.extend(all.map(|(key, row)| ((*node, key), [Some(&**row); 2])));
     }
     each_row(before, now, |node, key, a, b| _ = rows.insert((node, key), [a, b]));
     let changes = rows.into_iter().filter_map(|((node, key), versions)| {

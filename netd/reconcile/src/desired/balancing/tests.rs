@@ -199,7 +199,7 @@ fn a_port_without_a_listener_is_reported_and_holds_up_nothing_else() {
             body: model::RowBody::Endpoint(row(EndpointState::Ready, on)),
         };
         let mut facts = Facts::default();
-        facts.rows.insert(NodeId(1), BTreeMap::from([(key, row)]).into());
+        facts.rows.insert(NodeId(1), BTreeMap::from([(key, row.into())]).into());
         silence(&intent, &facts, NodeId(1), &"shop.1".parse().unwrap())
     };
     assert_eq!(describe(&[80]).as_deref(), Some("nothing listens on 443/tcp"));

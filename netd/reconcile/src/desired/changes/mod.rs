@@ -94,7 +94,7 @@ impl ViewInputs {
             out.extend(own);
             let rows = self.facts.rows.get(&self.host.me);
             let row = rows.and_then(|rows| rows.get(&RowKey::Endpoint(id.clone())));
-            out.extend(row.and_then(service_of).cloned());
+            out.extend(row.and_then(|row| service_of(row)).cloned());
         });
         out
     }

@@ -21,17 +21,17 @@ fn name(text: &str) -> Name {
     text.parse().unwrap()
 }
 
-fn row(owner: u64, key: RowKey, body: RowBody) -> (RowKey, Row) {
+fn row(owner: u64, key: RowKey, body: RowBody) -> (RowKey, Shared<Row>) {
     let row = Row {
         owner: NodeId(owner),
         key: key.clone(),
         version: 1,
         body,
     };
-    (key, row)
+    (key, row.into())
 }
 
-fn node(n: u64) -> (RowKey, Row) {
+fn node(n: u64) -> (RowKey, Shared<Row>) {
     let at = Ipv4Addr::new(198, 18, 0, u8::try_from(n).unwrap());
     let body = NodeRow {
         hostname: format!("n{n}"),
@@ -45,7 +45,7 @@ fn node(n: u64) -> (RowKey, Row) {
     row(n, RowKey::Node, RowBody::Node(body))
 }
 
-fn endpoint(id: &str, of: &str, state: EndpointState) -> (RowKey, Row) {
+fn endpoint(id: &str, of: &str, state: EndpointState) -> (RowKey, Shared<Row>) {
     let body = EndpointRow {
         vni: vni(),
         v4: Some(Ipv4Addr::new(10, 77, 16, 1)),
@@ -158,7 +158,7 @@ proptest! {
     }
 }
 
-fn set(facts: &mut Facts, (key, row): (RowKey, Row)) {
+fn set(facts: &mut Facts, (key, row): (RowKey, Shared<Row>)) {
     Arc::make_mut(facts.rows.get_mut(&NodeId(2)).unwrap()).insert(key, row);
 }
 
@@ -194,7 +194,7 @@ fn another_node_is_about_the_services_of_its_endpoints() {
     };
     assert_eq!(changed(dies), both);
     assert_eq!(changed(|f| drop(f.rows.remove(&NodeId(1)))), None);
-    let moved = node(3).1.body;
+    let moved = node(3).1.body.clone();
     let moves = |f: &mut Facts| {
         let rows = Arc::make_mut(f.rows.get_mut(&NodeId(2)).unwrap());
         rows.get_mut(&RowKey::Node).unwrap().body = moved;

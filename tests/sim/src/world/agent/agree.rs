@@ -30,7 +30,11 @@ impl World {
                 .table()
                 .iter()
                 .filter_map(|r| grant::effective(&intent, r.row()));
-            if !granted.eq(facts.rows.values().flat_map(|rows| rows.values().cloned())) {
+            if !granted.eq(facts
+                .rows
+                .values()
+                .flat_map(|rows| rows.values().map(|row| model::Row::clone(row))))
+            {
                 return Err(format!("host {i} publishes other rows than the intent grants"));
             }
             if let Some(id) = intent
