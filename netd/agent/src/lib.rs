@@ -27,6 +27,7 @@ pub mod join_client;
 mod listener_watch;
 mod local_tasks;
 pub mod local_view;
+mod long_work;
 mod manager_outages;
 mod manager_queries;
 pub mod name_service;

@@ -16,6 +16,7 @@ use crate::{
     dns_server::DnsServer,
     endpoints::LocalEndpoints,
     local_view::LocalView,
+    long_work,
     name_table::{self, NameTableUpdater},
     row_publisher::RowPublisher,
 };
@@ -24,6 +25,8 @@ use crate::{
 const RETRY: Duration = Duration::from_secs(5);
 /// Each so many nodes add a millisecond to the pause after an update of the table, so that changes share the next.
 const NODES_PER_MS: u64 = 200;
+/// The names of more nodes take long to update.
+const MANY_NODES: usize = 64;
 
 /// A node's DNS server, and the table that it answers from.
 pub struct NameService {
@@ -122,7 +125,9 @@ impl NameService {
             return;
         }
         rows.publish_all_now();
-        let mut updater = NameTableUpdater::new(view.intent(), view.facts());
+        let mut updater = long_work::run(view.intent().nodes.len() > MANY_NODES, || {
+            NameTableUpdater::new(view.intent(), view.facts())
+        });
         self.table.send_replace(updater.table());
         self.server.serve_host(config).await;
         self.has_table.send_replace(true);
@@ -138,7 +143,8 @@ impl NameService {
             let new_intent = intent.borrow_and_update().clone();
             let new_facts = facts.borrow_and_update().clone();
             let pause = Duration::from_millis(new_intent.nodes.len() as u64 / NODES_PER_MS);
-            updater.update(new_intent, new_facts);
+            let is_long = updater.concerns_more_nodes(MANY_NODES, &new_intent, &new_facts);
+            long_work::run(is_long, || updater.update(new_intent, new_facts));
             let now = updater.table();
             self.table
                 .send_if_modified(|table| !Arc::ptr_eq(&std::mem::replace(table, now), table));

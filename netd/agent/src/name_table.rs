@@ -35,6 +35,12 @@ impl NameTableUpdater {
         self.table.clone()
     }
 
+    /// Whether an update would read the rows of more than `nodes` nodes.
+    pub(crate) fn concerns_more_nodes(&self, nodes: usize, intent: &Intent, facts: &Facts) -> bool {
+        facts.rows.len() > nodes
+            && (self.intent.networks != intent.networks || self.facts.rows.diff(&facts.rows).nth(nodes).is_some())
+    }
+
     /// Brings the table up to date.
     pub fn update(&mut self, intent: Arc<Intent>, facts: Arc<Facts>) {
         let (old, new) = ((&*self.intent, &*self.facts), (&*intent, &*facts));

@@ -21,7 +21,10 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
     path::PathBuf,
-    sync::{Arc, Mutex, MutexGuard},
+    sync::{
+        Arc, Mutex, MutexGuard,
+        atomic::{AtomicUsize, Ordering},
+    },
     time::{Duration, Instant},
 };
 
@@ -45,6 +48,8 @@ use tokio::{
     task::JoinHandle,
 };
 use tokio_rustls::client::TlsStream;
+
+use crate::long_work;
 
 pub use streams::IncomingStream;
 
@@ -88,6 +93,8 @@ type Connections = conn_pool::ConnPool<TlsStream<TcpStream>>;
 struct GossipShared {
     me: NodeId,
     core: Mutex<GossipNode>,
+    /// The comparisons that hold the core for a large batch of rows, or wait to.
+    long_steps: AtomicUsize,
     tunnel: ArcSwapOption<tunnel::TunnelSockets>,
     tunnel_problem: ArcSwapOption<String>,
     disk: GossipDisk,
@@ -107,7 +114,8 @@ struct GossipShared {
 impl GossipShared {
     fn lock(&self) -> MutexGuard<'_, GossipNode> {
         // A panic under the lock would leave the tables consistent.
-        self.core.lock().unwrap_or_else(|e| e.into_inner())
+        let wait = || self.core.lock().unwrap_or_else(|e| e.into_inner());
+        long_work::run(self.long_steps.load(Ordering::Relaxed) > 0, wait)
     }
 
     fn now(&self) -> Duration {
@@ -191,6 +199,7 @@ impl Gossip {
         let shared = Arc::new(GossipShared {
             me: config.me,
             core: Mutex::new(core),
+            long_steps: AtomicUsize::new(0),
             tunnel: ArcSwapOption::empty(),
             tunnel_problem: ArcSwapOption::empty(),
             disk,

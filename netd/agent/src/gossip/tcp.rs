@@ -6,7 +6,7 @@ use std::{
     io::{Error, ErrorKind, Result},
     net::SocketAddr,
     pin::pin,
-    sync::Arc,
+    sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
@@ -31,7 +31,10 @@ use super::{
     conn_pool::{Conn, PoolContext},
     streams::{self, IncomingStream},
 };
+use crate::long_work;
 
+/// In bytes. The signatures of so many rows take about 10 ms.
+const LARGE_BATCH: usize = 16 << 10;
 /// The longest message, in bytes. It fits the members of a large cluster, or a full batch of rows or pages.
 const MAX_MESSAGE: usize = 4 << 20;
 /// Maximum concurrent inbound connections.
@@ -112,7 +115,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Conversation<'_, S> {
     /// Runs either side of a comparison to its end, from the first `message` that this side received.
     async fn finish(&mut self, mut state: Comparison, mut message: TcpMessage) -> Result<()> {
         loop {
-            if let Some(reply) = self.step(&mut state, message)? {
+            let is_long = matches!(&message, TcpMessage::Rows { rows, .. } if rows.len() > LARGE_BATCH);
+            self.shared.long_steps.fetch_add(is_long.into(), Ordering::Relaxed);
+            let reply = long_work::run(is_long, || self.step(&mut state, message));
+            self.shared.long_steps.fetch_sub(is_long.into(), Ordering::Relaxed);
+            if let Some(reply) = reply? {
                 self.send(&reply).await?;
             }
             if state == Comparison::Finished {

@@ -8,13 +8,11 @@ use std::{
 use cluster::raft::Message;
 use model::ApiError;
 use netd_identity::PeerId;
-use tokio::{
-    io::{AsyncRead, AsyncWrite},
-    sync::oneshot,
-};
+use tokio::{io::AsyncWrite, net::TcpStream, sync::oneshot, task::JoinSet};
+use tokio_rustls::server::TlsStream;
 
 use super::{
-    Inbox, RaftTransport, TransportShared,
+    Inbox, RaftTransport, TransportShared, thread,
     wire::{self, Frame, MAX_SNAPSHOT, flush},
 };
 
@@ -31,13 +29,15 @@ pub(super) struct SnapshotReceive {
 impl RaftTransport {
     /// Receives messages until the stream ends. `peer` comes from the certificate, `from` and `to` from the first
     /// message.
-    pub async fn accept(
-        &self,
-        stream: impl AsyncRead + AsyncWrite + Send + 'static,
-        peer: PeerId,
-        from: u64,
-        to: u64,
-    ) -> Result<()> {
+    pub async fn accept(&self, mut stream: TlsStream<TcpStream>, peer: PeerId, from: u64, to: u64) -> Result<()> {
+        thread::adopt(stream.get_mut().0)?;
+        // The set aborts its task if the caller goes away.
+        let mut task = JoinSet::new();
+        task.spawn_on(self.clone().receive(stream, peer, from, to), &thread::handle());
+        task.join_next().await.transpose()?.unwrap_or(Ok(()))
+    }
+
+    async fn receive(self, stream: TlsStream<TcpStream>, peer: PeerId, from: u64, to: u64) -> Result<()> {
         let shared = &self.0.shared;
         let (mut rd, mut wr) = tokio::io::split(stream);
         let refusal = match shared.is_manager(&peer, from) {

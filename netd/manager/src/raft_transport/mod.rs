@@ -13,6 +13,7 @@ mod link;
 mod queue;
 #[cfg(test)]
 mod tests;
+mod thread;
 mod wire;
 mod writer;
 
@@ -174,7 +175,7 @@ impl RaftTransport {
             accepted: Mutex::default(),
         });
         shared.follow_once();
-        let follow = tokio::spawn({
+        let follow = thread::handle().spawn({
             let shared = shared.clone();
             let mut intent = shared.intent.clone();
             async move {
@@ -268,7 +269,7 @@ impl TransportShared {
                     wake: Notify::new(),
                     view: Mutex::default(),
                 });
-                let task = tokio::spawn(link::run(self.clone(), peer.clone()));
+                let task = thread::handle().spawn(link::run(self.clone(), peer.clone()));
                 (peer, task)
             });
         }

@@ -189,6 +189,19 @@ fn next(e: &End) -> Told {
     got.expect("within 10 s")
 }
 
+#[tokio::test]
+async fn a_heartbeat_arrives_while_the_daemons_threads_are_busy() {
+    let mut test_host = test_host(2).await;
+    let (a, b) = (end(&test_host, 1), end(&test_host, 2));
+    let listener = test_host.listeners.pop().unwrap();
+    serve(listener, tls(&test_host, 2, Role::Manager), b.peers.clone());
+    reached(&a, 12, true).await;
+    a.peers.send(heartbeat(11, 12));
+    // This blocks the only thread of the test's runtime.
+    let got = b.told.recv_timeout(Duration::from_secs(10));
+    assert_eq!(got, Ok(Told::Message(Box::new(heartbeat(11, 12)))));
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn messages_come_in_order_and_a_round_trip_is_measured() {
     let mut test_host = test_host(2).await;
