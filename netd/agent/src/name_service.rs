@@ -23,8 +23,6 @@ use crate::{
 
 /// Retry interval for a namespace whose DNS port is taken. No event signals when it becomes free.
 const RETRY: Duration = Duration::from_secs(5);
-/// Each so many nodes add a millisecond to the pause after an update of the table, so that changes share the next.
-const NODES_PER_MS: u64 = 200;
 /// The names of more nodes take long to update.
 const MANY_NODES: usize = 64;
 
@@ -142,15 +140,11 @@ impl NameService {
             // Two statements, so that neither channel stays locked during the update.
             let new_intent = intent.borrow_and_update().clone();
             let new_facts = facts.borrow_and_update().clone();
-            let pause = Duration::from_millis(new_intent.nodes.len() as u64 / NODES_PER_MS);
             let is_long = updater.concerns_more_nodes(MANY_NODES, &new_intent, &new_facts);
             long_work::run(is_long, || updater.update(new_intent, new_facts));
             let now = updater.table();
             self.table
                 .send_if_modified(|table| !Arc::ptr_eq(&std::mem::replace(table, now), table));
-            if !pause.is_zero() {
-                tokio::time::sleep(pause).await;
-            }
         }
     }
 }

@@ -17,6 +17,10 @@ use super::{GossipAction, GossipNode, SavedView};
 use crate::rows::{Facts, SignedRow, grant};
 
 impl GossipNode {
+    pub(super) fn has_news(&self) -> bool {
+        !self.dirty.is_empty() || self.health_dirty || self.facts.unreached != self.reach.unreached
+    }
+
     pub(super) fn publish(&mut self) {
         let mut rows = None;
         for owner in std::mem::take(&mut self.dirty) {

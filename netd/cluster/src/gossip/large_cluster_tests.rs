@@ -135,3 +135,21 @@ fn many_dead_nodes_are_pinged_less_often() {
     }
     assert_eq!(health.next(), Some(Duration::from_secs(10)));
 }
+
+#[test]
+fn changes_share_an_update_of_the_facts_only_in_a_large_cluster() {
+    for (nodes, published) in [(100, [1, 2, 3, 4, 5]), (4700, [1, 1, 1, 4, 5])] {
+        let (mut owner, mut large) = (node(1, Counters::default()), intent());
+        let other = large.nodes[&NodeId(2)].clone();
+        large.nodes.extend((10..nodes).map(|id| (NodeId(id), other.clone())));
+        let _ = owner.handle(T0, GossipEvent::Intent(Arc::new(large)));
+        let after_each_row = [0, 10, 20, 30, 90].map(|ms| {
+            let now = Duration::from_millis(ms);
+            put(&mut owner, now, ms);
+            let _ = owner.handle(now, GossipEvent::Tick);
+            assert!(!owner.has_news() || owner.next_timer() <= Duration::from_millis(30));
+            owner.facts().rows[&NodeId(1)].len()
+        });
+        assert_eq!(after_each_row, published);
+    }
+}

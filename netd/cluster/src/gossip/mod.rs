@@ -282,7 +282,12 @@ impl GossipNode {
         for node in self.health.due(now) {
             self.start_ping(now, node);
         }
-        self.publish();
+        if self
+            .schedule
+            .take_publication(now, self.has_news(), self.intent.nodes.len())
+        {
+            self.publish();
+        }
         if self.schedule.take_comparison(now, &mut self.rng) {
             self.actions.push(GossipAction::ListConnections);
         }

@@ -19,6 +19,9 @@ const SAVED_APART: Duration = Duration::from_millis(250);
 const SAVED_RATE: usize = 1024;
 /// Pause between bursts of row updates.
 const PACE: Duration = Duration::from_millis(2);
+/// Each so many nodes add a millisecond to the pause after new facts, up to the limit. Changes then share an update.
+const NODES_PER_MS: usize = 150;
+const PUBLISHED_APART_LIMIT: Duration = Duration::from_millis(30);
 
 /// Each `take_` method returns whether its job is due, and if so resets the timer.
 #[derive(Debug)]
@@ -29,6 +32,8 @@ pub(super) struct Schedule {
     save_at: Option<Duration>,
     no_save_before: Duration,
     next_burst_at: Option<Duration>,
+    publish_at: Option<Duration>,
+    no_publish_before: Duration,
 }
 
 impl Schedule {
@@ -40,12 +45,14 @@ impl Schedule {
             save_at: None,
             no_save_before: now,
             next_burst_at: None,
+            publish_at: None,
+            no_publish_before: now,
         }
     }
 
     pub(super) fn next(&self) -> Duration {
         let periodic = self.housekeeping_at.min(self.compare_at);
-        [self.save_at, self.next_burst_at]
+        [self.save_at, self.next_burst_at, self.publish_at]
             .into_iter()
             .flatten()
             .fold(periodic, Duration::min)
@@ -76,6 +83,17 @@ impl Schedule {
     /// Whether the current comparison should go to a node that seems dead.
     pub(super) fn is_far_turn(&self) -> bool {
         self.comparisons.is_multiple_of(FAR_EACH)
+    }
+
+    /// The first change after a quiet time is due at once.
+    pub(super) fn take_publication(&mut self, now: Duration, has_news: bool, nodes: usize) -> bool {
+        self.publish_at = has_news.then_some(self.no_publish_before);
+        let due = self.publish_at.take_if(|at| now >= *at).is_some();
+        if due {
+            self.no_publish_before =
+                now + Duration::from_millis((nodes / NODES_PER_MS) as u64).min(PUBLISHED_APART_LIMIT);
+        }
+        due
     }
 
     /// The first call with `unsaved` starts the timer.
