@@ -24,6 +24,7 @@ mod problem_names;
 mod reserved_ports;
 mod rule_locations;
 mod sysctl_restore;
+mod unused_networks;
 mod wake;
 
 use std::{

@@ -34,6 +34,7 @@ use crate::{
     pass_inputs::PassInputs,
     reserved_ports::{PublishedPortNumbers, ReservedPorts, TaskReservedPorts},
     sysctl_restore::SysctlRestore,
+    unused_networks::UnusedNetworks,
 };
 
 /// Handles to all kernel state that the reconciler writes.
@@ -50,6 +51,7 @@ pub struct KernelHandles {
     encryption: Encryption,
     foreign_chains: ForeignChains,
     address_grace: AddressGrace,
+    unused_networks: UnusedNetworks,
     namespaces: NamespaceCache,
     /// The host as last read, with its data-path address. Each change of it raises an event, and so a resync.
     cached_host: Option<(IpAddr, host::Host)>,
@@ -121,6 +123,7 @@ impl KernelHandles {
             encryption: Encryption::open(config),
             foreign_chains: ForeignChains::default(),
             address_grace: AddressGrace::default(),
+            unused_networks: UnusedNetworks::default(),
             namespaces: NamespaceCache::default(),
             cached_host: None,
         })
@@ -366,6 +369,9 @@ impl KernelHandles {
             local_routes: observed_host.local_routes.clone(),
             devices: observed_host.devices.clone(),
             ifindex: BTreeMap::new(),
+            unused_networks: self
+                .unused_networks
+                .update(intent, endpoints.values().map(|e| e.vni), Instant::now()),
         };
         host.add_floating(&observed_host.floating);
         outcome.floating.clone_from(&host.floating);

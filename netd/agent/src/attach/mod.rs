@@ -33,6 +33,8 @@ pub(crate) use request::check_membership;
 
 /// Longest wait for the kernel to hold a new endpoint.
 const KERNEL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Added for each node. The first endpoint of a network waits for all its backends.
+const KERNEL_TIMEOUT_PER_NODE: Duration = Duration::from_millis(3);
 
 impl Agent {
     /// Holds this address, or any free one, for a coming endpoint.
@@ -301,13 +303,11 @@ impl Agent {
         self.datapath.hurry();
         let mut status = self.reconcile_changes();
         let wait = status.wait_for(|s| s.attached.contains_key(id) || s.endpoints.contains_key(id));
-        let problem = match tokio::time::timeout(KERNEL_TIMEOUT, wait).await {
+        let limit = KERNEL_TIMEOUT + KERNEL_TIMEOUT_PER_NODE * self.intent().nodes.len() as u32;
+        let problem = match tokio::time::timeout(limit, wait).await {
             Ok(Ok(s)) => s.endpoints.get(id).cloned(),
             Ok(Err(_)) => Some("netd is stopping".to_owned()),
-            Err(_) => Some(format!(
-                "it was not set up in the kernel within {} s",
-                KERNEL_TIMEOUT.as_secs()
-            )),
+            Err(_) => Some(format!("it was not set up in the kernel within {} s", limit.as_secs())),
         };
         if let Some(why) = problem {
             return Err(ApiError::new(

@@ -13,7 +13,7 @@ use std::{
     net::IpAddr,
 };
 
-use model::{EndpointId, NodeId, row::Datapath};
+use model::{EndpointId, NodeId, Vni, row::Datapath};
 
 pub(crate) use changes::{MeshFollower, ViewInputs};
 pub(crate) use packet_rules::{host_rules, sandbox_rules};
@@ -53,6 +53,8 @@ pub struct HostFacts {
     pub local_routes: BTreeMap<ipnet::IpNet, String>,
     /// Host-side interface index of each attached endpoint.
     pub ifindex: BTreeMap<EndpointId, u32>,
+    /// On these networks, only services with published ports get backends.
+    pub unused_networks: BTreeSet<Vni>,
 }
 
 impl HostFacts {

@@ -128,6 +128,7 @@ mod tests {
             reply_tables: Default::default(),
             local_routes: Default::default(),
             direct_tunnel: false,
+            unused_networks: Default::default(),
             floating: Default::default(),
             protection: Default::default(),
             addresses: Default::default(),

@@ -199,6 +199,7 @@ pub(crate) fn derive_node_state(intent: &Intent) {
         reply_tables: Default::default(),
         local_routes: Default::default(),
         direct_tunnel: true,
+        unused_networks: Default::default(),
         floating: Default::default(),
         protection: Default::default(),
         addresses: Default::default(),

@@ -140,6 +140,12 @@ impl<'a> MeshInputs<'a> {
         let Some((service, draft)) = self.find(drafts, e.row.service.as_ref()) else {
             return;
         };
+        if host.unused_networks.contains(&e.row.vni)
+            && draft.service.ports.is_empty()
+            && draft.service.ranges.is_empty()
+        {
+            return;
+        }
         let state = match (out_because(intent, facts, e), e.row.state) {
             // Local state overrides a row from before a restart.
             (None, _) if e.node == host.me && !own.get(e.id).is_some_and(|o| o.serves(intent)) => {

@@ -108,6 +108,7 @@ fn view() -> ViewInputs {
             reply_tables: Default::default(),
             local_routes: Default::default(),
             direct_tunnel: false,
+            unused_networks: Default::default(),
             floating: Default::default(),
             protection: Default::default(),
             addresses: BTreeSet::new(),
@@ -273,4 +274,26 @@ fn the_health_of_an_own_endpoint_changes_its_service_and_no_object() {
     assert!(!with(|e| e.offset += 1).has_same_overlay(&before));
     assert!(!with(|e| e.netns.push("other")).has_same_overlay(&before));
     assert!(!view().has_same_overlay(&before));
+}
+
+#[test]
+fn an_unused_network_has_backends_only_for_published_ports() {
+    let backends = |mesh: mesh::DesiredMesh| Vec::from_iter(mesh.services.values().map(|s| s.backends.len()));
+    let (mut used, example) = (view(), ChangingView::default().intent);
+    Arc::make_mut(&mut used.intent).nodes = example.nodes.clone();
+    let mut unused = used.clone();
+    unused.host.unused_networks.insert(vni());
+    let mut follower = MeshFollower::new(unused.clone());
+    assert_eq!(backends(follower.whole()), [0, 0]);
+
+    let web = Arc::make_mut(&mut unused.intent)
+        .services
+        .get_mut(&name("web"))
+        .unwrap();
+    web.ports = example.services[&name("web")].ports.clone();
+    follower.follow(&unused).unwrap();
+    assert_eq!(backends(follower.whole()), [0, 1]);
+
+    assert!(follower.follow(&used).is_none());
+    assert_eq!(backends(MeshFollower::new(used).whole()), [1, 1]);
 }
