@@ -6,7 +6,9 @@ use std::{
 };
 
 use super::BpfError;
-use super::sys::{ENOTSUPP, Element, MAP_LOOKUP_ELEM, MAP_UPDATE_ELEM, Plain, addr, bpf, delete, raw};
+use super::sys::{
+    ENOTSUPP, Element, MAP_LOOKUP_ELEM, MAP_UPDATE_ELEM, Plain, addr, bpf, delete, raw, retry_allocation,
+};
 
 const MAP_GET_NEXT_KEY: libc::c_int = 4;
 const MAP_LOOKUP_BATCH: libc::c_int = 24;
@@ -134,7 +136,7 @@ impl<'a> Entries<'a> {
             ..Element::default()
         };
         // SAFETY: key and value are readable for the map's sizes.
-        unsafe { bpf(MAP_UPDATE_ELEM, &mut a) }.map(drop)
+        retry_allocation(|| unsafe { bpf(MAP_UPDATE_ELEM, &mut a) }.map(drop))
     }
 
     /// Returns how many entries were written, and the error that stopped it.
@@ -152,7 +154,7 @@ impl<'a> Entries<'a> {
             // SAFETY: keys and values are readable for `count` entries.
             match unsafe { bpf(MAP_UPDATE_BATCH, &mut a) } {
                 Ok(_) => done += wanted,
-                Err(e) if no_batch(&e) => {
+                Err(e) if no_batch(&e) || e.kind() == io::ErrorKind::OutOfMemory => {
                     for (key, value) in keys.chunks(self.key).zip(values.chunks(self.value)) {
                         if let Err(e) = self.write_one(key, value, 0) {
                             return (done, Err(e));

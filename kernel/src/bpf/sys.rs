@@ -13,6 +13,7 @@ use std::{
     path::Path,
     ptr::NonNull,
     sync::atomic::AtomicU32,
+    time::Duration,
 };
 
 pub(super) const MAP_LOOKUP_ELEM: libc::c_int = 1;
@@ -125,7 +126,19 @@ pub(super) fn update<K: Plain, V: Plain>(map: BorrowedFd<'_>, key: &K, value: &V
         ..Element::default()
     };
     // SAFETY: key and value are readable for the sizes that the map was compared with (`Shape`).
-    unsafe { bpf(MAP_UPDATE_ELEM, &mut a) }.map(drop)
+    retry_allocation(|| unsafe { bpf(MAP_UPDATE_ELEM, &mut a) }.map(drop))
+}
+
+/// Retries ENOMEM for up to 200 ms. Elements come from a small cache, which some kernels refill only at the next timer
+/// tick (`bpf_mem_refill`, kernel/bpf/memalloc.c).
+pub(super) fn retry_allocation(mut write: impl FnMut() -> io::Result<()>) -> io::Result<()> {
+    for _ in 0..100 {
+        match write() {
+            Err(e) if e.kind() == io::ErrorKind::OutOfMemory => std::thread::sleep(Duration::from_millis(2)),
+            done => return done,
+        }
+    }
+    write()
 }
 
 /// Deletes one entry; false: it was not there.

@@ -9,9 +9,8 @@ use std::{
     collections::BTreeMap,
     io,
     net::{Ipv4Addr, SocketAddrV4, UdpSocket},
-    os::fd::{AsFd as _, AsRawFd as _, BorrowedFd, OwnedFd},
+    os::fd::{AsFd as _, AsRawFd as _, OwnedFd},
     path::Path,
-    time::Duration,
 };
 
 use ebpf_abi::names::{KEEPER_MARK, MAX_NETWORKS, NameEntry, NameKey, ViewEntry};
@@ -96,7 +95,7 @@ impl NameProgram {
         for (key, entry) in changes {
             let Some(entry) = entry else { continue };
             let old: Option<NameEntry> = sys::lookup(map, key).map_err(map_error("names", "read"))?;
-            write_entry(map, key, entry).map_err(map_error("names", "write"))?;
+            sys::update(map, key, entry).map_err(map_error("names", "write"))?;
             self.len += usize::from(old.is_none());
         }
         Ok(())
@@ -158,18 +157,6 @@ pub fn bind_as_keeper(address: SocketAddrV4) -> io::Result<UdpSocket> {
     setsockopt(&socket, sockopt::Mark, &KEEPER_MARK)?;
     bind(socket.as_raw_fd(), &SockaddrIn::from(address))?;
     Ok(socket.into())
-}
-
-/// Retries ENOMEM for up to 200 ms. Elements come from a small cache, which some kernels refill only at the next timer
-/// tick (`bpf_mem_refill`, kernel/bpf/memalloc.c).
-fn write_entry(map: BorrowedFd<'_>, key: &NameKey, entry: &NameEntry) -> io::Result<()> {
-    for _ in 0..100 {
-        match sys::update(map, key, entry) {
-            Err(e) if e.kind() == io::ErrorKind::OutOfMemory => std::thread::sleep(Duration::from_millis(2)),
-            done => return done,
-        }
-    }
-    sys::update(map, key, entry)
 }
 
 fn map_error(map: &'static str, what: &'static str) -> impl Fn(io::Error) -> BpfError {
