@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use anyhow::{Context, bail};
-use model::EndpointState;
+use model::{EndpointState, Intent, RowKey};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -45,8 +45,13 @@ async fn obey(world: &'static World, mut stream: TcpStream, listener: &TcpListen
 
 async fn perform(world: &'static World, line: &str) -> anyhow::Result<String> {
     match Vec::from_iter(line.split(' '))[..] {
-        ["addresses"] => {
-            return Ok(Vec::from_iter(world.endpoints.iter().map(|(.., address)| address.to_string())).join(" "));
+        ["addresses", which @ ("all" | "published")] => {
+            let intent = &world.state().intent;
+            let chosen = world
+                .endpoints
+                .iter()
+                .filter(|(_, key, _)| which == "all" || is_published(intent, key));
+            return Ok(Vec::from_iter(chosen.map(|(.., address)| address.to_string())).join(" "));
         }
         ["synced", hostname] => {
             let state = world.state();
@@ -59,4 +64,10 @@ async fn perform(world: &'static World, line: &str) -> anyhow::Result<String> {
         _ => bail!("unknown command"),
     }
     Ok("done".to_owned())
+}
+
+fn is_published(intent: &Intent, key: &RowKey) -> bool {
+    let RowKey::Endpoint(id) = key else { return false };
+    let service = id.slot().and_then(|(name, _)| intent.services.get(&name));
+    service.is_some_and(|service| !service.ports.is_empty())
 }

@@ -41,6 +41,13 @@ impl Backends {
         Ok(Backends::Ipvs(ipvs, services))
     }
 
+    pub(super) fn active_count(&self) -> usize {
+        match self {
+            Backends::Ebpf(_, cells) => cells.len(),
+            Backends::Ipvs(_, services) => services.len(),
+        }
+    }
+
     pub(super) fn was_active(&self, address: &IpAddr) -> bool {
         match self {
             Backends::Ebpf(_, cells) => cells.contains_key(address),

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use hyper::Method;
 use lab::{Host, Lab};
 use model::ServiceSpec;
+use tests::managers::quorum;
 use tokio::task::JoinSet;
 use xtask::bench::Scale;
 use xtask::ui;
@@ -25,6 +26,7 @@ pub(super) fn form(lab: &Lab, managers: &[Host], size: &Scale) -> anyhow::Result
     ui::during(&format!("{} managers", managers.len()), || {
         start_managers(lab, leader, managers)
     })?;
+    let first_term = quorum(leader)?.term;
     let (pid, mut figures) = (leader.netd_pid()?, Vec::new());
     let mut step = |metric: &str, what: &str, work: &dyn Fn() -> anyhow::Result<()>| {
         let (began, before) = (Instant::now(), cpu_seconds(pid)?);
@@ -73,6 +75,10 @@ pub(super) fn form(lab: &Lab, managers: &[Host], size: &Scale) -> anyhow::Result
         "MiB",
         &[mib(lab::resident(pid)?)],
     ));
+    // After an election, the figures above are those of a follower.
+    let elections = quorum(leader)?.term - first_term;
+    eprintln!("    {elections} elections");
+    figures.push(Figure::own("scale", "elections", "terms", &[elections as f64]));
     Ok(figures)
 }
 

@@ -17,12 +17,15 @@ use crate::{Effort, maps, mib};
 const CHANGES_PER_SECOND: u32 = 100;
 /// Endpoints whose changes are timed.
 const SAMPLES: usize = 25;
+const ATTACH_ATTEMPTS: u32 = 8;
 
 struct Worker<'a> {
     host: &'a Host,
     datapath: &'a str,
     crowd: Crowd,
     endpoints: Vec<IpAddr>,
+    /// The kernel's memory before the start.
+    slab: u64,
     figures: Vec<Figure>,
 }
 
@@ -36,29 +39,30 @@ pub(super) fn measure(
     crowd::add_route(lab, host)?;
     host.use_data_path(datapath)?;
     let mut crowd = Crowd::connect(lab, host)?;
-    let endpoints = crowd
-        .ask("addresses")?
-        .split(' ')
-        .map(str::parse)
-        .collect::<Result<_, _>>()?;
+    let endpoints = addresses(&mut crowd, "all")?;
     let mut worker = Worker {
         host,
         datapath,
         crowd,
         endpoints,
+        slab: proc_bytes("meminfo", "SUnreclaim:")?,
         figures: Vec::new(),
     };
-    let slab = proc_bytes("meminfo", "SUnreclaim:")?;
     let mut backends = ui::during(&format!("a worker on {datapath} joins"), || {
         worker.join(lab.host("n1")?, token)
     })?;
     ui::during("single changes", || worker.single_changes(&mut backends))?;
     ui::during("100 changes a second", || worker.churn(effort))?;
-    worker.memory(slab)?;
+    worker.memory("")?;
     ui::during("netd is killed and started", || worker.restart(&mut backends))?;
     ui::during("status", || worker.problems())?;
     host.kill_netd()?;
     Ok(worker.figures)
+}
+
+fn addresses(crowd: &mut Crowd, which: &str) -> anyhow::Result<Vec<IpAddr>> {
+    let line = crowd.ask(&format!("addresses {which}"))?;
+    Ok(line.split(' ').map(str::parse).collect::<Result<_, _>>()?)
 }
 
 impl Worker<'_> {
@@ -77,9 +81,16 @@ impl Worker<'_> {
         let began = Instant::now();
         self.host.start_netd()?;
         self.host.join(manager, token)?.ok()?;
-        // Only a node with an endpoint needs the network's VIPs.
-        self.host.attach("local", "wide", None)?;
         self.crowd.wait_for_all_rows(self.host)?;
+        lab::eventually("the first pass", PATIENCE, || {
+            Backends::read(self.host, self.datapath).map(|_| true)
+        })?;
+        let published = addresses(&mut self.crowd, "published")?;
+        let held = self.wait_for_backends(&published)?.active_count();
+        self.note("without_task_start_s", "s", &[began.elapsed().as_secs_f64()]);
+        self.note("without_task_in_kernel", "endpoints", &[held as f64]);
+        self.memory("without_task_")?;
+        self.attach()?;
         let backends = self.wait_for_all_backends()?;
         self.note("cold_start_s", "s", &[began.elapsed().as_secs_f64()]);
         self.note("cold_start_cpu_s", "CPU s", &[self.cpu()?]);
@@ -87,16 +98,33 @@ impl Worker<'_> {
         Ok(backends)
     }
 
+    /// Gives the node an endpoint, so that it needs all backends. Repeats the request, as netd-run does.
+    fn attach(&mut self) -> anyhow::Result<()> {
+        let line = format!(
+            "endpoint add local --netns {} --network wide",
+            self.host.make_netns("local")?
+        );
+        let (began, mut failures) = (Instant::now(), 0);
+        while let Err(e) = self.host.netctl(&line)?.ok() {
+            eprintln!("    {e:#}");
+            failures += 1;
+            ensure!(failures < ATTACH_ATTEMPTS, "{} gets no endpoint", self.host.name());
+        }
+        self.note("first_endpoint_s", "s", &[began.elapsed().as_secs_f64()]);
+        self.note("first_endpoint_failures", "requests", &[failures.into()]);
+        Ok(())
+    }
+
     fn wait_for_all_backends(&mut self) -> anyhow::Result<Backends> {
+        self.wait_for_backends(&self.endpoints.clone())
+    }
+
+    fn wait_for_backends(&mut self, wanted: &[IpAddr]) -> anyhow::Result<Backends> {
         let began = Instant::now();
         loop {
             let reading = Instant::now();
             let backends = Backends::read(self.host, self.datapath)?;
-            let missing = self
-                .endpoints
-                .iter()
-                .filter(|address| !backends.was_active(address))
-                .count();
+            let missing = wanted.iter().filter(|address| !backends.was_active(address)).count();
             if missing == 0 {
                 return Ok(backends);
             }
@@ -134,6 +162,10 @@ impl Worker<'_> {
             }
         }
         self.note("change_ms", "ms", &times);
+        // Each of these comes right after another, and so waits longest for the next update of the facts.
+        let following = (1..=2 * SAMPLES).map(|n| Ok(self.change(backends, 0, n % 2 == 0)?.as_secs_f64() * 1000.0));
+        let times = following.collect::<anyhow::Result<Vec<_>>>()?;
+        self.note("change_after_another_ms", "ms", &times);
         Ok(())
     }
 
@@ -146,15 +178,21 @@ impl Worker<'_> {
         self.wait_for_all_backends().map(drop)
     }
 
-    /// IPVS has no count of its own memory, so the growth of the kernel's since `slab` stands for it.
-    fn memory(&mut self, slab: u64) -> anyhow::Result<()> {
+    /// IPVS has no count of its own memory, so the growth of the kernel's stands for it.
+    fn memory(&mut self, stage: &str) -> anyhow::Result<()> {
         let peak = mib(proc_bytes(&format!("{}/status", self.host.netd_pid()?), "VmHWM:")?);
-        let mut kernel = maps::memory(self.host, "maps")?.value;
+        // IPVS loads its programs for the first endpoint.
+        let has_maps = self.datapath == "ebpf" || stage.is_empty();
+        let mut kernel = if has_maps {
+            maps::memory(self.host, "maps")?.value
+        } else {
+            0.0
+        };
         if self.datapath == "ipvs" {
-            kernel += mib(proc_bytes("meminfo", "SUnreclaim:")?.saturating_sub(slab));
+            kernel += mib(proc_bytes("meminfo", "SUnreclaim:")?.saturating_sub(self.slab));
         }
-        self.note("kernel_mib", "MiB", &[kernel]);
-        self.note("peak_with_kernel_mib", "MiB", &[peak + kernel]);
+        self.note(&format!("{stage}kernel_mib"), "MiB", &[kernel]);
+        self.note(&format!("{stage}peak_with_kernel_mib"), "MiB", &[peak + kernel]);
         Ok(())
     }
 
