@@ -124,10 +124,10 @@ fn netd_starts_with_a_full_state_directory_and_saves_its_view_later() {
         n1.kill_netd()?;
         n1.start_netd()?;
         n1.netctl("network create meanwhile")?.ok()?;
-        eventually("a failed write", SETTLED, || {
-            Ok(n1.netd_log()?.contains("cannot save the last view"))
-        })?;
+        let is_told = || Ok(n1.netctl("status")?.all().contains("cannot save the cluster's changes"));
+        eventually("the failed write in the status", SETTLED, is_told)?;
         make_room()?;
+        eventually("the status to recover", SETTLED, || Ok(!is_told()?))?;
         eventually("the view to be saved", SETTLED, || {
             n1.script(
                 "grep -q meanwhile $1/state/intent*.json",

@@ -113,6 +113,8 @@ pub struct Agent {
     pub gossip: Gossip,
     datapath: DatapathHandle,
     pub to_manager: DispatcherClient,
+    /// Why the last intent is not on disk.
+    pub save_problem: watch::Sender<Option<String>>,
     view: LocalView,
     endpoints: Arc<LocalEndpoints>,
     tasks: TaskTracker,
@@ -233,6 +235,7 @@ impl Agent {
             gossip,
             datapath,
             to_manager,
+            save_problem: watch::Sender::new(None),
             floating: FloatingAddresses::new(view.clone()),
             view,
             endpoints,

@@ -19,6 +19,7 @@ pub(crate) async fn send_reports(agent: &Agent) {
     let mut dns_problems = agent.names.server().problems();
     let mut encryption_wait = agent.tasks.encryption_wait.subscribe();
     let mut sweep_problem = agent.endpoints.sweep_problem.subscribe();
+    let mut save_problem = agent.save_problem.subscribe();
     let runners = agent.tasks.runners();
     let mut runner_changes = runners.changes();
     loop {
@@ -36,6 +37,7 @@ pub(crate) async fn send_reports(agent: &Agent) {
         problems.extend(pass.endpoints.iter().map(|(id, why)| format!("endpoint {id}: {why}")));
         problems.extend(agent.endpoints().address_problems(&placed, agent.me));
         problems.extend(sweep_problem.borrow_and_update().clone());
+        problems.extend(save_problem.borrow_and_update().clone());
         problems.extend(agent.confinement_problems());
         dns_problems.mark_unchanged();
         problems.extend(agent.names.problems());
@@ -60,6 +62,7 @@ pub(crate) async fn send_reports(agent: &Agent) {
             r = encryption_wait.changed() => r,
             r = dns_problems.changed() => r,
             r = sweep_problem.changed() => r,
+            r = save_problem.changed() => r,
             r = addresses.changed() => r,
             r = reconciled.changed() => r,
             r = tasks.changed() => r,

@@ -107,7 +107,9 @@ pub(crate) async fn keep_intent_saved(
     state: PathBuf,
     mut intent: watch::Receiver<Arc<Intent>>,
     manager: watch::Receiver<Option<Arc<Manager>>>,
+    problem: watch::Sender<Option<String>>,
 ) {
+    let folder = state.display().to_string();
     let mut written = read(&state).map_or(0, |i| i.revision);
     let disk = Arc::new(Mutex::new(IntentFile::new(state)));
     loop {
@@ -121,10 +123,12 @@ pub(crate) async fn keep_intent_saved(
             });
             if let Ok(Err(e)) = done.await {
                 tracing::warn!("cannot save the last view: {e}");
+                problem.send_replace(Some(format!("cannot save the cluster's changes, so a restart without managers would miss them: {e}; try: df -h {folder}")));
                 written = 0;
                 tokio::time::sleep(RETRY_AFTER).await;
                 continue;
             }
+            problem.send_if_modified(|problem| problem.take().is_some());
         }
         // Coalesce bursts. A manager writes less often, since its disk is busy with the log, which holds everything. It
         // still needs this view while locked.

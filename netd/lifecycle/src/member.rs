@@ -160,6 +160,7 @@ impl ClusterMember {
             config.node.state_dir.clone(),
             c.intent_source().watch(),
             c.manager.subscribe(),
+            c.save_problem.clone(),
         ));
         Ok(c)
     }
