@@ -22,7 +22,7 @@ use tokio::sync::{oneshot, watch};
 use super::{ProposeError, StoreError};
 
 /// Maximum inputs that share one disk write.
-const BATCH: usize = 512;
+pub(super) const BATCH: usize = 512;
 
 pub(super) type ReplyTo<T> = oneshot::Sender<Result<T, ProposeError>>;
 /// Sends messages to other managers. Must not block.
@@ -155,14 +155,15 @@ impl<D: Disk> StoreThread<D> {
     fn serve(&mut self, asks: &Receiver<StoreRequest>) -> Result<(), RaftNodeError> {
         loop {
             let wait = self.manager.next().saturating_sub(self.now());
-            let mut ask = asks.recv_timeout(wait);
-            for _ in 0..BATCH {
+            let first = match asks.recv_timeout(wait) {
+                Err(RecvTimeoutError::Disconnected) => return Ok(()),
+                first => first.ok(),
+            };
+            for ask in first.into_iter().chain(asks.try_iter()).take(BATCH) {
                 match ask {
-                    Ok(StoreRequest::Stop) | Err(RecvTimeoutError::Disconnected) => return Ok(()),
-                    Ok(ask) => self.take(ask),
-                    Err(RecvTimeoutError::Timeout) => break,
+                    StoreRequest::Stop => return Ok(()),
+                    ask => self.take(ask),
                 }
-                ask = asks.try_recv().map_err(|_| RecvTimeoutError::Timeout);
             }
             self.handle(Input::Tick);
             self.work()?;

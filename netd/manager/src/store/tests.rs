@@ -349,3 +349,25 @@ async fn a_flipped_bit_is_an_error_that_says_where() {
         "{e}"
     );
 }
+
+#[tokio::test]
+async fn no_request_is_lost_between_two_batches() {
+    let dir = Dir::new("batches");
+    Store::create(&dir.raft(), KEY, init(), nobody())
+        .unwrap()
+        .shutdown()
+        .await;
+    let thread = Store::opened(&dir.raft(), &KEY, nobody()).unwrap().unwrap();
+    let (asks, queue) = mpsc::channel();
+    let reads = Vec::from_iter((0..=driver::BATCH).map(|_| {
+        let (answer, answered) = oneshot::channel();
+        assert!(asks.send(StoreRequest::Read(answer)).is_ok());
+        answered
+    }));
+    let running = std::thread::spawn(move || thread.run(&queue));
+    for (n, answered) in reads.into_iter().enumerate() {
+        assert!(answered.await.is_ok(), "request {n} got no answer");
+    }
+    drop(asks);
+    running.join().unwrap();
+}
