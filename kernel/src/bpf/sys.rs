@@ -12,6 +12,7 @@ use std::{
     },
     path::Path,
     ptr::NonNull,
+    sync::OnceLock,
     sync::atomic::AtomicU32,
     time::Duration,
 };
@@ -393,12 +394,16 @@ impl Drop for Words {
 
 /// The number of values in each entry of a per-CPU map.
 pub(super) fn possible_cpus() -> io::Result<usize> {
+    static COUNT: OnceLock<usize> = OnceLock::new();
+    if let Some(count) = COUNT.get() {
+        return Ok(*count);
+    }
     let text = std::fs::read_to_string("/sys/devices/system/cpu/possible")?;
     let last = text
         .trim()
         .rsplit([',', '-'])
         .next()
         .and_then(|n| n.parse::<usize>().ok());
-    last.map(|n| n + 1)
+    last.map(|n| *COUNT.get_or_init(|| n + 1))
         .ok_or_else(|| io::Error::other(format!("/sys/devices/system/cpu/possible says {text:?}")))
 }

@@ -6,7 +6,8 @@ use ebpf_abi::{Backend, SvcVal};
 
 use super::{
     backend_cells::Cells,
-    desired::{CellKey, DesiredMaps},
+    cell_key::CellKey,
+    desired::DesiredMaps,
     free_ranges::Space,
     maglev_rows,
     maps::{MapStep, ObservedMaps},
@@ -44,7 +45,7 @@ impl AppliedMaps {
         out.free_cells.block(0, 1);
         for (cell, held) in (0..).zip(&out.observed.backends) {
             if *held != Backend::default() {
-                out.cells.insert((held.vni, held.mac), cell);
+                out.cells.insert(CellKey::of_cell(held), cell);
                 out.free_cells.block(cell, 1);
             }
         }
@@ -115,11 +116,11 @@ impl AppliedMaps {
             MapStep::Backend { cell, value } => {
                 let old = self.observed.backend(*cell);
                 if old != Backend::default() {
-                    self.cells.remove(&(old.vni, old.mac));
+                    self.cells.remove(&CellKey::of_cell(&old));
                     self.free_cells.free(*cell, 1);
                 }
                 if *value != Backend::default() {
-                    self.cells.insert((value.vni, value.mac), *cell);
+                    self.cells.insert(CellKey::of_cell(value), *cell);
                     self.free_cells.block(*cell, 1);
                 }
             }
@@ -166,7 +167,5 @@ impl AppliedMaps {
 fn shared(wanted: &DesiredMesh) -> BTreeSet<CellKey> {
     let mut seen = BTreeSet::new();
     let all = wanted.services.values().flat_map(|s| s.backends.values());
-    all.map(|b| (b.vni.get(), ebpf_abi::mac(b.mac.0)))
-        .filter(|key| !seen.insert(*key))
-        .collect()
+    all.map(CellKey::of).filter(|key| !seen.insert(*key)).collect()
 }

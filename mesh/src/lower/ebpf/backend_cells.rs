@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use ebpf_abi::{BACKEND_GONE, Backend};
 
 use super::{
-    desired::{CellKey, DesiredMaps},
+    cell_key::CellKey,
+    desired::DesiredMaps,
     maps::{ObservedMaps, PurgedBackend},
 };
 use crate::desired::MeshProblem;
@@ -41,7 +42,7 @@ impl Cells {
     ) -> Self {
         let mut out = Cells::default();
         for (cell, backend) in there {
-            let key = (backend.vni, backend.mac);
+            let key = CellKey::of_cell(&backend);
             if cell > 0 && desired.backends.contains_key(&key) && !out.at.contains_key(&key) {
                 out.at.insert(key, cell);
             } else {
@@ -58,7 +59,7 @@ impl Cells {
                     problems.insert(MeshProblem::Full {
                         map: "backends",
                         size,
-                        what: format!("a backend of network {}", key.0),
+                        what: format!("a backend of network {}", key.vni),
                     });
                 }
             }

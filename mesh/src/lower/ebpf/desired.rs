@@ -6,12 +6,13 @@ use std::{
 };
 
 use ebpf_abi::{
-    Addr, BACKEND_ACTIVE, BACKEND_DRAINING, BACKEND_EARLY, Backend as Cell, Mac, SVC_NETWORKS, SVC_TARGETS, SvcKey,
+    Addr, BACKEND_ACTIVE, BACKEND_DRAINING, BACKEND_EARLY, Backend as Cell, SVC_NETWORKS, SVC_TARGETS, SvcKey,
     TARGET_EARLY, TARGET_HERE, TargetKey, TargetVal, options::OptionKey, port_ranges,
 };
 use model::{Feature, NodeId, Proto, Vni, spec::Lb};
 
 use super::{
+    cell_key::CellKey,
     options,
     published_keys::{self, addr},
     scheduler,
@@ -23,9 +24,6 @@ use crate::{
     distances::Distances,
     maglev::Seed,
 };
-
-/// Identifies a backend in `backends`: network and MAC.
-pub(super) type CellKey = (u32, Mac);
 
 #[derive(Debug, Default)]
 pub(super) struct DesiredMaps {
@@ -96,8 +94,7 @@ impl DesiredMaps {
             // A sticky client leaves a backend that has no weight, so only the nearest get one.
             let sets = out.sets.iter().skip(first_set).filter(|_| service.distances.matter());
             let nearest: BTreeSet<&CellKey> = sets.flat_map(|set| &set.cells).collect();
-            let is_nearest =
-                |b: &Backend| !service.distances.matter() || nearest.contains(&(b.vni.get(), ebpf_abi::mac(b.mac.0)));
+            let is_nearest = |b: &Backend| !service.distances.matter() || nearest.contains(&CellKey::of(b));
             out.options
                 .extend(options::entries(*index, service, &usable, is_nearest));
         }
@@ -154,7 +151,7 @@ impl DesiredMaps {
                 BackendState::Draining => BACKEND_DRAINING,
             },
         };
-        let key = (value.vni, value.mac);
+        let key = CellKey::of_cell(&value);
         // An endpoint may serve two services; another endpoint with its MAC may not.
         match owners.get(&key) {
             Some(other) if *other != id => {
@@ -394,12 +391,7 @@ impl DesiredMaps {
         let least = sets.distances.least(ready.clone().map(|(id, _)| id.node));
         let (cells, seeds): (Vec<CellKey>, Vec<Seed>) = ready
             .filter(|(id, _)| sets.distances.to(id.node) == least)
-            .map(|(id, b)| {
-                (
-                    (b.vni.get(), ebpf_abi::mac(b.mac.0)),
-                    Seed::new(id).weighted(scheduler::weight(lb, b)),
-                )
-            })
+            .map(|(id, b)| (CellKey::of(b), Seed::new(id).weighted(scheduler::weight(lb, b))))
             .unzip();
         if cells.is_empty() {
             return None;

@@ -5,6 +5,7 @@
 
 mod applied;
 mod backend_cells;
+mod cell_key;
 mod desired;
 mod free_ranges;
 mod maglev_rows;

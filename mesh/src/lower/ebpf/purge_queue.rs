@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use ebpf_abi::Backend;
 
 use super::{
-    desired::CellKey,
+    cell_key::CellKey,
     maps::{MapStep, PurgedBackend},
 };
 use crate::desired::DesiredMesh;
@@ -24,14 +24,14 @@ impl PurgeQueue {
         let purge = steps.iter().position(|step| matches!(step, MapStep::Purge { .. }));
         if let Some(MapStep::Purge { gone }) = purge.and_then(|at| steps.drain(at..).next()) {
             self.0
-                .extend(gone.into_iter().map(|g| ((g.backend.vni, g.backend.mac), g)));
+                .extend(gone.into_iter().map(|g| (CellKey::of_cell(&g.backend), g)));
         }
     }
 
     /// Whether a wanted backend would inherit flows. The purge must precede its plan then.
     pub fn blocks(&self, wanted: &DesiredMesh) -> bool {
         let mut backends = wanted.services.values().flat_map(|s| s.backends.values());
-        backends.any(|b| self.0.contains_key(&(b.vni.get(), ebpf_abi::mac(b.mac.0))))
+        backends.any(|b| self.0.contains_key(&CellKey::of(b)))
     }
 
     /// Empties the queue, and returns the deferred steps.

@@ -9,6 +9,9 @@ use model::Name;
 use super::ViewInputs;
 use crate::desired::balancing::Drafts;
 
+/// If more nodes change at once, as for a node that has just joined, starting anew is faster.
+const MANY_NODES: usize = 1000;
+
 pub(crate) struct MeshFollower {
     view: ViewInputs,
     index: EndpointIndex,
@@ -46,6 +49,9 @@ impl MeshFollower {
         let nodes = view::changed_nodes((&last.intent, &last.facts), (&now.intent, &now.facts));
         let is_as_early = nodes.is_empty() || self.early == some_translate_early(&now.intent, &now.facts);
         if !now.has_same_host(&last) || nodes.contains(&me) || !is_as_early {
+            return None;
+        }
+        if nodes.len() > MANY_NODES {
             return None;
         }
         let changes = view::changed_endpoints(&last.facts, &now.facts, &nodes);
