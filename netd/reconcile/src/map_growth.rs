@@ -9,7 +9,7 @@ use std::{
 use ebpf_abi::C_FLOW_ENTRIES;
 use kernel::bpf::{BpfError, DataPath, Installation};
 use mesh::{
-    MeshProblem,
+    DesiredMesh, MeshProblem,
     ebpf::{Sizes, Sizing},
 };
 use model::error::chain;
@@ -75,9 +75,18 @@ impl MapGrowth {
             .then(|| self.sizing.for_traffic(datapath.sizes(), entries()))?
     }
 
-    /// The cells that `lut` has, or may grow to.
-    pub(crate) fn most_cells(&self, datapath: &DataPath) -> u32 {
-        self.sizing.most_cells(datapath.sizes())
+    /// Makes room for all backends and rows. Returns the limit for Maglev rows, if the memory calls for one.
+    pub(crate) fn grow_for_mesh(
+        &mut self,
+        datapath: &mut DataPath,
+        wanted: &DesiredMesh,
+        outcome: &mut PassOutcome,
+    ) -> Option<u32> {
+        let demand = mesh::ebpf::demand(wanted, self.sizing.most_cells(datapath.sizes()));
+        if let Some(sizes) = self.sizing.for_demand(datapath.sizes(), demand) {
+            self.grow_to(datapath, sizes, outcome);
+        }
+        demand.longest_row
     }
 
     pub(crate) fn grow_for_routes(&mut self, datapath: &mut DataPath, routes: usize, outcome: &mut PassOutcome) {
@@ -130,9 +139,11 @@ impl MapGrowth {
         problems: &[MeshProblem],
         outcome: &mut PassOutcome,
     ) -> bool {
-        let Some(sizes) = self.sizing.for_problems(datapath.sizes(), problems) else {
-            return false;
-        };
+        let sizes = self.sizing.for_problems(datapath.sizes(), problems);
+        sizes.is_some_and(|sizes| self.grow_to(datapath, sizes, outcome))
+    }
+
+    fn grow_to(&mut self, datapath: &mut DataPath, sizes: Sizes, outcome: &mut PassOutcome) -> bool {
         self.finish(datapath, outcome);
         let flows = datapath.sizes().flows;
         let resized = datapath.resize(Sizes { flows, ..sizes });

@@ -11,6 +11,7 @@ use super::{
     maps::ObservedMaps,
     row_content::RowContent,
     scheduler,
+    sizes::Demand,
 };
 use crate::{
     desired::{DesiredMesh, MeshProblem},
@@ -181,19 +182,24 @@ impl<'d> PlacedSet<'d> {
     }
 }
 
-/// The limit for Maglev rows with which all rows fit into `room` cells, or else the lowest. `None` if they need none.
-pub fn longest_row(wanted: &DesiredMesh, room: u32) -> Option<u32> {
+/// The room that `wanted` takes, if `lut` can have `most_cells`.
+pub fn demand(wanted: &DesiredMesh, most_cells: u32) -> Demand {
     let desired = DesiredMaps::new(wanted);
-    let fits = |longest: &u32| {
+    let cells = |longest: u32| -> u64 {
         let length = |set: &BackendSet| match scheduler::row(set.lb, set.seeds.iter().map(|seed| seed.weight())) {
             Some(list) => list.len() as u64,
-            None => maglev::row_len(set.seeds.len()).min(*longest).into(),
+            None => maglev::row_len(set.seeds.len()).min(longest).into(),
         };
-        let used = desired.sets.iter().filter(|set| !set.keys.is_empty());
-        used.map(length).sum::<u64>() <= room.into()
+        desired.sets.iter().filter(|set| !set.keys.is_empty()).map(length).sum()
     };
+    let fits = |longest: &u32| cells(*longest) <= most_cells.into();
     let lengths = LENGTHS.map(|(_, length)| length);
-    (!fits(&u32::MAX)).then(|| lengths.into_iter().rfind(fits).unwrap_or(lengths[0]))
+    let longest_row = (!fits(&u32::MAX)).then(|| lengths.into_iter().rfind(fits).unwrap_or(lengths[0]));
+    Demand {
+        backends: desired.backends.len() as u64,
+        cells: cells(longest_row.unwrap_or(u32::MAX)),
+        longest_row,
+    }
 }
 
 fn overlaps(claimed: &BTreeMap<u32, u32>, off: u32, len: u32) -> bool {

@@ -22,9 +22,9 @@ mod sizes;
 mod tests;
 
 pub use applied::AppliedMaps;
-pub use maglev_rows::longest_row;
+pub use maglev_rows::demand;
 pub use maps::{MapStep, ObservedMaps, PurgedBackend};
 pub use plan::{MapPlan, plan};
 pub use purge_queue::PurgeQueue;
 pub use row_content::{KnownRows, RowContent};
-pub use sizes::{Sizes, Sizing};
+pub use sizes::{Demand, Sizes, Sizing};

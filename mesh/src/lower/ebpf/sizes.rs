@@ -44,6 +44,15 @@ impl Default for Sizes {
     }
 }
 
+/// The entries of `backends` and `lut` that a mesh takes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Demand {
+    pub backends: u64,
+    pub cells: u64,
+    /// The limit for Maglev rows with which all rows fit, or else the lowest. `None` if they need none.
+    pub longest_row: Option<u32>,
+}
+
 /// The machine and the settings that the sizes follow from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Sizing {
@@ -89,6 +98,23 @@ impl Sizing {
             };
             problems.iter().map(lack).sum()
         };
+        self.grown(now, lacks)
+    }
+
+    /// Larger sizes in one step. A plan tells nothing of the rows of backends that it has left out.
+    pub fn for_demand(&self, now: Sizes, demand: Demand) -> Option<Sizes> {
+        self.grown(now, |name| match name {
+            // Cell 0 is never used.
+            "backends" => (demand.backends + 1).saturating_sub(now.backends.into()),
+            // Shortened rows free their cells only for the next plan.
+            "lut" if demand.longest_row.is_some() && demand.cells > now.lut.into() => demand.cells,
+            "lut" => demand.cells.saturating_sub(now.lut.into()),
+            _ => 0,
+        })
+    }
+
+    /// `lacks` gives the entries that each map is short of.
+    fn grown(&self, now: Sizes, lacks: impl Fn(&str) -> u64) -> Option<Sizes> {
         let grown = |name: &str, now: u32, least: u32, bytes: u64| match lacks(name) {
             0 => now,
             lack => {
@@ -188,6 +214,18 @@ mod tests {
         let small = set(10_000, 1 << 18);
         assert_eq!(small.at_start(old), Sizes { flows: 16_384, ..old });
         assert!(!small.awaits_traffic(small.at_start(old)));
+    }
+
+    #[test]
+    fn a_million_backends_take_one_growth() {
+        let demand = Demand {
+            backends: 1_000_000,
+            cells: 2000 * 16_381,
+            longest_row: Some(16_381),
+        };
+        let grown = machine(16).for_demand(Sizes::default(), demand).unwrap();
+        assert_eq!((grown.backends, grown.lut), (1 << 20, 1 << 25));
+        assert_eq!(machine(16).for_demand(grown, demand), None);
     }
 
     #[test]

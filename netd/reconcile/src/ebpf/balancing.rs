@@ -7,10 +7,7 @@ use std::{
 
 use ebpf_abi::{Backend, SvcKey, SvcVal};
 use kernel::bpf::{BpfError, DataPath};
-use mesh::{
-    MeshProblem,
-    ebpf::{AppliedMaps, MapStep, ObservedMaps, PurgeQueue},
-};
+use mesh::ebpf::{AppliedMaps, MapStep, ObservedMaps, PurgeQueue};
 
 use crate::{
     desired::{MeshFollower, ViewInputs},
@@ -117,14 +114,9 @@ fn apply_balancing(
     only_add: bool,
     outcome: &mut PassOutcome,
 ) -> Result<ObservedMaps, KernelError> {
-    let mut observed = observe_balancing_maps(dp);
+    let longest_row = growth.grow_for_mesh(dp, wanted, outcome);
+    let mut observed = observe_balancing_maps(dp, longest_row);
     let mut plan = mesh::ebpf::plan(wanted, &observed);
-    if plan.problems.iter().any(|p| matches!(p, MeshProblem::ShortRow { .. }))
-        && let Some(longest) = mesh::ebpf::longest_row(wanted, growth.most_cells(dp))
-    {
-        observed.longest_row = Some(longest);
-        plan = mesh::ebpf::plan(wanted, &observed);
-    }
     while growth.grow_for_services(dp, &plan.problems, outcome) {
         observed.sizes = dp.sizes();
         plan = mesh::ebpf::plan(wanted, &observed);
@@ -159,7 +151,7 @@ fn apply_step(dp: &mut DataPath, step: &MapStep) -> Result<u64, BpfError> {
     })
 }
 
-fn observe_balancing_maps(dp: &mut DataPath) -> ObservedMaps {
+fn observe_balancing_maps(dp: &mut DataPath, longest_row: Option<u32>) -> ObservedMaps {
     let services = dp.services.get_all().iter();
     let services: BTreeMap<SvcKey, SvcVal> = services.map(|(key, value)| (*key, value.unsealed())).collect();
     let targets = dp.targets.get_all().clone();
@@ -179,7 +171,7 @@ fn observe_balancing_maps(dp: &mut DataPath) -> ObservedMaps {
         services,
         backends,
         lut: dp.lut().known().clone(),
-        longest_row: None,
+        longest_row,
         targets,
         options: dp.balancing.options.get_all().clone(),
         sizes: dp.sizes(),
