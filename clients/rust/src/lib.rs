@@ -11,7 +11,7 @@ mod tests;
 
 use std::{io, path::PathBuf, time::Duration};
 
-use http_body_util::{BodyExt, Full, Limited};
+use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
 use hyper::{
     HeaderMap, Method, Request, Response, StatusCode,
     body::{Bytes, Incoming},
@@ -40,8 +40,8 @@ pub const SOCKET_ENV: &str = "NETD_SOCKET";
 /// Limit for a whole request, unless [`Client::with_timeout`] sets another.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Largest answer, bytes. An answer about 1,000 nodes and 100,000 backends fits.
-pub const MAX_ANSWER: usize = 64 << 20;
+/// Largest answer, bytes. The status of a cluster with a million backends fits.
+pub const MAX_ANSWER: usize = 512 << 20;
 
 /// Client of one netd. Cheap to clone; holds no connection.
 #[derive(Debug, Clone)]
@@ -151,7 +151,10 @@ impl Client {
             let bytes = Limited::new(body, MAX_ANSWER)
                 .collect()
                 .await
-                .map_err(|e| self.unreachable(format!("the answer to {what} was interrupted: {e}")))?
+                .map_err(|e| match e.is::<LengthLimitError>() {
+                    true => too_long(&what),
+                    false => self.unreachable(format!("the answer to {what} was interrupted: {e}")),
+                })?
                 .to_bytes();
             Ok::<_, ApiError>((head, bytes))
         };
@@ -277,6 +280,11 @@ fn decode<T: DeserializeOwned>(what: &str, status: StatusCode, bytes: &[u8]) -> 
     }
     let text: &[u8] = if bytes.is_empty() { b"null" } else { bytes };
     serde_json::from_slice(text).map_err(|e| foreign(what, &e))
+}
+
+fn too_long(what: &str) -> ApiError {
+    let message = format!("the answer to {what} is longer than {} MiB", MAX_ANSWER >> 20);
+    ApiError::new(Code::Invalid, message, "ask for one service or node")
 }
 
 /// The error in an answer. Makes one up if there is none, as from another program on the socket or an older netd.

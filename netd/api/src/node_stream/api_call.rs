@@ -18,8 +18,8 @@ use tower::ServiceExt;
 use super::{Duplex, StreamRequest};
 use crate::{answer::MAX_BODY, caller::Caller};
 
-/// In bytes.
-const MAX_ANSWER: usize = 8 << 20;
+/// In bytes. The status of a cluster of the tested size fits.
+const MAX_ANSWER: usize = 64 << 20;
 /// Longest life of a call whose sender neither reads nor closes.
 const LIFETIME: Duration = Duration::from_secs(60);
 
