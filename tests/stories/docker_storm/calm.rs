@@ -203,8 +203,10 @@ pub(super) fn restart_writes_nothing(storm: &Storm, host: &Host) -> Result<()> {
         let status: Status = get(host, "/v1/status")?;
         is_well(&status).map(|()| status.writes)
     })?;
+    // After a reboot, the checks' own traffic may make the maps of flows grow just now. That counts as a write.
+    let has_grown = host.netd_log()?.contains("the eBPF maps have grown");
     ensure!(
-        writes.runs > 0 && writes.total == 0,
+        writes.runs > 0 && writes.total <= u64::from(has_grown),
         "a new netd changed the kernel of {}: {writes:?}",
         host.name()
     );
