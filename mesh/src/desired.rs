@@ -26,6 +26,12 @@ pub struct DesiredMesh {
 }
 
 impl DesiredMesh {
+    pub fn has_sctp(&self) -> bool {
+        let mut ports = self.services.values().flat_map(|s| &s.ports);
+        let mut ranges = self.services.values().flat_map(|s| &s.ranges);
+        ports.any(|p| p.proto == Proto::Sctp) || ranges.any(|range| range.proto == Proto::Sctp)
+    }
+
     /// Removes the published SCTP ports and returns them as problems. Call it if the packet filter cannot match SCTP,
     /// because one such rule would fail the whole ruleset.
     pub fn without_sctp(&mut self) -> Vec<MeshProblem> {

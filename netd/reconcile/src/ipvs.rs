@@ -18,9 +18,9 @@ use kernel::{
 };
 use mesh::{
     MeshProblem,
-    ipvs::{Family, IpvsTable, Sandbox, Scheduler, lower, rules},
+    ipvs::{Family, IpvsTable, Lowered, Sandbox, Scheduler, lower, rules},
 };
-use model::{Proto, Vni, error::chain};
+use model::{Vni, error::chain};
 use netd_agent::datapath::RuleLocations;
 use overlay::{DesiredOverlay, ObservedSandbox, names};
 
@@ -51,10 +51,15 @@ pub(crate) struct Ipvs {
     conntrack: Conntrack,
     /// The last pass, if it had no problems.
     last_clean: Option<CleanPass>,
-    /// Exists while all services and rules match its view.
-    balanced: Option<MeshFollower>,
+    balanced: Option<Balanced>,
     /// Forces the next pass to resync all objects.
     resync_due: bool,
+}
+
+/// Exists while all services and rules match the view of `mesh`.
+struct Balanced {
+    mesh: MeshFollower,
+    outline: Lowered,
 }
 
 /// A pass without problems, after which the kernel matched the view.
@@ -238,21 +243,22 @@ impl Ipvs {
         outcome.mtu = desired.node.as_ref().map_or(0, |n| n.mtu);
         now.host.ifindex.clone_from(&outcome.attached);
         pass.host.ifindex.clone_from(&outcome.attached);
-        let unchanged = last.filter(|last| {
-            last.desired.differs_in_remotes_alone(&desired) && last.sandboxes_present == sandboxes_present
-        });
-        let mut balanced = balanced.filter(|_| unchanged.is_some() && self.is_cached(&sandboxes_present));
-        if !balanced
-            .as_mut()
-            .is_some_and(|mesh| self.apply_changed_services(mesh, &now, outcome))
-        {
-            let wanted = balanced.insert(MeshFollower::new(now.clone())).whole();
-            self.apply_balancing(pass, wanted, &desired, &sandboxes_present, extent, outcome)?;
-        } else if unchanged.is_some_and(|last| last.desired != desired) {
-            outcome.writes += self.apply_members(&desired)?;
-        }
+        let last =
+            last.filter(|last| last.sandboxes_present == sandboxes_present && self.is_cached(&sandboxes_present));
+        let followed = last
+            .zip(balanced)
+            .and_then(|(last, balanced)| self.follow_services(balanced, &now, &last.desired, &desired, outcome));
+        let balanced = match followed {
+            Some(balanced) => balanced,
+            None => {
+                let mesh = MeshFollower::new(now.clone());
+                let outline =
+                    self.apply_balancing(pass, mesh.whole(), &desired, &sandboxes_present, extent, outcome)?;
+                Balanced { mesh, outline }
+            }
+        };
         if extent == Extent::All && outcome.problems.is_empty() && outcome.endpoints.is_empty() {
-            self.balanced = balanced;
+            self.balanced = Some(balanced);
             self.last_clean = Some(CleanPass {
                 view: now,
                 desired,
@@ -322,7 +328,7 @@ impl Ipvs {
         Ok(writes)
     }
 
-    /// Applies all services and their marking rules.
+    /// Applies all services and their marking rules. Returns their outline.
     fn apply_balancing(
         &mut self,
         pass: &PassInputs<'_>,
@@ -331,12 +337,9 @@ impl Ipvs {
         sandboxes_present: &BTreeSet<Vni>,
         extent: Extent,
         outcome: &mut PassOutcome,
-    ) -> Result<(), KernelError> {
+    ) -> Result<Lowered, KernelError> {
         self.omitted_sctp_ports.clear();
-        let mut ports = wanted.services.values().flat_map(|s| &s.ports);
-        let mut ranges = wanted.services.values().flat_map(|s| &s.ranges);
-        let has_sctp = ports.any(|p| p.proto == Proto::Sctp) || ranges.any(|range| range.proto == Proto::Sctp);
-        if has_sctp && !self.host.firewall.matches_sctp()? {
+        if wanted.has_sctp() && !self.host.firewall.matches_sctp()? {
             self.omitted_sctp_ports = wanted.without_sctp();
         }
         outcome
@@ -344,6 +347,33 @@ impl Ipvs {
             .extend(self.omitted_sctp_ports.iter().map(|p| p.to_string()));
         let mut lowered = lower(&wanted);
         outcome.problems.extend(lowered.problems.iter().map(|p| p.to_string()));
+        self.apply_targets(&lowered, extent, outcome);
+        self.missing_schedulers.clear();
+        for sandbox in lowered.networks.values_mut() {
+            self.adapt_to_kernel(&mut sandbox.table);
+        }
+        outcome.warnings.extend(self.missing_schedulers.iter().map(|(was, servers)| {
+            format!(
+                "this kernel's IPVS has no scheduler {was}: {servers} virtual servers have rr instead; hint: netd looks again within a minute after: modprobe ip_vs_{was}"
+            )
+        }));
+        let outline = lowered.outline();
+        for (vni, rules) in desired::sandbox_rules(desired, &lowered) {
+            if !sandboxes_present.contains(&vni) {
+                continue;
+            }
+            let sandbox = lowered.networks.remove(&vni).unwrap_or_default();
+            if let Err(e) = self.apply_sandbox(vni, sandbox, rules, extent, outcome) {
+                self.networks.remove(&vni);
+                outcome.problems.push(format!("network {vni}: {}", chain(&e)));
+            }
+        }
+        let rules = desired::host_rules(desired, &lowered, &pass.host);
+        outcome.writes += self.host.apply(rules, extent, |host| host.rules())?;
+        Ok(outline)
+    }
+
+    fn apply_targets(&mut self, lowered: &Lowered, extent: Extent, outcome: &mut PassOutcome) {
         if let Some(flows) = &mut self.flows {
             let written = match extent {
                 Extent::All => [
@@ -362,28 +392,6 @@ impl Ipvs {
                 }
             }
         }
-        self.missing_schedulers.clear();
-        for sandbox in lowered.networks.values_mut() {
-            self.adapt_to_kernel(&mut sandbox.table);
-        }
-        outcome.warnings.extend(self.missing_schedulers.iter().map(|(was, servers)| {
-            format!(
-                "this kernel's IPVS has no scheduler {was}: {servers} virtual servers have rr instead; hint: netd looks again within a minute after: modprobe ip_vs_{was}"
-            )
-        }));
-        for (vni, rules) in desired::sandbox_rules(desired, &lowered) {
-            if !sandboxes_present.contains(&vni) {
-                continue;
-            }
-            let sandbox = lowered.networks.remove(&vni).unwrap_or_default();
-            if let Err(e) = self.apply_sandbox(vni, sandbox, rules, extent, outcome) {
-                self.networks.remove(&vni);
-                outcome.problems.push(format!("network {vni}: {}", chain(&e)));
-            }
-        }
-        let rules = desired::host_rules(desired, &lowered, &pass.host);
-        outcome.writes += self.host.apply(rules, extent, |host| host.rules())?;
-        Ok(())
     }
 
     /// Closes the handles of unwanted or vanished sandboxes. An open handle keeps a namespace and its VXLAN device

@@ -3,6 +3,7 @@
 //! A service is balanced in the sandbox of each network where it has a VIP, among its backends there. A published port
 //! leads to the VIP of the network with the most backends.
 
+mod outline;
 mod ranges;
 
 use std::{
@@ -46,6 +47,8 @@ pub struct Lowered {
     pub ranges: BTreeSet<PublishedRange>,
     /// Like `targets`, for ranges.
     pub target_ranges: BTreeMap<TargetRange, u32>,
+    /// A service sets timeouts, which count for the others on its networks too.
+    pub has_custom_timeouts: bool,
     pub problems: Vec<MeshProblem>,
 }
 
@@ -64,6 +67,7 @@ impl Lowered {
         let networks = || self.networks.iter().zip(&other.networks);
         self.problems.is_empty()
             && other.problems.is_empty()
+            && self.has_custom_timeouts == other.has_custom_timeouts
             && self.published == other.published
             && self.targets == other.targets
             && self.ranges == other.ranges
@@ -194,6 +198,10 @@ pub fn lower(wanted: &DesiredMesh) -> Lowered {
         targets: targets(wanted, &out.networks),
         target_ranges: ranges::targets(wanted, &out.networks),
         ranges: out.ranges,
+        has_custom_timeouts: wanted
+            .services
+            .values()
+            .any(|s| s.traffic.timeouts != Timeouts::default()),
         networks: out.networks,
         published: out.published,
         problems: out.problems.into_iter().collect(),
@@ -208,7 +216,7 @@ fn targets(wanted: &DesiredMesh, networks: &BTreeMap<Vni, Sandbox>) -> BTreeMap<
             .iter()
             .filter(|(_, b)| matches!(b.location, BackendLocation::Local { .. }));
         for (id, backend) in local {
-            let timeouts = networks.get(&backend.vni).map(|s| s.table.timeouts).unwrap_or_default();
+            let timeouts = timeouts_at(backend, networks);
             for port in service.ports.iter().filter(|port| !port.host) {
                 let idle_s = if port.proto == Proto::Udp {
                     timeouts.udp
@@ -232,15 +240,21 @@ fn timeouts(wanted: &DesiredMesh, vni: Vni) -> table::IpvsTimeouts {
         false => s.vips.contains_key(&vni),
         true => s.backends.values().any(|b| b.vni == vni),
     });
-    let FlowTimeouts {
-        tcp_s,
-        tcp_fin_s,
-        udp_s,
-    } = Timeouts::kept(there.map(|s| &s.traffic.timeouts));
+    in_ipvs(Timeouts::kept(there.map(|s| &s.traffic.timeouts)))
+}
+
+/// A task may still be on a network that has no service any more.
+fn timeouts_at(backend: &Backend, networks: &BTreeMap<Vni, Sandbox>) -> table::IpvsTimeouts {
+    networks
+        .get(&backend.vni)
+        .map_or(in_ipvs(FlowTimeouts::USUAL), |s| s.table.timeouts)
+}
+
+fn in_ipvs(timeouts: FlowTimeouts) -> table::IpvsTimeouts {
     table::IpvsTimeouts {
-        tcp: tcp_s,
-        tcp_fin: tcp_fin_s,
-        udp: udp_s,
+        tcp: timeouts.tcp_s,
+        tcp_fin: timeouts.tcp_fin_s,
+        udp: timeouts.udp_s,
     }
 }
 

@@ -1,16 +1,16 @@
-//! The short ways of a pass, for changes of backends, members and blocks.
+//! The short ways of a pass, for changes of services, members and blocks.
 
 use std::{collections::BTreeSet, sync::Arc};
 
 use cluster::rows::Facts;
 use kernel::fabric::{self, Extent};
-use mesh::ipvs::lower;
+use mesh::ipvs::{IpvsTable, Lowered, lower};
 use model::{Intent, Vni};
 use overlay::DesiredOverlay;
 
-use super::{CleanPass, Ipvs, SandboxHandles};
+use super::{Balanced, CleanPass, Ipvs, SandboxHandles};
 use crate::{
-    desired::{self, MeshFollower, ViewInputs},
+    desired::{self, HostFacts, ViewInputs},
     error::KernelError,
     outcome::PassOutcome,
     pass_inputs::PassInputs,
@@ -40,7 +40,7 @@ impl Ipvs {
     }
 
     /// Updates the senders that the host's installed rules admit. Returns the number of writes.
-    pub(super) fn apply_members(&mut self, desired: &DesiredOverlay) -> Result<u64, KernelError> {
+    fn apply_members(&mut self, desired: &DesiredOverlay) -> Result<u64, KernelError> {
         let Some(mut rules) = self.host.installed.clone() else {
             return Ok(0);
         };
@@ -55,14 +55,15 @@ impl Ipvs {
         facts: &Arc<Facts>,
         outcome: &mut PassOutcome,
     ) -> bool {
-        let is_cached = self
+        let last = self
             .last_clean
             .as_ref()
-            .is_some_and(|last| self.is_cached(&last.sandboxes_present));
-        if let Some(mut mesh) = self.balanced.take().filter(|_| is_cached) {
-            let now = mesh.view().with(intent, facts);
-            let is_applied = self.apply_changed_services(&mut mesh, &now, outcome) && outcome.problems.is_empty();
-            self.balanced = is_applied.then_some(mesh);
+            .filter(|last| self.is_cached(&last.sandboxes_present));
+        if let Some((desired, balanced)) = last.map(|last| last.desired.clone()).zip(self.balanced.take()) {
+            let now = balanced.mesh.view().with(intent, facts);
+            self.balanced = self
+                .follow_services(balanced, &now, &desired, &desired, outcome)
+                .filter(|_| outcome.problems.is_empty());
         }
         self.balanced.is_some()
     }
@@ -78,39 +79,76 @@ impl Ipvs {
             && self.omitted_sctp_ports.is_empty()
     }
 
-    /// Fast path for changes of backends only, which affect no rule. Returns `false` if a full pass is needed.
-    pub(super) fn apply_changed_services(
+    /// Writes the changed services, and the rules if they or the overlay have changed. Returns `None` if all must be
+    /// planned. That repeats a failed write of rules, and reports it.
+    pub(super) fn follow_services(
         &mut self,
-        mesh: &mut MeshFollower,
+        Balanced { mut mesh, mut outline }: Balanced,
         now: &ViewInputs,
+        last: &Arc<DesiredOverlay>,
+        desired: &Arc<DesiredOverlay>,
         outcome: &mut PassOutcome,
-    ) -> bool {
-        let Some(change) = mesh.follow(now) else { return false };
+    ) -> Option<Balanced> {
+        let change = mesh.follow(now)?;
         let (mut before, mut after) = (lower(&change.before), lower(&change.after));
-        if !before.differs_in_backends_alone(&after) {
-            return false;
-        }
         for sandbox in before.networks.values_mut().chain(after.networks.values_mut()) {
             self.adapt_to_kernel(&mut sandbox.table);
         }
-        if !self.missing_schedulers.is_empty() {
-            return false;
+        let changes_rules = !before.differs_in_backends_alone(&after);
+        if !self.missing_schedulers.is_empty() || (changes_rules && change.after.has_sctp()) {
+            return None;
         }
-        for (vni, after) in after.networks {
-            let before = before.networks.remove(&vni).unwrap_or_default();
+        if changes_rules {
+            outline = outline.replace(&before, &after)?;
+        }
+        self.apply_changed_tables(before, after, outcome);
+        let is_same_overlay = last == desired;
+        if changes_rules || !(is_same_overlay || last.differs_in_remotes_alone(desired)) {
+            self.apply_targets(&outline, Extent::All, outcome);
+            outcome.writes += self.apply_rules(&outline, desired, &now.host).ok()?;
+        } else if !is_same_overlay {
+            outcome.writes += self.apply_members(desired).ok()?;
+        }
+        Some(Balanced { mesh, outline })
+    }
+
+    fn apply_changed_tables(&mut self, mut before: Lowered, mut after: Lowered, outcome: &mut PassOutcome) {
+        for vni in BTreeSet::from_iter(before.networks.keys().chain(after.networks.keys()).copied()) {
             let Some(network) = self.networks.get_mut(&vni) else {
                 continue;
             };
             let Some(mut cached) = network.table.take() else {
                 continue;
             };
-            let before = before.table_after(&cached);
-            let after = after.table_after(&cached);
-            if network.apply_table(vni, &before, &after, Extent::All, outcome) {
-                cached.services.extend(after.services);
+            let [old, new] = [&mut before, &mut after].map(|part| IpvsTable {
+                // They belong to all services of the sandbox.
+                timeouts: cached.timeouts,
+                ..part.networks.remove(&vni).unwrap_or_default().table_after(&cached)
+            });
+            if network.apply_table(vni, &old, &new, Extent::All, outcome) {
+                for key in old.services.keys() {
+                    cached.services.remove(key);
+                }
+                cached.services.extend(new.services);
                 network.table = Some(cached);
             }
         }
-        true
+    }
+
+    /// Returns the number of writes.
+    fn apply_rules(
+        &mut self,
+        outline: &Lowered,
+        desired: &DesiredOverlay,
+        host: &HostFacts,
+    ) -> Result<u64, KernelError> {
+        let mut writes = 0;
+        for (vni, rules) in desired::sandbox_rules(desired, outline) {
+            if let Some(network) = self.networks.get_mut(&vni) {
+                writes += network.filter.apply(rules, Extent::All, |sandbox| sandbox.rules())?;
+            }
+        }
+        let rules = desired::host_rules(desired, outline, host);
+        Ok(writes + self.host.apply(rules, Extent::All, |host| host.rules())?)
     }
 }

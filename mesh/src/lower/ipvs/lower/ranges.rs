@@ -12,7 +12,7 @@ use super::{
         rules::{Allow, PublishedRange},
         table::{Family, TargetRange},
     },
-    Lowering, PortTargets, Sandbox, address, addresses,
+    Lowering, PortTargets, Sandbox, address, addresses, timeouts_at,
 };
 use crate::desired::{BackendLocation, DesiredMesh, MeshService};
 
@@ -67,7 +67,7 @@ pub(super) fn targets(wanted: &DesiredMesh, networks: &BTreeMap<Vni, Sandbox>) -
                 .values()
                 .filter(|b| matches!(b.location, BackendLocation::Local { .. }))
             {
-                let timeouts = networks.get(&backend.vni).map(|s| s.table.timeouts).unwrap_or_default();
+                let timeouts = timeouts_at(backend, networks);
                 let idle_s = if range.proto == Proto::Udp {
                     timeouts.udp
                 } else {
