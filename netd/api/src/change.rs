@@ -11,7 +11,11 @@ use axum::{
     response::Response,
 };
 use cluster::state::Command;
-use model::{ApiError, Code, api::REQUEST_HEADER};
+use model::{
+    ApiError, Code,
+    api::{ClusterUpdate, REQUEST_HEADER},
+    settings::{Change, Key},
+};
 use netd_lifecycle::ClusterMember;
 use netd_manager::{Changed, Condition, Manager, RequestId, store::ProposeError};
 use serde_json::Value;
@@ -37,14 +41,14 @@ pub(crate) async fn bind_id(m: &Manager, req: Request, next: Next) -> Result<Res
         Err(_) if m.store.status().disk_full => {}
         Err(e) => return Err(Fail(e.into())),
     }
-    // A paused leader may have been replaced. Against its old state the difference can be empty, and the change lost.
-    if writes_a_difference(req.uri().path()) && !m.store.status().disk_full && m.settle().await.is_err() {
-        return Ok(not_leader());
-    }
     let (head, body) = req.into_parts();
     // The road to the leader has read and bounded the body.
     let body = axum::body::to_bytes(body, usize::MAX).await;
     let body = body.map_err(|e| ApiError::internal("reading the body", e))?;
+    // A paused leader may have been replaced. Against its old state the difference can be empty, and the change lost.
+    if writes_a_difference(head.uri.path(), &body) && !m.store.status().disk_full && m.settle().await.is_err() {
+        return Ok(not_leader());
+    }
     let content = content(&head, &body);
     let answer = m
         .bind_request(&content, next.run(Request::from_parts(head, body.into())))
@@ -57,11 +61,22 @@ pub(crate) async fn bind_id(m: &Manager, req: Request, next: Next) -> Result<Res
 }
 
 /// Whether the route's command is a patch between the fields that this manager knows and the wanted ones.
-fn writes_a_difference(path: &str) -> bool {
-    path == "/v1/cluster/update"
+fn writes_a_difference(path: &str, body: &[u8]) -> bool {
+    (path == "/v1/cluster/update" && !sets_whole_values(body))
         || path.starts_with("/v1/addresses/")
         || path.ends_with("/rekey")
         || path.ends_with("/subnets")
+}
+
+/// Most settings enter the log as they are, and need no extra round trip to the other managers.
+fn sets_whole_values(body: &[u8]) -> bool {
+    let is_whole = |change: Change| change.key != Key::DefaultAddrPool;
+    serde_json::from_slice::<ClusterUpdate>(body).is_ok_and(|update| {
+        update
+            .set
+            .iter()
+            .all(|(key, value)| Change::parse(key, value).is_ok_and(is_whole))
+    })
 }
 
 /// Everything that makes two requests the same. Blanks and the order of keys in the body do not count.
@@ -104,4 +119,27 @@ pub(crate) fn note_lost(changed: &Changed) -> Fail {
         changed.revision
     );
     Fail(ApiError::internal("repeating a request", why))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_settings_that_are_written_as_a_difference_wait_for_the_other_managers() {
+        for (set, waits) in [
+            (r#""task-history-limit": "3""#, false),
+            (r#""task-history-limit": "3", "encryption": "on""#, true),
+            (r#""worker-access": "read""#, true),
+            (r#""default-addr-pool": "10.64.0.0/10""#, true),
+            ("unreadable", true),
+        ] {
+            let body = format!(r#"{{"set": {{{set}}}}}"#);
+            assert_eq!(
+                writes_a_difference("/v1/cluster/update", body.as_bytes()),
+                waits,
+                "{set}"
+            );
+        }
+    }
 }
