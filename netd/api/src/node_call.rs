@@ -135,7 +135,7 @@ impl NodeCall {
         let call = Box::pin(async {
             let _permit = IN_FLIGHT.acquire().await;
             let mut stream = NodeStream::open(&c, &request).await?;
-            let answer = api_call::exchange(&mut stream.io, &self.body).await;
+            let answer = api_call::exchange(&mut stream.io, &self.path, &self.body).await;
             answer.map_err(|e| self.gap(node, &format!("did not finish its answer: {e}")))
         });
         let answer = timeout_at(Instant::now() + self.timeout, call).await;

@@ -18,8 +18,10 @@ use tower::ServiceExt;
 use super::{Duplex, StreamRequest};
 use crate::{answer::MAX_BODY, caller::Caller};
 
-/// In bytes. The status of a cluster of the tested size fits.
-const MAX_ANSWER: usize = 64 << 20;
+/// In bytes.
+const MAX_ANSWER: usize = 8 << 20;
+/// The same for the status, which lists every backend of the cluster.
+const MAX_STATUS: usize = 64 << 20;
 /// Longest life of a call whose sender neither reads nor closes.
 const LIFETIME: Duration = Duration::from_secs(60);
 
@@ -42,6 +44,7 @@ pub(super) fn connect(c: &ClusterMember, role: CallerRole, request: &StreamReque
 
 async fn answer(router: Router, opening: StreamRequest, mut io: DuplexStream) -> io::Result<()> {
     let body = frame::read_bytes(&mut io, MAX_BODY).await?;
+    let limit = max_answer(&opening.path);
     let request = Request::builder()
         .method(opening.method.as_str())
         .uri(opening.path)
@@ -56,13 +59,37 @@ async fn answer(router: Router, opening: StreamRequest, mut io: DuplexStream) ->
         _ = io.read_u8() => return Ok(()),
     };
     let (head, body) = response.into_parts();
-    let body = axum::body::to_bytes(body, MAX_ANSWER).await.map_err(io::Error::other)?;
+    let body = axum::body::to_bytes(body, limit).await.map_err(io::Error::other)?;
     io.write_u16(head.status.as_u16()).await?;
     io.write_all(&frame::encode_bytes(&body)?).await
 }
 
 /// The asking side. Returns the status and the body.
-pub(crate) async fn exchange(io: &mut impl Duplex, body: &[u8]) -> io::Result<(u16, Vec<u8>)> {
+pub(crate) async fn exchange(io: &mut impl Duplex, path: &str, body: &[u8]) -> io::Result<(u16, Vec<u8>)> {
     frame::send(io, &frame::encode_bytes(body)?).await?;
-    Ok((io.read_u16().await?, frame::read_bytes(io, MAX_ANSWER).await?))
+    Ok((io.read_u16().await?, frame::read_bytes(io, max_answer(path)).await?))
+}
+
+fn max_answer(path: &str) -> usize {
+    match path.split('?').next() {
+        Some("/v1/status") => MAX_STATUS,
+        _ => MAX_ANSWER,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn only_the_status_may_exceed_the_usual_length() {
+        for (path, is_read) in [("/v1/status", true), ("/v1/flows/local", false)] {
+            let (mut near, mut far) = duplex(2 * MAX_ANSWER);
+            far.write_u16(200).await.unwrap();
+            far.write_all(&frame::encode_bytes(&vec![0; MAX_ANSWER + 1]).unwrap())
+                .await
+                .unwrap();
+            assert_eq!(exchange(&mut near, path, b"").await.is_ok(), is_read, "{path}");
+        }
+    }
 }
