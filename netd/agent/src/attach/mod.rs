@@ -35,6 +35,8 @@ pub(crate) use request::check_membership;
 const KERNEL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Added for each node. The first endpoint of a network waits for all its backends.
 const KERNEL_TIMEOUT_PER_NODE: Duration = Duration::from_millis(3);
+/// Clients wait 30 s, and must still get the reason.
+const KERNEL_TIMEOUT_LIMIT: Duration = Duration::from_secs(25);
 
 impl Agent {
     /// Holds this address, or any free one, for a coming endpoint.
@@ -303,7 +305,8 @@ impl Agent {
         self.datapath.hurry();
         let mut status = self.reconcile_changes();
         let wait = status.wait_for(|s| s.attached.contains_key(id) || s.endpoints.contains_key(id));
-        let limit = KERNEL_TIMEOUT + KERNEL_TIMEOUT_PER_NODE * self.intent().nodes.len() as u32;
+        let nodes = self.intent().nodes.len() as u32;
+        let limit = (KERNEL_TIMEOUT + KERNEL_TIMEOUT_PER_NODE * nodes).min(KERNEL_TIMEOUT_LIMIT);
         let problem = match tokio::time::timeout(limit, wait).await {
             Ok(Ok(s)) => s.endpoints.get(id).cloned(),
             Ok(Err(_)) => Some("netd is stopping".to_owned()),
