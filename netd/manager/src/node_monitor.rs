@@ -15,7 +15,7 @@ use cluster::{
 };
 use model::{ApiError, Code, Intent, intent::Machine};
 
-use crate::{Manager, cluster_tasks::ClusterTasks, dispatcher::Leader, jobs, removed_networks};
+use crate::{Manager, cluster_tasks::ClusterTasks, dispatcher::Leader, jobs, raft_transport, removed_networks};
 
 /// Interval between checks for dead nodes.
 const OVERSEE: Duration = Duration::from_millis(500);
@@ -132,9 +132,14 @@ async fn move_exhausted(m: &Manager, intent: &Intent, monitor: &mut NodeMonitor,
 }
 
 impl Manager {
-    /// The failures of the monitor's last round.
+    /// The failures of the monitor's last round, and that of Raft's transport thread.
     pub fn problems(&self) -> Vec<String> {
-        self.failed_steps.problems().values().cloned().collect()
+        self.failed_steps
+            .problems()
+            .values()
+            .cloned()
+            .chain(raft_transport::thread::problem())
+            .collect()
     }
 
     pub(crate) fn with_board<T>(&self, f: impl FnOnce(&mut ClusterTasks) -> T) -> T {

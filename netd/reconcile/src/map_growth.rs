@@ -151,6 +151,8 @@ impl MapGrowth {
             Ok(()) => record_growth(datapath, outcome),
             Err(e) => outcome.problems.push(failure_message("services", e)),
         }
+        // A growth for the whole mesh and one for its plan fail alike.
+        outcome.problems.dedup();
         resized.is_ok()
     }
 }

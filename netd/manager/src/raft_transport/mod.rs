@@ -13,7 +13,7 @@ mod link;
 mod queue;
 #[cfg(test)]
 mod tests;
-mod thread;
+pub(crate) mod thread;
 mod wire;
 mod writer;
 

@@ -13,8 +13,15 @@ static RUNTIME: LazyLock<io::Result<Runtime>> = LazyLock::new(|| {
         .thread_name("raft-transport")
         .enable_all()
         .build()
-        .inspect_err(|e| tracing::warn!("cannot start a thread for Raft's messages, so load may cause elections: {e}"))
 });
+
+/// Why the transport shares the daemon's threads.
+pub(crate) fn problem() -> Option<String> {
+    let e = RUNTIME.as_ref().err()?;
+    Some(format!(
+        "cannot start a thread for Raft's messages, so load may cause elections: {e}; try: systemctl restart netd"
+    ))
+}
 
 pub(super) fn handle() -> Handle {
     RUNTIME
