@@ -48,6 +48,7 @@ impl Default for Sizes {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Demand {
     pub backends: u64,
+    /// Of `lut`, with no row longer than `longest_row`.
     pub cells: u64,
     /// The limit for Maglev rows with which all rows fit, or else the lowest. `None` if they need none.
     pub longest_row: Option<u32>,

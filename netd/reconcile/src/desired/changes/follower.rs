@@ -43,7 +43,7 @@ impl MeshFollower {
         self.view.mesh_inputs().finish_all(self.drafts.clone())
     }
 
-    /// Advances to `now`. Returns `None`, and stays as it is, if the change may concern any service.
+    /// Advances to `now`. Returns `None`, and stays as it is, if the change may concern any service, or very many.
     pub(crate) fn follow(&mut self, now: &ViewInputs) -> Option<MeshChange> {
         let (last, me) = (self.view.clone(), now.host.me);
         let nodes = view::changed_nodes((&last.intent, &last.facts), (&now.intent, &now.facts));
