@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use anyhow::{Context, Result, ensure};
 use lab::Host;
 use model::api::{CustodyView, NodeHealth, ServiceView, Status, TaskState, TaskView};
-use tests::{all_answered, attached, resolve, tally};
+use tests::{all_answered, attached, by_ipvs, map_size, resolve, tally};
 
 use super::invariants::vips;
 use super::judges::same;
@@ -195,6 +195,29 @@ impl<'a> Node<'a> {
     }
 }
 
+/// Gives the eBPF maps of flows their full size. Otherwise a check's own traffic may make them grow during a restart.
+pub(super) fn grow_maps(storm: &Storm) -> Result<()> {
+    const IDLE_FLOWS: u64 = 32_768;
+    if by_ipvs() {
+        return Ok(());
+    }
+    storm.retry("the maps of flows to grow", || {
+        let mut small = Vec::new();
+        for host in storm.lab.nodes() {
+            if map_size(host, "reverse")? <= IDLE_FLOWS {
+                tally(
+                    storm.lab.client()?,
+                    None,
+                    &format!("--to {} -n 300 --rate 1000", host.at(80)),
+                )?;
+                small.push(host.name());
+            }
+        }
+        ensure!(small.is_empty(), "they are still small on {small:?}");
+        Ok(())
+    })
+}
+
 /// A new netd reads the whole kernel and plans from nothing. So it writes if any entry is stale or missing.
 pub(super) fn restart_writes_nothing(storm: &Storm, host: &Host) -> Result<()> {
     host.stop_netd()?;
@@ -203,10 +226,8 @@ pub(super) fn restart_writes_nothing(storm: &Storm, host: &Host) -> Result<()> {
         let status: Status = get(host, "/v1/status")?;
         is_well(&status).map(|()| status.writes)
     })?;
-    // After a reboot, the checks' own traffic may make the maps of flows grow just now. That counts as a write.
-    let has_grown = host.netd_log()?.contains("the eBPF maps have grown");
     ensure!(
-        writes.runs > 0 && writes.total <= u64::from(has_grown),
+        writes.runs > 0 && writes.total == 0,
         "a new netd changed the kernel of {}: {writes:?}",
         host.name()
     );

@@ -71,6 +71,7 @@ fn run(storm: &Storm, seed: u64, seconds: u64) -> Result<()> {
     });
     storm.verdict()?;
 
+    calm::grow_maps(storm)?;
     for node in (0..NODES).filter(|node| !schedule.survivors.contains(node)) {
         calm::restart_writes_nothing(storm, &nodes[node])?;
     }

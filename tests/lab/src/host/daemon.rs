@@ -172,8 +172,7 @@ impl Host {
             .take()
             .with_context(|| format!("no netd on {}", self.name()))?;
         netd.signal(Signal::SIGTERM)?;
-        // netd waits for the verifier if its maps are growing, and that is slow beside other labs.
-        Ok(netd.wait(Duration::from_secs(30))?.code)
+        Ok(netd.wait(Duration::from_secs(10))?.code)
     }
 
     /// Simulates a power cut: disconnects the host and kills all its processes, including tasks, which have their own
