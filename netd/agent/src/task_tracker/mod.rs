@@ -32,8 +32,9 @@ use crate::{
     task_history_file::{self, History},
 };
 
-/// Shortest time between two writes of the history.
-const SAVE_HISTORY_AFTER: Duration = Duration::from_secs(1);
+/// The pause after a write of the history is so many times its duration, up to the limit. A crash loses what waits.
+const HISTORY_PAUSE_FACTOR: u32 = 4;
+const HISTORY_PAUSE_LIMIT: Duration = Duration::from_secs(1);
 /// Most bytes in the texts of a run, which every report repeats.
 const MAX_RUN_TEXT: usize = 1024;
 
@@ -79,6 +80,7 @@ impl TaskTracker {
         let mut changes = self.changes();
         let mut saved = History::default();
         while changes.changed().await.is_ok() {
+            let began = Instant::now();
             let history = changes.borrow_and_update().history();
             if history != saved {
                 // Not in another thread, whose write could follow the wipe of a node that leaves.
@@ -87,7 +89,7 @@ impl TaskTracker {
                     Err(e) => tracing::warn!("{} cannot be written: {e}", task_history_file::FILE),
                 }
             }
-            tokio::time::sleep(SAVE_HISTORY_AFTER).await;
+            tokio::time::sleep((began.elapsed() * HISTORY_PAUSE_FACTOR).min(HISTORY_PAUSE_LIMIT)).await;
         }
     }
 
