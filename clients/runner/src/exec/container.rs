@@ -17,6 +17,8 @@ use crate::docker::{self, Docker, DockerError, Hijacked};
 /// Docker has no call that waits for an exec. The pause between two polls grows to this.
 const MAX_POLL: Duration = Duration::from_millis(500);
 const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// After each silence this long, Docker is asked whether it still knows the command.
+const SILENCE: Duration = Duration::from_secs(2);
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -102,6 +104,16 @@ impl DockerExec {
         }
     }
 
+    /// Docker 20.10 leaves the stream open if it removes the container before it has handled the command's end.
+    async fn forgotten(&self) {
+        loop {
+            sleep(SILENCE).await;
+            if self.poll(Some).await.is_err_and(|e| e.is(404)) {
+                return;
+            }
+        }
+    }
+
     /// Docker waits for the command's start, and refuses after its end.
     async fn resize(&self, TerminalSize { rows, columns }: TerminalSize) {
         let path = format!("/exec/{}/resize?h={rows}&w={columns}", self.id);
@@ -128,7 +140,12 @@ impl DockerExec {
 
     async fn copy_output(&self, mut from: impl AsyncRead + Unpin, output: Output) -> anyhow::Result<()> {
         loop {
-            let (number, bytes) = match self.read(&mut from).await {
+            let read = tokio::select! {
+                biased;
+                read = self.read(&mut from) => read,
+                () = self.forgotten() => anyhow::bail!("the task's container was removed before the command ended"),
+            };
+            let (number, bytes) = match read {
                 Ok(Some(read)) => read,
                 // A reset follows the last output if the command has left input unread.
                 Err(e) if e.kind() != io::ErrorKind::ConnectionReset => return Err(e.into()),
@@ -156,5 +173,36 @@ impl DockerExec {
                 _ => {}
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::{net::UnixListener, sync::mpsc, time::timeout};
+
+    use super::*;
+
+    /// A real engine does this only in a rare race.
+    #[tokio::test]
+    async fn a_command_that_docker_has_forgotten_ends_although_its_stream_is_open() {
+        let socket = std::env::temp_dir().join(format!("netd-run-exec-{}.sock", std::process::id()));
+        let listener = UnixListener::bind(&socket).unwrap();
+        tokio::spawn(async move {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            assert!(stream.read(&mut [0; 1024]).await.unwrap() > 0);
+            stream
+                .write_all(b"HTTP/1.1 404 Not Found\r\ncontent-length: 0\r\n\r\n")
+                .await
+                .unwrap();
+        });
+        let command = DockerExec {
+            docker: Docker::new(socket.clone()),
+            id: "gone".into(),
+            terminal: false,
+        };
+        let (silent, _open) = tokio::io::duplex(1);
+        let ended = timeout(SILENCE * 10, command.copy_output(silent, mpsc::channel(1).0)).await;
+        std::fs::remove_file(socket).unwrap();
+        assert!(ended.unwrap().unwrap_err().to_string().contains("was removed"));
     }
 }
