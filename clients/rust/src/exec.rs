@@ -6,8 +6,8 @@ use http_body_util::{BodyExt, Limited};
 use hyper::{Method, StatusCode, upgrade::Upgraded};
 use hyper_util::rt::TokioIo;
 use model::{
-    ApiError, Code,
-    api::{EXEC_PROTOCOL, Exec, ExecFrame, VERSION_HEADER},
+    ApiError,
+    api::{EXEC_PROTOCOL, Exec, ExecFrame},
 };
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
@@ -48,11 +48,6 @@ impl Client {
                     }),
                     Err(e) => Err(self.unreachable(format!("the answer to {what} was interrupted: {e}"))),
                 },
-                StatusCode::NOT_FOUND if !response.headers().contains_key(VERSION_HEADER) => Err(ApiError::new(
-                    Code::Unsupported,
-                    "running a command in a task needs netd 0.2; this node runs 0.1",
-                    "upgrade netd on this node",
-                )),
                 status => {
                     let body = Limited::new(response.into_body(), MAX_ANSWER).collect().await;
                     Err(refusal(&what, status, &body.unwrap_or_default().to_bytes()))

@@ -44,12 +44,11 @@ impl Monitor {
         let (status, tasks) = state?;
         let traffic = match &flows {
             Ok(now) => Traffic::between(before.as_ref(), now, &status.nodes),
-            Err(e) if e.code == Code::NotFound => Traffic::unknown("this node's netd is too old; upgrade it"),
             Err(e) => Traffic::unknown(&e.message),
         };
         self.before = flows.ok();
         let mut overview = Overview::new(&status, &tasks, &traffic);
-        // An older netd lacks the route.
+        // The rest of the page is of use without them.
         let addresses: Vec<AddressView> = self.client.get("/v1/addresses").await.unwrap_or_default();
         overview.addresses = addresses.iter().map(Address::new).collect();
         self.add_history(&mut overview);

@@ -2,10 +2,7 @@
 
 use std::net::IpAddr;
 
-use cluster::{
-    rows::names::NameCheck,
-    view::{Release, known_to_all},
-};
+use cluster::rows::names::NameCheck;
 use model::{
     ApiError, Code, EndpointId,
     api::EndpointView,
@@ -63,16 +60,11 @@ impl Agent {
     }
 
     pub fn set_weight(&self, id: &EndpointId, weight: Weight) -> Result<EndpointView, ApiError> {
-        if self.endpoints.require_primary(id)?.extras.weight != weight {
-            self.check_weight(weight)?;
-        }
         self.change_endpoint(id, |e| e.extras.weight = weight)
     }
 
     pub fn set_aliases(&self, id: &EndpointId, aliases: &Aliases) -> Result<EndpointView, ApiError> {
-        if self.endpoints.require_primary(id)?.extras.aliases != *aliases && !aliases.names().is_empty() {
-            known_to_all(&self.intent(), &self.facts(), Release(0, 2), "an endpoint's alias")?;
-        }
+        self.endpoints.require_primary(id)?;
         let group = self.endpoints().group(id);
         let names = NameCheck::default();
         let has_joined_task = |e: &Endpoint| {
@@ -109,14 +101,6 @@ impl Agent {
             self.names.sync_namespaces(&self.endpoints).await;
         }
         Ok(view)
-    }
-
-    /// Refuses a weight that some node would not honour.
-    pub(crate) fn check_weight(&self, weight: Weight) -> Result<(), ApiError> {
-        if weight == Weight::default() {
-            return Ok(());
-        }
-        known_to_all(&self.intent(), &self.facts(), Release(0, 2), "an endpoint's weight")
     }
 
     /// Changes an endpoint and its secondary endpoints. Writes the disk only if something differs.

@@ -1,9 +1,8 @@
 //! Keeps this node's gossip rows in step with its endpoints and their listening ports.
 
-use std::{cell::OnceCell, collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, time::Duration};
 
-use cluster::view::{Release, known_to_all, some_run_older};
-use model::{EndpointId, EndpointRow, EndpointState, NodeRow, RowBody, RowKey, row::EndpointExtras};
+use model::{EndpointId, EndpointRow, NodeRow, RowBody, RowKey, row::EndpointExtras};
 use netd_rpc::NodeAddresses;
 use tokio::{
     sync::watch,
@@ -19,17 +18,10 @@ use crate::{
     local_view::LocalView,
 };
 
-/// Delay from a change of the facts to a check of the rows, whose extras depend on the other nodes' releases.
+/// Delay from a change of the facts to a check of the rows. Peers may return rows of this node's earlier run.
 const FACTS_DELAY: Duration = Duration::from_millis(500);
 /// Interval of that check without a change. It retries a row that gossip has refused.
 const RESYNC: Duration = Duration::from_secs(30);
-
-/// Whether a row may keep its extras, or get its first. Each answer reads all nodes, so the rows of a pass share them.
-#[derive(Default)]
-struct ExtrasGate {
-    keep: OnceCell<bool>,
-    begin: OnceCell<bool>,
-}
 
 /// The parts of the agent that rows are made from. It has no state of its own: gossip holds the rows.
 pub(crate) struct RowPublisher<'a> {
@@ -73,11 +65,6 @@ impl RowPublisher<'_> {
         }
     }
 
-    /// Publishes an endpoint's row. Returns its version, or 0 if there is no row.
-    pub(crate) fn publish_row(&self, id: &EndpointId) -> u64 {
-        self.publish_gated(id, &ExtrasGate::default())
-    }
-
     /// Publishes the rows of an endpoint and its secondary endpoints with the listening ports as last read. Names and
     /// the reconciler see them without waiting for the next reading, or for gossip's tick.
     pub(crate) fn publish_now(&self, id: &EndpointId) {
@@ -90,17 +77,17 @@ impl RowPublisher<'_> {
             table.update_served(&self.view.intent());
             table.group(id)
         };
-        let gate = ExtrasGate::default();
         for id in group.keys() {
-            self.publish_gated(id, &gate);
+            self.publish_row(id);
         }
         self.gossip.flush_facts();
     }
 
-    fn publish_gated(&self, id: &EndpointId, gate: &ExtrasGate) -> u64 {
+    /// Publishes an endpoint's row. Returns its version, or 0 if there is no row.
+    pub(crate) fn publish_row(&self, id: &EndpointId) -> u64 {
         // Keep the lock, or an older state could get the newer version.
         let table = self.endpoints.table();
-        match table.get(id).and_then(|e| self.row(id, e, gate)) {
+        match table.get(id).and_then(|e| self.row(e)) {
             Some(row) => match self.gossip.put(RowKey::Endpoint(id.clone()), RowBody::Endpoint(row)) {
                 Ok(version) => version,
                 Err(e) => {
@@ -112,15 +99,9 @@ impl RowPublisher<'_> {
         }
     }
 
-    fn row(&self, id: &EndpointId, e: &Endpoint, gate: &ExtrasGate) -> Option<EndpointRow> {
+    fn row(&self, e: &Endpoint) -> Option<EndpointRow> {
         let intent = self.view.intent();
         let (_, network) = intent.network_by_vni(e.vni)?;
-        let extras = self.row_extras(id, e, gate);
-        let state = match e.state(&intent) {
-            // A row that cannot carry a weight of 0 must still keep new flows away.
-            EndpointState::Ready if e.extras.weight.get() == 0 && extras.is_empty() => EndpointState::Draining,
-            state => state,
-        };
         Some(EndpointRow {
             vni: e.vni,
             v4: Some(network.v4(e.offset)),
@@ -128,14 +109,13 @@ impl RowPublisher<'_> {
             mac: endpoint_mac(network, e.offset),
             service: e.service.clone(),
             slot: e.slot,
-            state,
+            state: e.state(&intent),
             listening: EndpointRow::list(&e.listening, &e.published(&intent)),
-            extras,
+            extras: self.row_extras(e),
         })
     }
 
-    /// The extras for a row; none while a node might not be able to read them.
-    fn row_extras(&self, id: &EndpointId, e: &Endpoint, gate: &ExtrasGate) -> EndpointExtras {
+    fn row_extras(&self, e: &Endpoint) -> EndpointExtras {
         let intent = self.view.intent();
         let published = if e.loopback.is_empty() {
             BTreeSet::new()
@@ -143,31 +123,13 @@ impl RowPublisher<'_> {
             e.published(&intent)
         };
         let loopback = e.loopback.intersection(&published).copied();
-        let extras = EndpointExtras {
+        EndpointExtras {
             aliases: e.all_names(),
             loopback: loopback.take(EndpointExtras::MAX_LOOPBACK).collect(),
             // The state already shows a task's passed health check.
             healthy: e.healthy.filter(|healthy| !healthy).or(e.extras.healthy),
             ..e.extras.clone()
-        };
-        if extras.is_empty() {
-            return extras;
         }
-        let facts = self.view.facts();
-        let last = facts
-            .rows
-            .get(&self.view.me())
-            .and_then(|rows| rows.get(&RowKey::Endpoint(id.clone())));
-        let readable = match last.map(|row| &row.body) {
-            // A joining node has no row yet. That must not reset all weights for a moment.
-            Some(RowBody::Endpoint(row)) if !row.extras.is_empty() => *gate
-                .keep
-                .get_or_init(|| !some_run_older(&intent, &facts, Release(0, 2))),
-            _ => *gate
-                .begin
-                .get_or_init(|| known_to_all(&intent, &facts, Release(0, 2), "an extended row").is_ok()),
-        };
-        if readable { extras } else { EndpointExtras::default() }
     }
 
     /// Maintains the rows until the node leaves. Starts after the first reconciler pass, so that a restart withdraws
@@ -217,9 +179,8 @@ impl RowPublisher<'_> {
 
     fn publish_all(&self) {
         let ids: BTreeSet<EndpointId> = self.endpoints.table().all().keys().cloned().collect();
-        let gate = ExtrasGate::default();
         for id in &ids {
-            self.publish_gated(id, &gate);
+            self.publish_row(id);
         }
         for key in self.gossip.own_keys() {
             if matches!(&key, RowKey::Endpoint(id) if !ids.contains(id)) {

@@ -8,7 +8,7 @@ use cluster::{
     state::{Applied, Command},
 };
 use model::{
-    ApiError, Code, Intent, Release,
+    ApiError, Code, Intent,
     api::{AddressHandover, AddressSpec, AddressView, ChangeAnswer},
     intent::ObjectKey,
 };
@@ -90,8 +90,6 @@ async fn change<F: Future<Output = Result<Command, ApiError>>>(
     let _turn = ONE_CHANGE.lock().await;
     let prepare = async {
         let manager = c.manager()?;
-        // An older node would not even answer the check.
-        manager.await_fields(Release(0, 3), "an address of the cluster").await?;
         let (intent, tag) = manager
             .store
             .with(|state| (state.intent(), state.tag(&ObjectKey::Cluster)));

@@ -130,8 +130,7 @@ impl RunnerWatch {
             let task = assignment(c.me, intent, name, service, slot);
             let had = sent.get(&task.id).copied();
             let withheld = c.tasks().withheld(intent, &mut moves, &task.id, had.is_some());
-            let awaits_upgrade = moves.is_leaving(name, c.me, slot) && moves.always_start_first();
-            if awaits_upgrade || matches!(withheld, Some(Withheld::Behind(_))) {
+            if matches!(withheld, Some(Withheld::Behind(_))) {
                 self.facts = Some(facts.clone());
             }
             self.awaits_detach |= withheld == Some(Withheld::WrongAddress);

@@ -24,7 +24,7 @@ pub(crate) const CALLER_HEADER: &str = "netd-caller";
 /// A proxy that runs as root names its own client in this header, as JSON.
 const FOR_HEADER: &str = "netd-for";
 
-/// An extension of every request that reaches a handler. Release 0.1 passes requests on without uid, user and pid.
+/// An extension of every request that reaches a handler.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Caller {
     pub(crate) uid: Option<u32>,
@@ -32,7 +32,7 @@ pub(crate) struct Caller {
     /// The process that connected, if it is visible in netd's pid namespace.
     pub(crate) pid: Option<i32>,
     pub(crate) role: Option<CallerRole>,
-    /// As the client wrote it. Between nodes `netd-request` is a number, since release 0.1 reads nothing else.
+    /// As the client wrote it. Between nodes `netd-request` is a number.
     pub(crate) request_id: Option<String>,
     /// The socket of the proxy that took the request.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -33,7 +33,7 @@ pub(crate) fn request_id(header: &HeaderValue) -> Result<u128, Fail> {
 }
 
 /// Runs a change on the leader. Refuses an id that was another request's.
-pub(crate) async fn bind_id(m: &Manager, req: Request, next: Next) -> Result<Response, Fail> {
+pub(crate) async fn bind_id(m: &Manager, id: u128, req: Request, next: Next) -> Result<Response, Fail> {
     match m.settle_term().await {
         Ok(()) => {}
         Err(ProposeError::NotLeader { .. } | ProposeError::Unknown(_)) => return Ok(not_leader()),
@@ -51,7 +51,7 @@ pub(crate) async fn bind_id(m: &Manager, req: Request, next: Next) -> Result<Res
     }
     let content = content(&head, &body);
     let answer = m
-        .bind_request(&content, next.run(Request::from_parts(head, body.into())))
+        .bind_request(id, &content, next.run(Request::from_parts(head, body.into())))
         .await;
     answer.ok_or_else(|| {
         let message = format!("the id in {REQUEST_HEADER} was used for another request; nothing was changed");

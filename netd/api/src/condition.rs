@@ -5,14 +5,13 @@
 use axum::{
     extract::{FromRequestParts, Request},
     http::{
-        HeaderMap, HeaderName, HeaderValue, Method, StatusCode,
+        HeaderMap, HeaderName, HeaderValue, StatusCode,
         header::{self, IF_MATCH, IF_NONE_MATCH},
         request::Parts,
     },
     response::{IntoResponse, Response},
 };
-use cluster::view::{Release, known_to_managers, name_known_to_all, some_run_older};
-use model::{ApiError, Code, Name};
+use model::{ApiError, Code};
 use netd_manager::Condition;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -97,7 +96,7 @@ fn tags(value: &HeaderValue) -> Option<Vec<String>> {
 
 /// The middleware of each change, before the road to the leader. `honoured` is the header that the handler takes.
 pub(crate) async fn check<F: Future<Output = Response>>(
-    d: &ApiState,
+    _: &ApiState,
     honoured: Option<HeaderName>,
     mut req: Request,
     next: impl FnOnce(Request) -> F,
@@ -112,25 +111,11 @@ pub(crate) async fn check<F: Future<Output = Response>>(
         return Ok(next(req).await);
     };
     let condition = read(req.headers(), &name)?;
-    let (failure, newer) = match condition {
-        Condition::Tags(_) => (Some("changed"), Some("If-Match")),
-        Condition::Strict if name == IF_NONE_MATCH => (Some("exists"), None),
-        _ => (None, (req.method() == Method::PATCH).then_some("PATCH")),
+    let failure = match condition {
+        Condition::Tags(_) => Some("changed"),
+        Condition::Strict if name == IF_NONE_MATCH => Some("exists"),
+        _ => None,
     };
-    // A leader of release 0.1 would ignore the header.
-    if let (Some(what), Some(c)) = (newer, d.cluster_now()) {
-        known_to_managers(&c.intent(), &c.facts(), Release(0, 2), what)?;
-    }
-    // It would also refuse the name, without saying which node is too old.
-    let object = ["/v1/services/", "/v1/networks/"]
-        .iter()
-        .find_map(|prefix| req.uri().path().strip_prefix(prefix)?.parse().ok());
-    if let Some(name) = object.filter(Name::is_newer)
-        && let Some(c) = d.cluster_now()
-        && some_run_older(&c.intent(), &c.facts(), Release(0, 2))
-    {
-        name_known_to_all(&c.intent(), &c.facts(), &name)?;
-    }
     if condition == Condition::None && is_first_netctl(req.headers()) {
         req.headers_mut().insert(name, HeaderValue::from_static("*"));
     }

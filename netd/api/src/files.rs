@@ -12,7 +12,6 @@ use axum::{
 use cluster::{
     files::{Files, StoredFile, users},
     state::{Applied, Command, check_file, etag},
-    view::{Release, known_to_managers},
 };
 use model::{
     ApiError, Intent, Name,
@@ -179,10 +178,7 @@ async fn change(
     [done, needless]: [&str; 2],
 ) -> Result<Answer<ChangeAnswer>, Fail> {
     let c = d.cluster()?;
-    let prepare = async {
-        known_to_managers(&c.intent(), &c.facts(), Release(0, 2), subject)?;
-        Ok(command)
-    };
+    let prepare = async { Ok(command) };
     let Changed { revision, applied, .. } = commit(&c, condition, prepare).await?;
     let outcome = if applied == Applied::Unchanged { needless } else { done };
     Ok(Answer(ChangeAnswer {

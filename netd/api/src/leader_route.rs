@@ -20,7 +20,7 @@ use model::{
 use netd_identity::admit_manager;
 use netd_lifecycle::ClusterMember;
 use netd_manager::{
-    Leader, Manager, REQUEST, RequestId,
+    Leader, Manager,
     leader_client::{Forwarded, NOT_LEADER},
 };
 
@@ -88,8 +88,6 @@ impl Access {
         use AnsweredBy::{AnyManager, Leader, Reports, View};
         match origin {
             Origin::Socket => self.on_socket,
-            // Release 0.1 passes on the read of a service, network or node that is named `tasks`.
-            Origin::Manager if self.by == View => self.path.ends_with('}'),
             Origin::Manager => matches!(self.by, Leader | Reports),
             // A worker answers the other views itself. Some are streams, which the relay would buffer without end.
             Origin::Relay if self.by == View => self.on_socket && self.role > CallerRole::Read,
@@ -179,15 +177,11 @@ async fn to_leader(
         let now = leader.borrow_and_update().clone();
         match now {
             Leader::Me => {
-                let id = RequestId::new(req.id);
                 let (request, next) = (req.rebuild(), next.clone());
                 let answer = if access.by == AnsweredBy::Leader && access.on_socket && !req.method.is_safe() {
-                    REQUEST
-                        .scope(id, change::bind_id(m, request, next))
-                        .await
-                        .into_response()
+                    change::bind_id(m, req.id, request, next).await.into_response()
                 } else {
-                    REQUEST.scope(id, next.run(request)).await
+                    next.run(request).await
                 };
                 // A leader that is asked to demote itself hands over first, and leaves the rest to its successor.
                 if origin != Origin::Socket || !answer.headers().contains_key(NOT_LEADER) {

@@ -10,7 +10,7 @@ use cluster::{
 };
 use ipnet::IpNet;
 use model::{
-    ApiError, Code, Intent, Name, NetworkSpec, NodeId, Release, RowBody, Vni,
+    ApiError, Code, Intent, Name, NetworkSpec, NodeId, RowBody, Vni,
     api::{ChangeAnswer, NetworkView, NodeHealth},
     fields::{NetworkFields, ObjectPatch, Patch},
     intent::{Network, ObjectKey},
@@ -225,7 +225,7 @@ pub(crate) async fn remove(
             ObjectPatch::removed(&name, true),
             Command::RemoveNetwork { name: name.clone() },
         );
-        if stopping && view::known_to_all(&intent, &c.facts(), Release(0, 3), "a hidden network").is_ok() {
+        if stopping {
             return Ok(Command::SetFields { patch, command: None });
         }
         // The log removes this network only with the field.

@@ -48,7 +48,7 @@ pub(crate) async fn preview(
     let name: Name = segment(path)?;
     let proposal = match req {
         Preview::Spec(spec) => {
-            task_check::host_access(&*d.cluster()?, &name, &spec).await?;
+            task_check::host_access(&*d.cluster()?, &name, &spec)?;
             Proposal::Spec(spec)
         }
         Preview::Replicas(n) => Proposal::Replicas(n),

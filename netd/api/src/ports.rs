@@ -160,7 +160,6 @@ pub(crate) async fn publish(
                 "netctl service ls",
             ));
         }
-        services::can_publish(&c, req.port)?;
 
         m.port_free_or_held_by(req.port, &programs).await?;
         Ok(Command::Publish {

@@ -1,6 +1,4 @@
 //! A whole HTTP exchange as a query on a worker's stream.
-//!
-//! Release 0.1 answers an unknown query with 404 at once, whereas it would skip a new kind of message in silence.
 
 use axum::{
     body::Body,

@@ -30,7 +30,7 @@ use crate::{
     condition::IfMatch,
     older_client,
     parameters::Query,
-    services::{can_serve, unknown},
+    services::unknown,
     task_check::{self, CheckQuery},
 };
 
@@ -56,7 +56,6 @@ pub(crate) async fn patch(
 ) -> Result<Answer<ChangeAnswer>, Fail> {
     let name: Name = segment(path)?;
     let c = d.cluster()?;
-    c.manager()?.require_bound("PATCH")?;
     let patch = Value::Object(patch);
     let queue = BuildHasherDefault::<DefaultHasher>::default().hash_one(name.as_str()) as u8;
     let _turn = timeout(TURN, TURNS[usize::from(queue)].lock()).await;
@@ -134,7 +133,6 @@ async fn command(
     mut spec: ServiceSpec,
     query: CheckQuery,
 ) -> Result<Command, Fail> {
-    can_serve(c, &spec, Some(&had.spec))?;
     task_check::before_update(c, name, &mut spec, &had.spec, query).await?;
     spec.mark(&had.spec, had.changed);
     for port in &spec.publish {

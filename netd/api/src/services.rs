@@ -11,13 +11,12 @@ use cluster::{
     rollout::Rollouts,
     rows::Facts,
     state::{Applied, Command, etag},
-    view::{self, Release},
+    view,
 };
 use model::{
-    Code, EndpointId, Feature, Intent, Name, NodeId, PortSpec, ServiceSpec,
+    Code, EndpointId, Intent, Name, NodeId, ServiceSpec,
     api::{BackendView, ChangeAnswer, EndingTask, Logs, LogsRequest, NodeHealth, Scale, ServiceView, TaskView},
     intent::{ObjectKey, Service, SlotSet},
-    row::Datapath,
     spec::Mode,
 };
 use netd_lifecycle::ClusterMember;
@@ -173,84 +172,6 @@ pub(crate) async fn one(State(d): State<ApiState>, path: Path<String>) -> Result
     Ok(Tagged(etag::of_service(&view.service), view))
 }
 
-/// Refuses newly requested features that some node's data path lacks. The state machine cannot, since it does not know
-/// the data paths.
-pub(crate) fn can_serve(c: &ClusterMember, spec: &ServiceSpec, had: Option<&ServiceSpec>) -> Result<(), Fail> {
-    if spec.names_before_ready && !had.is_some_and(|had| had.names_before_ready) {
-        view::known_to_all(&c.intent(), &c.facts(), Release(0, 2), "--names-before-ready")?;
-    }
-    let default = ServiceSpec::default();
-    let had = had.unwrap_or(&default);
-    if spec.runner.is_some() && had.runner.is_none() {
-        view::known_to_all(&c.intent(), &c.facts(), Release(0, 2), "--runner")?;
-    }
-    if spec.limits != default.limits && had.limits == default.limits {
-        view::known_to_all(&c.intent(), &c.facts(), Release(0, 2), "a service with limits")?;
-    }
-    if spec.run() != default.run() && had.run() == default.run() {
-        let what = "a service with an image, a user, mounts or the like";
-        view::known_to_all(&c.intent(), &c.facts(), Release(0, 2), what)?;
-    }
-    if (spec.ports_optional && !had.ports_optional) || (spec.monitor_overlaps && !had.monitor_overlaps) {
-        let what = "a service with ports_optional or monitor_overlaps";
-        view::known_to_all(&c.intent(), &c.facts(), Release(0, 2), what)?;
-    }
-    if !spec.traffic.lb.is_in_0_1() && spec.traffic.lb != had.traffic.lb {
-        view::known_to_all(
-            &c.intent(),
-            &c.facts(),
-            Release(0, 2),
-            &format!("--lb {}", spec.traffic.lb),
-        )?;
-    }
-    if spec.traffic.sticky.is_some() && had.traffic.sticky.is_none() {
-        view::known_to_all(&c.intent(), &c.facts(), Release(0, 2), "--sticky")?;
-    }
-    if spec.job.is_some() && had.job.is_none() {
-        view::known_to_all(&c.intent(), &c.facts(), Release(0, 2), "a job")?;
-    }
-    let plain = |spec: &ServiceSpec| spec.annotations.is_empty() && spec.aliases.is_empty();
-    if !plain(spec) && plain(had) {
-        view::known_to_all(
-            &c.intent(),
-            &c.facts(),
-            Release(0, 2),
-            "a service with aliases or annotations",
-        )?;
-    }
-    for feature in spec.traffic.features_since(&had.traffic) {
-        require(c, feature, &feature.to_string())?;
-    }
-    for port in spec.publish.iter().filter(|port| !had.publish.contains(port)) {
-        require(c, Feature::Protocol(port.proto), &format!("publishing {port}"))?;
-    }
-    Ok(())
-}
-
-/// Refuses `what` if a living node runs release 0.1 with a data path that lacked `feature` then.
-fn require(c: &ClusterMember, feature: Feature, what: &str) -> Result<(), Fail> {
-    if Datapath::ALL.iter().all(|datapath| datapath.supported_in_0_1(feature)) {
-        return Ok(());
-    }
-    let (intent, facts) = (c.intent(), c.facts());
-    for id in intent.nodes.keys().filter(|id| view::forwards(&facts, **id)) {
-        let datapath = cluster::view::node_row(&facts, *id).map(|row| row.datapath);
-        if let Some(datapath) = datapath.filter(|datapath| !datapath.supported_in_0_1(feature)) {
-            view::known_to_node(&facts, *id, Release(0, 2), &format!("{what} with {}", datapath.title()))?;
-        }
-    }
-    Ok(())
-}
-
-/// Like [`can_serve`], for one additional published port.
-pub(crate) fn can_publish(c: &ClusterMember, port: PortSpec) -> Result<(), Fail> {
-    let spec = ServiceSpec {
-        publish: vec![port],
-        ..ServiceSpec::default()
-    };
-    can_serve(c, &spec, None)
-}
-
 pub(crate) async fn create(
     State(d): State<ApiState>,
     IfNoneMatch(condition): IfNoneMatch,
@@ -269,7 +190,6 @@ pub(crate) async fn create(
             .services
             .get(&name)
             .map(|had| had.spec.clone());
-        can_serve(&c, &spec, had.as_ref())?;
         task_check::before_create(&c, &name, &mut spec, had.as_ref(), query).await?;
         for port in &spec.publish {
             m.port_free(*port).await?;
@@ -300,7 +220,7 @@ pub(crate) async fn rollback(
     let prepare = async {
         let intent = c.manager()?.store.intent().borrow().clone();
         if let Some(previous) = intent.services.get(&name).and_then(|service| service.previous.as_ref()) {
-            task_check::host_access(&c, &name, previous).await?;
+            task_check::host_access(&c, &name, previous)?;
         }
         Ok(Command::Rollback { name: name.clone() })
     };

@@ -7,7 +7,7 @@ use cluster::{
 };
 use ipnet::Ipv4Net;
 use model::{
-    ApiError, Code, Intent, Release,
+    ApiError, Code, Intent,
     api::{CallerRole, ChangeAnswer, ClusterUpdate, ClusterView, SettingView, worker_access as cap_setting},
     fields::{ObjectPatch, Patch},
     intent::{ObjectKey, Role},
@@ -157,14 +157,6 @@ async fn mark_confinement(
     let confines = access.map_or(is_marked, |role| role == CallerRole::Read);
     if confines == is_marked {
         return Ok(None);
-    }
-    // Release 0.2 has the value too, so an older node is no reason to refuse it.
-    if confines
-        && let Err(older) = manager
-            .await_fields(Release(0, 3), "checking the names and reports of workers")
-            .await
-    {
-        return Ok(Some(older));
     }
     req.annotations
         .insert(key.to_owned(), confines.then(|| "true".to_owned()));

@@ -1,7 +1,7 @@
 //! Checks how a service's tasks run before it enters the log, and pins its image.
 
 use cluster::state::{check_host_access, check_run, extended_syntax};
-use model::{ApiError, Name, Release, ServiceSpec, api::TaskCheck};
+use model::{ApiError, Name, ServiceSpec, api::TaskCheck};
 use netd_lifecycle::ClusterMember;
 use netd_manager::without_binds;
 
@@ -43,7 +43,7 @@ pub(crate) async fn before_update(
     had: &ServiceSpec,
     query: CheckQuery,
 ) -> Result<(), Fail> {
-    host_access(c, name, spec).await?;
+    host_access(c, name, spec)?;
     let mut task = question(spec);
     if !spec.has_tasks() || task == TaskCheck::default() || (had.has_tasks() && task == question(had)) {
         return Ok(());
@@ -56,8 +56,7 @@ pub(crate) async fn before_update(
     }
     let m = c.manager()?;
     task.skip_image = query.resolve_image == Some(false);
-    let is_new = !task.skip_image && spec.run().image != had.run().image;
-    let wants_platforms = is_new && m.require_fields(Release(0, 3), "platforms").is_ok();
+    let wants_platforms = !task.skip_image && spec.run().image != had.run().image;
     task.wants_platforms = wants_platforms;
     let resolved = m.check_task(name, spec, task).await?;
     // A node may add a digest, but not name another image.
@@ -73,7 +72,7 @@ pub(crate) async fn before_update(
 }
 
 /// Checks devices and privileges, unless the service has the same already.
-pub(crate) async fn host_access(c: &ClusterMember, name: &Name, spec: &ServiceSpec) -> Result<(), Fail> {
+pub(crate) fn host_access(c: &ClusterMember, name: &Name, spec: &ServiceSpec) -> Result<(), Fail> {
     let (m, access) = (c.manager()?, &spec.fields.host_access);
     let intent = m.store.intent().borrow().clone();
     if access.is_empty()
@@ -84,8 +83,6 @@ pub(crate) async fn host_access(c: &ClusterMember, name: &Name, spec: &ServiceSp
     {
         return Ok(());
     }
-    m.await_fields(Release(0, 3), "a service with devices or privileges")
-        .await?;
     Ok(check_host_access(&intent, name, spec)?)
 }
 

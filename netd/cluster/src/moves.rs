@@ -6,21 +6,15 @@
 #[cfg(test)]
 mod tests;
 
-use std::{cell::OnceCell, collections::BTreeMap};
+use std::collections::BTreeMap;
 
 use model::{
-    EndpointId, Intent, Name, NodeId, Release, RowBody, RowKey,
+    EndpointId, Intent, Name, NodeId, RowBody, RowKey,
     intent::{Availability, Service},
     spec::{Mode, Order, Unplaced},
 };
 
-use crate::{rows::Facts, view::some_run_older};
-
-/// Whether a node runs a release that keeps each leaving task until its successor is ready. All moves then start first,
-/// or the two would wait for each other.
-pub fn always_start_first(intent: &Intent, facts: &Facts) -> bool {
-    some_run_older(intent, facts, Release(0, 3))
-}
+use crate::rows::Facts;
 
 /// The order of a service's moves. While an update changes its devices, the new node may be unable to run the old task.
 pub fn order(service: &Service) -> Order {
@@ -58,7 +52,6 @@ struct Stopping {
 pub struct Moves<'a> {
     intent: &'a Intent,
     facts: &'a Facts,
-    always_start_first: OnceCell<bool>,
     stopping: BTreeMap<Name, Stopping>,
 }
 
@@ -67,16 +60,8 @@ impl<'a> Moves<'a> {
         Moves {
             intent,
             facts,
-            always_start_first: OnceCell::new(),
             stopping: BTreeMap::new(),
         }
-    }
-
-    /// See [`always_start_first`].
-    pub fn always_start_first(&self) -> bool {
-        *self
-            .always_start_first
-            .get_or_init(|| always_start_first(self.intent, self.facts))
     }
 
     pub fn is_leaving(&self, name: &Name, node: NodeId, slot: u32) -> bool {
@@ -98,7 +83,7 @@ impl<'a> Moves<'a> {
         let policies = service.spec.policies();
         let stops_first = order(service) == Order::StopFirst;
         match is_placed(self.intent, name, slot) {
-            true => stops_first && !self.always_start_first(),
+            true => stops_first,
             false => policies.unplaced == Unplaced::Stop && (stops_first || drained),
         }
     }
@@ -112,9 +97,7 @@ impl<'a> Moves<'a> {
             return None;
         }
         let mut leaving = intent.leaving.get(name).into_iter().flat_map(|leaving| leaving.iter());
-        if let Some((old, _)) = leaving.find(|(old, slots)| **old != node && slots.contains(slot))
-            && !self.always_start_first()
-        {
+        if let Some((old, _)) = leaving.find(|(old, slots)| **old != node && slots.contains(slot)) {
             return Some(Predecessor { slot, node: *old });
         }
         let stopping = self

@@ -163,8 +163,8 @@ pub(crate) mod tests {
     fn a_silent_node_fails_unless_something_else_explains_it() {
         use {DoctorVerdict::*, NodeHealth::*};
         for (health, code, why, check, verdict) in [
-            (Ready, Code::Unsupported, "n2 runs 0.1.0", "netd", Skipped),
-            (Down, Code::Unsupported, "n2 runs 0.1.0", "netd", Failed),
+            (Ready, Code::Unsupported, "n2 lacks this step", "netd", Skipped),
+            (Down, Code::Unsupported, "n2 lacks this step", "netd", Failed),
             (DaemonDown, Code::Unavailable, "refused", "netd", Failed),
             (Ready, Code::Unavailable, "n2 did not answer", "netd", Failed),
             (

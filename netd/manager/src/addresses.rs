@@ -6,7 +6,7 @@ use cluster::{
     addresses::{AddressChange, AddressRequest, Observed, Step},
     state::Command,
 };
-use model::{ApiError, NodeId, Release, Vni};
+use model::{ApiError, NodeId, Vni};
 use tokio::sync::MutexGuard;
 
 use crate::{AGAIN, Manager};
@@ -18,38 +18,15 @@ const NODE_PATIENCE: Duration = Duration::from_secs(6);
 /// The row of an endpoint that was just removed may take this long to go.
 const ROW_DELAY: Duration = Duration::from_secs(1);
 
-pub(crate) enum Room<'a> {
-    Plenty,
-    /// No other command takes scarce addresses until this is dropped.
-    Held {
-        _turn: MutexGuard<'a, ()>,
-    },
-    /// A node's release knows no ledger.
-    OnlyPools(ApiError),
-}
-
-impl Room<'_> {
-    /// Names the node that keeps a full network from using all its addresses.
-    pub(crate) fn explain(&self, mut error: ApiError) -> ApiError {
-        let is_full = error.reason == "exhausted" && error.about.as_ref().is_some_and(|about| about.kind == "network");
-        if let Room::OnlyPools(older) = self
-            && is_full
-        {
-            error.message = format!("{}; {}", error.message, older.message);
-            error.hint.clone_from(&older.hint);
-        }
-        error
-    }
-}
-
 impl Manager {
     /// Hold the result until the command is applied, or another one may take the freed address.
-    pub(crate) async fn make_room(&self, command: &Command, patience: Duration) -> Result<Room<'_>, ApiError> {
+    pub(crate) async fn make_room(
+        &self,
+        command: &Command,
+        patience: Duration,
+    ) -> Result<Option<MutexGuard<'_, ()>>, ApiError> {
         if !self.store.with(|state| state.competes_for_addresses(command)) {
-            return Ok(Room::Plenty);
-        }
-        if let Err(older) = self.require_fields(Release(0, 3), "using more of its addresses") {
-            return Ok(Room::OnlyPools(older));
+            return Ok(None);
         }
         let began = Instant::now();
         let mut turn = self.address_turn.lock().await;
@@ -70,7 +47,7 @@ impl Manager {
                 }
             }
         }
-        Ok(Room::Held { _turn: turn })
+        Ok(Some(turn))
     }
 
     /// Returns the revision that has the result.
@@ -80,7 +57,6 @@ impl Manager {
         vni: Vni,
         request: AddressRequest,
     ) -> Result<u64, ApiError> {
-        self.require_fields(Release(0, 3), "a borrowed or fixed address")?;
         if matches!(request, AddressRequest::Take(_)) {
             self.check_encrypted(vni)?;
         }

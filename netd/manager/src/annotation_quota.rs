@@ -1,6 +1,6 @@
 //! Limits the annotations of the whole cluster.
 //!
-//! The leader checks before it proposes. `State::apply` cannot, because managers of 0.2 would decide otherwise.
+//! The leader checks before it proposes. `State::apply` cannot, because the entries of existing logs must keep their outcome.
 
 use std::sync::{
     Arc, Mutex, PoisonError,

@@ -1,7 +1,7 @@
 //! The leader records the nodes' WireGuard keys, and moves the phase of encryption.
 
 use cluster::{
-    encryption::{self, Reports, older_nodes},
+    encryption::{self, Reports},
     state::{Command, State},
 };
 use model::{
@@ -18,9 +18,6 @@ pub(crate) const STEP: &str = "advance encryption";
 
 pub(crate) async fn advance(m: &Manager, intent: &Intent) -> Result<(), ApiError> {
     if intent.fields.cluster.encryption_phase == EncryptionPhase::Off && !intent.fields.wants_encryption() {
-        return Ok(());
-    }
-    if !older_nodes::waits_for(intent, &m.node.facts()).is_empty() {
         return Ok(());
     }
     let reports = m.encryption_reports();
@@ -49,9 +46,6 @@ impl Manager {
     pub fn encryption_progress(&self) -> EncryptionProgress {
         let intent = self.store.with(State::intent);
         let mut progress = encryption::progress(&intent, &self.encryption_reports());
-        progress
-            .waits_for
-            .extend(older_nodes::waits_for(&intent, &self.node.facts()));
         if let Some(reason) = self.failed_steps.problems().get(STEP).cloned() {
             let node = self.node.me;
             progress.waits_for.insert(0, EncryptionWait { node, reason });
@@ -59,7 +53,7 @@ impl Manager {
         progress
     }
 
-    /// Refuses addresses of a network that waits for encryption. Nothing else stops a node of release 0.2.
+    /// Refuses addresses of a network that waits for encryption. Without one, no node can make an endpoint there.
     pub(crate) fn check_encrypted(&self, vni: Vni) -> Result<(), ApiError> {
         let intent = self.store.with(State::intent);
         // The asking node may have a newer view than a manager that has just been elected.

@@ -20,7 +20,7 @@ pub(crate) async fn record(m: &Manager, intent: &Intent) -> Result<(), ApiError>
             changed.push((node, text));
         }
     });
-    if changed.is_empty() || m.all_upgraded("an annotation").is_err() {
+    if changed.is_empty() {
         return Ok(());
     }
     let commands = changed.into_iter().map(|(node, text)| {

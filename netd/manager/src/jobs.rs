@@ -5,8 +5,7 @@ use std::collections::BTreeMap;
 use cluster::{
     job,
     placement::slots,
-    state::{Command, JobEnds, State},
-    view::fields_known_to_all,
+    state::{Command, JobEnds},
 };
 use model::{
     ApiError, EndpointId, Intent, Name, NodeId,
@@ -47,17 +46,7 @@ impl Ends {
                     ends,
                 },
             };
-            // Until all nodes are upgraded, only the task's own node remembers the end.
-            if fields_known_to_all(
-                intent,
-                &m.node.facts(),
-                command.requirement(),
-                m.store.with(State::fields_release),
-            )
-            .is_ok()
-            {
-                m.propose(command).await?;
-            }
+            m.propose(command).await?;
         }
         Ok(())
     }

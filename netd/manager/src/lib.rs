@@ -75,7 +75,7 @@ pub use change::{Changed, Condition};
 pub use dispatcher::{Leader, ReceivedReport};
 pub use own_node::{OwnNode, QueryHandler};
 pub use raft_transport::RaftTransport;
-pub use request_id::{REQUEST, RequestId};
+pub use request_id::RequestId;
 pub use task_check::{ResolvedImage, without_binds};
 
 /// How long a living node has to answer a question.

@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 
 use cluster::state::Command;
-use model::{ApiError, Code, Name, NodeId, PortRange, PortSpec, PublishAddress, Release, ServiceSpec};
+use model::{ApiError, Code, Name, NodeId, PortRange, PortSpec, PublishAddress, ServiceSpec};
 use netd_rpc::message::{NodeAnswer, NodeQuery};
 
-use crate::{Manager, own_node::OwnNode, request_id};
+use crate::{Manager, own_node::OwnNode};
 
 impl Manager {
     /// Refuses a port that is in use on any live node, or an address that no node has. For an automatic port, records
@@ -44,8 +44,9 @@ impl Manager {
     /// Like [`Manager::port_free_or_held_by`], for the parts of a service's ranges that are not published yet.
     pub async fn ranges_free(&self, name: &Name, spec: &ServiceSpec, programs: &[&str]) -> Result<(), ApiError> {
         let ranges = &spec.fields.port_ranges;
-        let Some(first) = ranges.first() else { return Ok(()) };
-        self.await_fields(Release(0, 3), &format!("the range {first}")).await?;
+        if ranges.is_empty() {
+            return Ok(());
+        }
         self.store.with(|state| state.check_ranges(name, spec))?;
         let parts = self
             .store
@@ -121,11 +122,9 @@ impl Manager {
                 Ok(_) => return Err(ApiError::internal("ports", format!("{node} sent an unexpected answer"))),
             }
         }
-        self.propose_as(
-            request_id::for_preparation(),
-            Command::SeePorts(seen.into_iter().collect()),
-        )
-        .await?;
+        // Under an id of its own, since a repeat of the request skips this command.
+        self.propose_as(None, Command::SeePorts(seen.into_iter().collect()))
+            .await?;
         Ok(())
     }
 }

@@ -2,8 +2,6 @@
 //!
 //! A command's id is *bound* to its request: 72 bits hash the client's id, 48 bits hash the request, and 8 bits count its
 //! commands. So the ids that the log remembers reveal a reuse, and nothing more is stored.
-//!
-//! Release 0.1 counts up from the client's id. All managers do so while one of them runs it, since any may get the retry.
 
 use std::{
     cell::Cell,
@@ -16,7 +14,7 @@ use ring::digest::{SHA256, digest};
 
 tokio::task_local! {
     /// Set while a retryable request is being handled.
-    pub static REQUEST: RequestId;
+    pub(crate) static REQUEST: RequestId;
 }
 
 /// The bits that count commands.
@@ -27,22 +25,13 @@ const CONTENT: u128 = (1 << 56) - 1;
 /// Ids for the commands of one request.
 #[derive(Debug)]
 pub struct RequestId {
-    pub(crate) first: u128,
+    first: u128,
     used: Cell<u128>,
-    bound: bool,
 }
 
 impl RequestId {
     /// Longest id of a client, in characters.
     pub const MAX_TEXT: usize = 128;
-
-    pub fn new(first: u128) -> RequestId {
-        RequestId {
-            first,
-            used: Cell::new(0),
-            bound: false,
-        }
-    }
 
     /// Reads a client's id. A hexadecimal number stays itself, since nodes pass ids on in that form.
     pub fn parse(text: &str) -> Option<u128> {
@@ -53,17 +42,17 @@ impl RequestId {
     pub(crate) fn bound(client: u128, content: &[u8]) -> RequestId {
         let first = (hash(&client.to_be_bytes()) & !CONTENT) | (hash(content) & CONTENT & !COUNTER);
         RequestId {
-            bound: true,
-            ..RequestId::new(first)
+            first,
+            used: Cell::new(0),
         }
     }
 
-    /// The ids of this bound request's commands.
+    /// The ids of this request's commands.
     pub(crate) fn own(&self) -> RangeInclusive<u128> {
         self.first..=(self.first | COUNTER)
     }
 
-    /// The ids of all bound requests with the same id of the client.
+    /// The ids of all requests with the same id of the client.
     pub(crate) fn namesakes(&self) -> RangeInclusive<u128> {
         (self.first & !CONTENT)..=(self.first | CONTENT)
     }
@@ -88,15 +77,6 @@ pub(crate) fn next() -> Option<u128> {
             r.first.wrapping_add(n)
         })
         .ok()
-}
-
-pub(crate) fn is_bound() -> bool {
-    REQUEST.try_with(|r| r.bound).unwrap_or(false)
-}
-
-/// The id for a command that only prepares a change. A bound request does not count it, since a repeat skips it.
-pub(crate) fn for_preparation() -> Option<u128> {
-    if is_bound() { None } else { next() }
 }
 
 /// The requests that this leader is handling. The log does not know their ids yet.
@@ -144,11 +124,10 @@ mod tests {
     #[tokio::test]
     async fn a_request_done_again_has_the_same_ids() {
         assert_eq!(next(), None);
-        for _ in 0..2 {
-            let ids = REQUEST
-                .scope(RequestId::new(u128::MAX), async { (next(), next()) })
-                .await;
-            assert_eq!(ids, (Some(u128::MAX), Some(0)));
-        }
+        let ids = |content| REQUEST.scope(RequestId::bound(7, content), async { [next(), next()] });
+        let first = ids(b"a").await;
+        assert_ne!(first[0], first[1]);
+        assert_eq!(ids(b"a").await, first);
+        assert_ne!(ids(b"b").await, first);
     }
 }

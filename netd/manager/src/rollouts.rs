@@ -66,9 +66,6 @@ pub(crate) async fn run(m: Weak<Manager>) {
             served.remove(&name);
             m.stuck.lock().remove(&name);
         }
-        if !open.names.is_empty() {
-            rollouts.always_start_first = cluster::moves::always_start_first(&intent, &known);
-        }
         for (name, service) in open.names.iter().filter_map(|n| intent.services.get_key_value(n)) {
             let slot_nodes = slot_nodes(
                 &m,

@@ -7,7 +7,7 @@ use std::{
     time::{Instant, SystemTime, UNIX_EPOCH},
 };
 
-use cluster::state::{Applied, Command, State, wall_clock};
+use cluster::state::{Applied, Command, wall_clock};
 
 use crate::{Manager, store::ProposeError};
 
@@ -54,14 +54,11 @@ impl Manager {
         if written().is_some_and(|last| last.predicts(&now)) {
             return Ok(());
         }
-        // All managers must begin to stamp at the same entry.
-        if self.store.with(State::has_clock) || self.all_upgraded("the time").is_ok() {
-            let (name, time) = wall_clock(now.unix_ms);
-            self.store
-                .propose(Command::SetSecrets([(name, Some(time))].into()))
-                .await?;
-            *written() = Some(now);
-        }
+        let (name, time) = wall_clock(now.unix_ms);
+        self.store
+            .propose(Command::SetSecrets([(name, Some(time))].into()))
+            .await?;
+        *written() = Some(now);
         Ok(())
     }
 }

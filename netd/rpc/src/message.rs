@@ -162,7 +162,7 @@ pub enum ManagerRequest {
     Leave,
     /// Requests the Raft id for an empty log. The reply is `old`, or a new id if `old` may have voted.
     Raft { old: u64 },
-    /// Returns unused address blocks. Releases before 0.2 do not answer.
+    /// Returns unused address blocks.
     ReleaseBlocks { vni: Vni, blocks: BTreeSet<u32> },
     /// Takes or returns single addresses. Releases before 0.3 do not answer.
     Addresses { vni: Vni, request: AddressRequest },
@@ -226,7 +226,7 @@ pub enum ToNode {
 pub enum NodeQuery {
     /// Whether a port can be published on the node. For an automatic port, only whether the node has its address.
     PortFree(PortSpec),
-    /// The same for a range, which the programs in `except` may hold. Release 0.2 lacks it.
+    /// The same for a range, which the programs in `except` may hold.
     RangeFree {
         range: model::PortRange,
         except: Vec<String>,

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use cluster::view::{self, Release};
+use cluster::view::{self};
 use model::{
     ApiError, Code, NodeId, Proto,
     api::{Hop, HopKind, HopState, NodeHealth, Trace, TraceOutcome, TraceRequest},
@@ -137,10 +137,7 @@ impl<'a, N: Nodes> Coordinator<'a, N> {
     /// A node whose host can play a client of `entry`.
     fn outside_client_node(&self, entry: Option<NodeId>) -> Result<NodeId, ApiError> {
         let View { me, intent, facts } = self.view;
-        let able = |node: &NodeId| {
-            facts.health.get(node) == Some(&NodeHealth::Ready)
-                && view::known_to_node(facts, *node, Release(0, 2), "a trace").is_ok()
-        };
+        let able = |node: &NodeId| facts.health.get(node) == Some(&NodeHealth::Ready);
         let mut all = [me].into_iter().chain(intent.nodes.keys().copied().filter(able));
         all.find(|node| Some(*node) != entry).ok_or_else(|| {
             let hint = "give a client's address instead of outside, and connect from that client";

@@ -42,7 +42,7 @@ pub trait Nodes: Sync {
 pub enum Step {
     /// Lists the host's addresses, those of the advertised address's device first.
     Addresses {},
-    /// Whether a `local` route of the host has this address. Release 0.2 lacks this step.
+    /// Whether a `local` route of the host has this address.
     HasLocalRoute { to: IpAddr },
     /// Answer: `Resolved`.
     Resolve {

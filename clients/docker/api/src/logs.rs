@@ -188,7 +188,7 @@ impl Reader {
         });
         let answers: Vec<_> = answers.buffered(TAILS_AT_ONCE).collect().await;
         let mut frames = Vec::new();
-        // A leader of 0.2 refuses these requests. The slot's tail then stands for all its runs.
+        // If a request fails, the slot's tail stands for that run.
         for (run, logs) in answers.into_iter().filter_map(|(run, logs)| Some((run, logs.ok()?))) {
             for line in &logs.lines {
                 let task = cluster

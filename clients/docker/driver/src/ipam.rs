@@ -174,7 +174,7 @@ async fn offer(driver: &Driver, network: &Name, asked: Option<IpAddr>) -> Result
     let reservation: Reservation = patiently(|| driver.netd.post(&path, &body)).await?;
     let _turn = driver.offering.lock().await;
     if let Some(asked) = asked {
-        check_asked(driver, asked, &reservation)?;
+        check_asked(driver, asked)?;
     }
     while last_offer(driver, network).is_some_and(|o| o.reservation.v6.is_some() && age(o.since) < OFFER_TURN) {
         tokio::time::sleep(Duration::from_millis(5)).await;
@@ -193,13 +193,7 @@ async fn offer(driver: &Driver, network: &Name, asked: Option<IpAddr>) -> Result
 }
 
 /// netd renews a reservation for whoever asks, so it cannot tell a repeated start from a second container.
-fn check_asked(driver: &Driver, asked: IpAddr, reservation: &Reservation) -> Result<(), ApiError> {
-    if asked != reservation.v4 {
-        return Err(invalid(
-            format!("cannot assign {asked}: fixed addresses need netd 0.3"),
-            "upgrade netd on this node",
-        ));
-    }
+fn check_asked(driver: &Driver, asked: IpAddr) -> Result<(), ApiError> {
     let is_starting = driver.store.read(|state| {
         let mut starting = state
             .endpoints

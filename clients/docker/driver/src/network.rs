@@ -178,18 +178,15 @@ async fn check_access(driver: &Driver, service: &Name) -> Result<(), ApiError> {
     let Some(me) = nodes.iter().find(|node| node.me) else {
         return Ok(());
     };
-    // netd 0.2 lacks the route, and confines no worker.
-    match driver
-        .netd
-        .get::<NodeAccess>(&format!("/v1/nodes/@{}/access", me.id.0))
-        .await
-    {
-        Ok(access) if access.confined => Err(confined(
+    let path = format!("/v1/nodes/@{}/access", me.id.0);
+    let access: NodeAccess = patiently(|| driver.netd.get(&path)).await?;
+    if access.confined {
+        return Err(confined(
             &me.hostname,
             &format!("add a backend to the service {service}"),
-        )),
-        _ => Ok(()),
+        ));
     }
+    Ok(())
 }
 
 pub(crate) async fn join(driver: &Arc<Driver>, request: Join) -> Result<Value, ApiError> {

@@ -161,10 +161,10 @@ async fn hand_over(cx: &Context) -> Run {
     cx.out.done(&sentence, &moved.join("\n"), &answer)
 }
 
-/// The cluster's addresses; none if netd is too old to have any, or is in no cluster.
+/// The cluster's addresses; none if netd is in no cluster.
 pub(super) async fn list(cx: &Context) -> Result<Vec<AddressView>, ApiError> {
     match cx.client.get("/v1/addresses").await {
-        Err(e) if matches!(e.code, Code::NotFound | Code::NoCluster) => Ok(Vec::new()),
+        Err(e) if e.code == Code::NoCluster => Ok(Vec::new()),
         answer => answer,
     }
 }

@@ -94,7 +94,7 @@ pub(crate) struct InspectedNetwork<'a> {
     encrypted: bool,
 }
 
-/// Adds whether a network requires encryption. netd 0.2 lacks the route, and has no such network.
+/// Adds whether a network requires encryption.
 pub(crate) async fn with_requirement<'a>(cx: &Context, network: &'a NetworkView) -> InspectedNetwork<'a> {
     let here = cx.client.get::<EncryptionView>("/v1/encryption").await;
     let encrypted = here.is_ok_and(|here| here.networks.contains(&network.name));

@@ -74,9 +74,7 @@ pub(crate) enum Verb {
 struct NodeDetails<'a> {
     #[serde(flatten)]
     node: encryption::InspectedNode<'a>,
-    /// netd 0.2 does not tell it.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    access: Option<NodeAccess>,
+    access: NodeAccess,
 }
 
 pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
@@ -104,7 +102,7 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
             let view: NodeView = cx.client.get(&path).await?;
             let details = NodeDetails {
                 node: encryption::with_tunnels(cx, &view).await,
-                access: cx.client.get(&format!("{path}/access")).await.ok(),
+                access: cx.client.get(&format!("{path}/access")).await?,
             };
             cx.out.one(&view.id.to_string(), &details)
         }

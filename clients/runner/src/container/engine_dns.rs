@@ -45,7 +45,7 @@ impl Engine {
         }
         let body = EndpointDns { servers: engine.dns };
         let set = netd.set_dns(id, &body).await;
-        // An empty list only undoes an earlier one, and a netd of 0.2 lacks the route.
+        // An empty list only undoes an earlier one, which is not worth a failed start.
         if body.servers.is_empty() { Ok(()) } else { set }
     }
 

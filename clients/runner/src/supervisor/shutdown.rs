@@ -72,8 +72,8 @@ async fn hand_over(netd: &Client) -> Result<(), String> {
             let kept = Vec::from_iter(answer.kept.iter().map(ToString::to_string));
             Err(format!("no other node took {}", kept.join(", ")))
         }
-        // Neither a netd of 0.2 nor one outside a cluster holds an address.
-        Ok(Err(e)) if matches!(e.code, Code::NotFound | Code::NoCluster) => Ok(()),
+        // A node outside a cluster holds no address.
+        Ok(Err(e)) if e.code == Code::NoCluster => Ok(()),
         Ok(Err(e)) => Err(e.message),
         Err(_) => Err(format!("netd did not answer within {} s", HANDOVER.as_secs())),
     }

@@ -5,10 +5,7 @@ use std::{
     time::Duration,
 };
 
-use cluster::{
-    addresses::{AddressRequest, AddressSpace, Want, grow_hint},
-    view::{Release, known_to_all, some_run_older},
-};
+use cluster::addresses::{AddressRequest, AddressSpace, Want, grow_hint};
 use model::{ApiError, Code, Intent, Name, Vni, api::Reservation};
 use tokio::{
     sync::{MutexGuard, OwnedMutexGuard},
@@ -122,23 +119,12 @@ impl<'a> Addresses<'a> {
 
     async fn ask(&self, vni: Vni, want: &Want) -> Result<(), ApiError> {
         let intent = self.view.intent();
-        if !intent.fields.ledgers.contains_key(&vni) {
-            if matches!(want, Want::At(_)) {
-                self.require_ledgers(&intent, "a fixed address")?;
-            } else {
-                match timeout(GRANT_TIMEOUT, self.ask_for_block(vni))
-                    .await
-                    .map_err(|_| unavailable())?
-                {
-                    Err(mut full) if full.reason == "exhausted" => {
-                        if let Err(older) = self.require_ledgers(&intent, "borrowing addresses") {
-                            full.message = format!("{}; {}", full.message, older.message);
-                            full.hint = older.hint;
-                            return Err(full);
-                        }
-                    }
-                    answer => return answer,
-                }
+        if !intent.fields.ledgers.contains_key(&vni) && !matches!(want, Want::At(_)) {
+            let granted = timeout(GRANT_TIMEOUT, self.ask_for_block(vni)).await;
+            match granted.map_err(|_| unavailable())? {
+                // No block is left, but other nodes may lend single addresses.
+                Err(full) if full.reason == "exhausted" => {}
+                answer => return answer,
             }
         }
         let revision = self
@@ -155,15 +141,6 @@ impl<'a> Addresses<'a> {
         let is_mine =
             |intent: &Intent| intent.blocks.get(&vni).and_then(|all| all.get(&block)) == Some(&self.view.me());
         let _ = self.view.intent_changes().wait_for(|now| is_mine(now)).await;
-        Ok(())
-    }
-
-    /// An older manager would not answer at all.
-    fn require_ledgers(&self, intent: &Intent, what: &str) -> Result<(), ApiError> {
-        let facts = self.view.facts();
-        if some_run_older(intent, &facts, Release(0, 3)) {
-            return known_to_all(intent, &facts, Release(0, 3), what);
-        }
         Ok(())
     }
 

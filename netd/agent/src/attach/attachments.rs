@@ -2,11 +2,7 @@
 
 use std::{net::IpAddr, path::Path};
 
-use cluster::{
-    addresses::AddressSpace,
-    rows::names::NameCheck,
-    view::{Release, known_to_all, some_run_older},
-};
+use cluster::{addresses::AddressSpace, rows::names::NameCheck};
 use kernel::netns::Netns;
 use model::{
     ApiError, Code, EndpointId, Intent,
@@ -56,10 +52,7 @@ impl Agent {
 
     /// Makes a new endpoint the requested attachment. The caller holds the attach lock.
     pub(super) async fn complete_attachment(&self, e: &mut Endpoint, req: &AttachmentCreate) -> Result<(), ApiError> {
-        let (intent, facts) = (self.intent(), self.facts());
-        if !req.aliases.names().is_empty() && some_run_older(&intent, &facts, Release(0, 2)) {
-            known_to_all(&intent, &facts, Release(0, 2), "an endpoint's alias")?;
-        }
+        let intent = self.intent();
         confinement::check_aliases(&intent, &NameCheck::default(), self.me, e, &req.aliases)?;
         e.extras.aliases = req.aliases.clone();
         let is_twin = |other: &Endpoint| other.netns == e.netns && other.vni == e.vni;

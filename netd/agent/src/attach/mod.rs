@@ -116,7 +116,6 @@ impl Agent {
             ephemeral: req.ephemeral,
             ..EndpointExtras::default()
         };
-        self.check_weight(extras.weight)?;
         let task = req.service.as_ref().zip(req.slot);
         let runner = task.and_then(|(service, slot)| self.tasks.acting_runner(&EndpointId::task(service, slot)));
         let choose = |w: &RequestedEndpoint| match req.address {

@@ -8,7 +8,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use cluster::view::{Release, known_to_managers};
 use model::{Intent, NodeId, Vni, intent::BLOCK};
 
 use super::{Endpoints, LocalEndpoints, now_s};
@@ -39,9 +38,8 @@ pub(crate) async fn release_unused_blocks(endpoints: &LocalEndpoints, view: &Loc
     loop {
         every.tick().await;
         let intent = view.intent();
-        let known = known_to_managers(&intent, &view.facts(), Release(0, 2), "releasing address blocks");
         // Without a manager to take it back, setting a block aside would only waste it.
-        if known.is_err() || !*to_manager.connected().borrow() {
+        if !*to_manager.connected().borrow() {
             continue;
         }
         let due = {

@@ -224,7 +224,7 @@ impl TaskTracker {
     /// Checks a report's run, and adds the task's addresses.
     fn complete_run(&self, id: &EndpointId, status: &mut TaskStatus) -> Result<(), ApiError> {
         let intent = self.view.intent();
-        // A manager of 0.1 could not read the report. None exists beside a service with `run`.
+        // A run describes a container, which only a service with `run` can have.
         let service = id.slot().and_then(|(name, _)| intent.services.get(&name));
         status
             .run

@@ -1,6 +1,5 @@
 //! The check `workers`: what root on a worker can do to the other nodes.
 
-use cluster::view::{Release, known_to_all, some_run_older};
 use model::{
     api::{CallerRole, Finding},
     intent::Role,
@@ -18,17 +17,7 @@ pub(super) async fn examine(c: &ClusterMember) -> Vec<Finding> {
         .nodes
         .iter()
         .any(|(id, node)| node.role == Role::Worker && intent.fields.node(*id).access.is_none());
-    let finding = if intent.confines_workers()
-        && let Err(older) = known_to_all(
-            &intent,
-            &c.facts(),
-            Release(0, 3),
-            "checking the names and reports of workers",
-        )
-        && some_run_older(&intent, &c.facts(), Release(0, 3))
-    {
-        Check::WORKERS.warning(older.message, older.hint)
-    } else if intent.confines_workers() || !has_followers {
+    let finding = if intent.confines_workers() || !has_followers {
         Check::WORKERS.ok("each worker is confined to its tasks, or was given its own access")
     } else {
         match worker_access::read(c).await {

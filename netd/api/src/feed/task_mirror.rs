@@ -66,11 +66,6 @@ async fn ask(c: &ClusterMember, resource: Resource, parameters: &str) -> Result<
     from_manager(c, &format!("{TASK_CHANGES}?history={history}&{parameters}"))
         .await
         .map_err(|e| match e.code {
-            Code::NotFound => ApiError::new(
-                Code::Unsupported,
-                "a watch of tasks needs netd 0.2 on the leader",
-                "upgrade netd on the managers",
-            ),
             // The leader has changed, or no longer has the position.
             Code::Conflict => ApiError {
                 code: Code::Unavailable,

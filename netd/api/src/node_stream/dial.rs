@@ -4,7 +4,7 @@ use std::{fmt::Display, time::Duration};
 
 use cluster::{
     nat,
-    view::{Release, forwards, known_to_node, node_row},
+    view::{forwards, node_row},
 };
 use model::{ApiError, Code, NodeId, api::NodeHealth, intent::Role};
 use netd_identity::{PeerId, admit_manager, admit_node};
@@ -25,7 +25,6 @@ const CALL_MSS: u32 = 536;
 type Hop = (Box<dyn Duplex>, PeerId);
 
 pub(super) async fn dial(c: &ClusterMember, request: &StreamRequest) -> Result<Hop, ApiError> {
-    check_release(c, request.to)?;
     let mut first_error = None;
     for node in next_hops(c, request.to) {
         match connect(c, node, request).await {
@@ -55,12 +54,7 @@ fn next_hops(c: &ClusterMember, to: NodeId) -> Vec<NodeId> {
     managers
 }
 
-fn check_release(c: &ClusterMember, node: NodeId) -> Result<(), ApiError> {
-    known_to_node(&c.facts(), node, Release(0, 2), "a stream between nodes")
-}
-
 async fn connect(c: &ClusterMember, node: NodeId, request: &StreamRequest) -> Result<Hop, ApiError> {
-    check_release(c, node)?;
     let facts = c.facts();
     let row = node_row(&facts, node).filter(|_| forwards(&facts, node));
     let addr = row.ok_or_else(|| unreachable(c, node, "it is down"))?.gossip;

@@ -235,14 +235,6 @@ fn bad_addresses_are_refused() {
 }
 
 #[test]
-fn an_older_node_is_named() {
-    let (intent, facts) = members(&["198.18.0.1"]);
-    let command = add_command(&intent, ADDRESS, &AddressSpec::default()).unwrap();
-    let refusal = crate::view::fields_known_to_all(&intent, &facts, command.requirement(), None).unwrap_err();
-    assert!(refusal.message.contains("h1"), "{refusal:?}");
-}
-
-#[test]
 fn a_confined_workers_row_needs_answers_on_the_link() {
     for (is_confined, holders) in [(false, "-"), (true, "- 1")] {
         let mut link = Link::new();

@@ -16,8 +16,7 @@ use crate::{
 pub const SWIM_TAG: u8 = 1;
 /// First byte of a datagram that holds rows.
 pub const ROWS_TAG: u8 = 2;
-/// First byte of a datagram for a third node. Its id and the datagram follow. Only encrypted clusters send it, so no
-/// node of 0.2 gets one.
+/// First byte of a datagram for a third node. Its id and the datagram follow. Only encrypted clusters send it.
 const RELAY_TAG: u8 = 3;
 /// Bytes after the tag, inside the tunnel and through a relay. The longest row just fits.
 const SHORT_ROOM: usize = 2 + MAX_ROW + SIGNATURE;

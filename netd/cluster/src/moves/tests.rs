@@ -27,14 +27,8 @@ fn slot_on(node: NodeId) -> model::Shared<Placed> {
 
 impl Scene {
     /// Slot 1 moves from `OLD` to `NEW`.
-    fn moving(fields: &str, release: &str) -> Scene {
-        let (mut intent, mut facts) = members(&["198.18.0.1", "198.18.0.2"]);
-        for node in intent.nodes.keys() {
-            let rows = facts.rows.get_mut(node).unwrap();
-            if let RowBody::Node(row) = &mut Arc::make_mut(rows).get_mut(&RowKey::Node).unwrap().body {
-                row.version = release.into();
-            }
-        }
+    fn moving(fields: &str) -> Scene {
+        let (mut intent, facts) = members(&["198.18.0.1", "198.18.0.2"]);
         let service = Service {
             spec: serde_json::from_str(&format!("{{{fields}}}")).unwrap(),
             ..Service::default()
@@ -83,10 +77,10 @@ impl Scene {
 
 #[test]
 fn the_old_task_stops_exactly_if_the_new_one_waits() {
-    for (fields, release, stops_first) in [("", "0.3.0", false), (DOCKER, "0.3.0", true), (DOCKER, "0.2.0", false)] {
-        let mut scene = Scene::moving(fields, release);
+    for (fields, stops_first) in [("", false), (DOCKER, true)] {
+        let mut scene = Scene::moving(fields);
         scene.attach_on_old_node(1);
-        assert_eq!(scene.verdict(), (stops_first, stops_first), "{fields} {release}");
+        assert_eq!(scene.verdict(), (stops_first, stops_first), "{fields}");
     }
 }
 
@@ -98,7 +92,7 @@ fn a_task_without_another_node_stops_only_if_its_service_says_so() {
         (DOCKER, [true, true]),
         (start_first.as_str(), [false, true]),
     ] {
-        let mut scene = Scene::moving(fields, "0.3.0");
+        let mut scene = Scene::moving(fields);
         scene.intent.placements.clear();
         let on_active_node = scene.verdict().0;
         scene.drain();
@@ -108,7 +102,7 @@ fn a_task_without_another_node_stops_only_if_its_service_says_so() {
 
 #[test]
 fn a_new_constraint_stops_a_task_in_its_batch_and_a_drain_at_once() {
-    let mut scene = Scene::moving(DOCKER, "0.3.0");
+    let mut scene = Scene::moving(DOCKER);
     let service = scene.intent.services.get_mut(&web()).unwrap();
     let pending = Pending {
         spec: Box::new(ServiceSpec::clone(&service.spec)),
@@ -130,7 +124,7 @@ fn a_new_constraint_stops_a_task_in_its_batch_and_a_drain_at_once() {
 #[test]
 fn a_new_task_waits_for_a_removed_one_unless_its_node_is_down() {
     for slot in [1, 2] {
-        let mut scene = Scene::moving(DOCKER, "0.2.0");
+        let mut scene = Scene::moving(DOCKER);
         scene.intent.leaving.clear();
         assert!(!scene.verdict().1);
         scene.attach_on_old_node(slot);

@@ -92,8 +92,6 @@ pub struct RolloutStep {
 #[derive(Debug, Default)]
 pub struct Rollouts {
     services: BTreeMap<Name, RolloutMemory>,
-    /// See [`crate::moves::always_start_first`].
-    pub always_start_first: bool,
     /// Set it before each step: [`differs_by_slot`] for that service.
     pub differs_by_slot: bool,
 }
@@ -145,7 +143,7 @@ impl Rollouts {
     /// Decides a service's next step. `now` is any monotonic time. `slot_nodes` lists every slot on every node, including
     /// surge slots.
     pub fn step(&mut self, now: Duration, name: &Name, service: &Service, slot_nodes: &[SlotNode]) -> RolloutStep {
-        let stops_first = crate::moves::order(service) == Order::StopFirst && !self.always_start_first;
+        let stops_first = crate::moves::order(service) == Order::StopFirst;
         let mut step = RolloutStep {
             commands: released(name, service, slot_nodes, stops_first),
             next: None,
@@ -162,8 +160,7 @@ impl Rollouts {
                 ..RolloutMemory::default()
             };
         }
-        // Release 0.2 knows no stand-ins.
-        memory.differs_by_slot = self.differs_by_slot && !self.always_start_first;
+        memory.differs_by_slot = self.differs_by_slot;
         let mut slots = memory.observe_slots(now, name, service, rollout, slot_nodes);
         // Such a move waits for its batch, so the batch must not wait for the move.
         slots.iter_mut().for_each(|slot| slot.leaving &= !stops_first);

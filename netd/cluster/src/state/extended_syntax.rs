@@ -178,7 +178,7 @@ pub fn reduced(spec: &ServiceSpec) -> ServiceSpec {
 }
 
 impl State {
-    /// Applies the switch and then `command`, so that a refused change bars no older node. Call it on a copy.
+    /// Applies the switch and then `command`, so that a refused change leaves the switch off. Call it on a copy.
     pub fn try_with_extended_syntax(mut self, command: &Command) -> Result<(), CommandRefusal> {
         self.run(self.applied + 1, &switch())?;
         self.run(self.applied + 2, command).map(drop)

@@ -65,11 +65,6 @@ impl State {
         Ok(applied)
     }
 
-    /// Whether the log has been told the time of day.
-    pub fn has_clock(&self) -> bool {
-        self.clock_offset.is_some()
-    }
-
     fn set_clock(&mut self, secret: Option<&Secret>) {
         if let Some(bytes) = secret.and_then(|secret| secret.0.first_chunk()) {
             self.clock_offset = Some(u64::from_be_bytes(*bytes).wrapping_sub(self.now_ms));

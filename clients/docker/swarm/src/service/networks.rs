@@ -19,7 +19,6 @@ pub(super) async fn prepare(netd: &Client, spec: &ServiceSpec, all: &[NetworkInf
     if !used.iter().any(|info| network::has_encrypted_option(&info.annotations)) {
         return Ok(Vec::new());
     }
-    // netd 0.2 has no such route, and does not encrypt.
     let encryption = netd.get("/v1/encryption").await.ok();
     let warning = |info: &NetworkInfo| network::unmet_protection(&info.name, &info.annotations, encryption.as_ref());
     Ok(used.into_iter().filter_map(warning).collect())

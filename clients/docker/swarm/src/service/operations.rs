@@ -8,10 +8,10 @@ use netd_client::Client;
 use serde_json::Value;
 
 use super::{
-    check, container,
+    check,
     credentials::{self, credentials_of},
     doubts::{self, Doubts},
-    networks, policies, render, request, spec_annotation,
+    networks, render, request, spec_annotation,
     wire::Spec,
 };
 use crate::{
@@ -129,7 +129,6 @@ async fn write(
     request::resolve_networks(&mut swarm, &networks)?;
     let (mut spec, mut warnings) = specification(netd, name, &swarm, stored, options.lenient).await?;
     let of_networks = networks::prepare(netd, &spec, &networks).await?;
-    warnings.extend(fit_older_nodes(netd, name, &swarm, &mut spec).await?);
     let run = spec.run_mut();
     if let Some(header) = options.registry_auth.as_deref().filter(|header| !header.is_empty()) {
         let image = &swarm.task_template.container_spec.image;
@@ -179,8 +178,7 @@ async fn specification(
         .iter()
         .flat_map(|r| r.limits.iter().chain(&r.reservations))
         .all(is_default)
-        && task.placement.iter().all(is_default)
-        && container::unset_variables(&task.container_spec.env).is_empty();
+        && task.placement.iter().all(is_default);
     let nodes = match plain {
         true => Vec::new(),
         false => netd.list("/v1/nodes").await?.items,
@@ -206,33 +204,12 @@ async fn send_with_any_mounts(
         Err(e) if e.code == Code::Invalid && options.lenient && !spec.run().mounts.is_empty() => e,
         result => return result,
     };
-    match send(netd, name, spec, stored, options, "&check_mounts=false").await {
-        // A leader of release 0.2 lacks the parameter.
-        Err(e) if e.message.contains("check_mounts") => Err(refusal),
-        result => result.inspect(|_| {
-            warnings.push(format!(
-                "tasks are rejected until this changes: {}; {}",
-                refusal.message, refusal.hint
-            ))
-        }),
-    }
-}
-
-/// Keeps the policies acceptable while a node runs release 0.2. Returns a warning for each that this changes.
-async fn fit_older_nodes(netd: &Client, name: &Name, swarm: &Spec, spec: &mut ServiceSpec) -> Result<Vec<String>> {
-    if !policies::are_newer(spec) {
-        return Ok(Vec::new());
-    }
-    let nodes = netd.list::<model::api::NodeView>("/v1/nodes").await?.items;
-    let mut releases = nodes
-        .iter()
-        .filter_map(|node| model::Release::read(node.version.as_ref()?));
-    if releases.all(|release| release >= model::Release(0, 3)) {
-        return Ok(Vec::new());
-    }
-    let warnings = policies::fit_older_nodes(spec);
-    spec_annotation::store(name.as_str(), spec, swarm);
-    Ok(warnings)
+    let answer = send(netd, name, spec, stored, options, "&check_mounts=false").await?;
+    warnings.push(format!(
+        "tasks are rejected until this changes: {}; {}",
+        refusal.message, refusal.hint
+    ));
+    Ok(answer)
 }
 
 async fn send(

@@ -1,4 +1,4 @@
-//! Options of binds and networks, and the network `bridge`. Release 0.2 accepts most of them without effect.
+//! Options of binds and networks, and the network `bridge`.
 
 use std::collections::BTreeMap;
 
@@ -33,13 +33,6 @@ impl Options {
             }
         }
         all
-    }
-
-    /// Whether a node that ignored them could expose the host's files.
-    pub(super) fn protect_host(&self) -> bool {
-        self.binds
-            .values()
-            .any(|bind| bind.submounts == Some(Submounts::ReadOnly))
     }
 
     pub(super) fn are_in(&self, fields: &ServiceFields) -> bool {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use model::{
-    Meta, NodeId, Release, ServiceSpec,
+    Meta, NodeId, ServiceSpec,
     intent::{Machine, Role},
     spec::{self, Limits, PlacementSpec, image},
 };
@@ -27,14 +27,6 @@ pub(super) struct Node {
     role: Role,
     labels: BTreeMap<String, String>,
     machine: Machine,
-    version: Option<String>,
-}
-
-/// Whether netd would accept the fields of release 0.3.
-pub(super) fn all_upgraded(nodes: &[Node]) -> bool {
-    nodes
-        .iter()
-        .all(|node| node.version.as_deref().and_then(Release::read) >= Some(Release(0, 3)))
 }
 
 impl Node {
@@ -81,7 +73,7 @@ impl<'a> Constraint<'a> {
         self.spelling(node).is_some() == (self.operator == "==")
     }
 
-    /// Swarm compares without case. Release 0.2 does so only in a regular expression, which is harder to read.
+    /// Swarm compares without case. Stored services have this as a regular expression, and an update must match them.
     fn to_netd(&self, nodes: &[Node]) -> String {
         let Constraint { key, operator, value } = self;
         // No node meets it, with either operator.
@@ -191,33 +183,17 @@ pub(super) fn generic_resources(resources: Option<&Resources>) -> BTreeMap<Strin
     all
 }
 
-/// Constraints against the architectures of `nodes` that the image lacks. Release 0.2 knows no platforms.
-fn exclusions(platforms: &[Platform], nodes: &[Node]) -> BTreeSet<String> {
-    let fits = |platform: &Platform, arch: &str| match platform.architecture.as_str() {
-        "amd64" => arch == "x86_64",
-        "arm64" => arch == "aarch64",
-        other => arch.starts_with(other),
-    };
-    let known = nodes
-        .iter()
-        .map(|node| &node.machine.arch)
-        .filter(|arch| !arch.is_empty() && !platforms.is_empty());
-    let lacking = known.filter(|arch| !platforms.iter().any(|platform| fits(platform, arch)));
-    lacking.map(|arch| format!("node.platform.arch!={arch}")).collect()
-}
-
 pub(super) fn to_netd(placement: Placement, resources: Resources, nodes: &[Node]) -> Result<(PlacementSpec, Limits)> {
     let constraints = placement
         .constraints
         .iter()
         .map(|text| Ok(Constraint::parse(text)?.to_netd(nodes)));
-    let exclusions = exclusions(&placement.platforms, nodes).into_iter().map(Ok);
     let (limits, reserve) = (
         resources.limits.unwrap_or_default(),
         resources.reservations.unwrap_or_default(),
     );
     let placement = PlacementSpec {
-        constraints: constraints.chain(exclusions).collect::<Result<_>>()?,
+        constraints: constraints.collect::<Result<_>>()?,
         spread: placement
             .preferences
             .iter()

@@ -25,7 +25,7 @@ pub(super) fn restart_to_netd(policy: Option<RestartPolicy>) -> Result<Restart> 
     })
 }
 
-/// Policies that release 0.2 refuses need a field that it lacks. No other service gets one.
+/// netd accepts some of Swarm's policies only beside a named field. No other service gets one.
 pub(super) fn allow_newer(spec: &mut ServiceSpec) {
     if spec.restart != cut(&spec.restart) {
         spec.fields.restart_scope = Some(RestartScope::Slot);
@@ -38,28 +38,6 @@ pub(super) fn allow_newer(spec: &mut ServiceSpec) {
     }
 }
 
-/// Whether [`allow_newer`] has set a field.
-pub(super) fn are_newer(spec: &ServiceSpec) -> bool {
-    spec.restart != cut(&spec.restart) || starts_first_with_host_port(spec)
-}
-
-/// Undoes [`allow_newer`] for a cluster with nodes of release 0.2. Returns the warnings.
-pub(super) fn fit_older_nodes(spec: &mut ServiceSpec) -> Vec<String> {
-    let mut warnings = Vec::new();
-    if spec.restart != cut(&spec.restart) {
-        (spec.restart, spec.fields.restart_scope) = (cut(&spec.restart), None);
-        warnings.push(format!(
-            "a node runs netd 0.2, so more than {MAX_ATTEMPTS} restart attempts count as unlimited, and the restart \
-             delay and window are cut to a day"
-        ));
-    }
-    if starts_first_with_host_port(spec) {
-        stop_first(spec);
-        warnings.push("a node runs netd 0.2, so tasks with a port in host mode are replaced stop-first".into());
-    }
-    warnings
-}
-
 fn starts_first_with_host_port(spec: &ServiceSpec) -> bool {
     [spec.update.order, spec.rollback.order].contains(&Order::StartFirst)
         && PortList::of(spec).places().any(|port| port.mode == PublishMode::Host)
@@ -70,7 +48,7 @@ fn stop_first(spec: &mut ServiceSpec) {
     spec.fields.move_order = None;
 }
 
-/// The policy within the limits of release 0.2.
+/// The policy within the limits that hold without `restart_scope`.
 fn cut(restart: &Restart) -> Restart {
     Restart {
         condition: restart.condition,

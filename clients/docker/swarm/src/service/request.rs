@@ -70,14 +70,7 @@ pub(super) fn specification(
 ) -> Result<ServiceSpec> {
     let swarm = &with_known_words(swarm.clone());
     check::spec(swarm)?;
-    let upgraded =
-        placement::all_upgraded(nodes) || stored.is_some_and(|stored| !json::is_default(&stored.spec.fields));
-    let mut wanted = swarm.clone();
-    if let Some(placement) = wanted.task_template.placement.as_mut().filter(|_| upgraded) {
-        // They go into their own field, and not into constraints.
-        placement.platforms.clear();
-    }
-    let mut spec = convert::to_netd(wanted, nodes)?;
+    let mut spec = convert::to_netd(swarm.clone(), nodes)?;
     if let Some(stored) = stored {
         if !swarm.name.eq_ignore_ascii_case(name.as_str()) {
             return Err(Error::unimplemented("renaming services is not supported"));
@@ -97,10 +90,7 @@ pub(super) fn specification(
     }
     port_addresses::apply(&mut spec, stored.map(|stored| &stored.spec))?;
     host_access::follow_labels(&mut spec, stored.map(|stored| &stored.spec))?;
-    // The leader refuses the latter while a node is older.
-    if upgraded || Options::of(swarm).protect_host() {
-        set_newer_fields(&mut spec, swarm, stored);
-    }
+    set_newer_fields(&mut spec, swarm, stored);
     prefer::follow_label(&mut spec, stored.map(|stored| &stored.spec))?;
     // Only at the creation: the name may be part of a volume's.
     if stored.is_none() && swarm.name != name.as_str() {
@@ -120,7 +110,7 @@ fn with_known_words(mut swarm: Spec) -> Spec {
     swarm
 }
 
-/// Sets the fields without which release 0.2 has run such a service too.
+/// Sets the fields that a service stored by release 0.2 lacks.
 fn set_newer_fields(spec: &mut ServiceSpec, swarm: &Spec, stored: Option<&Service>) {
     let task = &swarm.task_template;
     spec.fields.platforms = task.placement.as_ref().map(placement::platforms).unwrap_or_default();

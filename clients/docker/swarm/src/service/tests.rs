@@ -23,16 +23,17 @@ const CONVERTED: &[[&str; 3]] = &[
     [SPEC, r#""EndpointSpec":{"Mode":"dnsrr","Ports":[{"Protocol":"udp","TargetPort":53,"PublishMode":"host"}]}"#,
         r#""endpoint_mode":"dnsrr","publish":[{"target":53,"proto":"udp","mode":"host"}]"#],
     [TASK, r#""Resources":{"Limits":{"NanoCPUs":500000000,"MemoryBytes":9000000,"Pids":9},"Reservations":{"NanoCPUs":1000000,"MemoryBytes":8000000}}"#,
-        r#""limits":{"cpu_milli":500,"memory":9000000,"pids":9},"placement":{"reserve":{"cpu_milli":1,"memory":8000000}}"#],
+        r#""limits":{"cpu_milli":500,"memory":9000000,"pids":9},"placement":{"reserve":{"cpu_milli":1,"memory":8000000}},"swarm_placement":true"#],
     [TASK, r#""RestartPolicy":{"Condition":"on-failure","Delay":0,"MaxAttempts":4,"Window":3000000}"#,
         r#""restart":{"condition":"on-failure","delay_ms":0,"max_attempts":4,"window_ms":3}"#],
     [TASK, r#""Placement":{"Constraints":["node.role!=worker"],"Preferences":[{"Spread":{"SpreadDescriptor":"node.labels.Z"}}],"MaxReplicas":2}"#,
-        r#""placement":{"constraints":["node.role!=worker"],"spread":["node.labels.Z"],"max_per_node":2}"#],
+        r#""placement":{"constraints":["node.role!=worker"],"spread":["node.labels.Z"],"max_per_node":2},"swarm_placement":true"#],
     [TASK, r#""Placement":{"Constraints":["node.labels.big==1"]},"Resources":{"Reservations":{"NanoCPUs":99000000000}}"#,
-        r#""placement":{"constraints":["node.labels.big==1"],"reserve":{"cpu_milli":99000}}"#],
+        r#""placement":{"constraints":["node.labels.big==1"],"reserve":{"cpu_milli":99000}},"swarm_placement":true"#],
     [TASK, r#""Networks":[{"Target":"b","Aliases":["x"]},{"Target":"a"}]"#, r#""networks":["b","a"],"aliases":{"b":["x"]}"#],
     [TASK, r#""Resources":{"Reservations":{"GenericResources":[{"DiscreteResourceSpec":{"Kind":"gpu","Value":2}}]}}"#, r#""generic_resources":{"gpu":2}"#],
     [TASK, r#""Networks":[{"Target":"a","Aliases":["x","*.y"]}]"#, r#""networks":["a"],"aliases":{"a":["x"]},"literal_aliases":{"a":["*.y"]}"#],
+    [TASK, r#""Placement":{"Platforms":[{"Architecture":"amd64","OS":"linux"}]}"#, r#""platforms":["linux/amd64"]"#],
     [TASK, r#""LogDriver":{"Name":"syslog","Options":{"tag":"t"}}"#, r#""run":{"log_driver":"syslog","log_options":{"tag":"t"}}"#],
     [CONTAINER, r#""Command":["sh"],"Args":["-c"],"Env":["A=1=2"],"Hostname":"h","Dir":"/d","Labels":{"a":"b"}"#,
         r#""command":["-c"],"env":{"A":"1=2"},"hostname":"h","run":{"entrypoint":["sh"],"workdir":"/d","container_labels":{"a":"b"}}"#],
@@ -70,17 +71,16 @@ const KEPT: &[[&str; 3]] = &[
         r#""rollback":{"parallelism":2,"order":"start-first"},"move_order":"stop-first","publish":[{"published":2,"target":1,"proto":"tcp","mode":"host"}]"#],
     [TASK, r#""ForceUpdate":7,"Resources":{"Limits":{}},"RestartPolicy":{"Condition":"any","MaxAttempts":99999}"#,
         r#""restart":{"max_attempts":99999},"restart_scope":"slot""#],
-    [TASK, r#""Placement":{"Platforms":[{"Architecture":"amd64","OS":"linux"}]}"#, ""],
     [TASK, r#""Placement":{"Platforms":[{"Architecture":"arm64"}],"Constraints":["Node.Role == Manager","node.id==abc","node.labels.os==v1.x"]}"#,
-        r#""placement":{"constraints":["node.role==manager","node.id==n1","node.labels.os==/(?i)^v1\\.x$/","node.platform.arch!=x86_64"]}"#],
-    [TASK, r#""Networks":[{"Target":"a","Aliases":["X"],"DriverOpts":{"o":"1"}}]"#, r#""networks":["a"],"aliases":{"a":["x"]}"#],
+        r#""placement":{"constraints":["node.role==manager","node.id==n1","node.labels.os==/(?i)^v1\\.x$/"]},"platforms":["/arm64"],"swarm_placement":true"#],
+    [TASK, r#""Networks":[{"Target":"a","Aliases":["X"],"DriverOpts":{"o":"1"}}]"#, r#""networks":["a"],"aliases":{"a":["x"]},"network_options":{"a":{"o":"1"}}"#],
     [TASK, r#""Resources":{"Reservations":{"GenericResources":[{"DiscreteResourceSpec":{"Kind":"gpu"}}]}}"#, ""],
     [TASK, r#""Placement":{"Constraints":["Engine.Labels.Disk==ssd","colour!=red"],"Preferences":[{"Spread":{"SpreadDescriptor":"colour"}}]}"#,
-        r#""placement":{"constraints":["engine.labels.Disk==ssd","node.id==<unknown key colour>"]}"#],
+        r#""placement":{"constraints":["engine.labels.Disk==ssd","node.id==<unknown key colour>"]},"swarm_placement":true"#],
     [CONTAINER, r#""Hosts":["host-gateway h","192.0.2.1 db"],"Ulimits":[{"Name":"noFile","Soft":1,"Hard":1}]"#,
         r#""gateway_hosts":["h"],"run":{"hosts":{"db":["192.0.2.1"]},"ulimits":{"nofile":{"soft":1,"hard":1}}}"#],
     [CONTAINER, r#""Init":false,"DNSConfig":{},"Privileges":{"NoNewPrivileges":false},"StopGracePeriod":10000000000"#, ""],
-    [CONTAINER, r#""Env":["B=1","UNSET","A=","B=2"]"#, r#""env":{"A":"","B":"2"}"#],
+    [CONTAINER, r#""Env":["B=1","UNSET","A=","B=2"]"#, r#""env":{"A":"","B":"2"},"unset_env":["UNSET"]"#],
     [CONTAINER, r#""Healthcheck":{"Test":["CMD-SHELL","a b"],"StartInterval":5000000}"#,
         r#""health":{"probe":{"command":["/bin/sh","-c","a b"]},"interval_ms":30000,"timeout_ms":30000}"#],
 ];
@@ -126,17 +126,12 @@ fn web() -> Name {
 }
 
 fn write(body: &Value, stored: Option<&ServiceSpec>) -> Result<ServiceSpec> {
-    write_on("0.2.0", body, stored)
-}
-
-/// `version` is that of the only node.
-fn write_on(version: &str, body: &Value, stored: Option<&ServiceSpec>) -> Result<ServiceSpec> {
     let meta = Meta {
         id: "abc".into(),
         ..Meta::default()
     };
     let machine = json!({"os": "linux", "arch": "x86_64", "capacity": {"cpu_milli": 2000, "memory": 1 << 30}});
-    let node = json!({"id": 1, "meta": meta, "hostname": "h", "role": "manager", "labels": {"os": "V1.X"}, "machine": machine, "version": version});
+    let node = json!({"id": 1, "meta": meta, "hostname": "h", "role": "manager", "labels": {"os": "V1.X"}, "machine": machine});
     let stored = stored.cloned().map(|spec| Service {
         spec,
         ..Service::default()
@@ -179,7 +174,6 @@ fn an_update_between_any_two_rows_equals_a_creation() {
     };
     let replicated = || bodies().filter(|body| body["Mode"]["Replicated"].is_object());
     for before in replicated() {
-        let write = |body: &Value, stored: Option<&ServiceSpec>| write_on("0.3.0", body, stored);
         let stored = write(&before, None).unwrap();
         for after in replicated().filter(|after| after["Name"] == before["Name"]) {
             let mut updated = write(&after, Some(&stored)).unwrap();
@@ -198,7 +192,7 @@ fn an_update_between_any_two_rows_equals_a_creation() {
 }
 
 #[test]
-fn newer_fields_wait_until_all_nodes_know_them() {
+fn these_settings_become_named_fields() {
     let platforms = r#""Placement":{"Platforms":[{"Architecture":"arm64","OS":"linux"},{"Architecture":"unknown","OS":"unknown"}]}"#;
     for (place, given, meaning) in [
         (TASK, platforms, r#""platforms":["linux/arm64"]"#),
@@ -229,8 +223,7 @@ fn newer_fields_wait_until_all_nodes_know_them() {
         ),
     ] {
         let body = swarm(place, given);
-        assert_eq!(write(&body, None).unwrap().fields, Default::default());
-        let mut spec = write_on("0.3.0", &body, None).unwrap();
+        let mut spec = write(&body, None).unwrap();
         assert_eq!(read(&spec), body);
         spec.annotations.clear();
         assert_eq!(spec, netd(meaning));
@@ -255,20 +248,6 @@ fn health_settings_reach_the_node_as_given_until_netctl_changes_the_check() {
     );
     spec.health.as_mut().unwrap().retries = 2;
     assert_eq!(model::spec::DockerHealth::of(&spec), None);
-}
-
-#[test]
-fn older_nodes_get_the_policies_that_they_accept() {
-    let port =
-        r#""UpdateConfig":{"Order":"start-first"},"EndpointSpec":{"Ports":[{"TargetPort":1,"PublishMode":"host"}]}"#;
-    let body = edited(swarm(SPEC, port), TASK, r#""RestartPolicy":{"MaxAttempts":1001}"#);
-    let mut spec = write(&body, None).unwrap();
-    assert_eq!(super::policies::fit_older_nodes(&mut spec).len(), 2);
-    assert_eq!(spec.fields, Default::default());
-    assert_eq!(
-        (spec.restart.max_attempts, spec.update.order),
-        (None, model::spec::Order::StopFirst)
-    );
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! `netctl service rm`
 
 use model::{
-    ApiError, Code, Name,
+    ApiError, Name,
     api::{ChangeAnswer, EndingTask},
 };
 
@@ -35,8 +35,6 @@ pub(crate) async fn tasks_ended(cx: &Context, name: &Name, args: &WaitArgs, prog
     loop {
         let tasks: Vec<EndingTask> = match cx.client.get(&path).await {
             Ok(tasks) => tasks,
-            // An older netd cannot list stopping tasks.
-            Err(e) if e.code == Code::NotFound => return Ok(()),
             Err(e) if e.retryable && poller.wait().await => continue,
             Err(e) => return Err(e),
         };

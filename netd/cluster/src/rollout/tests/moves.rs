@@ -45,12 +45,7 @@ fn a_stop_first_move_is_released_once_its_task_has_stopped_but_not_for_good() {
         spec: serde_json::from_str(r#"{"move_order":"stop-first","restart":{"condition":"on-failure"}}"#).unwrap(),
         ..Default::default()
     };
-    for (state, always_start_first, released) in [
-        (Running, false, false),
-        (Shutdown, false, true),
-        (Shutdown, true, false),
-        (Complete, false, false),
-    ] {
+    for (state, released) in [(Running, false), (Shutdown, true), (Complete, false)] {
         let task = ObservedTask {
             state,
             generation: 0,
@@ -69,11 +64,8 @@ fn a_stop_first_move_is_released_once_its_task_has_stopped_but_not_for_good() {
             alive: true,
             seen,
         });
-        let mut leader = Rollouts {
-            always_start_first,
-            ..Rollouts::default()
-        };
+        let mut leader = Rollouts::default();
         let step = leader.step(Duration::ZERO, &"web".parse().unwrap(), &service, &slot_nodes);
-        assert_eq!(!step.commands.is_empty(), released, "{state:?} {always_start_first}");
+        assert_eq!(!step.commands.is_empty(), released, "{state:?}");
     }
 }

@@ -9,7 +9,7 @@ use proptest::prelude::*;
 use serde_json::json;
 
 use super::*;
-use crate::{state::fields::MAX_BYTES, testing::members, view};
+use crate::state::fields::MAX_BYTES;
 
 const NODE: NodeId = NodeId(2);
 
@@ -250,39 +250,21 @@ fn wrappers_nest_three_deep_at_most() {
 }
 
 #[test]
-fn a_field_waits_for_all_nodes_and_then_keeps_older_ones_out() {
-    let gate = |command: &Command, worker: Option<&str>, in_log| {
-        let (intent, mut facts) = members(&["198.18.0.1", "198.18.0.2"]);
-        for (id, version) in [(NodeId(1), Some("99.0.0")), (NODE, worker)] {
-            let rows = Arc::make_mut(facts.rows.get_mut(&id).unwrap());
-            match (&mut rows.get_mut(&model::RowKey::Node).unwrap().body, version) {
-                (model::RowBody::Node(row), Some(version)) => row.version = version.into(),
-                _ => rows.clear(),
-            }
-        }
-        view::fields_known_to_all(&intent, &facts, command.requirement(), in_log).map_err(|e| e.message)
-    };
-    let in_use = Some(Release(99, 0));
+fn a_command_and_the_log_name_the_release_of_their_fields() {
     let annotated = create_app("a").annotated([("a".into(), None)].into());
     for command in [web("a"), set(of_cluster("a")), set(of_node("")), annotated] {
         assert!(command.is_newer());
-        let refusal = "the field example needs netd 99.0 on every node; h2 runs 0.2.0";
-        assert_eq!(gate(&command, Some("0.2.0"), None).unwrap_err(), refusal);
-        assert_eq!(gate(&command, Some("0.2.0"), in_use).unwrap_err(), refusal);
-        assert!(gate(&command, None, None).is_err());
-        assert_eq!(gate(&command, None, in_use), Ok(()));
-        assert_eq!(gate(&command, Some("99.0.1"), None), Ok(()));
+        assert_eq!(command.requirement().unwrap().release, Release(99, 0));
     }
     let unchanged = Patch::between(&Default::default(), &Default::default());
     let plain = Command::UpdateSettings(vec![]).with_fields(ObjectPatch::Cluster(unchanged));
     assert_eq!(plain, Command::UpdateSettings(vec![]));
-    assert_eq!(gate(&plain, Some("0.1.0"), None), Ok(()));
+    assert!(plain.requirement().is_none());
 
     let mut log = Log::new(1);
-    let admits = |log: &Log, version| view::fields_known_to_newcomer(log.state.fields_release(), "h3", version).is_ok();
-    assert!(admits(&log, None));
+    assert_eq!(log.state.fields_release(), None);
     log.ok(web("a"));
-    assert!(!admits(&log, None) && !admits(&log, Some("0.2.0")) && admits(&log, Some("99.0.0")));
+    assert_eq!(log.state.fields_release(), Some(Release(99, 0)));
 }
 
 fn any_command() -> impl Strategy<Value = Command> {
