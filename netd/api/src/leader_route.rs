@@ -228,14 +228,13 @@ async fn for_worker(c: &ClusterMember, m: &Manager, access: Access, req: Request
     answer
 }
 
-/// Relays the request. Failing that, runs the handler, so that a wrong name is refused even without managers. If the
-/// handler only lacks a manager, a read goes over the stream in the form that every release answers.
+/// Relays the request. Failing that, runs the handler, so that a wrong name is refused even without managers. A route
+/// that any manager answers is not relayed, because it must work without a leader.
 async fn as_worker(c: &ClusterMember, access: Access, req: &Repeatable, next: Next) -> Response {
     let failure = match access.by {
         AnsweredBy::AnyManager => None,
         _ => match relay::relay(c, access.role, req).await {
-            Ok(Some(answer)) => return answer,
-            Ok(None) => None,
+            Ok(answer) => return answer,
             Err(e) if access.role == CallerRole::Read => Some(e),
             Err(e) => return Fail(e).into_response(),
         },
@@ -246,8 +245,7 @@ async fn as_worker(c: &ClusterMember, access: Access, req: &Repeatable, next: Ne
     }
     match failure {
         Some(e) => Fail(e).into_response(),
-        None if access.admits(Origin::Stream) => stream_query::pass(c, access.path, req).await.into_response(),
-        None => answer,
+        None => stream_query::pass(c, &req.path).await.into_response(),
     }
 }
 

@@ -30,18 +30,17 @@ const CATCH_UP: Duration = Duration::from_secs(5);
 /// Half of the requests that a manager runs for one node. The rest stays free for address blocks and certificates.
 static IN_FLIGHT: Semaphore = Semaphore::const_new(netd_rpc::MAX_REQUESTS / 2);
 
-/// Returns the leader's answer, or `None` if the manager runs release 0.1. `role` is the one that the route needs.
-pub(crate) async fn relay(c: &ClusterMember, role: CallerRole, req: &Repeatable) -> Result<Option<Response>, ApiError> {
+/// Returns the leader's answer. `role` is the one that the route needs.
+pub(crate) async fn relay(c: &ClusterMember, role: CallerRole, req: &Repeatable) -> Result<Response, ApiError> {
     let until = Instant::now() + RETRY_PERIOD;
     loop {
         let error = match attempt(c, role, req, until).await? {
             Ok((200, text)) => match decode_answer(&text) {
                 Some((answer, _)) if answer.headers().contains_key(NOT_LEADER) => unavailable("no leader is reached"),
-                Some((answer, _)) if role == CallerRole::Read => return Ok(Some(answer)),
-                Some((answer, revision)) => return Ok(Some(catch_up(c, revision, answer).await)),
+                Some((answer, _)) if role == CallerRole::Read => return Ok(answer),
+                Some((answer, revision)) => return Ok(catch_up(c, revision, answer).await),
                 None => ApiError::internal("the leader's answer", "it cannot be decoded"),
             },
-            Ok((404, _)) => return Ok(None),
             Ok((_, text)) => {
                 serde_json::from_str(&text).unwrap_or_else(|e| ApiError::internal("a manager's answer", e))
             }

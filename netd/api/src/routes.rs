@@ -196,8 +196,8 @@ fn between_nodes() -> Vec<(&'static str, AnsweredBy, MethodRouter<ApiState>)> {
         (worker_access::PATH, AnyManager, get(worker_access::get)),
         (feed::TASK_CHANGES, Reports, get(feed::handlers::task_changes)),
         (doctor::step::PATH, Here, post(doctor::step::answer)),
-        (STUCK.1, Reports, get(internal::stuck)),
-        (TROUBLE.1, Reports, get(internal::task_trouble)),
+        (STUCK, Reports, get(internal::stuck)),
+        (TROUBLE, Reports, get(internal::task_trouble)),
     ]
 }
 
@@ -267,8 +267,8 @@ mod tests {
                 task_files::PATH,
                 worker_access::PATH,
                 feed::TASK_CHANGES,
-                STUCK.1,
-                TROUBLE.1
+                STUCK,
+                TROUBLE
             ]
         );
     }

@@ -47,7 +47,7 @@ async fn stuck<'n>(
     // Most often there is nothing to ask for.
     match known.any(moves) {
         false => BTreeMap::new(),
-        true => from_leader(c, STUCK.0, |m| m.stuck()).await.unwrap_or_default(),
+        true => from_leader(c, STUCK, |m| m.stuck()).await.unwrap_or_default(),
     }
 }
 
@@ -56,7 +56,7 @@ async fn explain(c: &ClusterMember, intent: &Intent, views: &mut [ServiceView]) 
     if views.iter().all(|v| v.ready + v.complete + v.failed >= v.wanted) {
         return;
     }
-    let mut told = from_leader(c, TROUBLE.0, |m| m.task_trouble(intent))
+    let mut told = from_leader(c, TROUBLE, |m| m.task_trouble(intent))
         .await
         .unwrap_or_default();
     for v in views {

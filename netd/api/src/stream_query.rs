@@ -1,12 +1,13 @@
 //! Reads that travel over a node's stream to its manager, since managers take no HTTP from workers.
 //!
-//! A query is one line of text in the form that release 0.1 reads: mostly the path of a GET. The manager turns it back
-//! into a request to its router. `relay_wire` defines the query that carries a whole request.
+//! A client's request travels whole, as `relay_wire` defines. The daemon's own reads, and those that any manager
+//! answers, are the bare path of a GET: a manager of release 0.3 takes a relayed request only for a public route, and
+//! only while it leads. Nodes of 0.3 also send `stuck`, `told` and `logs NAME BODY`.
 
 use axum::{
-    RequestExt, Router,
+    Router,
     body::Body,
-    extract::{Query, RawPathParams, Request},
+    extract::Request,
     http::header,
     response::{IntoResponse, Response},
 };
@@ -19,15 +20,13 @@ use tower::ServiceExt;
 use crate::{
     answer::Fail,
     caller::Caller,
-    node_ref,
     relay_wire::{self, Relayed},
-    repeatable::Repeatable,
 };
 
-/// The query and the route for the reasons why rollouts are stuck.
-pub(crate) const STUCK: (&str, &str) = ("stuck", "/internal/stuck");
-/// The query and the route for the failing and completed tasks of each service.
-pub(crate) const TROUBLE: (&str, &str) = ("told", "/internal/task-trouble");
+/// The route for the reasons why rollouts are stuck.
+pub(crate) const STUCK: &str = "/internal/stuck";
+/// The route for the failing and completed tasks of each service.
+pub(crate) const TROUBLE: &str = "/internal/task-trouble";
 
 /// Marks a request that came as a query.
 #[derive(Clone, Copy)]
@@ -61,40 +60,9 @@ async fn send(c: &ClusterMember, query: &str) -> Result<String, ApiError> {
     }
 }
 
-/// Passes on a request whose names and body its handler has checked.
-pub(crate) async fn pass(c: &ClusterMember, route: &str, req: &Repeatable) -> Result<Response, Fail> {
-    let mut request = req.rebuild();
-    let params = request
-        .extract_parts::<RawPathParams>()
-        .await
-        .map_err(|e| ApiError::internal("the path", e))?;
-    let (key, name) = params.iter().next().unwrap_or_default();
-    let query = match route {
-        "/v1/services/{name}/logs" | "/v1/tasks/{id}/logs" if req.body.is_empty() => format!("logs {name} {{}}"),
-        "/v1/services/{name}/logs" | "/v1/tasks/{id}/logs" => {
-            format!("logs {name} {}", String::from_utf8_lossy(&req.body))
-        }
-        // Release 0.1 resolves no host name here, and has no default for the revision.
-        "/v1/nodes/{id}/tasks" => route.replace("{id}", &node_ref::find(c, name)?.in_path()),
-        "/v1/convergence" => {
-            let asked = Query::<ConvergenceQuery>::try_from_uri(request.uri());
-            format!("{route}?revision={}", asked.map_or(0, |q| q.revision))
-        }
-        _ if request.uri().query().is_some_and(|query| !query.is_empty()) => {
-            let message = format!("the parameters of {} need netd 0.2 on the managers", req.path);
-            return Err(Fail::new(
-                Code::Unsupported,
-                message,
-                "leave them out, or upgrade the managers",
-            ));
-        }
-        _ => route.replace(&format!("{{{key}}}"), name),
-    };
-    let body = send(c, &query).await?;
-    // Release 0.1 answers an unknown task with an empty list.
-    if route == "/v1/tasks/{id}" && body == "[]" {
-        return Err(crate::tasks::unknown(&name.parse()?));
-    }
+/// Passes on a GET that any manager answers.
+pub(crate) async fn pass(c: &ClusterMember, path: &str) -> Result<Response, Fail> {
+    let body = send(c, path).await?;
     Ok(([(header::CONTENT_TYPE, "application/json")], body).into_response())
 }
 
@@ -138,15 +106,13 @@ pub(crate) fn request(query: &str) -> Option<Request> {
         let node: NodeId = node.parse().ok()?;
         (Request::get(format!("/v1/nodes/{}/tasks", node.in_path())), "")
     } else {
-        let named = [STUCK, TROUBLE].into_iter().find(|(word, _)| *word == query);
-        (
-            Request::get(
-                named
-                    .map(|(_, path)| path)
-                    .or(query.starts_with('/').then_some(query))?,
-            ),
-            "",
-        )
+        let path = match query {
+            "stuck" => STUCK,
+            "told" => TROUBLE,
+            path if path.starts_with('/') => path,
+            _ => return None,
+        };
+        (Request::get(path), "")
     };
     head.extension(FromStream).body(Body::from(body.to_owned())).ok()
 }
@@ -174,6 +140,7 @@ mod tests {
     fn queries_of_every_release_become_marked_requests() {
         for (query, want) in [
             ("stuck", "GET /internal/stuck"),
+            (STUCK, "GET /internal/stuck"),
             ("told", "GET /internal/task-trouble"),
             ("logs web {}", "POST /v1/services/web/logs"),
             ("logs web.2 {\"tail\": 1}", "POST /v1/tasks/web.2/logs"),
