@@ -12,7 +12,7 @@ pub(crate) fn now_ms() -> u64 {
     ms(since.unwrap_or_default())
 }
 
-fn ms(d: Duration) -> u64 {
+pub(crate) fn ms(d: Duration) -> u64 {
     u64::try_from(d.as_millis()).unwrap_or(u64::MAX)
 }
 

@@ -1,4 +1,4 @@
-//! No top-level module of a crate imports itself through other modules. The root and test code may import anything.
+//! No module imports itself through its siblings, at any depth. Their parent and test code may import anything.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::Path;
@@ -6,7 +6,7 @@ use std::path::Path;
 use crate::packages;
 use crate::tokens::{Module, TestCode, is_word, parse_crate, read_crate};
 
-/// For each pair of top-level modules, the imports that lead from the first to the second.
+/// For each pair of sibling modules, the imports that lead from the first to the second.
 type Graph<'a> = BTreeMap<(&'a str, &'a str), BTreeSet<String>>;
 
 /// A path from the root of the crate, and the name that a `use` of it binds.
@@ -57,39 +57,54 @@ fn imports(module: &Module) -> Vec<Import<'_>> {
     found
 }
 
-/// Maps each name that the root takes from a top-level module to that module.
-fn owners(modules: &[Module]) -> BTreeMap<&str, &str> {
+/// The child of `parent` that `path` leads to or through.
+fn child_on<'p, T: AsRef<str>>(parent: &Module, path: &'p [T]) -> Option<&'p T> {
+    let is_below = parent.path.iter().zip(path).all(|(a, b)| a == b.as_ref());
+    path.get(parent.path.len()).filter(|_| is_below)
+}
+
+/// Maps each name that `parent` takes from a child to that child.
+fn owners<'a>(modules: &'a [Module], parent: &'a Module) -> BTreeMap<&'a str, &'a str> {
     const ITEMS: [&str; 7] = ["struct", "enum", "trait", "type", "fn", "const", "static"];
     let mut owners = BTreeMap::new();
-    for (path, name) in imports(&modules[0]) {
-        if let [parent @ .., "*"] = &path[..] {
+    for (path, name) in imports(parent) {
+        let Some(&child) = child_on(parent, &path) else {
+            continue;
+        };
+        if let [source @ .., "*"] = &path[..] {
             let pairs = modules
                 .iter()
-                .filter(|m| m.path == parent)
+                .filter(|m| m.path == source)
                 .flat_map(|m| m.tokens.windows(2));
             for item in pairs.filter(|pair| ITEMS.contains(&pair[0].as_str())) {
-                owners.entry(item[1].as_str()).or_insert(path[0]);
+                owners.entry(item[1].as_str()).or_insert(child);
             }
         } else {
-            owners.insert(name, path[0]);
+            owners.insert(name, child);
         }
     }
-    owners.extend(modules[1..].iter().map(|m| (m.path[0].as_str(), m.path[0].as_str())));
+    let children = modules.iter().filter_map(|m| child_on(parent, &m.path));
+    owners.extend(children.map(|child| (child.as_str(), child.as_str())));
     owners
 }
 
-fn graph(modules: &[Module]) -> Graph<'_> {
-    let (owners, mut graph) = (owners(modules), Graph::new());
-    for module in &modules[1..] {
-        let from = module.path[0].as_str();
+fn graph<'a>(modules: &'a [Module], parent: &'a Module) -> Graph<'a> {
+    let owners = owners(modules, parent);
+    let in_parent = |name| Vec::from_iter(parent.path.iter().map(String::as_str).chain([name]));
+    let mut graph = Graph::new();
+    for module in modules {
+        let Some(from) = child_on(parent, &module.path).map(String::as_str) else {
+            continue;
+        };
         let file = module.file.strip_prefix(packages::repository()).unwrap_or(&module.file);
         let mut paths: Vec<_> = imports(module).into_iter().map(|(path, _)| path).collect();
-        if paths.contains(&vec!["*"]) {
-            // After `use crate::*`, any word may name an item of the root.
-            paths.extend(module.tokens.iter().map(|word| vec![word.as_str()]));
+        if paths.contains(&in_parent("*")) {
+            // After `use super::*`, any word may name an item of the parent.
+            paths.extend(module.tokens.iter().map(|word| in_parent(word.as_str())));
         }
         for path in paths {
-            if let Some(to) = owners.get(path[0]).filter(|to| **to != from) {
+            let owner = child_on(parent, &path).and_then(|name| owners.get(name));
+            if let Some(to) = owner.filter(|to| **to != from) {
                 let import = format!("{} imports crate::{}", file.display(), path.join("::"));
                 graph.entry((from, to)).or_default().insert(import);
             }
@@ -116,8 +131,8 @@ fn circle_through<'a>(graph: &Graph<'a>, from: &'a str, to: &'a str) -> Option<V
 }
 
 /// Describes the shortest circles with their imports. One wrong import may close dozens, so each is named once.
-fn circles(modules: &[Module]) -> String {
-    let graph = graph(modules);
+fn circles_below(modules: &[Module], parent: &Module) -> String {
+    let graph = graph(modules, parent);
     let mut circles: Vec<_> = graph.keys().filter_map(|(a, b)| circle_through(&graph, a, b)).collect();
     circles.sort_by_key(Vec::len);
     let (mut report, mut named) = (String::new(), BTreeSet::new());
@@ -132,6 +147,10 @@ fn circles(modules: &[Module]) -> String {
         }
     }
     report
+}
+
+fn circles(modules: &[Module]) -> String {
+    modules.iter().map(|parent| circles_below(modules, parent)).collect()
 }
 
 #[test]
@@ -183,6 +202,18 @@ fn a_planted_circle_is_found_with_its_imports() {
             "{code}"
         );
     }
+}
+
+#[test]
+fn a_circle_of_files_in_a_folder_is_found() {
+    for import in ["super::d::D", "crate::c::d::D", "super::D", "super::*"] {
+        let code = format!("use d::D; mod d {{ use super::e::E; }} mod e {{ use {import}; type E = D; }}");
+        assert!(planted(&code).starts_with("d -> e -> d\n"), "{import}");
+    }
+    assert_eq!(
+        planted("use d::D; struct C; mod d { use super::{C, e}; } mod e { use super::C; }"),
+        ""
+    );
 }
 
 #[test]

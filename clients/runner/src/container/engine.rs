@@ -10,14 +10,17 @@ use std::{
     time::Duration,
 };
 
-use model::api::{ContainerHealth, container_health_folder};
+use model::{
+    Name,
+    api::{ContainerHealth, container_health_folder},
+};
 use netd_client::Client;
 use tokio::{
     sync::{Notify, Semaphore, watch},
     time::Instant,
 };
 
-use super::{forgotten, history::ServiceKey, runtime::EngineInfo};
+use super::{forgotten, runtime::EngineInfo};
 use crate::docker::{Docker, DockerError};
 
 /// The label that marks this netd-run's containers. Its value is the state folder.
@@ -30,6 +33,9 @@ pub(super) const PATIENCE: Duration = Duration::from_secs(60);
 const STARTS: usize = 16;
 /// Longest wait of the sweep for netd.
 const ASK_NETD: Duration = Duration::from_secs(2);
+
+/// A service's name and id.
+pub(super) type ServiceKey = (Name, String);
 
 /// The host's Docker engine, which may be absent.
 #[derive(Debug, Clone)]

@@ -2,15 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use model::{Code, EndpointId, Name, api::ServiceInfo, intent::RolloutState, spec::Mode};
+use model::{Code, EndpointId, api::ServiceInfo, intent::RolloutState, spec::Mode};
 
-use super::engine::Engine;
+use super::engine::{Engine, ServiceKey};
 
 /// Marks a container that stays after its end.
 pub(super) const HISTORY_LABEL: &str = "netd.history";
-
-/// A service's name and id.
-pub(super) type ServiceKey = (Name, String);
 
 /// A container with [`HISTORY_LABEL`] that has ended, or that a task still claims.
 pub(super) struct Candidate {

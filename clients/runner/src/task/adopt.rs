@@ -14,7 +14,7 @@ impl Task {
     pub(crate) fn found(now: Duration, found: Leftover) -> Self {
         let Leftover { order, pid, .. } = found;
         let mut task = Task::new(order.task.id.clone());
-        let checks = order.check_rules(found.image_check.as_ref());
+        let checks = CheckRules::of_task(&order.task, found.image_check.as_ref());
         task.image_check = found.image_check;
         task.wanted = Some(order.clone());
         task.current = Some(order);

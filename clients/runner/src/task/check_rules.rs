@@ -1,8 +1,9 @@
 //! Chooses a task's health check from the service's settings and the image's.
 
-use model::spec::{DockerHealth, Health, Probe};
-
-use super::TaskOrder;
+use model::{
+    api::Assignment,
+    spec::{DockerHealth, Health, Probe},
+};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct CheckRules {
@@ -41,14 +42,12 @@ impl CheckRules {
             retries: self.health.retries,
         }
     }
-}
 
-impl TaskOrder {
     /// netctl's check replaces the image's. Docker's settings replace only the values that they give.
-    pub(super) fn check_rules(&self, image: Option<&CheckRules>) -> Option<CheckRules> {
-        match &self.task.docker_health {
+    pub(super) fn of_task(task: &Assignment, image: Option<&CheckRules>) -> Option<CheckRules> {
+        match &task.docker_health {
             Some(own) => CheckRules::from_docker(&own.or(&image.map(CheckRules::to_docker).unwrap_or_default())),
-            None => self.task.health.clone().map(CheckRules::from).or(image.cloned()),
+            None => task.health.clone().map(CheckRules::from).or(image.cloned()),
         }
     }
 }

@@ -49,7 +49,7 @@ impl Task {
         let Phase::Running { pid, checks, trial, .. } = &mut self.phase else {
             return;
         };
-        let (pid, has) = (*pid, &wanted.check_rules(self.image_check.as_ref()));
+        let (pid, has) = (*pid, &CheckRules::of_task(&wanted.task, self.image_check.as_ref()));
         let bound = checks.as_ref().map(Checks::rules) == has.as_ref();
         let same = current.serves(wanted);
         if same && bound && trial.is_none() {

@@ -101,7 +101,7 @@ impl Task {
 
     fn started(&mut self, now: Duration, pid: u32, out: &mut Vec<TaskAction>) {
         let order = self.current.as_ref();
-        let rules = order.and_then(|o| o.check_rules(self.image_check.as_ref()));
+        let rules = order.and_then(|o| CheckRules::of_task(&o.task, self.image_check.as_ref()));
         if rules.is_some() && order.is_some_and(|o| o.task.health.is_none()) {
             // netd knows of no check, so it would take a missing result for a good one.
             self.health = Some(false);

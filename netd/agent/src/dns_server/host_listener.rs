@@ -4,7 +4,10 @@ use std::{net::SocketAddrV4, sync::Arc, time::Duration};
 
 use tokio::sync::watch;
 
-use super::serve::{Context, Listener, Sockets, Upstreams};
+use super::{
+    serve::{Context, Listener, Upstreams},
+    sockets::Sockets,
+};
 
 /// No event signals that the port has become free.
 const RETRY: Duration = Duration::from_secs(5);

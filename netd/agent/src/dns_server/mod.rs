@@ -14,6 +14,7 @@ mod prepared_table;
 mod resolv_conf;
 mod resolvers;
 mod serve;
+mod sockets;
 mod stats;
 #[cfg(test)]
 mod tests;
@@ -40,7 +41,8 @@ use kernel_names::{KernelNames, Namespace, Namespaces, networks_of};
 use model::api::NamesStatus;
 use netd_config::Config;
 use own_servers::OwnServers;
-use serve::{Context, Listener, Sockets, Upstreams};
+use serve::{Context, Listener, Upstreams};
+use sockets::Sockets;
 use stats::Stats;
 use tokio::{
     sync::{Mutex, watch},
@@ -376,7 +378,7 @@ fn open_sockets(netns: Arc<Netns>, wanted: EndpointNs) -> Result<(Sockets, Upstr
         if let Err(e) = loopback_up() {
             tracing::warn!(netns = %path.display(), error = %e, "cannot bring up the loopback device");
         }
-        port_diversion::open(&netns, address)
+        Sockets::open_diverted(&netns, address)
     });
     let mut sockets = opened?.map_err(|why| DnsProblem::Listen { address, path, why })?;
     if docker {

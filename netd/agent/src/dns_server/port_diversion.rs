@@ -1,8 +1,8 @@
-//! Opens a namespace's sockets beside port 53, which a task may need for a DNS server of its own.
+//! Leads a namespace's queries to another port, since a task may need port 53 for a DNS server of its own.
 
 use std::{
     io,
-    net::{Ipv4Addr, SocketAddrV4},
+    net::Ipv4Addr,
     sync::{
         Arc, OnceLock,
         atomic::{AtomicBool, Ordering},
@@ -11,12 +11,10 @@ use std::{
 };
 
 use kernel::{
-    firewall::dns_port::{self, Changes, LISTENER_PORT},
+    firewall::dns_port::{self, Changes},
     netns::{Netns, run_in},
 };
 use model::error::chain;
-
-use super::serve::Sockets;
 
 /// Least time between two checks of a namespace's rules. Each new endpoint syncs all namespaces.
 const CHECKS_APART: Duration = Duration::from_secs(4);
@@ -40,6 +38,25 @@ pub(super) struct Diversion {
 }
 
 impl Diversion {
+    /// Call it inside `netns`. Returns `None` if the kernel refuses the rules.
+    pub(super) fn install(netns: &Arc<Netns>, address: Ipv4Addr) -> io::Result<Option<Diversion>> {
+        let changes = dns_port::watch();
+        if let Err(e) = dns_port::divert(address) {
+            let why = format!("tasks cannot bind 0.0.0.0:53 on this node: {}", chain(&e));
+            if REFUSAL.set(why.clone()).is_ok() {
+                tracing::warn!("{why}");
+            }
+            return Ok(None);
+        }
+        Ok(Some(Diversion {
+            netns: netns.clone(),
+            address,
+            checked_at: Instant::now(),
+            changes: Arc::new(changes?),
+            failed: Arc::default(),
+        }))
+    }
+
     /// Returns a copy for [`Diversion::restore`], if a check is due.
     pub(super) fn take_turn(&mut self) -> Option<Diversion> {
         let due =
@@ -58,33 +75,4 @@ impl Diversion {
             tracing::warn!("cannot restore the DNS rules of a task: {}", chain(&e));
         }
     }
-}
-
-/// Call it inside `netns`. Takes port 53 itself if the kernel lacks the rules, or the task holds the other port.
-pub(super) fn open(netns: &Arc<Netns>, address: Ipv4Addr) -> io::Result<Sockets> {
-    if let Ok(mut sockets) = Sockets::open(SocketAddrV4::new(address, LISTENER_PORT), true) {
-        sockets.receive_diverted()?;
-        let changes = dns_port::watch();
-        match dns_port::divert(address) {
-            Ok(()) => {
-                sockets.diversion = Some(Diversion {
-                    netns: netns.clone(),
-                    address,
-                    checked_at: Instant::now(),
-                    changes: Arc::new(changes?),
-                    failed: Arc::default(),
-                });
-                return Ok(sockets);
-            }
-            Err(e) => {
-                let why = format!("tasks cannot bind 0.0.0.0:53 on this node: {}", chain(&e));
-                if REFUSAL.set(why.clone()).is_ok() {
-                    tracing::warn!("{why}");
-                }
-            }
-        }
-    }
-    // Rules of an earlier run would only cost time, and a kernel without nf_tables has none.
-    let _ = dns_port::remove();
-    Sockets::open(SocketAddrV4::new(address, 53), true)
 }

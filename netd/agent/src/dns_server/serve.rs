@@ -12,11 +12,7 @@ use std::{
 };
 
 use arc_swap::ArcSwapOption;
-use kernel::{
-    bpf::names::bind_as_keeper,
-    datagrams::DatagramBatch,
-    firewall::{NatBypass, dns_port},
-};
+use kernel::{datagrams::DatagramBatch, firewall::NatBypass};
 use tokio::{
     net::{TcpListener, TcpStream},
     runtime::Handle,
@@ -32,6 +28,7 @@ use super::{
     own_servers::{OwnServers, Resolver},
     port_diversion::Diversion,
     prepared_table::PreparedTable,
+    sockets::Sockets,
     stats::Counters,
     udp_thread::{Registration, UdpThread},
 };
@@ -143,39 +140,6 @@ impl Context {
         if foreign {
             self.stats.count_reply(out);
         }
-    }
-}
-
-/// The sockets of a namespace, opened inside it, usable anywhere.
-pub(super) struct Sockets {
-    udp: UdpSocket,
-    tcp: std::net::TcpListener,
-    pub(super) bypass: Option<NatBypass>,
-    pub(super) diversion: Option<Diversion>,
-}
-
-impl Sockets {
-    /// Opens both in the calling thread's namespace. `as_keeper` lets the kernel's program answer beside them.
-    pub(super) fn open(at: SocketAddrV4, as_keeper: bool) -> io::Result<Self> {
-        let udp = if as_keeper {
-            bind_as_keeper(at)
-        } else {
-            UdpSocket::bind(at)
-        }?;
-        let tcp = std::net::TcpListener::bind(at)?;
-        udp.set_nonblocking(true)?;
-        tcp.set_nonblocking(true)?;
-        Ok(Sockets {
-            udp,
-            tcp,
-            bypass: None,
-            diversion: None,
-        })
-    }
-
-    pub(super) fn receive_diverted(&self) -> io::Result<()> {
-        dns_port::receive_on(&self.udp)?;
-        dns_port::receive_on(&self.tcp)
     }
 }
 

@@ -1,14 +1,16 @@
 //! Fuzz targets for bytes from peers, registries and the disk. Each pairs the real parsing code with seed inputs. Only
 //! the fuzzer calls them.
 
-use cluster::{rows::Facts, testing::example_intent};
+use cluster::testing::example_intent;
 use model::Intent;
-use netd_agent::name_table;
 use netd_identity::{Csr, IdentityError, JoinToken, NodeKey, PeerId, Root, Subject, UnlockKey};
 use netd_manager::backup;
-use netd_reconcile::desired::{self, HostFacts};
 
-use super::rpc;
+use super::{
+    armor::{der, pem},
+    node_state::derive_node_state,
+    rpc,
+};
 
 /// Code that parses untrusted bytes.
 #[derive(Clone, Copy)]
@@ -91,25 +93,6 @@ pub(super) fn all() -> Vec<FuzzTarget> {
     ]
 }
 
-/// Encodes DER as PEM.
-pub(crate) fn pem(label: &str, der: &[u8]) -> String {
-    use base64::{Engine, engine::general_purpose::STANDARD};
-    let text = STANDARD.encode(der);
-    let lines: Vec<&str> = text
-        .as_bytes()
-        .chunks(64)
-        .filter_map(|l| std::str::from_utf8(l).ok())
-        .collect();
-    format!("-----BEGIN {label}-----\n{}\n-----END {label}-----\n", lines.join("\n"))
-}
-
-/// Decodes PEM to DER.
-fn der(pem: &str) -> Vec<u8> {
-    use base64::{Engine, engine::general_purpose::STANDARD};
-    let body: String = pem.lines().filter(|l| !l.starts_with('-')).collect();
-    STANDARD.decode(body).unwrap_or_default()
-}
-
 /// Parses DER as a certificate request, a certificate and a CA certificate. Unauthenticated peers can send these.
 fn certificate(octets: &[u8]) {
     let _ = Csr::parse(&pem("CERTIFICATE REQUEST", octets));
@@ -183,33 +166,6 @@ fn intent(octets: &[u8]) {
 
 fn intent_seeds() -> Vec<Vec<u8>> {
     vec![serde_json::to_vec(&example_intent()).unwrap_or_default()]
-}
-
-/// Derives everything that a node computes from an intent.
-pub(crate) fn derive_node_state(intent: &Intent) {
-    let facts = Facts::default();
-    let here = HostFacts {
-        me: model::NodeId(1),
-        datapath: model::row::Datapath::Ebpf,
-        vtep: [198, 18, 0, 1].into(),
-        vxlan_port: 4789,
-        underlay_mtu: 1500,
-        uplinks: ["eth0".to_owned()].into(),
-        ingress_devices: Default::default(),
-        reply_tables: Default::default(),
-        local_routes: Default::default(),
-        direct_tunnel: true,
-        unused_networks: Default::default(),
-        floating: Default::default(),
-        protection: Default::default(),
-        addresses: Default::default(),
-        devices: Default::default(),
-        ifindex: Default::default(),
-    };
-    let none = Default::default();
-    let _ = name_table::build(intent, &facts);
-    let _ = desired::desired_overlay(intent, &facts, &here, &none);
-    let _ = desired::desired_mesh(intent, &facts, &here, &none);
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! The fuzz targets of the cores, the daemon and its clients.
 
 mod api;
+mod armor;
 mod cni;
 mod daemon;
 mod devices;
@@ -12,6 +13,7 @@ mod exec;
 mod gossip;
 mod host_files;
 mod neighbours;
+mod node_state;
 mod programs;
 mod raft;
 mod raft_log;

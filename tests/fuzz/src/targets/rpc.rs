@@ -13,7 +13,7 @@ use netd_rpc::{
 };
 use serde::{Serialize, de::DeserializeOwned};
 
-use super::daemon::{self, derive_node_state};
+use super::{armor::pem, node_state::derive_node_state};
 
 /// Reads the next message from memory.
 fn next<T: DeserializeOwned>(octets: &mut &[u8], max: usize) -> Option<T> {
@@ -51,7 +51,7 @@ pub(crate) fn stranger_seeds() -> Vec<Vec<u8>> {
             availability: model::intent::Availability::Active,
         }),
         Opening::Return(ReturnRequest {
-            certificate: daemon::pem("CERTIFICATE", &[0x30, 3, 2, 1, 1]),
+            certificate: pem("CERTIFICATE", &[0x30, 3, 2, 1, 1]),
             csr,
             proof: vec![1; 64],
         }),

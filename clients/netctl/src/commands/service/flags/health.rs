@@ -4,8 +4,7 @@ use std::str::FromStr;
 
 use model::spec::{Health, Probe};
 
-use super::task::ms;
-use crate::context::duration;
+use crate::{context::duration, timestamps::ms};
 
 const HINT: &str = "use http:8080/healthz,interval=5s, tcp:5432 or 'cmd:pg_isready -q'";
 

@@ -8,8 +8,7 @@ use model::{
     spec::{FailureAction, Order, RollingUpdate},
 };
 
-use super::task::ms;
-use crate::context::duration;
+use crate::{context::duration, timestamps::ms};
 
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Updates and rollbacks")]

@@ -6,7 +6,7 @@ use clap::{Args, ValueEnum};
 use model::{ApiError, Name, ServiceSpec, spec::Condition};
 
 use super::{aliases::Alias, env_file, health::HealthFlag, twice};
-use crate::context::duration;
+use crate::{context::duration, timestamps::ms};
 
 pub(super) const LIFECYCLE: &str = "Health, restarts and stopping";
 
@@ -85,11 +85,6 @@ impl FromStr for Pair {
             _ => Err(format!("{s:?} is not NAME=VALUE; use LEVEL=debug")),
         }
     }
-}
-
-/// Cannot overflow: the parser limits durations to a year.
-pub(super) fn ms(d: Duration) -> u64 {
-    u64::try_from(d.as_millis()).unwrap_or(u64::MAX)
 }
 
 impl TaskFlags {
