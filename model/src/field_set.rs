@@ -19,6 +19,7 @@ macro_rules! field_set {
             $(#[$attribute:meta])*
             pub $field:ident: $type:ty,
         )*}
+        $(with unknown keys in $unknown:ident)?
     ) => {
         $(#[$outer])*
         #[derive(Debug, Clone, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
@@ -30,8 +31,12 @@ macro_rules! field_set {
             $(#[cfg($cfg)])?
             $(#[$attribute])*
             #[serde(skip_serializing_if = "crate::defaults::is_default")]
+            #[cfg_attr(feature = "schema", schemars(extend("x-since" = concat!($major, ".", $minor))))]
             pub $field: $type,
-        )*}
+        )* $(
+            #[serde(skip)]
+            pub(crate) $unknown: $crate::unknown_keys::UnknownKeys,
+        )?}
 
         impl $crate::field_set::FieldSet for $name {
             const FIELDS: &'static [$crate::field_set::Field<Self>] = &[$(
@@ -70,6 +75,12 @@ pub trait FieldSet: Clone + Default + PartialEq + Serialize + DeserializeOwned +
     /// The newest field that is set.
     fn requirement(&self) -> Option<Requirement> {
         newest(differing(&Self::default(), self))
+    }
+
+    /// The first release that knows the field `name`.
+    fn since(name: &str) -> Option<Release> {
+        let field = Self::FIELDS.iter().find(|field| field.name == name)?;
+        Some(field.since)
     }
 
     /// The stored form, if any field is set.

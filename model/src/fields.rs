@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 pub use crate::field_set::{Field, FieldSet, Patch, Requirement};
 pub use crate::spec::ServiceFields;
 use crate::{
-    Map, Name, NodeId, Shared, Vni,
+    Map, Name, NodeId, Release, Shared, Vni,
     caller_role::CallerRole,
     defaults::is_default,
     encryption::{DEFAULT_PORT, EncryptionPhase, Registration},
@@ -55,6 +55,13 @@ field_set! {
         /// Whether the setting `privileged-tasks` is `deny`.
         #[since(0, 3)]
         pub deny_privileged_tasks: bool,
+        /// The newest release whose fields the log may hold. Older nodes are refused. Default: 0.3.
+        #[since(0, 4)]
+        #[cfg_attr(feature = "schema", schemars(with = "Option<(u32, u32)>"))]
+        pub format: Option<Release>,
+        /// The setting `worker-access`. Default: the value that the cluster stored in an older format.
+        #[since(0, 4)]
+        pub worker_access: Option<CallerRole>,
     }
 }
 

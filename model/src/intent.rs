@@ -199,11 +199,13 @@ impl Intent {
             .filter(move |(_, p)| p.spec.meets(&port))
     }
 
-    /// The cluster's annotation that says: release 0.3 or later has set `worker-access=read`. A stored field would keep
-    /// nodes of 0.2 out, which that setting never did.
+    /// The cluster's annotation for `worker-access=read` in the format of 0.3. The field `worker_access` overrides it.
     pub const CONFINES_WORKERS: &str = "netd.confines-workers";
 
     pub fn confines_workers(&self) -> bool {
+        if let Some(access) = self.fields.cluster.worker_access {
+            return access == CallerRole::Read;
+        }
         self.record(&ObjectKey::Cluster)
             .annotations
             .contains_key(Self::CONFINES_WORKERS)

@@ -28,6 +28,8 @@ pub mod spec;
 pub mod stamps;
 pub mod text;
 pub mod units;
+mod unknown_keys;
+mod value_set;
 
 pub use copy_on_write::Shared;
 pub use datapath_features::Feature;
@@ -39,6 +41,9 @@ pub use release::Release;
 pub use row::{EndpointRow, EndpointState, NodeRow, Row, RowBody, RowKey};
 pub use settings::ClusterSettings;
 pub use spec::{NetworkSpec, PortRange, PortSpec, PublishAddress, PublishMode, ServiceSpec};
+pub use unknown_keys::keeping_unknown_keys;
+#[cfg(debug_assertions)]
+pub use value_set::ExampleValue;
 
 /// Copy-on-write values.
 pub mod shared {

@@ -12,6 +12,7 @@ mod autolock;
 mod bad_input;
 mod broken_labs;
 mod cluster_address;
+mod cluster_upgrade;
 mod cni;
 mod daemon_restarts;
 mod datapath_switch;

@@ -63,6 +63,11 @@ const FIELDS: &[Asked] = &[
     ),
     ("address inspect 198.18.0.84 -o json", &["/address", "/constraints"]),
 ];
+/// Since format 4.
+const NAMED_FACTS: &[Asked] = &[
+    ("cluster upgrade -o json", &["/format"]),
+    ("service inspect shop_web -o json", &["/spec/behaviour"]),
+];
 const NODE_FIELDS: &[Asked] = &[
     ("node inspect n2 -o json", &["/access"]),
     (
@@ -125,12 +130,17 @@ fn has_fields(format: &Path) -> bool {
     has_records(format) && !format.ends_with("2-annotations")
 }
 
+fn has_named_facts(format: &Path) -> bool {
+    has_fields(format) && !format.ends_with("3")
+}
+
 fn same_answers(host: &Host, format: &Path, asked: &[&[Asked]]) -> anyhow::Result<()> {
     let then: Value = serde_json::from_slice(&fs::read(format.join("told.json"))?)?;
     let newer = if format.ends_with("1") { &[] } else { FILES_AND_JOBS };
     let records = if has_records(format) { RECORDS } else { &[] };
     let fields = if has_fields(format) { FIELDS } else { &[] };
-    for (asked, parts) in asked.iter().copied().chain([newer, records, fields]).flatten() {
+    let named = if has_named_facts(format) { NAMED_FACTS } else { &[] };
+    for (asked, parts) in asked.iter().copied().chain([newer, records, fields, named]).flatten() {
         for part in *parts {
             let then = &then[*asked][*part];
             let now = told(host, asked, part)?.unwrap_or_default();
@@ -314,6 +324,8 @@ fn what_an_older_release_wrote_opens_whole() {
                 "an upgrade gives workers no rights: {access}"
             );
             n1.netctl("service scale db=2 --detach")?.ok()?;
+            let upgrade: Value = n1.netctl("cluster upgrade -o json")?.json()?;
+            ensure!(upgrade["finished"] == has_named_facts(&format), "{upgrade}");
             Ok(())
         });
     }
@@ -398,7 +410,18 @@ fn write() {
         let labels = r#"{"labels":{"late":"yes"},"annotations":{"late":"too"}}"#;
         ensure!(http(&n1.socket(), "PATCH", "/v1/secrets/key", None, labels)?.0 == 200);
         let mut said = json!({});
-        for (asked, parts) in [CLUSTER, NODE, FILES_AND_JOBS, RECORDS, FIELDS, NODE_RECORD, NODE_FIELDS].concat() {
+        for (asked, parts) in [
+            CLUSTER,
+            NODE,
+            FILES_AND_JOBS,
+            RECORDS,
+            FIELDS,
+            NAMED_FACTS,
+            NODE_RECORD,
+            NODE_FIELDS,
+        ]
+        .concat()
+        {
             for part in parts {
                 said[asked][*part] = told(n1, asked, part)?.with_context(|| format!("{asked} has no {part}"))?;
             }

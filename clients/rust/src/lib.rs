@@ -279,7 +279,13 @@ fn decode<T: DeserializeOwned>(what: &str, status: StatusCode, bytes: &[u8]) -> 
         return Err(refusal(what, status, bytes));
     }
     let text: &[u8] = if bytes.is_empty() { b"null" } else { bytes };
-    serde_json::from_slice(text).map_err(|e| foreign(what, &e))
+    parse(text).map_err(|e| foreign(what, &e))
+}
+
+/// Keeping unknown keys costs a copy of each specification, and few answers have one. So that is the second try.
+fn parse<T: DeserializeOwned>(json: &[u8]) -> serde_json::Result<T> {
+    let read = || serde_json::from_slice(json);
+    read().or_else(|_| model::keeping_unknown_keys(read))
 }
 
 fn too_long(what: &str) -> ApiError {

@@ -128,7 +128,7 @@ impl<T: DeserializeOwned> Watch<T> {
             if line.trim_ascii().is_empty() {
                 return Ok(None);
             }
-            let item = serde_json::from_slice::<T>(&line).map_err(|e| foreign(&format!("GET {}", self.path), &e))?;
+            let item = super::parse::<T>(&line).map_err(|e| foreign(&format!("GET {}", self.path), &e))?;
             // Only a line that parses resets the pause. Otherwise a bad line would be requested in a tight loop.
             self.pause = PAUSE.0;
             self.last = (self.resume)(&item);

@@ -72,7 +72,8 @@ fn a_tasks_own_names_follow_its_service() {
         let mut intent = intent();
         let spec = &mut intent.services.get_mut(&web).unwrap().spec;
         spec.run_mut().image = Some("web:1".into());
-        (spec.ports_optional, spec.monitor_overlaps, spec.names_before_ready) = (is_swarms, is_swarms, early);
+        spec.fields.behaviour = is_swarms.then_some(model::spec::Behaviour::Swarm);
+        spec.names_before_ready = early;
         let mut row = endpoint(APP, "web", Some(7), 7, state);
         row.extras.aliases = vec!["web.7.run".to_owned(), "mq7".to_owned()].try_into().unwrap();
         let mut names = NameTable::new(&intent, [&row]);

@@ -24,6 +24,7 @@ mod task_check;
 mod task_runs;
 mod tasks;
 mod trace;
+mod upgrade;
 mod version;
 mod watch;
 pub mod worker_access;
@@ -53,6 +54,7 @@ pub use task_check::*;
 pub use task_runs::*;
 pub use tasks::*;
 pub use trace::*;
+pub use upgrade::*;
 pub use version::*;
 pub use watch::*;
 

@@ -1,7 +1,6 @@
 //! The setting `worker-access`: the highest role of a request that comes through a worker.
 //!
-//! It is no field of `ClusterSettings`, whose form in the log release 0.1 fixes. The managers store it among their
-//! secrets, a map in which every release keeps unknown names.
+//! It is the cluster's field `worker_access`. Formats before 0.4 hold it among the managers' secrets.
 
 use serde::{Deserialize, Serialize};
 

@@ -5,13 +5,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use ipnet::IpNet;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
+use serde_json::Value;
 
 use super::{
     EndpointMode, Health, Job, Lb, Limits, Mode, PlacementSpec, PortSpec, Restart, RollingUpdate, RunSpec, ServiceSpec,
     SourceIp, Sticky, Timeouts, Traffic,
 };
-use crate::{aliases::Aliases, defaults::is_default, field_set::field_set, ids::Name};
+use crate::{
+    aliases::Aliases,
+    defaults::is_default,
+    field_set::field_set,
+    ids::Name,
+    unknown_keys::{self, UnknownKeys},
+};
 
 /// Declares the keys in their order. `in PART` names the field of [`ServiceSpec`] that holds a key. Each field of
 /// [`ServiceFields`] becomes a key too.
@@ -36,11 +43,12 @@ macro_rules! json {
                 $(#[$field_attribute])*
                 pub $field: $field_type,
             )*}
+            with unknown keys in unknown
         }
 
         #[derive(Serialize, Deserialize)]
         #[serde(deny_unknown_fields, default, expecting = "struct ServiceSpec")]
-        pub(super) struct Json {
+        struct Json {
             $($(#[$attribute])* $key: $type,)+
             $($(#[cfg($cfg)])? #[serde(skip_serializing_if = "is_default")] $field: $field_type,)*
         }
@@ -55,8 +63,13 @@ macro_rules! json {
         }
 
         impl Json {
+            const KEYS: &[&str] = &[$(stringify!($key),)+ $($(#[cfg($cfg)])? stringify!($field),)*];
+
             fn take_fields(&mut self) -> ServiceFields {
-                ServiceFields { $($(#[cfg($cfg)])? $field: std::mem::take(&mut self.$field),)* }
+                ServiceFields {
+                    $($(#[cfg($cfg)])? $field: std::mem::take(&mut self.$field),)*
+                    unknown: UnknownKeys::new(),
+                }
             }
         }
     };
@@ -143,19 +156,19 @@ json! {
         /// If set, the containers also join Docker's network `bridge`, with these driver options.
         #[since(0, 3)]
         pub default_bridge: Option<super::DriverOptions>,
-        /// Whether a task that moves to another node ends before its successor starts. Default: `update.order` for a
-        /// service from Docker's API or with a writable volume or bind mount, else `start-first`.
+        /// Whether a task that moves to another node ends before its successor starts. Default: `update.order` with
+        /// Swarm's `behaviour` or with a writable volume or bind mount, else `start-first`.
         #[since(0, 3)]
         pub move_order: Option<super::Order>,
-        /// What happens to a task that must leave its node while no other can take it. Default: `stop` for a service from
-        /// Docker's API, else `keep`.
+        /// What happens to a task that must leave its node while no other can take it. Default: `stop` with Swarm's
+        /// `behaviour`, else `keep`.
         #[since(0, 3)]
         pub unplaced: Option<super::Unplaced>,
-        /// What the restart policy's limit applies to. Default: `slot` for a service from Docker's API, else `node`.
+        /// What the restart policy's limit applies to. Default: `slot` with Swarm's `behaviour`, else `node`.
         /// Setting `slot` lifts the upper limits of `restart`.
         #[since(0, 3)]
         pub restart_scope: Option<super::RestartScope>,
-        /// How the delay between restarts develops. Default: `constant` for a service from Docker's API, else `double`.
+        /// How the delay between restarts develops. Default: `constant` with Swarm's `behaviour`, else `double`.
         #[since(0, 3)]
         pub restart_backoff: Option<super::RestartBackoff>,
         /// By network, the aliases that `aliases` cannot hold, such as `*.example.org`. Each matches only itself.
@@ -181,7 +194,38 @@ json! {
         /// Devices and privileges of the containers.
         #[since(0, 3)]
         pub host_access: Box<super::HostAccess>,
+        /// Whose rules the tasks follow where Swarm's differ from netd's. A change replaces them. Default: `netd`, but
+        /// `swarm` with an image, `ports_optional` and `monitor_overlaps`, which is how clients before 0.4 ask for it.
+        #[since(0, 4)]
+        pub behaviour: Option<super::Behaviour>,
     }
+}
+
+pub(super) fn serialize<S: Serializer>(spec: &ServiceSpec, to: S) -> Result<S::Ok, S::Error> {
+    let known = Json::from(spec.clone());
+    if spec.fields.unknown.is_empty() {
+        return known.serialize(to);
+    }
+    let mut all = serde_json::to_value(known).map_err(ser::Error::custom)?;
+    for (key, value) in &spec.fields.unknown {
+        all[key] = value.clone();
+    }
+    all.serialize(to)
+}
+
+pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<ServiceSpec, D::Error> {
+    if !unknown_keys::are_kept() {
+        return Json::deserialize(from).map(ServiceSpec::from);
+    }
+    with_unknown_keys(BTreeMap::deserialize(from)?).map_err(de::Error::custom)
+}
+
+fn with_unknown_keys(all: BTreeMap<String, Value>) -> serde_json::Result<ServiceSpec> {
+    let (known, unknown): (BTreeMap<_, _>, _) =
+        all.into_iter().partition(|(key, _)| Json::KEYS.contains(&key.as_str()));
+    let mut spec = ServiceSpec::from(Json::deserialize(Value::from_iter(known))?);
+    spec.fields.unknown = unknown;
+    Ok(spec)
 }
 
 // Written out, so that a new field without a key does not compile.
@@ -239,6 +283,15 @@ impl Default for Json {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_client_keeps_an_unknown_key_and_everybody_else_refuses_it() {
+        let read = || serde_json::from_str::<ServiceSpec>(r#"{"replicas":3,"keep_ips":true,"later":{"a":1}}"#);
+        let spec = crate::keeping_unknown_keys(read).unwrap();
+        assert!(spec.replicas == 3 && spec.fields.keep_ips);
+        assert_eq!(serde_json::json!(spec)["later"]["a"], 1);
+        assert!(read().is_err());
+    }
 
     #[test]
     fn traffic_is_flat_and_its_later_keys_are_left_out_at_their_defaults() {

@@ -49,7 +49,7 @@ pub use limits::Limits;
 pub use locality::Locality;
 pub use mount::{BindOptions, FileReference, Mount, MountKind, Submounts};
 pub use placement::{PlacementSpec, Resources, Strategy};
-pub use policies::{Policies, RestartBackoff, RestartScope, Unplaced};
+pub use policies::{Behaviour, Policies, RestartBackoff, RestartScope, Unplaced};
 pub use port::{PortKey, PortSpec, PublishAddress, PublishMode, parse_ports};
 pub use port_list::PortList;
 pub use port_range::PortRange;

@@ -10,7 +10,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::{
     EndpointMode, Health, Job, Lb, Limits, Mode, PlacementSpec, PortSpec, Restart, RollingUpdate, RunSpec,
-    ServiceFields, ServiceSpec, SourceIp, Sticky, Timeouts, Traffic, json::Json,
+    ServiceFields, ServiceSpec, SourceIp, Sticky, Timeouts, Traffic, json,
 };
 use crate::{aliases::Aliases, defaults::is_default, ids::Name};
 
@@ -186,7 +186,7 @@ impl ServiceSpec {
 impl Serialize for ServiceSpec {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         match to.is_human_readable() {
-            true => Json::from(self.clone()).serialize(to),
+            true => json::serialize(self, to),
             false => Packed::from(self.clone()).serialize(to),
         }
     }
@@ -195,7 +195,7 @@ impl Serialize for ServiceSpec {
 impl<'de> Deserialize<'de> for ServiceSpec {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
         match from.is_human_readable() {
-            true => Json::deserialize(from).map(ServiceSpec::from),
+            true => json::deserialize(from),
             false => Packed::deserialize(from).map(ServiceSpec::from),
         }
     }

@@ -4,6 +4,16 @@ use serde::{Deserialize, Serialize};
 
 use super::{Mount, MountKind, Order, ServiceSpec};
 
+crate::value_set! {
+    /// Whose rules a service follows where Swarm's differ from netd's: in names, moves, restarts and ended containers.
+    pub enum Behaviour {
+        /// The rules of `netctl service create`.
+        Netd,
+        /// The rules of Docker's API and of stack files.
+        Swarm,
+    }
+}
+
 /// What happens to a task that must leave its node while no other node can take it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
@@ -41,6 +51,7 @@ pub enum RestartBackoff {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct Policies {
+    pub behaviour: Behaviour,
     pub move_order: Order,
     pub unplaced: Unplaced,
     pub restart_scope: RestartScope,
@@ -48,22 +59,38 @@ pub struct Policies {
 }
 
 impl ServiceSpec {
-    /// Whether it is from Docker's API or a stack file, and so behaves as on Swarm. They set both of these fields, and
-    /// netctl's flags neither. A field of its own would keep a cluster with nodes of release 0.2 from accepting it.
+    /// The field `behaviour`, or its default.
+    pub fn behaviour(&self) -> Behaviour {
+        self.fields.behaviour.unwrap_or_else(|| self.inferred_behaviour())
+    }
+
+    /// The behaviour of a record or request that names none. Before 0.4, Docker's API and stack files marked their
+    /// services only by these two flags, and each of them has an image.
+    pub fn inferred_behaviour(&self) -> Behaviour {
+        if self.ports_optional && self.monitor_overlaps && self.run().image.is_some() {
+            Behaviour::Swarm
+        } else {
+            Behaviour::Netd
+        }
+    }
+
+    /// Whether it behaves as on Swarm.
     pub fn follows_swarm(&self) -> bool {
-        self.ports_optional && self.monitor_overlaps
+        self.behaviour() == Behaviour::Swarm
     }
 
     /// The policies in effect: those that are set, else Swarm's or netctl's.
     pub fn policies(&self) -> Policies {
         let defaults = match self.follows_swarm() {
             true => Policies {
+                behaviour: Behaviour::Swarm,
                 move_order: self.update.order,
                 unplaced: Unplaced::Stop,
                 restart_scope: RestartScope::Slot,
                 restart_backoff: RestartBackoff::Constant,
             },
             false => Policies {
+                behaviour: Behaviour::Netd,
                 move_order: match self.writes_data() || self.fields.has_fixed_ips() {
                     true => self.update.order,
                     false => Order::StartFirst,
@@ -75,6 +102,7 @@ impl ServiceSpec {
         };
         let set = &self.fields;
         Policies {
+            behaviour: defaults.behaviour,
             move_order: match self.job {
                 Some(_) => Order::StopFirst,
                 None => set.move_order.unwrap_or(defaults.move_order),
@@ -99,7 +127,7 @@ mod tests {
     #[test]
     fn a_writer_and_a_service_from_docker_move_in_the_order_of_their_updates() {
         use Order::{StartFirst, StopFirst};
-        let docker = r#""ports_optional":true,"monitor_overlaps":true"#;
+        let docker = r#""behaviour":"swarm""#;
         let mount = |fields| format!(r#""run":{{"mounts":[{{"target":"/d",{fields}}}]}}"#);
         let volume = mount(r#""source":"data""#);
         let start_first = r#""update":{"order":"start-first"}"#;

@@ -80,30 +80,40 @@ pub struct ServiceSpec {
     /// members that become ready only after they have found each other. The virtual address and published ports always
     /// use ready tasks only.
     #[cfg_attr(feature = "schema", schemars(skip_serializing_if = "crate::defaults::is_default"))]
+    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.2")))]
     pub names_before_ready: bool,
     /// Whether a task is ready without listening on a published port. Each port still prefers the tasks that listen.
     #[cfg_attr(feature = "schema", schemars(skip_serializing_if = "crate::defaults::is_default"))]
+    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.2")))]
     pub ports_optional: bool,
     /// Whether the next batch of an update starts after a second, while earlier ones are still being watched.
     #[cfg_attr(feature = "schema", schemars(skip_serializing_if = "crate::defaults::is_default"))]
+    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.2")))]
     pub monitor_overlaps: bool,
     /// Name of the program that starts the tasks. Default: `netd-run`. Other runners need no `command`.
     #[cfg_attr(feature = "schema", schemars(skip_serializing_if = "crate::defaults::is_default"))]
+    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.2")))]
     pub runner: Option<Name>,
     /// Resource limits of each task, for its runner to enforce.
     #[cfg_attr(feature = "schema", schemars(skip_serializing_if = "crate::defaults::is_default"))]
+    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.2")))]
     pub limits: Limits,
     /// Image, user, mounts, secrets and the like. Default: a plain process of root.
     #[cfg_attr(feature = "schema", schemars(skip_serializing_if = "crate::defaults::is_default"))]
+    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.2")))]
     pub run: Option<Box<RunSpec>>,
     /// Makes the service a job, replicated or global as `mode` says. It cannot be added or removed later.
     #[cfg_attr(feature = "schema", schemars(skip_serializing_if = "crate::defaults::is_default"))]
+    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.2")))]
     pub job: Option<Job>,
     /// Text that programs keep with the service, 512 KiB at most. A change replaces no task.
     #[cfg_attr(feature = "schema", schemars(skip_serializing_if = "crate::defaults::is_default"))]
+    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.2")))]
     pub annotations: BTreeMap<String, String>,
     /// Further DNS names of the service, by network. Services that share one answer together.
     #[cfg_attr(feature = "schema", schemars(skip_serializing_if = "crate::defaults::is_default"))]
+    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.2")))]
+    #[cfg_attr(feature = "schema", schemars(extend("x-keys-are-names" = true)))]
     pub aliases: BTreeMap<Name, Aliases>,
     /// In JSON, its fields stand directly in the specification. Add new fields there.
     #[cfg_attr(feature = "schema", schemars(flatten))]
@@ -170,6 +180,7 @@ impl ServiceSpec {
     /// Managers compute the log's state with this, so all releases must return the same result.
     pub fn replaces(&self, new: &ServiceSpec) -> bool {
         let made_from = |s: &ServiceSpec| (s.command.clone(), s.env.clone(), s.hostname.clone(), s.networks.clone());
+        let names_behaviour = self.fields.behaviour.or(new.fields.behaviour).is_some();
         made_from(self) != made_from(new)
             || (self.runner_name(), self.limits) != (new.runner_name(), new.limits)
             || !self.run().runs_like(new.run())
@@ -182,6 +193,7 @@ impl ServiceSpec {
             || self.fields.default_bridge != new.fields.default_bridge
             || self.fields.fixed_ips != new.fields.fixed_ips
             || self.fields.keep_ips != new.fields.keep_ips
+            || (names_behaviour && self.behaviour() != new.behaviour())
             || lead_elsewhere(&self.publish, &new.publish)
     }
 

@@ -28,6 +28,7 @@ pub struct Traffic {
     pub timeouts: Timeouts,
     /// Keeps each client with one task. Default: every flow is balanced by itself.
     #[cfg_attr(feature = "schema", schemars(skip_serializing_if = "crate::defaults::is_default"))]
+    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.2")))]
     pub sticky: Option<Sticky>,
 }
 

@@ -116,24 +116,11 @@ pub(crate) async fn check<F: Future<Output = Response>>(
         Condition::Strict if name == IF_NONE_MATCH => Some("exists"),
         _ => None,
     };
-    if condition == Condition::None && is_first_netctl(req.headers()) {
+    // `create` and `rm` of netctl 0.1 rely on 409 and 404 for their exit codes.
+    if condition == Condition::None && crate::older_client::release(req.headers()) == Some(model::Release(0, 1)) {
         req.headers_mut().insert(name, HeaderValue::from_static("*"));
     }
     with_status(next(req).await, failure).await
-}
-
-/// Whether these are the headers of netctl 0.1, whose `create` and `rm` rely on 409 and 404 for their exit codes.
-fn is_first_netctl(headers: &HeaderMap) -> bool {
-    const IN_ORDER: [(&str, &[u8]); 3] = [
-        ("host", b"netd"),
-        ("content-type", b"application/json"),
-        ("accept", b"application/json"),
-    ];
-    let sent = Vec::from_iter(headers.iter().map(|(name, value)| (name.as_str(), value.as_bytes())));
-    // netd itself has added the request's id.
-    let is_added = |(name, _): &(&str, &[u8])| ["content-length", "netd-request"].contains(name);
-    sent.strip_prefix(&IN_ORDER)
-        .is_some_and(|rest| rest.iter().all(is_added))
 }
 
 /// Gives a conflict the status 412 if its reason is the `failure` of the client's own condition, else 409.

@@ -14,6 +14,7 @@ mod body;
 mod caller;
 mod change;
 mod cluster;
+mod cluster_upgrade;
 mod condition;
 mod doctor;
 mod encryption;

@@ -24,7 +24,7 @@ use crate::{
     change::{commit, note_lost},
     condition::IfMatch,
     parameters::Query,
-    service_update, services, worker_access,
+    service_update, worker_access,
 };
 
 /// How long a task may take from its start to its first open port.

@@ -17,7 +17,7 @@ use netd_manager::leader_client::{COMMAND_PATH, SETTLED_PATH};
 use crate::{
     ApiState, addresses,
     answer::{self, Answer, MAX_RESTORE},
-    assignments, attachments, audit, cluster, doctor, encryption, endpoints, exec, feed,
+    assignments, attachments, audit, cluster, cluster_upgrade, doctor, encryption, endpoints, exec, feed,
     files::{self, Configs, Secrets},
     flows, internal,
     leader_route::{
@@ -50,6 +50,7 @@ const FEATURES: &[&str] = &[
     "node-access",
     "fixed-addresses", "small-subnets",
     "encryption", "behind-nat",
+    "upgrade", "behaviour",
 ];
 
 #[rustfmt::skip]
@@ -89,6 +90,8 @@ fn on_socket() -> Vec<Route> {
         route("POST /v1/discover", Here, Administer, cluster::discover, "Look up managers in a registry"),
         route("GET /v1/cluster", View, Read, settings::inspect, "Settings of the cluster"),
         route("POST /v1/cluster/update", Leader, Administer, settings::update, "Change settings"),
+        route("GET /v1/cluster/upgrade", Here, Read, cluster_upgrade::inspect, "State of an upgrade"),
+        route("POST /v1/cluster/upgrade", Leader, Administer, cluster_upgrade::finish, "Finish an upgrade"),
         route("GET /v1/cluster/encryption", Reports, Read, encryption::progress, "Progress of a switch of encryption"),
         route("GET /v1/encryption", Here, Read, encryption::local, "This node's encrypted tunnels").on_any_node(),
         route("POST /v1/trace", Here, Operate, trace::trace, "Send a probe and follow it"),
@@ -230,6 +233,7 @@ pub fn router(daemon: ApiState) -> Router {
             daemon: daemon.clone(),
             access,
             signature,
+            vocabularies: Default::default(),
         });
         router = router.route(access.path, handler.route_layer(from_fn_with_state(steps, steps::run)));
     }

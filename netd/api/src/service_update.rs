@@ -100,8 +100,10 @@ pub(crate) async fn replace(
         } else {
             complete(&name, &had.spec, json["spec"].clone())?
         };
-        if older_client::is_marked(&headers) {
-            spec.fields.clone_from(&had.spec.fields);
+        if let Some(release) = older_client::release(&headers) {
+            let mut sent = json!(spec);
+            older_client::keep_unseen::<ServiceSpec>(release, &shown(&had.spec), &mut sent);
+            spec = decode(sent.to_string().as_bytes())?;
         }
         command(&c, &name, &had, spec, query).await
     };
@@ -134,6 +136,7 @@ async fn command(
     query: CheckQuery,
 ) -> Result<Command, Fail> {
     task_check::before_update(c, name, &mut spec, &had.spec, query).await?;
+    spec.fields.behaviour = cluster::behaviour::to_store(&spec, Some(&had.spec), model::format::of(&c.intent()));
     spec.mark(&had.spec, had.changed);
     for port in &spec.publish {
         if !had.spec.publish.contains(port) {

@@ -191,6 +191,7 @@ pub(crate) async fn create(
             .get(&name)
             .map(|had| had.spec.clone());
         task_check::before_create(&c, &name, &mut spec, had.as_ref(), query).await?;
+        spec.fields.behaviour = cluster::behaviour::to_store(&spec, had.as_ref(), model::format::of(&c.intent()));
         for port in &spec.publish {
             m.port_free(*port).await?;
         }

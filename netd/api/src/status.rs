@@ -1,7 +1,7 @@
 //! `/v1/status`, `/v1/convergence`, health.
 
 use axum::extract::State;
-use cluster::floating;
+use cluster::{floating, upgrade};
 use model::{
     Code,
     api::{Convergence, Liveness, Status},
@@ -69,6 +69,10 @@ pub(crate) async fn status(State(d): State<ApiState>) -> Result<Answer<Status>, 
         floating::views(&intent, &c.facts())
             .into_iter()
             .filter_map(|view| view.problem),
+    );
+    problems.extend(
+        upgrade::refused_nodes(&intent, &c.facts())
+            .map(|refusal| model::hint::inline(&refusal.message, &refusal.hint).to_string()),
     );
     if let Some(waiting) = c.leading().and_then(|m| m.custody().ok()).and_then(|v| ca_waits(&v)) {
         problems.push(waiting);

@@ -28,15 +28,22 @@ pub(crate) struct Steps {
     pub(crate) access: Access,
     /// `None` for a route between nodes.
     pub(crate) signature: Option<Signature>,
+    pub(crate) vocabularies: older_client::Vocabularies,
 }
 
 pub(crate) async fn run(State(steps): State<Arc<Steps>>, mut req: Request, next: Next) -> Response {
     DefaultBodyLimit::max(MAX_BODY).apply(&mut req);
     let permitted = |req| async { steps.check_and_route(req, next).await.into_response() };
-    let is_older_client = older_client::mark(&mut req);
+    // The client's own node has marked a request that another node sends, and translates the answer.
+    let is_from_node = leader_route::is_passed_on(&req) || req.extensions().get::<CalledByNode>().is_some();
+    let older = if is_from_node {
+        None
+    } else {
+        older_client::mark(req.headers_mut())
+    };
     let mut answer = guard::guard(&steps.daemon, steps.access, req, permitted).await;
-    if is_older_client {
-        answer = older_client::hide_newer_fields(answer);
+    if let (Some(release), Some(signature)) = (older, &steps.signature) {
+        answer = steps.vocabularies.translate(release, signature, answer);
     }
     version::add_headers(answer::text_to_json(answer).await)
 }

@@ -1,6 +1,6 @@
 //! The setting `worker-access`: the cap on the role of a request or stream that comes through a worker.
 //!
-//! Only managers hold the value. They check relayed requests in `leader_route`, streams in `node_stream::accept`, and
+//! Managers check relayed requests in `leader_route`, streams in `node_stream::accept`, and
 //! `take_from` in `ports`.
 
 use std::time::Duration;
@@ -8,14 +8,10 @@ use std::time::Duration;
 use axum::extract::{Request, State};
 use model::{
     ApiError, Code, Intent, NodeId,
-    api::{
-        CallerRole, ClusterUpdate,
-        worker_access::{KEY, parse},
-    },
+    api::{CallerRole, worker_access::KEY},
     intent::Role,
 };
 use netd_lifecycle::ClusterMember;
-use netd_manager::Condition;
 use serde::Serialize;
 use tokio::time::timeout;
 
@@ -83,8 +79,10 @@ pub(crate) async fn confirm(c: &ClusterMember) -> Result<(), ApiError> {
 
 /// The cap, on any node. Returns `None` on a worker that gets no answer.
 pub(crate) async fn read(c: &ClusterMember) -> Option<CallerRole> {
+    let named = c.intent().fields.cluster.worker_access;
     match c.manager_now() {
         Some(manager) => Some(manager.worker_access()),
+        None if named.is_some() => named,
         None if c.intent().confines_workers() => Some(CallerRole::Read),
         None => timeout(READ_TIMEOUT, from_manager(c, PATH)).await.ok()?.ok(),
     }
@@ -93,20 +91,6 @@ pub(crate) async fn read(c: &ClusterMember) -> Option<CallerRole> {
 /// The handler of [`PATH`].
 pub(crate) async fn get(State(d): State<ApiState>) -> Result<Answer<impl Serialize>, Fail> {
     Ok(Answer(d.cluster()?.manager()?.worker_access()))
-}
-
-/// Takes the new cap out of an update, because the log stores it apart from the other settings.
-pub(crate) fn take_update(update: &mut ClusterUpdate, condition: &Condition) -> Result<Option<CallerRole>, Fail> {
-    let cap = update.set.remove(KEY).map(|value| parse(&value));
-    let cap = cap.transpose().map_err(ApiError::from)?;
-    if cap.is_some() && matches!(condition, Condition::Tags(_)) {
-        return Err(Fail::new(
-            Code::Invalid,
-            "the cluster's ETag does not cover worker-access",
-            "set it in a request without If-Match",
-        ));
-    }
-    Ok(cap)
 }
 
 /// The leader's refusal of a request that needs more than `worker-access` allows.

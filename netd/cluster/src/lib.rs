@@ -5,6 +5,7 @@
 //! bytes go out. netd and the simulator drive it.
 
 pub mod addresses;
+pub mod behaviour;
 pub mod encryption;
 pub mod fault_injection;
 pub mod files;
@@ -26,6 +27,8 @@ pub mod raft_node;
 pub mod rollout;
 pub mod rows;
 pub mod seal;
+pub mod settings;
 pub mod state;
 pub mod testing;
+pub mod upgrade;
 pub mod view;

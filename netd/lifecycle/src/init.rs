@@ -1,18 +1,16 @@
 //! `cluster init`: this node founds a cluster.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use cluster::{
-    encryption::settings::EncryptionChange,
-    state::{Command, privileged_tasks},
-};
+use cluster::{settings::SettingsChange, state::Command};
 use model::{
-    ApiError, ClusterSettings, Intent,
-    api::{CallerRole, ClusterInit, ClusterInitAnswer, worker_access},
+    ApiError, ClusterSettings, Code, Release,
+    api::{ClusterInit, ClusterInitAnswer, worker_access},
     encryption::EncryptionPhase,
     fields::{ClusterFields, ObjectPatch, Patch},
+    format::{CURRENT, OLDEST},
     intent::Role,
-    settings::{Change, take_further_pools},
+    settings::Change,
 };
 use netd_agent::{
     address::{AddressFlags, ListenAddress},
@@ -25,6 +23,21 @@ use crate::Daemon;
 
 fn is_loopback(listen: &str) -> bool {
     matches!(listen.parse(), Ok(ListenAddress { at: AddressName::Address(a), .. }) if a.is_loopback())
+}
+
+/// The field `format` of a new cluster. The previous release's lets nodes of that release join.
+fn initial_format(asked: Option<String>) -> Result<Option<Release>, ApiError> {
+    let Some(asked) = asked else {
+        return Ok(Some(CURRENT));
+    };
+    match Release::read(asked.trim()) {
+        Some(CURRENT) => Ok(Some(CURRENT)),
+        Some(OLDEST) => Ok(None),
+        _ => {
+            let message = format!("format: \"{asked:.80}\" is not {OLDEST} or {CURRENT}");
+            Err(ApiError::new(Code::Invalid, message, format!("format={OLDEST}")))
+        }
+    }
 }
 
 impl Daemon {
@@ -47,29 +60,27 @@ impl Daemon {
             toward: None,
         };
         let (addressing, now) = self.choose_addresses(flags).await?;
-        let access = req.settings.remove(worker_access::KEY);
-        let access = access
-            .as_deref()
-            .map_or(Ok(worker_access::DEFAULT), worker_access::parse)?;
-        let further_pools = take_further_pools(&mut req.settings)?.unwrap_or_default();
-        cluster::state::check_pools(&further_pools)?;
-        let mut fields = ClusterFields::default();
-        fields.further_addr_pools = further_pools;
-        EncryptionChange::take(&mut req.settings)?.apply(&mut fields);
-        privileged_tasks::take(&mut req.settings, &mut fields)?;
+        let mut defaults = ClusterFields::default();
+        defaults.format = initial_format(req.settings.remove("format"))?;
+        defaults.worker_access = Some(worker_access::DEFAULT);
+        let SettingsChange {
+            changes, mut fields, ..
+        } = SettingsChange::parse(req.settings, &defaults)?;
+        let older_access = fields.worker_access.take_if(|_| defaults.format.is_none());
+        cluster::state::check_pools(&fields.further_addr_pools)?;
         if fields.encryption {
             netd_agent::encryption::check_host(&self.hostname).await?;
             // A single node has nobody to keep in step with.
             fields.encryption_phase = EncryptionPhase::On;
         }
-        let settings = self.initial_settings(&req)?;
+        let settings = self.initial_settings(&changes)?;
         let config = addressing.effective(&self.config);
         self.ensure_ports_free(Some(config.cluster.listen), &config, settings.data_path_port)
             .await?;
         let key = NodeKey::load_or_create(&self.vault)?;
         let rpc = now.rpc;
         let routed = host::routed_subnets().map_err(|e| ApiError::internal("routes of this host", e))?;
-        let (credentials, first) = netd_manager::found(&self.hostname, &key, rpc, settings, access, routed)?;
+        let (credentials, first) = netd_manager::found(&self.hostname, &key, rpc, settings, routed)?;
         let unlock = first.unlock.clone();
         self.wipe_log()?;
         let entered = async {
@@ -81,10 +92,9 @@ impl Daemon {
                     .propose(Command::SetFields { patch, command: None })
                     .await?;
             }
-            if access == CallerRole::Read {
-                let mark = [(Intent::CONFINES_WORKERS.to_owned(), Some("true".to_owned()))];
+            if let Some(role) = older_access {
                 c.manager()?
-                    .propose(Command::UpdateSettings(Vec::new()).annotated(mark.into()))
+                    .change_with_older_worker_access(role, Command::UpdateSettings(Vec::new()), BTreeMap::new())
                     .await?;
             }
             self.save_credentials(&credentials)?;
@@ -111,7 +121,7 @@ impl Daemon {
     }
 
     /// A new cluster's settings: this node's configuration, overridden by the request.
-    fn initial_settings(&self, req: &ClusterInit) -> Result<ClusterSettings, ApiError> {
+    fn initial_settings(&self, changes: &[Change]) -> Result<ClusterSettings, ApiError> {
         let ms = |d: Duration| u64::try_from(d.as_millis()).unwrap_or(u64::MAX);
         let cluster = &self.config.cluster;
         let mut settings = ClusterSettings {
@@ -121,8 +131,8 @@ impl Daemon {
             data_path_port: self.config.datapath.port,
             ..ClusterSettings::default()
         };
-        for (key, value) in &req.settings {
-            settings.set(&Change::parse(key, value)?)?;
+        for change in changes {
+            settings.set(change)?;
         }
         Ok(settings)
     }

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
 use cluster::state::{InitCluster, NewNode, Secret, wall_clock};
 use ipnet::{IpNet, Ipv6Net};
-use model::{ApiError, ClusterSettings, NetworkSpec, NodeId, api::CallerRole, intent::Role};
+use model::{ApiError, ClusterSettings, NetworkSpec, NodeId, intent::Role};
 use netd_identity::{ClusterSecrets, Credentials, Csr, NodeKey, Subject, UnlockKey};
 
 pub struct FirstCommand {
@@ -20,7 +20,6 @@ pub fn found(
     key: &NodeKey,
     rpc: SocketAddr,
     mut settings: ClusterSettings,
-    worker_access: CallerRole,
     avoid: BTreeSet<IpNet>,
 ) -> Result<(Credentials, FirstCommand), ApiError> {
     let id: [u8; 16] = netd_identity::random()?;
@@ -67,10 +66,7 @@ pub fn found(
             .to_map()?
             .into_iter()
             .filter_map(|(k, v)| Some((k, Secret(v?))))
-            .chain([
-                crate::worker_access::stored(worker_access),
-                wall_clock(crate::wall_clock::unix_ms()),
-            ])
+            .chain([wall_clock(crate::wall_clock::unix_ms())])
             .collect(),
     };
     let unlock = secrets.unlock;

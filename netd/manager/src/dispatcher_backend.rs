@@ -11,7 +11,7 @@ use cluster::{
     nat,
     raft::Message,
     state::{Applied, Command, NewNode, State},
-    view::fields_known_to_newcomer,
+    upgrade,
 };
 use futures_util::future::BoxFuture;
 use model::{ApiError, Code, Intent, NodeId, Vni, api::NodeHealth, intent::Role};
@@ -61,7 +61,7 @@ impl ManagerBackend {
             .about("cluster", "self"))
     }
 
-    /// Encryption has passed the gate of releases. It may have been turned off since `before`, which undoes the join.
+    /// Encryption may have been turned off since `before`, which undoes the join.
     async fn mark_behind_nat(&self, node: NodeId, before: &Intent) -> Result<(), ApiError> {
         let patch = nat::mark(node);
         let marked = self.propose(Command::SetFields { patch, command: None }).await;
@@ -104,12 +104,8 @@ impl DispatcherBackend for ManagerBackend {
     fn add_node(&self, node: Newcomer) -> BoxFuture<'_, Result<NodeId, ApiError>> {
         Box::pin(async move {
             self.refuse_on_loopback()?;
-            let in_log = self.manager()?.store.with(State::fields_release);
-            fields_known_to_newcomer(in_log, &node.hostname, node.version.as_deref())?;
-            if node.version.is_none() {
-                self.manager()?.store.with(|state| admit_first_release(state, &node))?;
-            }
             let before = self.manager()?.store.with(State::intent);
+            upgrade::admit(&before, &node.hostname, node.version.as_deref())?;
             if node.behind_nat {
                 nat::check_join(&before.fields, &node.hostname, node.role)?;
             }
@@ -241,31 +237,4 @@ impl Inbox for Store {
             applied: s.applied,
         }
     }
-}
-
-/// Refuses a node of release 0.1 if it could not read the cluster's state.
-fn admit_first_release(state: &State, node: &Newcomer) -> Result<(), ApiError> {
-    let is_newer = |service: &model::intent::Service| {
-        let pending = service.rollout.iter().flat_map(|r| &r.pending).map(|p| &*p.spec);
-        pending
-            .chain(service.previous.as_deref())
-            .chain([&service.spec])
-            .any(model::ServiceSpec::has_further_fields)
-    };
-    let intent = state.intent();
-    let service = intent
-        .services
-        .iter()
-        .find(|(name, service)| name.is_newer() || is_newer(service));
-    let subject = match (service, intent.networks.keys().find(|name| name.is_newer())) {
-        (Some((name, _)), _) => format!("service {name}"),
-        (_, Some(name)) => format!("network {name}"),
-        _ if node.role == Role::Manager && state.has_newer_commands() => "the managers' log".to_owned(),
-        _ => return Ok(()),
-    };
-    Err(ApiError::new(
-        model::Code::Unsupported,
-        format!("{subject} needs netd 0.2, and {} runs 0.1", node.hostname),
-        format!("upgrade netd on {}", node.hostname),
-    ))
 }

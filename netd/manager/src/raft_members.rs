@@ -9,7 +9,8 @@ use std::{
 use cluster::{
     raft_members::{Demotion, DemotionStep, ManagersView, Members, RETRY_PAUSE},
     state::{Applied, Command, State},
-    view::known_to_all,
+    upgrade,
+    view::node_row,
 };
 use model::{ApiError, Code, Intent, NodeId, api::NodeHealth, intent::Role};
 use netd_rpc::{
@@ -92,16 +93,8 @@ impl Manager {
             .because("wrong_state")
             .about("node", node));
         }
-        if let Some(release) = self.store.with(State::log_release) {
-            let mut promoted = Intent::clone(&intent);
-            promoted.nodes.retain(|id, _| *id == node);
-            known_to_all(&promoted, &self.node.facts(), release, "").map_err(|e| ApiError {
-                message: format!(
-                    "{node} ({}) cannot be a manager: the log has commands of netd {release}",
-                    n.hostname
-                ),
-                ..e
-            })?;
+        if let Some(row) = node_row(&self.node.facts(), node) {
+            upgrade::admit(&intent, &n.hostname, Some(&row.version))?;
         }
         let rpc = match self.dispatcher.ask(node, NodeQuery::ManagerAddress, ASK).await {
             Ok(NodeAnswer::Address { addr }) => addr.to_string(),

@@ -37,6 +37,11 @@ pub(crate) fn unix_ms() -> u64 {
 impl Manager {
     /// Proposes a command to this manager's own log, after the time if the command needs it.
     pub async fn propose_here(&self, request: u128, command: Command) -> Result<(u64, Applied), ProposeError> {
+        let facts = self.node.facts();
+        let readable = self
+            .store
+            .with(|state| cluster::upgrade::check_command(state, &facts, &command));
+        readable.map_err(|refusal| ProposeError::Refused(refusal.into()))?;
         if command.object().is_some() || matches!(command, Command::Join { .. }) {
             self.write_clock().await?;
         }

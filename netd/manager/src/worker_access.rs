@@ -1,25 +1,26 @@
 //! Reads and writes the setting `worker-access` in the log.
 
-use cluster::state::{Command, Secret};
+use std::collections::BTreeMap;
+
+use cluster::state::{Applied, Command, Secret};
 use model::{
-    ApiError, NodeId,
+    ApiError, Intent, NodeId,
     api::CallerRole,
     api::worker_access::{KEY, confined, from_stored},
 };
 
-use crate::Manager;
-
-/// The setting's entry among the secrets.
-pub(crate) fn stored(role: CallerRole) -> (String, Secret) {
-    (KEY.to_owned(), Secret(role.name().into()))
-}
+use crate::{Changed, Condition, Manager};
 
 impl Manager {
     /// The highest role of a request that comes through a worker.
     pub fn worker_access(&self) -> CallerRole {
-        self.store.with(|state| match state.intent().confines_workers() {
-            true => CallerRole::Read,
-            false => from_stored(state.secret(KEY)),
+        self.store.with(|state| {
+            let intent = state.intent();
+            match intent.fields.cluster.worker_access {
+                Some(role) => role,
+                None if intent.confines_workers() => CallerRole::Read,
+                None => from_stored(state.secret(KEY)),
+            }
         })
     }
 
@@ -40,11 +41,25 @@ impl Manager {
         Err(refusal)
     }
 
-    /// Returns whether the value differs from the previous one.
-    pub async fn set_worker_access(&self, role: CallerRole) -> Result<bool, ApiError> {
+    /// Commits `command` and the setting in the format of 0.3, which has no field for it. There it is one of the
+    /// managers' secrets, and an annotation tells the workers about `read`. No command of that format writes both.
+    pub async fn change_with_older_worker_access(
+        &self,
+        role: CallerRole,
+        command: Command,
+        mut annotations: BTreeMap<String, Option<String>>,
+    ) -> Result<Changed, ApiError> {
         let previous = self.worker_access();
-        let (name, value) = stored(role);
-        self.propose(Command::SetSecrets([(name, Some(value))].into())).await?;
-        Ok(previous != role)
+        let mark = (role == CallerRole::Read).then(|| "true".to_owned());
+        annotations.insert(Intent::CONFINES_WORKERS.to_owned(), mark);
+        let prepare = async { Ok::<_, ApiError>(command.annotated(annotations)) };
+        let mut changed = self.change(&Condition::None, prepare).await?;
+        // The log may refuse the other settings but never this one, so it comes last.
+        let secret = (KEY.to_owned(), Some(Secret(role.name().into())));
+        self.propose(Command::SetSecrets([secret].into())).await?;
+        if previous != role {
+            changed.applied = Applied::Done;
+        }
+        Ok(changed)
     }
 }

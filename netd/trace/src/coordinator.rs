@@ -6,7 +6,6 @@ use std::{
     time::Duration,
 };
 
-use cluster::view::{self};
 use model::{
     ApiError, Code, NodeId, Proto,
     api::{Hop, HopKind, HopState, NodeHealth, Trace, TraceOutcome, TraceRequest},

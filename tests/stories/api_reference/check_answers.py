@@ -164,7 +164,7 @@ def read_everything():
     for path in """status version convergence?revision=1 cluster cluster/members cluster/quorum cluster/custody
             nodes/@1 nodes/n1/tasks networks services services/web/tasks tasks endpoints endpoints/web.1
             watch?resource=assignments&runner=mine watch?resource=nodes watch?resource=endpoints
-            flows flows/local?service=web metrics encryption cluster/encryption
+            flows flows/local?service=web metrics encryption cluster/encryption cluster/upgrade
             watch/task-history watch/jobs watch/secrets watch/configs?revisions=true
             watch/services watch/networks watch/nodes watch/tasks watch/endpoints watch/events""".split():
         call(f"GET /v1/{path}")
@@ -193,6 +193,7 @@ def administer(token):
     call("POST /v1/cluster/leave", {"force": True}, SECOND)
     call("POST /v1/cluster/advertise", {"advertise_addr": "eth0"})
     call("POST /v1/cluster/recover", status=409)
+    call("POST /v1/cluster/upgrade")
     call("POST /v1/cluster/update", {"set": {"autolock": "true"}})
     call("POST /v1/cluster/unlock-key")
     call("POST /v1/cluster/unlock", call("GET /v1/cluster/unlock-key"), status=409)

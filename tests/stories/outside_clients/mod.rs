@@ -91,8 +91,7 @@ fn tasks_reach_no_link_local_address() {
 
 /// Such a task has its host as its gateway. Its namespace gets the name `dockers`.
 fn start_task_as_for_docker(host: &Host) -> anyhow::Result<()> {
-    let spec =
-        r#"{"networks":["app"],"replicas":1,"command":["sleep","999"],"ports_optional":true,"monitor_overlaps":true}"#;
+    let spec = r#"{"networks":["app"],"replicas":1,"command":["sleep","999"],"behaviour":"swarm"}"#;
     let (status, answer) = tests::managers::http(&host.socket(), "PUT", "/v1/services/dockers", None, spec)?;
     ensure!(status == 200, "{answer}");
     eventually("the task to run", Duration::from_secs(60), || {

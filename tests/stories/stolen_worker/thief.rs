@@ -79,7 +79,7 @@ impl<'a> Thief<'a> {
         let messages = [
             ToManager::Hello {
                 revision: 0,
-                version: "0.3.0".to_owned(),
+                version: env!("CARGO_PKG_VERSION").to_owned(),
             },
             ToManager::Report(Box::new(report)),
             ToManager::Request {

@@ -1,39 +1,34 @@
-//! The programs of an older release run beside today's in one cluster, and are upgraded in place.
+//! The programs of the previous release run beside today's in one cluster, and are upgraded in place.
 //!
 //! `NETD_OLD_BIN_DIR` names the folder of the old programs. `cargo xtask test --old-release REV` builds and sets it.
 
-mod newer_features;
-mod release_0_1;
+mod way_back;
 
 use std::collections::BTreeSet;
-use std::io::Write as _;
 use std::path::PathBuf;
-use std::process::Command;
 
 use anyhow::{Context, ensure};
 use lab::{Host, Lab, eventually};
 use model::api::{ServiceView, TaskState, TaskView};
-use tests::load::{Datagrams, Load, command, releases};
+use tests::load::{command, releases};
 use tests::managers::{SETTLED, all_reached, leader, voters};
 use tests::{
     SERVICE, address_kept, create_app_network, desired_tasks, in_lab, known, list_nodes, running, status, tally,
 };
 
+/// The flag with which a new cluster admits the old programs.
+const OLD_FORMAT: &str = "--set format=0.3";
+
 #[test]
 #[ignore = "needs old programs: cargo xtask test --old-release REV"]
 fn after_a_downgrade_the_kernel_gives_no_stale_name() {
     in_lab("old-names", 2, |lab| {
-        lab.form_cluster_with("")?;
+        lab.form_cluster_with(OLD_FORMAT)?;
         let (n1, n2) = (lab.host("n1")?, lab.host("n2")?);
         create_app_network(n1)?;
         n1.netctl("service create web --network app")?.ok()?;
         n2.attach("t1", "app", None)?;
         let rcode = || anyhow::Ok(tests::rcode_in(&tests::dig(n2, "t1", "web A")?.stdout).to_owned());
-        if old_is("0.1")? {
-            // The step of docs/upgrades.md before a return to 0.1.
-            tests::restart_with_data_path_settings(n2, "flows = 262144\nlookup_cells = 4194304")?;
-            n2.configure("")?;
-        }
         n2.stop_netd()?;
         ensure!(rcode()? == "NOERROR", "the kernel does not answer");
         n2.use_programs(Some(&old_programs()?))?;
@@ -41,10 +36,8 @@ fn after_a_downgrade_the_kernel_gives_no_stale_name() {
         n1.netctl("service rm web")?.ok()?;
         eventually("the name to go", SETTLED, || Ok(rcode()? == "NXDOMAIN"))?;
         n2.stop_netd()?;
-        // Release 0.1 has no program that answers without netd.
-        let silent = if old_is("0.1")? { "no answer" } else { "SERVFAIL" };
         let seen = rcode()?;
-        ensure!(seen == silent, "the old table is back: {seen}");
+        ensure!(seen == "SERVFAIL", "the old table is back: {seen}");
         Ok(())
     });
 }
@@ -63,14 +56,14 @@ fn an_old_worker_works_with_new_managers() {
 fn a_new_worker_works_with_old_managers() {
     in_lab("new-worker", 3, |lab| {
         form(lab, &["n1", "n2"], 2)?;
-        let relayed = lab.host("n3")?.netctl("network create x")?;
-        if old_is("0.1")? {
+        let n3 = lab.host("n3")?;
+        n3.netctl("network create x")?.ok()?;
+        for line in ["cluster upgrade --finish", "service create y --behaviour swarm"] {
+            let refused = n3.netctl(line)?;
             ensure!(
-                relayed.code == 1 && relayed.stderr.contains("is a worker"),
-                "{relayed:?}"
+                refused.code == 1 && refused.stderr.contains("cluster upgrade --finish"),
+                "{refused:?}"
             );
-        } else {
-            relayed.ok()?;
         }
         use_cluster(lab, "n1", "n2")
     });
@@ -86,70 +79,6 @@ fn an_old_manager_leads_and_hands_over_to_a_new_one() {
 #[ignore = "needs old programs: cargo xtask test --old-release REV"]
 fn a_new_manager_leads_and_hands_over_to_an_old_one() {
     in_lab("new-leader", 4, |lab| each_leads(lab, &["n2", "n3"]));
-}
-
-#[test]
-#[ignore = "needs old programs: cargo xtask test --old-release REV"]
-fn an_upgrade_in_place_keeps_tasks_and_connections() {
-    in_lab("upgrade", 4, |lab| {
-        form(lab, &["n1", "n2", "n3", "n4"], 3)?;
-        let n1 = lab.host("n1")?;
-        create_and_publish(lab, n1)?;
-        n1.netctl(&format!("service publish {SERVICE} 80/udp"))?.ok()?;
-        let processes = |host: &Host| -> anyhow::Result<Vec<_>> {
-            let tasks = desired_tasks(host)?.into_iter();
-            Ok(tasks
-                .map(|t| (t.id, t.node, t.state, t.pid, t.restarts, t.addresses))
-                .collect())
-        };
-        let before = processes(n1)?;
-        let mut load = Load::start(lab.client()?, "upgrade", &n1.at(80), 30)?;
-        let datagrams = Datagrams::start(lab.client()?, "datagrams", &n1.at(80), 500, 30)?;
-        await_grown_maps(lab)?;
-        let old = old_programs()?;
-        let mut steps = Vec::from_iter(lab.nodes().iter().map(|node| (node, None)));
-        // The first node goes back once. A return to 0.1 needs more steps.
-        if !old_is("0.1")? {
-            steps.splice(1..1, [(n1, Some(old.as_path())), (n1, None)]);
-        }
-        for (node, programs) in steps {
-            // The order of docs/upgrades.md: the runner first.
-            node.use_programs(programs)?;
-            ensure!(node.stop_runner()? == 0, "netd-run failed on SIGTERM");
-            node.start_runner()?;
-            ensure!(node.stop_netd()? == 0, "netd failed on SIGTERM");
-            start_netd(node, programs.is_some())?;
-            node.sees_ready(4, SETTLED)?;
-            all_reached(node, 3)?;
-            eventually(
-                &format!("the same tasks after the upgrade of {}", node.name()),
-                SETTLED,
-                || {
-                    let now = processes(node)?;
-                    ensure!(now == before, "{now:?} instead of {before:?}");
-                    Ok(true)
-                },
-            )?;
-        }
-        ensure!(load.runs(), "the load ended before the upgrade did");
-        load.unharmed("the upgrade")?;
-        datagrams.unharmed("the upgrade")?;
-        read_everywhere(lab, leader(lab, n1)?)?;
-        change_and_remove(lab, n1)
-    });
-}
-
-/// A node in use has maps of full size. A stop during their growth would wait for the verifier.
-fn await_grown_maps(lab: &Lab) -> anyhow::Result<()> {
-    if tests::by_ipvs() || old_is("0.1")? {
-        return Ok(());
-    }
-    for node in lab.nodes() {
-        eventually("the maps of flows to grow", 3 * SETTLED, || {
-            Ok(node.netd_log()?.contains("the eBPF maps have grown"))
-        })?;
-    }
-    Ok(())
 }
 
 /// The backend's node cannot learn the way back from a client that stays silent.
@@ -203,6 +132,7 @@ fn the_old_netctl_keeps_its_exit_codes() {
     in_lab("old-codes", 1, |lab| {
         let n1 = lab.host("n1")?;
         lab.form_cluster()?;
+        n1.netctl("service create new --behaviour swarm")?.ok()?;
         n1.use_programs(Some(&old_programs()?))?;
         for (line, code) in [
             ("network create app", 0),
@@ -210,6 +140,7 @@ fn the_old_netctl_keeps_its_exit_codes() {
             ("service create db --network app", 0),
             ("service create db --network app", 1),
             ("service update db --label-add a=b", 0),
+            ("service update new --label-add a=b", 0),
             ("service ls", 0),
             ("service rm db", 0),
             ("service rm db", 1),
@@ -217,43 +148,10 @@ fn the_old_netctl_keeps_its_exit_codes() {
             let output = n1.netctl(line)?;
             ensure!(output.code == code, "{output:?}");
         }
+        n1.use_programs(None)?;
+        ensure!(tests::inspect_service(n1, "new")?.service.spec.follows_swarm());
         Ok(())
     });
-}
-
-/// The log has a node before the leader has the row with its release.
-#[test]
-#[ignore = "needs old programs: cargo xtask test --old-release REV"]
-fn a_node_that_is_joining_is_not_taken_for_an_old_one() {
-    const AT_ONCE: &str = "while said=$(netctl node update n2 --access operate -d 2>&1); echo $said | grep -q 'no node'; do :; done; echo $said";
-    in_lab("newcomer", 2, |lab| {
-        let (n1, n2) = (lab.host("n1")?, lab.host("n2")?);
-        n1.start_netd()?;
-        n2.start_netd()?;
-        n1.init_cluster()?;
-        let mut update = n1.spawn("update", &["sh", "-c", AT_ONCE])?;
-        n2.join(n1, &n1.join_token()?)?.ok()?;
-        let said = update.wait(SETTLED)?.all();
-        ensure!(said.contains("n2 has the access operate"), "{said}");
-        Ok(())
-    });
-}
-
-/// Like [`in_lab`], if the old programs are of `release`.
-fn in_lab_beside(release: &str, name: &str, nodes: u8, story: impl FnOnce(&Lab) -> anyhow::Result<()>) {
-    in_lab(name, nodes, |lab| {
-        if old_is(release)? {
-            return story(lab);
-        }
-        // Past the capture of the test harness.
-        Ok(write!(std::io::stdout(), "NOT RUN, only beside release {release}: ")?)
-    });
-}
-
-fn old_is(release: &str) -> anyhow::Result<bool> {
-    let version = Command::new(old_programs()?.join("netctl")).arg("--version").output()?;
-    ensure!(version.status.success(), "{version:?}");
-    Ok(String::from_utf8(version.stdout)?.contains(&format!(" {release}.")))
 }
 
 fn old_programs() -> anyhow::Result<PathBuf> {
@@ -281,7 +179,7 @@ fn form(lab: &Lab, old: &[&str], managers: usize) -> anyhow::Result<()> {
         node.start_runner()?;
     }
     let (n1, n2) = (lab.host("n1")?, lab.host("n2")?);
-    n1.init_cluster_with("")?;
+    n1.init_cluster_with(if old.contains(&"n1") { "" } else { OLD_FORMAT })?;
     let token = n1.netctl("cluster token manager -q")?.ok()?.stdout;
     for manager in &lab.nodes()[1..managers] {
         manager.join(n1, token.trim())?.ok()?;
@@ -309,9 +207,7 @@ fn use_cluster(lab: &Lab, leading: &str, follower: &str) -> anyhow::Result<()> {
     let follower = lab.host(follower)?;
     create_and_publish(lab, follower)?;
     read_everywhere(lab, lab.host(leading)?)?;
-    if !old_is("0.1")? {
-        diagnose_everywhere(lab)?;
-    }
+    diagnose_everywhere(lab)?;
     change_and_remove(lab, follower)?;
     ensure!(leader(lab, follower)?.name() == leading, "{leading} lost the lead");
     Ok(())

@@ -12,7 +12,7 @@ use model::intent::Availability;
 
 use crate::{
     Run,
-    commands::{backup, identity, managers, settings},
+    commands::{backup, identity, managers, settings, upgrade},
     context::{Context, ListArgs, duration},
     output::{Column, Table, cell, column},
     progress::Progress,
@@ -143,6 +143,11 @@ pub(crate) enum Verb {
         after_help = "Example:\n  netctl cluster update cert-expiry=720h node-grace=30s\n\nAll of them are changed, or none. Keys and their ranges: netctl cluster inspect -o wide"
     )]
     Update(settings::Update),
+    /// Show or finish the upgrade of the cluster to this release.
+    #[command(
+        after_help = "Example:\n  netctl cluster upgrade\n  netctl cluster upgrade --finish\n\nUntil you finish it, every node can return to the previous release, and features that need the new format are refused."
+    )]
+    Upgrade(upgrade::UpgradeArgs),
     /// Show or rotate the cluster's certificate authority (CA).
     #[command(subcommand)]
     Ca(identity::Ca),
@@ -354,6 +359,7 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
         Verb::Backup(args) => backup::backup(cx, args).await,
         Verb::Restore(args) => backup::restore(cx, args).await,
         Verb::Inspect(list) => settings::inspect(cx, list).await,
+        Verb::Upgrade(args) => upgrade::run(cx, args).await,
         Verb::Update(args) => settings::update(cx, args).await,
     }
 }

@@ -30,6 +30,7 @@ mod task;
 pub(crate) mod top;
 mod trace;
 mod ui;
+mod upgrade;
 
 use std::process::ExitCode;
 

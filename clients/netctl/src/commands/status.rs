@@ -14,7 +14,7 @@ use tokio::time::sleep;
 
 use crate::{
     Run,
-    commands::{address, endpoint, names, network, node, service},
+    commands::{address, endpoint, names, network, node, service, upgrade},
     context::Context,
     output::{self, Cell, Column, Format, Output, Table, Tone, cell, column, paint},
     wait,
@@ -33,8 +33,8 @@ const LOOK: Duration = Duration::from_millis(500);
 
 pub(crate) async fn run(cx: &Context, args: StatusArgs) -> Run {
     if !args.watch {
-        let (status, addresses) = fetch(cx).await?;
-        output::stdout(&render(&status, &addresses, cx.out)?)?;
+        let (status, extras) = fetch(cx).await?;
+        output::stdout(&render(&status, &extras, cx.out)?)?;
         // Only table output signals degradation in the exit code; programs judge the response themselves.
         return match matches!(cx.out.format, Format::Table | Format::Wide) && is_degraded(&status) {
             true => Err(ApiError::new(Code::Degraded, "", "")),
@@ -46,7 +46,7 @@ pub(crate) async fn run(cx: &Context, args: StatusArgs) -> Run {
     loop {
         // Keep watching while the daemon restarts.
         let text = match fetch(cx).await {
-            Ok((status, addresses)) => render(&status, &addresses, cx.out)?,
+            Ok((status, extras)) => render(&status, &extras, cx.out)?,
             Err(e) if e.retryable => format!("{}\n", e.message),
             Err(e) => return Err(e),
         };
@@ -60,10 +60,21 @@ pub(crate) async fn run(cx: &Context, args: StatusArgs) -> Run {
     }
 }
 
-async fn fetch(cx: &Context) -> Result<(Status, Vec<AddressView>), ApiError> {
+/// The parts of the screen that [`Status`] lacks.
+#[derive(Default)]
+struct Extras {
+    addresses: Vec<AddressView>,
+    upgrade: Option<String>,
+}
+
+async fn fetch(cx: &Context) -> Result<(Status, Extras), ApiError> {
     let status = cx.client.get("/v1/status").await;
     let status = status.map_err(|e| names::with_frozen_table(e, cx.client.target()))?;
-    Ok((status, address::list(cx).await?))
+    let extras = Extras {
+        addresses: address::list(cx).await?,
+        upgrade: upgrade::reminder(cx).await?,
+    };
+    Ok((status, extras))
 }
 
 /// Whether the status screen shows any problem.
@@ -76,7 +87,7 @@ fn is_degraded(s: &Status) -> bool {
     s.nodes.iter().any(dead) || s.services.iter().any(short) || !trouble(s).is_empty()
 }
 
-fn render(s: &Status, addresses: &[AddressView], out: Output) -> Result<String, ApiError> {
+fn render(s: &Status, extras: &Extras, out: Output) -> Result<String, ApiError> {
     match out.format {
         Format::Json => {
             let mut text = serde_json::to_string_pretty(s).unwrap_or_default();
@@ -84,11 +95,11 @@ fn render(s: &Status, addresses: &[AddressView], out: Output) -> Result<String, 
             Ok(text)
         }
         Format::Name => Ok(format!("{}\n", s.cluster)),
-        Format::Table | Format::Wide => screen(s, addresses, out),
+        Format::Table | Format::Wide => screen(s, extras, out),
     }
 }
 
-fn screen(s: &Status, addresses: &[AddressView], out: Output) -> Result<String, ApiError> {
+fn screen(s: &Status, extras: &Extras, out: Output) -> Result<String, ApiError> {
     let mut text = String::new();
     if s.me.is_none() {
         text.push_str("this node is in no cluster\ntry: netctl cluster init\ntry: netctl cluster join TOKEN ADDR\n");
@@ -104,8 +115,8 @@ fn screen(s: &Status, addresses: &[AddressView], out: Output) -> Result<String, 
     let (line, tone) = revision(s);
     text.push_str(&format!("{}\n", paint(&line, tone, out.color)));
     section(&mut text, "nodes", &node::table(&s.nodes), out)?;
-    if !addresses.is_empty() {
-        section(&mut text, "addresses", &address::table(addresses), out)?;
+    if !extras.addresses.is_empty() {
+        section(&mut text, "addresses", &address::table(&extras.addresses), out)?;
     }
     if !s.networks.is_empty() {
         section(&mut text, "networks", &network::table(&s.networks), out)?;
@@ -122,6 +133,9 @@ fn screen(s: &Status, addresses: &[AddressView], out: Output) -> Result<String, 
     }
     if let Some(encryption) = &s.encryption {
         text.push_str(&format!("encryption     {}\n", encryption.summary()));
+    }
+    if let Some(reminder) = &extras.upgrade {
+        text.push_str(&format!("upgrade        {reminder}\n"));
     }
     let drops = counters(s, true);
     if !drops.is_empty() {
@@ -303,7 +317,7 @@ mod tests {
 
     #[test]
     fn the_screen() {
-        insta::assert_snapshot!(screen(&fixture::status(), &[], PLAIN).unwrap());
+        insta::assert_snapshot!(screen(&fixture::status(), &Extras::default(), PLAIN).unwrap());
     }
 
     #[test]
@@ -311,7 +325,7 @@ mod tests {
         let mut s = fixture::status();
         s.me = None;
         s.problems = vec!["no BTF: CONFIG_DEBUG_INFO_BTF is not set".into()];
-        insta::assert_snapshot!(screen(&s, &[], PLAIN).unwrap());
+        insta::assert_snapshot!(screen(&s, &Extras::default(), PLAIN).unwrap());
     }
 
     #[test]
@@ -364,7 +378,7 @@ mod tests {
     #[test]
     fn colours_mark_what_is_wrong() {
         let color = Output { color: true, ..PLAIN };
-        let text = screen(&fixture::status(), &[], color).unwrap();
+        let text = screen(&fixture::status(), &Extras::default(), color).unwrap();
         assert!(text.contains("\x1b[31mdown\x1b[0m"), "{text}");
     }
 }

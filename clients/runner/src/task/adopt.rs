@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use model::api::TaskState;
 
-use super::{Leftover, Phase, Task, checks::Checks, policy::RestartPolicy};
+use super::{CheckRules, Leftover, Phase, Task, checks::Checks, policy::RestartPolicy};
 
 /// How long a task that was found dead waits for netd before it is started again without it.
 const ASK: Duration = Duration::from_secs(1);

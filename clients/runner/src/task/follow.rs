@@ -11,7 +11,7 @@ use model::{
 };
 
 use super::{
-    Phase, Task, TaskAction, TaskOrder,
+    CheckRules, Phase, Task, TaskAction, TaskOrder,
     checks::{CheckResult, Checks},
 };
 

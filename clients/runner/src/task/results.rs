@@ -5,7 +5,7 @@ use std::time::Duration;
 use model::api::TaskState;
 
 use super::{
-    Backoff, KILL_AGAIN, Phase, ProcessEnd, Task, TaskAction, TaskEvent,
+    Backoff, CheckRules, KILL_AGAIN, Phase, ProcessEnd, Task, TaskAction, TaskEvent,
     checks::{CheckResult, Checks},
     policy::{self, AfterEnd},
 };

@@ -80,7 +80,7 @@ mod tests {
             };
             service.spec.hostname = hostname.map(str::to_owned);
             service.spec.run_mut().image = image.then(|| "mq:1".to_owned());
-            (service.spec.ports_optional, service.spec.monitor_overlaps) = (is_swarms, is_swarms);
+            service.spec.fields.behaviour = is_swarms.then_some(model::spec::Behaviour::Swarm);
             intent.services.insert("mq".parse().unwrap(), service);
             let e = Endpoint {
                 service: "mq".parse().ok(),

@@ -2,7 +2,6 @@
 //!
 //! The phase moves one step when every node has reported the current one. So no two nodes are further than one apart.
 
-pub mod settings;
 #[cfg(test)]
 mod tests;
 

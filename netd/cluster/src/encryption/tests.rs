@@ -1,6 +1,6 @@
 use model::encryption::{DEFAULT_PORT, EncryptionPhase::*, WireguardKey};
 
-use super::{settings::EncryptionChange, *};
+use super::*;
 use crate::testing::members;
 
 const SECOND: NodeId = NodeId(2);
@@ -101,27 +101,4 @@ fn a_network_turns_encryption_on_for_good() {
     let patch = advance(&intent, &reports).unwrap();
     intent.fields.apply(&patch);
     assert!(intent.fields.cluster.encryption && !intent.fields.awaits_encryption(&name));
-    assert!(
-        EncryptionChange {
-            on: Some(false),
-            port: None
-        }
-        .check(&intent)
-        .is_err()
-    );
-}
-
-#[test]
-fn settings_are_read_as_people_type_them() {
-    for (key, value, shown) in [
-        ("encryption", " ON ", Some("encryption=on")),
-        ("encryption", "false", Some("encryption=off")),
-        ("encryption", "", None),
-        ("encryption-port", "51820", Some("encryption-port=51820")),
-        ("encryption-port", "80", None),
-        ("encryption-port", "70000", None),
-    ] {
-        let change = EncryptionChange::take(&mut [(key.to_owned(), value.to_owned())].into());
-        assert_eq!(change.ok().and_then(|change| change.show().next()).as_deref(), shown);
-    }
 }

@@ -10,7 +10,7 @@ use crate::testing::members;
 
 const OLD: NodeId = NodeId(1);
 const NEW: NodeId = NodeId(2);
-const DOCKER: &str = r#""ports_optional":true,"monitor_overlaps":true"#;
+const DOCKER: &str = r#""behaviour":"swarm""#;
 
 struct Scene {
     intent: Intent,

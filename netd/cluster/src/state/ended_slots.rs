@@ -12,7 +12,7 @@ use model::{
 
 use super::{Applied, CommandRefusal, JobEnds, State, graceful_move};
 use crate::{
-    job,
+    behaviour, job,
     placement::{self, slots},
 };
 
@@ -169,7 +169,7 @@ impl State {
         if !job::can_complete(spec) {
             self.revive(index, name, &ends.completed);
         }
-        if !job::can_fail(spec) {
+        if !job::can_fail(&behaviour::as_in_the_log(spec)) {
             self.revive(index, name, &ends.failed);
         }
         true

@@ -38,7 +38,7 @@ struct Extension {
 }
 
 impl State {
-    /// The release of the newest field that the log has held, even in a refused command. Older nodes must not join.
+    /// The release of the newest field that the log has held, even in a refused command.
     pub fn fields_release(&self) -> Option<Release> {
         self.fields_release
     }

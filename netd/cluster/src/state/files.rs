@@ -7,7 +7,7 @@ use model::{
     api::{FileKind, FileName, FileSpec},
 };
 
-use super::{Applied, Cause, Command, CommandRefusal, Resource, State, nodes::listed};
+use super::{Applied, Cause, Command, CommandRefusal, Resource, State, listed};
 use crate::files::{self, Files, StoredFile, TaskContext, go_template, template};
 
 /// Most bytes of all secrets and configs with their labels. A backup with them must fit into one answer.

@@ -24,7 +24,7 @@ mod placement_check;
 mod port_ranges;
 mod ports;
 mod preview;
-pub mod privileged_tasks;
+mod privileged_tasks;
 mod refusal;
 mod replace_lost_node;
 mod request_notes;
@@ -73,6 +73,7 @@ pub use files::check_file;
 pub use further_subnets::check_subnet_count;
 pub use host_access::check_host_access;
 pub use preview::{Preview, Proposal};
+pub(crate) use refusal::listed;
 pub use refusal::{Cause, CommandRefusal};
 pub use request_notes::Note;
 pub use requests::{FEWEST, MOST, REMEMBERED_MS, RequestOutcome};
@@ -246,11 +247,6 @@ impl State {
     /// Whether the log has held a command at which a manager of release 0.1 stops.
     pub fn has_newer_commands(&self) -> bool {
         self.newer_commands
-    }
-
-    /// The oldest release whose managers can read the whole log; `None`: any.
-    pub fn log_release(&self) -> Option<Release> {
-        self.fields_release.or(self.newer_commands.then_some(Release(0, 2)))
     }
 
     /// Advances past an entry without a command: a leader's first entry, or a membership change.

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use model::{Name, NetworkSpec, NodeId, ServiceSpec, Vni, intent::Network, ledger::Ledger, spec::Ipam};
 
-use super::{Applied, Cause, CommandRefusal, NetPools, State, nodes::listed};
+use super::{Applied, Cause, CommandRefusal, NetPools, State, listed};
 use crate::{
     addresses::{AddressSpace, LONGEST_PREFIX, LONGEST_WITH_POOLS},
     ipam::{self, BLOCK_REST_MS, NumberError, REST_MS},

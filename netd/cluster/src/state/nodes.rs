@@ -7,7 +7,7 @@ use model::{
     intent::{Availability, Node, ObjectKey, Role},
 };
 
-use super::{Applied, Cause, CommandRefusal, InitCluster, NewNode, Pools, State, settings};
+use super::{Applied, Cause, CommandRefusal, InitCluster, NewNode, Pools, State, listed, settings};
 use crate::{
     fault_injection::{self, Mutant},
     ipam::BLOCK_REST_MS,
@@ -183,18 +183,4 @@ pub(super) fn check_node(node: &NewNode) -> Result<(), CommandRefusal> {
         ));
     }
     Ok(())
-}
-
-/// At most ten of `all`, and how many more there are.
-pub(super) fn listed(all: Vec<String>) -> String {
-    const SHOWN: usize = 10;
-    if all.is_empty() {
-        return "none".into();
-    }
-    let more = all.len().saturating_sub(SHOWN);
-    let mut text = all.into_iter().take(SHOWN).collect::<Vec<_>>().join(", ");
-    if more > 0 {
-        text.push_str(&format!(" and {more} more"));
-    }
-    text
 }

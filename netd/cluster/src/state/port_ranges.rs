@@ -111,7 +111,7 @@ impl State {
         if left >= MIN_EPHEMERAL {
             return Ok(());
         }
-        let holders = super::nodes::listed(
+        let holders = super::listed(
             all.iter()
                 .map(|(name, range)| format!("{} of {name}", range.key()))
                 .collect(),

@@ -8,7 +8,7 @@ use model::{
     spec::{EndpointMode, Order, PortList},
 };
 
-use super::{Applied, Cause, CommandRefusal, State, nodes::listed};
+use super::{Applied, Cause, CommandRefusal, State, listed};
 use crate::ipam::REST_MS;
 
 /// Per service.

@@ -1,40 +1,10 @@
 //! The setting `privileged-tasks`. While it is `deny`, no slot has a specification with privileges.
 
-use std::collections::BTreeMap;
+use model::{Intent, Name, ServiceSpec, intent::Service};
 
-use model::{ApiError, Code, Intent, Name, ServiceSpec, api::SettingView, fields::ClusterFields, intent::Service};
-
-use super::{Cause, CommandRefusal, nodes::listed};
+use super::{Cause, CommandRefusal, listed};
 
 const KEY: &str = "privileged-tasks";
-const RANGE: &str = "allow or deny";
-
-/// Moves the setting from `set` into `fields`, and returns it as `KEY=VALUE`.
-pub fn take(set: &mut BTreeMap<String, String>, fields: &mut ClusterFields) -> Result<Option<String>, ApiError> {
-    let Some(value) = set.remove(KEY) else {
-        return Ok(None);
-    };
-    fields.deny_privileged_tasks = match value.trim().to_ascii_lowercase().as_str() {
-        "allow" => false,
-        "deny" => true,
-        _ => {
-            let message = format!("{KEY}: \"{value:.80}\" is not {RANGE}");
-            return Err(ApiError::new(Code::Invalid, message, format!("{KEY}=deny")));
-        }
-    };
-    Ok(Some(format!("{KEY}={}", view(fields).value)))
-}
-
-/// The row in the table of settings.
-pub fn view(fields: &ClusterFields) -> SettingView {
-    SettingView {
-        key: KEY.to_owned(),
-        value: if fields.deny_privileged_tasks { "deny" } else { "allow" }.to_owned(),
-        default: "allow".to_owned(),
-        range: RANGE.to_owned(),
-        help: "whether services may give their containers devices and privileges".to_owned(),
-    }
-}
 
 pub(super) fn check_service(intent: &Intent, name: &Name, spec: &ServiceSpec) -> Result<(), CommandRefusal> {
     match spec.fields.host_access.privilege() {

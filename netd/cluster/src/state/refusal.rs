@@ -87,3 +87,17 @@ impl From<ApiError> for CommandRefusal {
         }
     }
 }
+
+/// At most ten of `all`, and how many more there are.
+pub(crate) fn listed(all: Vec<String>) -> String {
+    const SHOWN: usize = 10;
+    if all.is_empty() {
+        return "none".into();
+    }
+    let more = all.len().saturating_sub(SHOWN);
+    let mut text = all.into_iter().take(SHOWN).collect::<Vec<_>>().join(", ");
+    if more > 0 {
+        text.push_str(&format!(" and {more} more"));
+    }
+    text
+}

@@ -9,7 +9,7 @@ use model::{
     spec::EndpointMode,
 };
 
-use super::{Applied, Cause, CommandRefusal, State, nodes::listed, ports::AllocatedPorts, rollouts};
+use super::{Applied, Cause, CommandRefusal, State, listed, ports::AllocatedPorts, rollouts};
 use crate::ipam::REST_MS;
 
 /// Per service.

@@ -2,7 +2,6 @@
 
 mod changes;
 mod locality;
-mod release;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,10 +23,6 @@ pub use changes::{
     changed_services, differ_in_remote_endpoints_alone, each_difference, each_row, service_of,
 };
 pub use locality::distance;
-pub use release::{
-    Release, fields_known_to_all, fields_known_to_newcomer, known_to_all, known_to_managers, known_to_node,
-    name_known_to_all, some_run_older,
-};
 
 /// An endpoint as known from gossip.
 #[derive(Debug, Clone, Copy)]

@@ -12,7 +12,8 @@ use crate::{Error, Result};
 pub(super) fn merge(stored: &ServiceSpec, shown: &ServiceSpec, wanted: &ServiceSpec) -> Result<ServiceSpec> {
     let mut merged = json!(stored);
     edit(&mut merged, &json!(shown), &json!(wanted));
-    let mut spec: ServiceSpec = serde_json::from_value(merged).map_err(Error::invalid_argument)?;
+    let mut spec: ServiceSpec =
+        model::keeping_unknown_keys(|| serde_json::from_value(merged)).map_err(Error::invalid_argument)?;
     if wanted.run().no_healthcheck {
         spec.health = None;
     }

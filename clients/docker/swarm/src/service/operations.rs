@@ -11,7 +11,7 @@ use super::{
     check,
     credentials::{self, credentials_of},
     doubts::{self, Doubts},
-    networks, render, request, spec_annotation,
+    networks, render, request,
     wire::Spec,
 };
 use crate::{
@@ -129,6 +129,10 @@ async fn write(
     request::resolve_networks(&mut swarm, &networks)?;
     let (mut spec, mut warnings) = specification(netd, name, &swarm, stored, options.lenient).await?;
     let of_networks = networks::prepare(netd, &spec, &networks).await?;
+    // A cluster in an older format infers it.
+    if stored.is_none() && is_upgraded(netd).await? {
+        spec.fields.behaviour = Some(model::spec::Behaviour::Swarm);
+    }
     let run = spec.run_mut();
     if let Some(header) = options.registry_auth.as_deref().filter(|header| !header.is_empty()) {
         let image = &swarm.task_template.container_spec.image;
@@ -162,6 +166,15 @@ async fn write(
         warnings,
         ..Outcome::new(id, name, &answer)
     })
+}
+
+/// Whether the cluster accepts the stored fields of this release.
+async fn is_upgraded(netd: &Client) -> Result<bool, ApiError> {
+    match netd.get::<model::api::UpgradeView>("/v1/cluster/upgrade").await {
+        Ok(view) => Ok(model::Release::read(&view.format) >= Some(model::format::CURRENT)),
+        Err(e) if e.code == Code::NotFound => Ok(false),
+        Err(e) => Err(e),
+    }
 }
 
 /// Returns its warnings too. Reads the nodes only for a service that depends on them.

@@ -1,7 +1,7 @@
 //! `netctl service rm`
 
 use model::{
-    ApiError, Name,
+    ApiError, Code, Name,
     api::{ChangeAnswer, EndingTask},
 };
 

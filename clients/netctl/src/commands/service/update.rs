@@ -318,7 +318,7 @@ mod tests {
         let flags = "--move-order stop-first --unplaced stop --restart-scope slot --restart-backoff constant";
         assert_eq!(
             serde_json::to_string(&apply(&format!("web {flags}")).unwrap().policies()).unwrap(),
-            r#"{"move_order":"stop-first","unplaced":"stop","restart_scope":"slot","restart_backoff":"constant"}"#
+            r#"{"behaviour":"netd","move_order":"stop-first","unplaced":"stop","restart_scope":"slot","restart_backoff":"constant"}"#
         );
         assert_eq!(apply("web --move-order default").unwrap().fields.move_order, None);
     }

@@ -9,7 +9,7 @@ use proptest::prelude::*;
 use serde_json::json;
 
 use super::*;
-use crate::state::fields::MAX_BYTES;
+use crate::{rows::Facts, state::fields::MAX_BYTES, testing::members, upgrade};
 
 const NODE: NodeId = NodeId(2);
 
@@ -190,7 +190,7 @@ fn refusals_change_nothing() {
         assert_eq!(log.no(command).code, code);
     }
     // The log keeps refused commands, and an older manager would stop at them.
-    assert_eq!(log.state.log_release(), Some(Release(99, 0)));
+    assert_eq!(log.state.fields_release(), Some(Release(99, 0)));
     assert_eq!(State::decode(&log.state.encode().unwrap()).unwrap(), log.state);
 }
 
@@ -250,21 +250,42 @@ fn wrappers_nest_three_deep_at_most() {
 }
 
 #[test]
-fn a_command_and_the_log_name_the_release_of_their_fields() {
+fn a_field_waits_for_the_format_of_its_release() {
+    let gate = |log: &Log, command: &Command| upgrade::check_command(&log.state, &Facts::default(), command);
+    let mut log = Log::new(1);
+    let of_0_3 = service_from("web", json!({"keep_ips": true}));
+    let of_0_4 = service_from("web", json!({"behaviour": "swarm"}));
+    assert!(gate(&log, &of_0_3).is_ok());
+    assert_eq!(gate(&log, &of_0_4).unwrap_err().hint, "netctl cluster upgrade --finish");
+
+    let finish = upgrade::finish(&log.state.intent(), &Facts::default(), NodeId(1)).unwrap();
+    assert!(gate(&log, &finish).is_ok());
+    log.ok(finish);
+    assert!(gate(&log, &of_0_4).is_ok());
     let annotated = create_app("a").annotated([("a".into(), None)].into());
     for command in [web("a"), set(of_cluster("a")), set(of_node("")), annotated] {
-        assert!(command.is_newer());
-        assert_eq!(command.requirement().unwrap().release, Release(99, 0));
+        let refusal = gate(&log, &command).unwrap_err().message;
+        assert!(
+            refusal.starts_with("the field example needs the format of netd 99.0"),
+            "{refusal}"
+        );
     }
-    let unchanged = Patch::between(&Default::default(), &Default::default());
-    let plain = Command::UpdateSettings(vec![]).with_fields(ObjectPatch::Cluster(unchanged));
-    assert_eq!(plain, Command::UpdateSettings(vec![]));
-    assert!(plain.requirement().is_none());
+}
 
-    let mut log = Log::new(1);
-    assert_eq!(log.state.fields_release(), None);
-    log.ok(web("a"));
-    assert_eq!(log.state.fields_release(), Some(Release(99, 0)));
+#[test]
+fn a_manager_that_skipped_a_release_writes_no_field_beside_older_members() {
+    let (_, mut facts) = members(&["198.18.0.1", "198.18.0.2"]);
+    for (id, version) in [(NodeId(1), "0.4.0"), (NODE, "0.2.0")] {
+        let rows = Arc::make_mut(facts.rows.get_mut(&id).unwrap());
+        if let model::RowBody::Node(row) = &mut rows.get_mut(&model::RowKey::Node).unwrap().body {
+            row.version = version.into();
+        }
+    }
+    let gate = |command| upgrade::check_command(&Log::new(2).state, &facts, &command);
+    let refusal = gate(service_from("web", json!({"keep_ips": true}))).unwrap_err();
+    assert!(refusal.message.contains("runs netd 0.2.0"), "{refusal}");
+    let unchanged = Patch::between(&Default::default(), &Default::default());
+    assert!(gate(Command::UpdateSettings(vec![]).with_fields(ObjectPatch::Cluster(unchanged))).is_ok());
 }
 
 fn any_command() -> impl Strategy<Value = Command> {

@@ -12,8 +12,8 @@ use std::{
     time::{Instant, SystemTime},
 };
 
+use cluster::upgrade;
 use model::{
-    Release,
     error::{ApiError, Code},
     ids::NodeId,
     intent::Intent,
@@ -53,14 +53,20 @@ where
     let result = match admitted {
         Err(e) => Err(Error::other(e)),
         Ok(()) => {
-            let reads_compact = Release::read(&version) >= Some(Release(0, 3));
+            let known = intent.borrow().clone();
+            if let Some(member) = known.nodes.get(&node)
+                && let Err(refusal) = upgrade::admit(&known, &member.hostname, Some(&version))
+            {
+                let _ = timeout(HANDSHAKE, frame::write(&mut writer, &ToNode::Refused(refusal.clone()))).await;
+                return Err(Error::other(refusal));
+            }
+            drop(known);
             let (number, queue, acks_changed) = dispatcher.open(node, version, from);
             let mut session = NodeSession {
                 machine: SessionMachine::new(Instant::now(), node, peer, revision),
                 dispatcher,
                 node,
                 writer: &mut writer,
-                reads_compact,
                 intent: intent.clone(),
                 queue,
                 acks_changed,
@@ -90,7 +96,6 @@ struct NodeSession<'a, W> {
     dispatcher: &'a Dispatcher,
     node: NodeId,
     writer: W,
-    reads_compact: bool,
     intent: watch::Receiver<Arc<Intent>>,
     queue: mpsc::Receiver<ToNode>,
     acks_changed: Arc<Notify>,
@@ -175,7 +180,7 @@ impl<W: AsyncWrite + Unpin> NodeSession<'_, W> {
             SessionAction::SendFrame(bytes) => frame::send(writer, &bytes).await?,
             SessionAction::SendDelta { from, to } => {
                 let mut bytes = dispatcher.step(&from, &to)?;
-                if self.reads_compact && from.revision > 0 && bytes.len() > COMPACT_ABOVE {
+                if from.revision > 0 && bytes.len() > COMPACT_ABOVE {
                     bytes = to.compact_frame(&from)?;
                 }
                 frame::send(writer, &bytes).await?;

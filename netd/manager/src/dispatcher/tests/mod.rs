@@ -244,7 +244,7 @@ async fn worker(m: &TestManager) -> Worker {
     let rx = intent.watch();
     let (to_manager, asks) = DispatcherClient::start(DispatcherClientConfig {
         me: joined.credentials.node,
-        version: "0.1.0".into(),
+        version: env!("CARGO_PKG_VERSION").into(),
         tls: Arc::new(Tls::new(&joined.credentials, &key).unwrap()),
         seed_managers: vec![m.addr],
         local: watch::channel(None).1,
@@ -494,7 +494,7 @@ async fn the_managers_own_node_needs_no_socket() {
     let local = watch::Sender::new(None);
     let (to_manager, _asks) = DispatcherClient::start(DispatcherClientConfig {
         me: NodeId(1),
-        version: "0.1.0".into(),
+        version: env!("CARGO_PKG_VERSION").into(),
         tls: m.tls.clone(),
         seed_managers: Vec::new(),
         local: local.subscribe(),

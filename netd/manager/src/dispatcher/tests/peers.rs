@@ -203,7 +203,7 @@ async fn stream(m: &TestManager, key: &NodeKey, c: &Credentials, peer: Peer, say
     }
     let hello = ToManager::Hello {
         revision: 0,
-        version: "0".into(),
+        version: env!("CARGO_PKG_VERSION").into(),
     };
     let request = match says {
         Says::NeedBlock => Some(ManagerRequest::NeedBlock {
@@ -333,7 +333,7 @@ async fn an_established_stream_ends_with_the_membership_and_with_the_certificate
         let (mut s, _) = tls.connect(tcp).await.unwrap();
         let hello = ToManager::Hello {
             revision: 0,
-            version: "0".into(),
+            version: env!("CARGO_PKG_VERSION").into(),
         };
         frame::write(&mut s, &hello).await.unwrap();
         dispatcher_has(&m, |n| n.get(&c.node).is_some_and(|n| n.connected)).await;

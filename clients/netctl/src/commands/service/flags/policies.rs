@@ -3,7 +3,7 @@
 use clap::{Args, ValueEnum};
 use model::{
     ServiceSpec,
-    spec::{Order, RestartBackoff, RestartScope, Unplaced},
+    spec::{Behaviour, Order, RestartBackoff, RestartScope, Unplaced},
 };
 
 use super::task::LIFECYCLE;
@@ -11,6 +11,9 @@ use super::task::LIFECYCLE;
 #[derive(Debug, Args)]
 #[command(next_help_heading = LIFECYCLE)]
 pub(super) struct PolicyFlags {
+    /// Whose rules the tasks follow in names, moves and restarts where Swarm's differ; default: netd.
+    #[arg(long, alias = "behavior", value_name = "RULES")]
+    behaviour: Option<BehaviourArg>,
     /// What follows --restart-max-attempts: node moves the slot to another node, slot leaves it down; default: node.
     #[arg(long, value_name = "SCOPE")]
     restart_scope: Option<ScopeArg>,
@@ -46,6 +49,7 @@ macro_rules! values {
     };
 }
 
+values!(BehaviourArg for Behaviour: Netd, Swarm);
 values!(ScopeArg for RestartScope: Node, Slot);
 values!(BackoffArg for RestartBackoff: Double, Constant);
 values!(OrderArg for Order: StopFirst, StartFirst);
@@ -54,6 +58,7 @@ values!(UnplacedArg for Unplaced: Keep, Stop);
 impl PolicyFlags {
     pub(super) fn apply(&self, spec: &mut ServiceSpec) {
         let fields = &mut spec.fields;
+        fields.behaviour = self.behaviour.map_or(fields.behaviour, Into::into);
         fields.restart_scope = self.restart_scope.map_or(fields.restart_scope, Into::into);
         fields.restart_backoff = self.restart_backoff.map_or(fields.restart_backoff, Into::into);
         fields.move_order = self.move_order.map_or(fields.move_order, Into::into);

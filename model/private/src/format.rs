@@ -1,0 +1,36 @@
+//! The format of a cluster: the oldest release that can read all that its nodes store and send.
+
+use released_model::{ApiError, Code, Intent, Release};
+
+/// The release of these programs, and the format of the clusters that they create.
+pub const CURRENT: Release = Release(0, 4);
+
+/// The oldest release that may run beside this one. It is also the format of a cluster that names none.
+pub const OLDEST: Release = Release(0, 3);
+
+/// The command that raises the format to [`CURRENT`].
+pub const FINISH: &str = "netctl cluster upgrade --finish";
+
+pub fn of(intent: &Intent) -> Release {
+    intent.fields.cluster.format.unwrap_or(OLDEST)
+}
+
+/// The refusal of `what`, which a cluster of this format cannot store.
+pub fn unfinished(what: &str, needed: Release, format: Release) -> ApiError {
+    let message = format!(
+        "{what} needs the format of netd {needed}, and the cluster keeps that of {format} until its upgrade is finished"
+    );
+    ApiError::new(Code::Unsupported, message, FINISH)
+        .because("upgrade_unfinished")
+        .about("cluster", "self")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_current_release_is_the_version_of_the_packages() {
+        assert_eq!(Release::read(env!("CARGO_PKG_VERSION")), Some(CURRENT));
+    }
+}

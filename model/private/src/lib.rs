@@ -1,0 +1,8 @@
+//! The types of netd's own programs, which know this package as `model`.
+//!
+//! It re-exports `netd-model`, whose released types are frozen. An item that is declared here hides the released one of
+//! its name, and may change in any release. So copy a frozen type here when it must change, and no sooner.
+
+pub mod format;
+
+pub use released_model::*;

@@ -1,0 +1,67 @@
+//! How the log holds the `behaviour` of a service.
+
+use model::{
+    Release, ServiceSpec,
+    fields::{FieldSet, ServiceFields},
+    spec::Behaviour,
+};
+
+/// The value to store for a client's `spec`, which succeeds `had`, in a cluster of this format.
+///
+/// A request that changes nothing must not gain or lose the field: that would run a job again, and spend the rollback.
+pub fn to_store(spec: &ServiceSpec, had: Option<&ServiceSpec>, format: Release) -> Option<Behaviour> {
+    let wanted = spec.behaviour();
+    if wanted != spec.inferred_behaviour() {
+        return Some(wanted);
+    }
+    match had {
+        Some(had) if had.behaviour() == wanted => had.fields.behaviour,
+        _ if Some(format) < ServiceFields::since("behaviour") => None,
+        _ if wanted == Behaviour::Swarm => Some(wanted),
+        _ => spec.fields.behaviour,
+    }
+}
+
+/// `spec` as `State::apply` must read it. Release 0.3 took the two flags for Swarm's behaviour even without an image,
+/// and each manager must compute the same state from the same commands.
+pub(crate) fn as_in_the_log(spec: &ServiceSpec) -> ServiceSpec {
+    let mut spec = spec.clone();
+    if spec.ports_optional && spec.monitor_overlaps {
+        spec.fields.behaviour.get_or_insert(Behaviour::Swarm);
+    }
+    spec
+}
+
+#[cfg(test)]
+mod tests {
+    use model::spec::Behaviour::{Netd, Swarm};
+
+    use super::*;
+
+    #[test]
+    fn the_behaviour_is_stored_unless_that_alone_would_change_the_service_or_its_format() {
+        let spec = |fields: &str| serde_json::from_str::<ServiceSpec>(&format!("{{{fields}}}")).unwrap();
+        let flags = r#""ports_optional":true,"monitor_overlaps":true"#;
+        let older = &*format!(r#"{flags},"run":{{"image":"web"}}"#);
+        let named = &*format!(r#"{older},"behaviour":"swarm""#);
+        let opted_out = &*format!(r#"{older},"behaviour":"netd""#);
+        assert!(!spec(flags).follows_swarm() && as_in_the_log(&spec(flags)).follows_swarm());
+        assert!(spec(older).replaces(&spec(opted_out)) && !spec(older).replaces(&spec(named)));
+        for (sent, had, minor, stored) in [
+            ("", None, 4, None),
+            (flags, None, 4, None),
+            (older, None, 4, Some(Swarm)),
+            (older, None, 3, None),
+            (named, None, 3, None),
+            (named, Some(older), 4, None),
+            (older, Some(named), 4, Some(Swarm)),
+            (opted_out, Some(older), 4, Some(Netd)),
+            // The gate refuses these.
+            (opted_out, None, 3, Some(Netd)),
+            (r#""behaviour":"swarm""#, None, 3, Some(Swarm)),
+        ] {
+            let found = to_store(&spec(sent), had.map(spec).as_ref(), Release(0, minor));
+            assert_eq!(found, stored, "{sent} after {had:?} in 0.{minor}");
+        }
+    }
+}

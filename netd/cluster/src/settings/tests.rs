@@ -1,0 +1,56 @@
+use model::api::worker_access;
+
+use super::*;
+
+fn parse(key: &str, value: &str) -> Result<SettingsChange, ApiError> {
+    SettingsChange::parse([(key.to_owned(), value.to_owned())].into(), &ClusterFields::default())
+}
+
+#[test]
+fn settings_are_read_as_people_type_them() {
+    let pools = "10.64.0.0/11,10.200.0.0/16";
+    for (key, value, shown) in [
+        ("encryption", " ON ", Some("on")),
+        ("encryption", "false", Some("off")),
+        ("encryption", "", None),
+        ("encryption-port", "51820", Some("51820")),
+        ("encryption-port", "80", None),
+        ("encryption-port", "70000", None),
+        ("privileged-tasks", "Deny", Some("deny")),
+        ("worker-access", "Read ", Some("read")),
+        ("worker-access", "root", None),
+        ("default-addr-pool", pools, Some(pools)),
+        ("colour", "red", None),
+    ] {
+        let found = parse(key, value).ok().map(|change| change.show());
+        assert_eq!(found, shown.map(|shown| vec![format!("{key}={shown}")]));
+    }
+}
+
+#[test]
+fn a_new_cluster_has_the_defaults_of_the_table() {
+    let views = views(&Intent::default(), Some(worker_access::DEFAULT));
+    for setting in TABLE {
+        let view = views.iter().find(|view| view.key == setting.key).unwrap();
+        assert_eq!(view.value, view.default);
+        assert!(parse(setting.key, setting.example).is_ok(), "{}", setting.key);
+    }
+}
+
+#[test]
+fn a_value_must_fit_the_cluster() {
+    let mut intent = Intent::default();
+    intent.fields.networks.or_default("secure".parse().unwrap()).encrypted = true;
+    for (key, value, fits) in [
+        ("encryption", "off", false),
+        ("encryption", "on", true),
+        ("encryption-port", "4789", false),
+        ("node-grace", "20s", true),
+    ] {
+        assert_eq!(
+            parse(key, value).unwrap().command(&intent).is_ok(),
+            fits,
+            "{key}={value}"
+        );
+    }
+}

@@ -1,0 +1,90 @@
+//! A cluster keeps the format of the previous release until its operator finishes the upgrade.
+
+use anyhow::ensure;
+use lab::{Host, eventually};
+use model::spec::Behaviour;
+use serde_json::{Value, json};
+use tests::managers::{SETTLED, http};
+use tests::{in_lab, inspect_service, status};
+
+const FINISH: &str = "cluster upgrade --finish";
+
+#[test]
+fn only_the_operator_raises_the_format() {
+    in_lab("finish", 2, |lab| {
+        lab.form_cluster_with("--set format=0.3 --set worker-access=read")?;
+        let n1 = lab.host("n1")?;
+        let n2 = lab.host("n2")?;
+        eventually("a reminder that is no failure", SETTLED, || {
+            Ok(n2.netctl("status")?.ok()?.stdout.contains(FINISH))
+        })?;
+        let newer = "service create new --behaviour swarm";
+        let refused = n1.netctl(newer)?;
+        ensure!(refused.code == 1 && refused.stderr.contains(FINISH), "{refused:?}");
+        ensure!(put_as_older_client(n1, "before")?.is_none());
+
+        n2.stop_netd()?;
+        eventually("n2 to be missed", SETTLED, || {
+            Ok(n1.netctl("cluster upgrade")?.stdout.contains("n2 does not answer"))
+        })?;
+        ensure!(n1.netctl(FINISH)?.stderr.contains("n2 does not answer"));
+        n2.start_netd()?;
+        n1.sees_ready(2, SETTLED)?;
+        n1.netctl(FINISH)?.ok()?;
+        ensure!(n1.netctl(FINISH)?.ok()?.stdout.contains("already"));
+        ensure!(!n1.netctl("status")?.stdout.contains(FINISH));
+
+        n1.netctl(newer)?.ok()?;
+        ensure!(put_as_older_client(n1, "before")?.is_none(), "a repeat has changed it");
+        ensure!(put_as_older_client(n1, "after")? == Some(Behaviour::Swarm));
+        ensure!(
+            !n2.netctl("network create x")?.success(),
+            "the worker has gained rights"
+        );
+        n1.netctl("cluster update worker-access=operate")?.ok()?;
+        n2.netctl("network create x")?.ok().map(drop)
+    });
+}
+
+/// Creates a service as Docker's API of 0.3 does. Returns the stored field.
+fn put_as_older_client(host: &Host, name: &str) -> anyhow::Result<Option<Behaviour>> {
+    put_with_both_flags(
+        host,
+        name,
+        json!({"replicas": 0, "runner": "mine", "run": {"image": "web"}}),
+    )?;
+    let shown: Value = host.netctl(&format!("service inspect {name} -o json"))?.json()?;
+    ensure!(shown["policies"]["behaviour"] == "swarm", "{shown}");
+    Ok(inspect_service(host, name)?.service.spec.fields.behaviour)
+}
+
+fn put_with_both_flags(host: &Host, name: &str, mut spec: Value) -> anyhow::Result<()> {
+    spec["ports_optional"] = true.into();
+    spec["monitor_overlaps"] = true.into();
+    let (status, answer) = http(
+        &host.socket(),
+        "PUT",
+        &format!("/v1/services/{name}"),
+        None,
+        &spec.to_string(),
+    )?;
+    ensure!(status == 200, "{answer}");
+    Ok(())
+}
+
+#[test]
+fn a_new_cluster_needs_no_step_and_takes_two_flags_for_what_they_say() {
+    in_lab("no-step", 1, |lab| {
+        lab.form_cluster()?;
+        let n1 = lab.host("n1")?;
+        ensure!(status(n1)?.problems.is_empty() && !n1.netctl("status")?.stdout.contains(FINISH));
+        n1.netctl("service create db")?.ok()?;
+        put_with_both_flags(n1, "web", json!({"command": ["sleep", "600"]}))?;
+        let lookup = || anyhow::Ok(n1.netctl("exec web.1 -- getent hosts db")?.code);
+        eventually("the process to resolve its neighbour", SETTLED, || Ok(lookup()? == 0))?;
+        // On Swarm, a task without a network resolves no service. getent then exits with 2.
+        n1.netctl("service update web --behaviour swarm")?.ok()?;
+        ensure!(lookup()? == 2);
+        Ok(())
+    });
+}
