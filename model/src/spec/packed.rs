@@ -10,7 +10,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::{
     EndpointMode, Health, Job, Lb, Limits, Mode, PlacementSpec, PortSpec, Restart, RollingUpdate, RunSpec,
-    ServiceFields, ServiceSpec, SourceIp, Sticky, Timeouts, Traffic, json,
+    ServiceFields, ServiceSpec, SourceIp, Sticky, Timeouts, Traffic, service::json,
 };
 use crate::{aliases::Aliases, defaults::is_default, ids::Name};
 

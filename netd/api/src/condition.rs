@@ -17,7 +17,6 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::{
-    ApiState,
     answer::{Answer, Fail, MAX_BODY},
     signature::{Signature, SignaturePart},
 };
@@ -96,7 +95,6 @@ fn tags(value: &HeaderValue) -> Option<Vec<String>> {
 
 /// The middleware of each change, before the road to the leader. `honoured` is the header that the handler takes.
 pub(crate) async fn check<F: Future<Output = Response>>(
-    _: &ApiState,
     honoured: Option<HeaderName>,
     mut req: Request,
     next: impl FnOnce(Request) -> F,

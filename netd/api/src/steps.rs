@@ -68,7 +68,7 @@ impl Steps {
                 parameters::refuse_any(&req)?;
             }
             if !req.method().is_safe() {
-                return condition::check(&self.daemon, signature.condition.clone(), req, route).await;
+                return condition::check(signature.condition.clone(), req, route).await;
             }
         }
         Ok(route(req).await)

@@ -8,7 +8,7 @@ use std::{
 
 use cluster::{
     raft_members::{Demotion, DemotionStep, ManagersView, Members, RETRY_PAUSE},
-    state::{Applied, Command, State},
+    state::{Applied, Command},
     upgrade,
     view::node_row,
 };

@@ -8,9 +8,9 @@ use ipnet::IpNet;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
 use serde_json::Value;
 
-use super::{
-    EndpointMode, Health, Job, Lb, Limits, Mode, PlacementSpec, PortSpec, Restart, RollingUpdate, RunSpec, ServiceSpec,
-    SourceIp, Sticky, Timeouts, Traffic,
+use crate::spec::{
+    self, EndpointMode, Health, Job, Lb, Limits, Mode, PlacementSpec, PortSpec, Restart, RollingUpdate, RunSpec,
+    ServiceSpec, SourceIp, Sticky, Timeouts, Traffic,
 };
 use crate::{
     aliases::Aliases,
@@ -149,28 +149,28 @@ json! {
         pub unset_env: BTreeSet<String>,
         /// Further options of the containers' bind mounts, by target.
         #[since(0, 3)]
-        pub bind_options: BTreeMap<String, super::BindOptions>,
+        pub bind_options: BTreeMap<String, spec::BindOptions>,
         /// Driver options of the containers, by network.
         #[since(0, 3)]
-        pub network_options: BTreeMap<Name, super::DriverOptions>,
+        pub network_options: BTreeMap<Name, spec::DriverOptions>,
         /// If set, the containers also join Docker's network `bridge`, with these driver options.
         #[since(0, 3)]
-        pub default_bridge: Option<super::DriverOptions>,
+        pub default_bridge: Option<spec::DriverOptions>,
         /// Whether a task that moves to another node ends before its successor starts. Default: `update.order` with
         /// Swarm's `behaviour` or with a writable volume or bind mount, else `start-first`.
         #[since(0, 3)]
-        pub move_order: Option<super::Order>,
+        pub move_order: Option<spec::Order>,
         /// What happens to a task that must leave its node while no other can take it. Default: `stop` with Swarm's
         /// `behaviour`, else `keep`.
         #[since(0, 3)]
-        pub unplaced: Option<super::Unplaced>,
+        pub unplaced: Option<spec::Unplaced>,
         /// What the restart policy's limit applies to. Default: `slot` with Swarm's `behaviour`, else `node`.
         /// Setting `slot` lifts the upper limits of `restart`.
         #[since(0, 3)]
-        pub restart_scope: Option<super::RestartScope>,
+        pub restart_scope: Option<spec::RestartScope>,
         /// How the delay between restarts develops. Default: `constant` with Swarm's `behaviour`, else `double`.
         #[since(0, 3)]
-        pub restart_backoff: Option<super::RestartBackoff>,
+        pub restart_backoff: Option<spec::RestartBackoff>,
         /// By network, the aliases that `aliases` cannot hold, such as `*.example.org`. Each matches only itself.
         #[since(0, 3)]
         pub literal_aliases: BTreeMap<Name, BTreeSet<String>>,
@@ -178,10 +178,10 @@ json! {
         /// the same value of that label. At most 8. Default: all tasks are equally near.
         #[since(0, 3)]
         #[cfg_attr(feature = "schema", schemars(with = "Vec<String>"))]
-        pub prefer: Vec<super::Locality>,
+        pub prefer: Vec<spec::Locality>,
         /// Published ranges of ports, 256 at most. Each costs about as much as one port of `publish`.
         #[since(0, 3)]
-        pub port_ranges: Vec<super::PortRange>,
+        pub port_ranges: Vec<spec::PortRange>,
         /// VIPs that the service must have, at most one on each network. Either family decides both. Default: free ones.
         #[since(0, 3)]
         pub fixed_vips: BTreeSet<std::net::IpAddr>,
@@ -193,15 +193,15 @@ json! {
         pub keep_ips: bool,
         /// Devices and privileges of the containers.
         #[since(0, 3)]
-        pub host_access: Box<super::HostAccess>,
+        pub host_access: Box<spec::HostAccess>,
         /// Whose rules the tasks follow where Swarm's differ from netd's. A change replaces them. Default: `netd`, but
         /// `swarm` with an image, `ports_optional` and `monitor_overlaps`, which is how clients before 0.4 ask for it.
         #[since(0, 4)]
-        pub behaviour: Option<super::Behaviour>,
+        pub behaviour: Option<spec::Behaviour>,
     }
 }
 
-pub(super) fn serialize<S: Serializer>(spec: &ServiceSpec, to: S) -> Result<S::Ok, S::Error> {
+pub(crate) fn serialize<S: Serializer>(spec: &ServiceSpec, to: S) -> Result<S::Ok, S::Error> {
     let known = Json::from(spec.clone());
     if spec.fields.unknown.is_empty() {
         return known.serialize(to);
@@ -213,7 +213,7 @@ pub(super) fn serialize<S: Serializer>(spec: &ServiceSpec, to: S) -> Result<S::O
     all.serialize(to)
 }
 
-pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<ServiceSpec, D::Error> {
+pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<ServiceSpec, D::Error> {
     if !unknown_keys::are_kept() {
         return Json::deserialize(from).map(ServiceSpec::from);
     }

@@ -1,5 +1,7 @@
 //! Specification of a service. `json` has its form in the API, `packed` its form in the log.
 
+pub(super) mod json;
+
 use std::{collections::BTreeMap, sync::LazyLock};
 
 use serde::{Deserialize, Serialize};
