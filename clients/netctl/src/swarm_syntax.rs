@@ -83,7 +83,7 @@ const NEAR: &[(&str, &str, &str)] = &[
     ),
 ];
 
-const NO_FILES: &str = "netctl manages no images or volumes: each node pulls or creates those that its tasks need";
+const NO_FILES: &str = "netctl manages no images: each node pulls those that its tasks need";
 
 /// Unsupported commands, each with a reason and advice.
 const ABSENT: &[(&str, &str, &str)] = &[
@@ -95,11 +95,6 @@ const ABSENT: &[(&str, &str, &str)] = &[
     ("image", NO_FILES, "netctl service create NAME --image IMAGE"),
     ("pull", NO_FILES, "netctl service create NAME --image IMAGE"),
     ("build", NO_FILES, "netctl service create NAME --image IMAGE"),
-    (
-        "volume",
-        NO_FILES,
-        "netctl service create NAME --mount source=data,target=/data -- COMMAND",
-    ),
 ];
 
 /// The translation of a flag of `docker service create | update` or `docker swarm`.

@@ -8,6 +8,7 @@
 
 mod check;
 mod container;
+mod data;
 mod docker;
 mod exec;
 mod files;

@@ -21,7 +21,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use crate::{check::TaskChecker, exec, record::RecordStore};
+use crate::{check::TaskChecker, data, exec, record::RecordStore};
 
 /// More than netd opens. Further connections wait in the kernel's queue.
 const MAX_CONNECTIONS: usize = 1024;
@@ -82,6 +82,10 @@ async fn answer(mut stream: BufReader<UnixStream>, checker: TaskChecker, store: 
     };
     match request {
         RunnerRequest::Check(task) => reply(&mut stream, Ok(checker.check(*task).await)).await,
+        RunnerRequest::Data { search } => {
+            let found = data::find(&checker.engine, &checker.processes, store, search).await;
+            reply(&mut stream, found).await
+        }
         RunnerRequest::Exec { task, exec } => match exec::start(&store, checker.engine.docker(), &task, exec).await {
             Ok(session) => {
                 let replied = reply(&mut stream, Ok(Done {})).await;

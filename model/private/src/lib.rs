@@ -3,6 +3,7 @@
 //! It re-exports `netd-model`, whose released types are frozen. An item that is declared here hides the released one of
 //! its name, and may change in any release. So copy a frozen type here when it must change, and no sooner.
 
+pub mod api;
 pub mod format;
 
 pub use released_model::*;

@@ -65,6 +65,7 @@ mod tasks;
 mod trace;
 mod upgrade;
 mod version;
+mod volumes;
 mod watch;
 mod worker_access;
 

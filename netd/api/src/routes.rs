@@ -31,7 +31,7 @@ use crate::{
     status,
     steps::{self, Steps},
     stream_query::{STUCK, TROUBLE},
-    streams, subnets, task_files, tasks, trace, version, watch, worker_access,
+    streams, subnets, task_files, tasks, trace, version, volumes, watch, worker_access,
 };
 
 /// What `/v1/version` announces. docs/api.md lists each. Never remove one.
@@ -50,7 +50,7 @@ const FEATURES: &[&str] = &[
     "node-access",
     "fixed-addresses", "small-subnets",
     "encryption", "behind-nat",
-    "upgrade", "behaviour",
+    "upgrade", "behaviour", "volumes",
 ];
 
 #[rustfmt::skip]
@@ -116,6 +116,11 @@ fn on_socket() -> Vec<Route> {
         route("GET /v1/networks/{name}", View, Read, networks::one, "One network"),
         route("DELETE /v1/networks/{name}", Leader, Operate, networks::remove, "Remove a network"),
         route("POST /v1/networks/{name}/subnets", Leader, Operate, subnets::add, "Add subnets"),
+        route("GET /v1/volumes", Here, Read, volumes::list, "Volumes of all nodes"),
+        route("GET /v1/volumes/local", Here, Read, volumes::list_here, "Volumes of this node").on_any_node(),
+        route("POST /v1/volumes/search", Here, Operate, volumes::search, "Find volumes and paths on all nodes"),
+        route("POST /v1/volumes/search/local", Here, Operate, volumes::search_here, "The same on this node")
+            .on_any_node(),
         route("GET /v1/secrets", Leader, Read, files::list::<Secrets>, "List secrets"),
         route("PUT /v1/secrets/{name}", Leader, Operate, files::create::<Secrets>, "Create a secret")
             .body_limit(files::MAX_BODY),

@@ -164,10 +164,12 @@ def read_everything():
     for path in """status version convergence?revision=1 cluster cluster/members cluster/quorum cluster/custody
             nodes/@1 nodes/n1/tasks networks services services/web/tasks tasks endpoints endpoints/web.1
             watch?resource=assignments&runner=mine watch?resource=nodes watch?resource=endpoints
-            flows flows/local?service=web metrics encryption cluster/encryption cluster/upgrade
+            flows flows/local?service=web metrics encryption cluster/encryption cluster/upgrade volumes volumes/local
             watch/task-history watch/jobs watch/secrets watch/configs?revisions=true
             watch/services watch/networks watch/nodes watch/tasks watch/endpoints watch/events""".split():
         call(f"GET /v1/{path}")
+    for path in ["search", "search/local"]:
+        call(f"POST /v1/volumes/{path}", {"paths": ["/etc"]})
 
 
 def administer(token):

@@ -25,6 +25,9 @@ fn every_route_answers_as_described() {
         let (n1, n2) = (lab.host("n1")?, lab.host("n2")?);
         n1.start_netd()?;
         n2.start_netd()?;
+        for node in lab.nodes() {
+            node.start_runner()?;
+        }
         n1.make_netns("box")?;
         let version: Version = serde_json::from_str(&fresh(n1, "/v1/version")?)?;
         for feature in version.features {

@@ -76,7 +76,7 @@ fn adapt(scene: &Scene, original: Value) -> Result<Value> {
         }
     }
     for volume in values_mut(&mut project, "volumes") {
-        *volume = json!({"name": volume["name"], "external": volume["external"]});
+        *volume = json!({"name": volume["name"]});
     }
     for section in ["secrets", "configs"] {
         for file in values_mut(&mut project, section) {

@@ -1,9 +1,15 @@
 //! `netctl stack deploy --spec compose`
 
+mod data;
 mod foreign;
 mod plugin;
 mod resolved;
 mod scene;
+
+#[test]
+fn a_project_finds_its_data_and_writes_it_alone() {
+    tests::in_lab("compose-data", 2, data::story);
+}
 
 #[test]
 fn a_resolved_project_starts_in_order_beside_its_data() {

@@ -66,7 +66,10 @@ pub(super) fn story(lab: &Lab) -> Result<()> {
     let project = project(&scene.image);
     scene.write("seed", "rows")?;
     bad_input_changes_nothing(&scene, &project).context("bad input")?;
-    says(&scene.deploy_resolved(&project, "")?.ok()?, &["n1 holds the volumes"])?;
+    says(
+        &scene.deploy_resolved(&project, "")?.ok()?,
+        &["n1 holds /run/project/seed"],
+    )?;
     scene.prints(
         "shop_web.1",
         "cat /scratch/migrated /page; echo \" $FORMAT\"",

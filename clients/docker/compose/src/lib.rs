@@ -32,8 +32,9 @@ mod yaml;
 
 pub use error::Error;
 pub use interpolation::Variables;
-pub use namespace::{IMAGE_LABEL, STACK_LABEL};
-pub use project::{Condition, Conversion, DataGroup, Dependency, Project};
+pub use mounts::is_remote_volume;
+pub use namespace::{IMAGE_LABEL, PROJECT_LABEL, SERVICE_LABEL, STACK_LABEL};
+pub use project::{Condition, Conversion, Dependency, Origin, Project};
 pub use requests::Requests;
 pub use stack_file::{Options, StackFile, folder_of};
 pub use yaml::parse as parse_yaml;

@@ -9,6 +9,10 @@ use crate::tree::text_or;
 pub const STACK_LABEL: &str = "com.docker.stack.namespace";
 /// Holds a service's image as the file spells it.
 pub const IMAGE_LABEL: &str = "com.docker.stack.image";
+/// Holds the name of a container's Compose project.
+pub const PROJECT_LABEL: &str = "com.docker.compose.project";
+/// Holds the key of a container's service in that project.
+pub const SERVICE_LABEL: &str = "com.docker.compose.service";
 
 /// A document in long form, under a stack's name.
 #[derive(Clone, Copy)]

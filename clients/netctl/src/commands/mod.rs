@@ -31,6 +31,7 @@ pub(crate) mod top;
 mod trace;
 mod ui;
 mod upgrade;
+mod volume;
 
 use std::process::ExitCode;
 
@@ -77,6 +78,9 @@ pub(crate) enum Noun {
     /// Manage the cluster's addresses, which move to another node when theirs dies.
     #[command(subcommand)]
     Address(address::Verb),
+    /// Show the volumes of all nodes, and who uses them.
+    #[command(subcommand)]
+    Volume(volume::Verb),
     /// Attach network namespaces on this node to networks.
     #[command(subcommand)]
     Endpoint(endpoint::Verb),
@@ -144,6 +148,7 @@ pub(crate) async fn run(cli: Cli) -> Result<ExitCode, ApiError> {
         Noun::Node(verb) => node::run(&context, verb).await,
         Noun::Network(verb) => network::run(&context, verb).await,
         Noun::Address(verb) => address::run(&context, verb).await,
+        Noun::Volume(verb) => volume::run(&context, verb).await,
         Noun::Endpoint(verb) => endpoint::run(&context, verb).await,
         Noun::Service(verb) => service::run(&context, verb).await,
         Noun::Stack(verb) => stack::run(&context, verb).await,

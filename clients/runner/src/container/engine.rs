@@ -169,7 +169,7 @@ impl Engine {
     }
 
     /// Whether this host has no Docker at all.
-    pub(super) fn is_absent(&self) -> bool {
+    pub(crate) fn is_absent(&self) -> bool {
         !self.state().has_answered && !self.docker.is_installed()
     }
 

@@ -103,6 +103,11 @@ impl Processes {
         end
     }
 
+    /// Holds a folder for each named volume.
+    pub(crate) fn volume_folder(&self) -> PathBuf {
+        self.volumes.0.clone()
+    }
+
     /// Removes the cgroup and the anonymous volumes of a task that has ended.
     pub(crate) fn release(&self, id: &str) {
         if let Err(e) = self.cgroup(id).remove().and(self.volumes.remove(id)) {

@@ -29,6 +29,12 @@ pub(super) fn rewrite(key: &str, service: &mut Value, is_job: bool, notes: &mut 
             _ => {}
         }
     }
+    // Compose also takes the words of `restart` here.
+    match text(&deploy["restart_policy"]["condition"]) {
+        "always" | "unless-stopped" => deploy["restart_policy"]["condition"] = "any".into(),
+        "no" => deploy["restart_policy"]["condition"] = "none".into(),
+        _ => {}
+    }
     match architecture(text(&service["platform"])) {
         Some(arch) => push(
             &mut deploy["placement"]["constraints"],

@@ -8,19 +8,17 @@ mod dependencies;
 mod deploy;
 mod devices;
 mod files;
-mod local_data;
 mod mounts;
 mod networks;
 #[cfg(test)]
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
 pub use self::dependencies::{Condition, Dependency};
-pub use self::local_data::DataGroup;
 use crate::error::{Error, Result, refuse};
 use crate::interpolation::Variables;
 use crate::namespace::{Namespace, service_name};
@@ -40,9 +38,19 @@ pub struct Conversion {
     /// Each service comes after those that it depends on.
     pub requests: Requests,
     pub dependencies: Vec<Dependency>,
-    pub data_groups: Vec<DataGroup>,
+    /// `None` for a stack file.
+    pub origin: Option<Origin>,
     /// Keys without effect, and those whose effect differs on a cluster.
     pub notes: Vec<String>,
+}
+
+/// How Compose itself knows a project.
+pub struct Origin {
+    pub project: String,
+    /// Absolute.
+    pub folder: PathBuf,
+    /// The key of each service, by its name in the cluster.
+    pub keys: BTreeMap<String, String>,
 }
 
 impl Project {
@@ -116,13 +124,20 @@ impl Project {
             document: &document,
         };
         let requests = complete_requests(namespace, &order, folder)?;
-        let data_groups = local_data::groups(namespace, folder, &mut notes);
+        let origin = Origin {
+            project: self.name().to_owned(),
+            folder: folder.to_owned(),
+            keys: order
+                .iter()
+                .map(|key| (service_name(stack, key), key.clone()))
+                .collect(),
+        };
         notes.sort();
         notes.dedup();
         Ok(Conversion {
             requests,
             dependencies,
-            data_groups,
+            origin: Some(origin),
             notes,
         })
     }

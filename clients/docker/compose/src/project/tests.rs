@@ -93,13 +93,21 @@ fn each_key_without_effect_gets_a_note() {
 }
 
 #[test]
-fn shared_data_joins_services() {
-    let groups = convert(PROJECT).unwrap().data_groups;
-    let groups = groups
-        .iter()
-        .map(|group| json!([group.services, Vec::from_iter(group.sources())]));
-    let expected = json!([[["s_app-test", "s_db"], ["s_data"]], [["s_migrate"], ["/project/sql"]]]);
-    assert_eq!(Value::from_iter(groups), expected);
+fn a_restart_policy_takes_the_words_of_restart() {
+    for (word, condition) in [
+        ("always", "any"),
+        ("unless-stopped", "any"),
+        ("no", "none"),
+        ("on-failure", "on-failure"),
+    ] {
+        let requests = with_service(json!({"deploy": {"restart_policy": {"condition": word}}}))
+            .unwrap()
+            .requests;
+        assert_eq!(
+            requests.services[0]["TaskTemplate"]["RestartPolicy"]["Condition"],
+            condition
+        );
+    }
 }
 
 #[test]

@@ -11,10 +11,11 @@ use tokio::sync::Mutex;
 use super::{
     built_images,
     compose::{ComposeArgs, Loaded},
+    compose_names,
+    data::{self, DataArgs},
     depends_on::{self, Step},
     dry_run, file_versions,
     files::Files,
-    homes,
     inventory::{Inventory, stack_of},
     plan::{Plan, PlannedService, Planner, name_in, restart},
     remove::remove,
@@ -43,6 +44,8 @@ pub(crate) struct Deploy {
     spec: Option<Spec>,
     #[command(flatten)]
     compose: ComposeArgs,
+    #[command(flatten)]
+    data: DataArgs,
     /// Show what would change and each key without effect, and change nothing.
     #[arg(long)]
     dry_run: bool,
@@ -90,12 +93,15 @@ pub(super) async fn run(cx: &Context, args: &Deploy) -> Run {
     let mut notes = std::mem::take(&mut wanted.notes);
     if args.spec == Some(Spec::Compose) {
         file_versions::choose(netd, cluster, &mut wanted.requests).await?;
-        let planner = Planner::new(netd, &stack, &wanted, cluster);
-        wanted.requests.services = homes::pin(&planner, &wanted.data_groups, &mut notes).await?;
+        compose_names::add(&stack, cluster, &mut wanted);
     }
+    notes.extend(data::protect(netd, &stack, cluster, &args.data, args.prune, &mut wanted).await?);
     notes.iter().for_each(|note| stderr(&format!("note: {note}\n")));
     let planner = Planner::new(netd, &stack, &wanted, cluster);
-    let plan = planner.plan(args.prune).await?;
+    let mut plan = planner.plan(args.prune).await?;
+    if args.spec == Some(Spec::Compose) {
+        plan.restart_ended(netd).await?;
+    }
     match args.dry_run {
         true => dry_run::show(cx, &planner, &plan, &notes).await,
         false => deploy(cx, args, &stack, cluster, &plan).await,
@@ -111,8 +117,8 @@ async fn read(args: &Deploy) -> Result<(String, Conversion), ApiError> {
         let stack = stack.unwrap_or(loaded.project.name());
         return Ok((stack.to_owned(), loaded.convert(stack)?));
     }
-    if args.compose.are_given() {
-        let message = "a stack file has neither --profile nor --env-file";
+    if args.compose.are_given() || !args.data.data_on.is_empty() {
+        let message = "a stack file takes none of --profile, --env-file and --data-on";
         return Err(ApiError::new(Code::Invalid, message, "--spec compose"));
     }
     let stack = stack.unwrap_or_default();
@@ -174,6 +180,10 @@ async fn apply(
     }
     for info in &plan.pruned {
         report.add_outcome("service", "removed", service::remove(netd, info).await?);
+    }
+    // A service that was renamed must not meet its former self on its data.
+    for info in plan.pruned.iter().filter(|info| plan.mounts_data_of(info)) {
+        tasks_ended(cx, &info.name, &args.wait, &mut Progress::new(cx.out)).await?;
     }
     apply_services(cx, &args.wait, plan, requests, report).await
 }

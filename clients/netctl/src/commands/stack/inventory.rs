@@ -49,6 +49,11 @@ impl Inventory {
         self.services.iter().find(|service| service.name == *name)
     }
 
+    /// The service that a deployment's body would update.
+    pub(super) fn deployed(&self, body: &serde_json::Value) -> Option<&ServiceInfo> {
+        self.service(&body["Name"].as_str()?.parse().ok()?)
+    }
+
     pub(super) fn network(&self, name: &Name) -> Option<&NetworkInfo> {
         self.networks.iter().find(|network| network.name == *name)
     }

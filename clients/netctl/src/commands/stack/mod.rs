@@ -2,12 +2,13 @@
 
 mod built_images;
 mod compose;
+mod compose_names;
+mod data;
 mod depends_on;
 mod deploy;
 mod dry_run;
 mod file_versions;
 mod files;
-mod homes;
 mod inventory;
 mod list;
 mod plan;

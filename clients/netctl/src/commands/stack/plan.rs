@@ -2,8 +2,8 @@
 
 use model::{
     ApiError, Code, Name, PortRange, ServiceSpec,
-    api::{FileKind, PlacementView, Preview, ServiceInfo},
-    spec::PortList,
+    api::{FileKind, PlacementView, Preview, ServiceInfo, TaskView},
+    spec::{Mount, PortList},
 };
 use netd_client::Client;
 use netd_compose::{Conversion, Dependency, IMAGE_LABEL, Requests};
@@ -30,9 +30,47 @@ pub(super) struct PlannedService<'a> {
     pub(super) stored: Option<&'a ServiceInfo>,
     dependencies: Vec<&'a Dependency>,
     spec: ServiceSpec,
+    /// Whether all tasks have ended, and are to run again.
+    has_ended: bool,
 }
 
 impl Plan<'_> {
+    /// `docker compose up` starts each container that has stopped, whatever its restart policy.
+    pub(super) async fn restart_ended(&mut self, netd: &Client) -> Run {
+        for planned in &mut self.services {
+            if planned.stored.is_some() && planned.spec.job.is_none() {
+                let name = &planned.name;
+                let tasks: Vec<TaskView> = netd.get(&format!("/v1/services/{name}/tasks")).await?;
+                let has = |ended| tasks.iter().any(|task| task.desired && task.state.is_end() == ended);
+                // A restart would replace the living tasks too.
+                planned.has_ended = !tasks.is_empty() && planned.spec.replicas > 0 && !has(false);
+                if has(true) && has(false) {
+                    stderr(&format!(
+                        "note: some tasks of {name} have ended; to replace all: netctl service restart {name}\n"
+                    ));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether a service of the plan writes to a source that `other` writes to.
+    pub(super) fn mounts_data_of(&self, other: &ServiceInfo) -> bool {
+        let writes = |mount: &&Mount| !mount.read_only && !mount.source.is_empty();
+        let theirs = Vec::from_iter(
+            other
+                .service
+                .spec
+                .run()
+                .mounts
+                .iter()
+                .filter(writes)
+                .map(|mount| &mount.source),
+        );
+        let ours = self.services.iter().flat_map(|planned| &planned.spec.run().mounts);
+        ours.filter(writes).any(|mount| theirs.contains(&&mount.source))
+    }
+
     /// Whether others depend on the service, but none requires it.
     pub(super) fn is_optional(&self, name: &Name) -> bool {
         let dependencies = self.services.iter().filter_map(|planned| planned.dependency_on(name));
@@ -52,7 +90,7 @@ impl PlannedService<'_> {
 
     pub(super) fn restarts_with(&self, replaced: &[&Name]) -> bool {
         let mut affected = replaced.iter().filter_map(|other| self.dependency_on(other));
-        self.stored.is_some() && affected.any(|dependency| dependency.restart)
+        self.has_ended || (self.stored.is_some() && affected.any(|dependency| dependency.restart))
     }
 
     pub(super) fn is_replaced_by(&self, spec: &ServiceSpec) -> bool {
@@ -218,6 +256,7 @@ impl<'a> Planner<'a> {
                     .filter(|d| d.service == name_in(body))
                     .collect(),
                 spec,
+                has_ended: false,
             });
         }
         Ok(services)

@@ -1,0 +1,70 @@
+//! Before a deployment changes anything, finds its data on the nodes: nobody else may write it, and the services of a
+//! Compose project must run beside it.
+
+mod groups;
+mod homes;
+mod mounts;
+mod survey;
+#[cfg(test)]
+mod tests;
+mod unnamed_volumes;
+mod writers;
+
+use clap::Args;
+use model::ApiError;
+use netd_client::Client;
+use netd_compose::Conversion;
+use survey::Survey;
+
+use super::{inventory::Inventory, plan::Planner};
+
+#[derive(Debug, Args)]
+pub(super) struct DataArgs {
+    /// With --spec compose: the host name of the node whose volumes and binds to use, where netctl cannot tell;
+    /// may be repeated.
+    #[arg(long, value_name = "NODE")]
+    pub(super) data_on: Vec<String>,
+    /// Deploy although a container that is not part of the stack writes to the same volume or path.
+    #[arg(long)]
+    share_data: bool,
+}
+
+/// Completes the bodies of `wanted` with names of volumes and with constraints. Returns notes for the user.
+pub(super) async fn protect(
+    netd: &Client,
+    stack: &str,
+    cluster: &Inventory,
+    args: &DataArgs,
+    prune: bool,
+    wanted: &mut Conversion,
+) -> Result<Vec<String>, ApiError> {
+    let mut notes = Vec::new();
+    let origin = wanted.origin.as_ref();
+    let bodies = &mut wanted.requests.services;
+    if origin.is_some() {
+        for body in bodies.iter_mut() {
+            let deployed = cluster.deployed(body).map(|info| &info.service.spec);
+            notes.extend(unnamed_volumes::name(body, deployed)?);
+        }
+    }
+    let survey = Survey::take(netd, bodies, origin).await?;
+    notes.extend(survey.gaps());
+    if let Some(origin) = origin {
+        for body in bodies.iter_mut().filter(|body| cluster.deployed(body).is_none()) {
+            notes.extend(unnamed_volumes::adopt(body, origin, &survey, &args.data_on)?);
+        }
+        notes.extend(bodies.iter_mut().filter_map(unnamed_volumes::stop_first));
+    }
+    if !args.share_data {
+        notes.extend(writers::check(stack, bodies, origin, cluster, &survey, prune)?);
+    }
+    if let Some(origin) = origin {
+        let planner = Planner::new(netd, stack, wanted, cluster);
+        wanted.requests.services = homes::pin(&planner, origin, &survey, &args.data_on, &mut notes).await?;
+    }
+    Ok(notes)
+}
+
+fn listed(items: impl IntoIterator<Item = impl ToString>) -> String {
+    Vec::from_iter(items.into_iter().map(|item| item.to_string())).join(", ")
+}

@@ -1,0 +1,216 @@
+use std::path::Path;
+
+use model::{
+    Code, NodeId,
+    api::{DataReport, DataStore, DataUser, NodeData},
+};
+use netd_compose::Origin;
+use serde_json::{Value, json};
+
+use super::*;
+
+fn body(name: &str, sources: &[&str]) -> Value {
+    let mounts = sources.iter().map(|source| {
+        json!({"Type": "volume", "Source": source.trim_end_matches(":ro"), "Target": "/data", "ReadOnly": source.ends_with(":ro")})
+    });
+    json!({"Name": name, "TaskTemplate": {"ContainerSpec": {"Mounts": Value::from_iter(mounts)}}})
+}
+
+fn origin() -> Origin {
+    Origin {
+        project: "shop".into(),
+        folder: "/shop".into(),
+        keys: [("shop_db".into(), "db".into())].into(),
+    }
+}
+
+/// A node for each word, which says what it has of the volume.
+fn survey(volume: &str, nodes: &str, users: &[DataUser]) -> Survey {
+    let report = |(word, number)| {
+        let store = DataStore {
+            empty: word == "empty",
+            users: users.to_vec(),
+            ..DataStore::default()
+        };
+        let mut data = NodeData::default();
+        data.volumes
+            .extend((word != "none").then(|| (volume.to_owned(), store)));
+        let code = match word {
+            "silent" => Some(Code::Unavailable),
+            "old" => Some(Code::Unsupported),
+            _ => None,
+        };
+        DataReport {
+            node: NodeId(number),
+            hostname: format!("n{number}"),
+            confined: word == "confined",
+            data: code.is_none().then_some(data),
+            error: code.map(|code| ApiError::new(code, "no answer", "")),
+        }
+    };
+    Survey(nodes.split(' ').zip(1..).map(report).collect())
+}
+
+fn under_compose() -> DataUser {
+    DataUser {
+        name: "shop-db-1".into(),
+        project: Some("shop".into()),
+        project_service: Some("db".into()),
+        target: "/data".into(),
+        writes: true,
+        running: true,
+        ..DataUser::default()
+    }
+}
+
+#[test]
+fn shared_data_joins_services_and_paths_of_the_system_join_none() {
+    let bodies = [
+        body("a", &["data", "/etc/localtime"]),
+        body("b", &["/srv/db"]),
+        body("c", &["/srv:ro", "data:ro"]),
+        body("d", &["/shop/conf:ro", "/var/run/docker.sock"]),
+        body("e", &["/etc/localtime", "/var/run/docker.sock"]),
+    ];
+    let groups = groups::find(&bodies, Path::new("/shop"), &survey("data", "none", &[]), |_| false);
+    assert_eq!(
+        Vec::from_iter(groups.iter().map(|group| listed(&group.services))),
+        ["a, b, c", "d"]
+    );
+}
+
+#[test]
+fn a_home_is_taken_only_from_clear_evidence() {
+    for (nodes, expected) in [
+        ("none none", Ok(None)),
+        ("empty full none", Ok(Some("n2"))),
+        ("old full", Ok(Some("n2"))),
+        ("full none full", Err("n1 has the volume data; n3 has")),
+        ("full silent", Err("n2 may have data")),
+        ("none confined", Err("the confined worker n2")),
+        ("none confined, n2", Ok(Some("n2"))),
+        ("full full, n2", Ok(Some("n2"))),
+        ("none full, n1", Ok(Some("n2"))),
+        ("none silent, n1", Ok(None)),
+        ("none silent, n2", Err("n2 may have data")),
+    ] {
+        // After the comma: `--data-on`.
+        let mut parts = nodes.split(", ");
+        let nodes = parts.next().unwrap();
+        let data_on = Vec::from_iter(parts.map(str::to_owned));
+        let survey = survey("data", nodes, &[]);
+        let groups = groups::find(&[body("db", &["data"])], Path::new("/shop"), &survey, |_| false);
+        match (groups[0].holder(&survey, &data_on), expected) {
+            (Ok(found), Ok(expected)) => assert_eq!(found, expected, "{nodes}"),
+            (Err(refusal), Err(words)) => assert!(refusal.message.contains(words), "{refusal}"),
+            (found, _) => panic!("{nodes}: {found:?}"),
+        }
+    }
+}
+
+#[test]
+fn only_a_second_writer_is_refused() {
+    let cluster = Inventory {
+        services: Vec::new(),
+        networks: Vec::new(),
+        files: Vec::new(),
+    };
+    let stopped = || DataUser {
+        running: false,
+        ..under_compose()
+    };
+    let plain = || DataUser {
+        project: None,
+        ..under_compose()
+    };
+    for (source, user, as_project, as_stack) in [
+        ("data", under_compose(), true, true),
+        ("data:ro", under_compose(), false, false),
+        (
+            "data",
+            DataUser {
+                writes: false,
+                ..under_compose()
+            },
+            false,
+            false,
+        ),
+        ("data", stopped(), false, false),
+        (
+            "data",
+            DataUser {
+                starts_again: true,
+                ..stopped()
+            },
+            true,
+            true,
+        ),
+        ("data", plain(), true, false),
+        (
+            "data",
+            DataUser {
+                service: "other".parse().ok(),
+                ..plain()
+            },
+            true,
+            false,
+        ),
+        (
+            "data",
+            DataUser {
+                nested: true,
+                ..plain()
+            },
+            false,
+            false,
+        ),
+    ] {
+        let survey = survey("data", "none full", std::slice::from_ref(&user));
+        let is_refused = |origin: Option<&Origin>| {
+            writers::check("shop", &[body("shop_db", &[source])], origin, &cluster, &survey, false).is_err()
+        };
+        assert_eq!(
+            (is_refused(Some(&origin())), is_refused(None)),
+            (as_project, as_stack),
+            "{source} {user:?}"
+        );
+    }
+}
+
+#[test]
+fn an_unnamed_volume_of_compose_is_adopted_and_kept() {
+    let volume = "ab".repeat(32);
+    let deployed = serde_json::from_value(json!({"run": {"mounts": [{"source": volume, "target": "/data"}]}})).unwrap();
+    // The file or the image declares it, or the file has given it a name since.
+    for (sources, expected) in [(&[""][..], &*volume), (&[], &volume), (&["named"], "named")] {
+        let mut first = body("shop_db", sources);
+        let mut second = first.clone();
+        unnamed_volumes::name(&mut first, None).unwrap();
+        unnamed_volumes::adopt(&mut first, &origin(), &survey(&volume, "full", &[under_compose()]), &[]).unwrap();
+        unnamed_volumes::name(&mut second, Some(&deployed)).unwrap();
+        assert_eq!(
+            Vec::from_iter(mounts::all(&first).iter().map(|mount| &mount["Source"])),
+            [expected]
+        );
+        assert_eq!(first, second);
+    }
+}
+
+#[test]
+fn a_task_that_runs_on_an_unnamed_volume_is_not_replaced_for_a_name() {
+    let deployed = serde_json::from_value(json!({"run": {"mounts": [{"target": "/data"}]}})).unwrap();
+    let mut named = body("shop_db", &[""]);
+    assert_eq!(unnamed_volumes::name(&mut named, Some(&deployed)).unwrap().len(), 1);
+    assert_eq!(named, body("shop_db", &[""]));
+}
+
+#[test]
+fn two_tasks_never_meet_on_an_unnamed_volume() {
+    for (source, order) in [("", "stop-first"), ("data", "start-first")] {
+        let mut body = body("shop_db", &[source]);
+        body["UpdateConfig"]["Order"] = "start-first".into();
+        unnamed_volumes::name(&mut body, None).unwrap();
+        unnamed_volumes::stop_first(&mut body);
+        assert_eq!(body["UpdateConfig"]["Order"], order);
+    }
+}

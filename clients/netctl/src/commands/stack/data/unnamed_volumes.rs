@@ -1,0 +1,161 @@
+//! Compose passes a container's unnamed volumes on to its successor, while a task's end with it. So they get names.
+
+use std::collections::BTreeMap;
+
+use model::{ApiError, Code, ServiceSpec, spec::MountKind};
+use netd_compose::{Origin, STACK_LABEL};
+use netd_swarm::derived_id;
+use serde_json::{Value, json};
+
+use super::{
+    listed,
+    mounts::{self, text},
+    survey::Survey,
+};
+use crate::commands::stack::plan::name_in;
+
+/// Whether Docker has made this name up.
+fn is_random(volume: &str) -> bool {
+    volume.len() == 64 && volume.bytes().all(|b| b.is_ascii_hexdigit())
+}
+
+fn same_target(a: &str, b: &str) -> bool {
+    a.trim_end_matches('/') == b.trim_end_matches('/')
+}
+
+/// Each replica has its own. The name must never change, or deployed services lose their data.
+fn derived_name(body: &Value, target: &str) -> String {
+    let hash = derived_id(&[target.trim_end_matches('/')]);
+    format!("{}_{hash:.8}_{{{{.Task.Slot}}}}", name_in(body))
+}
+
+/// Names the unnamed volumes of the file, and keeps those that were adopted. Returns notes.
+pub(super) fn name(body: &mut Value, deployed: Option<&ServiceSpec>) -> Result<Vec<String>, ApiError> {
+    let had = deployed.into_iter().flat_map(|spec| &spec.run().mounts);
+    let had = Vec::from_iter(had.filter(|mount| mount.kind == MountKind::Volume));
+    let mut notes = Vec::new();
+    let mut all = mounts::all(body).to_vec();
+    for mount in all
+        .iter_mut()
+        .filter(|mount| mount["Type"] == "volume" && text(&mount["Source"]).is_empty())
+    {
+        let target = text(&mount["Target"]);
+        // A name would replace the running task, and so lose the data at once.
+        if had.iter().any(|had| had.source.is_empty() && had.target == target) {
+            notes.push(format!(
+                "{target} of {} was deployed without a name, and is lost when its task is replaced; \
+                 copy its files to a named volume",
+                name_in(body)
+            ));
+            continue;
+        }
+        mount["Source"] = derived_name(body, target).into();
+        mount["VolumeOptions"]["Labels"][STACK_LABEL] = body["Labels"][STACK_LABEL].clone();
+    }
+    mounts::set(body, all);
+    for adopted in had.iter().filter(|had| is_random(&had.source)) {
+        if is_free(body, &adopted.target) {
+            mount(body, &adopted.target, &adopted.source)?;
+        }
+    }
+    Ok(notes)
+}
+
+/// Gives a new service the unnamed volumes of its container under Compose, also those that its image declares.
+pub(super) fn adopt(
+    body: &mut Value,
+    origin: &Origin,
+    survey: &Survey,
+    data_on: &[String],
+) -> Result<Vec<String>, ApiError> {
+    let key = origin.keys.get(name_in(body));
+    let mut by_target: BTreeMap<&str, BTreeMap<&str, &str>> = BTreeMap::new();
+    for report in &survey.0 {
+        let volumes = report.data.iter().flat_map(|data| &data.volumes);
+        for (name, store) in volumes.filter(|(name, store)| is_random(name) && !store.empty) {
+            for user in store.users.iter().filter(|user| user.service.is_none() && !user.nested) {
+                let is_predecessor =
+                    user.project.as_ref() == Some(&origin.project) && user.project_service.as_ref() == key;
+                if is_predecessor && is_free(body, &user.target) {
+                    by_target
+                        .entry(&user.target)
+                        .or_default()
+                        .insert(name, &report.hostname);
+                }
+            }
+        }
+    }
+    let mut notes = Vec::new();
+    for (target, mut volumes) in by_target {
+        let is_named = |host: &str| data_on.iter().any(|named| named == host);
+        if volumes.values().any(|host| is_named(host)) {
+            volumes.retain(|_, host| is_named(host));
+        }
+        if volumes.len() > 1 {
+            let found = listed(volumes.iter().map(|(name, host)| format!("{name:.12} on {host}")));
+            let message = format!(
+                "Compose has left several unnamed volumes for {target} of {}: {found}",
+                name_in(body)
+            );
+            let hint = "remove the containers whose data you do not need, with `docker rm` or `docker compose down`";
+            return Err(ApiError::new(Code::Conflict, message, hint));
+        }
+        for name in volumes.keys() {
+            mount(body, target, name)?;
+            notes.push(format!(
+                "{} takes over Compose's unnamed volume at {target}; \
+                 to find it again after `stack rm`, declare {name} as an external volume",
+                name_in(body)
+            ));
+        }
+    }
+    Ok(notes)
+}
+
+/// A task and its successor now share such a volume, so they must not overlap. Returns a note if the file asks for that.
+pub(super) fn stop_first(body: &mut Value) -> Option<String> {
+    let is_passed_on = |mount: &&Value| {
+        is_random(text(&mount["Source"])) || mount["Source"] == derived_name(body, text(&mount["Target"]))
+    };
+    mounts::all(body).iter().find(is_passed_on)?;
+    let mut note = None;
+    for policy in ["UpdateConfig", "RollbackConfig"] {
+        if body[policy]["Order"] == "start-first" {
+            body[policy]["Order"] = "stop-first".into();
+            note = Some(format!(
+                "{} is updated stop-first, as under Compose, because it keeps an unnamed volume",
+                name_in(body)
+            ));
+        }
+    }
+    note
+}
+
+/// Whether the file mounts nothing there, or an unnamed volume.
+fn is_free(body: &Value, target: &str) -> bool {
+    let mut there = mounts::all(body)
+        .iter()
+        .filter(|mount| same_target(text(&mount["Target"]), target));
+    there.all(|mount| mount["Source"] == derived_name(body, target))
+}
+
+fn mount(body: &mut Value, target: &str, volume: &str) -> Result<(), ApiError> {
+    if body["Mode"]["Replicated"]["Replicas"].as_u64() > Some(1) {
+        let message = format!(
+            "the replicas of {} would all write to Compose's unnamed volume at {target}",
+            name_in(body)
+        );
+        return Err(ApiError::new(
+            Code::Conflict,
+            message,
+            "keep one replica, or mount a named volume there",
+        ));
+    }
+    let mut all = mounts::all(body).to_vec();
+    match all.iter_mut().find(|mount| same_target(text(&mount["Target"]), target)) {
+        Some(unnamed) => unnamed["Source"] = volume.into(),
+        None => all.push(json!({"Type": "volume", "Source": volume, "Target": target})),
+    }
+    mounts::set(body, all);
+    Ok(())
+}

@@ -1,0 +1,70 @@
+//! Looks at a folder or file of the host.
+
+use std::{
+    collections::BTreeSet,
+    fs,
+    io::{self, ErrorKind},
+    os::unix::fs::MetadataExt,
+    path::Path,
+    time::Instant,
+};
+
+use anyhow::Context;
+use model::api::DataStore;
+
+/// The unit of `st_blocks`, in bytes: stat(2).
+const BLOCK: u64 = 512;
+
+/// `None` if it does not exist.
+pub(super) fn examine(path: &Path) -> anyhow::Result<Option<DataStore>> {
+    let read = || -> io::Result<DataStore> {
+        Ok(DataStore {
+            path: Some(path.canonicalize()?.display().to_string()),
+            empty: is_empty(path)?,
+            ..DataStore::default()
+        })
+    };
+    match read() {
+        Err(e) if matches!(e.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Ok(None),
+        read => read
+            .map(Some)
+            .with_context(|| format!("cannot read {}", path.display())),
+    }
+}
+
+fn is_empty(path: &Path) -> io::Result<bool> {
+    let metadata = fs::metadata(path)?;
+    if !metadata.is_dir() {
+        return Ok(metadata.len() == 0);
+    }
+    for entry in fs::read_dir(path)? {
+        // Each new ext4 file system has it.
+        if entry?.file_name() != "lost+found" {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// The space on disk, as `du` counts it. `None` if that takes until after the deadline.
+pub(super) fn size(folder: &Path, deadline: Instant) -> Option<u64> {
+    let mut blocks = fs::metadata(folder).ok()?.blocks();
+    let mut linked = BTreeSet::new();
+    let mut folders = vec![folder.to_owned()];
+    while let Some(folder) = folders.pop() {
+        // The volume's users may remove files meanwhile.
+        for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
+            if Instant::now() > deadline {
+                return None;
+            }
+            let Ok(metadata) = entry.metadata() else { continue };
+            if metadata.is_dir() {
+                folders.push(entry.path());
+            } else if metadata.nlink() > 1 && !linked.insert((metadata.dev(), metadata.ino())) {
+                continue;
+            }
+            blocks += metadata.blocks();
+        }
+    }
+    Some(blocks * BLOCK)
+}

@@ -1,0 +1,152 @@
+//! Docker's volumes, and the mounts of all its containers.
+
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+};
+
+use model::api::DataUser;
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::Mounted;
+use crate::{
+    container::Engine,
+    docker::{Docker, DockerError},
+};
+
+#[derive(Default)]
+pub(super) struct Contents {
+    pub(super) volumes: Vec<Volume>,
+    pub(super) mounts: Vec<Mounted>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct VolumeList {
+    volumes: Option<Vec<Volume>>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct Volume {
+    pub(super) name: String,
+    driver: String,
+    #[serde(default)]
+    mountpoint: PathBuf,
+    options: Option<BTreeMap<String, String>>,
+}
+
+impl Volume {
+    fn option(&self, key: &str) -> &str {
+        self.options
+            .as_ref()
+            .and_then(|options| options.get(key))
+            .map_or("", String::as_str)
+    }
+
+    pub(super) fn is_remote(&self) -> bool {
+        netd_compose::is_remote_volume(&self.driver, self.option("type"))
+    }
+
+    pub(super) fn is_in_memory(&self) -> bool {
+        self.option("type") == "tmpfs"
+    }
+
+    /// Docker mounts a `device` only while a container runs, so the mount point says nothing about its files.
+    pub(super) fn folder(&self) -> Option<&Path> {
+        let is_bind = self.option("o").split(',').any(|flag| matches!(flag, "bind" | "rbind"));
+        match self.option("device") {
+            _ if self.is_remote() => None,
+            "" => Some(&self.mountpoint),
+            device => is_bind.then(|| Path::new(device)),
+        }
+    }
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Container {
+    id: String,
+    state: String,
+    names: Option<Vec<String>>,
+    labels: Option<BTreeMap<String, String>>,
+    mounts: Option<Vec<Mount>>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Mount {
+    name: Option<String>,
+    source: Option<PathBuf>,
+    destination: String,
+    #[serde(rename = "RW")]
+    writable: bool,
+}
+
+pub(super) async fn read(engine: &Engine) -> Result<Contents, DockerError> {
+    if engine.is_absent() {
+        return Ok(Contents::default());
+    }
+    let docker = engine.docker();
+    let volumes = docker.get::<VolumeList>("/volumes").await?.volumes.unwrap_or_default();
+    let folders = BTreeMap::from_iter(
+        volumes
+            .iter()
+            .filter_map(|volume| Some((&volume.name, volume.folder()?))),
+    );
+    let mut mounts = Vec::new();
+    for mut container in docker.get::<Vec<Container>>("/containers/json?all=1").await? {
+        let Some(own) = container.mounts.take().filter(|own| !own.is_empty()) else {
+            continue;
+        };
+        let user = user(docker, &container).await?;
+        for mount in own {
+            let path = match &mount.name {
+                Some(volume) => folders.get(volume).map(PathBuf::from),
+                None => mount.source.filter(|source| source.is_absolute()),
+            };
+            let user = DataUser {
+                target: mount.destination,
+                writes: mount.writable,
+                ..user.clone()
+            };
+            mounts.push(Mounted {
+                volume: mount.name,
+                path,
+                user,
+            });
+        }
+    }
+    Ok(Contents { volumes, mounts })
+}
+
+async fn user(docker: &Docker, container: &Container) -> Result<DataUser, DockerError> {
+    let label = |key: &str| container.labels.as_ref()?.get(key).cloned();
+    // Each link to the container adds a name with a second slash.
+    let mut names = container
+        .names
+        .iter()
+        .flatten()
+        .filter_map(|name| name.strip_prefix('/'));
+    let name = names.find(|name| !name.contains('/')).unwrap_or(&container.id);
+    let mut user = DataUser {
+        name: name.to_owned(),
+        project: label(netd_compose::PROJECT_LABEL),
+        project_service: label(netd_compose::SERVICE_LABEL),
+        running: matches!(container.state.as_str(), "running" | "paused" | "restarting"),
+        ..DataUser::default()
+    };
+    // The labels alone prove nothing: an image from `docker commit` passes them on.
+    let has_task_name = name.starts_with("netd-") || label("com.docker.swarm.task.name").as_deref() == Some(name);
+    if let Some(task) = label("netd.task").filter(|_| has_task_name) {
+        user.name = task;
+        user.service = label("netd.service").and_then(|service| service.parse().ok());
+    } else if !user.running {
+        match docker.get::<Value>(&format!("/containers/{}/json", container.id)).await {
+            Err(e) if e.is(404) => {}
+            inspected => user.starts_again = inspected?["HostConfig"]["RestartPolicy"]["Name"] == "always",
+        }
+    }
+    Ok(user)
+}

@@ -1,0 +1,194 @@
+//! Answers which volumes and paths this node has, and who uses them.
+//!
+//! A part that cannot be read fails the whole answer, since a missing entry means that the data is not here.
+
+mod disk;
+mod engine;
+
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context, ensure};
+use model::{
+    ApiError, Code,
+    api::{DataSearch, DataStore, DataUser, MAX_RUNNER_LINE, NodeData},
+    spec::MountKind,
+};
+use tokio::sync::Semaphore;
+
+use crate::{
+    container::Engine,
+    process::{Processes, why},
+    record::RecordStore,
+};
+
+/// Time for measuring all volumes of one request. netd waits twice as long.
+const MEASURING: Duration = Duration::from_secs(5);
+
+/// Bounds the threads that a hung file system can hold.
+static THREADS: Semaphore = Semaphore::const_new(8);
+
+/// One mount of a task or container.
+struct Mounted {
+    /// The name, if it is a volume of Docker.
+    volume: Option<String>,
+    path: Option<PathBuf>,
+    user: DataUser,
+}
+
+pub(crate) async fn find(
+    engine: &Engine,
+    processes: &Processes,
+    records: RecordStore,
+    search: DataSearch,
+) -> Result<NodeData, ApiError> {
+    let contents = engine::read(engine).await;
+    let contents = contents.map_err(|e| ApiError::new(Code::Unavailable, e.to_string(), "systemctl status docker"))?;
+    let folder = processes.volume_folder();
+    let permit = THREADS.acquire().await;
+    let found = tokio::task::spawn_blocking(move || {
+        let _permit = permit;
+        find_on_disk(contents, &folder, &records, &search)
+    });
+    let found = found.await.map_err(|e| ApiError::internal("looking for data", e))?;
+    found.map_err(|e| ApiError::new(Code::Unavailable, why(e.as_ref()), "journalctl -u netd-run"))
+}
+
+fn find_on_disk(
+    contents: engine::Contents,
+    volume_folder: &Path,
+    records: &RecordStore,
+    search: &DataSearch,
+) -> anyhow::Result<NodeData> {
+    let mut mounts = contents.mounts;
+    mounts.extend(mounts_of_processes(records, volume_folder)?);
+    for path in mounts.iter_mut().filter_map(|mount| mount.path.as_mut()) {
+        // A stopped container may name a source that is gone.
+        if let Ok(real) = path.canonicalize() {
+            *path = real;
+        }
+    }
+    let is_asked = |name: &str| search.volumes.iter().any(|pattern| DataSearch::matches(pattern, name));
+    let mut data = NodeData::default();
+    for volume in contents.volumes {
+        let mut own = mounts
+            .iter()
+            .filter(|mount| mount.volume.as_ref() == Some(&volume.name));
+        if is_asked(&volume.name) || own.any(|mount| search.project.is_some() && mount.user.project == search.project) {
+            let mut store = volume
+                .folder()
+                .map(disk::examine)
+                .transpose()?
+                .flatten()
+                .unwrap_or_default();
+            store.empty |= volume.is_in_memory() || (volume.folder().is_some() && store.path.is_none());
+            store.remote = volume.is_remote();
+            add_users(&mut store, Some(&volume.name), &mounts);
+            data.volumes.insert(volume.name, store);
+        }
+    }
+    let names = process_volumes(volume_folder).with_context(|| format!("cannot list {}", volume_folder.display()))?;
+    for name in names.into_iter().filter(|name| is_asked(name)) {
+        data.process_volumes
+            .extend(disk::examine(&volume_folder.join(&name))?.map(|store| (name, store)));
+    }
+    for path in &search.paths {
+        data.paths
+            .extend(disk::examine(Path::new(path))?.map(|store| (path.clone(), store)));
+    }
+    for store in data.process_volumes.values_mut().chain(data.paths.values_mut()) {
+        add_users(store, None, &mounts);
+    }
+    if search.sizes {
+        measure(&mut data);
+    }
+    // The rest of the line is the wrapper of the answer.
+    ensure!(
+        serde_json::to_vec(&data)?.len() + 16 < MAX_RUNNER_LINE,
+        "{} volumes are too many for one answer; try: netctl volume inspect NAME",
+        data.volumes.len() + data.process_volumes.len()
+    );
+    Ok(data)
+}
+
+fn process_volumes(folder: &Path) -> io::Result<Vec<String>> {
+    let mut names = Vec::new();
+    if folder.try_exists()? {
+        for entry in fs::read_dir(folder)? {
+            names.extend(
+                entry?
+                    .file_name()
+                    .into_string()
+                    .ok()
+                    .filter(|name| !name.starts_with('.')),
+            );
+        }
+    }
+    Ok(names)
+}
+
+fn mounts_of_processes(records: &RecordStore, volume_folder: &Path) -> anyhow::Result<Vec<Mounted>> {
+    let mut mounts = Vec::new();
+    for record in records
+        .load()?
+        .iter()
+        .filter(|record| record.order.task.run.image.is_none())
+    {
+        let task = &record.order.task;
+        for mount in task.run.mounts.iter().filter(|mount| !mount.source.is_empty()) {
+            let path = match mount.kind {
+                MountKind::Volume => volume_folder.join(&mount.source),
+                MountKind::Bind | MountKind::Tmpfs => PathBuf::from(&mount.source),
+            };
+            let user = DataUser {
+                name: task.id.to_string(),
+                service: Some(task.service.clone()),
+                target: mount.target.clone(),
+                writes: !mount.read_only,
+                running: record.done.is_none(),
+                ..DataUser::default()
+            };
+            mounts.push(Mounted {
+                volume: None,
+                path: Some(path),
+                user,
+            });
+        }
+    }
+    Ok(mounts)
+}
+
+fn add_users(store: &mut DataStore, volume: Option<&str>, mounts: &[Mounted]) {
+    for mount in mounts {
+        let paths = store.path.as_deref().map(Path::new).zip(mount.path.as_deref());
+        let is_same = (volume.is_some() && mount.volume.as_deref() == volume) || paths.is_some_and(|(a, b)| a == b);
+        if is_same || paths.is_some_and(|(a, b)| a.starts_with(b) || b.starts_with(a)) {
+            store.users.push(DataUser {
+                nested: !is_same,
+                ..mount.user.clone()
+            });
+        }
+    }
+}
+
+/// Each volume first gets an equal share of half the time, so that a huge one does not hide the others' sizes.
+fn measure(data: &mut NodeData) {
+    let end = Instant::now() + MEASURING;
+    let mut stores = Vec::from_iter(data.volumes.values_mut().chain(data.process_volumes.values_mut()));
+    let share = match stores.len() {
+        0 | 1 => MEASURING,
+        count => MEASURING.div_f64(2.0 * count as f64),
+    };
+    for time in [share, MEASURING] {
+        for store in stores.iter_mut().filter(|store| store.bytes.is_none()) {
+            let deadline = end.min(Instant::now() + time);
+            store.bytes = store
+                .path
+                .as_ref()
+                .and_then(|path| disk::size(Path::new(path), deadline));
+        }
+    }
+}

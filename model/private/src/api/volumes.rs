@@ -1,0 +1,98 @@
+//! `/v1/volumes`: where data is, and who uses it. Nothing of it is stored; each request asks the nodes.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use released_model::{ApiError, Name, NodeId};
+use serde::{Deserialize, Serialize};
+
+/// `POST /v1/volumes/search`: the data to look for.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields, default)]
+pub struct DataSearch {
+    /// Names of volumes. One that ends with `*` stands for all names with that beginning.
+    pub volumes: BTreeSet<String>,
+    /// Absolute paths of the host.
+    pub paths: BTreeSet<String>,
+    /// Also finds the volumes of this Compose project's containers.
+    pub project: Option<String>,
+    /// Whether to measure the volumes.
+    pub sizes: bool,
+}
+
+impl DataSearch {
+    /// Whether an entry of `volumes` stands for the volume `name`.
+    pub fn matches(pattern: &str, name: &str) -> bool {
+        pattern
+            .strip_suffix('*')
+            .map_or(pattern == name, |start| name.starts_with(start))
+    }
+}
+
+/// One node's answer, or why it gave none.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct DataReport {
+    /// Id of the node.
+    pub node: NodeId,
+    /// Its host name.
+    pub hostname: String,
+    /// Whether it is a confined worker, whose word must not bring it a task.
+    pub confined: bool,
+    /// Null: the node gave no answer, and may have any data.
+    pub data: Option<NodeData>,
+    /// Why it gave no answer. The code `unsupported` means that its programs are older than 0.4.
+    pub error: Option<ApiError>,
+}
+
+/// The data that one node has. A volume or path that it lacks has no entry.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct NodeData {
+    /// Volumes of Docker by name.
+    pub volumes: BTreeMap<String, DataStore>,
+    /// Volumes of process tasks by name.
+    pub process_volumes: BTreeMap<String, DataStore>,
+    /// The paths of the request.
+    pub paths: BTreeMap<String, DataStore>,
+}
+
+/// A volume, folder or file.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct DataStore {
+    /// Its place on the host; null if a driver provides the files.
+    pub path: Option<String>,
+    /// Whether its files are on a server or with a plug-in, so that other nodes may have the same.
+    pub remote: bool,
+    /// Whether it is known to hold no data: an empty folder or file, a socket or a device.
+    pub empty: bool,
+    /// Its space on disk in bytes; null if it was not measured, or had too many files for the time.
+    pub bytes: Option<u64>,
+    /// The tasks and containers that mount it, stopped ones included.
+    pub users: Vec<DataUser>,
+}
+
+/// A task or container that mounts some data.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct DataUser {
+    /// Id of the task, or name of a container that netd does not run.
+    pub name: String,
+    /// The task's service; null for such a container.
+    pub service: Option<Name>,
+    /// Its Compose project.
+    pub project: Option<String>,
+    /// Its service in that project.
+    pub project_service: Option<String>,
+    /// Path of the mount inside it.
+    pub target: String,
+    /// Whether the mount is writable.
+    pub writes: bool,
+    /// Whether it mounts a folder above or below the data instead.
+    pub nested: bool,
+    /// Whether it is running, paused or restarting.
+    pub running: bool,
+    /// Whether it is stopped, but starts with Docker because its restart policy is `always`.
+    pub starts_again: bool,
+}
