@@ -16,6 +16,7 @@ mod cluster_upgrade;
 mod cni;
 mod daemon_restarts;
 mod datapath_switch;
+mod default_datapath;
 mod discovery;
 mod disk_failures;
 mod dns;

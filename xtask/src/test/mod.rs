@@ -14,11 +14,14 @@ use clap::builder::PossibleValue;
 use lab::Engine;
 
 use crate::build::Profile;
-use crate::suite::{self, Suite};
+use crate::suite::{self, Suite, Sums};
 use crate::test_kernels::Lane::{Ipvs, Kernel61, Kernel510};
-use crate::test_kernels::{self, Part};
+use crate::test_kernels::{self, DEFAULT_DATAPATH, Part};
 use crate::{engines, old_release, packages, sim};
 use report::Report;
+
+/// Debian has User-Mode Linux and the stock kernel's package for this architecture alone.
+const HAS_GUESTS: bool = cfg!(target_arch = "x86_64");
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Lane {
@@ -61,7 +64,7 @@ impl ValueEnum for Lane {
 
 #[derive(clap::Args)]
 pub struct Args {
-    /// The tests that the short run leaves out: other stories, planted faults, IPVS, eBPF programs on Linux 6.1.
+    /// The tests that the short run leaves out: other stories, planted faults, IPVS, a cluster on Linux 6.1.
     #[arg(long, conflicts_with_all = ["e2e", "unit", "lane", "old_release", "filter"])]
     long: bool,
     /// Only the stories, of both runs.
@@ -171,11 +174,9 @@ fn long_run(args: &Args, report: &Report) -> anyhow::Result<()> {
 }
 
 fn other_stories_and_guests(all: &[Suite], args: &Args, report: &Report) -> anyhow::Result<()> {
-    // Debian has User-Mode Linux and the stock kernel's package for this architecture alone.
-    let has_guests = cfg!(target_arch = "x86_64");
     let install = || {
         packages::ensure(&[packages::STORIES, packages::REGISTRIES].concat())?;
-        if has_guests {
+        if HAS_GUESTS {
             packages::ensure(&[packages::IPVS, packages::KERNEL61].concat())?;
             test_kernels::unpack_kernel61()?;
         }
@@ -185,15 +186,16 @@ fn other_stories_and_guests(all: &[Suite], args: &Args, report: &Report) -> anyh
     let stories: Vec<Suite> = all.iter().filter(|suite| suite.is_story).cloned().collect();
     let others: Vec<Suite> = stories
         .iter()
-        .filter(|story| !schedule::is_main(story))
+        .filter(|story| !schedule::is_main(story) && story.name != DEFAULT_DATAPATH)
         .cloned()
         .collect();
     report.check("other stories", || run_stories(&others, &stories, args, report));
-    if has_guests {
+    if HAS_GUESTS {
         report.check("IPVS in User-Mode Linux", || {
             test_kernels::check_ipvs(all, args.guests())
         });
         report.check("eBPF programs on Linux 6.1", || test_kernels::load_programs(all));
+        check_default_datapath(&suite::named(DEFAULT_DATAPATH, all)?, report);
     } else {
         println!("IPVS and Linux 6.1 are left out: their guests are for x86-64 alone");
     }
@@ -206,7 +208,9 @@ fn selected_run(args: &Args, report: &Report) -> anyhow::Result<()> {
     packages::ensure(packages::STORIES)?;
     if !args.unit {
         let stories = report.prepare("build of the stories", suite::stories)?;
-        let chosen = suite::matching(&stories, filter);
+        let (in_guest, chosen): (Vec<_>, Vec<_>) = suite::matching(&stories, filter)
+            .into_iter()
+            .partition(|story| HAS_GUESTS && story.name == DEFAULT_DATAPATH);
         if chosen.iter().any(Suite::needs_docker) {
             engines::ensure(&Engine::ALL)?;
         }
@@ -214,6 +218,9 @@ fn selected_run(args: &Args, report: &Report) -> anyhow::Result<()> {
             packages::ensure(packages::REGISTRIES)?;
         }
         report.check("stories", || run_stories(&chosen, &stories, args, report));
+        for story in &in_guest {
+            check_default_datapath(story, report);
+        }
     }
     if !args.e2e {
         let mut units = suite::matching(&report.prepare("build of the unit tests", suite::everything)?, filter);
@@ -225,6 +232,19 @@ fn selected_run(args: &Args, report: &Report) -> anyhow::Result<()> {
         report.check("simulator", || sim::check(sim::Check::All));
     }
     Ok(())
+}
+
+fn check_default_datapath(story: &Suite, report: &Report) {
+    report.check("default data path on Linux 6.1", || {
+        let result = test_kernels::run_debug_story(story);
+        let mut sums = Sums::default();
+        match result {
+            Ok(()) => sums.passed = story.tests.len() as u64,
+            Err(_) => sums.failed = 1,
+        }
+        report.count(story.title(), sums);
+        result
+    });
 }
 
 fn build_while_installing(

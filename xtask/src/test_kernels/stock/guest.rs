@@ -24,18 +24,39 @@ const MEMORY: u32 = 3072;
 /// Exports this machine's root read-only, which the guest cannot override.
 const FILES: &str = "local,id=files,path=/,security_model=none,readonly=on,multidevs=remap";
 
+/// How a guest's CPUs are emulated.
+#[derive(Clone, Copy)]
+pub(super) struct Cpus {
+    qemu_options: &'static [&'static str],
+    /// Added to [`COMMAND_LINE`].
+    kernel_options: &'static str,
+}
+
 /// Two CPUs, and this machine's time.
-pub(super) const FAST: &[&str] = &["-cpu", "max", "-smp", "2"];
+pub(super) const FAST: Cpus = Cpus {
+    qemu_options: &["-cpu", "max", "-smp", "2"],
+    kernel_options: "",
+};
 /// One CPU, whose clock advances a nanosecond with each instruction. Idle time passes as on this machine: with
 /// `sleep=off`, timeouts would expire while the guest waits for a file.
-pub(super) const COUNTING: &[&str] = &["-cpu", "max,la57=off", "-smp", "1", "-icount", "shift=0"];
+pub(super) const COUNTING: Cpus = Cpus {
+    qemu_options: &["-cpu", "max,la57=off", "-smp", "1", "-icount", "shift=0"],
+    kernel_options: "",
+};
+/// Like [`COUNTING`], for work that starts large programs and measures nothing. QEMU keeps translated code by its
+/// address, so with random addresses it would translate a program anew at each start. The plain CPU lacks the wide
+/// vector instructions, which are slow to emulate.
+pub(super) const COUNTING_LEAN: Cpus = Cpus {
+    qemu_options: &["-cpu", "qemu64,+rdrand", "-smp", "1", "-icount", "shift=0"],
+    kernel_options: "norandmaps mitigations=off cryptomgr.notests",
+};
 
 /// Boots a guest that runs `script` with the `visible` host directories. Calls `each` with every output line and
 /// returns the script's status. On a boot failure, panic or timeout, the error has the console's tail.
 pub(super) fn run(
     lane: &str,
     linux: &Linux,
-    cpus: &[&str],
+    cpus: Cpus,
     script: &str,
     visible: &[&Path],
     limit: Duration,
@@ -54,12 +75,12 @@ pub(super) fn run(
     init::follow(machine, limit, each)
 }
 
-fn command(qemu: &Qemu, linux: &Linux, cpus: &[&str], initramfs: File) -> Command {
+fn command(qemu: &Qemu, linux: &Linux, cpus: Cpus, initramfs: File) -> Command {
     let mut command = Command::new("setpriv");
     // The emulator ends with us even when we are killed.
     command.args(["--pdeathsig", "KILL"]);
     qemu.append_to(&mut command);
-    command.args(["-accel", "tcg"]).args(cpus);
+    command.args(["-accel", "tcg"]).args(cpus.qemu_options);
     command.arg("-m").arg(MEMORY.to_string());
     command.args(["-nodefaults", "-no-user-config", "-display", "none", "-no-reboot"]);
     for (port, path) in [("console", "/dev/stderr"), ("script", "/dev/stdout")] {
@@ -70,7 +91,9 @@ fn command(qemu: &Qemu, linux: &Linux, cpus: &[&str], initramfs: File) -> Comman
     command.args(["-device", "virtio-9p-pci,fsdev=files,mount_tag=files"]);
     command.arg("-kernel").arg(&linux.vmlinuz);
     command.args(["-initrd", "/proc/self/fd/0"]);
-    command.arg("-append").arg(COMMAND_LINE);
+    command
+        .arg("-append")
+        .arg(format!("{COMMAND_LINE} {}", cpus.kernel_options));
     command.stdin(initramfs);
     command
 }

@@ -11,7 +11,7 @@ mod linux;
 mod modules;
 
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 
@@ -75,6 +75,10 @@ const LOADS: [&str; 4] = [
 ];
 /// How long one guest may take.
 const LIMIT: Duration = Duration::from_secs(40 * 60);
+/// The story that needs [`run_debug_story`].
+pub(crate) const DEFAULT_DATAPATH: &str = "default_datapath";
+/// Ends a guest of [`run_debug_story`] that hangs. It is far above the usual time, so that a busy machine passes.
+const DEBUG_STORY_LIMIT: Duration = Duration::from_secs(20 * 60);
 
 /// Runs the lane. Fails unless every test ran and passed.
 pub(super) fn run(stock: &Stock, part: Part, filter: Option<&str>) -> anyhow::Result<()> {
@@ -101,6 +105,42 @@ pub(crate) fn load_programs(built: &[Suite]) -> anyhow::Result<()> {
     let work = work.filter(|work| work.tests == Some(LOADS.len()));
     let work = work.with_context(|| format!("one of these tests is missing: {LOADS:?}"))?;
     run_in_guests(&KERNEL61, vec![work])
+}
+
+/// Runs a story on Linux 6.1 and IPVS, with the debug programs that are built already. Prints each line with this
+/// machine's seconds since the boot.
+///
+/// The guest's clock counts instructions. So neither emulation nor a busy machine makes a daemon miss its timers, or
+/// take its peer for dead.
+pub(crate) fn run_debug_story(story: &Suite) -> anyhow::Result<()> {
+    packages::ensure(packages::KERNEL61)?;
+    let linux = unpacked(&KERNEL61)?;
+    let visible = visible()?;
+    let visible: Vec<&Path> = visible.iter().map(PathBuf::as_path).collect();
+    let programs = quoted(&Profile::Debug.output()?.display().to_string());
+    let environment = format!(
+        "export NETD_BIN_DIR={programs} NETD_LAB_DATAPATH=ipvs\n{}",
+        ipvs::host()
+    );
+    let work = Work::of(story, " --include-ignored --nocapture", |_| true);
+    let work = work.with_context(|| format!("the story {} has no test", story.name))?;
+    println!("... Linux {} under emulation", linux.release);
+    parallel_guests::run(vec![work.after(&environment)], 1, &|script, each| {
+        let boot = Instant::now();
+        let mut timed = |line: &str| {
+            print!("{:>4} s | ", boot.elapsed().as_secs());
+            each(line);
+        };
+        guest::run(
+            KERNEL61.lane,
+            &linux,
+            guest::COUNTING_LEAN,
+            script,
+            &visible,
+            DEBUG_STORY_LIMIT,
+            &mut timed,
+        )
+    })
 }
 
 /// Like [`ipvs::run_program`], on Linux 6.1 with a JIT for BPF. Each instruction takes a nanosecond of its clock.
@@ -161,7 +201,7 @@ fn stories(filter: Option<&str>, sieve: &mut Sieve) -> anyhow::Result<Vec<Work>>
     if stories.iter().any(Suite::needs_registries) {
         packages::ensure(packages::REGISTRIES)?;
     }
-    // Debug programs are too slow for emulated CPUs.
+    // Debug programs are too slow for these stories' loads on emulated CPUs.
     let built = build::programs(Profile::Release, build::ALL)?;
     let folder = quoted(&built.display().to_string());
     let environment = format!("export NETD_BIN_DIR={folder}\n{}", ipvs::host());

@@ -1,0 +1,41 @@
+//! The main job of netd on the data path that a stock kernel gets: IPVS with nf_tables.
+//!
+//! `cargo xtask test --e2e default_datapath` boots Debian's kernel for it. All steps share one cluster, because the
+//! boot and the cluster cost more than a step.
+
+mod balancing;
+mod kernel_objects;
+mod killed_daemon;
+mod scene;
+mod wireguard;
+
+use anyhow::{Context, Result};
+use tests::in_lab;
+
+use scene::Scene;
+
+type Step = fn(&Scene<'_>) -> Result<()>;
+
+/// A step leaves the scene as it found it, and removes what it has added. Only the last one need not.
+const STEPS: &[(&str, Step)] = &[
+    ("IPVS with nf_tables", kernel_objects::are_ipvs_and_nf_tables),
+    ("a name", balancing::the_name_resolves_to_the_vips),
+    ("a VIP", balancing::the_vips_reach_both_tasks),
+    ("a published port", balancing::the_port_reaches_both_tasks),
+    ("a kill of netd", killed_daemon::traffic_goes_on),
+    ("the kernel's WireGuard", wireguard::hides_the_traffic),
+];
+
+#[test]
+#[ignore = "needs a stock kernel: cargo xtask test --e2e default_datapath"]
+fn two_nodes_serve_on_ipvs_with_nf_tables() {
+    in_lab("default", 2, |lab| {
+        println!("step: two nodes and a service");
+        let scene = Scene::new(lab)?;
+        for (name, step) in STEPS {
+            println!("step: {name}");
+            step(&scene).with_context(|| format!("in the step {name:?}"))?;
+        }
+        Ok(())
+    });
+}
