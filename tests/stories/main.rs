@@ -73,6 +73,7 @@ mod published_ports;
 mod quiet_node;
 mod quorum_recovery;
 mod real_packets;
+mod released_clients;
 mod rolling_updates;
 mod runners_and_endpoints;
 mod secrets_and_jobs;

@@ -170,7 +170,7 @@ fn as_written(host: &Host, format: &Path, asked: &[&[Asked]]) -> anyhow::Result<
 }
 
 /// Creates a secret, a config, and a job with them whose first task has completed.
-fn begin_job(host: &Host, key: &Path) -> anyhow::Result<()> {
+pub(crate) fn begin_job(host: &Host, key: &Path) -> anyhow::Result<()> {
     host.netctl(&format!("secret create key --label team=one {}", key.display()))?
         .ok()?;
     host.netctl(&format!("config create note {}", key.display()))?.ok()?;
@@ -188,7 +188,7 @@ fn begin_job(host: &Host, key: &Path) -> anyhow::Result<()> {
 }
 
 /// Sets named fields of the cluster, a network and a service, and ends a slot of a lasting service for good.
-fn set_fields(host: &Host) -> anyhow::Result<()> {
+pub(crate) fn set_fields(host: &Host) -> anyhow::Result<()> {
     host.netctl("cluster update default-addr-pool=10.64.0.0/11,10.200.0.0/16")?
         .ok()?;
     let service = json!({
@@ -214,7 +214,7 @@ fn set_fields(host: &Host) -> anyhow::Result<()> {
 }
 
 /// Sets the fields of encryption, of a worker, and of addresses.
-fn set_network_fields(manager: &Host, worker: &Host) -> anyhow::Result<()> {
+pub(crate) fn set_network_fields(manager: &Host, worker: &Host) -> anyhow::Result<()> {
     provide_wireguard(manager)?;
     provide_wireguard(worker)?;
     manager
@@ -244,7 +244,7 @@ fn set_network_fields(manager: &Host, worker: &Host) -> anyhow::Result<()> {
 }
 
 /// Lifts `privileged-tasks=deny`, which excludes these fields.
-fn set_container_fields(host: &Host) -> anyhow::Result<()> {
+pub(crate) fn set_container_fields(host: &Host) -> anyhow::Result<()> {
     host.netctl("cluster update privileged-tasks=allow")?.ok()?;
     let service = json!({
         "networks": ["back"], "replicas": 0, "runner": "mine",
@@ -277,7 +277,7 @@ fn force_snapshot(host: &Host) -> anyhow::Result<()> {
 }
 
 /// Annotates an object of each kind.
-fn annotate(host: &Host) -> anyhow::Result<()> {
+pub(crate) fn annotate(host: &Host) -> anyhow::Result<()> {
     let service = json!({
         "networks": ["shop_net"], "aliases": {"shop_net": ["www"]}, "ports_optional": true, "monitor_overlaps": true,
         "replicas": 0, "runner": "mine", "run": {"image": "web", "log_driver": "local", "oom_score_adj": 5},

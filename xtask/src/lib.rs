@@ -15,6 +15,7 @@ pub mod package;
 pub mod packages;
 mod process;
 mod qemu;
+pub mod released_types;
 pub mod sim;
 pub mod storm;
 mod suite;

@@ -38,13 +38,7 @@ fn matching(stories: &[Suite], filter: Option<&str>) -> anyhow::Result<Suite> {
 
 /// Returns the folder of the programs. The sources and the build stay in `<target>/releases/<commit>` for the next run.
 pub fn build_revision(revision: &str, profile: Profile) -> anyhow::Result<PathBuf> {
-    let commit = commit_of(revision)?;
-    let folder = build::target_dir()?.join("releases").join(&commit);
-    std::fs::create_dir_all(&folder).with_context(|| format!("making {}", folder.display()))?;
-    // The files get the time of the commit, so unpacking them again causes no new build.
-    let archive = folder.join("sources.tar");
-    process::succeed(git().args(["archive", &commit, "--output"]).arg(&archive))?;
-    process::succeed(Command::new("tar").arg("-xf").arg(&archive).current_dir(&folder))?;
+    let folder = unpack(&commit_of(revision)?)?;
     // Releases up to 0.2 have no profile `dist`, and were packaged from `release`.
     let manifest = std::fs::read_to_string(folder.join("Cargo.toml")).context("reading the revision's Cargo.toml")?;
     let profile = match profile {
@@ -61,7 +55,18 @@ pub fn build_revision(revision: &str, profile: Profile) -> anyhow::Result<PathBu
     Ok(folder.join("target").join(profile.folder()))
 }
 
-fn commit_of(revision: &str) -> anyhow::Result<String> {
+/// Returns the folder of the commit's sources.
+pub(crate) fn unpack(commit: &str) -> anyhow::Result<PathBuf> {
+    let folder = build::target_dir()?.join("releases").join(commit);
+    std::fs::create_dir_all(&folder).with_context(|| format!("making {}", folder.display()))?;
+    // The files get the time of the commit, so unpacking them again causes no new build.
+    let archive = folder.join("sources.tar");
+    process::succeed(git().args(["archive", commit, "--output"]).arg(&archive))?;
+    process::succeed(Command::new("tar").arg("-xf").arg(&archive).current_dir(&folder))?;
+    Ok(folder)
+}
+
+pub(crate) fn commit_of(revision: &str) -> anyhow::Result<String> {
     let output = git()
         .args([
             "rev-parse",

@@ -273,6 +273,7 @@ fn run_stories(chosen: &[Suite], all: &[Suite], args: &Args, report: &Report) ->
         unknown.is_empty(),
         "xtask/src/test/schedule.rs lists {unknown:?}, but tests/stories has no such story"
     );
+    crate::released_types::build_readers_for(chosen)?;
     let seconds = stories::run(chosen, &Profile::Debug.output()?, report)?;
     if args.record {
         stories::record(seconds, all)?;

@@ -1,0 +1,170 @@
+//! Fills a cluster with every kind of object, every named field, and the names that release 0.2 refuses.
+
+use std::fmt::Debug;
+use std::fs;
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use lab::{Host, eventually};
+use model::fields::{NetworkFields, ServiceFields};
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use tests::managers::http_within;
+use tests::{create_app_network, start_web, tasks_of};
+
+use crate::stored_formats;
+
+const LIMIT: Duration = Duration::from_secs(30);
+
+/// Services that every release can read. Together they use every field of [`ServiceFields`].
+pub(super) const SERVICES: &[&str] = &[
+    "web",
+    "shop_web",
+    "job",
+    "seed",
+    "fixed",
+    "kept",
+    "device",
+    "policies",
+    "container",
+    "inner",
+];
+/// Networks that every release can read.
+pub(super) const NETWORKS: &[&str] = &["app", "back", "shop_net", "lan", "small", "vault"];
+/// Release 0.2 refuses these names. It sees the service `inner` without its network.
+pub(super) const SERVICES_SINCE_0_3: &[&str] = &["tasks", "2048", "7"];
+pub(super) const NETWORKS_SINCE_0_3: &[&str] = &["tasks"];
+/// No request has these fields of [`NetworkFields`]. netd sets them for the networks `leaving` and `small`.
+const DERIVED_NETWORK_FIELDS: [&str; 2] = ["removed", "small_subnet"];
+
+/// Sends no `User-Agent`, so netd hides nothing.
+fn call(host: &Host, method: &str, path: &str, body: &Value) -> anyhow::Result<Value> {
+    let body = if body.is_null() {
+        String::new()
+    } else {
+        body.to_string()
+    };
+    let (status, answer) = http_within(LIMIT, &host.socket(), method, path, None, &body)?;
+    ensure!(status == 200, "{method} {path}: {answer}");
+    Ok(serde_json::from_str(&answer)?)
+}
+
+fn put(host: &Host, path: &str, body: Value) -> anyhow::Result<()> {
+    call(host, "PUT", path, &body).map(drop)
+}
+
+pub(super) fn service(host: &Host, name: &str) -> anyhow::Result<Value> {
+    call(host, "GET", &format!("/v1/services/{name}"), &Value::Null)
+}
+
+/// `worker` joins the cluster of `manager`, and gets no tasks.
+pub(super) fn fill(manager: &Host, worker: &Host) -> anyhow::Result<()> {
+    create_app_network(manager)?;
+    manager.netctl("network create back --internal")?.ok()?;
+    manager.start_runner()?;
+    start_web(manager, "app", 1)?;
+    let key = manager.folder().join("key");
+    fs::write(&key, "of no worth")?;
+    stored_formats::annotate(manager)?;
+    stored_formats::begin_job(manager, &key)?;
+    stored_formats::set_fields(manager)?;
+    stored_formats::set_network_fields(manager, worker)?;
+    stored_formats::set_container_fields(manager)?;
+    add_networks(manager)?;
+    add_newer_names(manager)?;
+    add_services(manager)?;
+    remove_network_in_use(manager)?;
+    let attachment = json!({
+        "network": "app", "netns": manager.make_netns("box")?, "interface": "eth0",
+        "ports": [{"published": 81, "target": 80, "proto": "tcp"}],
+    });
+    put(manager, "/v1/attachments/box", attachment)?;
+    manager.netctl("cluster update autolock=true")?.ok().map(drop)
+}
+
+fn add_networks(host: &Host) -> anyhow::Result<()> {
+    let networks = [
+        (
+            "vault",
+            json!({
+                "subnet": "10.80.0.0/24", "further_subnets": ["10.81.0.0/24"], "encrypted": true,
+                "ipam": {"gateways": ["10.80.0.1"]},
+            }),
+        ),
+        ("vlan", json!({"docker_network": r#"{"Driver":"ipvlan"}"#})),
+    ];
+    let mut used = Vec::from(DERIVED_NETWORK_FIELDS.map(|field| json!({field: true})));
+    for (name, spec) in networks {
+        put(host, &format!("/v1/networks/{name}"), spec.clone())?;
+        used.push(spec);
+    }
+    ensure_all_fields::<NetworkFields>(&used)
+}
+
+fn add_services(host: &Host) -> anyhow::Result<()> {
+    put(host, "/v1/services/policies", service(host, "2048")?["spec"].take())?;
+    let container = json!({
+        "networks": ["app"], "runner": "mine", "run": {"image": "web"}, "unset_env": ["HOME"],
+        "publish": [{"published": 8080, "target": 80, "proto": "tcp"}],
+    });
+    run_container(host, "container", container)?;
+    let specs = SERVICES.iter().map(|name| Ok(service(host, name)?["spec"].take()));
+    ensure_all_fields::<ServiceFields>(&specs.collect::<anyhow::Result<Vec<_>>>()?)
+}
+
+/// With their tasks, the names also appear in endpoints, assignments, histories and events.
+fn add_newer_names(host: &Host) -> anyhow::Result<()> {
+    put(host, "/v1/networks/tasks", json!({}))?;
+    for (name, network) in [("tasks", "app"), ("inner", "tasks")] {
+        let run = json!({"image": "web", "secrets": [{"source": "key"}], "configs": [{"source": "note"}]});
+        run_container(host, name, json!({"networks": [network], "runner": "mine", "run": run}))?;
+    }
+    put(host, "/v1/services/7", json!({"runner": "mine", "job": {}}))?;
+    let end = json!({"state": "complete", "generation": service(host, "7")?["generation"]});
+    put(host, "/v1/tasks/7.1/status", end)?;
+    eventually("the job to end", LIMIT, || Ok(service(host, "7")?["complete"] == 1)).map(drop)
+}
+
+/// The network lasts, hidden, because no runner stops its task.
+fn remove_network_in_use(host: &Host) -> anyhow::Result<()> {
+    put(host, "/v1/networks/leaving", json!({}))?;
+    run_container(
+        host,
+        "last",
+        json!({"networks": ["leaving"], "runner": "mine", "run": {"image": "web"}}),
+    )?;
+    call(host, "DELETE", "/v1/services/last", &Value::Null)?;
+    call(host, "DELETE", "/v1/networks/leaving?grace_ms=1", &Value::Null).map(drop)
+}
+
+/// Creates a service, and reports its task as a runner of containers would.
+fn run_container(host: &Host, name: &str, spec: Value) -> anyhow::Result<()> {
+    let endpoint = json!({"network": spec["networks"][0], "service": name, "slot": 1});
+    put(host, &format!("/v1/services/{name}"), spec)?;
+    eventually("its task to be placed", LIMIT, || Ok(!tasks_of(host, name)?.is_empty()))?;
+    put(host, &format!("/v1/endpoints/{name}.1"), endpoint)?;
+    let service = service(host, name)?;
+    let run = json!({
+        "id": format!("{name:0<25}"), "service_id": service["meta"]["id"], "image": "web", "came_up": true,
+        "log_attributes": {"team": "one"},
+    });
+    let status = json!({"state": "running", "generation": service["generation"], "run": run});
+    put(host, &format!("/v1/tasks/{name}.1/status"), status)
+}
+
+/// Fails unless each field of the struct `T` is a key of one of `specs`.
+fn ensure_all_fields<T: Debug + DeserializeOwned>(specs: &[Value]) -> anyhow::Result<()> {
+    // serde lists the fields when it refuses a key.
+    let refusal = T::deserialize(json!({"?": 0})).unwrap_err().to_string();
+    let (_, listing) = refusal.split_once("expected one of ").context(refusal.clone())?;
+    let fields = listing.split(", ").map(|field| field.trim_matches('`'));
+    for field in fields.filter(|field| *field != "example") {
+        ensure!(
+            specs.iter().any(|spec| spec.get(field).is_some()),
+            "nothing uses the field {field} of {}; set it in {}",
+            std::any::type_name::<T>(),
+            file!()
+        );
+    }
+    Ok(())
+}

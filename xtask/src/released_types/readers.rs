@@ -1,0 +1,39 @@
+//! The source of a reader: the program that decodes netd's answers with the types of one release.
+
+use std::path::Path;
+
+use super::read;
+use crate::build;
+
+/// The part that all releases share.
+const SOURCE: &str = "tests/stories/released_clients/reader.rs";
+/// The ends of the routes that change nothing although they take `POST`.
+const POSTED_QUERIES: [&str; 2] = ["/logs", "/preview"];
+
+/// The routes and their types come from the release's manual, which its own tests held against its daemon.
+pub(super) fn source(release_sources: &Path) -> anyhow::Result<String> {
+    let manual = read(&release_sources.join("docs/api.md"))?;
+    let routes: String = manual.lines().filter_map(route).collect();
+    Ok(format!(
+        "{}\nroutes! {{\n{routes}}}\n",
+        read(&build::root().join(SOURCE))?
+    ))
+}
+
+/// Translates a row of the table of routes, if it reads a type of `netd-model`.
+fn route(row: &str) -> Option<String> {
+    let cells: Vec<&str> = row.split('|').map(|cell| cell.trim_matches([' ', '`'])).collect();
+    let ["", route, _summary, _request, answer, _role, _answered_by, ""] = cells[..] else {
+        return None;
+    };
+    let is_posted = POSTED_QUERIES.iter().any(|end| route.ends_with(end));
+    let function = match answer.split_once(" of ") {
+        _ if is_posted => format!("post::<{answer}>"),
+        _ if !route.starts_with("GET /") || answer == "object" => return None,
+        Some(("lines", "ResourceUpdate")) => "watch_resource".to_owned(),
+        Some(("lines", line)) => format!("watch::<WatchLine<{}>>", line.trim_end_matches("Line")),
+        Some((_, item)) => format!("get::<Vec<{item}>>"),
+        None => format!("get::<{answer}>"),
+    };
+    Some(format!("    {route:?} => {function},\n"))
+}
