@@ -28,6 +28,7 @@ pub(super) const SERVICES: &[&str] = &[
     "policies",
     "container",
     "inner",
+    "native",
 ];
 /// Networks that every release can read.
 pub(super) const NETWORKS: &[&str] = &["app", "back", "shop_net", "lan", "small", "vault"];
@@ -104,10 +105,16 @@ fn add_networks(host: &Host) -> anyhow::Result<()> {
 fn add_services(host: &Host) -> anyhow::Result<()> {
     put(host, "/v1/services/policies", service(host, "2048")?["spec"].take())?;
     let container = json!({
-        "networks": ["app"], "runner": "mine", "run": {"image": "web"}, "unset_env": ["HOME"],
+        "networks": ["app"], "runner": "mine", "run": {"image": "web"}, "unset_env": ["HOME"], "behaviour": "swarm",
         "publish": [{"published": 8080, "target": 80, "proto": "tcp"}],
     });
     run_container(host, "container", container)?;
+    // From an older client, these flags with an image ask for Swarm's behaviour. Its update must not switch to that.
+    let native = json!({
+        "runner": "mine", "run": {"image": "web"}, "ports_optional": true, "monitor_overlaps": true,
+        "behaviour": "netd",
+    });
+    put(host, "/v1/services/native", native)?;
     let specs = SERVICES.iter().map(|name| Ok(service(host, name)?["spec"].take()));
     ensure_all_fields::<ServiceFields>(&specs.collect::<anyhow::Result<Vec<_>>>()?)
 }
