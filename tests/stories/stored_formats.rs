@@ -87,6 +87,11 @@ const KEY: &[u8] = b"of no worth: it seals a test's backup";
 
 fn formats() -> anyhow::Result<Vec<PathBuf>> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("formats");
+    let current = model::format::CURRENT.1.to_string();
+    ensure!(
+        folder.join(&current).exists(),
+        "format {current} has no fixture; see docs/design/state.md"
+    );
     let entries = fs::read_dir(&folder).with_context(|| format!("listing {}", folder.display()))?;
     let all: Result<Vec<PathBuf>, _> = entries.map(|e| Ok::<_, std::io::Error>(e?.path())).collect();
     Ok(all?)

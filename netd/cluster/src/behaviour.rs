@@ -15,8 +15,8 @@ pub fn to_store(spec: &ServiceSpec, had: Option<&ServiceSpec>, format: Release) 
         return Some(wanted);
     }
     match had {
-        Some(had) if had.behaviour() == wanted => had.fields.behaviour,
         _ if Some(format) < ServiceFields::since("behaviour") => None,
+        Some(had) if had.behaviour() == wanted => spec.fields.behaviour.or(had.fields.behaviour),
         _ if wanted == Behaviour::Swarm => Some(wanted),
         _ => spec.fields.behaviour,
     }
@@ -53,7 +53,8 @@ mod tests {
             (older, None, 4, Some(Swarm)),
             (older, None, 3, None),
             (named, None, 3, None),
-            (named, Some(older), 4, None),
+            (older, Some(older), 4, None),
+            (named, Some(older), 4, Some(Swarm)),
             (older, Some(named), 4, Some(Swarm)),
             (opted_out, Some(older), 4, Some(Netd)),
             // The gate refuses these.

@@ -14,7 +14,7 @@ use model::{
     spec::{Mode, Order, Unplaced},
 };
 
-use crate::rows::Facts;
+use crate::{behaviour, rows::Facts};
 
 /// The order of a service's moves. While an update changes its devices, the new node may be unable to run the old task.
 pub fn order(service: &Service) -> Order {
@@ -81,7 +81,10 @@ impl<'a> Moves<'a> {
             return false;
         }
         let policies = service.spec.policies();
-        let stops_first = order(service) == Order::StopFirst;
+        // A successor on a node of 0.3 waits for this task's end if that release's rule says so.
+        let stops_first_in_0_3 = || behaviour::as_in_the_log(&service.spec).policies().move_order == Order::StopFirst;
+        let stops_first =
+            order(service) == Order::StopFirst || (self.intent.fields.cluster.format.is_none() && stops_first_in_0_3());
         match is_placed(self.intent, name, slot) {
             true => stops_first,
             false => policies.unplaced == Unplaced::Stop && (stops_first || drained),

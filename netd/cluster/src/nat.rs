@@ -73,10 +73,7 @@ pub fn check_join(fields: &Fields, name: &str, role: Role) -> Result<(), ApiErro
     } else if fields.wants_encryption() {
         ("the cluster is still turning encryption on", "netctl status")
     } else {
-        (
-            "that needs an encrypted cluster, with netd 0.3 on every node",
-            "netctl cluster update encryption=on",
-        )
+        ("that needs an encrypted cluster", "netctl cluster update encryption=on")
     };
     Err(refusal(
         name,

@@ -365,7 +365,7 @@ impl Command {
     }
 
     /// Whether a manager of release 0.1 stops at this command.
-    pub(super) fn is_newer(&self) -> bool {
+    pub(crate) fn is_newer(&self) -> bool {
         match self {
             _ if self.names().any(Name::is_newer) => true,
             Command::CreateService { spec, .. } | Command::ReplaceService { spec, .. } => spec.has_further_fields(),

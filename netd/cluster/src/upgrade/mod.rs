@@ -29,20 +29,22 @@ pub fn require(intent: &Intent, needed: Release, what: &str) -> Result<(), ApiEr
 
 /// The gate: refuses a command that some member could not read, now or after a downgrade.
 pub fn check_command(state: &State, facts: &Facts, command: &Command) -> Result<(), ApiError> {
-    let Some(needed) = command.requirement() else {
-        return Ok(());
-    };
+    let needed = command.requirement();
     let intent = state.intent();
     // Somebody may have skipped a release on this manager. The other nodes must stay able to read the log.
-    if state.fields_release().is_none()
-        && let Some(refusal) = refused_nodes(&intent, facts).next()
-    {
+    let is_first_of_its_release = match needed {
+        Some(_) => state.fields_release().is_none(),
+        None => !state.has_newer_commands() && command.is_newer(),
+    };
+    if is_first_of_its_release && let Some(refusal) = refused_nodes(&intent, facts).next() {
         return Err(refusal);
     }
-    if raises_format(command) {
-        return Ok(());
+    match needed {
+        Some(needed) if !raises_format(command) => {
+            require(&intent, needed.release, &format!("the field {}", needed.field))
+        }
+        _ => Ok(()),
     }
-    require(&intent, needed.release, &format!("the field {}", needed.field))
 }
 
 fn raises_format(command: &Command) -> bool {

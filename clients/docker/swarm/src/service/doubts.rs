@@ -28,10 +28,13 @@ pub(super) fn find(swarm: &Spec, spec: &ServiceSpec, stored: Option<&Service>, n
         .flat_map(|port| replace_unknown_words(&mut port.clone()))
         .collect();
     if container::unset_variables(&task.container_spec.env) != spec.fields.unset_env {
-        warnings.push("a variable without a value unsets the image's only in tasks that are replaced after all nodes run netd 0.3".to_owned());
+        warnings.push(
+            "a variable without a value unsets the image's only in tasks that are replaced by a later change"
+                .to_owned(),
+        );
     }
     if !Options::of(swarm).are_in(&spec.fields) {
-        warnings.push("driver options, the network bridge, CreateMountpoint and ReadOnlyNonRecursive apply only to tasks that are replaced after all nodes run netd 0.3".to_owned());
+        warnings.push("driver options, the network bridge, CreateMountpoint and ReadOnlyNonRecursive apply only to tasks that are replaced by a later change".to_owned());
     }
     warnings.extend(prefer::misplaced_label(spec));
     warnings.extend(port_addresses::misplaced_label(spec));

@@ -284,6 +284,7 @@ fn a_manager_that_skipped_a_release_writes_no_field_beside_older_members() {
     let gate = |command| upgrade::check_command(&Log::new(2).state, &facts, &command);
     let refusal = gate(service_from("web", json!({"keep_ips": true}))).unwrap_err();
     assert!(refusal.message.contains("runs netd 0.2.0"), "{refusal}");
+    assert!(gate(service_from("web", json!({"runner": "mine"}))).is_err());
     let unchanged = Patch::between(&Default::default(), &Default::default());
     assert!(gate(Command::UpdateSettings(vec![]).with_fields(ObjectPatch::Cluster(unchanged))).is_ok());
 }

@@ -127,3 +127,15 @@ async fn garbage_and_huge_lengths_end_the_connection() {
     s.write_all(&[0xff; 8]).await.unwrap();
     assert!(soon(s.read_u8()).await.is_err());
 }
+
+#[tokio::test]
+async fn a_member_of_an_older_release_is_told_how_to_upgrade() {
+    let m = manager().await;
+    let joined = join(&m.token(), m.addr, &NodeKey::generate().unwrap(), &OFFER).await;
+    let node = joined.unwrap().credentials.node;
+    let (ours, mut theirs) = tokio::io::duplex(4096);
+    let served = soon(session::serve(&m.dispatcher, ours, node, None, None, 0, "0.2.0".into())).await;
+    assert!(served.is_err());
+    let answer = frame::read::<ToNode>(&mut theirs, MAX_DOWN).await.unwrap();
+    assert!(matches!(answer, ToNode::Refused(why) if why.hint.contains("0.3, then 0.4")));
+}

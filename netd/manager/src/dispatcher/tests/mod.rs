@@ -312,7 +312,7 @@ async fn a_certificate_is_renewed_for_the_same_key_alone() {
     let mut c = join(&m.token(), m.addr, &key, &OFFER).await.unwrap().credentials;
     let (to_manager, _asks) = DispatcherClient::start(DispatcherClientConfig {
         me: c.node,
-        version: String::new(),
+        version: env!("CARGO_PKG_VERSION").into(),
         tls: Arc::new(Tls::new(&c, &key).unwrap()),
         seed_managers: vec![m.addr],
         local: watch::channel(None).1,

@@ -38,7 +38,7 @@ async fn keeper(m: &TestManager, name: &str) -> Node {
     let intent = sink.watch();
     let (to_manager, _asks) = DispatcherClient::start(DispatcherClientConfig {
         me: joined.credentials.node,
-        version: String::new(),
+        version: env!("CARGO_PKG_VERSION").into(),
         tls: tls.clone(),
         seed_managers: vec![m.addr],
         local: watch::channel(None).1,
