@@ -33,6 +33,7 @@ impl TaskOrder {
         (&self.task.command, &self.task.env) == (&new.task.command, &new.task.env)
             && self.task.run.runs_like(&new.task.run)
             && self.task.docker_networks == new.task.docker_networks
+            && self.task.swarm_containers == new.task.swarm_containers
             && self.task.ids == new.task.ids
             && self.task.details == new.task.details
             && made_from(self) == made_from(new)
