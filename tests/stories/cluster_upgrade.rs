@@ -24,10 +24,11 @@ fn only_the_operator_raises_the_format() {
         ensure!(put_as_older_client(n1, "before")?.is_none());
 
         n2.stop_netd()?;
+        // At once, before gossip can know.
+        ensure!(n1.netctl(FINISH)?.stderr.contains("n2 does not answer"));
         eventually("n2 to be missed", SETTLED, || {
             Ok(n1.netctl("cluster upgrade")?.stdout.contains("n2 does not answer"))
         })?;
-        ensure!(n1.netctl(FINISH)?.stderr.contains("n2 does not answer"));
         n2.start_netd()?;
         n1.sees_ready(2, SETTLED)?;
         n1.netctl(FINISH)?.ok()?;

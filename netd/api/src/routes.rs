@@ -90,7 +90,7 @@ fn on_socket() -> Vec<Route> {
         route("POST /v1/discover", Here, Administer, cluster::discover, "Look up managers in a registry"),
         route("GET /v1/cluster", View, Read, settings::inspect, "Settings of the cluster"),
         route("POST /v1/cluster/update", Leader, Administer, settings::update, "Change settings"),
-        route("GET /v1/cluster/upgrade", Here, Read, cluster_upgrade::inspect, "State of an upgrade"),
+        route("GET /v1/cluster/upgrade", Here, Read, cluster_upgrade::inspect, "State of an upgrade").on_any_node(),
         route("POST /v1/cluster/upgrade", Leader, Administer, cluster_upgrade::finish, "Finish an upgrade"),
         route("GET /v1/cluster/encryption", Reports, Read, encryption::progress, "Progress of a switch of encryption"),
         route("GET /v1/encryption", Here, Read, encryption::local, "This node's encrypted tunnels").on_any_node(),

@@ -7,9 +7,9 @@ use lab::{Host, Lab, eventually};
 use serde_json::{Value, json};
 use tests::load::{Datagrams, Load};
 use tests::managers::{SETTLED, all_reached, http, leader};
-use tests::{SERVICE, desired_tasks, in_lab, inspect_service};
+use tests::{SERVICE, create_app_network, desired_tasks, in_lab, inspect_service};
 
-use super::{change_and_remove, create_and_publish, form, old_programs, read_everywhere, start_netd};
+use super::{OLD_FORMAT, change_and_remove, create_and_publish, form, old_programs, read_everywhere, start_netd};
 
 /// Long enough for both rounds through four nodes with debug programs.
 const LOAD_SECONDS: u32 = 100;
@@ -56,6 +56,44 @@ fn an_upgrade_and_a_downgrade_keep_tasks_and_connections() {
     });
 }
 
+/// The steps of docs/upgrades.md.
+#[test]
+#[ignore = "needs old programs: cargo xtask test --old-release REV"]
+fn a_backup_leads_back_from_a_finished_upgrade() {
+    in_lab("restore-old", 2, |lab| {
+        lab.form_cluster_with(OLD_FORMAT)?;
+        let n1 = lab.host("n1")?;
+        let n2 = lab.host("n2")?;
+        create_app_network(n1)?;
+        std::fs::write(lab.folder().join("key"), "seals the backup of a test")?;
+        let files = format!("{0}/backup --key-file {0}/key", lab.folder().display());
+        for line in [
+            &*format!("cluster backup {files}"),
+            "cluster upgrade --finish",
+            "service create new --behaviour swarm",
+            "cluster leave --force",
+        ] {
+            n1.netctl(line)?.ok()?;
+        }
+        install(n1, Some(&old_programs()?))?;
+        n1.netctl(&format!("cluster restore {files} --advertise-addr {}", n1.v4()))?
+            .ok()?;
+        n1.sees_ready(2, SETTLED)?;
+        install(n2, Some(&old_programs()?))?;
+        n2.sees_ready(2, SETTLED)?;
+        create_and_publish(lab, n1)
+    });
+}
+
+/// In the order of docs/upgrades.md: the runner first.
+fn install(node: &Host, programs: Option<&Path>) -> anyhow::Result<()> {
+    node.use_programs(programs)?;
+    ensure!(node.stop_runner()? == 0, "netd-run failed on SIGTERM");
+    node.start_runner()?;
+    ensure!(node.stop_netd()? == 0, "netd failed on SIGTERM");
+    start_netd(node, programs.is_some())
+}
+
 /// Restarts node after node with these programs, or today's. No task may notice.
 fn install_everywhere(lab: &Lab, programs: Option<&Path>) -> anyhow::Result<()> {
     let processes = |host: &Host| -> anyhow::Result<Vec<_>> {
@@ -66,12 +104,7 @@ fn install_everywhere(lab: &Lab, programs: Option<&Path>) -> anyhow::Result<()> 
     };
     let before = processes(lab.host("n1")?)?;
     for node in lab.nodes() {
-        // The order of docs/upgrades.md: the runner first.
-        node.use_programs(programs)?;
-        ensure!(node.stop_runner()? == 0, "netd-run failed on SIGTERM");
-        node.start_runner()?;
-        ensure!(node.stop_netd()? == 0, "netd failed on SIGTERM");
-        start_netd(node, programs.is_some())?;
+        install(node, programs)?;
         node.sees_ready(4, SETTLED)?;
         all_reached(node, 3)?;
         eventually(&format!("the same tasks on {}", node.name()), SETTLED, || {

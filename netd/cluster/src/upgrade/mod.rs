@@ -117,17 +117,22 @@ fn obstacle(facts: &Facts, node: NodeId, hostname: &str) -> Option<String> {
 
 /// The command that finishes the upgrade. Refuses while it could lock a member out.
 pub fn finish(intent: &Intent, facts: &Facts, me: NodeId) -> Result<Command, ApiError> {
-    let waits_for = view(intent, facts, me).waits_for;
-    if !waits_for.is_empty() {
-        let message = format!("the upgrade to {CURRENT} cannot be finished: {}", listed(waits_for));
-        let hint = format!("start netd {CURRENT} on each of these nodes, or remove the node\n{FINISH}");
-        let refusal = ApiError::new(Code::Conflict, message, hint);
-        return Err(refusal.because("wrong_state").about("cluster", "self"));
-    }
+    refuse_obstacles(view(intent, facts, me).waits_for)?;
     let mut fields = ClusterFields::default();
     fields.format = Some(CURRENT);
     Ok(Command::SetFields {
         patch: ObjectPatch::Cluster(Patch::between(&ClusterFields::default(), &fields)),
         command: None,
     })
+}
+
+/// Refuses to finish the upgrade if it waits for any node.
+pub fn refuse_obstacles(waits_for: Vec<String>) -> Result<(), ApiError> {
+    if !waits_for.is_empty() {
+        let message = format!("the upgrade to {CURRENT} cannot be finished: {}", listed(waits_for));
+        let hint = format!("start netd {CURRENT} on each of these nodes, or remove the node\n{FINISH}");
+        let refusal = ApiError::new(Code::Conflict, message, hint);
+        return Err(refusal.because("wrong_state").about("cluster", "self"));
+    }
+    Ok(())
 }

@@ -252,7 +252,7 @@ fn wrappers_nest_three_deep_at_most() {
 #[test]
 fn a_field_waits_for_the_format_of_its_release() {
     let gate = |log: &Log, command: &Command| upgrade::check_command(&log.state, &Facts::default(), command);
-    let mut log = Log::new(1);
+    let mut log = Log::new(0);
     let of_0_3 = service_from("web", json!({"keep_ips": true}));
     let of_0_4 = service_from("web", json!({"behaviour": "swarm"}));
     assert!(gate(&log, &of_0_3).is_ok());
