@@ -106,11 +106,11 @@ async fn ask_all(d: &ApiState, call: NodeCall) -> Result<Answer<Vec<DataReport>>
     let mut reports = Vec::new();
     for (node, mut answer) in call.on_each::<NodeData>(intent.nodes.keys().copied().collect()).await {
         if let Err(e) = &mut answer
-            && e.code == Code::NotFound
+            && matches!(e.code, Code::NotFound | Code::Unsupported)
         {
             *e = model::ApiError::new(
                 Code::Unsupported,
-                "its netd is older than 0.4",
+                "its netd or netd-run is older than 0.4",
                 "upgrade netd on that node",
             );
         }

@@ -72,7 +72,33 @@ pub(super) fn story(lab: &Lab) -> Result<()> {
         constraints.iter().any(|rule| rule.contains("hostname")),
         "{constraints:?}"
     );
-    each_copy_is_listed(&scene).context("netctl volume")
+    project["services"]["db"]["volumes"][0] = json!({"type": "bind", "source": "/etc/other", "target": "/named"});
+    says(
+        &scene.deploy_resolved(&project, "--dry-run")?,
+        &["its files so far stay in the volume shop_data"],
+    )?;
+    each_copy_is_listed(&scene).context("netctl volume")?;
+    says(
+        &scene.shell("netctl stack rm shop")?.ok()?,
+        &["/unnamed of shop_db stays in the volume"],
+    )?;
+    files_in_a_volume_of_the_image_are_not_hidden(&scene).context("a volume of the image")
+}
+
+fn files_in_a_volume_of_the_image_are_not_hidden(scene: &Scene) -> Result<()> {
+    scene.manager.import_image("store", &[], &["VOLUME /data"])?;
+    let mut project = json!({"name": "app", "services": {"db": {
+        "image": "store", "entrypoint": ["/bin/sleep", "86400"], "network_mode": "none",
+        "deploy": {"placement": {"constraints": ["node.hostname==n1"]}},
+    }}});
+    scene.deploy_resolved(&project, "--resolve-image never")?.ok()?;
+    scene.prints("app_db.1", "echo row >/data/rows", "")?;
+    says(
+        &scene.deploy_resolved(&project, "--dry-run")?.ok()?,
+        &["lost when its task is replaced"],
+    )?;
+    project["services"]["db"]["volumes"] = json!([{"type": "volume", "target": "/data"}]);
+    is_refused_at_once(&scene.deploy_resolved(&project, "")?, "would start empty")
 }
 
 fn start_as_compose_does(host: &Host) -> Result<()> {

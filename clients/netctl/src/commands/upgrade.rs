@@ -19,14 +19,7 @@ pub(crate) struct UpgradeArgs {
 }
 
 pub(super) async fn run(cx: &Context, args: UpgradeArgs) -> Run {
-    let view: UpgradeView = cx.client.get(PATH).await.map_err(|e| match e.code {
-        Code::NotFound => ApiError::new(
-            Code::Unsupported,
-            format!("the netd of this node is older than {CURRENT}"),
-            "upgrade and restart netd on this node",
-        ),
-        _ => e,
-    })?;
+    let view: UpgradeView = cx.client.get(PATH).await.map_err(explain_older_netd)?;
     if args.finish {
         let answer: ChangeAnswer = cx.client.post(PATH, &Done {}).await?;
         return cx.out.done(&answer.message, &view.release, &answer);
@@ -60,4 +53,16 @@ fn summary(view: &UpgradeView) -> String {
         format!("when all nodes run {release}")
     };
     format!("to {release} is not finished, so nodes can still return to {format}; {when}: {FINISH}")
+}
+
+/// For a route that this release has added.
+pub(super) fn explain_older_netd(e: ApiError) -> ApiError {
+    match e.code {
+        Code::NotFound => ApiError::new(
+            Code::Unsupported,
+            format!("the netd of this node is older than {CURRENT}"),
+            "upgrade and restart netd on this node",
+        ),
+        _ => e,
+    }
 }

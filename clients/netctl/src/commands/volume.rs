@@ -73,7 +73,7 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
         Verb::Ls(_) => "/v1/volumes".to_owned(),
         Verb::Inspect { name } => format!("/v1/volumes?name={name}"),
     };
-    let reports: Vec<DataReport> = cx.client.get(&path).await?;
+    let reports: Vec<DataReport> = cx.client.get(&path).await.map_err(super::upgrade::explain_older_netd)?;
     let copies = copies(&reports);
     match verb {
         Verb::Ls(list) => cx.out.table(&table(&copies), &list.filter)?,

@@ -180,6 +180,7 @@ async fn apply(
     }
     for info in &plan.pruned {
         report.add_outcome("service", "removed", service::remove(netd, info).await?);
+        data::note_adopted(info);
     }
     // A service that was renamed must not meet its former self on its data.
     for info in plan.pruned.iter().filter(|info| plan.mounts_data_of(info)) {

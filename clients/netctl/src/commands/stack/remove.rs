@@ -36,6 +36,7 @@ pub(super) async fn run(cx: &Context, stacks: &[String], wait: &WaitArgs) -> Run
 pub(super) async fn remove(cx: &Context, objects: &Inventory, wait: &WaitArgs, report: &mut Report) -> Run {
     for info in &objects.services {
         report.add_outcome("service", "removed", service::remove(&cx.client, info).await?);
+        super::data::note_adopted(info);
     }
     if !wait.detach && !objects.services.is_empty() {
         // The tasks keep their networks while they drain.

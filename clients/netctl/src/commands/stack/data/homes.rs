@@ -124,7 +124,9 @@ impl<'a> Homes<'a> {
             self.planner.plan(true).await?;
             let message =
                 format!("the tasks of {services} belong with their data on {home}, but cannot run there: {why}");
-            let hint = format!("let {home} run them, or copy the data to another node and add --data-on NODE");
+            let hint = format!(
+                "let {home} run them, or copy the data to another node; --data-on NODE takes only a node that has a copy"
+            );
             return Err(ApiError::new(Code::Conflict, message, hint));
         }
         if group
@@ -387,24 +389,25 @@ fn constrain(body: &mut Value, host: &str) {
 fn require_sources(body: &mut Value, origin: &Origin, deployed: Option<&ServiceInfo>, runs_here: bool) {
     // A change of the option would replace the tasks.
     let was_required = |mount: &Value| {
-        deployed.map(|info| &info.service.spec).is_some_and(|spec| {
-            let target = text(&mount["Target"]);
-            spec.run()
-                .mounts
-                .iter()
-                .any(|had| had.target == target && mount["Source"] == had.source)
-                && !spec
-                    .fields
-                    .bind_options
-                    .get(target)
-                    .is_some_and(|options| options.create_source)
-        })
+        let spec = &deployed?.service.spec;
+        let target = text(&mount["Target"]);
+        spec.run()
+            .mounts
+            .iter()
+            .find(|had| had.target == target && mount["Source"] == had.source)?;
+        Some(
+            !spec
+                .fields
+                .bind_options
+                .get(target)
+                .is_some_and(|options| options.create_source),
+        )
     };
     let mut all = mounts::all(body).to_vec();
     for mount in &mut all {
         let is_project_file = Source::parse(text(&mount["Source"])).is_some_and(|source| source.is_in(&origin.folder));
-        if is_project_file && (!runs_here || (mount["BindOptions"]["CreateMountpoint"] == true && was_required(mount)))
-        {
+        let creates = mount["BindOptions"]["CreateMountpoint"] == true;
+        if is_project_file && creates && was_required(mount).unwrap_or(!runs_here) {
             mount["BindOptions"]["CreateMountpoint"] = false.into();
         }
     }

@@ -15,6 +15,7 @@ use model::ApiError;
 use netd_client::Client;
 use netd_compose::Conversion;
 use survey::Survey;
+pub(super) use unnamed_volumes::note_adopted;
 
 use super::{inventory::Inventory, plan::Planner};
 
@@ -50,8 +51,13 @@ pub(super) async fn protect(
     let survey = Survey::take(netd, bodies, origin).await?;
     notes.extend(survey.gaps());
     if let Some(origin) = origin {
-        for body in bodies.iter_mut().filter(|body| cluster.deployed(body).is_none()) {
-            notes.extend(unnamed_volumes::adopt(body, origin, &survey, &args.data_on)?);
+        for body in bodies.iter_mut() {
+            if let Some(deployed) = cluster.deployed(body) {
+                notes.extend(unnamed_volumes::check_image_volumes(body, deployed, &survey)?);
+                notes.extend(mounts::changed_sources(body, deployed));
+            } else {
+                notes.extend(unnamed_volumes::adopt(body, origin, &survey, &args.data_on)?);
+            }
         }
         notes.extend(bodies.iter_mut().filter_map(unnamed_volumes::stop_first));
     }

@@ -139,3 +139,18 @@ pub(super) fn of_deployed(info: &ServiceInfo) -> impl Iterator<Item = Source> {
     let sources = mounts.flat_map(|mount| [Some(&mount.source), mount.driver_options.get("device")]);
     sources.filter_map(|source| Source::parse(source?))
 }
+
+/// A note for each writable mount that gets another source, as when a project is deployed from another folder.
+pub(super) fn changed_sources(body: &Value, deployed: &ServiceInfo) -> Vec<String> {
+    let written = deployed.service.spec.run().mounts.iter().filter(|had| !had.read_only);
+    let changed = written.filter_map(|had| {
+        let old = Source::parse(&had.source)?;
+        let mount = all(body).iter().find(|mount| mount["Target"] == had.target)?;
+        let new = Source::parse(text(&mount["Source"])).filter(|new| *new != old)?;
+        Some(format!(
+            "{} of {} becomes {new}; its files so far stay in {old}",
+            had.target, deployed.name
+        ))
+    });
+    changed.collect()
+}

@@ -1,8 +1,8 @@
 //! Compose passes a container's unnamed volumes on to its successor, while a task's end with it. So they get names.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use model::{ApiError, Code, ServiceSpec, spec::MountKind};
+use model::{ApiError, Code, ServiceSpec, api::ServiceInfo, spec::MountKind};
 use netd_compose::{Origin, STACK_LABEL};
 use netd_swarm::derived_id;
 use serde_json::{Value, json};
@@ -12,7 +12,7 @@ use super::{
     mounts::{self, text},
     survey::Survey,
 };
-use crate::commands::stack::plan::name_in;
+use crate::{commands::stack::plan::name_in, output::stderr};
 
 /// Whether Docker has made this name up.
 fn is_random(volume: &str) -> bool {
@@ -42,11 +42,7 @@ pub(super) fn name(body: &mut Value, deployed: Option<&ServiceSpec>) -> Result<V
         let target = text(&mount["Target"]);
         // A name would replace the running task, and so lose the data at once.
         if had.iter().any(|had| had.source.is_empty() && had.target == target) {
-            notes.push(format!(
-                "{target} of {} was deployed without a name, and is lost when its task is replaced; \
-                 copy its files to a named volume",
-                name_in(body)
-            ));
+            notes.push(ends_with_task(body, target));
             continue;
         }
         mount["Source"] = derived_name(body, target).into();
@@ -59,6 +55,65 @@ pub(super) fn name(body: &mut Value, deployed: Option<&ServiceSpec>) -> Result<V
         }
     }
     Ok(notes)
+}
+
+fn ends_with_task(body: &Value, target: &str) -> String {
+    format!(
+        "the files in {target} of {} are in an unnamed volume, and are lost when its task is replaced; \
+         copy them to a named volume",
+        name_in(body)
+    )
+}
+
+/// Notes the files that a deployed service has in volumes which only its image declares. Refuses to hide them.
+pub(super) fn check_image_volumes(
+    body: &Value,
+    deployed: &ServiceInfo,
+    survey: &Survey,
+) -> Result<Vec<String>, ApiError> {
+    let had = &deployed.service.spec.run().mounts;
+    let volumes = survey
+        .0
+        .iter()
+        .flat_map(|report| &report.data)
+        .flat_map(|data| &data.volumes);
+    let filled = volumes.filter(|(name, store)| is_random(name) && !store.empty);
+    let tasks = filled
+        .flat_map(|(_, store)| &store.users)
+        .filter(|user| user.running && user.service.as_ref() == Some(&deployed.name));
+    let mut targets = BTreeSet::from_iter(tasks.map(|task| task.target.as_str()));
+    targets.retain(|target| had.iter().all(|mount| !same_target(&mount.target, target)) && is_free(body, target));
+    for target in &targets {
+        if mounts::all(body)
+            .iter()
+            .any(|mount| same_target(text(&mount["Target"]), target))
+        {
+            let message = format!(
+                "{} has files in {target}, and the new volume there would start empty",
+                deployed.name
+            );
+            let hint = "copy them to a named volume with `docker cp`, and mount that one";
+            return Err(ApiError::new(Code::Conflict, message, hint));
+        }
+    }
+    Ok(targets.iter().map(|target| ends_with_task(body, target)).collect())
+}
+
+/// A removed service is the last thing that knows the random names of the volumes that it took over.
+pub(in crate::commands::stack) fn note_adopted(removed: &ServiceInfo) {
+    for mount in removed
+        .service
+        .spec
+        .run()
+        .mounts
+        .iter()
+        .filter(|mount| is_random(&mount.source))
+    {
+        stderr(&format!(
+            "note: {} of {} stays in the volume {}; to use it again, declare that as an external volume\n",
+            mount.target, removed.name, mount.source
+        ));
+    }
 }
 
 /// Gives a new service the unnamed volumes of its container under Compose, also those that its image declares.

@@ -126,7 +126,7 @@ fn refusal(service: &str, source: &Source, host: &str, user: &DataUser) -> ApiEr
         }
     };
     let way_out = match (&user.service, &user.project) {
-        (Some(other), _) => format!("netctl service rm {other}"),
+        (Some(other), _) => format!("netctl service rm {other}\nif you have renamed that service, add --prune"),
         _ if !user.running => format!("on {host}: docker update --restart no {name}"),
         (None, None) => format!("on {host}: docker stop {name}"),
         // After `down`, nothing tells whose an unnamed volume was.
