@@ -1,16 +1,13 @@
-//! `/v1/cluster/upgrade`, and the refusals that a leader of the previous release cannot give.
+//! `/v1/cluster/upgrade`
 
 use axum::{Extension, extract::State};
-use cluster::{state::Applied, upgrade, view::node_row};
+use cluster::{state::Applied, upgrade};
 use model::{
     ApiError, Intent, Release,
     api::{ChangeAnswer, UpgradeView},
-    fields::{FieldSet, ServiceFields},
     format::{self, CURRENT},
 };
-use netd_lifecycle::ClusterMember;
 use netd_manager::{Changed, Condition};
-use serde_json::Value;
 
 use crate::{
     ApiState,
@@ -18,7 +15,6 @@ use crate::{
     caller::Caller,
     change::commit,
     node_call::NodeCall,
-    repeatable::Repeatable,
 };
 
 const PATH: &str = "/v1/cluster/upgrade";
@@ -59,33 +55,4 @@ async fn ask_each_node(d: &ApiState, caller: &Caller, intent: &Intent) -> Result
         Err(e) => Some(format!("{} does not answer ({})", node.hostname, e.message)),
     });
     upgrade::refuse_obstacles(obstacles.collect())
-}
-
-/// An older leader would call a newer route or field unknown, and the user would not learn what to do.
-pub(crate) fn check_for_older_leader(c: &ClusterMember, req: &Repeatable) -> Result<(), ApiError> {
-    let intent = c.intent();
-    if req.method.is_safe() || format::of(&intent) >= CURRENT {
-        return Ok(());
-    }
-    let facts = c.facts();
-    let leader = c
-        .leader()
-        .filter(|leader| *leader != c.me)
-        .and_then(|leader| node_row(&facts, leader));
-    if leader.is_none_or(|row| Release::read(&row.version) >= Some(CURRENT)) {
-        return Ok(());
-    }
-    if req.path == PATH {
-        upgrade::finish(&intent, &facts, c.me)?;
-    }
-    if req.path.starts_with("/v1/services/") {
-        let body: Value = serde_json::from_slice(&req.body).unwrap_or_default();
-        let spec = body.get("spec").unwrap_or(&body);
-        for (key, _) in spec.as_object().into_iter().flatten() {
-            if let Some(since) = ServiceFields::since(key) {
-                upgrade::require(&intent, since, &format!("the field {key}"))?;
-            }
-        }
-    }
-    Ok(())
 }

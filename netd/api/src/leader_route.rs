@@ -27,9 +27,9 @@ use netd_manager::{
 use crate::{
     ApiState,
     answer::{self, Fail},
-    change, cluster_upgrade, nodes,
+    change, nodes,
     not_leader::{elsewhere, not_leader},
-    passed_headers, relay,
+    older_leader, passed_headers, relay,
     relay_wire::{AnsweredAt, Relayed},
     repeatable::Repeatable,
     stream_query::{self, FromStream},
@@ -137,7 +137,7 @@ pub(crate) async fn route(d: &ApiState, access: Access, req: Request, next: Next
         (AnsweredBy::Here, ..) | (AnsweredBy::AnyManager, _, Some(_)) | (_, None, _) => next.run(req).await,
         (_, Some(c), manager) => match (Repeatable::read(req).await, manager) {
             (Err(e), _) => e.into_response(),
-            (Ok(req), _) if let Err(e) = cluster_upgrade::check_for_older_leader(&c, &req) => Fail(e).into_response(),
+            (Ok(req), _) if let Err(e) = older_leader::check(&c, &req) => Fail(e).into_response(),
             (Ok(req), Some(m)) => to_leader(&c, &m, access, origin, &req, next).await,
             (Ok(req), None) => Box::pin(as_worker(&c, access, &req, next)).await,
         },

@@ -38,6 +38,7 @@ mod node_stream;
 mod nodes;
 mod not_leader;
 mod older_client;
+mod older_leader;
 mod openapi;
 mod page;
 mod parameters;

@@ -1,0 +1,41 @@
+//! The refusals that a leader of the previous release cannot give.
+
+use cluster::{upgrade, view::node_row};
+use model::{
+    ApiError, Release,
+    fields::{FieldSet, ServiceFields},
+    format::{self, CURRENT},
+};
+use netd_lifecycle::ClusterMember;
+use serde_json::Value;
+
+use crate::repeatable::Repeatable;
+
+/// An older leader would call a newer route or field unknown, and the user would not learn what to do.
+pub(crate) fn check(c: &ClusterMember, req: &Repeatable) -> Result<(), ApiError> {
+    let intent = c.intent();
+    if req.method.is_safe() || format::of(&intent) >= CURRENT {
+        return Ok(());
+    }
+    let facts = c.facts();
+    let leader = c
+        .leader()
+        .filter(|leader| *leader != c.me)
+        .and_then(|leader| node_row(&facts, leader));
+    if leader.is_none_or(|row| Release::read(&row.version) >= Some(CURRENT)) {
+        return Ok(());
+    }
+    if req.path == "/v1/cluster/upgrade" {
+        upgrade::finish(&intent, &facts, c.me)?;
+    }
+    if req.path.starts_with("/v1/services/") {
+        let body: Value = serde_json::from_slice(&req.body).unwrap_or_default();
+        let spec = body.get("spec").unwrap_or(&body);
+        for (key, _) in spec.as_object().into_iter().flatten() {
+            if let Some(since) = ServiceFields::since(key) {
+                upgrade::require(&intent, since, &format!("the field {key}"))?;
+            }
+        }
+    }
+    Ok(())
+}
