@@ -121,6 +121,7 @@ fn doubts_change_nothing(scene: &Scene, n2: &Host, project: &Value) -> Result<()
 
     scene.manager.script("mkdir $1; echo stale >$1/rows", &[BIND])?;
     is_refused("is on several nodes")?;
+    is_refused_at_once(&scene.deploy_resolved(project, "--data-on n1")?, "n1 has only a part")?;
     says(
         &scene.deploy_resolved(project, "--dry-run --data-on n2")?.ok()?,
         &["n1 also has /etc/shop"],

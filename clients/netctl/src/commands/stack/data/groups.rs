@@ -128,6 +128,33 @@ impl Group {
         Some(&report.hostname)
     }
 
+    /// Refuses a node that has only a part of the group's data, since the rest would start empty there.
+    pub(super) fn require_whole_copy(&self, survey: &Survey, host: &str) -> Result<(), ApiError> {
+        let Some(own) = survey
+            .0
+            .iter()
+            .find(|report| report.hostname == host && report.data.is_some())
+        else {
+            return Ok(());
+        };
+        for other in &survey.0 {
+            let lacking = &self.data_on(other) - &self.data_on(own);
+            if !lacking.is_empty() {
+                let message = format!(
+                    "{host} has only a part of the data of {}: it lacks {}, which {} has",
+                    listed(&self.services),
+                    listed(lacking),
+                    other.hostname
+                );
+                let hint = format!(
+                    "copy that to {host}; or, to start without it, add the constraint node.hostname=={host} and leave out --data-on"
+                );
+                return Err(ApiError::new(Code::Conflict, message, hint));
+            }
+        }
+        Ok(())
+    }
+
     fn host_in_file(&self) -> Option<&str> {
         self.constraints
             .iter()

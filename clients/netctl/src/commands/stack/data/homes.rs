@@ -119,6 +119,9 @@ impl<'a> Homes<'a> {
                 None => return Ok(false),
             },
         };
+        if !present.contains(home) && self.data_on.iter().any(|named| named == home) {
+            group.require_whole_copy(self.survey, home)?;
+        }
         if let Some(why) = self.obstacle(group, home).await? {
             // A fault that no choice of a node mends has a better message of its own.
             self.planner.plan(true).await?;
@@ -166,7 +169,7 @@ impl<'a> Homes<'a> {
             self.chosen.extend(home.map(|home| (name.to_owned(), home.clone())));
         }
         self.notes
-            .push(format!("{fact}, each with its own node's volumes and binds"));
+            .push(format!("{fact}, and each mounts what its own node has"));
         Ok(())
     }
 
