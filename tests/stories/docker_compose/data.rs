@@ -128,6 +128,10 @@ fn doubts_change_nothing(scene: &Scene, n2: &Host, project: &Value) -> Result<()
     )?;
     scene.manager.script("rm $1/rows", &[BIND])?;
 
+    let mut external = project.clone();
+    external["volumes"]["data"] = json!({"name": "absent", "external": true});
+    is_refused_at_once(&scene.deploy_resolved(&external, "")?, "the volume absent is missing")?;
+
     n2.stop_runner()?;
     is_refused("n2 may have data")?;
     is_refused_at_once(&scene.manager.netctl("volume ls")?, "the volumes of n2 are unknown")?;

@@ -76,7 +76,10 @@ fn adapt(scene: &Scene, original: Value) -> Result<Value> {
         }
     }
     for volume in values_mut(&mut project, "volumes") {
-        *volume = json!({"name": volume["name"]});
+        *volume = json!({"name": volume["name"], "external": volume["external"]});
+        if let Some(name) = volume["name"].as_str().filter(|_| volume["external"] == true) {
+            scene.manager.script(r#"docker volume create "$1""#, &[name])?;
+        }
     }
     for section in ["secrets", "configs"] {
         for file in values_mut(&mut project, section) {
