@@ -93,6 +93,7 @@ mod traffic_options;
 mod two_datapaths;
 mod two_interfaces;
 mod two_releases;
+mod unnamed_runner;
 mod walks;
 mod watches;
 mod without_managers;
