@@ -22,7 +22,8 @@ use crate::{
     field_set::field_set,
     floating::AddressSpec,
     ledger::Ledger,
-    spec::Ipam,
+    register::{Recovery, Register},
+    spec::{Ipam, VolumePolicy},
 };
 
 field_set! {
@@ -62,6 +63,18 @@ field_set! {
         /// The setting `worker-access`. Default: the value that the cluster stored in an older format.
         #[since(0, 4)]
         pub worker_access: Option<CallerRole>,
+        /// The setting `volumes`: the policy of the services that name none. Default: `move`.
+        #[since(0, 4)]
+        pub volumes: Option<VolumePolicy>,
+        #[since(0, 4)]
+        #[cfg_attr(feature = "schema", schemars(with = "serde_json::Value"))]
+        pub register: Register,
+        #[since(0, 4)]
+        #[cfg_attr(feature = "schema", schemars(with = "serde_json::Value"))]
+        pub recovery: Option<Recovery>,
+        /// After a restore, no task starts and no address is given out until the surviving nodes have had time to report.
+        #[since(0, 4)]
+        pub awaits_survivors: bool,
     }
 }
 
@@ -113,6 +126,9 @@ field_set! {
         /// No other node can open a connection to it, except through WireGuard.
         #[since(0, 3)]
         pub behind_nat: bool,
+        /// It has not told the restored log yet what it holds.
+        #[since(0, 4)]
+        pub unmet: bool,
     }
 }
 
@@ -131,6 +147,15 @@ pub struct Fields {
     /// Single addresses by network. Only the log writes them, so they are in no entity tag and no patch.
     #[serde(skip_serializing_if = "Map::is_empty")]
     pub ledgers: Map<Vni, Ledger>,
+}
+
+impl ClusterFields {
+    pub(crate) fn without_register(&self) -> ClusterFields {
+        ClusterFields {
+            register: Register::default(),
+            ..self.clone()
+        }
+    }
 }
 
 impl Fields {

@@ -218,6 +218,10 @@ impl Intent {
             && own.map_or_else(|| self.confines_workers(), |access| access == CallerRole::Read)
     }
 
+    pub fn register(&self) -> &crate::register::Register {
+        &self.fields.cluster.register
+    }
+
     pub fn slots(&self, service: &Name, node: NodeId) -> Option<&SlotSet> {
         self.placements.get(service)?.get(&node)
     }

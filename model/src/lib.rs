@@ -21,6 +21,7 @@ mod json_only;
 pub mod json_text;
 pub mod ledger;
 pub mod map;
+pub mod register;
 mod release;
 pub mod row;
 pub mod settings;

@@ -339,6 +339,22 @@ pub struct TaskDetails {
     pub network_options: BTreeMap<Name, DriverOptions>,
     /// Why the task must be rejected: one of its templates has failed.
     pub invalid: Option<String>,
+    /// The task may run for so many ms after this node's last word from a leader. Only netd-run gets such tasks.
+    #[serde(skip_serializing_if = "crate::defaults::is_default")]
+    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.4")))]
+    pub stop_when_cut_off_ms: Option<u64>,
+    /// Whether the task may take any time to pass its first health check.
+    #[serde(skip_serializing_if = "crate::defaults::is_default")]
+    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.4")))]
+    pub slow_start: bool,
+    /// Namespaces that it shares with other services' tasks on this node.
+    #[serde(skip_serializing_if = "crate::defaults::is_default")]
+    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.4")))]
+    pub joins: crate::spec::JoinedNamespaces,
+    /// User and group that own its tmpfs mounts, by target.
+    #[serde(skip_serializing_if = "crate::defaults::is_default")]
+    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.4")))]
+    pub tmpfs_owners: BTreeMap<String, [u32; 2]>,
 }
 
 #[cfg(test)]

@@ -12,6 +12,7 @@ use crate::{
     ids::{Name, NodeId, Vni},
     ledger::{Grant, Ledger},
     map::Map,
+    register::{VolumeMove, VolumeRecord, Writers},
     settings::ClusterSettings,
 };
 
@@ -56,6 +57,17 @@ pub struct FieldsDelta {
     nodes: BTreeMap<NodeId, Option<NodeFields>>,
     #[serde(skip_serializing_if = "is_default")]
     ledgers: BTreeMap<Vni, Option<LedgerDelta>>,
+    #[serde(skip_serializing_if = "is_default")]
+    register: RegisterDelta,
+}
+
+/// The register is large and changes often, so it does not travel with the other fields of the cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct RegisterDelta {
+    volumes: BTreeMap<String, Option<VolumeRecord>>,
+    moves: BTreeMap<String, Option<VolumeMove>>,
+    writers: BTreeMap<Name, Option<Writers>>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -84,8 +96,17 @@ impl FieldsDelta {
                     .map(|name| (name.clone(), Some(new.network(name)))),
             );
         }
+        let cluster = (old.cluster != new.cluster).then(|| new.cluster.without_register());
+        let (had, has) = (&old.cluster.register, &new.cluster.register);
         FieldsDelta {
-            cluster: (old.cluster != new.cluster).then(|| new.cluster.clone()),
+            cluster: cluster
+                .filter(|new| *new != old.cluster.without_register())
+                .map(Shared::new),
+            register: RegisterDelta {
+                volumes: changes(&had.volumes, &has.volumes),
+                moves: changes(&had.moves, &has.moves),
+                writers: changes(&had.writers, &has.writers),
+            },
             networks,
             nodes: changes(&old.nodes, &new.nodes),
             ledgers: old
@@ -97,8 +118,15 @@ impl FieldsDelta {
     }
 
     fn apply(self, to: &mut Fields) {
-        if let Some(cluster) = self.cluster {
+        if let Some(mut cluster) = self.cluster {
+            cluster.register = to.cluster.register.clone();
             to.cluster = cluster;
+        }
+        if !is_default(&self.register) {
+            let register = &mut to.cluster.register;
+            take(&mut register.volumes, self.register.volumes);
+            take(&mut register.moves, self.register.moves);
+            take(&mut register.writers, self.register.writers);
         }
         take(&mut to.networks, self.networks);
         take(&mut to.nodes, self.nodes);

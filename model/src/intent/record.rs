@@ -48,7 +48,7 @@ impl Fields {
     /// The JSON of an object's fields, if any is set.
     pub fn json(&self, key: &ObjectKey) -> Option<String> {
         match key {
-            ObjectKey::Cluster => self.cluster.json(),
+            ObjectKey::Cluster => self.cluster.without_register().json(),
             ObjectKey::Network(name) => self.networks.get(name)?.json(),
             ObjectKey::Node(id) => self.nodes.get(id)?.json(),
             ObjectKey::Service(_) | ObjectKey::File(..) => None,

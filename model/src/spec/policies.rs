@@ -14,6 +14,16 @@ crate::value_set! {
     }
 }
 
+crate::value_set! {
+    /// What a task does while the node with its local volume cannot run it.
+    pub enum VolumePolicy {
+        /// It goes on with another node's volume of that name, as on Swarm.
+        Move,
+        /// It waits for that node.
+        Stay,
+    }
+}
+
 /// What happens to a task that must leave its node while no other node can take it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
@@ -105,6 +115,7 @@ impl ServiceSpec {
             behaviour: defaults.behaviour,
             move_order: match self.job {
                 Some(_) => Order::StopFirst,
+                None if set.stop_when_cut_off_ms.is_some() => Order::StopFirst,
                 None => set.move_order.unwrap_or(defaults.move_order),
             },
             unplaced: set.unplaced.unwrap_or(defaults.unplaced),

@@ -77,6 +77,8 @@ mutants! {
     TimeGoesBack,
     /// marks a node down before its grace has passed
     SkipGrace,
+    /// starts the successor of a cut-off task before that must have stopped
+    LiftFenceEarly,
     /// takes a floating address although its holder answers on the link
     TakeAnsweredAddress,
     /// switches gossip keys before all living nodes have the new one

@@ -16,6 +16,8 @@ pub struct DataSearch {
     pub paths: BTreeSet<String>,
     /// Also finds the volumes of this Compose project's containers.
     pub project: Option<String>,
+    /// Images whose declared volumes to report.
+    pub images: BTreeSet<String>,
     /// Whether to measure the volumes.
     pub sizes: bool,
 }
@@ -55,6 +57,41 @@ pub struct NodeData {
     pub process_volumes: BTreeMap<String, DataStore>,
     /// The paths of the request.
     pub paths: BTreeMap<String, DataStore>,
+    /// The images of the request, each with the paths that it declares as volumes.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub images: BTreeMap<String, BTreeSet<String>>,
+}
+
+impl NodeData {
+    /// The volume of either kind. One with files comes first.
+    pub fn volume(&self, name: &str) -> Option<&DataStore> {
+        let both = self.volumes.get(name).into_iter().chain(self.process_volumes.get(name));
+        both.min_by_key(|store| store.empty)
+    }
+
+    /// Whether the node's own disk has files under this name.
+    pub fn has_files(&self, name: &str) -> bool {
+        self.volume(name).is_some_and(|store| !store.empty && !store.remote)
+    }
+}
+
+/// `POST /v1/volumes/declared`: an image, which this node pulls if it must.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields, default)]
+pub struct ImageQuestion {
+    /// Name of the image.
+    pub image: String,
+    /// Docker's `AuthConfig` for its registry, as JSON.
+    pub registry_auth: Option<released_model::api::Payload>,
+}
+
+/// The volumes that an image declares.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct DeclaredVolumes {
+    /// Their paths inside a container.
+    pub targets: BTreeSet<String>,
 }
 
 /// A volume, folder or file.

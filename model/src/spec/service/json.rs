@@ -198,6 +198,23 @@ json! {
         /// `swarm` with an image, `ports_optional` and `monitor_overlaps`, which is how clients before 0.4 ask for it.
         #[since(0, 4)]
         pub behaviour: Option<spec::Behaviour>,
+        /// Whether a task waits for the node that has its local volume. `stay` also covers its writable binds. Default:
+        /// the cluster's setting `volumes`.
+        #[since(0, 4)]
+        pub volumes: Option<spec::VolumePolicy>,
+        /// A node stops its tasks when it has heard from no leader for so many ms, 1 s to 1 h. Their successors wait
+        /// for that. Default: the tasks run on.
+        #[since(0, 4)]
+        pub stop_when_cut_off_ms: Option<u64>,
+        /// Whether a task may take any time to pass its first health check, instead of being replaced.
+        #[since(0, 4)]
+        pub slow_start: bool,
+        /// Namespaces that the containers share with other services. They start and restart after those tasks.
+        #[since(0, 4)]
+        pub joins: spec::JoinedNamespaces,
+        /// User and group that own the containers' tmpfs mounts, by target. Default: root.
+        #[since(0, 4)]
+        pub tmpfs_owners: BTreeMap<String, [u32; 2]>,
     }
 }
 

@@ -142,6 +142,10 @@ impl ServiceSpec {
     /// templates use it.
     pub const SPELLING: &str = "netd.name";
 
+    /// Label with the host name to which netctl has bound a service of a Compose project, by a constraint. Both follow
+    /// the service's volumes.
+    pub const HOME_LABEL: &str = "netd.stack.home";
+
     /// The name with the capitals of [`ServiceSpec::SPELLING`].
     pub fn spelling<'a>(&'a self, name: &'a Name) -> &'a str {
         let typed = self.annotations.get(Self::SPELLING).map(String::as_str);
@@ -182,6 +186,8 @@ impl ServiceSpec {
     /// Managers compute the log's state with this, so all releases must return the same result.
     pub fn replaces(&self, new: &ServiceSpec) -> bool {
         let made_from = |s: &ServiceSpec| (s.command.clone(), s.env.clone(), s.hostname.clone(), s.networks.clone());
+        // A successor's wait depends on both times, so the log must know which ones each task has.
+        let cut_off = |s: &ServiceSpec| s.fields.stop_when_cut_off_ms.map(|ms| (ms, s.stop_grace_ms));
         let names_behaviour = self.fields.behaviour.or(new.fields.behaviour).is_some();
         made_from(self) != made_from(new)
             || (self.runner_name(), self.limits) != (new.runner_name(), new.limits)
@@ -195,6 +201,9 @@ impl ServiceSpec {
             || self.fields.default_bridge != new.fields.default_bridge
             || self.fields.fixed_ips != new.fields.fixed_ips
             || self.fields.keep_ips != new.fields.keep_ips
+            || self.fields.joins != new.fields.joins
+            || self.fields.tmpfs_owners != new.fields.tmpfs_owners
+            || cut_off(self) != cut_off(new)
             || (names_behaviour && self.behaviour() != new.behaviour())
             || lead_elsewhere(&self.publish, &new.publish)
     }

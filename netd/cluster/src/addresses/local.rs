@@ -13,10 +13,12 @@ use super::{
     demand::SlotRule,
     space::{AddressSpace, offsets_of},
 };
+use crate::recovery::EPOCH;
 
 /// Whether the log has taken an address from a node that chose it at the revision `chosen_at`.
 pub fn is_lost(intent: &Intent, me: NodeId, vni: Vni, offset: u32, chosen_at: u64) -> bool {
-    intent.fields.ledgers.contains_key(&vni)
+    // Without a ledger, only a restore takes a block that is in use.
+    (intent.fields.ledgers.contains_key(&vni) || intent.revision / EPOCH > chosen_at / EPOCH)
         && intent.revision >= chosen_at
         && intent.address_holder(vni, offset) != Some(me)
 }

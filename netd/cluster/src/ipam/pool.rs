@@ -120,6 +120,14 @@ impl Pool {
         Ok(())
     }
 
+    /// Allocates this number even during its quarantine, for the holder that the quarantine protects.
+    pub(crate) fn reclaim(&mut self, number: u32) -> bool {
+        if self.rests.remove(&number) {
+            self.resting.retain(|(_, resting)| *resting != number);
+        }
+        (self.low..self.end).contains(&number) && self.used.insert(number)
+    }
+
     /// Injected fault: frees the lowest number while it is still in use.
     pub(crate) fn forget_first(&mut self) {
         if let Some(n) = self.used.pop_first() {

@@ -22,6 +22,8 @@ use crate::{
 
 /// How long a returning node stays down while the leader waits to learn whether it has a runner.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time for a node to find a new leader, such as a restored one. Gossip has no verdict on a node that it never met.
+pub const FIRST_CONTACT: Duration = Duration::from_secs(12);
 /// Pause between attempts to move slots that no other node could take.
 const AVOID_RETRY: Duration = Duration::from_secs(30);
 
@@ -96,7 +98,11 @@ impl NodeMonitor {
                 (*last, *since) = (health, now);
             }
             let grace = match health {
-                NodeHealth::Unknown => continue,
+                NodeHealth::Unknown if view.reported.contains(&node) => {
+                    *since = now;
+                    continue;
+                }
+                NodeHealth::Unknown => intent.settings.node_grace() + FIRST_CONTACT,
                 NodeHealth::Down if fault_injection::on(Mutant::SkipGrace) => Duration::ZERO,
                 NodeHealth::Down => intent.settings.node_grace(),
                 NodeHealth::DaemonDown => intent.settings.daemon_grace(),

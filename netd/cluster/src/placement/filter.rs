@@ -209,6 +209,29 @@ impl<'a> Filters<'a> {
     }
 }
 
+/// Asks the filters about single nodes.
+pub(crate) struct NodeCheck<'a>(Filters<'a>);
+
+impl<'a> NodeCheck<'a> {
+    pub(crate) fn new(ask: &'a PlacementRequest<'a>) -> NodeCheck<'a> {
+        NodeCheck(Filters::new(ask))
+    }
+
+    /// Why a node that has `had` slots may not have `want`.
+    pub(crate) fn obstacle(&self, host: &CandidateNode<'_>, had: u32, want: u32) -> Option<Filter> {
+        let capacity = self.0.node_capacity(host, had);
+        (capacity.keeps.max(capacity.cap) < want).then_some(capacity.limit)
+    }
+
+    pub(crate) fn is_within_constraints(&self, host: &CandidateNode<'_>) -> bool {
+        self.0.holds(host.id, host.node)
+    }
+
+    pub(crate) fn describe(&self, filter: Filter) -> String {
+        FilterMessage(filter, self.0.ask).to_string()
+    }
+}
+
 /// How many nodes each filter excluded.
 pub(super) fn tally(limits: impl Iterator<Item = Filter>) -> Vec<(Filter, u32)> {
     let mut count = std::collections::BTreeMap::new();

@@ -24,6 +24,8 @@
 //! - *binpack*: the fullest node with room, by reserved share, then by tasks, then the lowest id.
 //! - *random*: a draw seeded by the service's name.
 //!
+//! [`crate::volumes`] first puts slots on the nodes that have their data.
+//!
 //! Only slots that may not stay are moved. Scaling down removes the highest slots of the fullest nodes (*binpack*: of
 //! the emptiest; *random*: the highest overall). The cost grows with nodes and ranges, not tasks, except for *random*.
 
@@ -52,6 +54,7 @@ use model::{
 pub use engines::{GenericRoom, nodes_within_constraints, uses_engines};
 pub use explanation::problem;
 pub use filter::Filter;
+pub(crate) use filter::NodeCheck;
 pub use needs::Need;
 pub use rebalance::rebalance;
 pub use replace_lost_node::{NodeBoard, Refill};

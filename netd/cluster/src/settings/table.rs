@@ -7,6 +7,7 @@ use model::{
     api::{CallerRole, worker_access},
     encryption::DEFAULT_PORT,
     fields::ClusterFields,
+    spec::VolumePolicy,
 };
 
 pub(super) struct Setting {
@@ -72,6 +73,32 @@ pub(super) const TABLE: &[Setting] = &[
         },
         show: |fields| Some(if fields.deny_privileged_tasks { "deny" } else { "allow" }.to_owned()),
         // The log checks it against the services.
+        check: |_, _| Ok(()),
+    },
+    Setting {
+        key: "volumes",
+        range: "move or stay",
+        default: "move",
+        example: "stay",
+        help: "whether a task waits for the node that has its local volume, unless its service says otherwise",
+        set: |fields, value| {
+            fields.volumes = match value {
+                "move" => None,
+                "stay" => Some(VolumePolicy::Stay),
+                _ => return None,
+            };
+            Some(())
+        },
+        show: |fields| {
+            Some(
+                if fields.volumes == Some(VolumePolicy::Stay) {
+                    "stay"
+                } else {
+                    "move"
+                }
+                .to_owned(),
+            )
+        },
         check: |_, _| Ok(()),
     },
     Setting {

@@ -10,7 +10,7 @@ use model::{
 };
 use serde::{Deserialize, Deserializer, Serialize};
 
-use crate::addresses::AddressChange;
+use crate::{addresses::AddressChange, fences::FenceId, recovery::Survivor, volumes::VolumeChange};
 
 /// A log entry: a command with its request id and log time.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -264,6 +264,16 @@ pub enum Command {
     },
     /// Changes the single addresses of a network. Since release 0.3.
     Addresses { vni: Vni, change: AddressChange },
+    /// Changes the register of volumes. Since release 0.4.
+    Volumes(VolumeChange),
+    /// Lets other nodes start the slots that a node has lost. Since release 0.4.
+    LiftFence(FenceId),
+    /// A node's report to a restored log. Since release 0.4.
+    Meet {
+        node: NodeId,
+        #[serde(with = "model::json_text")]
+        survivor: Box<Survivor>,
+    },
 }
 
 impl Command {
@@ -377,6 +387,9 @@ impl Command {
             | Command::EndJobTasks { .. }
             | Command::EndTasks { .. }
             | Command::Addresses { .. }
+            | Command::Volumes(_)
+            | Command::LiftFence(_)
+            | Command::Meet { .. }
             | Command::SetFields { .. } => true,
             _ => false,
         }
@@ -395,6 +408,10 @@ impl Command {
             Command::Addresses { .. } => Some(Requirement {
                 release: Release(0, 3),
                 field: "ledgers",
+            }),
+            Command::Volumes(_) | Command::LiftFence(_) | Command::Meet { .. } => Some(Requirement {
+                release: Release(0, 4),
+                field: "register",
             }),
             // Older nodes would start the slots all the same.
             Command::EndTasks { .. } => Some(Requirement {

@@ -2,9 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use model::{ServiceSpec, spec::MountKind};
+use model::{
+    ServiceSpec,
+    spec::{MountKind, Order, VolumePolicy},
+};
 
 use super::CommandRefusal;
+use crate::volumes::MAX_SLOTS;
 
 /// Most entries of each field.
 const MAX_ENTRIES: usize = 256;
@@ -39,9 +43,13 @@ pub(super) fn check(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
         "--env-unset NAME",
     )?;
     binds(spec)?;
+    single_writer(spec)?;
+    tmpfs_owners(spec)?;
     driver_options(spec)?;
     for (what, used) in [
         ("an option of a bind", !fields.bind_options.is_empty()),
+        ("an owner of a tmpfs", !fields.tmpfs_owners.is_empty()),
+        ("a shared namespace", fields.joins.services().next().is_some()),
         ("a driver option", !fields.network_options.is_empty()),
         ("the network bridge", fields.default_bridge.is_some()),
         ("a generic resource", !fields.generic_resources.is_empty()),
@@ -55,6 +63,54 @@ pub(super) fn check(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
         }
     }
     Ok(())
+}
+
+fn single_writer(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
+    let fields = &spec.fields;
+    if spec.replicas > MAX_SLOTS
+        && (fields.stop_when_cut_off_ms.is_some() || fields.volumes == Some(VolumePolicy::Stay))
+    {
+        let message = format!(
+            "a service that stays with its volumes, or stops when cut off, may have {MAX_SLOTS} replicas at most"
+        );
+        return Err(CommandRefusal::invalid(message, "use fewer"));
+    }
+    let Some(ms) = fields.stop_when_cut_off_ms else {
+        return Ok(());
+    };
+    let (why, hint) = if !(1_000..=3_600_000).contains(&ms) {
+        (format!("takes 1s to 1h, not {ms} ms"), "--stop-when-cut-off 30s")
+    } else if spec.runner.is_some() {
+        (
+            format!("needs netd-run, not the runner {}", spec.runner_name()),
+            "leave one of them out",
+        )
+    } else if [Some(spec.update.order), Some(spec.rollback.order), fields.move_order].contains(&Some(Order::StartFirst))
+    {
+        (
+            "allows one task of a slot at a time, and start-first runs two".to_owned(),
+            "use stop-first for updates, rollbacks and moves",
+        )
+    } else {
+        return Ok(());
+    };
+    Err(CommandRefusal::invalid(format!("stop-when-cut-off {why}"), hint))
+}
+
+fn tmpfs_owners(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
+    let is_tmpfs = |target: &str| {
+        spec.run()
+            .mounts
+            .iter()
+            .any(|m| m.kind == MountKind::Tmpfs && m.target == target)
+    };
+    match spec.fields.tmpfs_owners.keys().find(|target| !is_tmpfs(target)) {
+        Some(target) => Err(CommandRefusal::invalid(
+            format!("the service names an owner for {target:.80}, but has no tmpfs there"),
+            "leave it out",
+        )),
+        None => Ok(()),
+    }
 }
 
 fn binds(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
@@ -130,6 +186,7 @@ pub(super) fn places_otherwise(old: &ServiceSpec, new: &ServiceSpec) -> bool {
         || old.swarm_placement != new.swarm_placement
         || old.generic_resources != new.generic_resources
         || old.host_access != new.host_access
+        || old.volumes != new.volumes
 }
 
 #[cfg(test)]

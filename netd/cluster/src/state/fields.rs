@@ -75,6 +75,9 @@ impl State {
             (None, ObjectKey::Network(name)) => self.grow_network(index, name),
             (None, _) => Ok(Applied::Unchanged),
         };
+        if outcome.is_ok() && before.fields.cluster.volumes != self.intent.fields.cluster.volumes {
+            self.place_waiting(index);
+        }
         match outcome {
             Ok(Applied::Unchanged) if changed => Ok(Applied::Done),
             Ok(applied) => Ok(applied),

@@ -9,6 +9,7 @@ mod command;
 mod ended_slots;
 pub mod etag;
 pub mod extended_syntax;
+mod fences;
 mod field_check;
 mod fields;
 mod files;
@@ -39,11 +40,14 @@ mod services;
 mod settings;
 mod snapshot;
 mod stamps;
+mod survivors;
 mod task;
 #[cfg(test)]
 mod tests;
 mod traffic;
 mod update_placements;
+mod volume_moves;
+mod volumes;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -78,13 +82,14 @@ pub use refusal::{Cause, CommandRefusal};
 pub use request_notes::Note;
 pub use requests::{FEWEST, MOST, REMEMBERED_MS, RequestOutcome};
 use resource::Resource;
-pub use roles::{EPOCH, MAX_MANAGERS};
+pub use roles::MAX_MANAGERS;
 pub use rollouts::changed_meanwhile;
 pub use run_check::check_run;
 pub use secrets::{TOKEN_MANAGER, TOKEN_WORKER};
 pub use settings::{check as check_settings, check_pools};
 pub use snapshot::SnapshotError;
 pub use stamps::wall_clock;
+pub use survivors::Restart;
 pub use update_placements::SURGE_OF_NODE;
 
 /// Highest index of a published port's mark, `0x6e000000 + index` (docs/design/contracts.md, "IPVS numbers"). Higher
@@ -331,6 +336,9 @@ impl State {
                 ends,
             } => self.end_tasks(index, service, *generation, ends),
             Command::SetFields { patch, command } => self.set_fields(index, patch, command.as_deref()),
+            Command::Volumes(change) => self.change_volumes(index, change),
+            Command::LiftFence(fence) => Ok(self.lift_fence(index, fence)),
+            Command::Meet { node, survivor } => self.meet(index, *node, survivor),
         }
     }
 

@@ -7,22 +7,21 @@ use model::{
     intent::{Availability, Node, Role},
 };
 
-use super::{Applied, Cause, CommandRefusal, NewNode, State, nodes::check_node};
+use super::{Applied, Cause, CommandRefusal, NewNode, Restart, State, nodes::check_node};
 use crate::{
     fault_injection::{self, Mutant},
     ipam::{BLOCK_REST_MS, REST_MS},
     raft::{ConfChange, ConfStep, FOUNDER},
+    recovery::EPOCH,
 };
 
 /// More voters would slow writes without adding safety.
 pub const MAX_MANAGERS: usize = 9;
 
-/// A cluster recovered from one survivor or a backup continues at the next multiple of this. Its revisions then exceed
-/// any that the lost managers sent.
-pub const EPOCH: u64 = 1 << 40;
-
 /// After a recovery, node ids and Raft ids continue at the next multiple of this.
 const ID_JUMP: u64 = 1_000;
+/// Most earlier recoveries that a surviving node is believed about. Ids and revisions are finite.
+const MAX_LOST_EPOCHS: u64 = 32;
 
 impl State {
     pub(super) fn raft_id(&mut self) -> u64 {
@@ -177,13 +176,18 @@ impl State {
     /// The lost log may have made further allocations, so ids jump ahead. Addresses, blocks and other numbers continue
     /// in the far half of their range. The free part of the near half is quarantined, so that its holders learn in time
     /// that they lost it.
-    pub fn alone(&mut self, me: &NewNode) -> Result<(NodeId, u64), CommandRefusal> {
+    pub fn alone(&mut self, me: &NewNode, restart: Restart) -> Result<(NodeId, u64), CommandRefusal> {
         if !self.is_initialised() {
             return Err(super::no_cluster());
         }
         check_node(me)?;
         check_rpc(me.rpc.as_deref().unwrap_or_default())?;
-        let index = (self.applied.max(self.intent.revision) / EPOCH + 1) * EPOCH;
+        let restored = self.applied.max(self.intent.revision);
+        let jumps = 1
+            + (restart.highest_revision / EPOCH)
+                .saturating_sub(restored / EPOCH)
+                .min(MAX_LOST_EPOCHS);
+        let index = (restored / EPOCH + jumps) * EPOCH;
         let mine = |n: &Node| n.rpc.is_some() && n.rpc == me.rpc && n.key != me.key;
         let former: Vec<NodeId> = self
             .intent
@@ -193,8 +197,8 @@ impl State {
             .map(|(id, _)| *id)
             .collect();
         // Skip ids that the lost log may have allocated.
-        self.next_node = (self.next_node / ID_JUMP + 1) * ID_JUMP;
-        self.next_raft = (self.next_raft / ID_JUMP + 1) * ID_JUMP;
+        self.next_node = (self.next_node / ID_JUMP + jumps) * ID_JUMP;
+        self.next_raft = (self.next_raft / ID_JUMP + jumps) * ID_JUMP;
         let now = self.now_ms;
         for pool in [&mut self.vnis, &mut self.indices, &mut self.marks] {
             pool.begin_anew(now, REST_MS);
@@ -206,10 +210,6 @@ impl State {
         self.skip_next_addresses(index);
         for n in self.change(index).nodes.values_mut() {
             (n.role, n.rpc, n.raft) = (Role::Worker, None, None);
-        }
-        // Another node at this address is this machine's identity from before it lost its disk.
-        for id in former {
-            self.remove_node(index, id)?;
         }
         let known = self.intent.nodes.iter().find(|(_, n)| n.key == me.key);
         let id = match known.map(|(id, _)| *id) {
@@ -227,6 +227,21 @@ impl State {
         if let Some(n) = self.change(index).nodes.get_mut(&id) {
             (n.role, n.rpc, n.raft, n.down) = (Role::Manager, me.rpc.clone(), Some(raft), false);
         }
+        // Another node at this address is this machine's identity from before it lost its disk.
+        for former in former {
+            let old = self.node(former)?.clone();
+            if let Some(n) = self
+                .change(index)
+                .nodes
+                .get_mut(&id)
+                .filter(|n| n.hostname == old.hostname)
+            {
+                (n.labels, n.availability, n.max_tasks) = (old.labels, old.availability, old.max_tasks);
+            }
+            self.remove_node(index, former)?;
+        }
+        self.place_missing(index);
+        self.expect_survivors(index, id, restored, restart);
         self.applied = index;
         self.raft_members = [raft].into();
         self.raft_leaving.clear();
@@ -412,7 +427,7 @@ mod tests {
             key: vec![99; 32],
             rpc: Some("198.18.0.9:2377".into()),
         };
-        log.state.alone(&me).unwrap();
+        log.state.alone(&me, Restart::default()).unwrap();
         let now = log.state.now_ms();
         log.go_on(log.state.applied(), now);
         let after: Vec<Applied> = (0..40).map(|i| block(&mut log, i % 2 + 2)).collect();
@@ -441,7 +456,7 @@ mod tests {
             rpc: Some("198.18.0.9:2377".into()),
         };
         let mut state = before.clone();
-        assert_eq!(state.alone(&me), Ok((NodeId(2), 1_000)));
+        assert_eq!(state.alone(&me, Restart::default()), Ok((NodeId(2), 1_000)));
         let managers: Vec<_> = state.intent.nodes.iter().filter(|(_, n)| n.raft.is_some()).collect();
         assert_eq!(managers.len(), 1);
         assert_eq!(managers[0].1.rpc.as_deref(), Some("198.18.0.9:2377"));
@@ -454,12 +469,15 @@ mod tests {
             hostname: "new".into(),
             ..me
         };
-        assert_eq!(state.alone(&stranger), Ok((NodeId(2_000), 2_000)));
+        assert_eq!(state.alone(&stranger, Restart::default()), Ok((NodeId(2_000), 2_000)));
         assert!(
             !state.intent.nodes.contains_key(&NodeId(2)),
             "who had this address before is gone with its disk"
         );
         assert_eq!(state.intent.revision, 2 * EPOCH);
-        assert_eq!(State::default().alone(&stranger).unwrap_err().code, Code::NoCluster);
+        assert_eq!(
+            State::default().alone(&stranger, Restart::default()).unwrap_err().code,
+            Code::NoCluster
+        );
     }
 }

@@ -130,7 +130,11 @@ impl State {
         let revised = old
             .as_ref()
             .is_some_and(|old| self.revise_ends(index, name, old, &spec));
+        // A service whose tasks all wait for their data has no rollout.
+        let mounts_change =
+            !self.intent.register().volumes.is_empty() && old_spec.is_some_and(|o| o.run().mounts != spec.run().mounts);
         let replan = rerun
+            || mounts_change
             || revised
             || rollout.is_some()
             || hosts_change

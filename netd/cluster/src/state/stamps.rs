@@ -46,6 +46,9 @@ impl State {
         let (key, next_node) = (command.object(), self.next_node);
         let before = key.as_ref().and_then(|key| self.observe(key));
         let applied = self.run(index, command)?;
+        if self.intent.revision == index {
+            self.follow_writers(index, key.as_ref());
+        }
         match command {
             Command::InitCluster(init) => {
                 self.set_clock(init.secrets.get(WALL_CLOCK));

@@ -13,6 +13,7 @@ use crate::fault_injection::{self, Mutant};
 use crate::placement::{
     self, CandidateNode, NodeBoard, NodeLoad, OtherService, PlacementPlan, PlacementRequest, slots,
 };
+use crate::volumes::{self, Seeded};
 
 /// A global service's surge slot on node `n` is `SURGE_OF_NODE + n`: its slots are the nodes' numbers.
 pub const SURGE_OF_NODE: u32 = 1_000_000_000;
@@ -151,8 +152,15 @@ impl State {
         let own = [&*before, &*left];
         let mut beside = graceful_move::apart(&left, &placed);
         graceful_move::join(&mut beside, extra.clone());
-        let plan = how(&placed, &self.hosts(name, own, &beside, each), &ask);
-        let problem = placement::problem(&plan, &ask);
+        let hosts = self.hosts(name, own, &beside, each);
+        let (plan, problem) = match volumes::seed(&self.intent, service, &placed, &hosts, &ask) {
+            Some(seeded) => place_beside_data(seeded, &hosts, &ask),
+            None => {
+                let plan = how(&placed, &hosts, &ask);
+                let problem = placement::problem(&plan, &ask);
+                (plan, problem)
+            }
+        };
         let moved = plan.moves.iter().filter(|m| m.to.is_some_and(|to| to != m.from));
         let moved = moved.map(|m| m.slots.len()).sum();
         // A global service's slot has no other node that it could wait for.
@@ -176,6 +184,15 @@ impl State {
             match ask.mode {
                 Mode::Replicated => place_surge(&mut placed, extra, &surge, &hosts, &ask),
                 Mode::Global => place_fixed(&mut placed, &extra, &surge, &hosts, &ask),
+            }
+            if volumes::is_tracked(&service.spec) {
+                // It would serve clients from an empty volume. Without it, the update goes on stop-first.
+                let lacks_data = |slot: &u32| {
+                    let mut nodes = placed.iter().filter(|(_, slots)| slots.contains(*slot));
+                    nodes.any(|(node, _)| !volumes::has_data_for_surge(&self.intent, name, service, *slot, *node))
+                };
+                let useless = surge.iter().filter(lacks_data).collect();
+                graceful_move::take(&mut placed, &useless);
             }
         }
         if fault_injection::on(Mutant::PlaceTwice)
@@ -414,6 +431,22 @@ impl State {
             }
         }
     }
+}
+
+/// Places the slots that have no home. Not even a rebalance moves the others. Also returns the service's problem.
+fn place_beside_data(
+    seeded: Seeded,
+    hosts: &[CandidateNode<'_>],
+    ask: &PlacementRequest<'_>,
+) -> (PlacementPlan, Option<String>) {
+    let mut ask = ask.clone();
+    ask.replicas -= seeded.waiting.len();
+    let mut plan = placement::place(&seeded.placed, hosts, &ask);
+    plan.moves.retain(|moved| moved.from != volumes::NOWHERE);
+    plan.wanted += seeded.waiting.len();
+    let problems = Vec::from_iter(seeded.problem.into_iter().chain(placement::problem(&plan, &ask)));
+    plan.unplaced += seeded.waiting.len();
+    (plan, (!problems.is_empty()).then(|| problems.join("; ")))
 }
 
 /// Places a replicated service's surge slots by the service's own rules. Existing ones (`extra`) stay, unless they lost

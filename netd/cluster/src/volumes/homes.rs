@@ -1,0 +1,306 @@
+//! Puts slots on the nodes that have their data, their homes, before placement fills in the others.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use model::{
+    Intent, Name, NodeId,
+    intent::{Availability, Placed, Service, SlotSet},
+    register::{CopyState, VolumeCopy},
+};
+
+use super::{
+    mounts::{DataMount, copies, hostname, is_bind, is_tracked, lists, of_slot, stays},
+    notices,
+};
+use crate::placement::{CandidateNode, Filter, NodeCheck, PlacementRequest, slots};
+
+/// No node has this id, so placement finds a node for each slot that is listed under it.
+pub(crate) const NOWHERE: NodeId = NodeId(0);
+
+/// The placement to begin with.
+#[derive(Debug, Default)]
+pub(crate) struct Seeded {
+    pub(crate) placed: Placed,
+    /// Slots that must get no other node.
+    pub(crate) waiting: SlotSet,
+    /// Why the first of them waits.
+    pub(crate) problem: Option<String>,
+}
+
+/// A slot that the service is to have.
+struct Slot {
+    number: u32,
+    mounts: Vec<DataMount>,
+    /// Its node so far.
+    at: Option<NodeId>,
+}
+
+struct Home<'a> {
+    node: NodeId,
+    volume: &'a str,
+    copy: &'a VolumeCopy,
+}
+
+struct Seeder<'a> {
+    intent: &'a Intent,
+    name: &'a Name,
+    service: &'a Service,
+    before: &'a Placed,
+    hosts: &'a [CandidateNode<'a>],
+    check: NodeCheck<'a>,
+    /// The copies that this service's slots have got so far.
+    taken: BTreeSet<(&'a str, NodeId)>,
+    seeded: Seeded,
+}
+
+/// Returns `None` if the register knows none of the service's data.
+pub(crate) fn seed(
+    intent: &Intent,
+    service: &Service,
+    before: &Placed,
+    hosts: &[CandidateNode<'_>],
+    ask: &PlacementRequest<'_>,
+) -> Option<Seeded> {
+    if intent.register().volumes.is_empty() || !is_tracked(&service.spec) {
+        return None;
+    }
+    let wanted = wanted_slots(intent, service, before, ask);
+    let mounts = wanted.iter().flat_map(|slot| &slot.mounts);
+    mounts
+        .flat_map(|mount| copies(intent, &mount.source))
+        .find(|(_, copy)| copy.state != CopyState::Unbound)?;
+    let mut seeder = Seeder {
+        intent,
+        name: ask.service,
+        service,
+        before,
+        hosts,
+        check: NodeCheck::new(ask),
+        taken: BTreeSet::new(),
+        seeded: Seeded::default(),
+    };
+    let mut turns = Vec::from_iter(wanted.iter().map(|slot| (slot, seeder.home(slot))));
+    // A slot that comes to a node must not push out one that runs there.
+    turns.sort_by_key(|(slot, home)| match (home, slot.at) {
+        (Some(home), Some(at)) if home.node == at => 0,
+        (None, Some(_)) => 1,
+        (Some(_), _) => 2,
+        (None, None) => 3,
+    });
+    for (slot, home) in turns {
+        seeder.settle(slot, home);
+    }
+    Some(seeder.seeded)
+}
+
+/// The lowest of the slots that run or have data. So a slot keeps its number while it waits, and scaling down and up
+/// brings the same slots back.
+fn wanted_slots(intent: &Intent, service: &Service, before: &Placed, ask: &PlacementRequest<'_>) -> Vec<Slot> {
+    let mounts = |slot| of_slot(intent, ask.service, &service.spec, slot);
+    let at = BTreeMap::from_iter(
+        before
+            .iter()
+            .flat_map(|(node, all)| all.iter().map(|slot| (slot, *node))),
+    );
+    let mut known = BTreeSet::from_iter(at.keys().copied());
+    for (volume, record) in &intent.register().volumes {
+        let users = record
+            .copies
+            .values()
+            .filter_map(|copy| copy.users.get(ask.service))
+            .flatten();
+        known.extend(users.filter(|slot| mounts(**slot).iter().any(|mount| mount.source == *volume)));
+    }
+    let mut known = slots::minus(&known.into_iter().collect(), &ask.ended);
+    let known = slots::take_lowest(&mut known, ask.replicas);
+    let new = slots::lowest_free(&slots::union(&known, &ask.ended), ask.replicas - known.len());
+    let slot = |number| Slot {
+        number,
+        mounts: mounts(number),
+        at: at.get(&number).copied(),
+    };
+    slots::union(&known, &new).iter().map(slot).collect()
+}
+
+impl<'a> Seeder<'a> {
+    fn copies_of(&self, slot: &'a Slot) -> impl Iterator<Item = Home<'a>> + use<'a> {
+        let intent = self.intent;
+        slot.mounts.iter().flat_map(move |mount| {
+            let volume = mount.source.as_str();
+            copies(intent, volume).map(move |(node, copy)| Home { node, volume, copy })
+        })
+    }
+
+    /// If its volumes are on several nodes, the slot stays with those that it has.
+    fn home(&self, slot: &'a Slot) -> Option<Home<'a>> {
+        let own = self
+            .copies_of(slot)
+            .filter(|home| lists(&home.copy.users, self.name, slot.number));
+        own.min_by_key(|home| Some(home.node) != slot.at)
+    }
+
+    fn settle(&mut self, slot: &'a Slot, home: Option<Home<'a>>) {
+        let node = match (
+            notices::dispute(self.intent, self.name, slot.number, &slot.mounts),
+            home,
+        ) {
+            (Some(dispute), _) => Err(dispute),
+            (None, Some(home)) => self.go_to(slot, &home),
+            (None, None) => self.find_home(slot),
+        };
+        let set = match node {
+            Ok(node) => {
+                self.taken
+                    .extend(slot.mounts.iter().map(|mount| (mount.source.as_str(), node)));
+                self.seeded.placed.entry(node).or_default()
+            }
+            Err(why) => {
+                self.seeded
+                    .problem
+                    .get_or_insert(format!("{}.{} {why}", self.name, slot.number));
+                &mut self.seeded.waiting
+            }
+        };
+        *set = slots::union(set, &SlotSet(vec![(slot.number, slot.number)]));
+    }
+
+    /// The error says why the slot waits.
+    fn go_to(&self, slot: &'a Slot, home: &Home<'_>) -> Result<NodeId, String> {
+        let Some(filter) = self.obstacle(home.node) else {
+            return Ok(home.node);
+        };
+        // The slot must not come to rest on the other end of a move.
+        let was_moved = self
+            .copies_of(slot)
+            .any(|other| matches!(other.copy.state, CopyState::Incoming | CopyState::Outdated));
+        if was_moved || stays(self.intent, &self.service.spec) {
+            return Err(self.explain(home, filter));
+        }
+        Ok(self.present_node(slot))
+    }
+
+    /// For a slot that has not run on its volumes yet: a copy that another service, or a plain container, has made.
+    fn find_home(&self, slot: &'a Slot) -> Result<NodeId, String> {
+        let present = self.present_node(slot);
+        // A task that runs on its volumes may have data there which the register lacks.
+        let had = of_slot(
+            self.intent,
+            self.name,
+            self.service.template(slot.number).0,
+            slot.number,
+        );
+        if present != NOWHERE && (!had.is_empty() || self.copies_of(slot).any(|home| home.node == present)) {
+            return Ok(present);
+        }
+        let mut open = Vec::from_iter(self.copies_of(slot).filter(|home| self.is_open(home)));
+        open.sort_by_key(|home| {
+            (
+                home.copy.state != CopyState::Current,
+                home.copy.users.is_empty(),
+                self.obstacle(home.node).is_some(),
+            )
+        });
+        let Some(best) = open.first() else {
+            return Ok(present);
+        };
+        let rivals = Vec::from_iter(open.iter().filter(|home| home.volume == best.volume));
+        let is_confirmed = best.copy.state == CopyState::Current
+            || self
+                .hosts
+                .iter()
+                .all(|host| host.id == best.node || !self.check.is_within_constraints(host));
+        let is_clear = !best.copy.users.is_empty() || rivals.len() <= self.slots_sharing(slot, best.volume);
+        if !(is_confirmed && is_clear) && stays(self.intent, &self.service.spec) {
+            let hosts = Vec::from_iter(rivals.iter().map(|home| hostname(self.intent, home.node, home.copy)));
+            return Err(notices::choice(best.volume, &hosts));
+        }
+        if is_confirmed {
+            self.go_to(slot, best)
+        } else {
+            Ok(present)
+        }
+    }
+
+    /// One, if the name has the slot's number.
+    fn slots_sharing(&self, slot: &Slot, volume: &str) -> usize {
+        let of_next = of_slot(self.intent, self.name, &self.service.spec, slot.number + 1);
+        match of_next.iter().any(|mount| mount.source == volume) {
+            true => self.service.spec.replicas as usize,
+            false => 1,
+        }
+    }
+
+    /// Replicas spread as on Swarm, and a service whose rules keep it off a node does not mean that node's copy.
+    fn is_open(&self, home: &Home<'a>) -> bool {
+        let is_meant = match self.host(home.node) {
+            Some(host) => self.check.is_within_constraints(host),
+            None => self.service.spec.placement.constraints.is_empty(),
+        };
+        is_meant
+            && !is_bind(home.volume)
+            && matches!(home.copy.state, CopyState::Current | CopyState::Unconfirmed)
+            && !self.taken.contains(&(home.volume, home.node))
+            && !matches!(self.obstacle(home.node), Some(Filter::Apart(_) | Filter::HostPorts))
+    }
+
+    fn present_node(&self, slot: &Slot) -> NodeId {
+        slot.at.filter(|node| self.obstacle(*node).is_none()).unwrap_or(NOWHERE)
+    }
+
+    fn host(&self, node: NodeId) -> Option<&'a CandidateNode<'a>> {
+        self.hosts
+            .get(self.hosts.binary_search_by_key(&node, |host| host.id).ok()?)
+    }
+
+    /// Why a node cannot have one more slot.
+    fn obstacle(&self, node: NodeId) -> Option<Filter> {
+        let count = |placed: &Placed| placed.get(&node).map_or(0, SlotSet::len);
+        match self.host(node) {
+            Some(host) => self
+                .check
+                .obstacle(host, count(self.before), count(&self.seeded.placed) + 1),
+            None => Some(Filter::Health),
+        }
+    }
+
+    fn explain(&self, home: &Home<'_>, filter: Filter) -> String {
+        let (volume, host) = (home.volume, hostname(self.intent, home.node, home.copy));
+        let give_up = format!("to start without it: netctl volume rm {volume} --node {host} --forget");
+        let take_along = format!("to take it along: netctl volume move {volume} NODE");
+        let (state, way_out) = match (self.intent.nodes.get(&home.node), filter) {
+            (None, _) => (
+                "has left the cluster".to_owned(),
+                format!("if it has joined again: netctl volume use {volume} {host}; {give_up}"),
+            ),
+            (_, Filter::Health) => ("is down".to_owned(), give_up),
+            (Some(node), Filter::Availability) if node.availability == Availability::Drain => {
+                ("is drained".to_owned(), take_along)
+            }
+            (_, Filter::Availability) => ("is paused".to_owned(), take_along),
+            _ => (format!("is excluded by {}", self.check.describe(filter)), take_along),
+        };
+        if is_bind(volume) {
+            let name = self.name;
+            return format!(
+                "waits for {host}, which has its folder {volume} and {state}; to start without it: netctl service update {name} --volumes move"
+            );
+        }
+        format!("waits for {host}, which has its volume {volume} and {state}; {way_out}")
+    }
+}
+
+/// Whether the additional task of a start-first update would find the service's data on `node`.
+pub(crate) fn has_data_for_surge(intent: &Intent, name: &Name, service: &Service, slot: u32, node: NodeId) -> bool {
+    let is_used = |copy: &VolumeCopy| copy.users.contains_key(name);
+    let regular =
+        SlotSet::stands_for(slot).or_else(|| intent.placements.get(name)?.values().flat_map(SlotSet::iter).min());
+    // A name with the slot's number is new for an additional slot, and stands for the regular slots' volumes.
+    let models = of_slot(intent, name, &service.spec, regular.unwrap_or(slot));
+    of_slot(intent, name, &service.spec, slot)
+        .iter()
+        .zip(models)
+        .all(|(mount, model)| {
+            copies(intent, &model.source).all(|(_, copy)| !is_used(copy))
+                || copies(intent, &mount.source).any(|(at, copy)| at == node && is_used(copy))
+        })
+}

@@ -1,0 +1,61 @@
+//! Which node has each slot's data, and what follows from that (docs/design/volumes.md).
+
+mod group;
+mod homes;
+mod mounts;
+mod notices;
+mod survey;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use model::{Name, NodeId};
+use serde::{Deserialize, Serialize};
+
+pub use group::Group;
+pub(crate) use homes::{NOWHERE, Seeded, has_data_for_surge, seed};
+pub use mounts::{DataMount, MAX_SLOTS, copy, has_data_mounts, hostname, is_bind, is_tracked, lists, of_slot, stays};
+pub use notices::{hold, left_behind, recorded};
+pub use survey::{Use, idle_copies, orphans, unrecorded};
+
+/// A change of the register. Add variants at the end.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum VolumeChange {
+    /// Tasks have run on these volumes of `node`. Those in `unbound` are not on its disk.
+    Used {
+        node: NodeId,
+        uses: Vec<Use>,
+        unbound: BTreeSet<String>,
+    },
+    /// `node` has files under these names.
+    Found { node: NodeId, volumes: BTreeSet<String> },
+    /// `node` had no files under these names at the revision `seen`. Records that have changed since are kept.
+    Missing {
+        node: NodeId,
+        volumes: BTreeSet<String>,
+        seen: u64,
+    },
+    /// The operator gives a copy up.
+    Forget { volume: String, node: NodeId },
+    /// The operator sends a volume's tasks to this node's copy.
+    Choose { volume: String, node: NodeId },
+    /// The operator says where the volumes of these slots are.
+    Homes {
+        service: Name,
+        slots: BTreeMap<u32, NodeId>,
+    },
+    /// Stops the tasks of `volumes`, which include `volume`.
+    BeginMove {
+        volume: String,
+        volumes: BTreeSet<String>,
+        from: NodeId,
+        to: NodeId,
+    },
+    /// Without a `failure`, the target's copies become the current ones. `began` is the move's revision.
+    EndMove {
+        volume: String,
+        began: u64,
+        failure: Option<String>,
+    },
+    /// Drops a move, and lets its tasks run on the source again.
+    CancelMove { volume: String },
+}

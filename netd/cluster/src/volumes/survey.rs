@@ -1,0 +1,103 @@
+//! The questions that the leader must ask the nodes, to keep the register true.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use model::{Intent, Name, NodeId, register::CopyState};
+use serde::{Deserialize, Serialize};
+
+use super::mounts::{copies, copy, is_moving, is_tracked, lists, of_slot};
+use crate::job;
+
+/// A slot that mounts a volume.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Use {
+    pub service: Name,
+    pub slot: u32,
+    pub volume: String,
+    pub writes: bool,
+}
+
+impl Use {
+    /// Whether a task on `node` would change the register. The log checks this again, so a late answer undoes no move.
+    pub(crate) fn is_news(&self, intent: &Intent, node: NodeId) -> bool {
+        let Use {
+            service, slot, volume, ..
+        } = self;
+        let home = copies(intent, volume)
+            .find(|(_, copy)| lists(&copy.users, service, *slot))
+            .map(|(node, _)| node);
+        let is_placed = intent.slots(service, node).is_some_and(|slots| slots.contains(*slot));
+        let runs_there = is_placed && job::logged_end(intent, service, *slot).is_none();
+        home.is_none_or(|home| home != node && runs_there)
+            && !is_moving(intent, volume, node)
+            && copy(intent, volume, node)
+                .is_none_or(|copy| matches!(copy.state, CopyState::Current | CopyState::Unconfirmed))
+    }
+}
+
+/// The uses that the register lacks, if their tasks have begun.
+pub fn unrecorded(intent: &Intent) -> BTreeMap<NodeId, Vec<Use>> {
+    let mut found = BTreeMap::<_, Vec<_>>::new();
+    for (name, service) in intent.services.iter().filter(|(_, service)| is_tracked(&service.spec)) {
+        let placed = intent.placements.get(name).into_iter().flatten();
+        let ended = intent.jobs.get(name).into_iter().flat_map(|ends| &ends.ran_on);
+        let all = placed
+            .chain(ended)
+            .flat_map(|(node, slots)| slots.iter().map(|slot| (*node, slot)));
+        let is_surge = |slot| {
+            service
+                .rollout
+                .as_ref()
+                .is_some_and(|rollout| rollout.surge.contains(slot))
+        };
+        for (node, slot) in all.filter(|(node, slot)| !is_surge(*slot) && intent.nodes.contains_key(node)) {
+            for mount in of_slot(intent, name, service.template(slot).0, slot) {
+                let used = Use {
+                    service: name.clone(),
+                    slot,
+                    volume: mount.source,
+                    writes: mount.writes,
+                };
+                if used.is_news(intent, node) {
+                    found.entry(node).or_default().push(used);
+                }
+            }
+        }
+    }
+    found
+}
+
+/// The copies that no service has its data in. Somebody may have deleted them with Docker.
+pub fn idle_copies(intent: &Intent) -> BTreeMap<NodeId, BTreeSet<String>> {
+    let mut idle = BTreeMap::<_, BTreeSet<_>>::new();
+    for (volume, record) in &intent.register().volumes {
+        for (node, copy) in &record.copies {
+            let is_used = copy.users.keys().any(|name| intent.services.contains_key(name));
+            if !is_used && intent.nodes.contains_key(node) && !is_moving(intent, volume, *node) {
+                idle.entry(*node).or_default().insert(volume.clone());
+            }
+        }
+    }
+    idle
+}
+
+/// The copies of removed nodes, by the trusted node that has their host name now.
+pub fn orphans(intent: &Intent) -> BTreeMap<NodeId, BTreeSet<String>> {
+    let mut found = BTreeMap::<_, BTreeSet<_>>::new();
+    for (volume, record) in &intent.register().volumes {
+        for (_, copy) in record
+            .copies
+            .iter()
+            .filter(|(node, _)| !intent.nodes.contains_key(node))
+        {
+            let mut heirs = intent
+                .nodes
+                .iter()
+                .filter(|(id, node)| node.hostname == copy.hostname && !intent.is_confined(**id));
+            if let Some((id, _)) = heirs.find(|(id, _)| !record.copies.contains_key(id)) {
+                found.entry(*id).or_default().insert(volume.clone());
+            }
+        }
+    }
+    found
+}
