@@ -111,3 +111,16 @@ fn the_same_exhausted_slots_are_retried_after_a_pause() {
     assert_eq!(monitor.handle_exhausted(AVOID_RETRY, &intent, slots(2)).len(), 1);
     assert_eq!(monitor.handle_exhausted(AVOID_RETRY + MS, &intent, slots(1)), due);
 }
+
+#[test]
+fn a_node_that_never_appears_is_marked_down_after_its_grace() {
+    let (intent, mut monitor) = (three_nodes(), NodeMonitor::default());
+    let wait = intent.settings.node_grace() + FIRST_CONTACT;
+    let mut at = |now, reported| marks(&mut monitor, now, &intent, NodeHealth::Unknown, reported);
+    assert_eq!(at(Duration::ZERO, false), None);
+    assert_eq!(at(wait - MS, false), None);
+    assert_eq!(at(wait, false), Some(true));
+    assert_eq!(at(wait * 2, true), None);
+    assert_eq!(at(wait * 3 - MS, false), None, "a report starts the grace anew");
+    assert_eq!(at(wait * 3, false), Some(true));
+}

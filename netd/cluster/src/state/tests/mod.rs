@@ -19,6 +19,7 @@ mod refill;
 mod released_bytes;
 mod services;
 mod settings;
+mod volumes;
 
 use ipnet::Ipv4Net;
 use model::{Code, Name, intent::Role, spec::Mode};
