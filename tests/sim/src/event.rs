@@ -40,6 +40,15 @@ pub(crate) struct StreamEnd {
     pub state: Comparison,
 }
 
+/// A node's request that a leader confirm its view.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct LeaseRequest {
+    pub host: usize,
+    pub boot: u32,
+    /// The lease counts from this time, µs.
+    pub asked_at: u64,
+}
+
 /// A message between agents.
 #[derive(Debug, Clone)]
 pub(crate) enum Packet {
@@ -57,6 +66,9 @@ pub(crate) enum Packet {
     Pull(u64),
     /// The reply to `Pull`.
     View(Box<IntentDelta>),
+    AskLease(LeaseRequest),
+    /// The reply to `AskLease`, with the leader's revision.
+    Lease(LeaseRequest, u64),
 }
 
 #[derive(Debug)]

@@ -1,5 +1,7 @@
 //! Scripts of requests and faults: generated from a seed, printed as text, and parsed back.
 
+mod writers;
+
 use serde::{Deserialize, Serialize};
 
 use crate::{disk::Keep, rng::Rng};
@@ -216,6 +218,13 @@ pub enum Want {
         first: Option<u32>,
         keep: bool,
     },
+    /// Creates or replaces a service whose tasks stop when their node is cut off.
+    Writer {
+        service: u8,
+        replicas: u32,
+        cut_off_ms: u64,
+        grace_ms: u64,
+    },
     /// Changes its replicas.
     Scale {
         service: u8,
@@ -352,6 +361,9 @@ impl Script {
                     },
                 ));
             }
+        }
+        if agents {
+            acts.extend(writers::acts(seed, hosts, begin..begin + length));
         }
         acts.sort_by_key(|a| a.0);
         Script { seed, shape, acts }

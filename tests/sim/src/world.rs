@@ -11,6 +11,7 @@ mod raft_members;
 mod role;
 mod rollouts;
 mod trace;
+mod writers;
 
 use std::{
     collections::{BTreeMap, BTreeSet, BinaryHeap},
@@ -18,6 +19,7 @@ use std::{
 };
 
 use cluster::{
+    fences::FenceId,
     gossip::ROWS_TAG,
     raft_node::Input,
     state::{Command, InitCluster, NewNode, Secret, TOKEN_WORKER},
@@ -64,6 +66,8 @@ pub struct Report {
     pub terms: usize,
     /// How often a leader declared a node dead.
     pub deaths: u64,
+    /// Fences whose whole time a leader has waited.
+    pub expired_fences: usize,
     /// Rotations of the CA that were begun.
     pub ca_rotations: u32,
     /// Rotations of the gossip keys that were begun.
@@ -97,6 +101,7 @@ pub(crate) struct World {
     pub(crate) acknowledged: u64,
     pub(crate) reads: u64,
     pub(crate) deaths: u64,
+    pub(crate) expired_fences: BTreeSet<FenceId>,
     pub(crate) looked: u64,
     /// No more faults: everybody may take the time that it needs.
     pub(crate) quiet: bool,
@@ -122,6 +127,7 @@ pub fn run(script: &Script, told: bool) -> Report {
         committed: world.oracle.committed(),
         terms: world.oracle.terms(),
         deaths: world.deaths,
+        expired_fences: world.expired_fences.len(),
         ca_rotations: keys.ca.next_number() - 2,
         gossip_rotations: keys.gossip.newest() - 1,
         time: world.now,
@@ -153,6 +159,7 @@ impl World {
             acknowledged: 0,
             reads: 0,
             deaths: 0,
+            expired_fences: BTreeSet::new(),
             looked: 0,
             quiet: false,
             trace: 0,
@@ -457,6 +464,7 @@ impl World {
         }
         self.all_nodes_are_up()?;
         self.keys_are_settled()?;
+        self.fences_are_lifted()?;
         self.nothing_rolls()?;
         self.address_is_settled()?;
         self.agents_agree()

@@ -38,6 +38,13 @@ fn a_script_is_the_whole_run() {
 }
 
 #[test]
+fn some_cut_outlasts_a_fence() {
+    let scripts = (0..200).map(Script::generate);
+    let mut with_writers = scripts.filter(|script| script.print().unwrap().contains("Writer"));
+    assert!(with_writers.any(|script| run(&script, false).expired_fences > 0));
+}
+
+#[test]
 fn nothing_is_broken_in_the_first_seeds() {
     let (mut acknowledged, mut reads, mut terms) = (0, 0, 0);
     let (mut deaths, mut roots, mut keys) = (0, 0, 0);

@@ -26,3 +26,11 @@ fn a_fault_is_found_and_its_script_cut_short() {
     plant(None);
     assert_eq!(run(&short, false).violation, None, "without the fault all is well");
 }
+
+#[test]
+fn a_fence_that_is_lifted_early_lets_two_tasks_write() {
+    plant(Some(Mutant::LiftFenceEarly));
+    let found = (0..400).find_map(|seed| run(&Script::generate(seed), false).violation);
+    plant(None);
+    assert_eq!(found.map(|(_, violation)| violation.invariant), Some(23));
+}

@@ -132,6 +132,8 @@ impl World {
         match packet {
             Packet::Pull(have) => self.on_pull(from, host, have),
             Packet::View(delta) => self.on_view(host, *delta)?,
+            Packet::AskLease(request) => self.confirm_lead(host, request),
+            Packet::Lease(request, revision) => self.on_lease(request, revision),
             Packet::Datagram(plain) => self.gossip_event(host, GossipEvent::Datagram(&plain)),
             Packet::Stream(ends, message) => self.on_stream(from, host, ends, *message)?,
             Packet::Pinged { boot, .. } if boot != self.hosts[host].boot => {}
@@ -162,9 +164,12 @@ impl World {
         let row = self.node_row(host);
         self.put(host, RowKey::Node, row)?;
         self.blocks(host, me, &view);
+        self.renew_leases(host, me, &view);
         let mut wanted: BTreeMap<(Name, u32), (Vni, u64)> = BTreeMap::new();
         for (name, s, slot) in view.tasks_on(me) {
-            if Moves::new(&view, &Facts::default()).must_stop(name, me, slot) {
+            if Moves::new(&view, &Facts::default()).must_stop(name, me, slot)
+                || !self.may_write(host, me, &(name.clone(), slot))
+            {
                 continue;
             }
             let (spec, generation) = s.template(slot);
@@ -205,6 +210,7 @@ impl World {
             let row = endpoint_row(host, &view, &service, slot, e);
             self.put(host, endpoint_key(&service, slot), row)?;
         }
+        self.run_writers(host, me, &view)?;
         self.return_addresses(host, me, &view);
         self.remove_stale_rows(host)
     }

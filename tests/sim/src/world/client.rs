@@ -31,7 +31,7 @@ pub(crate) const fn of_host(host: usize) -> usize {
 /// The index of the administrator's client.
 pub(crate) const ADMIN: usize = CLIENTS as usize + MAX_HOSTS as usize;
 /// Clients in all.
-pub(crate) const ALL: usize = LeaderTask::KeyRotation.client(MAX_HOSTS as usize);
+pub(crate) const ALL: usize = LeaderTask::Fences.client(MAX_HOSTS as usize);
 /// Tries of a client of the script before it gives up.
 const TRIES: u32 = 14;
 
@@ -42,6 +42,8 @@ pub(super) enum LeaderTask {
     Addresses,
     NodeMonitor,
     KeyRotation,
+    /// Other nodes use it too, for their own fences.
+    Fences,
 }
 
 impl LeaderTask {
@@ -166,6 +168,32 @@ impl World {
                     spec,
                 });
                 return None;
+            }
+            Want::Writer {
+                service,
+                replicas,
+                cut_off_ms,
+                grace_ms,
+            } => {
+                let mut spec = ServiceSpec {
+                    replicas,
+                    command: vec!["write".into()],
+                    stop_grace_ms: grace_ms,
+                    ..ServiceSpec::default()
+                };
+                spec.fields.stop_when_cut_off_ms = Some(cut_off_ms);
+                spec.update.order = Order::StopFirst;
+                spec.update.monitor_ms = 100;
+                spec.rollback = spec.update.clone();
+                let name = name("svc", service);
+                match self.oracle.state.intent().services.get(&name) {
+                    Some(old) => Command::ReplaceService {
+                        name,
+                        spec,
+                        seen: old.changed,
+                    },
+                    None => Command::CreateService { name, spec },
+                }
             }
             Want::Scale { service, replicas } => Command::Scale {
                 name: name("svc", service),

@@ -19,6 +19,7 @@ use super::{
     client::of_host,
     key_rotation::NodeKeys,
     leader::LeaderState,
+    writers::WriterHost,
 };
 use crate::{
     disk::{Keep, SimDisk},
@@ -74,6 +75,7 @@ pub(crate) struct SimHost {
     pub(crate) agent: Option<Agent>,
     pub(crate) kept: NodeDisk,
     pub(crate) floating: FloatingHost,
+    pub(crate) writers: WriterHost,
     pub(crate) rounds: u32,
     pub(crate) leader: LeaderState,
     pub(crate) keys: NodeKeys,
@@ -94,6 +96,7 @@ impl SimHost {
         self.manager = None;
         self.agent = None;
         self.floating = FloatingHost::default();
+        self.writers = WriterHost::default();
         self.run_at = None;
         self.inbox.clear();
         self.proposals.clear();
@@ -361,6 +364,12 @@ impl World {
                 }
             }
             Output::Read { id, answer } => {
+                if let Some(request) = self.hosts[host].writers.confirming.remove(&id) {
+                    if answer.is_ok() {
+                        self.grant_lease(host, request);
+                    }
+                    return Ok(());
+                }
                 let Some((client, request, ask)) = self.hosts[host].reads.remove(&id) else {
                     return broken(0, "a read is answered that was not asked");
                 };

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use cluster::{key_rotation::Holding, raft_node::Input, rollout::Rollouts};
+use cluster::{fences::FenceTimers, key_rotation::Holding, raft_node::Input, rollout::Rollouts};
 use model::NodeId;
 
 use super::{World, node_monitor::MonitorState, raft_members::MembersState};
@@ -17,6 +17,7 @@ pub(crate) struct LeaderState {
     pub(super) rollouts: Rollouts,
     pub(super) members: MembersState,
     pub(super) monitor: MonitorState,
+    pub(super) fences: FenceTimers,
     /// The last report of each connected node.
     pub(super) reports: BTreeMap<NodeId, NodeReport>,
 }
@@ -48,6 +49,7 @@ impl World {
             self.make_room(host);
         }
         self.change_members(host, me, &intent, &status);
+        self.expire_fences(host, &intent);
         self.collect_reports(host);
         let health = self.health(host);
         self.monitor_nodes(host, me, &intent, &health)?;

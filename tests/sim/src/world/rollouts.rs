@@ -108,7 +108,9 @@ fn allowed(name: &Name, service: &model::intent::Service, slot_nodes: &[SlotNode
                 None => Ok(()),
             }
         }
-        Command::Release { slots, node, .. } if service.spec.fields.has_fixed_ips() => {
+        Command::Release { slots, node, .. }
+            if service.spec.fields.has_fixed_ips() || service.spec.fields.stop_when_cut_off_ms.is_some() =>
+        {
             let is_released = |p: &&SlotNode| p.leaving && p.node == *node && slots.contains(p.slot);
             match slot_nodes
                 .iter()

@@ -29,7 +29,8 @@ impl World {
             Event::Packet { from, to, packet } => {
                 let size = match packet {
                     Packet::Datagram(b) => crate::oracle::hash(b),
-                    Packet::Pull(revision) => *revision,
+                    Packet::AskLease(request) => request.asked_at,
+                    Packet::Pull(revision) | Packet::Lease(_, revision) => *revision,
                     Packet::View(d) => d.to ^ d.from << 32,
                     Packet::Stream(_, m) => crate::oracle::hash(&postcard::to_allocvec(m).unwrap_or_default()),
                     Packet::Pinged { outcome, .. } => *outcome as u64,
