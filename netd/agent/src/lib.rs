@@ -24,6 +24,7 @@ pub mod gossip;
 pub mod hardware;
 pub mod host;
 pub mod join_client;
+mod leases;
 mod listener_watch;
 mod local_tasks;
 pub mod local_view;
@@ -253,6 +254,7 @@ impl Agent {
         self.spawn_with(|a| async move { a.rows().keep_node_row().await });
         self.spawn_with(|a| async move { a.rows().keep_endpoint_rows().await });
         self.spawn_with(process_watch::watch_processes);
+        self.spawn_with(leases::keep);
         self.spawn_with(attach::reap_attachments);
         self.spawn_with(|a| async move { a.floating.keep(&a.gossip, &a.datapath).await });
         self.spawn_with(encryption::follow_switch);

@@ -1,15 +1,19 @@
 //! Creates a backup of the managers' state, and restores a cluster from one.
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    net::SocketAddr,
+    sync::Arc,
+    time::{Duration, UNIX_EPOCH},
+};
 
 use base64::{Engine, engine::general_purpose::STANDARD as BASE64};
-use cluster::state::{NewNode, State};
+use cluster::state::{NewNode, Restart, State};
 use model::{
-    ApiError, Code, Intent,
-    api::{AloneAnswer, BackupAnswer, Restore},
+    ApiError, Code, Intent, NodeId,
+    api::{AloneAnswer, BackupAnswer, BackupView, Restore},
     intent::Role,
 };
-use netd_agent::address::AddressFlags;
+use netd_agent::address::{AddressFlags, bind_rpc, rpc_listen};
 use netd_identity::{ClusterSecrets, Credentials, Csr, NodeKey, Subject, Tls};
 use netd_manager::{
     Manager,
@@ -18,16 +22,19 @@ use netd_manager::{
 };
 use tokio::{net::TcpStream, time::timeout};
 
-use crate::{Daemon, log_dir, recover::other_managers};
+use crate::{Daemon, log_dir, recover::other_managers, survivors};
 
 /// How long a manager of a backup's cluster has to answer.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// This node's id until the restored log gives it one. Other nodes take it for a manager that has joined since.
+const UNUSED_ID: NodeId = NodeId(u32::MAX as u64);
 
 /// Creates an encrypted backup of the managers' state.
 pub async fn backup(m: &Manager, secret: &str) -> Result<BackupAnswer, ApiError> {
     let secret = decode_base64(secret, "the passphrase")?;
     let (index, cluster, state) = m.store.with(|s| (s.applied(), s.intent().cluster.clone(), s.encode()));
     let content = BackupContent {
+        made_ms: Some(now_ms()),
         cluster: cluster.clone(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         state: state.map_err(|e| ApiError::internal("the state", e))?,
@@ -38,6 +45,84 @@ pub async fn backup(m: &Manager, secret: &str) -> Result<BackupAnswer, ApiError>
         cluster,
         index,
         file: BASE64.encode(file),
+    })
+}
+
+fn now_ms() -> u64 {
+    UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64
+}
+
+async fn open(req: &Restore) -> Result<(BackupContent, State), ApiError> {
+    let file = decode_base64(&req.file, "the file")?;
+    let secret = decode_base64(&req.secret, "the passphrase")?;
+    let opened = tokio::task::spawn_blocking(move || backup::open(&file, &secret));
+    let content = opened.await.map_err(|e| ApiError::internal("the backup", e))??;
+    let state = State::decode(&content.state).map_err(|e| ApiError::internal("the backup's state", e))?;
+    Ok((content, state))
+}
+
+/// Opens a backup, and changes nothing.
+pub async fn preview_backup(req: &Restore) -> Result<BackupView, ApiError> {
+    let (content, state) = open(req).await?;
+    let intent = state.intent();
+    let hosts = |role| {
+        let nodes = intent.nodes.values().filter(|node| node.role == role);
+        nodes
+            .map(|node| {
+                node.rpc
+                    .as_ref()
+                    .map_or_else(|| node.hostname.clone(), |rpc| format!("{} ({rpc})", node.hostname))
+            })
+            .collect()
+    };
+    let files = |kind: &str| {
+        intent
+            .records
+            .keys()
+            .filter_map(|key| Some(key.strip_prefix(kind)?.to_owned()))
+            .collect()
+    };
+    Ok(BackupView {
+        cluster: content.cluster,
+        version: content.version,
+        made_ms: content.made_ms,
+        changed_ms: intent
+            .records
+            .values()
+            .map(|record| record.updated_ms)
+            .max()
+            .unwrap_or(0),
+        revision: intent.revision,
+        encryption: intent.fields.cluster.encryption_phase.sends_encrypted(),
+        managers: hosts(Role::Manager),
+        workers: hosts(Role::Worker),
+        networks: intent.networks.keys().cloned().collect(),
+        services: intent.services.keys().cloned().collect(),
+        secrets: files("secret/"),
+        configs: files("config/"),
+    })
+}
+
+/// A manager's credentials, from the CA in the backup.
+fn certify(state: &State, csr: &Csr, node: NodeId, managers: &[String]) -> Result<Credentials, ApiError> {
+    let (intent, secrets) = (state.intent(), ClusterSecrets::from_map(|name| state.secret(name))?);
+    let subject = Subject {
+        cluster: intent.cluster.clone(),
+        node,
+        role: Role::Manager,
+    };
+    let issued = secrets
+        .ca
+        .sign(csr, &subject, Duration::from_millis(intent.settings.cert_expiry_ms))?;
+    Ok(Credentials {
+        cluster: subject.cluster,
+        node,
+        role: Role::Manager,
+        certificate: issued.certificate,
+        ca: issued.ca,
+        issuer: issued.issuer,
+        gossip: secrets.gossip.keys().to_vec(),
+        managers: managers.to_vec(),
     })
 }
 
@@ -64,11 +149,7 @@ impl Daemon {
             .because("exists")
             .about("cluster", "self"));
         }
-        let file = decode_base64(&req.file, "the file")?;
-        let secret = decode_base64(&req.secret, "the passphrase")?;
-        let opened = tokio::task::spawn_blocking(move || backup::open(&file, &secret));
-        let content = opened.await.map_err(|e| ApiError::internal("the backup", e))??;
-        let mut state = State::decode(&content.state).map_err(|e| ApiError::internal("the backup's state", e))?;
+        let (_, mut state) = open(&req).await?;
         let flags = AddressFlags {
             advertise: req.advertise_addr.as_deref(),
             ..AddressFlags::default()
@@ -77,37 +158,33 @@ impl Daemon {
         let rpc = now.rpc;
         let key = NodeKey::load_or_create(&self.vault)?;
         let before = state.intent();
-        let former = other_managers(&before, None);
         let me = NewNode {
             hostname: self.hostname.clone(),
             role: Role::Manager,
             key: key.public().to_vec(),
             rpc: Some(rpc.to_string()),
         };
-        let (node, raft) = state.alone(&me)?;
-        let secrets = ClusterSecrets::from_map(|name| state.secret(name))?;
         let csr = Csr::parse(&key.csr(&self.hostname)?)?;
-        let subject = Subject {
-            cluster: before.cluster.clone(),
-            node,
-            role: Role::Manager,
-        };
-        let lifetime = Duration::from_millis(before.settings.cert_expiry_ms);
-        let issued = secrets.ca.sign(&csr, &subject, lifetime)?;
-        let credentials = Credentials {
-            cluster: before.cluster.clone(),
-            node,
-            role: Role::Manager,
-            certificate: issued.certificate,
-            ca: issued.ca,
-            issuer: issued.issuer,
-            gossip: secrets.gossip.keys().to_vec(),
-            managers: before.nodes.values().filter_map(|n| n.rpc.clone()).collect(),
-        };
+        let managers = Vec::from_iter(before.nodes.values().filter_map(|n| n.rpc.clone()));
+        let tls = Tls::new(&certify(&state, &csr, UNUSED_ID, &managers)?, &key)?;
         if !req.force {
-            self.ensure_cluster_is_down(&before, &Tls::new(&credentials, &key)?, rpc)
-                .await?;
+            self.ensure_cluster_is_down(&before, &tls, rpc).await?;
         }
+        let own = before
+            .nodes
+            .iter()
+            .find(|(_, n)| n.rpc == me.rpc || n.key == me.key)
+            .map(|(id, _)| *id);
+        let former = other_managers(&before, own);
+        let others = before.nodes.keys().copied().filter(|id| Some(*id) != own).collect();
+        let listener = bind_rpc(rpc_listen(&self.config, &now)).await?;
+        let restart = Restart {
+            highest_revision: survivors::highest_revision(listener, &tls, others).await,
+            at_ms: now_ms(),
+            from_backup: true,
+        };
+        let (node, raft) = state.alone(&me, restart)?;
+        let credentials = certify(&state, &csr, node, &managers)?;
         self.wipe_log()?;
         let dir = self.config.log_dir();
         let log_key = log_dir::log_key(&self.vault)?;

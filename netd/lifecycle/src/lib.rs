@@ -24,6 +24,7 @@ mod recover;
 mod renew;
 mod resolve;
 mod role;
+mod survivors;
 mod unlock;
 mod wipe;
 
@@ -45,7 +46,7 @@ use nix::fcntl::{Flock, FlockArg};
 use tokio::sync::{mpsc, watch};
 
 pub use audit_log::{AuditFile, AuditLog};
-pub use backup::backup;
+pub use backup::{backup, preview_backup};
 pub use member::ClusterMember;
 
 /// The parts above this one, which the program plugs in.

@@ -58,6 +58,7 @@ impl Manager {
         request: AddressRequest,
     ) -> Result<u64, ApiError> {
         if matches!(request, AddressRequest::Take(_)) {
+            self.await_survivors().await?;
             self.check_encrypted(vni)?;
         }
         let change = AddressChange::Request(node, request);

@@ -57,6 +57,9 @@ pub struct BackupContent {
     pub version: String,
     /// The state machine, encoded.
     pub state: Vec<u8>,
+    /// In ms since 1970. It follows the other fields, where releases before 0.4 neither write nor read.
+    #[serde(skip)]
+    pub made_ms: Option<u64>,
 }
 
 fn derive(secret: &[u8], salt: &[u8], rounds: u32) -> Option<(LessSafeKey, [u8; 16])> {
@@ -93,7 +96,7 @@ fn seal_with(content: &BackupContent, secret: &[u8], rounds: u32) -> Result<Vec<
     if secret.len() < MIN_SECRET {
         return Err(BackupError::Short);
     }
-    let plain = postcard::to_allocvec(content).map_err(|_| BackupError::Seal)?;
+    let plain = postcard::to_allocvec(&(content, content.made_ms)).map_err(|_| BackupError::Seal)?;
     let salt: [u8; 16] = netd_identity::random().map_err(|_| BackupError::Seal)?;
     let (key, check) = derive(secret, &salt, rounds).ok_or(BackupError::Seal)?;
     let mut out = Vec::with_capacity(HEAD + plain.len() + plain.len() / PIECE * TAG + TAG + DIGEST);
@@ -118,6 +121,7 @@ fn seal_with(content: &BackupContent, secret: &[u8], rounds: u32) -> Result<Vec<
 /// A backup that is fast to decrypt, for the fuzzer.
 pub fn example(secret: &[u8]) -> Vec<u8> {
     let content = BackupContent {
+        made_ms: None,
         cluster: "c1".into(),
         version: "0.1.0".into(),
         state: vec![1; 100],
@@ -171,7 +175,12 @@ pub fn open(file: &[u8], secret: &[u8]) -> Result<BackupContent, BackupError> {
     if octets != Some(plain.len() as u64) {
         return Err(BackupError::Damaged("its length does not match its header"));
     }
-    postcard::from_bytes(&plain).map_err(|_| BackupError::Damaged("its content cannot be read"))
+    let (content, rest) =
+        postcard::take_from_bytes(&plain).map_err(|_| BackupError::Damaged("its content cannot be read"))?;
+    Ok(BackupContent {
+        made_ms: postcard::from_bytes(rest).unwrap_or_default(),
+        ..content
+    })
 }
 
 impl From<BackupError> for ApiError {
@@ -193,6 +202,7 @@ mod tests {
 
     fn content(octets: usize) -> BackupContent {
         BackupContent {
+            made_ms: None,
             cluster: "c1".into(),
             version: "1".into(),
             state: (0..octets).map(|i| (i * 7) as u8).collect(),

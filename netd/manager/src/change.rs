@@ -94,6 +94,7 @@ impl Manager {
             return Ok(first?);
         }
         let checked = async {
+            self.await_survivors().await?;
             let command = prepare.await?;
             let reservation = self
                 .annotation_quota

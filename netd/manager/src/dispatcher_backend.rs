@@ -136,6 +136,7 @@ impl DispatcherBackend for ManagerBackend {
 
     fn need_block(&self, node: NodeId, vni: Vni) -> BoxFuture<'_, Result<u32, ApiError>> {
         Box::pin(async move {
+            self.manager()?.await_survivors().await?;
             self.manager()?.check_encrypted(vni)?;
             match self.propose(Command::AssignBlock { node, vni }).await? {
                 Applied::Block(k) => Ok(k),
@@ -158,6 +159,22 @@ impl DispatcherBackend for ManagerBackend {
         request: AddressRequest,
     ) -> BoxFuture<'_, Result<u64, ApiError>> {
         Box::pin(async move { self.manager()?.request_addresses(node, vni, request).await })
+    }
+
+    fn lease(&self) -> BoxFuture<'_, Result<u64, ApiError>> {
+        Box::pin(async {
+            let m = self.manager()?;
+            m.settle().await?;
+            Ok(m.store.with(|state| state.intent().revision))
+        })
+    }
+
+    fn lift_fence(&self, fence: cluster::fences::FenceId) -> BoxFuture<'_, Result<u64, ApiError>> {
+        Box::pin(async { Ok(self.manager()?.propose(Command::LiftFence(fence)).await?.0) })
+    }
+
+    fn meet(&self, node: NodeId, survivor: Box<cluster::recovery::Survivor>) -> BoxFuture<'_, Result<u64, ApiError>> {
+        Box::pin(async move { self.manager()?.meet(node, survivor).await })
     }
 
     fn query(&self, node: NodeId, path: String) -> BoxFuture<'_, (u16, String)> {

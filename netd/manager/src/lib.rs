@@ -32,6 +32,7 @@ mod removed_networks;
 mod request_id;
 mod rollouts;
 pub mod store;
+mod survivors;
 mod task_check;
 mod task_pages;
 mod task_trouble;

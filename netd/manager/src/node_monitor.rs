@@ -8,6 +8,7 @@ use std::{
 };
 
 use cluster::{
+    fences::FenceTimers,
     node_monitor::{ExhaustedSlots, HealthView, MonitorAction, NodeMonitor},
     rows::Facts,
     state::{Applied, Command, NewNode},
@@ -15,7 +16,9 @@ use cluster::{
 };
 use model::{ApiError, Code, Intent, intent::Machine};
 
-use crate::{Manager, cluster_tasks::ClusterTasks, dispatcher::Leader, jobs, raft_transport, removed_networks};
+use crate::{
+    Manager, cluster_tasks::ClusterTasks, dispatcher::Leader, jobs, raft_transport, removed_networks, survivors,
+};
 
 /// Interval between checks for dead nodes.
 const OVERSEE: Duration = Duration::from_millis(500);
@@ -31,6 +34,7 @@ pub(crate) async fn run(m: Weak<Manager>) {
     };
     let (mut monitor, started) = (NodeMonitor::default(), Instant::now());
     let (mut checked_revision, mut any_can_end) = (None, false);
+    let mut fences = FenceTimers::default();
     let mut tick = tokio::time::interval(OVERSEE);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
@@ -48,6 +52,7 @@ pub(crate) async fn run(m: Weak<Manager>) {
         if *leader.borrow_and_update() != Leader::Me {
             // The next leader starts afresh from the nodes' reports.
             monitor = NodeMonitor::default();
+            fences = FenceTimers::default();
             m.failed_steps.problems().clear();
             m.with_board(|b| *b = ClusterTasks::default());
             continue;
@@ -88,6 +93,19 @@ pub(crate) async fn run(m: Weak<Manager>) {
         failed.note(
             "mark a node as up or down",
             mark_nodes(&m, &intent, monitor.handle_health(now, &intent, view)).await,
+        );
+        let expired = fences
+            .expired(now, &intent)
+            .into_iter()
+            .map(Command::LiftFence)
+            .collect();
+        failed.note(
+            "let the successor of a cut-off task start",
+            m.propose_some(expired).await,
+        );
+        failed.note(
+            "end the wait after a restore",
+            survivors::end_wait(&m, &intent, now).await,
         );
         failed.note("record a node's machine details", machines(&m, &intent).await);
         failed.note(

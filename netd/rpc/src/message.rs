@@ -5,7 +5,9 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
-use cluster::{addresses::AddressRequest, encryption::EncryptionReport, seal::GossipKey};
+use cluster::{
+    addresses::AddressRequest, encryption::EncryptionReport, fences::FenceId, recovery::Survivor, seal::GossipKey,
+};
 use model::{
     api::{CheckAnswer, EngineDescription, TaskCheck, TaskStatus},
     error::ApiError,
@@ -166,6 +168,12 @@ pub enum ManagerRequest {
     ReleaseBlocks { vni: Vni, blocks: BTreeSet<u32> },
     /// Takes or returns single addresses. Releases before 0.3 do not answer.
     Addresses { vni: Vni, request: AddressRequest },
+    /// Asks for a revision that a majority confirms as the newest. Since release 0.4, like the following.
+    Lease,
+    /// This node runs no task behind its own fence.
+    LiftFence(FenceId),
+    /// What this node knows beyond a restored log.
+    Survived(#[serde(with = "model::json_text")] Box<Survivor>),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -177,6 +185,7 @@ pub enum ManagerReply {
     Raft { id: u64 },
     Released,
     Addresses { revision: u64 },
+    Revision(u64),
 }
 
 /// A query or its answer. Either may hold a secret, so `Debug` shows nothing of it.

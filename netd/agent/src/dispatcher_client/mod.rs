@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use cluster::{addresses::AddressRequest, seal::GossipKey};
+use cluster::{addresses::AddressRequest, fences::FenceId, seal::GossipKey};
 use driver::{ClientInputs, ClientOutputs};
 use model::{
     api::IntentTransfers,
@@ -143,6 +143,20 @@ impl DispatcherClient {
             ManagerReply::Addresses { revision } => Ok(revision),
             _ => Err(wrong_reply()),
         }
+    }
+
+    /// Returns a revision that was the newest at some moment during the call.
+    pub(crate) async fn lease(&self, limit: Duration) -> Result<u64, ApiError> {
+        match self.request_within(limit, ManagerRequest::Lease).await? {
+            ManagerReply::Revision(revision) => Ok(revision),
+            _ => Err(wrong_reply()),
+        }
+    }
+
+    pub(crate) async fn lift_fence(&self, limit: Duration, fence: FenceId) -> Result<(), ApiError> {
+        self.request_within(limit, ManagerRequest::LiftFence(fence))
+            .await
+            .map(drop)
     }
 
     /// Reads a path of a manager's API: HTTP status and JSON.

@@ -18,7 +18,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use cluster::seal::GossipKey;
+use cluster::{
+    recovery::{self, Survivor},
+    seal::GossipKey,
+};
 use model::{
     error::ApiError,
     ids::NodeId,
@@ -27,7 +30,7 @@ use model::{
 use netd_identity::{PeerId, manages};
 use netd_rpc::{
     Heartbeat,
-    message::{ManagerReply, NodeQuery, ToManager, ToNode},
+    message::{ManagerReply, ManagerRequest, NodeQuery, ToManager, ToNode},
 };
 use rand::{prelude::*, rngs::StdRng};
 
@@ -128,6 +131,18 @@ struct StreamState {
     heartbeat: Heartbeat,
     dialling: Option<SocketAddr>,
     redial_at: Option<Instant>,
+    has_reported: bool,
+}
+
+impl StreamState {
+    /// Tells a restored log what this node holds. The next intent shows whether that has arrived, so no reply is awaited.
+    fn report_survival(&mut self, held: &Intent, me: NodeId) -> Option<ClientAction> {
+        self.has_reported = recovery::must_report(held, &self.base, me);
+        self.has_reported.then(|| {
+            let request = ManagerRequest::Survived(Box::new(Survivor::compare(held, &self.base, me)));
+            ClientAction::Send(ToManager::Request { id: 0, request })
+        })
+    }
 }
 
 pub(super) struct ClientMachine {
@@ -191,6 +206,7 @@ impl ClientMachine {
             (Streaming(stream), Timer) => {
                 if stream.heartbeat.tick(now.time) {
                     self.actions.push(ClientAction::Send(ToManager::Ping));
+                    self.actions.extend(stream.report_survival(&now.intent, self.me));
                 }
                 if stream.redial_at.take_if(|at| *at <= now.time).is_some()
                     && let Some(addr) = self.announced_leader.or(now.preferred)
@@ -279,6 +295,7 @@ impl ClientMachine {
             heartbeat: Heartbeat::new(now.time, &now.intent),
             dialling: None,
             redial_at: None,
+            has_reported: false,
         }));
     }
 
@@ -328,10 +345,15 @@ impl ClientMachine {
             return self.fail(now, Error::other(why));
         }
         self.needs_snapshot = false;
-        self.actions.push(ClientAction::PublishIntent {
-            intent: stream.base.clone(),
-            snapshot: from == 0,
-        });
+        if !stream.has_reported {
+            self.actions.extend(stream.report_survival(&now.intent, self.me));
+        }
+        if !recovery::holds_back(&now.intent, &stream.base, self.me) {
+            self.actions.push(ClientAction::PublishIntent {
+                intent: stream.base.clone(),
+                snapshot: from == 0,
+            });
+        }
         let newest = std::cmp::max_by_key(&stream.base, &now.intent, |i| i.revision);
         stream.heartbeat.configure(now.time, newest);
         // The delta may demote or remove the manager that sent it.

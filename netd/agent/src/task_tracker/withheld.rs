@@ -1,8 +1,10 @@
 //! Decides which of this node's slots no runner may start.
 
 use cluster::{
-    job,
+    fences, job,
     moves::{Moves, Predecessor},
+    recovery::EPOCH,
+    volumes,
 };
 use model::{
     EndpointId, Intent,
@@ -28,6 +30,8 @@ pub enum Withheld {
     Behind(Predecessor),
     /// One of its networks requires encryption, which is not on yet.
     Unencrypted,
+    /// Its data is being moved or is in doubt, or another task may still write to it.
+    Data,
 }
 
 impl TaskTracker {
@@ -43,7 +47,7 @@ impl TaskTracker {
         })
     }
 
-    /// `assigned`: its runner has the slot already. A task that has begun waits for nothing.
+    /// `assigned`: its runner has the slot already. A task that has begun waits for nothing but its data.
     pub fn withheld(
         &self,
         intent: &Intent,
@@ -70,7 +74,11 @@ impl TaskTracker {
                 .get(id)
                 .is_some_and(|e| !e.draining && e.netns.exists())
         };
-        if assigned || attached() {
+        let begun = assigned || attached();
+        if self.data_wait(intent, id, begun).is_some() {
+            return Some(if leaving { Withheld::Leaving } else { Withheld::Data });
+        }
+        if begun {
             return None;
         }
         if leaving && service.spec.policies().unplaced == Unplaced::Stop {
@@ -86,8 +94,22 @@ impl TaskTracker {
         moves.predecessor(&name, me, slot).map(Withheld::Behind)
     }
 
+    /// Why a slot must keep off its data.
+    fn data_wait(&self, intent: &Intent, id: &EndpointId, begun: bool) -> Option<String> {
+        let (me, (name, slot)) = (self.view.me(), id.slot()?);
+        if intent.fields.cluster.awaits_survivors && !begun {
+            return Some("waits for the nodes that have survived the restore".to_owned());
+        }
+        if let Some(rival) = fences::rival(intent, &name, slot, me, begun) {
+            let host = intent.nodes.get(&rival).map_or("another node", |node| &node.hostname);
+            return Some(format!("waits until its task on {host} has certainly stopped"));
+        }
+        volumes::hold(intent, &name, intent.services.get(&name)?, slot, me)
+    }
+
     fn has_wrong_address(&self, intent: &Intent, id: &EndpointId, service: &Service) -> bool {
-        if intent.fields.ledgers.is_empty() {
+        // Without single addresses, only a restore takes one away.
+        if intent.fields.ledgers.is_empty() && intent.revision < EPOCH {
             return false;
         }
         let me = self.view.me();
@@ -134,6 +156,7 @@ impl TaskTracker {
                 TaskState::Shutdown,
                 "not started, since it may have ended here; try: netctl status".to_owned(),
             ),
+            Some(Withheld::Data) => (status.state, self.data_wait(intent, id, false).unwrap_or_default()),
             Some(Withheld::Unencrypted) => (TaskState::Accepted, self.encryption_message()),
             Some(Withheld::Behind(Predecessor { slot, node })) => {
                 let hostname = intent.nodes.get(&node).map_or("", |n| &n.hostname);

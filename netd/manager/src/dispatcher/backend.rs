@@ -2,7 +2,7 @@
 
 use std::{net::SocketAddr, sync::Arc};
 
-use cluster::{addresses::AddressRequest, state::Secret};
+use cluster::{addresses::AddressRequest, fences::FenceId, recovery::Survivor, state::Secret};
 use futures_util::future::BoxFuture;
 use model::{
     api::NodeHealth,
@@ -72,6 +72,12 @@ pub trait DispatcherBackend: Send + Sync + 'static {
         vni: Vni,
         request: AddressRequest,
     ) -> BoxFuture<'_, Result<u64, ApiError>>;
+    /// The newest revision, as a majority confirms it after the call.
+    fn lease(&self) -> BoxFuture<'_, Result<u64, ApiError>>;
+    /// Returns the revision that has the result.
+    fn lift_fence(&self, fence: FenceId) -> BoxFuture<'_, Result<u64, ApiError>>;
+    /// Takes a node's report to a restored log, and returns the revision that has it.
+    fn meet(&self, node: NodeId, survivor: Box<Survivor>) -> BoxFuture<'_, Result<u64, ApiError>>;
     /// Answers a read of a path such as `/v1/services/web/tasks` for a node: HTTP status and JSON.
     fn query(&self, node: NodeId, path: String) -> BoxFuture<'_, (u16, String)>;
     /// A node's gossip address, when it is known.

@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use cluster::{raft::Message, state::EPOCH};
+use cluster::{raft::Message, recovery::EPOCH};
 use netd_identity::IdentityError;
 use netd_rpc::{IDLE, frame, message::ToManager};
 use tokio::{

@@ -166,7 +166,11 @@ impl Store {
     pub fn recover(dir: &Path, log_key: [u8; 32], me: &NewNode) -> Result<(), StoreError> {
         let found = salvage(Store::files(dir)?, &log_key, driver::random()?)?;
         let mut state = found.ok_or_else(|| StoreError::Missing(dir.display().to_string()))?;
-        let (_, id) = state.alone(me).map_err(StoreError::Refused)?;
+        let restart = cluster::state::Restart {
+            at_ms: std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64,
+            ..Default::default()
+        };
+        let (_, id) = state.alone(me, restart).map_err(StoreError::Refused)?;
         let mut beside = dir.as_os_str().to_owned();
         beside.push(".anew");
         let beside = std::path::PathBuf::from(beside);

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use cluster::fences::FenceId;
 use model::{
     error::{ApiError, Code},
     ids::NodeId,
@@ -115,6 +116,13 @@ async fn execute(dispatcher: &Dispatcher, node: NodeId, request: ManagerRequest)
                 body: body.into(),
             })
         }
+        ManagerRequest::Lease => backend.lease().await.map(ManagerReply::Revision),
+        // A node lifts no fence but its own.
+        ManagerRequest::LiftFence(fence) => backend
+            .lift_fence(FenceId { node, ..fence })
+            .await
+            .map(ManagerReply::Revision),
+        ManagerRequest::Survived(survivor) => backend.meet(node, survivor).await.map(ManagerReply::Revision),
         ManagerRequest::Raft { old } => backend.raft_id(node, old).await.map(|id| ManagerReply::Raft { id }),
         ManagerRequest::Leave => backend.remove_node(node).await.map(|()| ManagerReply::Left),
         ManagerRequest::Renew { csr } => {

@@ -121,6 +121,15 @@ impl DispatcherBackend for FakeBackend {
     ) -> BoxFuture<'_, Result<u64, ApiError>> {
         Box::pin(async move { Ok(node.0) })
     }
+    fn lease(&self) -> BoxFuture<'_, Result<u64, ApiError>> {
+        Box::pin(async { Ok(self.intent().borrow().revision) })
+    }
+    fn lift_fence(&self, _: cluster::fences::FenceId) -> BoxFuture<'_, Result<u64, ApiError>> {
+        self.lease()
+    }
+    fn meet(&self, _: NodeId, _: Box<cluster::recovery::Survivor>) -> BoxFuture<'_, Result<u64, ApiError>> {
+        self.lease()
+    }
     fn query(&self, node: NodeId, path: String) -> BoxFuture<'_, (u16, String)> {
         Box::pin(async move { (200, format!("{node} reads {path}")) })
     }
