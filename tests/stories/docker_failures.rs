@@ -8,6 +8,8 @@ use model::api::{TaskState, TaskView};
 use tests::containers::{container_ids, form_docker_cluster, wait_for_containers};
 use tests::{all_answered, in_lab, inspect_service, known, no_problems, status, tasks_of};
 
+use crate::cut_off::{create_writer, writer, writes};
+
 const SOON: Duration = Duration::from_secs(60);
 /// Prints 1, 2, 3 and so on, to stdout and stderr in turn.
 const COUNT: &str = "i=0; while :; do echo $NETD_TASK $PATH line $((i+=1)); echo line $((i+=1)) >&2; sleep 0.05; done";
@@ -378,5 +380,29 @@ fn a_container_whose_start_docker_forgot_is_ended() {
             Ok(!runs()? && container_ids(lab.nodes())?.is_empty())
         })
         .map(drop)
+    });
+}
+
+#[test]
+#[ignore = "lane docker"]
+fn a_cut_off_container_stops_while_netd_and_dockerd_hang() {
+    in_lab("cut-off-docker", 2, |lab| {
+        form_docker_cluster(lab, false)?;
+        let (n1, n2) = (lab.host("n1")?, lab.host("n2")?);
+        n1.import_image("writer", &[], &[])?;
+        n2.import_image("writer", &[], &[])?;
+        let bind = format!("type=bind,source={0},target={0}", lab.folder().join("rows").display());
+        create_writer(lab, &format!("--stop-when-cut-off 4s --image writer --mount {bind}"))?;
+        n1.netctl("cluster update node-grace=1h daemon-grace=1h")?.ok()?;
+        writer(lab, 1)?;
+        ensure!(writes(n2)?);
+
+        shell(n2, "kill -STOP $(cat /run/docker.pid)")?;
+        n2.pause_netd()?;
+        eventually("the container to end", Duration::from_secs(7), || Ok(!writes(n2)?))?;
+        shell(n2, "kill -CONT $(cat /run/docker.pid)")?;
+        n2.resume_netd()?;
+        writer(lab, 2)?;
+        task_says(n1, "db", "cut off")
     });
 }

@@ -14,12 +14,14 @@ mod exec;
 mod files;
 pub mod fuzz;
 mod health;
+mod leases;
 mod logs;
 mod messages;
 mod netd;
 mod pidfd;
 mod process;
 mod record;
+mod reply;
 mod report;
 mod run;
 mod secret_files;
@@ -149,7 +151,8 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
         engine: engine.clone(),
     };
     let client = Client::new(&cli.socket);
-    let mut supervisor = supervisor::Supervisor::new(client, store.clone(), logs, engine, processes)?;
+    let leases = leases::LeaseFile::beside(&cli.socket);
+    let mut supervisor = supervisor::Supervisor::new(client, leases, store.clone(), logs, engine, processes)?;
     if only_stops {
         // Tasks are left if no netd-run ran, or if it died meanwhile.
         supervisor.stop_adopted_tasks().await;

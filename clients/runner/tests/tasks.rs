@@ -202,6 +202,8 @@ async fn one_that_ended_while_netd_run_was_away_is_started_again() {
     let again = node.report("web.1", TaskState::Running).await;
     assert_ne!(again.pid, Some(first));
     assert_eq!(again.restarts, 1);
+    let lost = node.report("web.1", TaskState::Failed).await;
+    assert!(lost.message.contains("exit status is not known"), "{lost:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -9,7 +9,9 @@ use std::{
 use model::spec::{Mount, MountKind, RunSpec, template::MAX_HOSTNAME};
 use serde_json::{Value, json};
 
-use super::{bind_options, engine::OWNER_LABEL, history::HISTORY_LABEL, own_files, runtime::EngineInfo};
+use super::{
+    bind_options, engine::OWNER_LABEL, history::HISTORY_LABEL, own_files, partners::Partners, runtime::EngineInfo,
+};
 use crate::task::TaskOrder;
 
 /// Everything that a container is made from. It has no `Debug`, because it holds credentials.
@@ -18,6 +20,7 @@ pub(crate) struct ContainerStart {
     pub(crate) netns: PathBuf,
     pub(crate) addresses: Vec<IpAddr>,
     pub(crate) resolv_conf: PathBuf,
+    pub(crate) partners: Partners,
     pub(crate) log: PathBuf,
     /// The user and the group of each secret and config, as the container counts them.
     pub(crate) owners: BTreeMap<PathBuf, (u32, u32)>,
@@ -117,6 +120,8 @@ impl ContainerStart {
             self.use_host_network(&mut config);
         }
         super::host_access::tell_docker(&task.details.host_access, &mut config["HostConfig"]);
+        self.partners
+            .tell_docker(&task.details.joins, &mut config["HostConfig"]);
         super::docker_networks::join_first(&mut config, task);
         config
     }
@@ -151,8 +156,7 @@ impl ContainerStart {
         let tmpfs: BTreeMap<_, _> = run
             .mounts
             .iter()
-            .filter(|m| m.exec)
-            .map(|m| (&m.target, executable_tmpfs(m)))
+            .filter_map(|m| Some((&m.target, self.tmpfs_options(m)?)))
             .collect();
         json!({
             "NetworkMode": "none",
@@ -161,7 +165,7 @@ impl ContainerStart {
             "LogConfig": log_config(run, info),
             "Tmpfs": tmpfs,
             "OomScoreAdj": run.oom_score_adj,
-            "Mounts": self.mounts(hosts),
+            "Mounts": self.mounts(info, hosts),
             "ReadonlyRootfs": run.read_only,
             "GroupAdd": run.groups,
             "CapAdd": run.cap_add,
@@ -176,12 +180,41 @@ impl ContainerStart {
         })
     }
 
-    fn mounts(&self, hosts: &Path) -> Vec<Value> {
+    /// `None` unless the mount needs the older form of a tmpfs. Only that takes an owner, and `exec` before engine 27.
+    fn tmpfs_options(&self, m: &Mount) -> Option<String> {
+        let owner = self.order.task.details.tmpfs_owners.get(&m.target);
+        if !m.exec && owner.is_none() {
+            return None;
+        }
+        let size = match m.size {
+            0 => "50%".to_owned(),
+            size => size.to_string(),
+        };
+        let exec = if m.exec { "exec" } else { "noexec" };
+        let access = if m.read_only { "ro" } else { "rw" };
+        let owner = owner
+            .map(|[uid, gid]| format!(",uid={uid},gid={gid}"))
+            .unwrap_or_default();
+        Some(format!(
+            "{exec},{access},size={size},mode={:o}{owner}",
+            m.mode.unwrap_or(0o1777)
+        ))
+    }
+
+    fn mounts(&self, info: &EngineInfo, hosts: &Path) -> Vec<Value> {
         let run = &self.order.task.run;
-        let mut mounts: Vec<Value> = run.mounts.iter().filter(|m| !m.exec).map(mount).collect();
+        let mut mounts: Vec<Value> = run
+            .mounts
+            .iter()
+            .filter(|m| self.tmpfs_options(m).is_none())
+            .map(mount)
+            .collect();
         bind_options::tell_docker(&self.order.task, &mut mounts);
+        // A VPN client may rewrite the file. With SELinux only one container can have it, and the others get copies.
+        let shared = self.partners.network.as_ref().filter(|_| !info.has_selinux());
+        let resolv_conf = shared.map_or(&self.resolv_conf, |network| &network.resolv_conf);
         let files = [
-            (&*self.resolv_conf, "/etc/resolv.conf", run.read_only),
+            (resolv_conf.as_path(), "/etc/resolv.conf", run.read_only),
             (hosts, "/etc/hosts", run.read_only),
         ];
         for (source, target, read_only) in files {
@@ -218,17 +251,6 @@ fn log_config(run: &RunSpec, info: &EngineInfo) -> Value {
         }
     }
     json!({"Type": driver, "Config": options})
-}
-
-/// Before engine 27, only this older form of a tmpfs takes `exec`.
-fn executable_tmpfs(m: &Mount) -> String {
-    let size = if m.size == 0 {
-        "50%".to_owned()
-    } else {
-        m.size.to_string()
-    };
-    let access = if m.read_only { "ro" } else { "rw" };
-    format!("exec,{access},size={size},mode={:o}", m.mode.unwrap_or(0o1777))
 }
 
 fn mount(m: &Mount) -> Value {

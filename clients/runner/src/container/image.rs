@@ -7,9 +7,12 @@ use std::{
 };
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE};
-use model::spec::{
-    DockerHealth,
-    image::{platform, registry, server, without_digest},
+use model::{
+    api::ImageQuestion,
+    spec::{
+        DockerHealth,
+        image::{platform, registry, server, without_digest},
+    },
 };
 use serde::Deserialize;
 use serde_json::Value;
@@ -19,10 +22,13 @@ use tokio::{
 };
 
 use super::engine::Engine;
-use crate::docker::{DockerError, Method, Stream, escape};
+use crate::docker::{Docker, DockerError, Method, Stream, escape, within};
 
 /// How long a registry may be silent before a start takes the node's copy. dockerd gives up on most after 15 s.
 const REFRESH_PATIENCE: Duration = Duration::from_secs(30);
+
+/// How long a pull for [`declared_volumes`] may make no progress.
+const QUESTION_PATIENCE: Duration = Duration::from_secs(120);
 
 /// When a start pulls a tag that the node has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -65,6 +71,7 @@ pub(super) struct ImageConfig {
     pub(super) working_dir: String,
     pub(super) stop_signal: Option<String>,
     healthcheck: Option<Healthcheck>,
+    volumes: Option<BTreeMap<String, Value>>,
 }
 
 /// Times are in nanoseconds. 0 stands for Docker's default.
@@ -148,12 +155,53 @@ pub(super) fn cause(message: &str, reference: &str) -> String {
     rest.replace(version, &format!("{version:.19}"))
 }
 
+async fn inspect(docker: &Docker, reference: &str) -> Result<Option<Image>, DockerError> {
+    match docker.get(&format!("/images/{}/json", escape(reference))).await {
+        Err(e) if e.is(404) => Ok(None),
+        image => image,
+    }
+}
+
+async fn ask_registry(docker: &Docker, method: Method, path: &str, auth: Option<&[u8]>) -> Result<Stream, DockerError> {
+    let auth = URL_SAFE.encode(auth.unwrap_or(b"{}"));
+    docker.stream(method, path, &[("x-registry-auth", &auth)]).await
+}
+
+async fn begin_pull(docker: &Docker, reference: &str, auth: Option<&[u8]>) -> Result<Stream, DockerError> {
+    let (repository, version) = split(reference);
+    let path = format!(
+        "/images/create?fromImage={}&tag={}",
+        escape(repository),
+        escape(version)
+    );
+    ask_registry(docker, Method::POST, &path, credentials(reference, auth)).await
+}
+
+/// The paths of an image's `VOLUME`s. Pulls the image only if this node lacks it.
+pub(crate) async fn declared_volumes(docker: &Docker, question: &ImageQuestion) -> Result<BTreeSet<String>, String> {
+    let (reference, name) = (&question.image, without_digest(&question.image));
+    let image = async {
+        if let Some(image) = inspect(docker, reference).await? {
+            return Ok(image);
+        }
+        let auth = question.registry_auth.as_ref().map(|auth| auth.0.as_slice());
+        let mut lines = within(QUESTION_PATIENCE, begin_pull(docker, reference, auth)).await?;
+        let mut layers = Layers::default();
+        while within(QUESTION_PATIENCE, layers.advance(&mut lines)).await?.is_some() {}
+        inspect(docker, reference)
+            .await?
+            .ok_or_else(|| failed("it is missing after its pull".into()))
+    };
+    let image = image
+        .await
+        .map_err(|e| format!("cannot read the image {name}: {}", cause(&e.to_string(), reference)))?;
+    let volumes = image.config.and_then(|config| config.volumes);
+    Ok(volumes.unwrap_or_default().into_keys().collect())
+}
+
 impl Engine {
     pub(super) async fn local_image(&self, reference: &str) -> Result<Option<Image>, DockerError> {
-        match self.docker.get(&format!("/images/{}/json", escape(reference))).await {
-            Err(e) if e.is(404) => Ok(None),
-            image => image,
-        }
+        inspect(&self.docker, reference).await
     }
 
     /// Returns the image, pulled if this node lacks it or by `refresh`. Calls `progress` with messages for the user.
@@ -204,8 +252,7 @@ impl Engine {
         auth: Option<&[u8]>,
     ) -> Result<(String, BTreeSet<String>), DockerError> {
         let path = format!("/distribution/{}/json", escape(reference));
-        let answer: Value = self
-            .ask_registry(Method::GET, &path, credentials(reference, auth))
+        let answer: Value = ask_registry(&self.docker, Method::GET, &path, credentials(reference, auth))
             .await?
             .json()
             .await?;
@@ -232,18 +279,12 @@ impl Engine {
         has_copy: bool,
         progress: impl Fn(String),
     ) -> Result<(), DockerError> {
-        let (repository, version) = split(reference);
-        let path = format!(
-            "/images/create?fromImage={}&tag={}",
-            escape(repository),
-            escape(version)
-        );
         let limit = match has_copy {
             true => self.shared.pull_timeout.min(REFRESH_PATIENCE),
             false => self.shared.pull_timeout,
         };
         // The answer begins with the manifest, which waits in no queue.
-        let opened = self.ask_registry(Method::POST, &path, credentials(reference, auth));
+        let opened = begin_pull(&self.docker, reference, auth);
         let mut lines = timeout(limit, opened).await.map_err(|_| stalled(limit))??;
         let mut layers = Layers::default();
         while let Some(transfers) = self.unless_stalled(layers.advance(&mut lines)).await? {
@@ -268,11 +309,6 @@ impl Engine {
             let later = self.state().last_transfer.filter(|at| *at > since);
             since = later.ok_or_else(|| stalled(limit))?;
         }
-    }
-
-    async fn ask_registry(&self, method: Method, path: &str, auth: Option<&[u8]>) -> Result<Stream, DockerError> {
-        let auth = URL_SAFE.encode(auth.unwrap_or(b"{}"));
-        self.docker.stream(method, path, &[("x-registry-auth", &auth)]).await
     }
 }
 
@@ -314,7 +350,6 @@ mod tests {
     };
 
     use super::*;
-    use crate::docker::Docker;
 
     #[test]
     fn the_cause_of_a_failed_pull_comes_first() {

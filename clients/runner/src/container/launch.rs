@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, fs, io, time::Duration};
 
-use kernel::netns::Process;
+use kernel::netns::{Netns, NetnsId, Process};
 use model::spec::Health;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -18,6 +18,7 @@ use super::{
     exit::{ContainerState, stop_requested},
     image::{Image, Refresh},
     interface_sysctls, log_options, own_files,
+    partners::Partners,
     runtime::{EngineInfo, NO_WRAPPER, lacks_containerd, lacks_wrapper},
 };
 use crate::{docker::DockerError, files, process, task::CheckRules};
@@ -40,6 +41,7 @@ pub(crate) struct ContainerRecord {
     /// The image's health check, unless the service ignores it.
     pub(crate) health: Option<Health>,
     pub(crate) start_interval_ms: u64,
+    pub(crate) partners: Partners,
 }
 
 impl ContainerRecord {
@@ -137,6 +139,19 @@ impl Engine {
         }
     }
 
+    /// Makes netd-runc refuse the container. The first call returns the namespace that it was to join.
+    pub(crate) fn forbid_start(&self, name: &str) -> Option<NetnsId> {
+        let link = own_files::netns_link(&self.folder(name));
+        let netns = Netns::open(&link).ok()?.id();
+        if let Err(e) = fs::remove_file(&link) {
+            tracing::warn!(
+                "cannot remove {}, so Docker may still start {name}: {e}",
+                link.display()
+            );
+        }
+        Some(netns)
+    }
+
     fn unwritable(&self, name: &str, error: &io::Error) -> String {
         format!("cannot write to {}: {error}", self.folder(name).display())
     }
@@ -144,6 +159,9 @@ impl Engine {
     fn write_files(&self, name: &str, start: &ContainerStart) -> io::Result<()> {
         fs::create_dir_all(self.folder(name))?;
         own_files::link(&start.netns, &own_files::netns_link(&self.folder(name)))?;
+        if let Some(network) = &start.partners.network {
+            fs::copy(&network.resolv_conf, &start.resolv_conf)?;
+        }
         // Its text follows once the container has an id.
         fs::File::options()
             .append(true)
@@ -187,6 +205,7 @@ impl Engine {
             process: Process::open(pid).map_err(|e| StartError::Failed(process::why(&e)))?,
             record: ContainerRecord {
                 name: name.to_owned(),
+                partners: start.partners.clone(),
                 health: check.with_defaults().filter(|_| !run.no_healthcheck),
                 start_interval_ms: check.start_interval_ms,
                 stop_signal: run.stop_signal.clone().or(image.stop_signal),

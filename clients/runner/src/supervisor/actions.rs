@@ -1,5 +1,7 @@
 //! Executes one action of a task's state machine.
 
+use std::time::Duration;
+
 use kernel::netns::Netns;
 use model::{
     EndpointId,
@@ -15,6 +17,9 @@ use crate::{
     secret_files::{PrepareError, PreparedFiles},
     task::{TaskAction, TaskEvent, TaskOrder},
 };
+
+/// Pause of a start that waits for another task of this node.
+const RETRY: Duration = Duration::from_millis(250);
 
 impl Supervisor {
     pub(super) fn act(&mut self, id: &EndpointId, action: TaskAction) {
@@ -84,6 +89,10 @@ impl Supervisor {
                 });
             }
             TaskAction::Report(mut status) => {
+                // No report leaves a node that is cut off.
+                if slot.task.awaits_lease() || slot.task.is_interrupted() {
+                    tracing::info!(task = %id, "{id}: {}", status.message);
+                }
                 slot.identify(&mut status);
                 if let (TaskState::Shutdown, Some(problem)) = (status.state, &self.handover_problem) {
                     status.message.clone_from(problem);
@@ -125,9 +134,10 @@ impl Supervisor {
         let Some(slot) = self.slots.get_mut(&id) else {
             return;
         };
+        let network = slot.network(&self.store);
         let at = CheckedTask {
-            netns: slot.netns.clone(),
-            addresses: slot.addresses.clone(),
+            netns: network.netns,
+            addresses: network.addresses,
             leader: slot.process.as_ref().map(|p| (p.pid(), p.start())),
             order: slot.order.clone(),
             container: slot
@@ -183,6 +193,16 @@ impl Supervisor {
         });
     }
 
+    /// Tries a start again soon, without counting an attempt.
+    pub(super) fn delay_start(&self, id: &EndpointId, why: String) {
+        let (id, sender) = (id.clone(), self.sender.clone());
+        tokio::spawn(async move {
+            tokio::time::sleep(RETRY).await;
+            let error = PrepareError { why, retryable: true };
+            send(&sender, SupervisorMessage::NotPrepared(id, error)).await;
+        });
+    }
+
     /// An absent manager is no failure of the task, so it must not count against the restart policy.
     pub(super) fn not_prepared(&mut self, id: EndpointId, error: PrepareError) {
         let PrepareError { why, retryable } = error;
@@ -205,12 +225,20 @@ impl Supervisor {
         if let Some(why) = order.task.details.invalid.take() {
             return self.not_prepared(id, PrepareError { why, retryable: false });
         }
+        if self.slots.get(&id).is_some_and(|slot| slot.task.is_interrupted()) {
+            return self.feed(&id, TaskEvent::NotStarted("the start was cancelled".into()));
+        }
+        let partners = match self.find_partners(&order.task) {
+            Ok(partners) => partners,
+            Err(error) if error.retryable => return self.delay_start(&id, error.why),
+            Err(error) => return self.not_prepared(id, error),
+        };
         if !self.claim_resources(&id, &order.task) {
             return;
         }
         order.task.run.mounts.append(&mut files.mounts);
         match order.task.run.image {
-            Some(_) => self.start_container(id, order, files),
+            Some(_) => self.start_container(id, order, files, partners),
             None => self.start_process(id, order),
         }
     }

@@ -49,6 +49,10 @@ impl Supervisor {
             done: record.done.clone().filter(|_| pid.is_none()),
         };
         let mut slot = TaskSlot::new(Task::found(self.now(), found_so));
+        // A reboot, which takes the namespace too, is no failure of the task.
+        if pid.is_none() && record.process.is_some() && netns_id.is_some() {
+            slot.task.lose_exit_status();
+        }
         slot.netns_id = netns_id;
         slot.netns.clone_from(&record.netns);
         slot.resolv_conf.clone_from(&record.resolv_conf);

@@ -14,9 +14,9 @@ use super::{
     slot::{Container, TaskSlot},
 };
 use crate::{
-    container::{ContainerRecord, ContainerStart, Delay, Engine, Launched, api_mounts},
+    container::{ContainerRecord, ContainerStart, Delay, Engine, Launched, Partners, api_mounts},
     messages::{SupervisorMessage, send},
-    pidfd,
+    pidfd, process,
     secret_files::PreparedFiles,
     task::{ProcessEnd, TaskEvent, TaskOrder},
 };
@@ -42,12 +42,23 @@ impl TaskSlot {
         if let Some(process) = &self.process {
             let signal = signal.or(record.stop_signal.as_deref());
             engine.signal(&record.name, process, signal.unwrap_or("SIGTERM"));
+        } else if self.task.is_interrupted() {
+            // A dockerd that hangs may have started it without saying so, or may start it later.
+            if let Some(netns) = engine.forbid_start(&record.name).or(self.netns_id) {
+                process::kill_all(&process::members(netns, self.task.id(), None));
+            }
         }
     }
 }
 
 impl Supervisor {
-    pub(super) fn start_container(&self, id: EndpointId, mut order: TaskOrder, files: PreparedFiles) {
+    pub(super) fn start_container(
+        &self,
+        id: EndpointId,
+        mut order: TaskOrder,
+        files: PreparedFiles,
+        partners: Partners,
+    ) {
         let Some(
             slot @ TaskSlot {
                 container: Some(container),
@@ -62,10 +73,12 @@ impl Supervisor {
         let (logs, task, identity) = (self.logs.clone(), id.clone(), order.task.identity.clone());
         run.complete(&mut order.task);
         self.engine.redirect_api_mounts(&mut order.task.run);
+        let network = partners.network.clone().unwrap_or_else(|| slot.network(&self.store));
         let mut start = ContainerStart {
             order,
-            netns: slot.netns.clone(),
-            addresses: slot.addresses.clone(),
+            netns: network.netns,
+            addresses: network.addresses,
+            partners,
             resolv_conf: self.store.files(&id).resolv_conf,
             log: self.logs.path(&id),
             owners: files.owners,
@@ -122,6 +135,7 @@ impl Supervisor {
         self.feed(id, TaskEvent::ImageCheck(check.map(Box::new)));
         self.feed(id, TaskEvent::Started { pid });
         self.follow_container(id);
+        self.follow_partners();
     }
 
     /// Copies a started container's output until it ends, and then reports how it ended.

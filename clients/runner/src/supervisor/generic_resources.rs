@@ -1,17 +1,10 @@
 //! Gives each container named generic resources, such as GPUs, that no other container of this node has.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::collections::BTreeMap;
 
 use model::{EndpointId, api::Assignment};
-use tokio::time::sleep;
 
 use super::Supervisor;
-use crate::{
-    messages::{SupervisorMessage, send},
-    secret_files::PrepareError,
-};
-
-const RETRY: Duration = Duration::from_millis(250);
 
 impl Supervisor {
     /// Returns `false` if the start must wait, because a stopping task still has the resources. It is then tried again.
@@ -30,12 +23,7 @@ impl Supervisor {
                 true
             }
             Err(why) => {
-                let (id, sender) = (id.clone(), self.sender.clone());
-                tokio::spawn(async move {
-                    sleep(RETRY).await;
-                    let error = PrepareError { why, retryable: true };
-                    send(&sender, SupervisorMessage::NotPrepared(id, error)).await;
-                });
+                self.delay_start(id, why);
                 false
             }
         }

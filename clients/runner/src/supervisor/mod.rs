@@ -4,6 +4,7 @@ mod actions;
 mod adopt;
 mod containers;
 mod generic_resources;
+mod partners;
 mod processes;
 mod shown_health;
 mod shutdown;
@@ -33,6 +34,7 @@ use crate::{
     container::Engine,
     files,
     health::Checker,
+    leases::LeaseFile,
     logs::Logs,
     messages::{SupervisorMessage, watch},
     netd::Netd,
@@ -48,6 +50,9 @@ const QUEUE: usize = 1024;
 
 /// Interval of log rotation, log sweeping and `/etc/hosts` updates.
 const TEND: Duration = Duration::from_secs(30);
+
+/// Interval at which leases are read. It must be well below the margin of a fence, 1 s.
+const READ_LEASES: Duration = Duration::from_millis(250);
 
 /// Runs the tasks of a node.
 pub(crate) struct Supervisor {
@@ -65,6 +70,8 @@ pub(crate) struct Supervisor {
     sender: mpsc::Sender<SupervisorMessage>,
     inbox: mpsc::Receiver<SupervisorMessage>,
     started: Instant,
+    leases: LeaseFile,
+    leases_due: Duration,
     /// netd may have restarted and forgotten the reports, so resend them after the next assignments.
     reconnected: bool,
     /// Why this host kept a floating address at its shutdown. The tasks' last reports carry it, since they outlive the host.
@@ -75,6 +82,7 @@ impl Supervisor {
     /// Creates a supervisor and adopts the tasks of the previous run.
     pub(crate) fn new(
         client: Client,
+        leases: LeaseFile,
         store: RecordStore,
         logs: Logs,
         engine: Engine,
@@ -97,6 +105,8 @@ impl Supervisor {
             sender,
             inbox,
             started: Instant::now(),
+            leases,
+            leases_due: READ_LEASES,
             reconnected: true,
             handover_problem: None,
         };
@@ -137,10 +147,20 @@ impl Supervisor {
 
     /// Returns the next message, or `None` when a timer fires. Cancel-safe.
     async fn next(&mut self) -> Option<SupervisorMessage> {
+        let leases_due = self
+            .slots
+            .values()
+            .any(|s| s.task.needs_lease())
+            .then_some(self.leases_due);
+        // A flood of messages must not keep a task alive beyond its lease.
+        if leases_due.is_some_and(|at| at <= self.now()) {
+            return None;
+        }
         let timer = self
             .slots
             .values()
             .filter_map(|s| s.task.next_timer())
+            .chain(leases_due)
             .min()
             .map(|at| self.started + at);
         tokio::select! {
@@ -154,7 +174,23 @@ impl Supervisor {
         self.started.elapsed()
     }
 
+    fn read_leases(&mut self) {
+        self.leases_due = self.now() + READ_LEASES;
+        let leased = self.slots.iter().filter(|(_, slot)| slot.task.needs_lease());
+        let leased: Vec<EndpointId> = leased.map(|(id, _)| id.clone()).collect();
+        if leased.is_empty() {
+            return;
+        }
+        let mut ages = self.leases.ages();
+        for id in leased {
+            self.feed(&id, TaskEvent::Lease { age: ages.remove(&id) });
+        }
+    }
+
     fn tick(&mut self) {
+        if self.leases_due <= self.now() {
+            self.read_leases();
+        }
         let now = self.now();
         let due: Vec<EndpointId> = self
             .slots
@@ -243,6 +279,8 @@ impl Supervisor {
             }
             self.feed(&id, TaskEvent::Wanted(Box::new(order)));
         }
+        self.read_leases();
+        self.follow_partners();
         for id in told {
             self.feed(&id, TaskEvent::Reconnected);
         }
@@ -257,8 +295,8 @@ impl Supervisor {
         let (v4, v6) = (view.v4.map(IpAddr::V4), view.v6.map(IpAddr::V6));
         slot.addresses = v4.into_iter().chain(v6).collect();
         let elsewhere = |p: &Process| process::lives_elsewhere(p.pid(), &slot.netns);
-        let on_host = slot.order.as_ref().is_some_and(|order| order.task.run.host_network);
-        let same = on_host || !slot.process.as_ref().is_some_and(elsewhere);
+        let has_other = |order: &TaskOrder| order.task.run.host_network || order.task.details.joins.network.is_some();
+        let same = slot.order.as_ref().is_some_and(has_other) || !slot.process.as_ref().is_some_and(elsewhere);
         let text = files::resolv_conf(&view.resolv_conf, &slot.own().run);
         // A container may have edited its file.
         if slot.container.is_none()

@@ -9,7 +9,7 @@ use model::{
 use netd_client::Client;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::Supervisor;
+use super::{READ_LEASES, Supervisor};
 use crate::{messages::SupervisorMessage, task::TaskEvent};
 
 /// A service may drain for a day. Its tasks must get their signal before systemd gives up.
@@ -24,7 +24,7 @@ impl Supervisor {
     pub(crate) async fn stop_tasks(&mut self) {
         // Ports of mode host stop answering with their tasks, so the cluster's addresses go first. If that fails, the
         // other nodes take them when this host is gone.
-        if let Err(why) = hand_over(&self.client).await {
+        if let Err(why) = self.hand_over_addresses().await {
             let problem = format!("the host shut down without a handover of the cluster's addresses: {why}");
             tracing::warn!("{problem}");
             self.handover_problem = Some(problem);
@@ -54,6 +54,18 @@ impl Supervisor {
         if !self.slots.values().all(|s| s.task.lets_host_stop()) {
             tokio::spawn(self.reports.clone().run(self.client.clone()));
             self.stop_tasks().await;
+        }
+    }
+
+    /// Timers go on meanwhile, since a lease may end while netd hangs.
+    async fn hand_over_addresses(&mut self) -> Result<(), String> {
+        let client = self.client.clone();
+        let mut handover = std::pin::pin!(hand_over(&client));
+        loop {
+            match timeout(READ_LEASES, &mut handover).await {
+                Ok(result) => return result,
+                Err(_) => self.tick(),
+            }
         }
     }
 

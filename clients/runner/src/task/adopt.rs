@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use model::api::TaskState;
 
-use super::{CheckRules, Leftover, Phase, Task, checks::Checks, policy::RestartPolicy};
+use super::{CheckRules, Leftover, Phase, ProcessEnd, Task, checks::Checks, policy::RestartPolicy};
 
 /// How long a task that was found dead waits for netd before it is started again without it.
 const ASK: Duration = Duration::from_secs(1);
@@ -48,5 +48,11 @@ impl Task {
             None => Phase::Pause { until: now + ASK },
         };
         task
+    }
+
+    /// The process ended while no netd-run watched it. That counts as a failure, since it may have been one.
+    pub(crate) fn lose_exit_status(&mut self) {
+        let how = "ended while netd-run was not running, so its exit status is not known".to_owned();
+        self.unseen_end = Some(ProcessEnd { how, code: None });
     }
 }

@@ -1,6 +1,6 @@
 //! The events and actions of a task's state machine.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use model::{
     NodeId,
@@ -86,6 +86,13 @@ pub(crate) enum TaskEvent {
     Detached,
     /// Detaching failed, with the reason.
     NotDetached(String),
+    /// netd's leases were read.
+    Lease {
+        /// Time since a leader confirmed the task; `None` if it is not listed.
+        age: Option<Duration>,
+    },
+    /// A running task must start anew, for this reason.
+    Interrupted(String),
     /// Time has passed.
     Tick,
 }

@@ -7,6 +7,8 @@
 //!     +--------+    +- Pause <- Ending, or Stopping (unhealthy)  |   +-> Done, when it is not started again here
 //!                                                                +- from any other phase, when it is not wanted
 //! ```
+//!
+//! A task that lacks its lease waits in `CutOff` instead of attaching or starting.
 
 mod adopt;
 mod backoff;
@@ -14,6 +16,8 @@ mod check_rules;
 mod checks;
 mod events;
 mod follow;
+mod interruption;
+mod lease;
 mod pause;
 mod policy;
 mod results;
@@ -34,6 +38,7 @@ pub(crate) use check_rules::CheckRules;
 use checks::Checks;
 pub(crate) use events::{Leftover, ProcessEnd, TaskAction, TaskEvent, TaskOrder};
 use follow::Trial;
+use lease::Lease;
 use policy::RestartPolicy;
 
 /// Interval for repeating SIGKILL. Only a process stuck in the kernel survives it.
@@ -47,6 +52,8 @@ enum Phase {
     AttachPause {
         until: Duration,
     },
+    /// No process, until a leader confirms the task.
+    CutOff,
     Starting,
     Running {
         pid: u32,
@@ -112,6 +119,11 @@ pub(crate) struct Task {
     asking: bool,
     /// Found amid a drain. It needs a new endpoint even if it is wanted again.
     found_draining: bool,
+    /// The end of a process that was found dead, until the restart policy has judged it.
+    unseen_end: Option<ProcessEnd>,
+    lease: Option<Lease>,
+    /// Why it is being stopped without a fault of its own.
+    interruption: Option<String>,
     host_stops: bool,
     last: Option<TaskStatus>,
 }
@@ -135,6 +147,9 @@ impl Task {
             attached: false,
             asking: false,
             found_draining: false,
+            unseen_end: None,
+            lease: None,
+            interruption: None,
             host_stops: false,
             last: None,
         }
@@ -156,6 +171,7 @@ impl Task {
                 asked.chain(attach_at).min()
             }
             Phase::Void
+            | Phase::CutOff
             | Phase::Attaching
             | Phase::Starting
             | Phase::Exiting { .. }
@@ -174,7 +190,8 @@ impl Task {
     pub(crate) fn waits_in_vain(&self) -> bool {
         let both = self.current.as_ref().zip(self.wanted.as_ref());
         matches!(self.phase, Phase::Starting | Phase::Exiting { .. })
-            && !both.is_some_and(|(current, wanted)| current.serves(wanted) || current.can_become(wanted))
+            && (self.is_interrupted()
+                || !both.is_some_and(|(current, wanted)| current.serves(wanted) || current.can_become(wanted)))
     }
 
     /// Handles an event. Returns the actions to execute, in order.
@@ -207,6 +224,8 @@ impl Task {
             TaskEvent::HostStops => self.stop_with_host(now, &mut out),
             TaskEvent::Reconnected => self.reconnected(now, &mut out),
             TaskEvent::Paused(paused) => self.set_paused(paused, &mut out),
+            TaskEvent::Lease { age } => self.lease_read(now, age, &mut out),
+            TaskEvent::Interrupted(why) => self.interrupt(now, why, &mut out),
             TaskEvent::Tick => self.tick(now, &mut out),
             other => self.answered(now, other, &mut out),
         }
@@ -237,7 +256,7 @@ impl Task {
                 out.push(TaskAction::Drain { timeout_ms });
             }
             // No request is in flight, so detach at once.
-            Phase::AttachPause { .. } | Phase::Pause { .. } => self.detach(out),
+            Phase::AttachPause { .. } | Phase::Pause { .. } | Phase::CutOff => self.detach(out),
             // These phases check again when their pending action completes.
             Phase::Attaching
             | Phase::Starting
@@ -276,8 +295,11 @@ impl Task {
         match &mut self.phase {
             Phase::AttachPause { until } if *until <= now => self.begin(now, out),
             Phase::Pause { until } if *until <= now => {
-                if self.attached {
-                    self.start(out);
+                if let Some(end) = self.unseen_end.take() {
+                    self.asking = false;
+                    self.ended(now, TaskState::Failed, &end, Duration::ZERO, out);
+                } else if self.attached {
+                    self.start(now, out);
                 } else {
                     self.begin(now, out);
                 }
@@ -321,6 +343,9 @@ impl Task {
             return;
         };
         self.current = Some(wanted);
+        if !self.may_start(now) {
+            return self.await_lease(out);
+        }
         self.phase = Phase::Attaching;
         self.open();
         self.report(TaskState::Preparing, "", None, out);
@@ -376,7 +401,10 @@ impl Task {
         self.health = None;
     }
 
-    fn start(&mut self, out: &mut Vec<TaskAction>) {
+    fn start(&mut self, now: Duration, out: &mut Vec<TaskAction>) {
+        if !self.may_start(now) {
+            return self.await_lease(out);
+        }
         let Some(order) = self.current.clone() else {
             return;
         };
@@ -393,17 +421,21 @@ impl Task {
 
     /// The stop signal, and SIGKILL after the grace.
     fn stop(&mut self, now: Duration, unhealthy: Option<(String, Duration)>, out: &mut Vec<TaskAction>) {
-        let grace = self.current.as_ref().map_or(0, |o| o.task.stop_grace_ms);
-        // A grace of centuries must not overflow the clock.
-        let grace = Duration::from_millis(grace).min(Duration::from_secs(86_400));
         self.phase = Phase::Stopping {
-            kill_at: now + grace,
+            kill_at: now + self.grace(),
             unhealthy,
         };
         out.push(TaskAction::Terminate);
     }
 
+    fn grace(&self) -> Duration {
+        let grace = self.current.as_ref().map_or(0, |o| o.task.stop_grace_ms);
+        // A grace of centuries must not overflow the clock.
+        Duration::from_millis(grace).min(Duration::from_secs(86_400))
+    }
+
     fn detach(&mut self, out: &mut Vec<TaskAction>) {
+        self.unseen_end = None;
         self.phase = Phase::Detaching;
         out.push(TaskAction::Detach);
     }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use model::api::TaskState;
+use model::api::{TaskState, TaskStatus};
 
 use super::{
     Backoff, CheckRules, KILL_AGAIN, Phase, ProcessEnd, Task, TaskAction, TaskEvent,
@@ -20,7 +20,7 @@ impl Task {
                 if self.stale() {
                     self.detach(out);
                 } else {
-                    self.start(out);
+                    self.start(now, out);
                 }
             }
             (Phase::Attaching, TaskEvent::NotAttached(why)) => {
@@ -42,6 +42,11 @@ impl Task {
             (Phase::Starting, TaskEvent::Delayed { why, move_away }) => self.report_delay(&why, move_away, out),
             (Phase::Starting, TaskEvent::ImageCheck(check)) => self.image_check = check.map(|check| *check),
             (Phase::Starting, TaskEvent::Started { pid }) => self.started(now, pid, out),
+            (Phase::Starting, TaskEvent::NotStarted(_)) | (Phase::Stopping { .. }, TaskEvent::Empty)
+                if self.interruption.is_some() =>
+            {
+                self.resume(now, out)
+            }
             (Phase::Starting, TaskEvent::NotStarted(why)) => {
                 // The namespace may be gone, so attach again before the next start.
                 self.attached = false;
@@ -114,6 +119,10 @@ impl Task {
             trial: None,
         };
         self.report(TaskState::Running, "", Some(pid), out);
+        if let Some(why) = self.interruption.take() {
+            self.interrupt(now, why, out);
+        }
+        self.enforce_lease(now, out);
         self.follow(now, out);
         self.wish_changed(now, out);
     }
@@ -132,6 +141,7 @@ impl Task {
             return;
         };
         let (pid, ran) = (*pid, now.saturating_sub(*since));
+        let slow_start = self.current.as_ref().is_some_and(|o| o.task.details.slow_start);
         match checks.answer(now, number, answer) {
             None => {}
             Some(CheckResult::Healthy(doubt)) => {
@@ -139,6 +149,9 @@ impl Task {
                 self.report(TaskState::Running, &doubt.unwrap_or_default(), Some(pid), out);
             }
             Some(CheckResult::NotYet(why)) => self.report(TaskState::Running, &why, Some(pid), out),
+            Some(CheckResult::Unhealthy(why)) if slow_start && self.health != Some(true) => {
+                self.report(TaskState::Running, &TaskStatus::undecided(0, 0, &why), Some(pid), out);
+            }
             Some(CheckResult::Unhealthy(why)) => {
                 let why = format!("unhealthy: {why}");
                 self.health = Some(false);
@@ -150,7 +163,14 @@ impl Task {
     }
 
     /// Handles a task that ended although it is still assigned.
-    fn ended(&mut self, now: Duration, failure: TaskState, end: &ProcessEnd, ran: Duration, out: &mut Vec<TaskAction>) {
+    pub(super) fn ended(
+        &mut self,
+        now: Duration,
+        failure: TaskState,
+        end: &ProcessEnd,
+        ran: Duration,
+        out: &mut Vec<TaskAction>,
+    ) {
         self.health = None;
         let Some(order) = self.current.as_ref().filter(|_| !self.stale()) else {
             return self.detach(out);

@@ -3,6 +3,7 @@
 mod any;
 mod containers;
 mod health;
+mod lease;
 mod restart;
 mod shutdown;
 

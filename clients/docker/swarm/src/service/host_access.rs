@@ -2,6 +2,7 @@
 
 use model::{ServiceSpec, spec::HostAccess};
 
+use super::labels::{joined_service, label, unquoted};
 use crate::{Error, Result};
 
 type Setter = fn(&mut HostAccess, &str) -> Result<(), String>;
@@ -12,8 +13,8 @@ const LABELS: [(&[&str], Setter); 7] = [
     (&["netd.gpus"], HostAccess::set_gpus),
     (&["netd.privileged"], HostAccess::set_privileged),
     (&["netd.shm-size", "netd.shm_size"], HostAccess::set_shm_size),
-    (&["netd.pid"], HostAccess::set_pid),
-    (&["netd.ipc"], HostAccess::set_ipc),
+    (&["netd.pid"], |access, text| access.set_pid(unless_joined(text))),
+    (&["netd.ipc"], |access, text| access.set_ipc(unless_joined(text))),
     (&["netd.runtime"], HostAccess::set_runtime),
 ];
 
@@ -30,20 +31,9 @@ pub(super) fn follow_labels(spec: &mut ServiceSpec, stored: Option<&ServiceSpec>
     Ok(())
 }
 
-/// A label of the service wins over one of its containers.
-fn label(spec: &ServiceSpec, keys: &[&'static str]) -> Option<(&'static str, String)> {
-    let mut places = [&spec.labels, &spec.run().container_labels].into_iter();
-    places.find_map(|labels| keys.iter().find_map(|key| Some((*key, labels.get(*key)?.clone()))))
-}
-
-/// In a list of labels, a stack file's quotes become part of the value.
-fn unquoted(text: &str) -> &str {
-    let within = |quote: char| {
-        text.strip_prefix(quote)?
-            .strip_suffix(quote)
-            .filter(|inner| !inner.contains(quote))
-    };
-    within('"').or_else(|| within('\'')).unwrap_or(text)
+/// Another service's namespace is no part of the host.
+fn unless_joined(text: &str) -> &str {
+    joined_service(text).map_or(text, |_| "")
 }
 
 #[cfg(test)]
@@ -73,7 +63,7 @@ mod tests {
             json!(spec.fields.host_access),
             json!({"ipc": "none", "shm_size": 7, "runtime": "crun"})
         );
-        spec.labels.insert("netd.pid".into(), "service:db".into());
+        spec.labels.insert("netd.pid".into(), "container:db".into());
         let refusal = follow_labels(&mut spec, None).unwrap_err();
         assert!(
             refusal.message.contains("label netd.pid: a task cannot join"),

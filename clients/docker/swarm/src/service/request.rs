@@ -4,7 +4,7 @@ use model::{Name, ServiceSpec, api::NetworkInfo, intent::Service};
 use serde_json::Value;
 
 use super::{
-    check, container, convert, defaults, doubts, host_access,
+    check, container, convert, defaults, doubts, field_labels, host_access,
     merge::merge,
     options::Options,
     placement::{self, Node},
@@ -90,6 +90,7 @@ pub(super) fn specification(
     }
     port_addresses::apply(&mut spec, stored.map(|stored| &stored.spec))?;
     host_access::follow_labels(&mut spec, stored.map(|stored| &stored.spec))?;
+    field_labels::follow_labels(&mut spec, stored.map(|stored| &stored.spec))?;
     set_newer_fields(&mut spec, swarm, stored);
     prefer::follow_label(&mut spec, stored.map(|stored| &stored.spec))?;
     // Only at the creation: the name may be part of a volume's.

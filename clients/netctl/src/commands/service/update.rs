@@ -65,6 +65,7 @@ fn changed(args: &Update, mut spec: ServiceSpec) -> Result<(ServiceSpec, Vec<Str
         .filter(|old| !spec.run().mounts.contains(old));
     for mount in Vec::from_iter(dropped) {
         spec.fields.bind_options.remove(&mount.target);
+        spec.fields.tmpfs_owners.remove(&mount.target);
     }
     if !args.command.is_empty() {
         spec.command.clone_from(&args.command);
@@ -321,6 +322,18 @@ mod tests {
             r#"{"behaviour":"netd","move_order":"stop-first","unplaced":"stop","restart_scope":"slot","restart_backoff":"constant"}"#
         );
         assert_eq!(apply("web --move-order default").unwrap().fields.move_order, None);
+        let fields = |line| serde_json::to_value(&apply(line).unwrap().fields).unwrap();
+        assert_eq!(
+            fields("web --volumes stay --stop-when-cut-off 30s --slow-start"),
+            serde_json::json!({"volumes": "stay", "stop_when_cut_off_ms": 30_000, "slow_start": true})
+        );
+        assert_eq!(
+            apply("web --stop-when-cut-off never")
+                .unwrap()
+                .fields
+                .stop_when_cut_off_ms,
+            None
+        );
     }
 
     #[test]

@@ -7,6 +7,7 @@ use super::*;
 fn any_order(generation: u64, n: u32) -> TaskOrder {
     let mut o = order(generation);
     o.task.published = Some(Vec::new());
+    o.task.details.stop_when_cut_off_ms = (n == 2).then_some(1000);
     if n > 0 {
         o.task.health = Some(Health {
             retries: n,
@@ -34,6 +35,8 @@ fn any_event() -> impl Strategy<Value = TaskEvent> {
         Just(TaskEvent::Detached),
         Just(TaskEvent::NotDetached("x".into())),
         Just(TaskEvent::Tick),
+        Just(TaskEvent::Interrupted("x".into())),
+        prop::option::of((0u64..5000).prop_map(ms)).prop_map(|age| TaskEvent::Lease { age }),
     ]
 }
 

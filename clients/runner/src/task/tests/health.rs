@@ -212,3 +212,20 @@ fn what_a_task_is_made_from_still_replaces_it() {
     t.handle(ms(2), TaskEvent::Started { pid: 7 });
     play(&mut t, &[(10, with(2, "80:9090"), &["Running: draining", "drain"])]);
 }
+
+#[test]
+fn a_slow_starter_is_replaced_only_once_it_has_been_healthy() {
+    let mut t = checked(1000, 1);
+    t.current.as_mut().unwrap().task.details.slow_start = true;
+    play(
+        &mut t,
+        &[
+            (60_000, TaskEvent::Tick, &["probe 1"]),
+            (60_000, answer(1, Err("busy")), &["Running: not healthy yet: busy"]),
+            (61_000, TaskEvent::Tick, &["probe 2"]),
+            (61_000, answer(2, Ok(())), &["Running"]),
+            (62_000, TaskEvent::Tick, &["probe 3"]),
+            (62_000, answer(3, Err("busy")), &["Running: unhealthy: busy", "term"]),
+        ],
+    );
+}

@@ -131,3 +131,18 @@ fn a_task_found_amid_its_drain_gets_a_new_endpoint() {
         ],
     );
 }
+
+#[test]
+fn a_lost_exit_status_uses_up_an_attempt() {
+    let mut t = found(None, true);
+    t.lose_exit_status();
+    let failed = "Failed: ended while netd-run was not running, so its exit status is not known, next try in 0.1 s";
+    play(
+        &mut t,
+        &[
+            (1, TaskEvent::Reconnected, &[failed]),
+            (101, TaskEvent::Tick, &["Starting", "start 4"]),
+        ],
+    );
+    assert_eq!(t.policy.recent(), 1);
+}

@@ -3,10 +3,11 @@
 use clap::{Args, ValueEnum};
 use model::{
     ServiceSpec,
-    spec::{Behaviour, Order, RestartBackoff, RestartScope, Unplaced},
+    spec::{Behaviour, Order, RestartBackoff, RestartScope, Unplaced, VolumePolicy},
 };
 
 use super::task::LIFECYCLE;
+use crate::{context::duration, timestamps::ms};
 
 #[derive(Debug, Args)]
 #[command(next_help_heading = LIFECYCLE)]
@@ -27,6 +28,27 @@ pub(super) struct PolicyFlags {
     /// Whether a task that must leave its node runs on while no other node can take it; default: keep.
     #[arg(long, value_name = "ACTION")]
     unplaced: Option<UnplacedArg>,
+    /// Whether a task waits for the node with its local volume (stay), or goes on elsewhere without the data (move);
+    /// default: the cluster's setting volumes.
+    #[arg(long, value_name = "POLICY")]
+    volumes: Option<VolumesArg>,
+    /// Stop a task whose node has heard from no leader for this long, and start its successor only after that; 1s to
+    /// 1h, or never; default: never.
+    #[arg(long, value_name = "TIME", value_parser = cut_off)]
+    stop_when_cut_off: Option<CutOffMs>,
+    /// Let a task take any time to pass its first health check.
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    slow_start: Option<bool>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct CutOffMs(Option<u64>);
+
+fn cut_off(text: &str) -> Result<CutOffMs, String> {
+    match text {
+        "never" | "default" => Ok(CutOffMs(None)),
+        time => Ok(CutOffMs(Some(ms(duration(time)?)))),
+    }
 }
 
 /// Declares a flag's values: those of a field, and `default`, which unsets it.
@@ -54,6 +76,7 @@ values!(ScopeArg for RestartScope: Node, Slot);
 values!(BackoffArg for RestartBackoff: Double, Constant);
 values!(OrderArg for Order: StopFirst, StartFirst);
 values!(UnplacedArg for Unplaced: Keep, Stop);
+values!(VolumesArg for VolumePolicy: Move, Stay);
 
 impl PolicyFlags {
     pub(super) fn apply(&self, spec: &mut ServiceSpec) {
@@ -63,5 +86,10 @@ impl PolicyFlags {
         fields.restart_backoff = self.restart_backoff.map_or(fields.restart_backoff, Into::into);
         fields.move_order = self.move_order.map_or(fields.move_order, Into::into);
         fields.unplaced = self.unplaced.map_or(fields.unplaced, Into::into);
+        fields.volumes = self.volumes.map_or(fields.volumes, Into::into);
+        fields.stop_when_cut_off_ms = self
+            .stop_when_cut_off
+            .map_or(fields.stop_when_cut_off_ms, |time| time.0);
+        fields.slow_start = self.slow_start.unwrap_or(fields.slow_start);
     }
 }

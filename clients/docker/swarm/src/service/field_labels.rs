@@ -1,0 +1,127 @@
+//! Labels for volumes, slow starts and shared namespaces, which Swarm's API has no fields for.
+
+use std::collections::BTreeSet;
+
+use model::{
+    Name, ServiceSpec,
+    spec::{MountKind, ServiceFields, VolumePolicy},
+    units,
+};
+
+use super::labels::{joined_service, label, unquoted};
+use crate::{Error, Result};
+
+/// The target of the tmpfs follows.
+const TMPFS_OWNER: &str = "netd.tmpfs-owner.";
+
+/// Acts only on labels that are new, changed or removed, so that a later change by netctl lasts.
+pub(super) fn follow_labels(spec: &mut ServiceSpec, stored: Option<&ServiceSpec>) -> Result<()> {
+    let tmpfs = spec.run().mounts.iter().filter(|mount| mount.kind == MountKind::Tmpfs);
+    let targets = BTreeSet::from_iter(tmpfs.map(|mount| mount.target.clone()));
+    spec.fields.tmpfs_owners.retain(|target, _| targets.contains(target));
+    let both = stored.into_iter().chain([&*spec]);
+    let keys = both.flat_map(|spec| spec.labels.keys().chain(spec.run().container_labels.keys()));
+    for key in BTreeSet::from_iter(keys.cloned()) {
+        let wanted = label(spec, &[&key]);
+        if wanted != stored.and_then(|stored| label(stored, &[&key])) {
+            let (_, text) = wanted.unwrap_or_default();
+            set(&mut spec.fields, &key, unquoted(text.trim()))
+                .map_err(|form| Error::invalid_argument(format!("label {key}: \"{text:.80}\" is not {form}")))?;
+        }
+    }
+    Ok(())
+}
+
+/// The empty text restores the default. An error names the form that the label takes.
+fn set(fields: &mut ServiceFields, key: &str, text: &str) -> Result<(), &'static str> {
+    match (key, text.to_ascii_lowercase().as_str()) {
+        ("netd.volumes", "") => fields.volumes = None,
+        ("netd.volumes", "move") => fields.volumes = Some(VolumePolicy::Move),
+        ("netd.volumes", "stay") => fields.volumes = Some(VolumePolicy::Stay),
+        ("netd.volumes", _) => return Err("move or stay"),
+        ("netd.stop-when-cut-off", "" | "never") => fields.stop_when_cut_off_ms = None,
+        ("netd.stop-when-cut-off", time) => {
+            fields.stop_when_cut_off_ms = Some(units::parse_time(time).ok_or("a time such as 30s, or never")?)
+        }
+        ("netd.slow-start", "true" | "yes" | "on" | "1") => fields.slow_start = true,
+        ("netd.slow-start", "false" | "no" | "off" | "0" | "") => fields.slow_start = false,
+        ("netd.slow-start", _) => return Err("true or false"),
+        ("netd.network", "") => fields.joins.network = None,
+        ("netd.network", text) => fields.joins.network = Some(partner(text)?.ok_or("service:NAME")?),
+        // Their other values are host access.
+        ("netd.pid", text) => fields.joins.pid = partner(text)?,
+        ("netd.ipc", text) => fields.joins.ipc = partner(text)?,
+        _ => match key.strip_prefix(TMPFS_OWNER) {
+            Some(target) if text.is_empty() => _ = fields.tmpfs_owners.remove(target),
+            Some(target) => {
+                _ = fields
+                    .tmpfs_owners
+                    .insert(target.into(), owner(text).ok_or("UID:GID in numbers")?)
+            }
+            None => {}
+        },
+    }
+    Ok(())
+}
+
+fn partner(text: &str) -> Result<Option<Name>, &'static str> {
+    joined_service(text)
+        .map(str::parse)
+        .transpose()
+        .or(Err("service:NAME with a valid name"))
+}
+
+fn owner(text: &str) -> Option<[u32; 2]> {
+    let (user, group) = text.split_once(':')?;
+    Some([user.parse().ok()?, group.parse().ok()?])
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn labels_set_and_unset_fields_and_leave_netctls_alone() {
+        let mut spec: ServiceSpec = serde_json::from_value(json!({
+            "labels": {
+                "netd.volumes": "'stay'", "netd.slow-start": "true", "netd.tmpfs-owner./Run": "70:71",
+                "netd.network": "service:App_vpn", "netd.pid": "service:db", "netd.ipc": "host",
+            },
+            "run": {"container_labels": {"netd.stop-when-cut-off": "30s"}},
+        }))
+        .unwrap();
+        follow_labels(&mut spec, None).unwrap();
+        let expected = json!({
+            "volumes": "stay", "slow_start": true, "stop_when_cut_off_ms": 30_000,
+            "joins": {"network": "app_vpn", "pid": "db"}, "tmpfs_owners": {"/Run": [70, 71]},
+        });
+        assert_eq!(json!(spec.fields), expected);
+        spec.fields.stop_when_cut_off_ms = Some(5000);
+        let stored = spec.clone();
+        spec.labels.clear();
+        follow_labels(&mut spec, Some(&stored)).unwrap();
+        assert_eq!(json!(spec.fields), json!({"stop_when_cut_off_ms": 5000}));
+    }
+
+    #[test]
+    fn a_bad_value_is_refused_with_its_label() {
+        for key in [
+            "volumes",
+            "stop-when-cut-off",
+            "slow-start",
+            "network",
+            "pid",
+            "tmpfs-owner./a",
+        ] {
+            let mut spec = ServiceSpec::default();
+            spec.labels.insert(format!("netd.{key}"), "service:".into());
+            let message = follow_labels(&mut spec, None).unwrap_err().message;
+            assert!(
+                message.contains(&format!("label netd.{key}: \"service:\" is not")),
+                "{message}"
+            );
+        }
+    }
+}
