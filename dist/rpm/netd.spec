@@ -8,6 +8,8 @@ Version: %{netd_version}
 Release: 1
 Summary: Networks, names and load balancing for services on many hosts
 License: MIT OR Apache-2.0
+# netd-run copies volumes with it.
+Requires: tar
 Requires(post,preun,postun): systemd
 
 %description

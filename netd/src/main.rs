@@ -131,6 +131,7 @@ async fn serve(config: Config) -> anyhow::Result<()> {
     let feeds = tokio::spawn(netd_api::run_feeds(daemon.clone()));
     let metrics = tokio::spawn(netd_api::run_metrics(daemon.clone()));
     let streams = tokio::spawn(netd_api::serve_streams(daemon.clone()));
+    let register = tokio::spawn(netd_api::keep_register(daemon.clone()));
     let ready = {
         let daemon = daemon.clone();
         tokio::spawn(async move {
@@ -150,6 +151,7 @@ async fn serve(config: Config) -> anyhow::Result<()> {
     ready.abort();
     feeds.abort();
     metrics.abort();
+    register.abort();
     streams.abort();
     served.abort();
     daemon.stop().await;

@@ -117,6 +117,8 @@ pub(crate) fn service_progress(service: &ServiceView, tasks: &[TaskView]) -> Ser
     };
     let mut lag: Vec<String> = Vec::new();
     lag.extend(service.trouble());
+    // It may only name a volume that was left behind.
+    let of_service = lag.len();
     for t in tasks {
         let runs = t.state <= TaskState::Running;
         if t.desired && !matches!(t.state, TaskState::Running | TaskState::Complete) {
@@ -143,7 +145,7 @@ pub(crate) fn service_progress(service: &ServiceView, tasks: &[TaskView]) -> Ser
     }
     let silence = service.silence().filter(|_| !service.service.spec.ports_optional);
     let listens = silence.is_none();
-    let silence = silence.filter(|_| ready >= wanted && lag.is_empty());
+    let silence = silence.filter(|_| ready >= wanted && lag.len() == of_service);
     // A task that has run this long will open no further ports.
     let late = |t: &&TaskView| t.desired && t.state == TaskState::Running && t.since_s >= LISTENS_WITHIN.as_secs();
     let hopeless = silence.is_some() && tasks.iter().any(|t| late(&t));

@@ -10,18 +10,17 @@ use std::{
 
 use model::{
     ApiError, Code,
-    api::{Done, MAX_RUNNER_LINE, RunnerAnswer, RunnerRequest, runner_socket},
+    api::{DeclaredVolumes, Done, MAX_RUNNER_LINE, RunnerRequest, runner_socket},
     spec::ServiceSpec,
 };
-use serde::Serialize;
 use tokio::{
-    io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},
+    io::{AsyncBufReadExt, AsyncReadExt, BufReader},
     net::{UnixListener, UnixStream},
     sync::Semaphore,
     time::{sleep, timeout},
 };
 
-use crate::{check::TaskChecker, data, exec, record::RecordStore};
+use crate::{check::TaskChecker, container, data, exec, record::RecordStore, reply::reply};
 
 /// More than netd opens. Further connections wait in the kernel's queue.
 const MAX_CONNECTIONS: usize = 1024;
@@ -86,6 +85,26 @@ async fn answer(mut stream: BufReader<UnixStream>, checker: TaskChecker, store: 
             let found = data::find(&checker.engine, &checker.processes, store, search).await;
             reply(&mut stream, found).await
         }
+        RunnerRequest::DeclaredVolumes { question } => {
+            let targets = container::declared_volumes(checker.engine.docker(), &question).await;
+            let targets =
+                targets.map_err(|why| ApiError::new(Code::Unavailable, why, format!("docker pull {}", question.image)));
+            reply(&mut stream, targets.map(|targets| DeclaredVolumes { targets })).await
+        }
+        RunnerRequest::Volume {
+            name,
+            of_docker,
+            action,
+        } => {
+            let volume = data::Volume {
+                name,
+                of_docker,
+                volume_folder: checker.processes.volume_folder(),
+                engine: checker.engine,
+                records: store,
+            };
+            Box::pin(volume.serve(action, stream)).await
+        }
         RunnerRequest::Exec { task, exec } => match exec::start(&store, checker.engine.docker(), &task, exec).await {
             Ok(session) => {
                 let replied = reply(&mut stream, Ok(Done {})).await;
@@ -101,10 +120,4 @@ async fn answer(mut stream: BufReader<UnixStream>, checker: TaskChecker, store: 
 fn unknown_request(why: impl std::fmt::Display) -> ApiError {
     let message = format!("netd-run does not understand the request: {why}");
     ApiError::new(Code::Unsupported, message, "upgrade netd-run on that node")
-}
-
-async fn reply<T: Serialize>(stream: &mut BufReader<UnixStream>, result: Result<T, ApiError>) -> io::Result<()> {
-    let mut line = serde_json::to_vec(&result.map_or_else(RunnerAnswer::Error, RunnerAnswer::Ok))?;
-    line.push(b'\n');
-    stream.write_all(&line).await
 }

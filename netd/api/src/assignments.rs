@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use axum::extract::{Path, State};
 use cluster::{files::TaskContext, moves::Moves, rows::Facts};
 use model::{
-    Code, EndpointId, Intent, Name, NodeId, ServiceSpec,
+    Code, EndpointId, Intent, Name, NodeId, Release, ServiceSpec,
     api::{
         Assignment, Assignments, CallerRole, DockerNetwork, Done, EngineDescription, GenericResource, RunnerStatus,
         TaskDetails, TaskStatus,
@@ -36,6 +36,8 @@ pub(crate) struct RunnerWatch {
     /// A runner that gives no name may be one of release 0.1. It would ignore `run` and `limits`, and execute a
     /// container's command on the host as root. It cannot parse a name with an underscore.
     plain_tasks_only: bool,
+    /// A netd-run before 0.4 would keep a task running when it is cut off, and start one outside its partner's namespaces.
+    is_before_0_4: bool,
     sent: Option<Assignments>,
     /// Its slots that another runner has not released yet.
     withheld: BTreeMap<EndpointId, RunnerName>,
@@ -48,7 +50,7 @@ pub(crate) struct RunnerWatch {
 }
 
 impl RunnerWatch {
-    pub(crate) fn new(runners: &Runners, name: Option<Name>, caller: &Caller) -> RunnerWatch {
+    pub(crate) fn new(runners: &Runners, name: Option<Name>, caller: &Caller, release: Option<Release>) -> RunnerWatch {
         let plain_tasks_only = name.is_none();
         let runner = name.filter(|name| name.as_str() != ServiceSpec::DEFAULT_RUNNER);
         RunnerWatch {
@@ -57,6 +59,7 @@ impl RunnerWatch {
                 .then(|| runners.register(runner.clone())),
             runner,
             plain_tasks_only,
+            is_before_0_4: plain_tasks_only || release.is_some_and(|release| release < Release(0, 4)),
             sent: None,
             withheld: BTreeMap::new(),
             facts: None,
@@ -124,7 +127,8 @@ impl RunnerWatch {
             let spec = service.template(slot).0;
             let has_newer_name = name.is_newer() || spec.networks.iter().any(Name::is_newer);
             let is_plain = !has_newer_name && spec.run.is_none() && spec.limits == Limits::default();
-            if spec.runner != self.runner || (self.plain_tasks_only && !is_plain) {
+            let needs_0_4 = spec.fields.stop_when_cut_off_ms.is_some() || spec.fields.joins.services().next().is_some();
+            if spec.runner != self.runner || (self.plain_tasks_only && !is_plain) || (self.is_before_0_4 && needs_0_4) {
                 continue;
             }
             let task = assignment(c.me, intent, name, service, slot);
@@ -244,6 +248,10 @@ fn details(task: &TaskContext<'_>) -> TaskDetails {
         .retain(|name, _| docker_network(task.intent, task.spec, name).is_none());
     details.invalid = task.check_settings().err().map(|e| e.message);
     details.host_access.clone_from(&fields.host_access);
+    details.stop_when_cut_off_ms = fields.stop_when_cut_off_ms;
+    details.slow_start = fields.slow_start;
+    details.joins.clone_from(&fields.joins);
+    details.tmpfs_owners.clone_from(&fields.tmpfs_owners);
     add_resources(task, &mut details);
     details
 }

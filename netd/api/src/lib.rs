@@ -45,6 +45,7 @@ mod parameters;
 mod passed_headers;
 mod placement;
 mod ports;
+mod recovery;
 mod relay;
 mod relay_wire;
 mod repeatable;
@@ -80,5 +81,6 @@ pub use node_stream::serve_streams;
 pub use routes::router;
 pub use socket::{listen, serve};
 pub use stream_query::query;
+pub use volumes::keep_register;
 
 pub type ApiState = Arc<Daemon>;

@@ -24,14 +24,16 @@ use crate::{
         Access,
         AnsweredBy::{self, AnyManager, Here, Leader, Reports, View},
     },
-    metrics, networks, node_access, nodes, openapi, placement, ports,
+    metrics, networks, node_access, nodes, openapi, placement, ports, recovery,
     route::{Route, route},
     service_update, services, settings,
     signature::Signature,
     status,
     steps::{self, Steps},
     stream_query::{STUCK, TROUBLE},
-    streams, subnets, task_files, tasks, trace, version, volumes, watch, worker_access,
+    streams, subnets, task_files, tasks, trace, version,
+    volumes::{copies, moves, search},
+    watch, worker_access,
 };
 
 /// What `/v1/version` announces. docs/api.md lists each. Never remove one.
@@ -50,7 +52,7 @@ const FEATURES: &[&str] = &[
     "node-access",
     "fixed-addresses", "small-subnets",
     "encryption", "behind-nat",
-    "upgrade", "behaviour", "volumes",
+    "upgrade", "behaviour", "volumes", "volume-moves", "cut-off", "recovery",
 ];
 
 #[rustfmt::skip]
@@ -87,6 +89,9 @@ fn on_socket() -> Vec<Route> {
         route("POST /v1/cluster/backup", Leader, Administer, cluster::backup, "Make a backup"),
         route("POST /v1/cluster/restore", Here, Administer, cluster::restore, "Restore a backup")
             .body_limit(MAX_RESTORE),
+        route("POST /v1/cluster/restore/preview", Here, Administer, recovery::preview, "Age and content of a backup")
+            .body_limit(MAX_RESTORE),
+        route("GET /v1/cluster/recovery", Here, Read, recovery::show, "What the last restore has found"),
         route("POST /v1/discover", Here, Administer, cluster::discover, "Look up managers in a registry"),
         route("GET /v1/cluster", View, Read, settings::inspect, "Settings of the cluster"),
         route("POST /v1/cluster/update", Leader, Administer, settings::update, "Change settings"),
@@ -116,11 +121,18 @@ fn on_socket() -> Vec<Route> {
         route("GET /v1/networks/{name}", View, Read, networks::one, "One network"),
         route("DELETE /v1/networks/{name}", Leader, Operate, networks::remove, "Remove a network"),
         route("POST /v1/networks/{name}/subnets", Leader, Operate, subnets::add, "Add subnets"),
-        route("GET /v1/volumes", Here, Read, volumes::list, "Volumes of all nodes"),
-        route("GET /v1/volumes/local", Here, Read, volumes::list_here, "Volumes of this node").on_any_node(),
-        route("POST /v1/volumes/search", Here, Operate, volumes::search, "Find volumes and paths on all nodes"),
-        route("POST /v1/volumes/search/local", Here, Operate, volumes::search_here, "The same on this node")
+        route("GET /v1/volumes", Here, Read, search::list, "Volumes of all nodes"),
+        route("GET /v1/volumes/local", Here, Read, search::list_here, "Volumes of this node").on_any_node(),
+        route("POST /v1/volumes/search", Here, Operate, search::search, "Find volumes and paths on all nodes"),
+        route("POST /v1/volumes/search/local", Here, Operate, search::search_here, "The same on this node")
             .on_any_node(),
+        route("POST /v1/volumes/declared", Here, Operate, search::declared, "The volumes that an image declares"),
+        route("GET /v1/volumes/register", Reports, Read, copies::register, "The copies that the log has recorded"),
+        route("POST /v1/volumes/{name}/move", Leader, Operate, moves::begin, "Begin a move"),
+        route("GET /v1/volumes/{name}/move", Leader, Read, moves::show, "Progress of a move"),
+        route("DELETE /v1/volumes/{name}/move", Leader, Operate, moves::cancel, "Cancel a move"),
+        route("POST /v1/volumes/{name}/use", Leader, Operate, copies::choose, "Send its tasks to one copy"),
+        route("POST /v1/volumes/{name}/remove", Leader, Operate, copies::remove, "Delete one copy"),
         route("GET /v1/secrets", Leader, Read, files::list::<Secrets>, "List secrets"),
         route("PUT /v1/secrets/{name}", Leader, Operate, files::create::<Secrets>, "Create a secret")
             .body_limit(files::MAX_BODY),
@@ -143,6 +155,7 @@ fn on_socket() -> Vec<Route> {
         route("POST /v1/services/{name}/rollback", Leader, Operate, services::rollback, "Restore the previous one"),
         route("POST /v1/services/{name}/rebalance", Leader, Operate, placement::rebalance, "Spread tasks anew"),
         route("POST /v1/services/{name}/preview", Leader, Operate, placement::preview, "Placement without a change"),
+        route("POST /v1/services/{name}/homes", Leader, Operate, copies::set_homes, "Say where its slots have data"),
         route("GET /v1/services/{name}/tasks", Reports, Read, services::tasks, "Tasks of a service"),
         route("GET /v1/services/{name}/ending", View, Read, services::ending, "Tasks that are still stopping"),
         route("POST /v1/services/{name}/logs", Reports, Read, services::logs, "Output of its tasks"),

@@ -32,6 +32,7 @@ use crate::{
     parameters::Query,
     services::unknown,
     task_check::{self, CheckQuery},
+    volumes::find_new_volumes,
 };
 
 /// Most tries of a patch that other changes overtake. A request has 256 command ids.
@@ -69,7 +70,7 @@ pub(crate) async fn patch(
             let had = newest(&c, &name, 0).await?;
             let mut spec = shown(&had.spec);
             merge(&mut spec, &patch);
-            command(&c, &name, &had, decode(spec.to_string().as_bytes())?, query).await
+            command(&d, &name, &had, decode(spec.to_string().as_bytes())?, query).await
         };
         match commit(&c, &condition, prepare).await {
             Err(Fail(e)) if e.reason == "changed" && tries > 1 => tries -= 1,
@@ -105,7 +106,7 @@ pub(crate) async fn replace(
             older_client::keep_unseen::<ServiceSpec>(release, &shown(&had.spec), &mut sent);
             spec = decode(sent.to_string().as_bytes())?;
         }
-        command(&c, &name, &had, spec, query).await
+        command(&d, &name, &had, spec, query).await
     };
     Ok(answer(&name, &commit(&c, &condition, prepare).await?))
 }
@@ -129,12 +130,13 @@ pub(crate) async fn newest(c: &ClusterMember, name: &Name, seen: u64) -> Result<
 }
 
 async fn command(
-    c: &ClusterMember,
+    d: &ApiState,
     name: &Name,
     had: &Service,
     mut spec: ServiceSpec,
     query: CheckQuery,
 ) -> Result<Command, Fail> {
+    let c = &d.cluster()?;
     task_check::before_update(c, name, &mut spec, &had.spec, query).await?;
     spec.fields.behaviour = cluster::behaviour::to_store(&spec, Some(&had.spec), model::format::of(&c.intent()));
     spec.mark(&had.spec, had.changed);
@@ -144,6 +146,7 @@ async fn command(
         }
     }
     c.manager()?.ranges_free(name, &spec, &[]).await?;
+    find_new_volumes(d, name, &spec, Some(&had.spec)).await?;
     Ok(Command::ReplaceService {
         name: name.clone(),
         spec,

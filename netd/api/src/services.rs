@@ -34,6 +34,7 @@ use crate::{
     parameters::Query,
     stream_query::{STUCK, TROUBLE, from_leader},
     task_check,
+    volumes::find_new_volumes,
 };
 
 /// Why rollouts or moves of these services are stalled. Only the leader knows.
@@ -100,6 +101,13 @@ pub(crate) fn seen(
     let units: BTreeSet<_> = backends.iter().map(|b| b.unit(name)).collect();
     let out: BTreeSet<_> = backends.iter().filter(|b| !b.in_use).map(|b| b.unit(name)).collect();
     let ready = units.difference(&out).count() as u32;
+    let left_behind = cluster::volumes::left_behind(intent, name, &service);
+    let stuck = stuck
+        .get(name)
+        .cloned()
+        .into_iter()
+        .chain(left_behind)
+        .reduce(|a, b| format!("{a}; {b}"));
     Some(ServiceView {
         meta: intent.meta(&ObjectKey::Service(name.clone())),
         name: name.clone(),
@@ -109,7 +117,7 @@ pub(crate) fn seen(
         wanted,
         ready,
         backends,
-        stuck: stuck.get(name).cloned(),
+        stuck,
         complete,
         failing: (failed > 0).then(|| format!("{failed} of {wanted} tasks have failed; try: netctl service ps {name}")),
     })
@@ -196,6 +204,7 @@ pub(crate) async fn create(
             m.port_free(*port).await?;
         }
         m.ranges_free(&name, &spec, &[]).await?;
+        find_new_volumes(&d, &name, &spec, had.as_ref()).await?;
         Ok(Command::CreateService {
             name: name.clone(),
             spec,
@@ -240,11 +249,23 @@ pub(crate) async fn scale(
 ) -> Result<Answer<ChangeAnswer>, Fail> {
     let name: Name = segment(path)?;
     let c = d.cluster()?;
-    let command = Command::Scale {
-        name: name.clone(),
-        replicas: req.replicas,
+    let prepare = async {
+        let intent = c.intent();
+        if let Some(had) = intent
+            .services
+            .get(&name)
+            .filter(|had| cluster::volumes::is_tracked(&had.spec))
+        {
+            let mut spec = had.spec.clone();
+            spec.replicas = req.replicas;
+            find_new_volumes(&d, &name, &spec, Some(&had.spec)).await?;
+        }
+        Ok(Command::Scale {
+            name: name.clone(),
+            replicas: req.replicas,
+        })
     };
-    let Changed { revision, .. } = commit(&c, &condition, async { Ok(command) }).await?;
+    let Changed { revision, .. } = commit(&c, &condition, prepare).await?;
     Ok(Answer(ChangeAnswer {
         revision,
         message: format!("service {name}: {} replicas", req.replicas),

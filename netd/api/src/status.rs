@@ -63,8 +63,10 @@ pub(crate) async fn status(State(d): State<ApiState>) -> Result<Answer<Status>, 
     };
     let intent = c.intent();
     let reconciled = c.reconciled();
-    let converged = nodes::progress(&c, intent.revision).await.map(|p| p.converged);
+    let progress = nodes::progress(&c, intent.revision).await;
+    let converged = progress.as_ref().map(|p| p.converged);
     let mut problems = local_problems(&d, &c);
+    problems.extend(progress.iter().flat_map(crate::recovery::other_epochs));
     problems.extend(
         floating::views(&intent, &c.facts())
             .into_iter()
@@ -74,6 +76,7 @@ pub(crate) async fn status(State(d): State<ApiState>) -> Result<Answer<Status>, 
         upgrade::refused_nodes(&intent, &c.facts())
             .map(|refusal| model::hint::inline(&refusal.message, &refusal.hint).to_string()),
     );
+    problems.extend(crate::volumes::moves::failures(&intent));
     if let Some(waiting) = c.leading().and_then(|m| m.custody().ok()).and_then(|v| ca_waits(&v)) {
         problems.push(waiting);
     }

@@ -133,10 +133,16 @@ pub(crate) async fn watch(
     State(d): State<ApiState>,
     Extension(caller): Extension<Caller>,
     Query(q): Query<WatchQuery>,
+    headers: axum::http::HeaderMap,
 ) -> Result<Lines<ResourceUpdate>, Fail> {
     let resource: Result<Resource, serde_json::Error> = serde_json::from_value(q.resource.clone().into());
     let known = match resource {
-        Ok(Resource::Assignments) => WatchPosition::Assignments(RunnerWatch::new(&d.runners, q.runner, &caller)),
+        Ok(Resource::Assignments) => WatchPosition::Assignments(RunnerWatch::new(
+            &d.runners,
+            q.runner,
+            &caller,
+            crate::older_client::release(&headers),
+        )),
         Ok(_) if q.runner.is_some() => {
             return Err(Fail::new(
                 Code::Invalid,

@@ -14,7 +14,7 @@ use model::{
 
 use crate::{
     Run,
-    commands::{address, managers::in_path},
+    commands::{address, managers::in_path, volume},
     context::{Context, WaitArgs},
     output::counted,
     progress::Progress,
@@ -85,6 +85,15 @@ pub(crate) struct Nodes {
     nodes: Vec<String>,
     #[command(flatten)]
     wait: WaitArgs,
+}
+
+#[derive(Debug, Clone, Args)]
+pub(crate) struct Drain {
+    #[command(flatten)]
+    nodes: Nodes,
+    /// First move the volumes of their services to other nodes. Each volume's tasks stop while it is copied.
+    #[arg(long, conflicts_with = "detach")]
+    move_volumes: bool,
 }
 
 fn no_label(text: &str) -> ApiError {
@@ -159,6 +168,39 @@ pub(crate) async fn set(cx: &Context, args: Nodes, availability: Availability) -
     make(cx, &args.nodes, &change, None, &args.wait).await
 }
 
+pub(crate) async fn drain(
+    cx: &Context,
+    Drain {
+        nodes: args,
+        move_volumes,
+    }: Drain,
+) -> Run {
+    if move_volumes {
+        volume::require_register(cx).await?;
+        // A paused node keeps its tasks on their data, and is the target of no move.
+        let pause = NodeChange {
+            availability: Some(Availability::Pause),
+            ..NodeChange::default()
+        };
+        for node in &args.nodes {
+            let path = format!("/v1/nodes/{}", in_path(node)?);
+            if cx.client.get::<NodeView>(&path).await?.availability == Availability::Active {
+                cx.client.post::<ChangeAnswer>(&path, &pause).await?;
+            }
+        }
+        for node in &args.nodes {
+            volume::move_all_from(cx, node, &args.wait).await.map_err(|mut e| {
+                e.hint.push_str(&format!(
+                    "\n{node} takes no new tasks now; repeat the drain, or: netctl node activate {}",
+                    args.nodes.join(" ")
+                ));
+                e
+            })?;
+        }
+    }
+    set(cx, args, Availability::Drain).await
+}
+
 /// Sends all changes before waiting, so that tasks do not settle on a node that is drained next.
 async fn make(
     cx: &Context,
@@ -190,6 +232,9 @@ async fn make(
         }
     }
     for (node, answer) in nodes.iter().zip(&answers) {
+        if change.availability == Some(Availability::Drain) {
+            volume::name_kept_volumes(cx, node).await;
+        }
         let sentence = match drains {
             true => format!("{node} is drained: no task is left on it"),
             false => answer.message.clone(),

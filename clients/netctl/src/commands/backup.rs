@@ -12,9 +12,10 @@ use base64::{Engine, engine::general_purpose::STANDARD as BASE64};
 use clap::Args;
 use model::{
     ApiError, Code,
-    api::{AloneAnswer, Backup, BackupAnswer, Restore},
+    api::{AloneAnswer, Backup, BackupAnswer, BackupView, Restore},
 };
 
+use super::{recovery, upgrade::explain_older_netd};
 use crate::{
     Run,
     context::{Context, duration},
@@ -60,6 +61,9 @@ pub(crate) struct RestoreArgs {
     /// Restore even if a manager of that cluster still answers. Two clusters then claim the same nodes.
     #[arg(long)]
     force: bool,
+    /// Show the backup's age and content, and change nothing. This works on any node.
+    #[arg(long)]
+    dry_run: bool,
     /// How long to wait for netd.
     #[arg(long, default_value = "60s", value_parser = duration, value_name = "TIME")]
     timeout: Duration,
@@ -161,10 +165,18 @@ pub(crate) async fn restore(cx: &Context, args: RestoreArgs) -> Run {
         advertise_addr: args.advertise_addr,
         force: args.force,
     };
+    let client = cx.client.clone().with_timeout(args.timeout);
+    if args.dry_run {
+        let view: BackupView = client
+            .post("/v1/cluster/restore/preview", &body)
+            .await
+            .map_err(explain_older_netd)?;
+        return cx.out.done(&recovery::describe(&view), &view.cluster, &view);
+    }
     let mut progress = Progress::new(cx.out);
     progress.say("restoring");
-    let client = cx.client.clone().with_timeout(args.timeout);
     let answer: AloneAnswer = client.post("/v1/cluster/restore", &body).await?;
+    recovery::await_survivors(cx, args.timeout, &mut progress).await;
     alone(cx, &answer)
 }
 

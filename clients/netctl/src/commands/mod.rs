@@ -21,6 +21,7 @@ mod managers;
 mod names;
 mod network;
 mod node;
+mod recovery;
 pub(crate) mod service;
 mod settings;
 mod stack;

@@ -38,8 +38,8 @@ pub(crate) enum Verb {
     #[command(after_help = "Examples:\n  netctl node label n2 zone=a disk=ssd\n  netctl node label n2 zone-")]
     Label(availability::Labels),
     /// Move all tasks off nodes; each task stops once its replacement is ready.
-    #[command(after_help = "Example:\n  netctl node drain n2")]
-    Drain(availability::Nodes),
+    #[command(after_help = "Examples:\n  netctl node drain n2\n  netctl node drain n2 --move-volumes")]
+    Drain(availability::Drain),
     /// Stop placing new tasks on nodes; running tasks stay.
     #[command(after_help = "Example:\n  netctl node pause n2")]
     Pause(availability::Nodes),
@@ -85,7 +85,7 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
         }
         Verb::Update(args) => availability::update(cx, args).await,
         Verb::Label(args) => availability::label(cx, args).await,
-        Verb::Drain(args) => availability::set(cx, args, Availability::Drain).await,
+        Verb::Drain(args) => availability::drain(cx, args).await,
         Verb::Pause(args) => availability::set(cx, args, Availability::Pause).await,
         Verb::Activate(args) => availability::set(cx, args, Availability::Active).await,
         Verb::Promote(args) => managers::promote(cx, args).await,

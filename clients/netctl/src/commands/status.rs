@@ -35,6 +35,9 @@ pub(crate) async fn run(cx: &Context, args: StatusArgs) -> Run {
     if !args.watch {
         let (status, extras) = fetch(cx).await?;
         output::stdout(&render(&status, &extras, cx.out)?)?;
+        if status.revision >= super::recovery::FIRST_REVISION {
+            super::recovery::name_recent_losses(cx).await;
+        }
         // Only table output signals degradation in the exit code; programs judge the response themselves.
         return match matches!(cx.out.format, Format::Table | Format::Wide) && is_degraded(&status) {
             true => Err(ApiError::new(Code::Degraded, "", "")),

@@ -1,7 +1,7 @@
 //! Docker's volumes, and the mounts of all its containers.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     path::{Path, PathBuf},
 };
 
@@ -12,7 +12,7 @@ use serde_json::Value;
 use super::Mounted;
 use crate::{
     container::Engine,
-    docker::{Docker, DockerError},
+    docker::{Docker, DockerError, escape},
 };
 
 #[derive(Default)]
@@ -35,6 +35,7 @@ pub(super) struct Volume {
     #[serde(default)]
     mountpoint: PathBuf,
     options: Option<BTreeMap<String, String>>,
+    pub(super) labels: Option<BTreeMap<String, String>>,
 }
 
 impl Volume {
@@ -43,6 +44,11 @@ impl Volume {
             .as_ref()
             .and_then(|options| options.get(key))
             .map_or("", String::as_str)
+    }
+
+    /// Whether it is an ordinary folder among Docker's data.
+    pub(super) fn is_plain(&self) -> bool {
+        self.driver == "local" && self.options.as_ref().is_none_or(BTreeMap::is_empty)
     }
 
     pub(super) fn is_remote(&self) -> bool {
@@ -113,12 +119,37 @@ pub(super) async fn read(engine: &Engine) -> Result<Contents, DockerError> {
             };
             mounts.push(Mounted {
                 volume: mount.name,
+                container: Some(container.id.clone()),
                 path,
                 user,
             });
         }
     }
     Ok(Contents { volumes, mounts })
+}
+
+/// The paths that these images declare as volumes. An image that the engine lacks has no entry.
+pub(super) async fn image_volumes(
+    engine: &Engine,
+    images: &BTreeSet<String>,
+) -> Result<BTreeMap<String, BTreeSet<String>>, DockerError> {
+    let mut found = BTreeMap::new();
+    if engine.is_absent() {
+        return Ok(found);
+    }
+    for image in images {
+        let inspected = match engine
+            .docker()
+            .get::<Value>(&format!("/images/{}/json", escape(image)))
+            .await
+        {
+            Err(e) if e.is(400) || e.is(404) => continue,
+            inspected => inspected?,
+        };
+        let targets = inspected["Config"]["Volumes"].as_object().into_iter().flatten();
+        found.insert(image.clone(), targets.map(|(target, _)| target.clone()).collect());
+    }
+    Ok(found)
 }
 
 async fn user(docker: &Docker, container: &Container) -> Result<DataUser, DockerError> {

@@ -2,8 +2,12 @@
 //!
 //! A part that cannot be read fails the whole answer, since a missing entry means that the data is not here.
 
+mod archive;
+mod arrival;
+mod digest;
 mod disk;
 mod engine;
+mod volume;
 
 use std::{
     fs, io,
@@ -18,6 +22,7 @@ use model::{
     spec::MountKind,
 };
 use tokio::sync::Semaphore;
+pub(crate) use volume::Volume;
 
 use crate::{
     container::Engine,
@@ -36,6 +41,7 @@ struct Mounted {
     /// The name, if it is a volume of Docker.
     volume: Option<String>,
     path: Option<PathBuf>,
+    container: Option<String>,
     user: DataUser,
 }
 
@@ -45,13 +51,14 @@ pub(crate) async fn find(
     records: RecordStore,
     search: DataSearch,
 ) -> Result<NodeData, ApiError> {
-    let contents = engine::read(engine).await;
-    let contents = contents.map_err(|e| ApiError::new(Code::Unavailable, e.to_string(), "systemctl status docker"))?;
+    let contents = tokio::try_join!(engine::read(engine), engine::image_volumes(engine, &search.images));
+    let (contents, images) =
+        contents.map_err(|e| ApiError::new(Code::Unavailable, e.to_string(), "systemctl status docker"))?;
     let folder = processes.volume_folder();
     let permit = THREADS.acquire().await;
     let found = tokio::task::spawn_blocking(move || {
         let _permit = permit;
-        find_on_disk(contents, &folder, &records, &search)
+        find_on_disk(contents, &folder, &records, &search).map(|data| NodeData { images, ..data })
     });
     let found = found.await.map_err(|e| ApiError::internal("looking for data", e))?;
     found.map_err(|e| ApiError::new(Code::Unavailable, why(e.as_ref()), "journalctl -u netd-run"))
@@ -154,6 +161,7 @@ fn mounts_of_processes(records: &RecordStore, volume_folder: &Path) -> anyhow::R
             mounts.push(Mounted {
                 volume: None,
                 path: Some(path),
+                container: None,
                 user,
             });
         }

@@ -69,7 +69,7 @@ impl Supervisor {
             TaskAction::Kill => slot.kill_processes(),
             TaskAction::Detach => {
                 self.secrets.remove(&id);
-                slot.container = None;
+                slot.drop_container(&self.engine);
                 if let Some(drain) = slot.drain.take() {
                     drain.abort();
                 }
@@ -113,7 +113,7 @@ impl Supervisor {
             }
             TaskAction::Probe { number, health } => self.probe(id, number, *health),
             TaskAction::Remember { recent, done } => {
-                slot.container = None;
+                slot.drop_container(&self.engine);
                 slot.recent = recent;
                 slot.done = done.map(|done| TaskStatus {
                     at: slot.since(done.state, done.restarts),

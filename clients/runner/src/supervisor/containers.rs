@@ -43,10 +43,21 @@ impl TaskSlot {
             let signal = signal.or(record.stop_signal.as_deref());
             engine.signal(&record.name, process, signal.unwrap_or("SIGTERM"));
         } else if self.task.is_interrupted() {
-            // A dockerd that hangs may have started it without saying so, or may start it later.
-            if let Some(netns) = engine.forbid_start(&record.name).or(self.netns_id) {
-                process::kill_all(&process::members(netns, self.task.id(), None));
-            }
+            self.kill_unseen(engine, &record.name);
+        }
+    }
+
+    /// Other nodes take the end of a task with a lease for certain.
+    pub(super) fn drop_container(&mut self, engine: &Engine) {
+        if let Some(container) = self.container.take().filter(|_| self.task.needs_lease()) {
+            self.kill_unseen(engine, &container.record.name);
+        }
+    }
+
+    /// A dockerd that hangs or dies may have started a container without saying so, or may start it later.
+    fn kill_unseen(&self, engine: &Engine, name: &str) {
+        if let Some(netns) = engine.forbid_start(name).or(self.netns_id) {
+            process::kill_all(&process::members(netns, self.task.id(), None));
         }
     }
 }
@@ -115,7 +126,7 @@ impl Supervisor {
             Ok(launched) => *launched,
             Err(why) => {
                 tracing::warn!("{id}: {why}");
-                slot.container = None;
+                slot.drop_container(&self.engine);
                 return self.feed(id, TaskEvent::NotStarted(why));
             }
         };

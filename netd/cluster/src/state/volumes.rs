@@ -106,6 +106,21 @@ impl State {
         Ok(())
     }
 
+    /// The named volumes that the choice of one copy would take from `node`.
+    pub fn chosen_with(&self, volume: &str, node: NodeId) -> BTreeSet<String> {
+        let mut all = BTreeSet::from([volume.to_owned()]);
+        for (name, slots) in self.slots_for_copy(volume, node).unwrap_or_default() {
+            let names = slots
+                .iter()
+                .flat_map(|slot| self.uses_of(&name, *slot))
+                .map(|used| used.volume);
+            all.extend(
+                names.filter(|name| !volumes::is_bind(name) && self.intent.register().volumes.contains_key(name)),
+            );
+        }
+        all
+    }
+
     pub(super) fn register(&mut self, index: u64) -> &mut Register {
         &mut self.change(index).fields.cluster.register
     }
@@ -207,7 +222,8 @@ impl State {
     fn choose_copy(&mut self, index: u64, volume: &str, node: NodeId) -> Result<(), CommandRefusal> {
         let hostname = self.node(node)?.hostname.clone();
         self.refuse_while_moving(volume)?;
-        let slots = self.slots_for_copy(volume, node)?;
+        let mut slots = self.slots_for_copy(volume, node)?;
+        self.add_readers(volume, &mut slots);
         let mut uses = Vec::new();
         for (name, slots) in &slots {
             uses.extend(slots.iter().flat_map(|slot| self.uses_of(name, *slot)));
@@ -237,6 +253,34 @@ impl State {
         }
         self.place_all(index, followers);
         Ok(())
+    }
+
+    /// Adds the other services' slots that only read the copy which these slots use.
+    fn add_readers(&self, volume: &str, slots: &mut Users) {
+        let writers = slots.clone();
+        let copies = self
+            .intent
+            .register()
+            .volumes
+            .get(volume)
+            .into_iter()
+            .flat_map(|record| record.copies.values());
+        let is_left = |copy: &&VolumeCopy| {
+            writers
+                .iter()
+                .any(|(name, own)| copy.users.get(name).is_some_and(|there| there.is_subset(own)))
+        };
+        for (name, own) in copies.filter(is_left).flat_map(|copy| &copy.users) {
+            let reads = |slot: &u32| {
+                self.uses_of(name, *slot)
+                    .iter()
+                    .map(|used| (used.volume.as_str(), used.writes))
+                    .eq([(volume, false)])
+            };
+            if own.iter().all(reads) {
+                slots.entry(name.clone()).or_default().extend(own);
+            }
+        }
     }
 
     /// The services without any mount that are bound to the present node of these slots, as parts of their project.
@@ -311,8 +355,20 @@ impl State {
             }
             uses.extend(self.uses_of(name, *slot).into_iter().map(|used| (used, *node)));
         }
+        uses.iter()
+            .try_for_each(|(used, _)| self.refuse_while_moving(&used.volume))?;
+        let placed = crate::placement::slots::all(
+            self.intent
+                .placements
+                .get(name)
+                .into_iter()
+                .flat_map(|placed| placed.values()),
+        );
         for (used, node) in uses {
-            if used.is_news(&self.intent, node) {
+            // An earlier service of this name may have left other homes.
+            let is_usable =
+                volumes::copy(&self.intent, &used.volume, node).is_none_or(|copy| copy.state == CopyState::Current);
+            if used.is_news(&self.intent, node) || (is_usable && !placed.contains(used.slot)) {
                 self.edit_volume(index, &used.volume, |record| assign(record, &used, node));
             }
         }

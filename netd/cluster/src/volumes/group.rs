@@ -7,7 +7,7 @@ use model::{
     register::{CopyState, Users},
 };
 
-use super::mounts::{copy, has_data_mounts, is_bind, of_slot};
+use super::mounts::{copy, has_data_mounts, is_bind, old_and_new};
 
 const STACK_LABEL: &str = "com.docker.stack.namespace";
 
@@ -90,7 +90,7 @@ fn members(intent: &Intent, node: NodeId) -> Vec<Member<'_>> {
                 Some(copy) => matches!(copy.state, CopyState::Current | CopyState::Unconfirmed),
                 None => intent.holds(name, node, slot),
             };
-            let sources = of_slot(intent, name, &service.spec, slot)
+            let sources = old_and_new(intent, name, service, slot)
                 .into_iter()
                 .map(|mount| mount.source);
             members.push(Member {

@@ -9,7 +9,7 @@ use model::{
 };
 
 use super::{
-    mounts::{DataMount, copies, hostname, is_bind, is_tracked, lists, of_slot, stays},
+    mounts::{DataMount, copies, hostname, is_bind, is_moving, is_tracked, lists, of_slot, old_and_new, stays},
     notices,
 };
 use crate::placement::{CandidateNode, Filter, NodeCheck, PlacementRequest, slots};
@@ -96,7 +96,7 @@ pub(crate) fn seed(
 /// The lowest of the slots that run or have data. So a slot keeps its number while it waits, and scaling down and up
 /// brings the same slots back.
 fn wanted_slots(intent: &Intent, service: &Service, before: &Placed, ask: &PlacementRequest<'_>) -> Vec<Slot> {
-    let mounts = |slot| of_slot(intent, ask.service, &service.spec, slot);
+    let mounts = |slot| old_and_new(intent, ask.service, service, slot);
     let at = BTreeMap::from_iter(
         before
             .iter()
@@ -167,16 +167,47 @@ impl<'a> Seeder<'a> {
     /// The error says why the slot waits.
     fn go_to(&self, slot: &'a Slot, home: &Home<'_>) -> Result<NodeId, String> {
         let Some(filter) = self.obstacle(home.node) else {
-            return Ok(home.node);
+            return self.check_together(slot, home);
         };
         // The slot must not come to rest on the other end of a move.
         let was_moved = self
             .copies_of(slot)
-            .any(|other| matches!(other.copy.state, CopyState::Incoming | CopyState::Outdated));
+            .any(|other| other.copy.state == CopyState::Outdated || is_moving(self.intent, other.volume, other.node));
         if was_moved || stays(self.intent, &self.service.spec) {
             return Err(self.explain(home, filter));
         }
         Ok(self.present_node(slot))
+    }
+
+    /// A slot that stays with its data must not get an empty volume beside another one, while a node has files for it.
+    fn check_together(&self, slot: &'a Slot, home: &Home<'_>) -> Result<NodeId, String> {
+        let is_apart = |other: &Home<'a>| {
+            other.copy.state == CopyState::Current
+                && other
+                    .copy
+                    .users
+                    .keys()
+                    .all(|user| !self.intent.services.contains_key(user))
+                && copies(self.intent, other.volume).all(|(node, _)| node != home.node)
+                && self.is_open(other)
+        };
+        let Some(other) = self
+            .copies_of(slot)
+            .find(is_apart)
+            .filter(|_| stays(self.intent, &self.service.spec))
+        else {
+            return Ok(home.node);
+        };
+        let (volume, there, here) = (
+            other.volume,
+            hostname(self.intent, other.node, other.copy),
+            hostname(self.intent, home.node, home.copy),
+        );
+        Err(format!(
+            "waits, since its volume {} is on {here}, and {volume} on {there}; to join them: netctl volume move {volume} {here} --from {there}; \
+             to start without it: netctl volume rm {volume} --node {there} --forget",
+            home.volume
+        ))
     }
 
     /// For a slot that has not run on its volumes yet: a copy that another service, or a plain container, has made.
@@ -265,7 +296,13 @@ impl<'a> Seeder<'a> {
 
     fn explain(&self, home: &Home<'_>, filter: Filter) -> String {
         let (volume, host) = (home.volume, hostname(self.intent, home.node, home.copy));
-        let give_up = format!("to start without it: netctl volume rm {volume} --node {host} --forget");
+        let give_up = match copies(self.intent, volume).find(|(_, copy)| copy.state == CopyState::Outdated) {
+            Some((node, copy)) => format!(
+                "to go back to its state before the move: netctl volume use {volume} {}",
+                hostname(self.intent, node, copy)
+            ),
+            None => format!("to start without it: netctl volume rm {volume} --node {host} --forget"),
+        };
         let take_along = format!("to take it along: netctl volume move {volume} NODE");
         let (state, way_out) = match (self.intent.nodes.get(&home.node), filter) {
             (None, _) => (
@@ -289,7 +326,8 @@ impl<'a> Seeder<'a> {
     }
 }
 
-/// Whether the additional task of a start-first update would find the service's data on `node`.
+/// Whether the additional task of a start-first update would find the service's data on `node`. With `stay` it
+/// must not be a second writer of that data either.
 pub(crate) fn has_data_for_surge(intent: &Intent, name: &Name, service: &Service, slot: u32, node: NodeId) -> bool {
     let is_used = |copy: &VolumeCopy| copy.users.contains_key(name);
     let regular =
@@ -301,6 +339,7 @@ pub(crate) fn has_data_for_surge(intent: &Intent, name: &Name, service: &Service
         .zip(models)
         .all(|(mount, model)| {
             copies(intent, &model.source).all(|(_, copy)| !is_used(copy))
-                || copies(intent, &mount.source).any(|(at, copy)| at == node && is_used(copy))
+                || (!(mount.writes && stays(intent, &service.spec))
+                    && copies(intent, &mount.source).any(|(at, copy)| at == node && is_used(copy)))
         })
 }

@@ -77,6 +77,17 @@ pub fn of_slot(intent: &Intent, service: &Name, spec: &ServiceSpec, slot: u32) -
     all
 }
 
+/// Like [`of_slot`], with the mounts that the slot still has while an update is pending.
+pub(super) fn old_and_new(intent: &Intent, name: &Name, service: &model::intent::Service, slot: u32) -> Vec<DataMount> {
+    let mut all = of_slot(intent, name, &service.spec, slot);
+    for old in of_slot(intent, name, service.template(slot).0, slot) {
+        if all.iter().all(|new| new.source != old.source) {
+            all.push(old);
+        }
+    }
+    all
+}
+
 pub fn copy<'a>(intent: &'a Intent, volume: &str, node: NodeId) -> Option<&'a VolumeCopy> {
     intent.register().volumes.get(volume)?.copies.get(&node)
 }

@@ -22,8 +22,12 @@ pub fn hold(intent: &Intent, name: &Name, service: &Service, slot: u32, node: No
         let here = copy(intent, source, node);
         if let Some(copy) = here.filter(|copy| matches!(copy.state, CopyState::Incoming | CopyState::Outdated)) {
             let host = hostname(intent, node, copy);
+            let keep = match copy.state {
+                CopyState::Outdated => format!("to run on it: netctl volume use {source} {host}; "),
+                _ => String::new(),
+            };
             return Some(format!(
-                "waits, since a move has left an outdated copy of its volume {source} here; to start with an empty one: netctl volume rm {source} --node {host}"
+                "waits, since a move has left an outdated copy of its volume {source} here; {keep}to start with an empty one: netctl volume rm {source} --node {host}"
             ));
         }
     }

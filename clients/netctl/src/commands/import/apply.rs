@@ -2,7 +2,7 @@
 
 use model::{
     ApiError, Code, Name, PortRange, PortSpec,
-    api::{ChangeAnswer, FileKind, NodeChange, Publish, PublishAnswer, ServiceView},
+    api::{ChangeAnswer, FileKind, NodeChange, Publish, PublishAnswer, ServiceView, SlotHomes},
 };
 use netd_swarm::{file, network, service};
 use serde_json::Value;
@@ -57,6 +57,12 @@ impl Importer<'_> {
             Step::CreateConfig(body) => drop(file::create(client, FileKind::Config, body).await?),
             Step::CreateService(body) => drop(service::create(client, body, &self.options(body)?).await?),
             Step::UpdateService(body) => drop(service::apply(client, body, &self.options(body)?).await?),
+            Step::SetHomes(name, slots) => {
+                let homes = SlotHomes { slots: slots.clone() };
+                client
+                    .post::<ChangeAnswer>(&format!("/v1/services/{name}/homes"), &homes)
+                    .await?;
+            }
             Step::AwaitService(name) => self.await_service(name).await?,
             Step::TakePort(name, port) => self.take_port(name, *port).await?,
             Step::TakeRange(name, range) => self.take_range(name, *range).await?,

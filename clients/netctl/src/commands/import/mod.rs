@@ -96,6 +96,7 @@ async fn read_cluster(cx: &Context) -> Result<Cluster, ApiError> {
         services: cx.client.get("/v1/services").await?,
         secrets: cx.client.get("/v1/secrets").await?,
         configs: cx.client.get("/v1/configs").await?,
+        has_register: super::volume::has_register(cx).await?,
     };
     // The list omits the content.
     for config in &mut cluster.configs {

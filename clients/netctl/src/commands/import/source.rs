@@ -1,11 +1,13 @@
 //! A swarm's objects in Docker's JSON, and the facts about a service that decide how it moves.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 
 /// Label of a service that a hand-over stopped. It holds the former mode and nodes, for a repeated import.
 const STOPPED: &str = "netd.import.stopped";
+/// Beside it: the node of each slot.
+const SLOTS: &str = "netd.import.slots";
 /// Stops a global service, which cannot be scaled.
 const NOWHERE: &str = "node.id==moved-to-netd";
 /// Bind mounts of these hold no data of a service.
@@ -31,6 +33,8 @@ pub(super) struct Original {
     pub(super) ports: Vec<Value>,
     /// Ids of the nodes that run it, or that ran it last.
     pub(super) nodes: BTreeSet<String>,
+    /// The same by slot, for a replicated service.
+    pub(super) slots: BTreeMap<u32, String>,
     pub(super) is_stopped: bool,
     /// A job, or a service whose tasks have completed and do not restart.
     pub(super) is_job: bool,
@@ -52,6 +56,15 @@ impl Original {
             name: text(&spec["Name"]).to_owned(),
             spec: spec.clone(),
             ports: items(&service["Endpoint"]["Ports"]).to_vec(),
+            slots: placed
+                .clone()
+                .filter_map(|task| {
+                    Some((
+                        task["Slot"].as_u64()?.try_into().ok()?,
+                        task["NodeID"].as_str()?.to_owned(),
+                    ))
+                })
+                .collect(),
             nodes: placed
                 .filter_map(|task| Some(task["NodeID"].as_str()?.to_owned()))
                 .collect(),
@@ -66,6 +79,9 @@ impl Original {
     pub(super) fn stopped_spec(&self) -> Value {
         let mut spec = self.spec.clone();
         spec["Labels"][STOPPED] = json!([spec["Mode"], self.nodes]).to_string().into();
+        if self.data_mounts().next().is_some() {
+            spec["Labels"][SLOTS] = json!(self.slots).to_string().into();
+        }
         match self.is_global() {
             true => add_constraint(&mut spec, NOWHERE),
             false => spec["Mode"]["Replicated"]["Replicas"] = 0.into(),
@@ -75,7 +91,9 @@ impl Original {
 
     fn undo_stop(&mut self) {
         let labels = self.spec.get_mut("Labels").and_then(Value::as_object_mut);
-        let label = labels.and_then(|labels| labels.remove(STOPPED)).unwrap_or_default();
+        let [label, slots] = labels
+            .map(|labels| [STOPPED, SLOTS].map(|key| labels.remove(key).unwrap_or_default()))
+            .unwrap_or_default();
         let Ok((mode, nodes)) = serde_json::from_str(text(&label)) else {
             return;
         };
@@ -87,6 +105,7 @@ impl Original {
         }
         if self.is_stopped {
             (self.spec["Mode"], self.nodes) = (Value::Object(mode), nodes);
+            self.slots = serde_json::from_str(text(&slots)).unwrap_or_default();
         }
     }
 

@@ -20,6 +20,8 @@ pub(super) enum Step {
     CreateConfig(Value),
     CreateService(Value),
     UpdateService(Value),
+    /// Tells netd which node has the data of each slot.
+    SetHomes(Name, BTreeMap<u32, NodeId>),
     AwaitService(Name),
     TakePort(Name, PortSpec),
     TakeRange(Name, PortRange),
@@ -46,6 +48,7 @@ impl fmt::Display for Step {
             Step::CreateConfig(body) => write!(f, "create config {}", text(&body["Name"])),
             Step::CreateService(body) => write!(f, "create service {}", summary(body)),
             Step::UpdateService(body) => write!(f, "update service {}", summary(body)),
+            Step::SetHomes(name, _) => write!(f, "keep each slot of {name} on the node with its data"),
             Step::AwaitService(name) => write!(f, "wait until {name} is ready"),
             Step::TakePort(name, port) => write!(f, "take port {} for {name}", port.key()),
             Step::TakeRange(name, range) => write!(f, "take ports {} for {name}", range.key()),

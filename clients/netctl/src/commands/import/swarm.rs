@@ -57,7 +57,7 @@ impl Manager {
         let Original { id, name, .. } = planned;
         let service: Value = self.get(&format!("/services/{id}")).await?;
         let now = Original::new(&service, &self.tasks(id).await?);
-        if now.spec != planned.spec || (pinned && now.nodes != planned.nodes) {
+        if now.spec != planned.spec || (pinned && (&now.nodes, &now.slots) != (&planned.nodes, &planned.slots)) {
             let message = format!("{name} has changed in the swarm since the plan was made");
             return Err(ApiError::new(Code::Conflict, message, ""));
         }

@@ -166,7 +166,13 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
         }
         Verb::Ps { name, list } => {
             let tasks: Vec<TaskView> = cx.client.get(&format!("/v1/services/{name}/tasks")).await?;
-            cx.out.table(&tasks_table(&tasks), &list.filter)
+            cx.out.table(&tasks_table(&tasks), &list.filter)?;
+            // A slot without a node has no row.
+            let view = cx.client.get::<ServiceView>(&format!("/v1/services/{name}")).await;
+            if let Some(trouble) = view.ok().and_then(|view| view.trouble()) {
+                crate::output::stderr(&format!("warning: {trouble}\n"));
+            }
+            Ok(())
         }
         Verb::Logs { args, name } => logs::run(cx, &format!("/v1/services/{name}/logs"), &args).await,
         Verb::Inspect { name } => {

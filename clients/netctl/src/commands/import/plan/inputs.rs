@@ -38,6 +38,8 @@ pub(crate) struct Cluster {
     pub(crate) services: Vec<ServiceView>,
     pub(crate) secrets: Vec<FileView>,
     pub(crate) configs: Vec<FileView>,
+    /// Whether netd can be told which node has each slot's data.
+    pub(crate) has_register: bool,
 }
 
 #[derive(Clone, Copy)]

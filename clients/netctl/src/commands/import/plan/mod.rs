@@ -153,11 +153,7 @@ impl Plan {
 
     /// Creates all copies before it waits for one, because any may need another to become ready.
     fn copy(&mut self, inputs: Inputs, moves: &[Move]) {
-        self.steps
-            .extend(moves.iter().filter_map(|planned| match planned.stop_first {
-                true => planned.stand_by(),
-                false => planned.start(),
-            }));
+        self.steps.extend(moves.iter().flat_map(Move::copy));
         let runs_here = |service: &Original| match moves.iter().find(|planned| planned.original.id == service.id) {
             Some(planned) => !planned.stop_first,
             None => service.is_stopped || service.is_job,

@@ -1,6 +1,6 @@
 //! Plans the move of one service.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use model::{Name, NodeId, PortRange, PortSpec, ServiceSpec};
 use serde_json::Value;
@@ -22,6 +22,8 @@ pub(super) struct Move<'a> {
     pub(super) stop_first: bool,
     /// The nodes that the copy must stay on; empty: any.
     pub(super) homes: BTreeSet<NodeId>,
+    /// The node with each slot's data, if the slots could be mixed up.
+    slots: BTreeMap<u32, NodeId>,
     pub(super) notes: Vec<String>,
     /// The copy in Swarm's JSON, with trial ports.
     body: Value,
@@ -71,6 +73,7 @@ impl<'a> Move<'a> {
             name,
             stop_first: false,
             homes: BTreeSet::new(),
+            slots: BTreeMap::new(),
             notes,
             body,
             origin: String::new(),
@@ -135,15 +138,49 @@ impl<'a> Move<'a> {
             return Ok(());
         }
         self.homes = nodes().filter_map(|node| Some(inputs.twin(node)?.id)).collect();
-        if self.homes.len() > 1 && data.is_some() {
-            self.notes
-                .push("its slots may swap nodes, and then find each other's volumes, or empty ones".to_owned());
+        if data.is_some() && !original.is_job {
+            self.keep_slots(inputs);
         }
         if !self.homes.is_empty() {
             let constraint = format!("node.labels.{}==true", self.home_label());
             add_constraint(&mut self.body, &constraint);
         }
         Ok(())
+    }
+
+    /// Swarm's numbers may have gaps, which matter if a volume's name has them.
+    fn keep_slots(&mut self, inputs: Inputs) {
+        let slots = &self.original.slots;
+        if self.homes.len() <= 1 && slots.keys().all(|slot| *slot as usize <= slots.len()) {
+            return;
+        }
+        if !inputs.cluster.has_register || slots.is_empty() {
+            return self
+                .notes
+                .push("its slots may swap nodes, and then find each other's volumes, or empty ones".to_owned());
+        }
+        self.slots = slots
+            .iter()
+            .filter_map(|(slot, id)| Some((*slot, inputs.twin(inputs.node(id))?.id)))
+            .collect();
+        // Only such a service keeps to its binds too.
+        if self.body["Labels"]["netd.volumes"].is_null() {
+            self.body["Labels"]["netd.volumes"] = "stay".into();
+        }
+    }
+
+    /// The steps that make the copy, and start it unless it must wait for the hand-over.
+    pub(super) fn copy(&self) -> Vec<Step> {
+        let mut steps = Vec::from_iter(self.stand_by().filter(|_| self.begins_without_tasks()));
+        if !self.slots.is_empty() && self.start().is_some() {
+            steps.push(Step::SetHomes(self.name.clone(), self.slots.clone()));
+        }
+        steps.extend(self.start().filter(|_| !self.stop_first));
+        steps
+    }
+
+    fn begins_without_tasks(&self) -> bool {
+        self.stop_first || (!self.slots.is_empty() && self.existing.is_none())
     }
 
     pub(super) fn home_label(&self) -> String {
@@ -196,14 +233,14 @@ impl<'a> Move<'a> {
     }
 
     /// Makes the copy without tasks, so that netd can refuse it before the original stops.
-    pub(super) fn stand_by(&self) -> Option<Step> {
+    fn stand_by(&self) -> Option<Step> {
         let mut body = self.body.clone();
         *body.pointer_mut("/Mode/Replicated/Replicas")? = 0.into();
         self.put(body, format!("{}{STANDBY}", self.origin))
     }
 
     pub(super) fn start(&self) -> Option<Step> {
-        let stands_by = self.stop_first && self.stand_by().is_some();
+        let stands_by = self.begins_without_tasks() && self.stand_by().is_some();
         let (body, origin) = (self.body.clone(), self.origin.clone());
         match stands_by {
             true => Some(Step::UpdateService(labelled(body, origin))),

@@ -81,7 +81,7 @@ fn apply(step: &Step, swarm: &mut Swarm, cluster: &mut Cluster) {
                 json!({"ID": original.id, "Spec": original.stopped_spec(), "Endpoint": {"Ports": original.ports}});
             *swarm.services.iter_mut().find(|own| own.id == original.id).unwrap() = Original::new(&stopped, &[]);
         }
-        Step::CreateConfig(_) | Step::AwaitService(_) | Step::Drain(_) => {}
+        Step::CreateConfig(_) | Step::SetHomes(..) | Step::AwaitService(_) | Step::Drain(_) => {}
     }
 }
 
@@ -167,4 +167,37 @@ fn a_wide_range_moves_in_one_step() {
         apply(&step, &mut swarm, &mut cluster);
     }
     assert_eq!(lines(&swarm, &cluster, &hand_over()), [""; 0]);
+}
+
+#[test]
+fn each_slot_keeps_its_node_after_any_interruption() {
+    let (mut swarm, mut cluster) = (shop(), same_hosts());
+    cluster.has_register = true;
+    swarm
+        .nodes
+        .push(json!({"ID": "a", "Description": {"Hostname": "alpha"}}));
+    let mut spec = swarm.services[1].spec.clone();
+    spec["Mode"]["Replicated"]["Replicas"] = 2.into();
+    let task = |slot, node| json!({"Slot": slot, "NodeID": node, "DesiredState": "running"});
+    swarm.services = vec![Original::new(
+        &json!({"ID": "db", "Spec": spec}),
+        &[task(1, "b"), task(3, "a")],
+    )];
+    let homes = Step::SetHomes(
+        "db".parse().unwrap(),
+        [(1, model::NodeId(2)), (3, model::NodeId(1))].into(),
+    );
+    let is_start = |step: &Step| matches!(step, Step::UpdateService(_));
+    for step in Plan::new(&swarm, &cluster, &hand_over())
+        .unwrap()
+        .steps
+        .iter()
+        .take_while(|step| !is_start(step))
+    {
+        apply(step, &mut swarm, &mut cluster);
+        let left = Plan::new(&swarm, &cluster, &hand_over()).unwrap().steps;
+        let start = left.iter().position(is_start).unwrap();
+        assert!(left[..start].contains(&homes), "after {step}");
+    }
+    assert!(swarm.services[0].is_stopped);
 }

@@ -5,7 +5,9 @@ use std::time::Duration;
 use axum::{Extension, extract::State};
 use model::{
     Code,
-    api::{CallerRole, DataReport, DataSearch, NodeData, RunnerRequest},
+    api::{
+        CallerRole, DataReport, DataSearch, DeclaredVolumes, ImageQuestion, NodeData, RunnerRequest, check_volume_name,
+    },
 };
 use netd_agent::runner_socket;
 use serde::Deserialize;
@@ -21,9 +23,10 @@ use crate::{
 
 const RUNNER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Longer than that, so that a node can say that its runner is silent.
-const NODE_TIMEOUT: Duration = Duration::from_secs(12);
+pub(super) const NODE_TIMEOUT: Duration = Duration::from_secs(12);
+const PULL_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Most names and paths of one search. A node compares each with each of its mounts.
-const MAX_SOURCES: usize = 4096;
+pub(super) const MAX_SOURCES: usize = 4096;
 
 #[derive(Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -37,9 +40,8 @@ impl VolumesQuery {
     fn pattern(self) -> Result<String, Fail> {
         let pattern = self.name.unwrap_or_else(|| "*".to_owned());
         let name = pattern.strip_suffix('*').unwrap_or(&pattern);
-        if name.len() > 255 || !name.chars().all(|c| c.is_ascii_alphanumeric() || "_.-".contains(c)) {
-            let message = format!("\"{pattern:.80}\" is not the name of a volume");
-            return Err(Fail::new(Code::Invalid, message, "netctl volume ls"));
+        if pattern != "*" {
+            check_volume_name(name)?;
         }
         Ok(pattern)
     }
@@ -84,8 +86,18 @@ pub(crate) async fn search_here(
     ))
 }
 
+pub(crate) async fn declared(
+    State(d): State<ApiState>,
+    Body(question): Body<ImageQuestion>,
+) -> Result<Answer<DeclaredVolumes>, Fail> {
+    let request = RunnerRequest::DeclaredVolumes { question };
+    Ok(Answer(
+        runner_socket::ask(&d.config, None, &request, PULL_TIMEOUT).await?,
+    ))
+}
+
 fn check(search: &DataSearch) -> Result<(), Fail> {
-    let count = search.volumes.len() + search.paths.len();
+    let count = search.volumes.len() + search.paths.len() + search.images.len();
     if count > MAX_SOURCES {
         let message = format!("the search has {count} volumes and paths, more than {MAX_SOURCES}");
         return Err(Fail::new(Code::Invalid, message, "ask for fewer at a time"));

@@ -1,0 +1,199 @@
+//! `netctl volume ls | inspect`
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use indicatif::HumanBytes;
+use model::{
+    ApiError, Code, NodeId,
+    api::{DataReport, DataStore, RecordedCopy},
+    register::CopyState,
+};
+use serde::Serialize;
+
+use crate::{
+    Run,
+    commands::upgrade::explain_older_netd,
+    context::{Context, ListArgs},
+    output::{Cell, Column, Table, Tone, cell, column, maybe},
+};
+
+/// A volume on one node.
+#[derive(Serialize)]
+struct VolumeCopy<'a> {
+    name: &'a str,
+    node: NodeId,
+    hostname: &'a str,
+    /// `docker` or `process`. The two share no volume, even under one name.
+    kind: &'static str,
+    state: &'static str,
+    #[serde(flatten)]
+    store: &'a DataStore,
+}
+
+const IN_USE: &str = "in-use";
+const UNUSED: &str = "unused";
+/// It holds data that nobody uses, while another node's volume of its name is in use.
+const LEFT_BEHIND: &str = "left-behind";
+const INCOMING: &str = "incoming";
+const UNREACHABLE: &str = "unreachable";
+const MISSING: &str = "missing";
+
+const COLUMNS: &[Column] = &[
+    column("NAME"),
+    column("NODE"),
+    column("KIND"),
+    column("SIZE"),
+    column("STATE"),
+    column("USERS"),
+];
+
+async fn read(cx: &Context, path: &str) -> Result<(Vec<DataReport>, Vec<RecordedCopy>), ApiError> {
+    let reports = cx.client.get(path).await.map_err(explain_older_netd)?;
+    match cx.client.get("/v1/volumes/register").await {
+        // The managers have an older release, or no leader. The nodes' answers still hold.
+        Err(e) if e.retryable || matches!(e.code, Code::NotFound | Code::Unsupported) => Ok((reports, Vec::new())),
+        register => Ok((reports, register?)),
+    }
+}
+
+pub(super) async fn list(cx: &Context, list: &ListArgs) -> Run {
+    let (reports, register) = read(cx, "/v1/volumes").await?;
+    cx.out.table(&table(&copies(&reports, &register)), &list.filter)?;
+    require_all(&reports)
+}
+
+pub(super) async fn inspect(cx: &Context, name: &str) -> Run {
+    let (reports, mut register) = read(cx, &format!("/v1/volumes?name={name}")).await?;
+    register.retain(|copy| copy.name == name);
+    let copies = copies(&reports, &register);
+    if copies.is_empty() {
+        require_all(&reports)?;
+        return Err(ApiError::new(
+            Code::NotFound,
+            format!("no node has a volume {name}"),
+            "netctl volume ls",
+        ));
+    }
+    cx.out.one(name, &copies)?;
+    require_all(&reports)
+}
+
+/// No script must take a silent node for an empty one.
+fn require_all(reports: &[DataReport]) -> Run {
+    let gap = |report: &DataReport| {
+        Some(format!(
+            "the volumes of {} are unknown: {}",
+            report.hostname,
+            report.error.as_ref()?.message
+        ))
+    };
+    let gaps = Vec::from_iter(reports.iter().filter_map(gap));
+    if gaps.is_empty() {
+        return Ok(());
+    }
+    Err(ApiError::new(Code::NotConverged, gaps.join("\n"), "netctl node ls"))
+}
+
+fn running_users(store: &DataStore) -> BTreeSet<&str> {
+    let running = store.users.iter().filter(|user| user.running && !user.nested);
+    running.map(|user| user.name.as_str()).collect()
+}
+
+fn copies<'a>(reports: &'a [DataReport], register: &'a [RecordedCopy]) -> Vec<VolumeCopy<'a>> {
+    let mut copies = Vec::new();
+    for report in reports {
+        let Some(data) = &report.data else { continue };
+        for (kind, volumes) in [("docker", &data.volumes), ("process", &data.process_volumes)] {
+            copies.extend(volumes.iter().map(|(name, store)| VolumeCopy {
+                name,
+                node: report.node,
+                hostname: &report.hostname,
+                kind,
+                state: if running_users(store).is_empty() {
+                    UNUSED
+                } else {
+                    IN_USE
+                },
+                store,
+            }));
+        }
+    }
+    let in_use = copies.iter().filter(|copy| copy.state == IN_USE);
+    let in_use = BTreeSet::from_iter(in_use.map(|copy| (copy.kind, copy.name)));
+    for copy in copies.iter_mut().filter(|copy| copy.state == UNUSED) {
+        if !copy.store.empty && !copy.store.remote && in_use.contains(&(copy.kind, copy.name)) {
+            copy.state = LEFT_BEHIND;
+        }
+    }
+    add_register(&mut copies, reports, register);
+    copies.sort_by_key(|copy| (copy.name, copy.node));
+    copies
+}
+
+/// The log knows why a copy is unused, and which copies the silent nodes had.
+fn add_register<'a>(copies: &mut Vec<VolumeCopy<'a>>, reports: &[DataReport], register: &'a [RecordedCopy]) {
+    static UNSEEN: DataStore = DataStore {
+        path: None,
+        remote: false,
+        empty: false,
+        bytes: None,
+        users: Vec::new(),
+    };
+    let mut recorded = BTreeMap::from_iter(register.iter().map(|copy| ((copy.name.as_str(), copy.node), copy)));
+    for copy in copies.iter_mut() {
+        let Some(record) = recorded.remove(&(copy.name, copy.node)) else {
+            continue;
+        };
+        copy.state = match record.state {
+            CopyState::Incoming => INCOMING,
+            CopyState::Outdated => "outdated",
+            _ if copy.state == IN_USE => IN_USE,
+            _ if !record.services.is_empty() => "reserved",
+            _ if !record.left_by.is_empty() => LEFT_BEHIND,
+            _ => copy.state,
+        };
+    }
+    let answered = BTreeSet::from_iter(
+        reports
+            .iter()
+            .filter(|report| report.data.is_some())
+            .map(|report| report.node),
+    );
+    for record in recorded.into_values() {
+        let state = match record.state {
+            CopyState::Unbound => continue,
+            CopyState::Incoming => INCOMING,
+            _ if !answered.contains(&record.node) => UNREACHABLE,
+            _ if !record.services.is_empty() => MISSING,
+            _ => continue,
+        };
+        copies.push(VolumeCopy {
+            name: &record.name,
+            node: record.node,
+            hostname: &record.hostname,
+            kind: "",
+            state,
+            store: &UNSEEN,
+        });
+    }
+}
+
+fn table(copies: &[VolumeCopy]) -> Table {
+    let mut table = Table::new(COLUMNS);
+    for copy in copies {
+        let state = match copy.state {
+            LEFT_BEHIND | UNREACHABLE | MISSING => Cell::toned(copy.state, Tone::Bad),
+            state => cell(state),
+        };
+        let cells = vec![
+            cell(copy.name),
+            cell(copy.hostname),
+            cell(copy.kind),
+            maybe(copy.store.bytes.map(HumanBytes)),
+            state,
+            cell(Vec::from_iter(running_users(copy.store)).join(",")),
+        ];
+        table.row(copy.name, cells, copy);
+    }
+    table
+}

@@ -1,0 +1,136 @@
+//! `netctl volume ...`
+
+mod list;
+mod moves;
+
+use std::time::Duration;
+
+use clap::Subcommand;
+use model::{
+    ApiError, Code, Release,
+    api::{ChangeAnswer, RecordedCopy, RemoveVolume, UpgradeView, UseVolume, check_volume_name},
+};
+pub(super) use moves::{move_all_from, name_kept_volumes};
+
+use crate::{
+    Run,
+    context::{Context, ListArgs, WaitArgs},
+    progress::Progress,
+    wait,
+};
+
+/// The answer comes when the files are deleted.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(3600);
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Verb {
+    /// List each node's volumes, with their sizes and users.
+    #[command(
+        visible_alias = "list",
+        after_help = "Examples:\n  netctl volume ls\n  netctl volume ls --filter state=left-behind"
+    )]
+    Ls(ListArgs),
+    /// Show each copy of a volume as JSON.
+    #[command(after_help = "Example:\n  netctl volume inspect shop_data")]
+    Inspect {
+        /// Volume name.
+        #[arg(value_parser = volume_name)]
+        name: String,
+    },
+    /// Stop a volume's tasks, copy it to another node, and start them there. The source is kept.
+    #[command(after_help = "Examples:\n  netctl volume move shop_data n3\n  netctl volume move shop_data --cancel")]
+    Move(moves::Move),
+    /// Send a volume's tasks to the copy that a node has already. No file is copied or deleted.
+    #[command(after_help = "Example:\n  netctl volume use shop_data n2")]
+    Use {
+        /// Volume name.
+        #[arg(value_parser = volume_name)]
+        name: String,
+        /// Node id (@2) or host name.
+        node: String,
+        #[command(flatten)]
+        wait: WaitArgs,
+    },
+    /// Delete one node's copy of a volume, with its files.
+    #[command(
+        visible_alias = "remove",
+        after_help = "Examples:\n  netctl volume rm shop_data --node n2\n  netctl volume rm shop_data --node n2 --forget"
+    )]
+    Rm {
+        /// Volume name.
+        #[arg(value_parser = volume_name)]
+        name: String,
+        /// Node id (@2) or host name; default: the source of the volume's move.
+        #[arg(long)]
+        node: Option<String>,
+        /// Delete no file, but let tasks go on without this copy, for example if its node is lost.
+        #[arg(long, requires = "node")]
+        forget: bool,
+    },
+}
+
+fn volume_name(text: &str) -> Result<String, String> {
+    check_volume_name(text.trim()).map_err(|e| e.message)?;
+    Ok(text.trim().to_owned())
+}
+
+/// Whether the cluster's format records where volumes are.
+pub(super) async fn has_register(cx: &Context) -> Result<bool, ApiError> {
+    match cx.client.get::<UpgradeView>("/v1/cluster/upgrade").await {
+        Err(e) if e.code == Code::NotFound => Ok(false),
+        view => Ok(Release::read(&view?.format) >= Some(Release(0, 4))),
+    }
+}
+
+pub(super) async fn require_register(cx: &Context) -> Run {
+    match has_register(cx).await? {
+        true => Ok(()),
+        false => Err(model::format::unfinished(
+            "a change of volumes",
+            Release(0, 4),
+            Release(0, 3),
+        )),
+    }
+}
+
+pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
+    if !matches!(verb, Verb::Ls(_) | Verb::Inspect { .. }) {
+        require_register(cx).await?;
+    }
+    match verb {
+        Verb::Ls(args) => list::list(cx, &args).await,
+        Verb::Inspect { name } => list::inspect(cx, &name).await,
+        Verb::Move(args) => moves::run(cx, args).await,
+        Verb::Use { name, node, wait } => choose(cx, &name, node, &wait).await,
+        Verb::Rm { name, node, forget } => {
+            let mut progress = Progress::new(cx.out);
+            progress.say(&format!("deleting {name}"));
+            let client = cx.client.clone().with_timeout(REMOVAL_TIMEOUT);
+            let answer: ChangeAnswer = client
+                .post(&format!("/v1/volumes/{name}/remove"), &RemoveVolume { node, forget })
+                .await?;
+            drop(progress);
+            cx.out.done(&answer.message, &name, &answer)
+        }
+    }
+}
+
+async fn choose(cx: &Context, name: &str, node: String, args: &WaitArgs) -> Run {
+    let answer: ChangeAnswer = cx
+        .client
+        .post(&format!("/v1/volumes/{name}/use"), &UseVolume { node })
+        .await?;
+    if !args.detach {
+        let mut progress = Progress::new(cx.out);
+        wait::everywhere(cx, args, answer.revision, &mut progress).await?;
+        let register: Vec<RecordedCopy> = cx.client.get("/v1/volumes/register").await?;
+        for service in register
+            .iter()
+            .filter(|copy| copy.name == name)
+            .flat_map(|copy| &copy.services)
+        {
+            wait::service_ready(cx, args, service, &mut progress).await?;
+        }
+    }
+    cx.out.done(&answer.message, name, &answer)
+}

@@ -1,0 +1,158 @@
+//! A folder as [frames](archive_frame) of an archive, which GNU tar writes and reads.
+
+use std::{os::fd::AsFd, path::Path, process::Stdio, time::Duration};
+
+use anyhow::{Context, bail, ensure};
+use model::api::{
+    MAX_RUNNER_LINE, RunnerAnswer,
+    archive_frame::{self, END, SILENCE},
+};
+use nix::fcntl::{FcntlArg, fcntl};
+use tokio::{
+    io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt, AsyncWrite, AsyncWriteExt, copy, sink},
+    process::{Child, Command},
+    time::timeout,
+};
+
+use super::digest;
+
+/// How often a side that has nothing to say shows that it lives.
+pub(super) const HEARTBEAT: Duration = Duration::from_secs(5);
+
+fn tar() -> Command {
+    let mut tar = Command::new("tar");
+    tar.env_remove("TAR_OPTIONS")
+        .env("LC_ALL", "C")
+        .stdin(Stdio::null())
+        .stderr(Stdio::piped())
+        .kill_on_drop(true);
+    tar
+}
+
+/// Access control lists travel as extended attributes. `--acls` would translate their ids through the hosts' names.
+fn tar_in(folder: &Path) -> Command {
+    let mut tar = tar();
+    tar.current_dir(folder)
+        .args([
+            "--file=-",
+            "--record-size=256K",
+            "--numeric-owner",
+            "--xattrs",
+            "--xattrs-include=*",
+        ])
+        .arg(format!("--xattrs-exclude={}", digest::HOST_ATTRIBUTE))
+        .args(["--warning=no-file-ignored", "--warning=no-timestamp"]);
+    tar
+}
+
+pub(super) async fn check_tar() -> anyhow::Result<()> {
+    let version = tar().arg("--version").output().await;
+    ensure!(
+        version.is_ok_and(|version| version.stdout.starts_with(b"tar (GNU tar)")),
+        "GNU tar is missing; install the package tar"
+    );
+    Ok(())
+}
+
+/// tar only warns of an attribute that it loses, or of an absolute path. So any word of it is a failure.
+async fn outcome(mut tar: Child) -> anyhow::Result<()> {
+    let mut said = Vec::new();
+    let stderr = tar.stderr.take().context("tar has no error output")?;
+    tokio::io::BufReader::new(stderr.take(1000))
+        .read_until(b'\n', &mut said)
+        .await?;
+    if !said.is_empty() {
+        tar.kill().await?;
+        bail!("{}", String::from_utf8_lossy(&said).trim());
+    }
+    let status = tar.wait().await?;
+    ensure!(status.success(), "tar ended with {status}");
+    Ok(())
+}
+
+/// A pipe of the default size works too, but switches between the processes more often.
+fn widen(pipe: impl AsFd) {
+    let _ = fcntl(pipe, FcntlArg::F_SETPIPE_SZ(1 << 20));
+}
+
+/// Writes whole frames, and returns the folder's digest. The caller writes the end.
+pub(super) async fn pack(folder: &Path, out: &mut (impl AsyncWrite + Unpin)) -> anyhow::Result<String> {
+    let mut tar = tar_in(folder)
+        .args(["--create", "--format=posix", "--sparse", "."])
+        .stdout(Stdio::piped())
+        .spawn()
+        .context("cannot start tar")?;
+    let mut archive = tar.stdout.take().context("tar has no output")?;
+    widen(&archive);
+    let mut work = std::pin::pin!(async { tokio::try_join!(outcome(tar), digest::of(folder)) });
+    let (mut frame, mut is_read, mut digest) = (vec![0; 4 + archive_frame::MAX], false, None);
+    loop {
+        if let Some(digest) = digest.take_if(|_| is_read) {
+            return Ok(digest);
+        }
+        let mut length = 0;
+        tokio::select! {
+            biased;
+            done = &mut work, if digest.is_none() => digest = Some(done?.1),
+            read = archive.read(&mut frame[4..]), if !is_read => {
+                length = read?;
+                is_read = length == 0;
+            }
+            () = tokio::time::sleep(HEARTBEAT) => {}
+        }
+        frame[..4].copy_from_slice(&(length as u32).to_be_bytes());
+        out.write_all(&frame[..4 + length]).await?;
+    }
+}
+
+/// Fills an empty folder, and returns the digest that the sender names.
+///
+/// tar writes nothing outside of it: it refuses `..`, and makes links that lead out only after all files.
+pub(super) async fn unpack(folder: &Path, frames: &mut (impl AsyncBufRead + Unpin)) -> anyhow::Result<String> {
+    let mut tar = tar_in(folder)
+        .args(["--extract", "--same-owner", "--same-permissions"])
+        .stdin(Stdio::piped())
+        .stdout(Stdio::null())
+        .spawn()
+        .context("cannot start tar")?;
+    let mut archive = tar.stdin.take().context("tar has no input")?;
+    widen(&archive);
+    let feed = async move {
+        let mut buffer = vec![0; archive_frame::MAX];
+        loop {
+            let frame = timeout(SILENCE, read_frame(frames, &mut buffer))
+                .await
+                .context("the source has fallen silent")?;
+            match frame.context("the copy broke off")? {
+                // If tar has ended early, its own words or the digest tell why.
+                Frame::Bytes(length) => _ = archive.write_all(&buffer[..length]).await,
+                Frame::End(RunnerAnswer::Ok(digest)) => return Ok(digest),
+                Frame::End(RunnerAnswer::Error(e)) => bail!("the source has failed: {}", e.message),
+            }
+        }
+    };
+    Ok(tokio::try_join!(feed, outcome(tar))?.0)
+}
+
+enum Frame {
+    Bytes(usize),
+    End(RunnerAnswer<String>),
+}
+
+async fn read_frame(frames: &mut (impl AsyncBufRead + Unpin), buffer: &mut [u8]) -> anyhow::Result<Frame> {
+    let length = frames.read_u32().await?;
+    if length == END {
+        let mut line = Vec::new();
+        frames.take(MAX_RUNNER_LINE as u64).read_until(b'\n', &mut line).await?;
+        return Ok(Frame::End(serde_json::from_slice(&line)?));
+    }
+    let frame = buffer
+        .get_mut(..length as usize)
+        .with_context(|| format!("a frame has {length} bytes"))?;
+    Ok(Frame::Bytes(frames.read_exact(frame).await?))
+}
+
+/// A socket that is closed with unread bytes may lose its last answer.
+pub(super) async fn discard(frames: &mut (impl AsyncBufRead + Unpin)) {
+    let _ = timeout(HEARTBEAT, copy(frames, &mut sink())).await;
+}

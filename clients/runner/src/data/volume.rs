@@ -1,0 +1,321 @@
+//! This node's part in the move or the removal of one volume.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    path::{Path, PathBuf},
+    sync::Mutex,
+};
+
+use anyhow::{Context, bail, ensure};
+use model::{
+    ApiError, Code,
+    api::{Done, VolumeAction, VolumeFacts, archive_frame},
+    spec::MountKind,
+};
+use serde_json::{Value, json};
+use tokio::{
+    io::{AsyncBufRead, AsyncWrite, AsyncWriteExt, BufReader},
+    net::UnixStream,
+    time::timeout,
+};
+
+use super::{Mounted, archive, arrival::Arrival, engine, mounts_of_processes};
+use crate::reply::reply;
+use crate::{container::Engine, process::why, record::RecordStore};
+
+/// The volumes that a request is changing.
+static LOCKED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+
+struct Lock(String);
+
+impl Drop for Lock {
+    fn drop(&mut self) {
+        LOCKED.lock().unwrap_or_else(|e| e.into_inner()).remove(&self.0);
+    }
+}
+
+pub(crate) struct Volume {
+    pub(crate) name: String,
+    pub(crate) of_docker: bool,
+    pub(crate) engine: Engine,
+    /// The folder with the volumes of process tasks.
+    pub(crate) volume_folder: PathBuf,
+    pub(crate) records: RecordStore,
+}
+
+fn refusal(e: anyhow::Error) -> ApiError {
+    e.downcast()
+        .unwrap_or_else(|e| ApiError::new(Code::Conflict, why(e.as_ref()), "netctl volume ls"))
+}
+
+impl Volume {
+    pub(crate) async fn serve(self, action: VolumeAction, mut stream: BufReader<UnixStream>) -> io::Result<()> {
+        if let Err(e) = model::api::check_volume_name(&self.name) {
+            return reply::<Done>(&mut stream, Err(e)).await;
+        }
+        match action {
+            VolumeAction::Examine => reply(&mut stream, self.examine().await.map_err(refusal)).await,
+            VolumeAction::Remove => {
+                let removed = with_heartbeat(&mut stream, self.remove()).await;
+                reply(&mut stream, removed).await
+            }
+            VolumeAction::Send => self.send(&mut stream).await,
+            VolumeAction::Receive { labels } => {
+                let (_lock, arrival) = match self.prepare(&labels).await {
+                    Ok(prepared) => prepared,
+                    Err(e) => return reply::<Done>(&mut stream, Err(refusal(e))).await,
+                };
+                // No frame comes before this answer, so the buffer is empty.
+                reply(&mut stream, Ok(Done {})).await?;
+                let (frames, mut answers) = stream.into_inner().into_split();
+                let mut frames = BufReader::new(frames);
+                let received = with_heartbeat(&mut answers, self.receive(&arrival, &mut frames)).await;
+                reply(&mut answers, received).await?;
+                archive::discard(&mut frames).await;
+                Ok(())
+            }
+        }
+    }
+
+    async fn in_docker(&self) -> anyhow::Result<Option<engine::Volume>> {
+        match self.engine.docker().get(&format!("/volumes/{}", self.name)).await {
+            Err(e) if e.is(404) => Ok(None),
+            volume => Ok(Some(volume?)),
+        }
+    }
+
+    async fn folder(&self) -> anyhow::Result<Option<PathBuf>> {
+        if !self.of_docker {
+            return Ok(Some(self.volume_folder.join(&self.name)));
+        }
+        Ok(self
+            .in_docker()
+            .await?
+            .and_then(|volume| volume.folder().map(PathBuf::from)))
+    }
+
+    /// A mount of a folder above the volume does not count. Monitors and backup programs have those.
+    async fn mounts(&self) -> anyhow::Result<Vec<Mounted>> {
+        let folder = self.folder().await?;
+        let mut all = engine::read(&self.engine).await?.mounts;
+        all.extend(mounts_of_processes(&self.records, &self.volume_folder)?);
+        let name = Some(self.name.clone()).filter(|_| self.of_docker);
+        let own = tokio::task::spawn_blocking(move || {
+            let real = |path: &Option<PathBuf>| path.as_ref()?.canonicalize().ok();
+            let folder = real(&folder);
+            let is_inside = |mount: &Mounted| {
+                real(&mount.path)
+                    .zip(folder.as_ref())
+                    .is_some_and(|(path, folder)| path.starts_with(folder))
+            };
+            all.retain(|mount| (name.is_some() && mount.volume == name) || is_inside(mount));
+            all
+        });
+        Ok(own.await?)
+    }
+
+    fn refuse_strangers(&self, mounts: &[Mounted]) -> Result<(), ApiError> {
+        let mut strangers = mounts
+            .iter()
+            .map(|mount| &mount.user)
+            .filter(|user| user.service.is_none());
+        let Some(user) = strangers.find(|user| user.running || user.starts_again) else {
+            return Ok(());
+        };
+        let (uses, verb) = if user.running {
+            ("uses", "stop")
+        } else {
+            ("starts with Docker and uses", "update --restart no")
+        };
+        let message = format!(
+            "the container {}, which netd does not run, {uses} the volume {}",
+            user.name, self.name
+        );
+        Err(ApiError::new(
+            Code::Conflict,
+            message,
+            format!("on that node: docker {verb} {}", user.name),
+        ))
+    }
+
+    /// Returns the mounts of stopped containers.
+    async fn check_unused(&self) -> anyhow::Result<Vec<Mounted>> {
+        // A task between two containers has a record, but no mount.
+        let records = self.records.load()?;
+        let mut tasks = records
+            .iter()
+            .filter(|record| record.done.is_none())
+            .map(|record| &record.order.task);
+        let ordered = tasks.find(|task| {
+            task.run.image.is_some() == self.of_docker
+                && task
+                    .run
+                    .mounts
+                    .iter()
+                    .any(|mount| mount.kind == MountKind::Volume && mount.source == self.name)
+        });
+        let mounts = self.mounts().await?;
+        self.refuse_strangers(&mounts)?;
+        let running = mounts
+            .iter()
+            .find(|mount| mount.user.running)
+            .map(|mount| mount.user.name.clone());
+        match running.or(ordered.map(|task| task.id.to_string())) {
+            Some(task) => Err(self.in_use(&task).into()),
+            None => Ok(mounts),
+        }
+    }
+
+    fn in_use(&self, by: &str) -> ApiError {
+        ApiError::new(
+            Code::Conflict,
+            format!("{by} still uses the volume {}", self.name),
+            "the same command, once it has stopped",
+        )
+        .because("in_use")
+    }
+
+    fn lock(&self) -> Result<Lock, ApiError> {
+        let is_new = LOCKED
+            .lock()
+            .unwrap_or_else(|e| e.into_inner())
+            .insert(self.name.clone());
+        is_new
+            .then(|| Lock(self.name.clone()))
+            .ok_or_else(|| self.in_use("an earlier move or removal"))
+    }
+
+    async fn examine(&self) -> anyhow::Result<VolumeFacts> {
+        archive::check_tar().await?;
+        self.refuse_strangers(&self.mounts().await?)?;
+        let (mut facts, mut root) = (VolumeFacts::default(), self.volume_folder.clone());
+        if self.of_docker {
+            if let Some(volume) = self.in_docker().await? {
+                ensure!(
+                    volume.is_plain(),
+                    "the volume {} has a driver or options of its own, so netd cannot copy it",
+                    self.name
+                );
+                facts.labels = volume.labels.unwrap_or_default();
+            }
+            let info: Value = self.engine.docker().get("/info").await?;
+            let data_root = Path::new(info["DockerRootDir"].as_str().context("Docker names no data folder")?);
+            if info["SecurityOptions"]
+                .as_array()
+                .is_some_and(|all| all.contains(&json!("name=userns")))
+            {
+                // Docker names the folder after these ids.
+                facts.remapped_root = data_root.file_name().map(|ids| ids.display().to_string());
+            }
+            root = data_root.join("volumes");
+        }
+        let disk = root.ancestors().find_map(|folder| rustix::fs::statvfs(folder).ok());
+        let disk = disk.with_context(|| format!("cannot measure the disk of {}", root.display()))?;
+        facts.free_bytes = disk.f_bavail.saturating_mul(disk.f_frsize);
+        Ok(facts)
+    }
+
+    async fn send(&self, stream: &mut BufReader<UnixStream>) -> io::Result<()> {
+        let ready = async {
+            self.check_unused().await?;
+            self.folder()
+                .await?
+                .filter(|folder| folder.is_dir())
+                .with_context(|| format!("there is no volume {}", self.name))
+        };
+        let folder = match ready.await {
+            Ok(folder) => folder,
+            Err(e) => return reply::<Done>(stream, Err(refusal(e))).await,
+        };
+        reply(stream, Ok(Done {})).await?;
+        let sent = async {
+            let digest = archive::pack(&folder, stream).await?;
+            self.check_unused().await?;
+            Ok(digest)
+        };
+        let sent = sent.await.map_err(refusal);
+        stream.write_u32(archive_frame::END).await?;
+        reply(stream, sent).await
+    }
+
+    async fn arrival(&self) -> anyhow::Result<Arrival> {
+        let folder = self.folder().await?.context("the volume has no folder")?;
+        let staging = match self.of_docker {
+            // Beside `_data`, so that Docker removes it with the volume.
+            true => folder.with_file_name("netd-incoming"),
+            false => self.volume_folder.join(".incoming").join(&self.name),
+        };
+        Ok(Arrival { folder, staging })
+    }
+
+    async fn prepare(&self, labels: &BTreeMap<String, String>) -> anyhow::Result<(Lock, Arrival)> {
+        let lock = self.lock()?;
+        self.examine().await?;
+        self.check_unused().await?;
+        if self.of_docker {
+            let volume = json!({"Name": self.name, "Labels": labels});
+            self.engine.docker().post::<Value>("/volumes/create", &volume).await?;
+        }
+        let arrival = self.arrival().await?;
+        ensure!(
+            !arrival.folder.is_symlink(),
+            "{} is a link, which the copy would replace",
+            arrival.folder.display()
+        );
+        Ok((lock, arrival))
+    }
+
+    async fn receive(&self, arrival: &Arrival, frames: &mut (impl AsyncBufRead + Unpin)) -> anyhow::Result<()> {
+        let received = async {
+            let digest = arrival.stage(frames).await?;
+            arrival.check_replaceable().await?;
+            self.check_unused().await?;
+            arrival.install(digest).await
+        };
+        received.await.and(arrival.clear().await)
+    }
+
+    async fn remove(&self) -> anyhow::Result<()> {
+        let _lock = self.lock()?;
+        let mut stopped = self.check_unused().await?;
+        if !self.of_docker {
+            return self.arrival().await?.remove_volume().await;
+        }
+        stopped.retain(|mount| mount.volume.as_ref() == Some(&self.name));
+        if let Some(Mounted { user, .. }) = stopped.iter().find(|mount| mount.user.service.is_none()) {
+            let message = format!("the stopped container {} has the volume {}", user.name, self.name);
+            bail!(ApiError::new(
+                Code::Conflict,
+                message,
+                format!("on that node: docker rm {}", user.name)
+            ));
+        }
+        let ended_tasks = Vec::from_iter(
+            stopped
+                .into_iter()
+                .filter_map(|mount| Some(format!("/containers/{}", mount.container?))),
+        );
+        for path in ended_tasks.into_iter().chain([format!("/volumes/{}", self.name)]) {
+            match self.engine.docker().delete(&path).await {
+                Err(e) if e.is(404) => {}
+                removed => removed?,
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Writes empty lines meanwhile. The work goes on to its end if nobody reads them.
+async fn with_heartbeat(
+    out: &mut (impl AsyncWrite + Unpin),
+    work: impl Future<Output = anyhow::Result<()>>,
+) -> Result<Done, ApiError> {
+    let mut work = Box::pin(work);
+    loop {
+        match timeout(archive::HEARTBEAT, &mut work).await {
+            Ok(done) => return done.map(|()| Done {}).map_err(refusal),
+            Err(_) => _ = out.write_all(b"\n").await,
+        }
+    }
+}

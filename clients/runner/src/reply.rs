@@ -1,0 +1,16 @@
+//! The answer to a request of netd: one line of JSON.
+
+use std::io;
+
+use model::{ApiError, api::RunnerAnswer};
+use serde::Serialize;
+use tokio::io::{AsyncWrite, AsyncWriteExt};
+
+pub(crate) async fn reply<T: Serialize>(
+    stream: &mut (impl AsyncWrite + Unpin),
+    result: Result<T, ApiError>,
+) -> io::Result<()> {
+    let mut line = serde_json::to_vec(&result.map_or_else(RunnerAnswer::Error, RunnerAnswer::Ok))?;
+    line.push(b'\n');
+    stream.write_all(&line).await
+}

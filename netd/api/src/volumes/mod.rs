@@ -1,0 +1,13 @@
+//! `/v1/volumes`, and the leader's work on the register of volumes (docs/design/volumes.md).
+
+pub(crate) mod copies;
+mod keeper;
+mod leader;
+mod move_plan;
+pub(crate) mod moves;
+pub(crate) mod search;
+mod survey;
+mod transfer;
+
+pub use keeper::keep_register;
+pub(crate) use survey::find_new_volumes;
