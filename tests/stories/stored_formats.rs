@@ -266,6 +266,24 @@ pub(crate) fn set_container_fields(host: &Host) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Sets the fields about data, and records a volume.
+pub(crate) fn set_data_fields(host: &Host) -> anyhow::Result<()> {
+    host.netctl("cluster update volumes=stay")?.ok()?;
+    let mounts = json!([{"type": "volume", "source": "rows", "target": "/data"}, {"type": "tmpfs", "target": "/tmp"}]);
+    let service = json!({
+        "networks": ["back"], "replicas": 0, "run": {"image": "web", "mounts": mounts}, "volumes": "stay",
+        "stop_when_cut_off_ms": 30_000, "slow_start": true, "joins": {"pid": "shop_web"}, "tmpfs_owners": {"/tmp": [7, 8]},
+    });
+    for (method, path, body) in [
+        ("PUT", "/v1/services/store?resolve_image=false", service),
+        ("POST", "/v1/services/store/homes", json!({"slots": {"1": 1}})),
+    ] {
+        let (status, answer) = http(&host.socket(), method, path, None, &body.to_string())?;
+        ensure!(status == 200, "{answer}");
+    }
+    Ok(())
+}
+
 /// Writes to the log until a new snapshot holds all of it.
 fn force_snapshot(host: &Host) -> anyhow::Result<()> {
     let files = || {
@@ -405,6 +423,7 @@ fn write() {
         begin_job(n1, &key)?;
         set_fields(n1)?;
         set_network_fields(n1, lab.host("n2")?)?;
+        set_data_fields(n1)?;
         force_snapshot(n1)?;
         eventually("the last view on disk", Duration::from_secs(60), || {
             let has_job = |file| fs::read_to_string(n1.folder().join(file)).is_ok_and(|view| view.contains("ran_on"));

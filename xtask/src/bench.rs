@@ -40,6 +40,8 @@ pub enum Name {
     Swarm,
     /// ADD and DEL of netd-cni, beside the plug-ins bridge and host-local.
     Cni,
+    /// The move of a large volume and of many small files, beside tar through a pipe.
+    Volumes,
     /// The CPU time of a node with 100 and 1,000 quiet tasks, and of Traefik's poll of 2,000 services.
     Idle,
     /// A real worker on each data path among 4,700 simulated nodes with 100,000 endpoints.
@@ -186,6 +188,9 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
     }
     if args.name == Name::Scale {
         packages::ensure(packages::MAPS)?;
+    }
+    if args.name == Name::Volumes {
+        packages::ensure(packages::PIPE)?;
     }
     let (programs, examples) = needs(args);
     let tools: &[&str] = if args.name == Name::Scale {

@@ -241,6 +241,14 @@ pub const HOST: &[Package] = &[
 pub const LAB: &[Package] = &[IPROUTE2, UTIL_LINUX];
 /// Packages that dockerd needs in a lab.
 pub const DOCKER: &[Package] = &[IPTABLES];
+/// For the lane `docker`.
+pub const POSTGRESQL: Package = Package {
+    name: "postgresql",
+    program: "/usr/bin/pg_createcluster",
+    purpose: "a real database whose rows must survive",
+};
+/// Extra packages for `bench volumes`.
+pub const PIPE: &[Package] = &[BUSYBOX];
 /// Packages for the demo.
 pub const DEMO: &[Package] = &[IPROUTE2, UTIL_LINUX, CURL, DIG, PING];
 /// Extra packages for the story `discovery`.

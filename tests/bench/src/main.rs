@@ -27,6 +27,7 @@ mod socket;
 mod swarm;
 mod underlay;
 mod unpack;
+mod volumes;
 mod watches;
 
 use std::path::PathBuf;
@@ -144,6 +145,7 @@ fn run(args: &Args) -> anyhow::Result<()> {
         Name::Containers => containers::run(&programs, effort)?,
         Name::Swarm => swarm::run(&programs, effort)?,
         Name::Cni => cni::run(&programs, effort)?,
+        Name::Volumes => volumes::run(&programs, effort)?,
         Name::Idle => idle::run(&programs, effort, args.extra.poll)?,
         Name::Scale => scale::run(&programs, effort, args)?,
         Name::Socket => watches::run(&programs, effort)?,

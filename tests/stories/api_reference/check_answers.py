@@ -21,6 +21,8 @@ REFUSED_ONLY = {("POST", "/v1/cluster/unlock"), ("POST", "/v1/cluster/recover")}
 REFUSED_ONLY.add(("POST", "/v1/tasks/{id}/exec"))
 # This one answers with a program's bytes. The story `docker_all_nodes` has it.
 REFUSED_ONLY.add(("POST", "/v1/nodes/{id}/stream"))
+# This one needs Docker. The story `docker_compose` has it.
+REFUSED_ONLY.add(("POST", "/v1/volumes/declared"))
 answered = set()
 
 
@@ -172,6 +174,23 @@ def read_everything():
         call(f"POST /v1/volumes/{path}", {"paths": ["/etc"]})
 
 
+def move_volume():
+    # The task ignores SIGTERM, so the move lasts for its grace.
+    run = {"mounts": [{"type": "volume", "source": "rows", "target": "/mnt"}]}
+    command = ["sh", "-c", "trap '' TERM; sleep 600"]
+    call("PUT /v1/services/db", {"command": command, "run": run, "stop_grace_ms": 3000})
+    wait("GET /v1/volumes/register", bool)
+    call("POST /v1/services/db/homes", {"slots": {"1": 1}})
+    call("POST /v1/nodes/n2", {"availability": "active"})
+    call("POST /v1/volumes/rows/move", {"to": "n2"})
+    call("GET /v1/volumes/rows/move")
+    call("DELETE /v1/volumes/rows/move")
+    call("POST /v1/volumes/rows/use", {"node": "n1"})
+    call("POST /v1/volumes/rows/remove", {"node": "n2"})
+    call("POST /v1/volumes/declared", {"image": "web"}, status=503)
+    call("DELETE /v1/services/db")
+
+
 def administer(token):
     call("PUT /v1/addresses/198.18.0.80", {"constraints": ["node.role==manager"]})
     wait("GET /v1/addresses", lambda addresses: addresses and addresses[0]["holder"])
@@ -200,7 +219,9 @@ def administer(token):
     call("POST /v1/cluster/unlock-key")
     call("POST /v1/cluster/unlock", call("GET /v1/cluster/unlock-key"), status=409)
     call("POST /v1/cluster/ca/rotate", {})
+    call("POST /v1/cluster/restore/preview", {"secret": secret, "file": backup["file"]}, SECOND)
     call("POST /v1/cluster/restore", {"secret": secret, "file": backup["file"], "force": True}, SECOND)
+    call("GET /v1/cluster/recovery", node=SECOND)
 
 
 def malformed_requests():
@@ -236,6 +257,7 @@ def main():
     malformed_requests()
     run_job()
     run_service()
+    move_volume()
     administer(token)
     assert OPERATIONS.keys() - answered == REFUSED_ONLY, f"never answered: {OPERATIONS.keys() - answered}"
     for (method, path), op in OPERATIONS.items():

@@ -17,7 +17,7 @@ use crate::stored_formats;
 const LIMIT: Duration = Duration::from_secs(30);
 
 /// Services that every release can read. Together they use every field of [`ServiceFields`].
-pub(super) const SERVICES: &[&str] = &[
+pub(crate) const SERVICES: &[&str] = &[
     "web",
     "shop_web",
     "job",
@@ -29,6 +29,7 @@ pub(super) const SERVICES: &[&str] = &[
     "container",
     "inner",
     "native",
+    "store",
 ];
 /// Networks that every release can read.
 pub(super) const NETWORKS: &[&str] = &["app", "back", "shop_net", "lan", "small", "vault"];
@@ -54,12 +55,12 @@ fn put(host: &Host, path: &str, body: Value) -> anyhow::Result<()> {
     call(host, "PUT", path, &body).map(drop)
 }
 
-pub(super) fn service(host: &Host, name: &str) -> anyhow::Result<Value> {
+pub(crate) fn service(host: &Host, name: &str) -> anyhow::Result<Value> {
     call(host, "GET", &format!("/v1/services/{name}"), &Value::Null)
 }
 
 /// `worker` joins the cluster of `manager`, and gets no tasks.
-pub(super) fn fill(manager: &Host, worker: &Host) -> anyhow::Result<()> {
+pub(crate) fn fill(manager: &Host, worker: &Host) -> anyhow::Result<()> {
     create_app_network(manager)?;
     manager.netctl("network create back --internal")?.ok()?;
     manager.start_runner()?;
@@ -71,6 +72,7 @@ pub(super) fn fill(manager: &Host, worker: &Host) -> anyhow::Result<()> {
     stored_formats::set_fields(manager)?;
     stored_formats::set_network_fields(manager, worker)?;
     stored_formats::set_container_fields(manager)?;
+    stored_formats::set_data_fields(manager)?;
     add_networks(manager)?;
     add_newer_names(manager)?;
     add_services(manager)?;

@@ -2,7 +2,7 @@
 //!
 //! `cargo xtask test` builds them from `reader.rs`.
 
-mod every_feature;
+pub(crate) mod every_feature;
 
 use std::fs;
 use std::path::{Path, PathBuf};

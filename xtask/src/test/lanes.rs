@@ -85,7 +85,7 @@ pub(super) fn docker(filter: Option<&str>, report: &Report) -> anyhow::Result<()
     };
     let not_run = report.prepare("install", || {
         engines::ensure_podman(&lab::Podman::ALL)?;
-        install(&[packages::MMDEBSTRAP])
+        install(&[packages::MMDEBSTRAP, packages::POSTGRESQL])
     })?;
     let all = report.prepare("build", suite::stories)?;
     let mut runs = Vec::new();

@@ -1,0 +1,57 @@
+//! A node with data fails and returns.
+
+use anyhow::{Result, ensure};
+use lab::Lab;
+use tests::containers::in_task;
+
+use super::scene::{create, folder, refuses, runs_on, says};
+
+pub(super) fn story(lab: &Lab) -> Result<()> {
+    let (n1, n2, n3) = (lab.host("n1")?, lab.host("n2")?, lab.host("n3")?);
+    tests::create_app_network(n1)?;
+    n1.netctl("cluster update volumes=stay node-grace=1s")?.ok()?;
+    for name in ["stays", "moves"] {
+        n2.script("mkdir -p $1; echo row >$1/rows", &[&folder(n2, name)])?;
+    }
+    create(n1, "stays", "--detach")?;
+    says(n1, "service ps stays", "only the confined worker n2 says")?;
+    n1.netctl("volume use stays n2")?.ok()?;
+    lab.trust_workers()?;
+    create(
+        n1,
+        "moves",
+        "--volumes move --constraint node.role==worker --update-order start-first --update-monitor 100ms",
+    )?;
+    runs_on(n1, "stays", "n2")?;
+    runs_on(n1, "moves", "n2")?;
+    n1.netctl("service update moves --env-add A=1")?.ok()?;
+    ensure!(
+        !std::fs::exists(folder(n3, "moves"))?,
+        "the additional task had an empty volume"
+    );
+
+    n2.power_cut()?;
+    runs_on(n1, "moves", "n3")?;
+    says(
+        n1,
+        "service ps stays",
+        "waits for n2, which has its volume stays and is down",
+    )?;
+    says(n1, "volume ls", "unreachable")?;
+    n2.power_on()?;
+    runs_on(n1, "stays", "n2")?;
+    for line in ["status", "service ps moves"] {
+        says(n1, line, "has left its volume moves behind on n2")?;
+    }
+    ensure!(!n1.netctl("status")?.success());
+
+    n1.netctl("volume use moves n2")?.ok()?;
+    ensure!(in_task(n1, "moves.1", "cat /mnt/rows")? == "row");
+    refuses(n1, "volume rm moves", "which copy")?;
+    refuses(n1, "volume rm moves --node n2", "has its data in the volume")?;
+    n1.netctl("volume rm moves --node n3")?.ok()?;
+    n1.netctl("service rm stays")?.ok()?;
+    create(n1, "stays", "")?;
+    ensure!(in_task(n1, "stays.1", "cat /mnt/rows")? == "row");
+    n1.netctl("status")?.ok().map(drop)
+}
