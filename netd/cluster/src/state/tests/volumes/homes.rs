@@ -145,6 +145,7 @@ fn imported_slots_keep_their_numbers_and_nodes() {
         log.ok(mounting("db", &[source], json!({"replicas": 0})));
         assert_eq!(log.no(homes(&[(1, N1), (1001, N2)])).code, Code::Invalid);
         assert_eq!(log.no(homes(&[(1, N1), (2, NodeId(9))])).code, Code::NotFound);
+        log.ok(homes(&[(1, N2)]));
         log.ok(homes(&[(1, N3), (2, N3), (5, N1)]));
         for _ in 0..2 {
             log.ok(scale("db", 3));
@@ -171,14 +172,16 @@ fn a_waiting_slot_keeps_its_number() {
 #[test]
 fn a_start_first_update_adds_no_task_on_an_empty_volume() {
     let stand_in = SlotSet::STAND_INS + 1;
-    for (source, extra, is_alone, node) in [
-        ("data", 2, false, None),
-        ("data", 2, true, Some(N2)),
-        (BY_SLOT, 2, true, None),
-        (BY_SLOT, stand_in, false, None),
-        (BY_SLOT, stand_in, true, Some(N2)),
+    for (source, policy, extra, is_alone, node) in [
+        ("data", "move", 2, false, None),
+        ("data", "move", 2, true, Some(N2)),
+        ("data", "stay", 2, true, None),
+        (BY_SLOT, "move", 2, true, None),
+        (BY_SLOT, "move", stand_in, false, None),
+        (BY_SLOT, "move", stand_in, true, Some(N2)),
     ] {
-        let mut log = written_on_n2(mounting("db", &[source], json!({"update": {"order": "start-first"}})));
+        let spec = json!({"volumes": policy, "update": {"order": "start-first"}});
+        let mut log = written_on_n2(mounting("db", &[source], spec));
         log.ok(down(N1, is_alone));
         log.ok(down(N3, is_alone));
         log.edit("db", |spec| spec.command = vec!["new".into()]);
@@ -188,7 +191,7 @@ fn a_start_first_update_adds_no_task_on_an_empty_volume() {
             slots: SlotSet::default(),
             surge: SlotSet::from_iter([extra]),
         });
-        assert_eq!(node_of(&log, "db", extra), node, "{source} {extra} {is_alone}");
+        assert_eq!(node_of(&log, "db", extra), node, "{source} {policy} {extra} {is_alone}");
         assert_eq!(runs_on(&log), [N2]);
     }
 }
@@ -267,4 +270,29 @@ fn only_a_fresh_answer_removes_a_deleted_copy() {
     assert_eq!(log.ok(missing(N2, 1)), Applied::Unchanged);
     log.ok(missing(N2, log.index));
     assert!(log.state.intent.register().volumes.is_empty());
+}
+
+#[test]
+fn a_slot_that_stays_waits_while_its_volumes_are_on_two_nodes() {
+    let mut log = written_on_n2(mounting("db", &["wal"], json!({})));
+    log.ok(remove_db());
+    log.ok(found(N3));
+    log.ok(mounting("db", &["wal", "data"], json!({"volumes": "stay"})));
+    assert_waits(&log, "netctl volume move data host2 --from host3");
+    log.ok(forget(N3));
+    assert_eq!(runs_on(&log), [N2]);
+}
+
+#[test]
+fn a_reader_follows_its_writer_to_the_chosen_copy() {
+    let mut log = written_on_n2(db("move"));
+    log.ok(down(N2, true));
+    survey(&mut log);
+    log.ok(down(N2, false));
+    let mount = json!({"type": "volume", "source": "data", "target": "/data", "read_only": true});
+    log.ok(service_from("reader", json!({"run": {"mounts": [mount]}})));
+    survey(&mut log);
+    assert_eq!(node_of(&log, "reader", 1), Some(N1));
+    log.ok(choose(N2));
+    assert_eq!(node_of(&log, "reader", 1), Some(N2));
 }
