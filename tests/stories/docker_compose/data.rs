@@ -86,11 +86,15 @@ pub(super) fn story(lab: &Lab) -> Result<()> {
 }
 
 fn files_in_a_volume_of_the_image_are_not_hidden(scene: &Scene) -> Result<()> {
+    scene.manager.import_image("plain", &[], &[])?;
     scene.manager.import_image("store", &[], &["VOLUME /data"])?;
     let mut project = json!({"name": "app", "services": {"db": {
-        "image": "store", "entrypoint": ["/bin/sleep", "86400"], "network_mode": "none",
-        "deploy": {"placement": {"constraints": ["node.hostname==n1"]}},
+        "image": "plain", "init": true, "entrypoint": ["/bin/sleep", "86400"], "network_mode": "none",
+        "deploy": {"placement": {"constraints": ["node.hostname==n1"]}, "update_config": {"monitor": "500ms"}},
     }}});
+    scene.deploy_resolved(&project, "--resolve-image never")?.ok()?;
+    // Only a new service gets names for them.
+    project["services"]["db"]["image"] = "store".into();
     scene.deploy_resolved(&project, "--resolve-image never")?.ok()?;
     scene.prints("app_db.1", "echo row >/data/rows", "")?;
     says(

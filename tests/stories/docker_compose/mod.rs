@@ -1,10 +1,14 @@
 //! `netctl stack deploy --spec compose`
 
 mod data;
+mod database_life;
 mod foreign;
+mod image_volumes;
+mod keys;
 mod plugin;
 mod resolved;
 mod scene;
+mod starts;
 
 #[test]
 fn a_project_finds_its_data_and_writes_it_alone() {
@@ -20,6 +24,24 @@ fn a_resolved_project_starts_in_order_beside_its_data() {
 #[ignore = "lane docker"]
 fn the_real_compose_reads_the_files() {
     tests::in_lab("compose-plugin", 2, plugin::story);
+}
+
+#[test]
+#[ignore = "lane docker"]
+fn rare_keys_work_as_under_compose() {
+    tests::in_lab("compose-keys", 2, keys::story);
+}
+
+#[test]
+#[ignore = "lane docker"]
+fn services_start_as_under_compose() {
+    tests::in_lab("compose-starts", 1, starts::story);
+}
+
+#[test]
+#[ignore = "lane docker"]
+fn volumes_of_an_image_outlive_their_tasks() {
+    tests::in_lab("compose-image-volumes", 2, image_volumes::story);
 }
 
 /// `NETD_LAB_PROJECTS` names a folder with outputs of `docker compose config --format json`.

@@ -13,6 +13,10 @@ pub const IMAGE_LABEL: &str = "com.docker.stack.image";
 pub const PROJECT_LABEL: &str = "com.docker.compose.project";
 /// Holds the key of a container's service in that project.
 pub const SERVICE_LABEL: &str = "com.docker.compose.service";
+/// Lets a task run until it has passed its health check once.
+pub const SLOW_START_LABEL: &str = "netd.slow-start";
+/// With the target of a tmpfs appended, holds its `UID:GID`.
+pub const TMPFS_OWNER_LABEL: &str = "netd.tmpfs-owner.";
 
 /// A document in long form, under a stack's name.
 #[derive(Clone, Copy)]

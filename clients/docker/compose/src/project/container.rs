@@ -30,9 +30,8 @@ pub(super) fn rewrite(key: &str, service: &mut Value) -> Result<()> {
             list.retain(|item| !is_empty(item));
         }
     }
-    // Swarm would take the braces for a template.
     for (_, value) in entries_mut(service, "environment").filter(|(_, value)| value.is_string()) {
-        *value = text(value).replace("{{", r#"{{"{{"}}"#).into();
+        *value = literal(text(value)).into();
     }
     // Compose leaves out a bound of 0.
     for (_, limit) in entries_mut(service, "ulimits").filter(|(_, limit)| limit.is_object()) {
@@ -40,6 +39,11 @@ pub(super) fn rewrite(key: &str, service: &mut Value) -> Result<()> {
         *limit = json!({"soft": soft, "hard": hard});
     }
     Ok(())
+}
+
+/// Swarm would take the braces for a template.
+pub(super) fn literal(value: &str) -> String {
+    value.replace("{{", r#"{{"{{"}}"#)
 }
 
 fn is_single(service: &Value) -> bool {

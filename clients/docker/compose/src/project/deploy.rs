@@ -3,6 +3,7 @@
 use serde_json::{Value, json};
 
 use crate::error::Result;
+use crate::namespace::SLOW_START_LABEL;
 use crate::tree::{integer, is_empty, printed, push, text, text_or};
 use crate::units;
 
@@ -13,6 +14,12 @@ pub(super) fn rewrite(key: &str, service: &mut Value, is_job: bool, notes: &mut 
     let mut deploy = service["deploy"].take();
     if deploy["replicas"].is_null() {
         deploy["replicas"] = service["scale"].clone();
+    }
+    // Compose never kills a container for its health, so a first start may take any time.
+    if deploy["labels"][SLOW_START_LABEL].is_null() {
+        // An update could never fail otherwise.
+        let is_slow = deploy["update_config"]["failure_action"].is_null().to_string();
+        deploy["labels"][SLOW_START_LABEL] = text_or(&service["labels"][SLOW_START_LABEL], &is_slow).into();
     }
     if is_job {
         let mode = text_or(&deploy["mode"], "replicated").trim_end_matches("-job");

@@ -2,8 +2,24 @@
 
 use serde_json::Value;
 
+use super::dialect::Dialect;
 use crate::error::{Result, refuse};
 use crate::tree::{entries, integer, items, printed, text, text_or};
+
+/// Removes the requests with `count: 0`. Returns whether there was one.
+pub(super) fn remove_empty_requests(service: &mut Value, dialect: Dialect) -> bool {
+    let is_for_none = |request: &mut Value| {
+        items(&request["device_ids"]).is_empty()
+            && integer(&request["count"]).map_or(!dialect.has_all_gpus, |count| count == 0)
+    };
+    let mut removed = 0;
+    for pointer in ["/gpus", "/deploy/resources/reservations/devices"] {
+        if let Some(Value::Array(requests)) = service.pointer_mut(pointer) {
+            removed += requests.extract_if(.., is_for_none).count();
+        }
+    }
+    removed > 0
+}
 
 pub(super) fn rewrite(service: &mut Value) -> Result<()> {
     let mut devices: Vec<String> = items(&service["devices"]).iter().map(device).collect();

@@ -7,7 +7,10 @@ mod container;
 mod dependencies;
 mod deploy;
 mod devices;
+mod dialect;
 mod files;
+mod hooks;
+mod joins;
 mod mounts;
 mod networks;
 #[cfg(test)]
@@ -19,6 +22,7 @@ use std::path::{Path, PathBuf};
 use serde_json::Value;
 
 pub use self::dependencies::{Condition, Dependency};
+pub use self::{dialect::Dialect, hooks::Hook, joins::joined_services};
 use crate::error::{Error, Result, refuse};
 use crate::interpolation::Variables;
 use crate::namespace::{Namespace, service_name};
@@ -29,6 +33,7 @@ use crate::{paths, port_addresses, schema, yaml};
 /// A Compose project with the keys that netd follows.
 pub struct Project {
     document: Value,
+    dialect: Dialect,
     without_effect: Vec<String>,
 }
 
@@ -38,6 +43,10 @@ pub struct Conversion {
     /// Each service comes after those that it depends on.
     pub requests: Requests,
     pub dependencies: Vec<Dependency>,
+    /// The steps of `pre_start`, by service.
+    pub hooks: BTreeMap<String, Vec<Hook>>,
+    /// The services with a request for 0 GPUs.
+    pub zero_gpus: BTreeSet<String>,
     /// `None` for a stack file.
     pub origin: Option<Origin>,
     /// Keys without effect, and those whose effect differs on a cluster.
@@ -70,9 +79,15 @@ impl Project {
             refuse!("the project has no services; if all have profiles, choose one with --profile");
         }
         Ok(Project {
+            dialect: Dialect::guess(&document),
             document,
             without_effect,
         })
+    }
+
+    /// `probe` is the output of the same Compose for [`Dialect::probe`].
+    pub fn learn_dialect(&mut self, probe: &Project) {
+        self.dialect = Dialect::of_probe(&probe.document);
     }
 
     pub fn name(&self) -> &str {
@@ -105,18 +120,28 @@ impl Project {
         let mut document = self.document.clone();
         let mut notes = Vec::from_iter(self.without_effect.iter().map(|key| format!("{key} has no effect")));
         self.rename(&mut document, stack);
+        joins::rewrite(&mut document)?;
         let dependencies = dependencies::of(&document)?;
         let order = dependencies::order(&document, &dependencies)?;
         files::rewrite(&mut document, variables)?;
         networks::rewrite(&mut document, &mut notes)?;
-        mounts::rewrite(&mut document, &order, &mut notes)?;
+        networks::replace_dots(&mut document, stack, &mut notes)?;
+        mounts::rewrite(&mut document, &order, self.dialect, &mut notes)?;
+        let (mut hooks, mut zero_gpus) = (BTreeMap::new(), BTreeSet::new());
         for (key, service) in entries_mut(&mut document, "services") {
             let must_end = |d: &Dependency| service["name"] == d.on && d.condition == Condition::Completed;
             let is_job = dependencies.iter().any(must_end);
-            deploy::rewrite(key, service, is_job, &mut notes)
+            let name = service_name(stack, key);
+            if devices::remove_empty_requests(service, self.dialect) {
+                notes.push(format!("services.{key}: a request with count: 0 gets no GPU"));
+                zero_gpus.insert(name.clone());
+            }
+            let steps = deploy::rewrite(key, service, is_job, &mut notes)
                 .and_then(|()| container::rewrite(key, service))
                 .and_then(|()| devices::rewrite(service))
+                .and_then(|()| hooks::of(stack, key, service))
                 .map_err(|e| e.within(format!("service {key}")))?;
+            hooks.insert(name, steps);
         }
         port_addresses::move_to_labels(&mut document, &mut notes);
         let namespace = Namespace {
@@ -137,6 +162,8 @@ impl Project {
         Ok(Conversion {
             requests,
             dependencies,
+            hooks,
+            zero_gpus,
             origin: Some(origin),
             notes,
         })
@@ -160,8 +187,15 @@ impl Project {
 fn complete_requests(namespace: Namespace, order: &[String], folder: &Path) -> Result<Requests> {
     let mut requests = requests::of(namespace)?;
     networks::complete(namespace, &mut requests.networks);
+    requests
+        .secrets
+        .iter_mut()
+        .chain(&mut requests.configs)
+        .for_each(files::complete);
     let mut bodies = BTreeMap::new();
     for ((key, service), mut body) in entries(&namespace.document["services"]).zip(requests.services) {
+        hooks::complete(service, &mut body);
+        mounts::complete_labels(service, &mut body["Labels"]);
         let spec = &mut body["TaskTemplate"]["ContainerSpec"];
         mounts::complete(service, spec);
         container::complete(service, spec, folder).map_err(|e| e.within(format!("service {key}")))?;

@@ -2,24 +2,25 @@
 
 use serde_json::{Value, json};
 
+use super::dialect::Dialect;
 use crate::error::{Result, refuse};
-use crate::tree::{entries, is_empty, items, items_mut, push, text};
+use crate::namespace::TMPFS_OWNER_LABEL;
+use crate::tree::{is_empty, items, items_mut, push, text, text_or};
 use crate::units;
 
 const DOCKER_SOCKET: &str = "/var/run/docker.sock";
 
 /// In `order`, each service comes after those whose volumes it takes.
-pub(super) fn rewrite(document: &mut Value, order: &[String], notes: &mut Vec<String>) -> Result<()> {
-    // Compose 2 prints `create_host_path` only if it is true, Compose 5 only if it is false.
-    let creates_by_default = entries(&document["services"])
-        .flat_map(|(_, service)| items(&service["volumes"]))
-        .all(|mount| mount["bind"]["create_host_path"] != true);
+pub(super) fn rewrite(document: &mut Value, order: &[String], dialect: Dialect, notes: &mut Vec<String>) -> Result<()> {
     for key in order {
         let mounts = all_mounts(&document["services"], key, notes).map_err(|e| e.within(format!("service {key}")))?;
         let service = &mut document["services"][key];
         service["volumes"] = mounts.into();
         for bind in items_mut(service, "volumes").filter_map(|mount| mount.get_mut("bind")) {
-            bind["create_host_path"] = bind["create_host_path"].as_bool().unwrap_or(creates_by_default).into();
+            bind["create_host_path"] = bind["create_host_path"]
+                .as_bool()
+                .unwrap_or(dialect.creates_host_path)
+                .into();
         }
     }
     Ok(())
@@ -80,8 +81,6 @@ fn all_mounts(services: &Value, key: &str, notes: &mut Vec<String>) -> Result<Ve
 /// Expands `TARGET[:OPTIONS]`. Also returns the options that a task's mount cannot have.
 fn tmpfs(line: &str) -> (Value, Vec<&str>) {
     let (target, options) = line.split_once(':').unwrap_or((line, ""));
-    // The mount belongs to root, so its mode could lock out the intended owner.
-    let has_owner = options.contains("uid=") || options.contains("gid=");
     let mut mount = json!({"type": "tmpfs", "target": target});
     let mut dropped = Vec::new();
     for option in options.split(',').map(str::trim) {
@@ -90,12 +89,9 @@ fn tmpfs(line: &str) -> (Value, Vec<&str>) {
             ("ro" | "rw", _) => mount["read_only"] = (option == "ro").into(),
             ("exec" | "noexec", _) => mount["tmpfs"]["exec"] = (option == "exec").into(),
             ("size", size) if !size.ends_with('%') => mount["tmpfs"]["size"] = size.into(),
-            ("mode", mode) if !has_owner => mount["tmpfs"]["mode"] = mode.into(),
+            (name @ ("mode" | "uid" | "gid"), value) => mount["tmpfs"][name] = value.into(),
             _ => dropped.push(option),
         }
-    }
-    if has_owner {
-        mount["tmpfs"]["mode"] = "1777".into();
     }
     (mount, dropped)
 }
@@ -111,6 +107,16 @@ fn volumes_from(services: &Value, source: &str) -> Result<Vec<Value>> {
         mounts.iter_mut().for_each(|mount| mount["read_only"] = true.into());
     }
     Ok(mounts)
+}
+
+pub(super) fn complete_labels(service: &Value, labels: &mut Value) {
+    for mount in items(&service["volumes"]) {
+        let ids = ["uid", "gid"].map(|id| &mount["tmpfs"][id]);
+        if ids.iter().any(|id| id.is_string()) {
+            let label = format!("{TMPFS_OWNER_LABEL}{}", text(&mount["target"]));
+            labels[label] = ids.map(|id| text_or(id, "0")).join(":").into();
+        }
+    }
 }
 
 pub(super) fn complete(service: &Value, spec: &mut Value) {

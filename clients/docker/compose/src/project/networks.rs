@@ -31,6 +31,37 @@ pub(super) fn rewrite(document: &mut Value, notes: &mut Vec<String>) -> Result<(
     Ok(())
 }
 
+/// The name of an overlay is one DNS label. Docker resolves `SERVICE.NETWORK`, so that name becomes an alias.
+pub(super) fn replace_dots(document: &mut Value, stack: &str, notes: &mut Vec<String>) -> Result<()> {
+    let original = document.clone();
+    let namespace = Namespace {
+        stack,
+        document: &original,
+    };
+    let names = || entries(&original["networks"]).map(|(key, network)| (key, namespace.name(key, network)));
+    for (network, name) in names().filter(|(_, name)| name.contains('.')) {
+        let label = name.replace('.', "-");
+        if let Some((other, _)) = names().find(|(_, other)| *other != name && other.replace('.', "-") == label) {
+            refuse!("the networks {network} and {other} would both be named {label}; rename one");
+        }
+        notes.push(format!("the network {name} is named {label}"));
+        document["networks"][network]["name"] = label.into();
+        for (key, service) in entries_mut(document, "services") {
+            let hosts = [Some(key.as_str()), service["container_name"].as_str()];
+            let aliases = Vec::from_iter(hosts.iter().flatten().map(|host| json!(format!("{host}.{name}"))));
+            let Some(attachment) = service["networks"].get_mut(network) else {
+                continue;
+            };
+            for alias in aliases {
+                if !items(&attachment["aliases"]).contains(&alias) {
+                    push(&mut attachment["aliases"], alias);
+                }
+            }
+        }
+    }
+    Ok(())
+}
+
 fn bridge_to_overlay(key: &str, network: &mut Value, notes: &mut Vec<String>) {
     if !matches!(text(&network["driver"]), "" | "bridge") {
         return;
@@ -106,10 +137,6 @@ fn network_mode(networks: &mut Value, key: &str, service: &mut Value, notes: &mu
         // Each task has a network. Nobody else is on this one.
         "none" => json!({"name": service["name"], "internal": true}),
         "default" => json!({"name": "bridge", "external": true}),
-        shared if shared.contains(':') => refuse!(
-            "network_mode: {shared} is not possible, since each task has its own network namespace; \
-             connect the two by a network, or run both programs in one container"
-        ),
         name => json!({"name": name, "external": true}),
     };
     if matches!(mode.as_str(), "host" | "none") && !is_empty(&service["ports"].take()) {

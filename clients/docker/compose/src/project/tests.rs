@@ -56,7 +56,8 @@ fn each_key_reaches_its_field() {
             "/Mounts/0/TmpfsOptions",
             json!({"SizeBytes": 1 << 20, "Mode": 0o770, "Options": [["exec"]]}),
         ),
-        (container, "/Mounts/1/TmpfsOptions/Mode", json!(0o1777)),
+        (container, "/Mounts/1/TmpfsOptions/Mode", json!(0o700)),
+        (app, "/Labels/netd.slow-start", json!("true")),
         (container, "/Mounts/2/Source", json!("s_data")),
         (container, "/Mounts/2/ReadOnly", json!(true)),
         (db, "/Labels/netd.ip", json!("10.77.0.2")),
@@ -83,8 +84,6 @@ fn each_key_without_effect_gets_a_note() {
     let expected = [
         "services.app.test.cpu_shares has no effect",
         "services.app.test.ports: of 8000-8010, only 8000 is published",
-        "services.app.test.tmpfs: mode=700 has no effect",
-        "services.app.test.tmpfs: uid=1 has no effect",
         "services.app.test.volumes_from shares only named volumes and binds",
         "services.db.volumes.bind.selinux has no effect",
         "services.migrate.ports has no effect with network_mode: host",
@@ -127,6 +126,69 @@ fn compose_2_and_5_omit_opposite_values_of_create_host_path() {
 }
 
 #[test]
+fn a_probe_tells_the_meaning_of_an_absent_key() {
+    let printed = |bind: Value, count: Value| {
+        let service = json!({
+            "image": "a",
+            "volumes": [{"type": "bind", "source": "/a", "target": "/a", "bind": bind}],
+            "deploy": {"resources": {"reservations": {"devices": [{"capabilities": ["gpu"], "count": count}]}}},
+        });
+        Project::parse(&json!({"name": "p", "services": {"probe": service}}).to_string()).unwrap()
+    };
+    for (probe, creates, has_gpus) in [
+        (printed(json!({"create_host_path": true}), json!(null)), false, true),
+        (printed(json!({}), json!(-1)), true, false),
+    ] {
+        let mut project = printed(json!({}), json!(null));
+        project.learn_dialect(&probe);
+        let requests = project
+            .convert("s", Path::new("/"), &Variables::new())
+            .unwrap()
+            .requests;
+        let body = requests.services[0].to_string();
+        assert_eq!(
+            (body.contains("CreateMountpoint"), body.contains("netd.gpus")),
+            (creates, has_gpus)
+        );
+    }
+}
+
+#[test]
+fn a_service_comes_after_the_one_that_it_joins() {
+    let services = json!({
+        "a": {"image": "a", "network_mode": "service:v.pn", "pid": "service:v.pn"},
+        "v.pn": {"image": "a", "pid": "host"},
+    });
+    let requests = convert(&json!({"name": "p", "services": services}).to_string())
+        .unwrap()
+        .requests;
+    assert_eq!(Vec::from_iter(joined_services(&requests.services[1])), ["s_v-pn"]);
+    assert_eq!(requests.services[1]["Labels"]["netd.pid"], "host");
+}
+
+#[test]
+fn two_networks_never_become_one() {
+    let project = json!({"name": "p", "services": {"a": {"image": "a"}}, "networks": {"a.b": {}, "a-b": {}}});
+    let refusal = convert(&project.to_string()).err().unwrap().to_string();
+    assert!(refusal.contains("both be named s_a-b"), "{refusal}");
+}
+
+#[test]
+fn a_step_has_the_settings_of_its_service_but_not_its_names() {
+    let wanted = with_service(json!({
+        "user": "5", "environment": {"A": "1", "B": "1"}, "entrypoint": ["serve"],
+        "pre_start": [{"image": "a", "environment": {"B": "2"}}, {"image": "b"}],
+    }))
+    .unwrap();
+    let [own, other] =
+        [0, 1].map(|at| wanted.hooks["s_a"][at].job(&wanted.requests.services[0])["TaskTemplate"].take());
+    assert_eq!(own["Networks"], json!([{"Target": "s_default"}]));
+    let fields = |task: &Value| json!(["User", "Env", "Command"].map(|field| &task["ContainerSpec"][field]));
+    assert_eq!(fields(&own), json!(["5", ["A=1", "B=2"], null]));
+    assert_eq!(fields(&other), json!([null, ["A=1", "B=1"], null]));
+}
+
+#[test]
 fn refusals_name_their_cause() {
     for (service, words) in [
         (json!({"depends_on": {"a": {}}}), "cycle detected: a -> a"),
@@ -135,7 +197,14 @@ fn refusals_name_their_cause() {
         (json!({"ports": ["80:80"]}), "not the output of"),
         (json!({"ports": [{"target": 1, "published": "x"}]}), "not a port"),
         (json!({"ports": [{"target": 1, "host_ip": "localhost"}]}), "not an IP"),
-        (json!({"network_mode": "service:b"}), "own network namespace"),
+        (json!({"network_mode": "service:b"}), "b, which is undefined"),
+        (json!({"pid": "service:a"}), "cycle detected"),
+        (json!({"ipc": "container:b"}), "write service:KEY"),
+        (
+            json!({"network_mode": "service:a", "ports": [{"target": 1}]}),
+            "cannot publish",
+        ),
+        (json!({"pre_start": [{"per_replica": true}]}), "per_replica"),
         (
             json!({"networks": {"default": {"ipv4_address": "10.0.0.2"}}}),
             "no subnet",

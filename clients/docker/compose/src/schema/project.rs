@@ -18,6 +18,7 @@ const PROJECT: Rule = Fields(&[
 
 const TEXTS: Rule = List(&Text);
 const PAIRS: Rule = Fields(&[("*", 0, Text)]);
+const ENVIRONMENT: Rule = Fields(&[("*", 0, Types(&[Text, Null]))]);
 /// Releases of Compose differ in which numbers they quote.
 const AMOUNT: Rule = Types(&[Text, Number]);
 
@@ -36,12 +37,13 @@ const SERVICE: Rule = Fields(&[
     ("depends_on", 0, Named(&DEPENDENCY)),
     ("deploy", 0, DEPLOY),
     ("devices", 0, List(&Forms(&[PAIRS, Text]))),
-    ("environment", 0, Fields(&[("*", 0, Types(&[Text, Null]))])),
+    ("environment", 0, ENVIRONMENT),
     ("gpus", 0, List(&DEVICE_REQUEST)),
     ("healthcheck", 0, HEALTHCHECK),
     ("logging", 0, Fields(&[("driver", 0, Text), ("options", 0, PAIRS)])),
     ("networks", 0, Named(&Forms(&[ATTACHMENT, Null]))),
     ("ports", 0, List(&Requires(&["target"], &PORT))),
+    ("pre_start", 0, List(&HOOK)),
     ("scale", 0, Unsigned),
     ("stop_grace_period", 0, Duration),
     ("ulimits", 0, Named(&Forms(&[Integer, Named(&Integer)]))),
@@ -51,6 +53,13 @@ const SERVICE: Rule = Fields(&[
 const CONDITION: Rule = Word(&["service_started", "service_healthy", "service_completed_successfully"]);
 const DEPENDENCY: Rule = Fields(&[("condition", 0, CONDITION), ("required restart", 0, Bool)]);
 const FILE_REFERENCE: Rule = Fields(&[("source target uid gid", 0, Text), ("mode", 0, AMOUNT)]);
+
+const HOOK: Rule = Fields(&[
+    ("image user working_dir", 0, Text),
+    ("command", 0, TEXTS),
+    ("environment", 0, ENVIRONMENT),
+    ("privileged per_replica", 0, Bool),
+]);
 
 const HEALTHCHECK: Rule = Fields(&[
     ("test", 0, TEXTS),

@@ -9,7 +9,7 @@ use std::{
 
 use clap::Args;
 use model::{ApiError, Code};
-use netd_compose::{Conversion, Project, Variables};
+use netd_compose::{Conversion, Dialect, Project, Variables};
 use serde_json::{Value, json};
 
 use super::files::{refused, variables};
@@ -74,7 +74,8 @@ impl Loaded {
         words.extend(stack.map(|stack| format!("--project-name={}", stack.to_lowercase())));
         let (json, warnings) = plugin.config(&words, &input)?;
         stderr(&warnings);
-        let project = Project::parse(&json).map_err(refused)?;
+        let mut project = Project::parse(&json).map_err(refused)?;
+        project.learn_dialect(&plugin.probe(args, &folder)?);
         Ok(Loaded {
             command: format!("{} {}", plugin.0.join(" "), quoted(&words)).trim_end().into(),
             variables: plugin.variables(&project, args, &folder)?,
@@ -174,6 +175,20 @@ impl Plugin {
         }
     }
 
+    fn probe(&self, args: &ComposeArgs, folder: &Path) -> Result<Project, ApiError> {
+        self.resolve("probe", &Dialect::probe(), args, folder)
+    }
+
+    /// Resolves a file of ours in the project's surroundings.
+    fn resolve(&self, name: &str, file: &str, args: &ComposeArgs, folder: &Path) -> Result<Project, ApiError> {
+        let mut words = args.words(&["-".into()]);
+        words.extend([
+            format!("--project-name={name}"),
+            format!("--project-directory={}", folder.display()),
+        ]);
+        Project::parse(&self.config(&words, file)?.0).map_err(refused)
+    }
+
     /// Has Compose insert the variables into a file of ours, so that `.env` counts. `config --environment` is
     /// ambiguous for a value of several lines, such as a key.
     fn variables(&self, project: &Project, args: &ComposeArgs, folder: &Path) -> Result<Variables, ApiError> {
@@ -182,11 +197,9 @@ impl Plugin {
             return Ok(Variables::new());
         }
         let references = Value::from_iter(names.iter().map(|name| (*name, format!("${{{name}-}}"))));
-        let probe =
-            json!({"name": project.name(), "services": {"probe": {"image": "none", "environment": references}}});
-        let mut words = args.words(&["-".into()]);
-        words.push(format!("--project-directory={}", folder.display()));
-        let (json, _) = self.config(&words, &probe.to_string())?;
-        Ok(Project::parse(&json).map_err(refused)?.environment("probe"))
+        let probe = json!({"services": {"probe": {"image": "none", "environment": references}}});
+        Ok(self
+            .resolve(project.name(), &probe.to_string(), args, folder)?
+            .environment("probe"))
     }
 }

@@ -6,24 +6,28 @@ use model::{ApiError, Code, api::ServiceInfo};
 use netd_compose::Conversion;
 use netd_swarm::{file, network, service};
 use serde_json::Value;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, RwLock};
 
 use super::{
     built_images,
     compose::{ComposeArgs, Loaded},
     compose_names,
-    data::{self, DataArgs},
+    data::{self, DataArgs, Pull},
     depends_on::{self, Step},
-    dry_run, file_versions,
+    dry_run,
+    ended::Ended,
+    file_versions,
     files::Files,
     inventory::{Inventory, stack_of},
-    plan::{Plan, PlannedService, Planner, name_in, restart},
+    older_release,
+    plan::{Plan, PlannedService, Planner, image_in, name_in, restart},
+    pre_start::PreStart,
     remove::remove,
     report::{Report, about},
 };
 use crate::{
     Run,
-    commands::service::tasks_ended,
+    commands::{service::tasks_ended, volume::has_register},
     context::{Context, WaitArgs},
     docker_credentials, local_image,
     output::stderr,
@@ -92,15 +96,27 @@ pub(super) async fn run(cx: &Context, args: &Deploy) -> Run {
     let (netd, cluster) = (&cx.client, &Inventory::read(&cx.client).await?);
     let mut notes = std::mem::take(&mut wanted.notes);
     if args.spec == Some(Spec::Compose) {
+        if !has_register(cx).await? {
+            notes.extend(older_release::fit_format(&mut wanted.requests.services)?);
+        }
+        let pull = match (args.dry_run, args.with_registry_auth) {
+            (true, _) => Pull::Never,
+            (false, false) => Pull::Anonymously,
+            (false, true) => Pull::WithLogin,
+        };
+        notes.extend(data::add_image_volumes(netd, cluster, pull, &mut wanted.requests.services).await?);
         file_versions::choose(netd, cluster, &mut wanted.requests).await?;
         compose_names::add(&stack, cluster, &mut wanted);
     }
     notes.extend(data::protect(netd, &stack, cluster, &args.data, args.prune, &mut wanted).await?);
+    if args.spec == Some(Spec::Compose) {
+        notes.extend(older_release::spare_tasks(netd, cluster, &mut wanted).await?);
+    }
     notes.iter().for_each(|note| stderr(&format!("note: {note}\n")));
     let planner = Planner::new(netd, &stack, &wanted, cluster);
     let mut plan = planner.plan(args.prune).await?;
     if args.spec == Some(Spec::Compose) {
-        plan.restart_ended(netd).await?;
+        plan.find_ended(cx).await?;
     }
     match args.dry_run {
         true => dry_run::show(cx, &planner, &plan, &notes).await,
@@ -186,44 +202,62 @@ async fn apply(
     for info in plan.pruned.iter().filter(|info| plan.mounts_data_of(info)) {
         tasks_ended(cx, &info.name, &args.wait, &mut Progress::new(cx.out)).await?;
     }
-    apply_services(cx, &args.wait, plan, requests, report).await
+    apply_services(cx, args, plan, requests, report).await
 }
 
 /// All services wait at once, since one may become healthy only through another. They are written one at a time.
 async fn apply_services(
     cx: &Context,
-    wait: &WaitArgs,
+    args: &Deploy,
     plan: &Plan<'_>,
     requests: Vec<(Value, service::Options)>,
     report: &mut Report,
 ) -> Result<Vec<ServiceInfo>, ApiError> {
     let steps = &Vec::from_iter(plan.services.iter().map(Step::new));
+    let wait = &args.wait;
+    let pre_start = &PreStart {
+        cx,
+        wait,
+        resolve_images: args.resolve_image != Resolve::Never,
+        with_registry_auth: args.with_registry_auth,
+    };
     let report = &Mutex::new(report);
+    let changes = &RwLock::new(());
     let turns = steps
         .iter()
         .zip(requests)
         .map(|(step, (mut body, options))| async move {
-            let waited = step.wait_for_turn(cx, wait, steps).await;
-            // A failure takes the lock too, so that it cancels no write.
-            let mut report = report.lock().await;
-            let replaced = steps.iter().filter(|other| other.has_new_tasks());
-            if step
-                .planned
-                .restarts_with(&Vec::from_iter(replaced.map(|other| &other.planned.name)))
-            {
-                restart(&mut body);
+            let planned = step.planned;
+            let turn = async {
+                let warnings = step.wait_for_turn(cx, wait, steps).await?;
+                let _changing = changes.read().await;
+                let replaced = steps.iter().filter(|other| other.has_new_tasks());
+                if planned.restarts_with(&Vec::from_iter(replaced.map(|other| &other.planned.name))) {
+                    restart(&mut body);
+                }
+                planned.ended.revive(cx, wait, &planned.name).await?;
+                pre_start.run(planned, &mut body, &options).await?;
+                let mut report = report.lock().await;
+                let now = apply_service(cx, planned, &body, &options, warnings, &mut report).await?;
+                // Nobody else sets it.
+                let _ = step.deployed.set(now.clone());
+                Ok::<_, ApiError>(now)
+            };
+            let result = turn.await;
+            if result.is_err() {
+                // A failure cancels the other turns. None may be left in mid-change, such as scaled down.
+                drop(changes.write().await);
             }
-            let now = apply_service(cx, step.planned, &body, &options, waited?, &mut report).await?;
-            // Nobody else sets it.
-            let _ = step.deployed.set(now.clone());
-            Ok::<_, ApiError>(now)
+            result
         });
     FuturesUnordered::from_iter(turns).try_collect().await
 }
 
 async fn apply_service(
     cx: &Context,
-    PlannedService { name, stored, .. }: &PlannedService<'_>,
+    PlannedService {
+        name, stored, ended, ..
+    }: &PlannedService<'_>,
     body: &Value,
     options: &service::Options,
     warnings: Vec<String>,
@@ -238,8 +272,9 @@ async fn apply_service(
     }
     let action = match stored {
         _ if outcome.created => "created",
-        Some(before) if before.service.spec == now.service.spec => "unchanged",
-        _ => "updated",
+        Some(before) if before.service.spec != now.service.spec => "updated",
+        _ if *ended != Ended::None => "partly restarted",
+        _ => "unchanged",
     };
     outcome.warnings.extend(warnings);
     report.add_outcome("service", action, outcome);
@@ -257,8 +292,7 @@ fn request(args: &Deploy, planned: &PlannedService) -> Result<(Value, service::O
         ..Default::default()
     };
     if args.with_registry_auth {
-        let image = planned.body["TaskTemplate"]["ContainerSpec"]["Image"].as_str();
-        options.registry_auth = docker_credentials::registry_auth(image.unwrap_or_default())?;
+        options.registry_auth = docker_credentials::registry_auth(image_in(planned.body))?;
     }
     Ok((body, options))
 }

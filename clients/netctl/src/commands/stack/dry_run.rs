@@ -6,6 +6,7 @@ use netd_swarm::service;
 use serde::Serialize;
 use serde_json::{Value, json};
 
+use super::ended::Ended;
 use super::plan::{Plan, Planner, name_in, restart};
 use crate::{Run, context::Context};
 
@@ -60,6 +61,7 @@ pub(super) async fn show(cx: &Context, planner: &Planner<'_>, plan: &Plan<'_>, n
     let mut replaced = Vec::new();
     for planned in &plan.services {
         let mut change = Change::new("service", &planned.name, "created");
+        let mut starts_anew = planned.body["Mode"]["Replicated"]["Replicas"] != 0;
         if let Some(stored) = planned.stored {
             let mut body = planned.next_body(true);
             let (_, mut spec) = service::dry_run(&cx.client, &body).await?;
@@ -68,14 +70,18 @@ pub(super) async fn show(cx: &Context, planner: &Planner<'_>, plan: &Plan<'_>, n
                 false => "updated",
                 true if spec.job.is_some() => "run again",
                 true if planned.restarts_with(&replaced) => "restarted",
+                true if planned.ended != Ended::None => "partly restarted",
                 true => "unchanged",
             };
             if planned.restarts_with(&replaced) {
                 restart(&mut body);
                 spec = service::dry_run(&cx.client, &body).await?.1;
             }
+            starts_anew = planned.starts_anew_with(&spec);
             replaced.extend(planned.is_replaced_by(&spec).then_some(&planned.name));
         }
+        let hooks = planned.hooks.iter().filter(|_| starts_anew);
+        changes.extend(hooks.map(|hook| Change::new("job", name_in(&hook.job(planned.body)), "run")));
         changes.push(change);
     }
     let lines = String::from_iter(changes.iter().map(Change::line));

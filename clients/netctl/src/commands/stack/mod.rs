@@ -7,13 +7,17 @@ mod data;
 mod depends_on;
 mod deploy;
 mod dry_run;
+mod ended;
 mod file_versions;
 mod files;
 mod inventory;
 mod list;
+mod older_release;
 mod plan;
+mod pre_start;
 mod remove;
 mod report;
+mod scale;
 
 use clap::Subcommand;
 

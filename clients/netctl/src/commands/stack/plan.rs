@@ -1,20 +1,23 @@
 //! Checks a whole stack against the cluster, without changing anything.
 
+use std::collections::BTreeMap;
+
 use model::{
     ApiError, Code, Name, PortRange, ServiceSpec,
-    api::{FileKind, PlacementView, Preview, ServiceInfo, TaskView},
+    api::{FileKind, PlacementView, Preview, ServiceInfo},
     spec::{Mount, PortList},
 };
 use netd_client::Client;
-use netd_compose::{Conversion, Dependency, IMAGE_LABEL, Requests};
+use netd_compose::{Conversion, Dependency, Hook, IMAGE_LABEL, Requests, SLOW_START_LABEL};
 use netd_swarm::{file, network, service};
 use serde_json::Value;
 
 use super::{
+    ended::Ended,
     inventory::{Inventory, stack_of},
     report::about,
 };
-use crate::{Run, output::stderr};
+use crate::{Run, context::Context, output::stderr};
 
 /// The steps of a deployment, in their order. Bodies are Swarm's JSON.
 pub(super) struct Plan<'a> {
@@ -30,25 +33,15 @@ pub(super) struct PlannedService<'a> {
     pub(super) stored: Option<&'a ServiceInfo>,
     dependencies: Vec<&'a Dependency>,
     spec: ServiceSpec,
-    /// Whether all tasks have ended, and are to run again.
-    has_ended: bool,
+    pub(super) hooks: &'a [Hook],
+    pub(super) ended: Ended,
 }
 
 impl Plan<'_> {
-    /// `docker compose up` starts each container that has stopped, whatever its restart policy.
-    pub(super) async fn restart_ended(&mut self, netd: &Client) -> Run {
+    pub(super) async fn find_ended(&mut self, cx: &Context) -> Run {
         for planned in &mut self.services {
-            if planned.stored.is_some() && planned.spec.job.is_none() {
-                let name = &planned.name;
-                let tasks: Vec<TaskView> = netd.get(&format!("/v1/services/{name}/tasks")).await?;
-                let has = |ended| tasks.iter().any(|task| task.desired && task.state.is_end() == ended);
-                // A restart would replace the living tasks too.
-                planned.has_ended = !tasks.is_empty() && planned.spec.replicas > 0 && !has(false);
-                if has(true) && has(false) {
-                    stderr(&format!(
-                        "note: some tasks of {name} have ended; to replace all: netctl service restart {name}\n"
-                    ));
-                }
+            if planned.stored.is_some() && planned.spec.job.is_none() && planned.spec.replicas > 0 {
+                planned.ended = Ended::read(cx, &planned.name).await?;
             }
         }
         Ok(())
@@ -90,7 +83,26 @@ impl PlannedService<'_> {
 
     pub(super) fn restarts_with(&self, replaced: &[&Name]) -> bool {
         let mut affected = replaced.iter().filter_map(|other| self.dependency_on(other));
-        self.has_ended || (self.stored.is_some() && affected.any(|dependency| dependency.restart))
+        self.ended == Ended::All
+            || self.has_other_hooks()
+            || (self.stored.is_some() && affected.any(|dependency| dependency.restart))
+    }
+
+    /// Release 0.3 skipped `pre_start`, and set neither label. Its services keep their tasks.
+    fn has_other_hooks(&self) -> bool {
+        let Some((stored, checksum)) = self.stored.zip(self.spec.labels.get(Hook::LABEL)) else {
+            return false;
+        };
+        let labels = &stored.service.spec.labels;
+        labels
+            .get(Hook::LABEL)
+            .map_or(labels.contains_key(SLOW_START_LABEL), |had| had != checksum)
+    }
+
+    /// Whether the service gets tasks, and keeps none.
+    pub(super) fn starts_anew_with(&self, spec: &ServiceSpec) -> bool {
+        let had = self.stored.map(|stored| &stored.service.spec);
+        spec.replicas > 0 && had.is_none_or(|had| had.replicas == 0 || had.replaces(spec))
     }
 
     pub(super) fn is_replaced_by(&self, spec: &ServiceSpec) -> bool {
@@ -98,29 +110,35 @@ impl PlannedService<'_> {
             .is_some_and(|stored| spec.job.is_none() && stored.service.spec.replaces(spec))
     }
 
-    /// Whether the file names the same image as at the last deployment.
     pub(super) fn has_same_image(&self) -> bool {
-        let label = self
-            .stored
-            .and_then(|stored| stored.service.spec.labels.get(IMAGE_LABEL));
-        label.is_some_and(|image| self.body["Labels"][IMAGE_LABEL] == *image)
+        self.stored.is_some_and(|stored| has_same_image(self.body, stored))
     }
 
-    /// Carries over the fields that earlier deployments and restarts have set, so that an unchanged file replaces no task.
     pub(super) fn next_body(&self, keep_digest: bool) -> Value {
-        let mut body = self.body.clone();
-        let Some(stored) = self.stored else { return body };
-        let old = service::spec(&stored.name, &stored.service.spec, &());
-        let (task, old_task) = (&mut body["TaskTemplate"], &old["TaskTemplate"]);
-        task["ForceUpdate"] = old_task["ForceUpdate"].clone();
-        if self.has_same_image() {
-            task["Placement"]["Platforms"] = old_task["Placement"]["Platforms"].clone();
-            if keep_digest {
-                task["ContainerSpec"]["Image"] = old_task["ContainerSpec"]["Image"].clone();
-            }
-        }
-        body
+        self.stored
+            .map_or_else(|| self.body.clone(), |stored| next_body(self.body, stored, keep_digest))
     }
+}
+
+/// Whether the file names the same image as at the last deployment.
+fn has_same_image(body: &Value, stored: &ServiceInfo) -> bool {
+    let label = stored.service.spec.labels.get(IMAGE_LABEL);
+    label.is_some_and(|image| body["Labels"][IMAGE_LABEL] == *image)
+}
+
+/// Carries over the fields that earlier deployments and restarts have set, so that an unchanged file replaces no task.
+pub(super) fn next_body(body: &Value, stored: &ServiceInfo, keep_digest: bool) -> Value {
+    let mut next = body.clone();
+    let old = service::spec(&stored.name, &stored.service.spec, &());
+    let (task, old_task) = (&mut next["TaskTemplate"], &old["TaskTemplate"]);
+    task["ForceUpdate"] = old_task["ForceUpdate"].clone();
+    if has_same_image(body, stored) {
+        task["Placement"]["Platforms"] = old_task["Placement"]["Platforms"].clone();
+        if keep_digest {
+            task["ContainerSpec"]["Image"] = old_task["ContainerSpec"]["Image"].clone();
+        }
+    }
+    next
 }
 
 pub(super) fn restart(body: &mut Value) {
@@ -132,11 +150,18 @@ pub(super) fn name_in(body: &Value) -> &str {
     body["Name"].as_str().unwrap_or_default()
 }
 
+pub(super) fn image_in(body: &Value) -> &str {
+    body["TaskTemplate"]["ContainerSpec"]["Image"]
+        .as_str()
+        .unwrap_or_default()
+}
+
 pub(super) struct Planner<'a> {
     pub(super) netd: &'a Client,
     pub(super) stack: &'a str,
     pub(super) requests: &'a Requests,
     dependencies: &'a [Dependency],
+    hooks: &'a BTreeMap<String, Vec<Hook>>,
     pub(super) cluster: &'a Inventory,
 }
 
@@ -147,6 +172,7 @@ impl<'a> Planner<'a> {
             stack,
             requests: &wanted.requests,
             dependencies: &wanted.dependencies,
+            hooks: &wanted.hooks,
             cluster,
         }
     }
@@ -256,10 +282,39 @@ impl<'a> Planner<'a> {
                     .filter(|d| d.service == name_in(body))
                     .collect(),
                 spec,
-                has_ended: false,
+                hooks: self.hooks_of(body).await?,
+                ended: Ended::None,
             });
         }
         Ok(services)
+    }
+
+    /// Checks their jobs. Each replaces a service of its name, which must therefore be such a job too.
+    async fn hooks_of(&self, body: &Value) -> Result<&'a [Hook], ApiError> {
+        let hooks = self.hooks.get(name_in(body)).map_or(&[][..], Vec::as_slice);
+        for job in hooks.iter().map(|hook| hook.job(body)) {
+            let name = name_in(&job);
+            let earlier = self.cluster.deployed(&job).map(|info| &info.service.spec.labels);
+            if earlier.is_some_and(|labels| {
+                labels.get(Hook::LABEL).map(String::as_str) != job["Labels"][Hook::LABEL].as_str()
+            }) || self
+                .requests
+                .services
+                .iter()
+                .any(|other| name_in(other).eq_ignore_ascii_case(name))
+            {
+                let message = format!(
+                    "pre_start of {} needs the name {name}, which a service has",
+                    name_in(body)
+                );
+                return Err(ApiError::new(Code::Conflict, message, "rename one of the two services"));
+            }
+            if earlier.is_none() {
+                let (name, spec) = service::dry_run(self.netd, &job).await.map_err(about("job", name))?;
+                self.preview(&name, spec).await.map_err(about("job", &name))?;
+            }
+        }
+        Ok(hooks)
     }
 
     /// Why some of the service's tasks would have no node.

@@ -67,6 +67,7 @@ pub(super) async fn pin(
         notes,
     };
     let mut bodies = planner.requests.services.clone();
+    groups::check_partners(&bodies)?;
     let mut new_groups = Vec::new();
     let has_home = |body: &Value| planner.cluster.deployed(body).and_then(home_of).is_some();
     for group in groups::find(&bodies, &origin.folder, survey, has_home) {
@@ -103,6 +104,9 @@ impl<'a> Homes<'a> {
 
     /// Leaves a deployed group where it is, or takes one to its data. Returns false if it has neither tasks nor data.
     async fn keep_or_find(&mut self, group: &Group) -> Result<bool, ApiError> {
+        if group.mounts.is_empty() {
+            return Ok(false);
+        }
         let services = listed(&group.services);
         let present = self.present_homes(group).await?;
         if present.len() > 1 {
@@ -128,7 +132,8 @@ impl<'a> Homes<'a> {
             let message =
                 format!("the tasks of {services} belong with their data on {home}, but cannot run there: {why}");
             let hint = format!(
-                "let {home} run them, or copy the data to another node; --data-on NODE takes only a node that has a copy"
+                "let {home} run them, or move their volumes with `netctl volume move NAME NODE`\n\
+                 --data-on NODE takes only a node that has a copy"
             );
             return Err(ApiError::new(Code::Conflict, message, hint));
         }
@@ -152,6 +157,14 @@ impl<'a> Homes<'a> {
     /// Services that share a source on several nodes, such as a mounted NFS folder, each stay as they are.
     fn keep_apart(&mut self, group: &Group, present: &BTreeSet<String>) -> Result<(), ApiError> {
         let fact = format!("the tasks of {} run on {}", listed(&group.services), listed(present));
+        if !group.partners.is_empty() {
+            let message = format!(
+                "{fact}, but need one node to share the namespaces of {}",
+                listed(&group.partners)
+            );
+            let hint = "bring their data together with `netctl volume move NAME NODE`";
+            return Err(ApiError::new(Code::Conflict, message, hint));
+        }
         for body in Vec::from_iter(self.bodies(group)) {
             let name = name_in(body);
             let mut own = mounts::with_data(body, Some(&self.origin.folder))
@@ -179,7 +192,7 @@ impl<'a> Homes<'a> {
         for source in group.changing().filter(is_new) {
             let holders = self
                 .survey
-                .0
+                .reports
                 .iter()
                 .filter(|report| group.data_on(report).contains(source));
             let holders = Vec::from_iter(holders.map(|report| &report.hostname));
@@ -189,7 +202,11 @@ impl<'a> Homes<'a> {
                     "the tasks of {services} belong on {home}, but {source} has its data on {}",
                     listed(holders)
                 );
-                let hint = format!("copy it to {home}; or, to start with an empty one, add --data-on {home}");
+                let bring = match source {
+                    Source::Volume(name) => format!("netctl volume move {name} {home}"),
+                    Source::Path(_) => format!("copy it to {home}"),
+                };
+                let hint = format!("{bring}\nto start with an empty one, add --data-on {home}");
                 return Err(ApiError::new(Code::Conflict, message, hint));
             }
         }
@@ -217,18 +234,8 @@ impl<'a> Homes<'a> {
                         .filter(|_| shares_volume && group.constraints.is_empty())
                         .cloned(),
                 );
-            } else if let Some(home) = home_of(info) {
-                of_members.insert(home.clone());
             } else {
-                let tasks: Vec<TaskView> = self
-                    .planner
-                    .netd
-                    .get(&format!("/v1/services/{}/tasks", info.name))
-                    .await?;
-                let placed = tasks
-                    .into_iter()
-                    .filter(|task| task.desired && !task.hostname.is_empty());
-                of_members.extend(placed.map(|task| task.hostname));
+                of_members.extend(self.nodes_of(info).await?);
             }
         }
         Ok(if of_members.is_empty() && of_others.len() == 1 {
@@ -236,6 +243,21 @@ impl<'a> Homes<'a> {
         } else {
             of_members
         })
+    }
+
+    async fn nodes_of(&self, info: &ServiceInfo) -> Result<Vec<String>, ApiError> {
+        if let Some(home) = home_of(info) {
+            return Ok(vec![home.clone()]);
+        }
+        let tasks: Vec<TaskView> = self
+            .planner
+            .netd
+            .get(&format!("/v1/services/{}/tasks", info.name))
+            .await?;
+        let placed = tasks
+            .into_iter()
+            .filter(|task| task.desired && !task.hostname.is_empty());
+        Ok(placed.map(|task| task.hostname).collect())
     }
 
     /// The home of a group without data: beside the rest of the project, else where Compose would run it.
@@ -248,12 +270,17 @@ impl<'a> Homes<'a> {
         let follows_hash = own_volume.is_some()
             && self
                 .survey
-                .0
+                .reports
                 .iter()
                 .any(|report| report.data.is_none() && silence(report).is_none())
             && !group.mounts.iter().any(|mount| mount.source.is_in(&self.origin.folder));
+        let mut of_partners = Vec::new();
+        let partners = self.bodies(group).filter(|body| group.partners.contains(name_in(body)));
+        for info in partners.filter_map(|body| self.planner.cluster.deployed(body)) {
+            of_partners.extend(self.nodes_of(info).await?);
+        }
         // On a silent node somebody else may be writing.
-        let mut hosts = Vec::from_iter(self.survey.0.iter().filter(|report| silence(report).is_none()));
+        let mut hosts = Vec::from_iter(self.survey.reports.iter().filter(|report| silence(report).is_none()));
         hosts.sort_by_cached_key(|report| {
             let host = report.hostname.as_str();
             let is_prepared = !report.confined
@@ -267,7 +294,13 @@ impl<'a> Homes<'a> {
                 self.here == Some(host),
             ];
             (
+                !of_partners.contains(&report.hostname),
                 !self.data_on.contains(&report.hostname),
+                // A moved volume may be empty.
+                !group
+                    .changing()
+                    .filter_map(|source| self.survey.chosen(source))
+                    .any(|chosen| chosen.node == report.node),
                 reasons.map(|reason| follows_hash || !reason),
                 derived_id(&[own_volume.unwrap_or(self.planner.stack), host]),
             )
@@ -291,7 +324,7 @@ impl<'a> Homes<'a> {
     }
 
     async fn obstacle(&self, group: &Group, host: &str) -> Result<Option<String>, ApiError> {
-        let report = self.survey.0.iter().find(|report| report.hostname == host);
+        let report = self.survey.reports.iter().find(|report| report.hostname == host);
         if let Some(source) = report.and_then(|report| group.missing_on(report, self.survey)) {
             return Ok(Some(format!("{source} is missing")));
         }
@@ -312,11 +345,14 @@ impl<'a> Homes<'a> {
         let services = listed(&group.services);
         self.chosen
             .extend(group.services.iter().map(|name| (name.clone(), home.to_owned())));
-        for report in &self.survey.0 {
+        for report in &self.survey.reports {
             let host = &report.hostname;
             let data = listed(group.data_on(report));
             self.notes.push(match (host == home, data.is_empty()) {
                 (true, false) => format!("{host} holds {data}, so the tasks of {services} stay there"),
+                (true, true) if group.mounts.is_empty() => {
+                    format!("the tasks of {services} stay on {host}, to share namespaces")
+                }
                 (true, true) => format!("the tasks of {services} stay on {host}, for their volumes and binds"),
                 (false, false) => format!("{host} also has {data}, which the tasks of {services} do not use"),
                 (false, true) => continue,

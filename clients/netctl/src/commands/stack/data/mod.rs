@@ -3,6 +3,7 @@
 
 mod groups;
 mod homes;
+mod image_volumes;
 mod mounts;
 mod survey;
 #[cfg(test)]
@@ -11,6 +12,7 @@ mod unnamed_volumes;
 mod writers;
 
 use clap::Args;
+pub(super) use image_volumes::{Pull, add_image_volumes};
 use model::ApiError;
 use netd_client::Client;
 use netd_compose::Conversion;

@@ -2,7 +2,8 @@
 
 use model::{
     ApiError, Code,
-    api::{DataReport, DataSearch, DataStore, NodeView},
+    api::{DataReport, DataSearch, DataStore, NodeView, RecordedCopy},
+    register::CopyState,
 };
 use netd_client::Client;
 use netd_compose::Origin;
@@ -10,10 +11,21 @@ use serde_json::Value;
 
 use super::mounts::{self, Source};
 
-/// A report for each node.
-pub(super) struct Survey(pub(super) Vec<DataReport>);
+#[derive(Default)]
+pub(super) struct Survey {
+    /// One for each node.
+    pub(super) reports: Vec<DataReport>,
+    register: Vec<RecordedCopy>,
+}
 
 impl Survey {
+    pub(super) fn new(reports: Vec<DataReport>) -> Survey {
+        Survey {
+            reports,
+            register: Vec::new(),
+        }
+    }
+
     pub(super) async fn take(netd: &Client, bodies: &[Value], origin: Option<&Origin>) -> Result<Survey, ApiError> {
         let mut search = DataSearch {
             project: origin.map(|origin| origin.project.clone()),
@@ -26,16 +38,63 @@ impl Survey {
                 Source::Path(path) => search.paths.insert(path),
             };
         }
-        if search == DataSearch::default() {
-            return Ok(Survey(Vec::new()));
+        let mut survey = Survey::ask(netd, &search).await?;
+        if origin.is_some() {
+            match netd.get("/v1/volumes/register").await {
+                Err(e) if e.code == Code::NotFound => {}
+                register => survey.follow(register?),
+            }
         }
-        match netd.post("/v1/volumes/search", &search).await {
-            Err(e) if e.code == Code::NotFound => Survey::through_older_netd(netd).await,
-            reports => reports.map(Survey),
-        }
+        Ok(survey)
     }
 
-    async fn through_older_netd(netd: &Client) -> Result<Survey, ApiError> {
+    pub(super) async fn ask(netd: &Client, search: &DataSearch) -> Result<Survey, ApiError> {
+        if *search == DataSearch::default() {
+            return Ok(Survey::default());
+        }
+        let reports = match netd.post("/v1/volumes/search", search).await {
+            Err(e) if e.code == Code::NotFound => Survey::through_older_netd(netd).await?,
+            reports => reports?,
+        };
+        Ok(Survey::new(reports))
+    }
+
+    /// From now on the source of a finished move, and the target of an unfinished one, count as empty.
+    pub(super) fn follow(&mut self, register: Vec<RecordedCopy>) {
+        for copy in register.iter().filter(|copy| is_unusable(copy)) {
+            let report = self.reports.iter_mut().find(|report| report.node == copy.node);
+            if let Some(store) = report.and_then(|report| report.data.as_mut()?.volumes.get_mut(&copy.name)) {
+                store.empty = true;
+            }
+        }
+        self.register = register;
+    }
+
+    fn recorded(&self, source: &Source) -> impl Iterator<Item = &RecordedCopy> {
+        let is_meant = move |copy: &&RecordedCopy| matches!(source, Source::Volume(pattern) if DataSearch::matches(pattern, &copy.name));
+        self.register.iter().filter(is_meant)
+    }
+
+    pub(super) fn unusable_copy(&self, source: &Source) -> Option<&RecordedCopy> {
+        self.recorded(source).find(|copy| is_unusable(copy))
+    }
+
+    /// The one node whose copy counts for the managers: tasks used it last, or the operator chose it.
+    pub(super) fn chosen(&self, source: &Source) -> Option<&DataReport> {
+        let mut copies = Vec::from_iter(self.recorded(source).filter(|copy| !is_unusable(copy)));
+        // The register names no removed service as a user, but still tells which copies it has left.
+        match copies.iter().any(|copy| !copy.services.is_empty()) {
+            true => copies.retain(|copy| !copy.services.is_empty()),
+            false => copies.retain(|copy| copy.left_by.is_empty()),
+        }
+        let node = copies.first()?.node;
+        let is_clear = copies
+            .iter()
+            .all(|copy| copy.node == node && copy.state == CopyState::Current);
+        self.reports.iter().find(|report| is_clear && report.node == node)
+    }
+
+    async fn through_older_netd(netd: &Client) -> Result<Vec<DataReport>, ApiError> {
         let unasked = |node: NodeView| DataReport {
             node: node.id,
             hostname: node.hostname,
@@ -47,14 +106,12 @@ impl Survey {
                 "",
             )),
         };
-        Ok(Survey(
-            netd.list("/v1/nodes").await?.items.into_iter().map(unasked).collect(),
-        ))
+        Ok(netd.list("/v1/nodes").await?.items.into_iter().map(unasked).collect())
     }
 
     /// A sentence for each node without an answer.
     pub(super) fn gaps(&self) -> impl Iterator<Item = String> {
-        self.0.iter().filter_map(|report| {
+        self.reports.iter().filter_map(|report| {
             let why = &report.error.as_ref()?.message;
             Some(format!(
                 "the volumes and containers of {} were not checked: {why}",
@@ -62,6 +119,10 @@ impl Survey {
             ))
         })
     }
+}
+
+fn is_unusable(copy: &RecordedCopy) -> bool {
+    matches!(copy.state, CopyState::Outdated | CopyState::Incoming)
 }
 
 /// Why a node that could answer has not. An older one cannot, and must not hold up what worked on its release.

@@ -48,7 +48,7 @@ fn survey(volume: &str, nodes: &str, users: &[DataUser]) -> Survey {
             error: code.map(|code| ApiError::new(code, "no answer", "")),
         }
     };
-    Survey(nodes.split(' ').zip(1..).map(report).collect())
+    Survey::new(nodes.split(' ').zip(1..).map(report).collect())
 }
 
 fn under_compose() -> DataUser {
@@ -213,4 +213,50 @@ fn two_tasks_never_meet_on_an_unnamed_volume() {
         unnamed_volumes::stop_first(&mut body);
         assert_eq!(body["UpdateConfig"]["Order"], order);
     }
+}
+
+#[test]
+fn the_register_chooses_among_copies() {
+    for (nodes, states, expected) in [
+        ("full confined", "outdated used", Ok("n2")),
+        ("silent full", "outdated used", Ok("n2")),
+        ("full full", "current incoming", Ok("n1")),
+        ("full full", "current used", Ok("n2")),
+        ("full full", "current left", Ok("n1")),
+        ("full full", "used used", Err("on several nodes")),
+        ("full confined", "current unconfirmed", Err("on several nodes")),
+        ("full silent", "outdated used", Err("n2 may have data")),
+        ("full", "outdated used", Err("no node has the current copy")),
+    ] {
+        let copy = |(word, number): (&str, _)| {
+            let copy = json!({
+                "name": "data", "node": NodeId(number), "hostname": format!("n{number}"),
+                "left_by": Vec::from_iter((word == "left").then_some("db")),
+                "state": word.replace("used", "current").replace("left", "current"),
+                "services": Vec::from_iter((word == "used").then_some("db")),
+            });
+            serde_json::from_value(copy).unwrap()
+        };
+        let mut survey = survey("data", nodes, &[]);
+        survey.follow(states.split(' ').zip(1..).map(copy).collect());
+        let groups = groups::find(&[body("db", &["data"])], Path::new("/shop"), &survey, |_| false);
+        match (groups[0].holder(&survey, &[]), expected) {
+            (Ok(found), Ok(expected)) => assert_eq!(found, Some(expected), "{states}"),
+            (Err(refusal), Err(words)) => assert!(refusal.message.contains(words), "{refusal}"),
+            (found, _) => panic!("{nodes}, {states}: {found:?}"),
+        }
+    }
+}
+
+#[test]
+fn a_shared_namespace_joins_services() {
+    let mut bodies = [body("vpn", &[]), body("app", &[]), body("web", &[])];
+    bodies[1]["Labels"]["netd.network"] = "service:vpn".into();
+    let groups = groups::find(&bodies, Path::new("/shop"), &Survey::default(), |_| false);
+    assert_eq!(
+        Vec::from_iter(groups.iter().map(|group| listed(&group.services))),
+        ["app, vpn"]
+    );
+    bodies[1]["Mode"]["Global"] = json!({});
+    assert!(groups::check_partners(&bodies).is_err());
 }

@@ -20,7 +20,7 @@ fn is_random(volume: &str) -> bool {
 }
 
 fn same_target(a: &str, b: &str) -> bool {
-    a.trim_end_matches('/') == b.trim_end_matches('/')
+    a.trim_matches('/') == b.trim_matches('/')
 }
 
 /// Each replica has its own. The name must never change, or deployed services lose their data.
@@ -29,7 +29,36 @@ fn derived_name(body: &Value, target: &str) -> String {
     format!("{}_{hash:.8}_{{{{.Task.Slot}}}}", name_in(body))
 }
 
-/// Names the unnamed volumes of the file, and keeps those that were adopted. Returns notes.
+/// Whether `volume` has the derived name of a path at which the body mounts nothing.
+pub(super) fn is_unmounted(body: &Value, volume: &str) -> bool {
+    let rest = volume
+        .strip_prefix(name_in(body))
+        .and_then(|rest| rest.strip_prefix('_'));
+    let hash = rest
+        .and_then(|rest| rest.strip_suffix("_1"))
+        .filter(|hash| hash.len() == 8);
+    hash.is_some_and(|hash| {
+        mounts::all(body)
+            .iter()
+            .all(|mount| !derived_name(body, text(&mount["Target"])).contains(hash))
+    })
+}
+
+/// Adds a volume with a derived name, unless the body mounts something at `target`.
+pub(super) fn declare(body: &mut Value, target: &str) {
+    // Docker takes a relative `VOLUME` from the root.
+    let target = &format!("/{}", target.trim_matches('/'));
+    let mut all = mounts::all(body).to_vec();
+    if !all.iter().any(|mount| same_target(text(&mount["Target"]), target)) {
+        let options = json!({"Labels": {STACK_LABEL: body["Labels"][STACK_LABEL]}});
+        all.push(
+            json!({"Type": "volume", "Source": derived_name(body, target), "Target": target, "VolumeOptions": options}),
+        );
+        mounts::set(body, all);
+    }
+}
+
+/// Names the unnamed volumes of the file, and keeps those that were adopted or came from the image. Returns notes.
 pub(super) fn name(body: &mut Value, deployed: Option<&ServiceSpec>) -> Result<Vec<String>, ApiError> {
     let had = deployed.into_iter().flat_map(|spec| &spec.run().mounts);
     let had = Vec::from_iter(had.filter(|mount| mount.kind == MountKind::Volume));
@@ -49,9 +78,11 @@ pub(super) fn name(body: &mut Value, deployed: Option<&ServiceSpec>) -> Result<V
         mount["VolumeOptions"]["Labels"][STACK_LABEL] = body["Labels"][STACK_LABEL].clone();
     }
     mounts::set(body, all);
-    for adopted in had.iter().filter(|had| is_random(&had.source)) {
-        if is_free(body, &adopted.target) {
-            mount(body, &adopted.target, &adopted.source)?;
+    for kept in had {
+        if kept.source == derived_name(body, &kept.target) {
+            declare(body, &kept.target);
+        } else if is_random(&kept.source) && is_free(body, &kept.target) {
+            mount(body, &kept.target, &kept.source)?;
         }
     }
     Ok(notes)
@@ -73,7 +104,7 @@ pub(super) fn check_image_volumes(
 ) -> Result<Vec<String>, ApiError> {
     let had = &deployed.service.spec.run().mounts;
     let volumes = survey
-        .0
+        .reports
         .iter()
         .flat_map(|report| &report.data)
         .flat_map(|data| &data.volumes);
@@ -125,7 +156,7 @@ pub(super) fn adopt(
 ) -> Result<Vec<String>, ApiError> {
     let key = origin.keys.get(name_in(body));
     let mut by_target: BTreeMap<&str, BTreeMap<&str, &str>> = BTreeMap::new();
-    for report in &survey.0 {
+    for report in &survey.reports {
         let volumes = report.data.iter().flat_map(|data| &data.volumes);
         for (name, store) in volumes.filter(|(name, store)| is_random(name) && !store.empty) {
             for user in store.users.iter().filter(|user| user.service.is_none() && !user.nested) {
@@ -206,10 +237,13 @@ fn mount(body: &mut Value, target: &str, volume: &str) -> Result<(), ApiError> {
             "keep one replica, or mount a named volume there",
         ));
     }
+    declare(body, target);
     let mut all = mounts::all(body).to_vec();
-    match all.iter_mut().find(|mount| same_target(text(&mount["Target"]), target)) {
-        Some(unnamed) => unnamed["Source"] = volume.into(),
-        None => all.push(json!({"Type": "volume", "Source": volume, "Target": target})),
+    for unnamed in all
+        .iter_mut()
+        .filter(|mount| same_target(text(&mount["Target"]), target))
+    {
+        unnamed["Source"] = volume.into();
     }
     mounts::set(body, all);
     Ok(())

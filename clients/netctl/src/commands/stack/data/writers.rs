@@ -74,7 +74,7 @@ impl Rivals<'_> {
     /// Looks on all nodes, since a path may be on a shared file system.
     fn of<'s>(&self, source: &Source, survey: &'s Survey) -> Vec<(&'s DataReport, &'s DataUser)> {
         let mut found = Vec::new();
-        for report in &survey.0 {
+        for report in &survey.reports {
             let users = stores(report, source).into_iter().flat_map(|store| &store.users);
             found.extend(users.filter(|user| self.is_rival(user)).map(|user| (report, user)));
         }

@@ -1,0 +1,102 @@
+//! `pre_start`: containers that run to their end before a service's tasks start.
+
+use serde_json::{Value, json};
+
+use super::container::literal;
+use crate::error::{Result, refuse};
+use crate::image;
+use crate::namespace::{STACK_LABEL, service_name};
+use crate::tree::{entries, items, items_mut, omit_empty, text, text_or};
+
+/// One step of `pre_start`.
+pub struct Hook {
+    /// The name of its job.
+    name: String,
+    /// `None`: the service's.
+    image: Option<String>,
+    keys: Value,
+}
+
+pub(super) fn of(stack: &str, key: &str, service: &Value) -> Result<Vec<Hook>> {
+    let mut hooks = Vec::new();
+    for (keys, number) in items(&service["pre_start"]).iter().zip(1..) {
+        if keys["per_replica"] == true || text(&service["deploy"]["mode"]).starts_with("global") {
+            refuse!(
+                "pre_start runs once and on one node, so it fits neither per_replica nor a global service; \
+                 move that step into the entry point"
+            );
+        }
+        // Compose fills in the service's image.
+        let image = keys["image"].as_str().filter(|image| service["image"] != *image);
+        hooks.push(Hook {
+            name: service_name(stack, &format!("{key}-pre-start-{number}")),
+            image: image.map(image::normalize).transpose()?,
+            keys: keys.clone(),
+        });
+    }
+    Ok(hooks)
+}
+
+impl Hook {
+    /// Marks a step's job. On the service, it holds a checksum of the steps.
+    pub const LABEL: &str = "netd.stack.pre-start";
+
+    /// The body of the step's job, from the final body of its service.
+    pub fn job(&self, service: &Value) -> Value {
+        let task = &service["TaskTemplate"];
+        let networks = items(&task["Networks"]).iter();
+        let labels = json!({
+            STACK_LABEL: service["Labels"][STACK_LABEL],
+            Hook::LABEL: "job",
+            "netd.network": service["Labels"]["netd.network"],
+            "netd.stop-when-cut-off": service["Labels"]["netd.stop-when-cut-off"],
+            "netd.privileged": (self.keys["privileged"] == true).then_some("true"),
+        });
+        json!({
+            "Name": self.name,
+            "Labels": omit_empty(&[], labels),
+            "Mode": {"ReplicatedJob": {}},
+            "TaskTemplate": {
+                "ContainerSpec": self.container(&task["ContainerSpec"]),
+                "Networks": Value::from_iter(networks.map(|network| json!({"Target": network["Target"]}))),
+                "Placement": {"Constraints": task["Placement"]["Constraints"]},
+                "RestartPolicy": {"Condition": "none"},
+            },
+        })
+    }
+
+    fn container(&self, parent: &Value) -> Value {
+        let own = &self.keys["environment"];
+        let is_kept = |pair: &&Value| own[text(pair).split('=').next().unwrap_or_default()].is_null();
+        let added =
+            entries(own).filter_map(|(name, value)| Some(json!(format!("{name}={}", literal(value.as_str()?)))));
+        let user = if self.image.is_none() {
+            text(&parent["User"])
+        } else {
+            ""
+        };
+        let mut spec = json!({
+            "Image": self.image.as_deref().unwrap_or(text(&parent["Image"])),
+            "Args": self.keys["command"],
+            "User": text_or(&self.keys["user"], user),
+            "Dir": text_or(&self.keys["working_dir"], text(&parent["Dir"])),
+            "Env": Value::from_iter(items(&parent["Env"]).iter().filter(is_kept).cloned().chain(added)),
+            "Healthcheck": {"Test": ["NONE"]},
+        });
+        for field in ["Mounts", "Secrets", "Configs", "Hosts", "DNSConfig"] {
+            spec[field] = parent[field].clone();
+        }
+        // As under Compose, the step gets the volumes of the first replica.
+        for source in items_mut(&mut spec, "Mounts").filter_map(|mount| mount.get_mut("Source")) {
+            *source = text(source).replace("{{.Task.Slot}}", "1").into();
+        }
+        omit_empty(&[], spec)
+    }
+}
+
+pub(super) fn complete(service: &Value, body: &mut Value) {
+    if !items(&service["pre_start"]).is_empty() {
+        let checksum = crc32c::crc32c(service["pre_start"].to_string().as_bytes());
+        body["Labels"][Hook::LABEL] = format!("{checksum:08x}").into();
+    }
+}

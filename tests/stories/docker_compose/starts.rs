@@ -1,0 +1,84 @@
+//! `pre_start`, a slow first start, and replicas that have ended.
+
+use anyhow::{Context, Result, ensure};
+use lab::{Lab, Tool, eventually};
+use tests::{managers::SETTLED, tasks_of};
+
+use super::scene::{Scene, says};
+
+const PROJECT: &str = r#"
+name: shop
+services:
+  db:
+    image: $IMAGE-db
+    entrypoint: [sh, -c, "trap 'echo stop >>/data/log; exit' TERM; echo start >>/data/log; sleep 86400 & wait"]
+    environment: {WHO: db}
+    volumes: [/data]
+    deploy: {update_config: {monitor: 500ms}}
+    pre_start:
+      - command: [sh, -c, "echo $$WHO $$RELEASE >>/data/log"]
+      - command: ["${STEP:-true}"]
+  web:
+    image: $IMAGE
+    scale: 3
+    restart: "no"
+  slow:
+    image: $IMAGE
+    init: true
+    entrypoint: [sh, -c, "sleep 3; touch /tmp/ready; exec sleep 86400"]
+    healthcheck: {test: test -e /tmp/ready, interval: 300ms, retries: 1}
+"#;
+const LOG: &str = "echo $(cat /data/log)";
+
+pub(super) fn story(lab: &Lab) -> Result<()> {
+    let scene = Scene::new(lab)?;
+    let install = "ln -sf $1 $DOCKER_CONFIG/cli-plugins/docker-compose";
+    scene.manager.script(install, &[&Tool::Compose.find()?])?;
+    scene.write(".env", &format!("IMAGE={}\n", scene.image))?;
+    scene.write("compose.yaml", PROJECT)?;
+    push_release(&scene, 1)?;
+    says(
+        &scene.deploy("--dry-run")?.ok()?,
+        &["job shop_db-pre-start-2 would be run"],
+    )?;
+    says(&scene.deploy("")?.ok()?, &["5/5 healthy"])?;
+    only_ended_replicas_start(&scene).context("ended replicas")?;
+    scene.prints("shop_db.1", LOG, "db 1 start")?;
+
+    push_release(&scene, 2)?;
+    scene.deploy("")?.ok()?;
+    scene.prints("shop_db.1", LOG, "db 1 start stop db 2 start")?;
+
+    scene.shell("cp .env bad.env; echo STEP=false >>bad.env")?.ok()?;
+    says(&scene.deploy("--env-file bad.env")?, &["shop_db does not run"])?;
+    scene.deploy("")?.ok()?;
+    scene.prints("shop_db.1", LOG, "db 1 start stop db 2 start stop db 2 db 2 start")?;
+    let services = scene.manager.netctl("service ls -q")?.ok()?.stdout;
+    ensure!(!services.contains("pre-start"), "{services}");
+    Ok(())
+}
+
+/// The tag stays the same.
+fn push_release(scene: &Scene, number: u32) -> Result<()> {
+    let image = format!("{}-db", scene.image);
+    scene
+        .manager
+        .import_image(&image, &[], &[&format!("ENV RELEASE={number}")])?;
+    scene.manager.script("docker push $1", &[&image]).map(drop)
+}
+
+fn only_ended_replicas_start(scene: &Scene) -> Result<()> {
+    scene.prints("shop_web.3", "touch /tmp/old", "")?;
+    let end = "docker stop $(docker ps -qf name=shop_web.1); docker kill $(docker ps -qf name=shop_web.2)";
+    scene.manager.script(end, &[])?;
+    eventually("two replicas to end", SETTLED, || {
+        Ok(tasks_of(scene.manager, "shop_web")?
+            .iter()
+            .filter(|task| task.state.is_end())
+            .count()
+            == 2)
+    })?;
+    let lines = ["shop_web is partly restarted", "shop_db is unchanged", "5/5 healthy"];
+    says(&scene.deploy("")?.ok()?, &lines)?;
+    scene.prints("shop_web.3", "ls /tmp", "old")
+}
