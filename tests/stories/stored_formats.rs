@@ -67,6 +67,7 @@ const FIELDS: &[Asked] = &[
 const NAMED_FACTS: &[Asked] = &[
     ("cluster upgrade -o json", &["/format"]),
     ("service inspect shop_web -o json", &["/spec/behaviour"]),
+    ("service inspect store -o json", &["/spec"]),
 ];
 const NODE_FIELDS: &[Asked] = &[
     ("node inspect n2 -o json", &["/access"]),
@@ -140,7 +141,14 @@ fn has_named_facts(format: &Path) -> bool {
 }
 
 fn same_answers(host: &Host, format: &Path, asked: &[&[Asked]]) -> anyhow::Result<()> {
-    let then: Value = serde_json::from_slice(&fs::read(format.join("told.json"))?)?;
+    let mut then: Value = serde_json::from_slice(&fs::read(format.join("told.json"))?)?;
+    let recovery: Value = serde_json::from_str(&http(&host.socket(), "GET", "/v1/cluster/recovery", None, "")?.1)?;
+    if recovery["at_ms"] != 0
+        && let Some(meta) = then["cluster inspect -o json"]["/meta"].as_object_mut()
+    {
+        // The record of a restore is a change of the cluster.
+        meta.retain(|key, _| key != "version" && key != "updated_ms");
+    }
     let newer = if format.ends_with("1") { &[] } else { FILES_AND_JOBS };
     let records = if has_records(format) { RECORDS } else { &[] };
     let fields = if has_fields(format) { FIELDS } else { &[] };
@@ -157,6 +165,10 @@ fn same_answers(host: &Host, format: &Path, asked: &[&[Asked]]) -> anyhow::Resul
 
 fn as_written(host: &Host, format: &Path, asked: &[&[Asked]]) -> anyhow::Result<()> {
     same_answers(host, format, asked)?;
+    if has_named_facts(format) {
+        let register = tests::managers::fresh(host, "/v1/volumes/register")?;
+        ensure!(register.contains(r#""services":["store"]"#), "{register}");
+    }
     if !format.ends_with("1") {
         eventually(
             "the secret to reach the job's second task",

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use model::{
-    Intent, NodeId, Vni,
+    Intent, NodeId, ServiceSpec, Vni,
     api::RecoveryView,
     encryption::{EncryptionPhase, Registration},
     fields::{ObjectPatch, Patch},
@@ -140,6 +140,18 @@ impl Survivor {
     }
 }
 
+/// The binding of a Compose project follows its volumes, so a change of it is not lost.
+fn without_home(spec: &ServiceSpec) -> ServiceSpec {
+    let mut spec = spec.clone();
+    if let Some(home) = spec.labels.remove(ServiceSpec::HOME_LABEL) {
+        let own = format!("node.hostname=={home}");
+        spec.placement
+            .constraints
+            .retain(|rule| !rule.eq_ignore_ascii_case(&own));
+    }
+    spec
+}
+
 fn lost_changes(held: &Intent, restored: &Intent, backup: u64) -> Vec<String> {
     let mut lost = Vec::new();
     let access = |intent: &Intent| {
@@ -198,7 +210,7 @@ fn lost_changes(held: &Intent, restored: &Intent, backup: u64) -> Vec<String> {
             (Some(old), None) if old.changed <= backup => {
                 format!("service {name} was removed after the backup, and runs again")
             }
-            (Some(old), Some(new)) if new.changed > backup && old.spec != new.spec => {
+            (Some(old), Some(new)) if new.changed > backup && without_home(&old.spec) != without_home(&new.spec) => {
                 format!("service {name} was changed after the backup, and runs as before that")
             }
             _ => continue,

@@ -53,5 +53,12 @@ pub(super) fn story(lab: &Lab) -> Result<()> {
     n1.netctl("service rm stays")?.ok()?;
     create(n1, "stays", "")?;
     ensure!(in_task(n1, "stays.1", "cat /mnt/rows")? == "row");
+
+    n1.netctl("service scale stays=0")?.ok()?;
+    refuses(n1, "volume rm stays --node n2", "has its data in the volume")?;
+    std::fs::remove_dir_all(folder(n2, "stays"))?;
+    refuses(n1, "service scale stays=1", "on n2 has been deleted")?;
+    n1.netctl("volume rm stays --node n2 --forget")?.ok()?;
+    n1.netctl("service scale stays=1")?.ok()?;
     n1.netctl("status")?.ok().map(drop)
 }

@@ -191,7 +191,7 @@ pub(crate) async fn drain(
         for node in &args.nodes {
             volume::move_all_from(cx, node, &args.wait).await.map_err(|mut e| {
                 e.hint.push_str(&format!(
-                    "\n{node} takes no new tasks now; repeat the drain, or: netctl node activate {}",
+                    "\nto leave the remaining volumes there: netctl node drain {node}\n{node} takes no new tasks now; repeat the drain, or: netctl node activate {}",
                     args.nodes.join(" ")
                 ));
                 e

@@ -18,7 +18,17 @@ use crate::{
 
 pub(crate) async fn register(State(d): State<ApiState>) -> Result<Answer<Vec<RecordedCopy>>, Fail> {
     let intent = d.cluster()?.manager()?.store.intent().borrow().clone();
-    Ok(Answer(volumes::recorded(&intent)))
+    let mut copies = volumes::recorded(&intent);
+    for shown in &mut copies {
+        // A project that is deployed anew must know which copies its removed services had left.
+        let left_by = volumes::copy(&intent, &shown.name, shown.node)
+            .into_iter()
+            .flat_map(|copy| copy.left_by.keys());
+        shown
+            .left_by
+            .extend(left_by.filter(|name| !intent.services.contains_key(*name)).cloned());
+    }
+    Ok(Answer(copies))
 }
 
 pub(crate) async fn set_homes(

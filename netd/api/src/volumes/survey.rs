@@ -79,6 +79,10 @@ async fn ask_all(
             .is_some_and(|node| node.availability == Availability::Active && node.max_tasks != Some(0));
         match answer {
             Ok(data) => {
+                let idle = idle.remove(&node).unwrap_or_default();
+                if needs_all {
+                    refuse_deleted(&intent, node, &data, &(&names - &idle))?;
+                }
                 let mut free = names.clone();
                 // No task is sent to files that a plain container writes.
                 for (volume, container) in written
@@ -98,21 +102,16 @@ async fn ask_all(
                     }
                     free.remove(volume);
                 }
-                compare(
-                    &leader,
-                    &intent,
-                    node,
-                    &data,
-                    &free,
-                    &idle.remove(&node).unwrap_or_default(),
-                )
-                .await?;
+                compare(&leader, &intent, node, &data, &free, &idle).await?;
             }
             Err(e) if takes_tasks => silent = Some((leader.hostname(node), e.message)),
             Err(_) => {}
         }
     }
     let intent = leader.intent();
+    if needs_all {
+        names.iter().try_for_each(|name| refuse_outdated(&intent, name))?;
+    }
     let has_home = |name: &str| {
         let mut copies = intent
             .register()
@@ -130,6 +129,46 @@ async fn ask_all(
             format!("the same command once it answers; or, if it has no such volume, first: netctl node pause {host}"),
         )),
         None => Ok(()),
+    }
+}
+
+/// `docker volume prune` takes the volume of a service that is scaled to 0. It must not start empty unasked.
+fn refuse_deleted(intent: &Intent, node: NodeId, data: &NodeData, names: &BTreeSet<String>) -> Result<(), ApiError> {
+    for name in names.iter().filter(|name| data.volume(name).is_none()) {
+        if let Some(copy) = volumes::copy(intent, name, node).filter(|copy| !copy.users.is_empty()) {
+            let host = volumes::hostname(intent, node, copy);
+            let hint =
+                format!("put its files back, or go on without it: netctl volume rm {name} --node {host} --forget");
+            return Err(ApiError::new(
+                Code::Conflict,
+                format!("the volume {name} on {host} has been deleted"),
+                hint,
+            ));
+        }
+    }
+    Ok(())
+}
+
+fn refuse_outdated(intent: &Intent, name: &str) -> Result<(), ApiError> {
+    let copies = || {
+        intent
+            .register()
+            .volumes
+            .get(name)
+            .into_iter()
+            .flat_map(|record| &record.copies)
+    };
+    match copies().find(|(_, copy)| copy.state == CopyState::Outdated) {
+        Some((node, copy)) if copies().all(|(_, copy)| copy.state != CopyState::Current) => {
+            let host = volumes::hostname(intent, *node, copy);
+            let message = format!("of the volume {name}, only the source of an earlier move is left, on {host}");
+            Err(ApiError::new(
+                Code::Conflict,
+                message,
+                format!("to run on it, or before you delete it: netctl volume use {name} {host}"),
+            ))
+        }
+        _ => Ok(()),
     }
 }
 

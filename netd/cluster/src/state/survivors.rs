@@ -150,6 +150,20 @@ impl State {
                     .slots
                     .into_keys(),
             );
+            // A service with other volumes follows their records. One with binds follows a move, but no choice of a copy.
+            let was_moved = record
+                .copies
+                .get(from)
+                .is_none_or(|copy| copy.state == CopyState::Outdated);
+            let follows = |spec: &model::ServiceSpec| {
+                spec.run()
+                    .mounts
+                    .iter()
+                    .all(|mount| mount.source.is_empty() || (was_moved && volumes::is_bind(&mount.source)))
+            };
+            moved.retain(|name| {
+                to.users.contains_key(name) || self.service(name).is_ok_and(|service| follows(&service.spec))
+            });
             self.rebind_projects(index, moved.iter(), &to.hostname);
         }
         self.register(index).volumes.insert(volume.to_owned(), record.clone());

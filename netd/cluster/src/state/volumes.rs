@@ -94,7 +94,7 @@ impl State {
             {
                 let why = problem
                     .and_then(|text| text.split(';').next())
-                    .unwrap_or("the node takes no such task");
+                    .unwrap_or("the node is not active, or fails a rule of placement");
                 let host = &self.node(node)?.hostname;
                 return Err(CommandRefusal::conflict(
                     Cause::new("wrong_state", "service", &name),
@@ -230,8 +230,9 @@ impl State {
         }
         uses.iter()
             .try_for_each(|used| self.refuse_while_moving(&used.volume))?;
-        let followers = self.followers(volume, &slots);
-        self.rebind_projects(index, slots.keys().chain(&followers), &hostname);
+        let mut services = self.followers(volume, &slots);
+        services.extend(slots.keys().cloned());
+        self.rebind_projects(index, services.iter(), &hostname);
         // The slots of a removed service find the copy when it is created again.
         for (service, slots) in slots
             .into_iter()
@@ -251,7 +252,8 @@ impl State {
             self.inherit_copy(index, &used.volume, node);
             self.edit_volume(index, &used.volume, |record| assign(record, &used, node));
         }
-        self.place_all(index, followers);
+        // A slot may be on another node although its record has not changed yet.
+        self.place_all(index, services);
         Ok(())
     }
 

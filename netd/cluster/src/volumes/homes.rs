@@ -304,6 +304,7 @@ impl<'a> Seeder<'a> {
             None => format!("to start without it: netctl volume rm {volume} --node {host} --forget"),
         };
         let take_along = format!("to take it along: netctl volume move {volume} NODE");
+        let activate = format!("{take_along}; to run it there: netctl node activate {host}");
         let (state, way_out) = match (self.intent.nodes.get(&home.node), filter) {
             (None, _) => (
                 "has left the cluster".to_owned(),
@@ -311,9 +312,9 @@ impl<'a> Seeder<'a> {
             ),
             (_, Filter::Health) => ("is down".to_owned(), give_up),
             (Some(node), Filter::Availability) if node.availability == Availability::Drain => {
-                ("is drained".to_owned(), take_along)
+                ("is drained".to_owned(), activate)
             }
-            (_, Filter::Availability) => ("is paused".to_owned(), take_along),
+            (_, Filter::Availability) => ("is paused".to_owned(), activate),
             _ => (format!("is excluded by {}", self.check.describe(filter)), take_along),
         };
         if is_bind(volume) {

@@ -77,21 +77,30 @@ pub fn left_behind(intent: &Intent, name: &Name, service: &Service) -> Option<St
         .iter()
         .flat_map(|(node, slots)| slots.iter().map(|slot| (*node, slot)))
     {
-        for DataMount { source, .. } in of_slot(intent, name, &service.spec, slot) {
-            // Another replica may still use the copy.
+        for DataMount { source, writes } in of_slot(intent, name, &service.spec, slot) {
             let left = copies(intent, &source).filter(|(node, copy)| {
-                *node != at && lists(&copy.left_by, name, slot) && !copy.users.contains_key(name)
+                let has_left = match copy.users.get(name) {
+                    None => lists(&copy.left_by, name, slot),
+                    // Its next task has not begun yet. Or another replica still uses the copy.
+                    Some(users) => writes && !is_bind(&source) && users.iter().eq([&slot]),
+                };
+                *node != at && has_left
             });
-            notices.extend(left.map(|(node, copy)| (slot, source.clone(), hostname(intent, node, copy))));
+            let hosts = Vec::from_iter(left.map(|(node, copy)| hostname(intent, node, copy)));
+            if !hosts.is_empty() {
+                notices.push((slot, source, hosts));
+            }
         }
     }
-    let (slot, volume, host) = notices.first()?;
+    let (slot, volume, hosts) = notices.first()?;
+    // Only the operator knows which of several copies counts.
+    let (host, hosts) = (if let [only] = hosts[..] { only } else { "NODE" }, hosts.join(" and "));
     let more = match notices.len() {
         1 => String::new(),
         count => format!(" (and {} more)", count - 1),
     };
     Some(format!(
-        "{name}.{slot} has left its volume {volume} behind on {host}{more}; to return to it: netctl volume use {volume} {host}; \
+        "{name}.{slot} has left its volume {volume} behind on {hosts}{more}; to return to it: netctl volume use {volume} {host}; \
          to give it up: netctl volume rm {volume} --node {host}"
     ))
 }

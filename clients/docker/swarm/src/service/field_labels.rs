@@ -23,7 +23,13 @@ pub(super) fn follow_labels(spec: &mut ServiceSpec, stored: Option<&ServiceSpec>
     let keys = both.flat_map(|spec| spec.labels.keys().chain(spec.run().container_labels.keys()));
     for key in BTreeSet::from_iter(keys.cloned()) {
         let wanted = label(spec, &[&key]);
-        if wanted != stored.and_then(|stored| label(stored, &[&key])) {
+        // Release 0.3 stores any label and ignores it. One that protects data must not stay without effect.
+        let is_ignored = match key.as_str() {
+            "netd.volumes" => spec.fields.volumes.is_none(),
+            "netd.stop-when-cut-off" => spec.fields.stop_when_cut_off_ms.is_none(),
+            _ => false,
+        };
+        if is_ignored || wanted != stored.and_then(|stored| label(stored, &[&key])) {
             let (_, text) = wanted.unwrap_or_default();
             set(&mut spec.fields, &key, unquoted(text.trim()))
                 .map_err(|form| Error::invalid_argument(format!("label {key}: \"{text:.80}\" is not {form}")))?;
