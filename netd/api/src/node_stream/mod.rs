@@ -12,12 +12,13 @@ mod quota;
 use std::{io, time::Duration};
 
 use cluster::view::forwards;
+use futures_util::FutureExt;
 use model::{ApiError, Code, Intent};
 use netd_agent::runner_socket;
 use netd_identity::{PeerId, admit_node};
 use netd_lifecycle::ClusterMember;
 use netd_rpc::node_stream::LocalSocket;
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, BufReader, copy, sink, split};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, sink, split};
 
 use crate::caller::Caller;
 
@@ -25,6 +26,8 @@ pub use accept::serve_streams;
 
 /// Interval at which an open stream is checked against the log.
 const RECHECK: Duration = Duration::from_millis(500);
+/// The first and the largest size of a stream's buffer, in bytes.
+const BUFFER: (usize, usize) = (8 << 10, 128 << 10);
 
 pub(crate) type StreamRequest = netd_rpc::node_stream::StreamRequest<Caller>;
 
@@ -87,6 +90,31 @@ pub(crate) fn check_role(intent: &Intent, request: &StreamRequest) -> Result<(),
 
 fn is_live_member(c: &ClusterMember, peer: &PeerId) -> bool {
     admit_node(&c.intent(), peer).is_ok() && forwards(&c.facts(), peer.node)
+}
+
+/// Waits for some bytes, and adds those that are there already. TLS gives one record at a time.
+pub(crate) async fn read_available(from: &mut (impl AsyncRead + Unpin), buffer: &mut [u8]) -> io::Result<usize> {
+    let mut length = from.read(buffer).await?;
+    // The next read finds an end or a failure again.
+    while (1..buffer.len()).contains(&length)
+        && let Some(Ok(more @ 1..)) = from.read(&mut buffer[length..]).now_or_never()
+    {
+        length += more;
+    }
+    Ok(length)
+}
+
+/// The buffer grows only for a stream that fills it, such as that of a volume.
+async fn copy(from: &mut (impl AsyncRead + Unpin), to: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
+    let mut buffer = vec![0; BUFFER.0];
+    while let length @ 1.. = read_available(from, &mut buffer).await? {
+        to.write_all(&buffer[..length]).await?;
+        to.flush().await?;
+        if length == buffer.len() {
+            buffer.resize(BUFFER.1.min(length * 2), 0);
+        }
+    }
+    Ok(())
 }
 
 /// Passes on each half-close.

@@ -17,12 +17,12 @@ use model::{
     register::VolumeMove,
 };
 use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt, BufReader, split},
+    io::{AsyncWriteExt, BufReader, split},
     time::sleep,
 };
 
 use super::leader::{Leader, broken, read_answer, search_for};
-use crate::node_stream::NodeStream;
+use crate::node_stream::{NodeStream, read_available};
 
 /// Time for the tasks to stop, beyond their grace. It covers the draining of their connections.
 const STOPPING: Duration = Duration::from_secs(120);
@@ -167,9 +167,7 @@ impl Transfer {
         let copy = async {
             let mut buffer = vec![0; archive_frame::MAX];
             loop {
-                let length = source
-                    .io
-                    .read(&mut buffer)
+                let length = read_available(&mut source.io, &mut buffer)
                     .await
                     .map_err(|e| self.leader.on_node(self.open.from, broken(e)))?;
                 if length == 0 || frames.write_all(&buffer[..length]).await.is_err() || frames.flush().await.is_err() {
