@@ -281,6 +281,7 @@ mod tests {
                 "/v1/cluster/quorum",
                 "/v1/cluster/encryption",
                 "/v1/nodes/{id}/tasks",
+                "/v1/volumes/register",
                 "/v1/services/{name}/tasks",
                 "/v1/services/{name}/logs",
                 "/v1/tasks",
