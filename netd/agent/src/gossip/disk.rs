@@ -28,6 +28,8 @@ pub(super) struct GossipDisk {
     begun: AtomicU64,
     /// The number of the last change on disk. An older one must not follow it.
     done: Arc<Mutex<u64>>,
+    /// Each write holds a receiver until it ends.
+    writers: tokio::sync::watch::Sender<()>,
 }
 
 fn disk_error(path: &Path) -> impl FnOnce(std::io::Error) -> GossipError + use<> {
@@ -104,6 +106,7 @@ impl GossipDisk {
             dir,
             begun: AtomicU64::new(0),
             done: Arc::default(),
+            writers: Default::default(),
         };
         disk.save_counters(reservation.counters())?;
         Ok((disk, reservation, view))
@@ -124,7 +127,9 @@ impl GossipDisk {
         let path = self.dir.join(VIEW);
         let disk_error = disk_error(&path);
         let (number, done) = (self.begun.fetch_add(1, Ordering::Relaxed), self.done.clone());
+        let writer = self.writers.subscribe();
         let writing = tokio::task::spawn_blocking(move || {
+            let _writer = writer;
             let mut done = done.lock().unwrap_or_else(PoisonError::into_inner);
             if number < *done {
                 return Ok(());
@@ -134,6 +139,11 @@ impl GossipDisk {
             write_atomic(&path, &bytes, 0o600)
         });
         async move { writing.await.unwrap_or_else(|e| Err(e.into())).map_err(disk_error) }
+    }
+
+    /// Waits for the writes that [`GossipDisk::save_view`] has begun.
+    pub(super) async fn settle(&self) {
+        self.writers.closed().await;
     }
 
     /// Deletes the view, because this node is giving up its identity.

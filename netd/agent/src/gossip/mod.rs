@@ -332,6 +332,7 @@ impl Gossip {
                 self.shared.disk.save_view(view).await?;
             }
         }
+        self.shared.disk.settle().await;
         Ok(())
     }
 
