@@ -40,7 +40,7 @@ pub(super) fn link(m: LinkMessage) -> Link {
         carrier: m.header.flags.contains(LinkFlags::LowerUp),
         running: m.header.flags.contains(LinkFlags::Running),
         loopback: m.header.flags.contains(LinkFlags::Loopback),
-        generates_addresses: true,
+        generates_addresses: false,
         ..Link::default()
     };
     for a in m.attributes {
@@ -57,12 +57,9 @@ pub(super) fn link(m: LinkMessage) -> Link {
                 let six = specs
                     .iter()
                     .filter_map(|s| if let AfSpecUnspec::Inet6(v) = s { Some(v) } else { None });
-                if six
+                out.generates_addresses = six
                     .flatten()
-                    .any(|s| matches!(s, AfSpecInet6::AddrGenMode(In6AddrGenMode::None)))
-                {
-                    out.generates_addresses = false;
-                }
+                    .any(|s| matches!(s, AfSpecInet6::AddrGenMode(mode) if *mode != In6AddrGenMode::None));
             }
             _ => {}
         }

@@ -2,6 +2,7 @@
 
 use super::{Conflict, EMPTY, Planner, Stage};
 use crate::{
+    ebpf::IPV6_MIN_MTU,
     names,
     objects::{
         Link, LinkKind, Ns, ObservedLink, ObservedNamespace, ObservedObjects, ObservedSandbox, PeerIn, Tunnel,
@@ -253,7 +254,7 @@ impl Planner<'_> {
                 alias: link.alias.clone(),
             },
         );
-        self.finish_new(Stage::Host, &Ns::Host, name, None);
+        self.finish_new(Stage::Host, &Ns::Host, name, link.mtu, None);
     }
 
     fn tunnel(&mut self, ns: &Ns, seen: &ObservedNamespace, name: &str, link: &Link, tunnel: Tunnel) {
@@ -285,7 +286,7 @@ impl Planner<'_> {
                 alias: link.alias.clone(),
             },
         );
-        self.finish_new(Stage::Sandboxes, ns, name, None);
+        self.finish_new(Stage::Sandboxes, ns, name, link.mtu, None);
     }
 
     fn veth(&mut self, ns: &Ns, near: &ObservedNamespace, (name, link): (&str, &Link), far: &Ns, peer: &str) {
@@ -361,15 +362,16 @@ impl Planner<'_> {
             },
         );
         self.fresh.extend([here, there]);
-        self.finish_new(of(ns), ns, name, None);
-        self.finish_new(of(far), far, peer, Some(&wanted_peer.alias));
+        self.finish_new(of(ns), ns, name, link.mtu, None);
+        self.finish_new(of(far), far, peer, link.mtu, Some(&wanted_peer.alias));
     }
 
     /// Finishes a new device. It comes up after its settings are written.
-    fn finish_new(&mut self, stage: Stage, ns: &Ns, name: &str, alias: Option<&str>) {
+    fn finish_new(&mut self, stage: Stage, ns: &Ns, name: &str, mtu: u32, alias: Option<&str>) {
         let change = LinkUpdate {
             alias: alias.map(str::to_owned),
-            no_generated_addresses: true,
+            // Below that MTU a device has no IPv6, and the kernel would refuse the whole change.
+            no_generated_addresses: mtu >= IPV6_MIN_MTU,
             up: true,
             ..LinkUpdate::default()
         };
@@ -388,7 +390,7 @@ impl Planner<'_> {
             mac: (seen.mac != Some(link.mac)).then_some(link.mac),
             mtu: (seen.mtu != link.mtu).then_some(link.mtu),
             alias: (seen.alias.as_ref() != Some(&link.alias)).then(|| link.alias.clone()),
-            no_generated_addresses: seen.generates_addresses,
+            no_generated_addresses: seen.generates_addresses && link.mtu >= IPV6_MIN_MTU,
             check_senders: seen.trusts_senders,
             up: !seen.up,
         };

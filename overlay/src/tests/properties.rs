@@ -235,7 +235,7 @@ fn holds(w: &WantedObjects, k: &Kernel, p: &OverlayPlan) {
         for (name, link) in wanted.links.iter().filter(|(n, _)| of(n)) {
             let l = seen.links.get(name).unwrap_or_else(|| panic!("{name} is missing"));
             assert!(
-                l.up && !l.generates_addresses
+                l.up && (!l.generates_addresses || l.mtu < 1280)
                     && l.mtu == link.mtu
                     && l.mac == Some(link.mac)
                     && l.alias.as_ref() == Some(&link.alias),

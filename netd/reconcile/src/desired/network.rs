@@ -19,6 +19,7 @@ use super::{HostFacts, underlay};
 fn tunnel_overhead(underlay: IpAddr) -> u32 {
     if underlay.is_ipv4() { 50 } else { 70 }
 }
+const IPV6_MIN_MTU: u16 = 1280;
 /// Source address when a task reaches itself through its VIP: the dummy address of RFC 7600. 169.254.0.0/16 would not
 /// work, because the programs block it for tasks.
 const HAIRPIN4: Ipv4Addr = Ipv4Addr::new(192, 0, 0, 8);
@@ -45,6 +46,13 @@ pub fn desired_overlay(
         vips.entry(name).or_default().extend(both.into_iter().flatten());
     }
     let mut singles: BTreeMap<NodeId, BTreeSet<(Vni, IpAddr)>> = BTreeMap::new();
+    let overhead = tunnel_overhead(host.vtep);
+    // Never go below 576 bytes, which every IPv4 host must accept (RFC 791).
+    let plain_mtu = u16::try_from(host.underlay_mtu.max(576 + overhead) - overhead).unwrap_or(u16::MAX);
+    // Below its minimum the kernel would take the tasks' IPv6 addresses away. Full packets of such networks travel in fragments.
+    let is_raised = plain_mtu < IPV6_MIN_MTU
+        && host.protection.mtu.is_none()
+        && intent.networks.values().any(|n| n.subnet6.is_some());
     let mut networks = BTreeMap::new();
     for (name, n) in &intent.networks {
         for (number, owner) in intent.blocks.get(&n.vni).into_iter().flatten() {
@@ -69,7 +77,11 @@ pub fn desired_overlay(
             subnet6: n.subnet6,
             further_subnets: n.further_subnets.clone(),
             internal: n.internal,
-            mtu: n.mtu,
+            mtu: if is_raised && n.subnet6.is_none() {
+                Some(n.mtu.map_or(plain_mtu, |mtu| mtu.min(plain_mtu)))
+            } else {
+                n.mtu
+            },
             vips: vips.remove(name).unwrap_or_default(),
         };
         networks.insert(n.vni, network);
@@ -105,15 +117,15 @@ pub fn desired_overlay(
         };
         Some((id.clone(), wanted))
     });
-    let overhead = tunnel_overhead(host.vtep);
-    // Never go below 576 bytes, which every IPv4 host must accept (RFC 791).
-    let plain_mtu = u16::try_from(host.underlay_mtu.max(576 + overhead) - overhead).unwrap_or(u16::MAX);
     overlay::DesiredOverlay {
         node: Some(overlay::OverlayNode {
             vtep: host.vtep,
             own4: underlay::host_ipv4(host),
             vxlan_port: host.vxlan_port,
-            mtu: host.protection.mtu.unwrap_or(plain_mtu),
+            mtu: host
+                .protection
+                .mtu
+                .unwrap_or(if is_raised { IPV6_MIN_MTU } else { plain_mtu }),
             mac: node_mac(host.me),
             hairpin4: HAIRPIN4,
             hairpin6: HAIRPIN6,
