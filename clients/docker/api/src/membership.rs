@@ -4,9 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use model::{
     ApiError, Code,
-    api::{
-        ClusterAdvertise, ClusterInit, ClusterInitAnswer, ClusterJoin, ClusterJoinAnswer, ClusterLeave, ClusterUnlock,
-    },
+    api::{ClusterAdvertise, ClusterInit, ClusterInitAnswer, ClusterJoin, ClusterJoined, ClusterLeave, ClusterUnlock},
     intent::{Availability, Role},
 };
 use netd_client::Client;
@@ -154,9 +152,16 @@ pub(crate) async fn join(api: &Api, mut request: Request) -> Answer {
             gossip_port: None,
             announce: None,
         };
-        match patient(api).post::<ClusterJoinAnswer>("/v1/cluster/join", &join).await {
+        match patient(api).post::<ClusterJoined>("/v1/cluster/join", &join).await {
             Ok(joined) => {
-                await_role(api, joined.role).await;
+                await_role(api, joined.member.role).await;
+                // Docker's answer has no room for a warning.
+                if let Some(warning) = joined.warning {
+                    return Err(Error::new(
+                        503,
+                        format!("This node has joined, but cannot serve: {warning}"),
+                    ));
+                }
                 return Ok(Response::empty(200));
             }
             Err(e) if e.code == Code::Unavailable => error = e.into(),

@@ -13,6 +13,10 @@ use crate::{Error, Result, time};
 const ANNOTATION: &str = "docker.spec";
 const NANOS_PER_MS: u64 = 1_000_000;
 const MIN_CERT_EXPIRY_MS: u64 = 3_600_000;
+/// The default of `--dispatcher-heartbeat`. netd also takes about so long to confirm a death.
+const USUAL_HEARTBEAT_MS: u64 = 5000;
+/// The limit of netd's own `dispatcher-heartbeat`.
+const MAX_HEARTBEAT_MS: u64 = 60_000;
 
 /// Absent fields and zeros keep their values.
 #[derive(Default, Deserialize)]
@@ -107,6 +111,19 @@ fn given(number: u64) -> Option<u64> {
     (number > 0).then_some(number)
 }
 
+/// Swarm moves a node's tasks after three missed heartbeats, and its users lengthen the heartbeat to delay that.
+fn grace_ms(heartbeat_ms: u64) -> u64 {
+    3 * heartbeat_ms.max(USUAL_HEARTBEAT_MS) - USUAL_HEARTBEAT_MS
+}
+
+/// The heartbeat that a client has set.
+fn heartbeat_ms(view: &ClusterView) -> u64 {
+    match view.settings.dispatcher_heartbeat_ms {
+        MAX_HEARTBEAT_MS => MAX_HEARTBEAT_MS.max((view.settings.node_grace_ms + USUAL_HEARTBEAT_MS) / 3),
+        shorter => shorter,
+    }
+}
+
 impl Spec {
     /// `view` is the cluster, if it exists already.
     pub fn check(&self, view: Option<&ClusterView>) -> Result<()> {
@@ -137,6 +154,7 @@ impl Spec {
             cert => format!("url={},cacert={cert}", ca.url),
         };
         let signers = |all: &[ExternalCa]| all.iter().map(signer).collect::<Vec<_>>().join(";");
+        let heartbeat = given(self.dispatcher.heartbeat_period).map(|nanos| nanos / NANOS_PER_MS);
         let settings = [
             (
                 "task-history-limit",
@@ -144,7 +162,11 @@ impl Spec {
             ),
             ("snapshot-interval", count(self.raft.snapshot_interval)),
             ("log-retention", count(self.raft.log_entries_for_slow_followers)),
-            ("dispatcher-heartbeat", time(self.dispatcher.heartbeat_period)),
+            (
+                "dispatcher-heartbeat",
+                heartbeat.map(|ms| format!("{}ms", ms.min(MAX_HEARTBEAT_MS))),
+            ),
+            ("node-grace", heartbeat.map(|ms| format!("{}ms", grace_ms(ms)))),
             ("cert-expiry", time(self.ca.node_cert_expiry)),
             ("external-ca", self.ca.external_cas.as_deref().map(signers)),
             (
@@ -168,8 +190,13 @@ impl Spec {
             force_rotate: given(self.ca.force_rotate).unwrap_or(old.force_rotate),
         };
         let annotation = (new != old).then(|| (ANNOTATION.to_owned(), Some(json!(new).to_string())));
+        let mut set = self.settings();
+        // Clients send the whole specification back, which must not undo a grace from netctl.
+        if grace_ms(self.dispatcher.heartbeat_period / NANOS_PER_MS) == grace_ms(heartbeat_ms(view)) {
+            set.remove("node-grace");
+        }
         ClusterUpdate {
-            set: self.settings(),
+            set,
             annotations: annotation.into_iter().collect(),
         }
     }
@@ -236,7 +263,7 @@ fn spec(view: &ClusterView) -> Value {
             "ElectionTick": annotation.election_tick,
             "HeartbeatTick": annotation.heartbeat_tick,
         },
-        "Dispatcher": {"HeartbeatPeriod": settings.dispatcher_heartbeat_ms * NANOS_PER_MS},
+        "Dispatcher": {"HeartbeatPeriod": heartbeat_ms(view) * NANOS_PER_MS},
         "CAConfig": ca,
         // dockerd drops what a client sends here.
         "TaskDefaults": {},

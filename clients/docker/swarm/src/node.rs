@@ -139,7 +139,7 @@ pub fn to_docker(node: &NodeInfo, tls: &Value) -> Value {
         object["Spec"]["Name"] = json!(name);
     }
     match node.health {
-        NodeHealth::DaemonDown => object["Status"]["Message"] = json!("netd is silent, but its tasks still serve"),
+        NodeHealth::DaemonDown => object["Status"]["Message"] = json!("netd is silent; its tasks keep their traffic"),
         NodeHealth::Down => object["Status"]["Message"] = json!("heartbeat failure"),
         NodeHealth::Ready | NodeHealth::Unknown => {}
     }

@@ -134,6 +134,9 @@ fn error(task: &Task<'_>) -> Option<String> {
         ("failed", Some(code)) if message.starts_with("exit status") => format!("task: non-zero exit ({code})"),
         ("failed", Some(code)) if code != 0 => format!("task: non-zero exit ({code}): {message}"),
         ("failed" | "rejected" | "orphaned" | "preparing", _) => message.clone(),
+        // `docker service ps` shows no other field, so a reason to wait must be here.
+        ("assigned" | "accepted" | "ready", _) => message.clone(),
+        ("shutdown", _) if task.desired_state() == "running" && message.starts_with("waits ") => message.clone(),
         _ if task.status.exhausted => message.clone(),
         _ => return None,
     })
