@@ -26,6 +26,14 @@ groups:
           summary: "Some nodes are down or cut off"
           description: "Try: netctl node ls"
 
+      - alert: NetdNodeHalfAlive
+        expr: max by (job, peer, finding) (netd_node_finding) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.peer }} answers, but does not serve: {{ $labels.finding }}"
+          description: "Try: netctl node inspect {{ $labels.peer }}"
+
       - alert: NetdNoLeader
         expr: max by (job) (netd_raft_is_leader) == 0
         for: 1m

@@ -76,6 +76,8 @@ pub struct MeshService {
     pub vips: BTreeMap<Vni, Vip>,
     /// Index of the mark of each VIP, for the ports that are not published; unique in its network.
     pub vip_marks: BTreeMap<Vni, u32>,
+    /// A second such index for UDP, if the service prefers near backends.
+    pub udp_marks: BTreeMap<Vni, u32>,
     /// As in the specification.
     pub traffic: Traffic,
     /// Published ports.

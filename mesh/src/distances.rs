@@ -1,7 +1,7 @@
 //! The nearest backends of a service (`--prefer`).
 //!
 //! The lowerings choose them for each network, address family and port, since a near backend may serve only some of
-//! these. The others stay in the kernel for their established flows.
+//! these. The others stay in the kernel for their established connections. UDP flows return to the nearest.
 
 use std::collections::BTreeMap;
 

@@ -163,7 +163,9 @@ async fn serve(config: Config) -> anyhow::Result<()> {
 }
 
 fn logs(level: &str, format: LogFormat) -> anyhow::Result<()> {
-    let filter = tracing_subscriber::EnvFilter::try_new(log_filter::translate(level))?;
+    let filter = netd_startup::log::adjustable(level, |level| {
+        tracing_subscriber::EnvFilter::try_new(log_filter::translate(level))
+    })?;
     match format {
         LogFormat::Json => netd_startup::log::init_json(filter),
         LogFormat::Text => netd_startup::log::init_text(filter),

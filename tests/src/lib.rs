@@ -8,6 +8,7 @@ pub mod docker_api;
 pub mod encryption;
 pub mod exec;
 mod flows;
+pub mod half_alive;
 pub mod load;
 pub mod managers;
 mod networks;

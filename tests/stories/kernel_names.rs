@@ -138,10 +138,14 @@ fn no_query_is_lost(n1: &Host) -> Result<()> {
     let load = QueryLoad::start(n1, "t1", &["web", "tasks.web", "1.web.app"], "--rate 300")?;
     n1.kill_netd()?;
     ensure!(resolve(n1, "t1", "WEB AAAA")? == [vip].into());
-    for (query, code) in [("web TXT", "NOERROR"), ("www.example.org A", "SERVFAIL")] {
-        let seen = dig(n1, "t1", query)?.stdout;
-        ensure!(rcode_in(&seen) == code, "{seen}");
-    }
+    ensure!(rcode_in(&dig(n1, "t1", "web TXT")?.stdout) == "NOERROR");
+    let foreign = || anyhow::Ok(dig(n1, "t1", "+time=1 +tries=1 www.example.org A")?.all());
+    ensure!(foreign()?.contains("timed out"), "the client was not left to try again");
+    lab::eventually(
+        "a lasting absence to fail at once",
+        std::time::Duration::from_secs(40),
+        || Ok(rcode_in(&foreign()?) == "SERVFAIL"),
+    )?;
     let error = n1.netctl("status")?.stderr;
     ensure!(error.contains("from a table last refreshed"), "{error}");
     n1.start_netd()?;

@@ -38,6 +38,8 @@ pub enum Name {
     Containers,
     /// The same `docker` commands against netd and against a real Swarm.
     Swarm,
+    /// How long requests fail beside a half-alive node, and when the cluster names it, beside a real Swarm.
+    Faults,
     /// ADD and DEL of netd-cni, beside the plug-ins bridge and host-local.
     Cni,
     /// The move of a large volume and of many small files, beside tar through a pipe.
@@ -189,6 +191,9 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
     if args.name == Name::Scale {
         packages::ensure(packages::MAPS)?;
     }
+    if args.name == Name::Faults {
+        packages::ensure(packages::STORIES)?;
+    }
     if args.name == Name::Volumes {
         packages::ensure(packages::PIPE)?;
     }
@@ -227,7 +232,7 @@ fn needs(args: &Args) -> (&'static [&'static str], &'static [&'static str]) {
         Name::Cni => (&["netd", "netctl", "netd-run", "netd-cni"], &[]),
         Name::Mesh | Name::Ipvs if args.baseline => (build::LAB, &[]),
         Name::Ipvs if !args.extra.loads && !args.extra.restart => (build::WITHOUT_DOCKER, &["ipvs_load", "passes"]),
-        Name::Containers | Name::Swarm | Name::Idle => (build::ALL, &[]),
+        Name::Containers | Name::Swarm | Name::Faults | Name::Idle => (build::ALL, &[]),
         _ => (build::WITHOUT_DOCKER, &[]),
     }
 }

@@ -210,11 +210,6 @@ pub const OPERATIONS: &[Package] = &[
         program: "tmux",
         purpose: "a terminal for netctl top",
     },
-    Package {
-        name: "faketime",
-        program: "faketime",
-        purpose: "a node with a wrong clock",
-    },
     MMDEBSTRAP,
 ];
 
@@ -272,6 +267,11 @@ pub const STORIES: &[Package] = &[
     WIREGUARD_GO,
     IPTABLES,
     BPFTOOL,
+    Package {
+        name: "faketime",
+        program: "faketime",
+        purpose: "a node with a wrong clock",
+    },
 ];
 /// Extra packages for the stock kernel lanes.
 pub const KERNEL61: &[Package] = &[BUSYBOX, KMOD, IPTABLES, IPVSADM, NFTABLES, IPROUTE2, PING, UTIL_LINUX];

@@ -10,7 +10,7 @@ use crate::{engines, packages, process, suite};
 
 #[derive(clap::Args)]
 pub struct Args {
-    /// How long the faults last. Each minute has every kind.
+    /// How long the faults last. Each minute has every short kind, and adds one lasting fault.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..=600))]
     minutes: u16,
     /// Fixes the schedule of faults and changes.

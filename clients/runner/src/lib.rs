@@ -29,6 +29,7 @@ mod socket;
 mod stop_request;
 mod supervisor;
 mod task;
+mod vitals;
 
 use std::{path::PathBuf, process::ExitCode, time::Duration};
 
@@ -161,6 +162,7 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
     let mut terminate = signal(SignalKind::terminate()).context("cannot listen for SIGTERM")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("cannot listen for SIGINT")?;
     let mut stop_request = signal(SignalKind::user_defined1()).context("cannot listen for SIGUSR1")?;
+    let vitals = vitals::Vitals::start(&cli.socket, store.clone(), checker.engine.docker().clone());
     tokio::spawn(socket::serve(cli.socket, checker, store));
     let stops_tasks = tokio::select! {
         _ = terminate.recv() => cli.stop_tasks,
@@ -178,5 +180,6 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
     } else {
         tracing::info!("the tasks keep running without netd-run");
     }
+    vitals.stop().await;
     Ok(())
 }

@@ -15,6 +15,8 @@ pub const SVC_IN_TURN: u16 = 0x20;
 pub const SVC_LEAST_LOADED: u16 = 0x40;
 /// A client's new flows follow its last one.
 pub const SVC_STICKY: u16 = 0x80;
+/// Only the nearest backends have a weight, and a UDP flow leaves an active backend that has none.
+pub const SVC_NEAREST: u16 = 0x100;
 
 const SEAL: u32 = 1 << 31;
 

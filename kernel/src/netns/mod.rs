@@ -18,7 +18,7 @@ use nix::{
     sys::{stat::fstat, statfs::fstatfs},
 };
 
-pub use process::{Process, ProcessError, Spawn, boot_id, open_many};
+pub use process::{Process, ProcessError, Spawn, boot_id, inhabited, open_many};
 pub use user_owned::create_user_owned;
 
 use crate::rtnl::{

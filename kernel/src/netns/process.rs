@@ -1,12 +1,13 @@
 //! Starts a command in a network namespace, and finds it again after its parent restarts.
 
 use std::{
+    collections::BTreeSet,
     ffi::{OsStr, OsString},
     fs::{self, File},
     io,
     os::{
         fd::{AsFd, BorrowedFd, FromRawFd, OwnedFd},
-        unix::process::CommandExt,
+        unix::{fs::MetadataExt, process::CommandExt},
     },
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
@@ -289,6 +290,14 @@ impl Process {
         })
     }
 
+    /// Whether a signal such as SIGSTOP has stopped it.
+    pub fn is_stopped(&self) -> bool {
+        let stat = fs::read(format!("/proc/{}/stat", self.pid)).unwrap_or_default();
+        stat.rsplit(|byte| *byte == b')')
+            .next()
+            .is_some_and(|fields| fields.starts_with(b" T"))
+    }
+
     /// Process id; also of its session and process group.
     pub fn pid(&self) -> u32 {
         self.pid
@@ -353,6 +362,20 @@ impl AsFd for Process {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.fd.as_fd()
     }
+}
+
+/// The inode numbers of the network namespaces that have a process.
+pub fn inhabited() -> io::Result<BTreeSet<u64>> {
+    let mut inodes = BTreeSet::new();
+    for entry in fs::read_dir("/proc")? {
+        match fs::metadata(entry?.path().join("ns/net")) {
+            Ok(namespace) => _ = inodes.insert(namespace.ino()),
+            Err(e) if e.kind() == io::ErrorKind::PermissionDenied => return Err(e),
+            // It is no process, or has just ended.
+            Err(_) => {}
+        }
+    }
+    Ok(inodes)
 }
 
 /// Identifies this boot of the machine. Process ids and start times repeat in other boots.

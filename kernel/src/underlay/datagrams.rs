@@ -2,8 +2,8 @@
 
 use std::{
     io,
-    net::{IpAddr, UdpSocket},
-    os::fd::AsFd,
+    net::{IpAddr, SocketAddr, UdpSocket},
+    os::fd::{AsFd, BorrowedFd},
 };
 
 use super::raw_socket::{RawSocket, SNAP};
@@ -63,6 +63,49 @@ impl DatagramTap {
             }
         }
         out
+    }
+}
+
+/// Receives the marked datagrams of one family that the host's firewall accepts.
+///
+/// While it is open the kernel clones every incoming datagram, those of the tunnel too. So keep it only briefly.
+pub struct MarkedDatagrams {
+    mark: Vec<u8>,
+    socket: RawSocket,
+    /// The offset of the UDP header.
+    header: usize,
+}
+
+impl MarkedDatagrams {
+    pub fn open(ipv6: bool, mark: &[u8]) -> io::Result<MarkedDatagrams> {
+        let (family, header) = if ipv6 {
+            (libc::AF_INET6, 0)
+        } else {
+            (libc::AF_INET, IPV4)
+        };
+        Ok(MarkedDatagrams {
+            mark: mark.to_vec(),
+            socket: RawSocket::udp(family, header + UDP, mark)?,
+            header,
+        })
+    }
+
+    /// Takes the queued datagrams for `port`, each with its sender and the `N` bytes after its mark.
+    pub fn read<const N: usize>(&self, port: u16) -> Vec<(SocketAddr, [u8; N])> {
+        let packets = std::iter::from_fn(|| self.socket.receive_from()).take(BURST);
+        let marked = packets.filter_map(|(packet, from)| {
+            let (udp, payload) = packet[self.header..].split_at(UDP);
+            let [source, destination] = [0, 2].map(|at| u16::from_be_bytes([udp[at], udp[at + 1]]));
+            let rest = payload.strip_prefix(self.mark.as_slice())?.first_chunk()?;
+            (destination == port).then_some((SocketAddr::new(from, source), *rest))
+        });
+        marked.collect()
+    }
+}
+
+impl AsFd for MarkedDatagrams {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.socket.fd()
     }
 }
 

@@ -6,7 +6,7 @@ mod neighbour_packet;
 mod neighbour_socket;
 mod raw_socket;
 
-pub use datagrams::{DatagramTap, Seen, allow_fragments};
+pub use datagrams::{DatagramTap, MarkedDatagrams, Seen, allow_fragments};
 pub use duplicate_address::other_holders;
 pub use neighbour_packet::{NeighbourMessage, NeighbourPacket};
 pub use neighbour_socket::NeighbourSocket;

@@ -2,13 +2,14 @@
 
 use std::{
     io,
-    os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd},
+    net::IpAddr,
+    os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd},
 };
 
 use libc::c_int;
 use nix::{
     errno::Errno,
-    sys::socket::{LinkAddr, MsgFlags, recv, recvfrom},
+    sys::socket::{LinkAddr, MsgFlags, SockaddrStorage, recv, recvfrom},
 };
 
 use crate::socket_option;
@@ -81,6 +82,18 @@ impl RawSocket {
         let mut packet = [0; SNAP];
         recv(self.0.as_raw_fd(), &mut packet, MsgFlags::empty()).ok()?;
         Some(packet)
+    }
+
+    /// Like `receive` on a raw socket, with the sender's address.
+    pub(super) fn receive_from(&self) -> Option<([u8; SNAP], IpAddr)> {
+        let mut packet = [0; SNAP];
+        let from = recvfrom::<SockaddrStorage>(self.0.as_raw_fd(), &mut packet).ok()?.1?;
+        let v4 = from.as_sockaddr_in().map(|at| at.ip().into());
+        Some((packet, v4.or_else(|| Some(from.as_sockaddr_in6()?.ip().into()))?))
+    }
+
+    pub(super) fn fd(&self) -> BorrowedFd<'_> {
+        self.0.as_fd()
     }
 
     /// Like `receive` on a packet socket, with the sender's MAC.

@@ -5,5 +5,6 @@
 
 pub mod api;
 pub mod format;
+pub mod verdict;
 
 pub use released_model::*;

@@ -61,9 +61,7 @@ impl AssignmentWatch {
         let written = serde_json::to_vec(&now)
             .map_err(std::io::Error::other)
             .and_then(|bytes| netd_config::write_atomic(&self.file, &bytes, 0o600));
-        if let Err(e) = written {
-            tracing::warn!("{} cannot be written: {e}", self.file.display());
-        }
+        netd_config::failures::note(&format!("write {}", self.file.display()), "df -h", &written);
         *newest = now;
     }
 }

@@ -186,14 +186,30 @@ pub fn read_host(rtnl: &mut Rtnl, vtep: IpAddr) -> Result<Host, RtnlError> {
 }
 
 /// The device to which the plain tunnel is confined. A missing one counts, since that is when packets would stray.
-pub fn tunnel_device(rtnl: &mut Rtnl, named: &NamedDevice) -> Result<Option<String>, RtnlError> {
-    let (NamedDevice::DataPath(name) | NamedDevice::Advertised(name)) = named;
-    let confines = rtnl.link(name)?.is_none_or(|link| match named {
+pub fn tunnel_device(
+    rtnl: &mut Rtnl,
+    named: &NamedDevice,
+    mut peers: impl Iterator<Item = IpAddr>,
+) -> Result<Option<String>, RtnlError> {
+    let (NamedDevice::DataPath(name) | NamedDevice::Advertised(name) | NamedDevice::Holder(name)) = named;
+    let link = rtnl.link(name)?;
+    let mut confines = link.as_ref().is_none_or(|link| match named {
         // These hold an address for routed fabrics, and carry no packet.
         NamedDevice::DataPath(_) => !link.loopback && link.kind.as_deref() != Some("dummy"),
         // The name of a card only selects an address, and some peers may lie behind another card.
-        NamedDevice::Advertised(_) => is_vpn(&link),
+        NamedDevice::Advertised(_) | NamedDevice::Holder(_) => is_vpn(link),
     });
+    if confines && matches!(named, NamedDevice::Holder(_)) {
+        // The gateway of a site has some peers on its own side of the VPN.
+        let routes = rtnl.routes()?;
+        confines = !peers.any(|peer| {
+            let matching = routes
+                .iter()
+                .filter(|route| route.to.prefix_len() > 1 && route.to.contains(&peer));
+            let best = matching.max_by_key(|route| route.to.prefix_len());
+            best.is_some_and(|route| link.as_ref().is_none_or(|link| link.index != route.index))
+        });
+    }
     Ok(confines.then(|| name.clone()))
 }
 

@@ -204,6 +204,7 @@ async fn fetch_keys_and_intent(
     tcp.set_nodelay(true)?;
     let (mut stream, _) = tls.connect(tcp).await?;
     let hello = ToManager::Hello {
+        instance: 0,
         revision: 0,
         version: env!("CARGO_PKG_VERSION").to_owned(),
     };

@@ -45,7 +45,7 @@ pub(crate) async fn keep(agent: Arc<Agent>) {
         .ok()
         .and_then(|json| serde_json::from_slice(&json).ok())
         .unwrap_or_default();
-    let (mut intents, mut renewed, mut has_warned) = (agent.intent_changes(), None::<Instant>, false);
+    let (mut intents, mut renewed) = (agent.intent_changes(), None::<Instant>);
     let (mut revision, mut tasks) = (0, BTreeMap::new());
     loop {
         let intent = intents.borrow_and_update().clone();
@@ -66,16 +66,11 @@ pub(crate) async fn keep(agent: Arc<Agent>) {
             renewed = Some(asked);
         }
         if leases != written {
-            match write(&path, &leases) {
-                Ok(()) => (written, has_warned) = (leases, false),
-                Err(_) if has_warned => {}
-                Err(e) => {
-                    tracing::warn!(
-                        "cannot write {}, so tasks with --stop-when-cut-off stop: {e}",
-                        path.display()
-                    );
-                    has_warned = true;
-                }
+            let result = write(&path, &leases);
+            let work = format!("write {}, so tasks with --stop-when-cut-off stop", path.display());
+            netd_config::failures::note(&work, "df -h", &result);
+            if result.is_ok() {
+                written = leases;
             }
         }
         lift_fences(&agent, &intent, &written).await;

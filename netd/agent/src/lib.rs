@@ -36,6 +36,7 @@ pub mod name_table;
 pub mod node_credentials;
 pub mod node_file;
 mod node_report;
+mod port_register;
 mod process_watch;
 mod row_publisher;
 pub mod runner_presence;
@@ -44,6 +45,7 @@ mod task_check;
 pub mod task_history_file;
 mod task_logs;
 pub mod task_tracker;
+mod verdict;
 
 use std::{
     collections::BTreeSet,
@@ -116,6 +118,9 @@ pub struct Agent {
     pub to_manager: DispatcherClient,
     /// Why the last intent is not on disk.
     pub save_problem: watch::Sender<Option<String>>,
+    /// [`Agent::observed_problems`], as of the last second.
+    reported_problems: watch::Sender<Vec<String>>,
+
     view: LocalView,
     endpoints: Arc<LocalEndpoints>,
     tasks: TaskTracker,
@@ -160,6 +165,7 @@ impl Agent {
             intent: known.clone(),
         });
 
+        let is_copy = !has_log && to_manager.is_refused_as_duplicate().await;
         let gossip_addr = now.gossip;
         let gossip = Gossip::start(
             GossipConfig {
@@ -195,7 +201,12 @@ impl Agent {
             .collect();
         let facts = gossip.facts();
         let last = facts.borrow().clone();
-        sync_with_peers(&gossip, &last, me, &seeds).await;
+        if is_copy {
+            // Its rows would replace those of the original. The view is of no further use.
+            let _ = gossip.stop().await;
+        } else {
+            sync_with_peers(&gossip, &last, me, &seeds).await;
+        }
 
         let mut endpoints = Endpoints::open(&state).map_err(|e| ApiError::internal("endpoints", e))?;
         if let Err(e) = endpoints.remove_lost_tasks() {
@@ -205,7 +216,7 @@ impl Agent {
         let endpoints = Arc::new(Mutex::new(endpoints));
         // Before reconciling, refresh the listening ports and fetch the newest intent.
         endpoints::listening_ports::refresh(&endpoints).await;
-        if !has_log {
+        if !has_log && !is_copy {
             wait_for_current_intent(&to_manager, intent.clone()).await;
         }
         let inputs = DatapathInputs {
@@ -237,6 +248,7 @@ impl Agent {
             datapath,
             to_manager,
             save_problem: watch::Sender::new(None),
+            reported_problems: watch::Sender::default(),
             floating: FloatingAddresses::new(view.clone()),
             view,
             endpoints,
@@ -255,6 +267,7 @@ impl Agent {
         self.spawn_with(|a| async move { a.rows().keep_endpoint_rows().await });
         self.spawn_with(process_watch::watch_processes);
         self.spawn_with(leases::keep);
+        self.spawn_with(verdict::run);
         self.spawn_with(attach::reap_attachments);
         self.spawn_with(|a| async move { a.floating.keep(&a.gossip, &a.datapath).await });
         self.spawn_with(encryption::follow_switch);
@@ -285,7 +298,15 @@ impl Agent {
         queries: ManagerQueries,
         manager_address: impl Fn() -> F,
     ) {
-        manager_queries::answer(&self.config, &self.tasks, &self.endpoints, queries, manager_address).await;
+        manager_queries::answer(
+            &self.config,
+            &self.view,
+            &self.tasks,
+            &self.endpoints,
+            queries,
+            manager_address,
+        )
+        .await;
     }
 
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
@@ -391,6 +412,15 @@ impl Agent {
         self.datapath.status_changes()
     }
 
+    /// The verdicts against this node and its tunnels, and the failures of its background work.
+    pub fn observed_problems(&self) -> Vec<String> {
+        let mut problems = cluster::verdict::own_problems(&self.intent(), &self.facts(), self.me);
+        problems.extend(netd_config::failures::current());
+        problems.extend(self.floating.failure());
+
+        problems
+    }
+
     /// Publishes this node's row.
     pub fn publish_node(&self) {
         self.rows().publish_node();
@@ -428,6 +458,8 @@ impl Agent {
 
     /// Removes all of netd's objects from the kernel.
     pub async fn unload(&self) -> Result<(), String> {
+        netd_witness::pulse::end::<netd_witness::pulse::DaemonPulse>(&self.config.socket().with_file_name(""));
+        netd_config::failures::clear();
         let names = self.names.server().unload().await;
         let owns_netns: BTreeSet<_> = self
             .endpoints()

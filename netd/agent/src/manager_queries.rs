@@ -7,7 +7,7 @@ use std::{
 };
 
 use ipnet::IpNet;
-use model::{EndpointId, PortRange};
+use model::EndpointId;
 use netd_config::Config;
 use netd_rpc::{
     message::{NodeAnswer, NodeQuery},
@@ -16,9 +16,12 @@ use netd_rpc::{
 use tokio::sync::oneshot;
 
 use crate::{
-    ManagerQueries, address,
-    endpoints::{LocalEndpoints, attachment::place},
-    floating, host, task_check,
+    ManagerQueries,
+    endpoints::LocalEndpoints,
+    floating, host,
+    local_view::LocalView,
+    port_register::PortRegister,
+    task_check,
     task_logs::{self, ReadLimits},
     task_tracker::TaskTracker,
 };
@@ -26,6 +29,7 @@ use crate::{
 /// Answers requests from managers.
 pub(crate) async fn answer<F: Future<Output = Result<SocketAddr, String>>>(
     config: &Config,
+    view: &LocalView,
     tasks: &TaskTracker,
     endpoints: &LocalEndpoints,
     mut queries: ManagerQueries,
@@ -62,23 +66,11 @@ pub(crate) async fn answer<F: Future<Output = Result<SocketAddr, String>>>(
             tokio::spawn(task_check::answer(config.clone(), task, reply));
             continue;
         }
-        if let Some(id) = mapping_in_the_way(endpoints, &query) {
-            let owner = format!("the endpoint {id}");
-            let _ = reply.send(NodeAnswer::Taken { owner });
-            continue;
-        }
-        let mapped = Vec::from_iter(
-            endpoints
-                .table()
-                .all()
-                .values()
-                .flat_map(|e| e.mapped_ports())
-                .map(|(_, port)| port.published),
-        );
+        let ports = PortRegister::for_cluster(&view.intent(), &endpoints.table());
         let found = tokio::task::spawn_blocking(move || match query {
-            NodeQuery::PortFree(port) => address::check_publishable(&port),
-            NodeQuery::RangeFree { range, except } => address::check_range(&range, &except),
-            NodeQuery::PortsInUse => address::auto_ports_in_use(mapped),
+            NodeQuery::PortFree(port) => ports.check_port(&port),
+            NodeQuery::RangeFree { range, except } => ports.check_range(&range, &except),
+            NodeQuery::PortsInUse => ports.auto_ports_in_use(),
             NodeQuery::HostRoutes => routes_answer(host::routed_subnets()),
             NodeQuery::AddressFree(address) => floating::check_free(address),
             NodeQuery::ManagerAddress | NodeQuery::CanRun(_) | NodeQuery::Logs { .. } => NodeAnswer::Failed {
@@ -91,21 +83,6 @@ pub(crate) async fn answer<F: Future<Output = Result<SocketAddr, String>>>(
                 .unwrap_or_else(|e| NodeAnswer::Failed { why: e.to_string() }),
         );
     }
-}
-
-/// The endpoint that has mapped a port which the query asks about.
-fn mapping_in_the_way(endpoints: &LocalEndpoints, query: &NodeQuery) -> Option<EndpointId> {
-    let wanted = match query {
-        NodeQuery::PortFree(port) => PortRange::of(port),
-        NodeQuery::RangeFree { range, .. } => *range,
-        _ => return None,
-    };
-    let table = endpoints.table();
-    let holder = table
-        .all()
-        .iter()
-        .find(|(_, e)| e.mapped_ports().any(|(_, port)| place(&port).meets(&wanted)));
-    holder.map(|(id, _)| id.clone())
 }
 
 /// Bytes of lines after which the other logs wait for the next request.

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, net::Ipv4Addr, sync::Arc};
 
 use cluster::{
     rows::Facts,
-    view::{self, EndpointIndex, endpoints, endpoints_at, is_reached},
+    view::{self, EndpointFact, EndpointIndex, endpoints, endpoints_at, is_usable},
 };
 use model::{EndpointId, EndpointRow, Intent, NodeId};
 
@@ -53,8 +53,8 @@ impl NameTableUpdater {
         let (mut gone, mut added) = (Vec::new(), Vec::new());
         for change in changes {
             let (before, now) = (
-                named(old, change.node, change.before),
-                named(new, change.node, change.now),
+                named(old, change.node, change.id, change.before),
+                named(new, change.node, change.id, change.now),
             );
             if before != now {
                 gone.extend(before);
@@ -66,7 +66,7 @@ impl NameTableUpdater {
         }
         let changed = self.index.select(view::changed_services(old.0, &intent));
         if !changed.services.is_empty() {
-            let alive = endpoints_at(&intent, &facts, &changed.rows).filter(|e| is_reached(&facts, e.node));
+            let alive = endpoints_at(&intent, &facts, &changed.rows).filter(|e| is_usable(&facts, *e));
             Arc::make_mut(&mut self.table).follow(&intent, &changed.services, alive.map(|e| e.row));
         }
         self.intent = intent;
@@ -81,8 +81,13 @@ struct NamedRow<'a> {
     is_untrusted: bool,
 }
 
-fn named<'a>((intent, facts): (&Intent, &Facts), node: NodeId, row: Option<&'a EndpointRow>) -> Option<NamedRow<'a>> {
-    let row = row.filter(|_| intent.nodes.contains_key(&node) && is_reached(facts, node))?;
+fn named<'a>(
+    (intent, facts): (&Intent, &Facts),
+    node: NodeId,
+    id: &EndpointId,
+    row: Option<&'a EndpointRow>,
+) -> Option<NamedRow<'a>> {
+    let row = row.filter(|row| intent.nodes.contains_key(&node) && is_usable(facts, EndpointFact { node, id, row }))?;
     Some(NamedRow {
         row,
         is_untrusted: is_untrusted(intent, node, row),
@@ -112,7 +117,7 @@ fn is_untrusted(intent: &Intent, node: NodeId, row: &EndpointRow) -> bool {
 
 /// Builds the whole table. Omits endpoints of dead and unreached nodes, to avoid stale answers.
 pub fn build(intent: &Intent, facts: &Facts) -> dns::NameTable {
-    let reached = || endpoints(intent, facts).filter(|e| is_reached(facts, e.node));
+    let reached = || endpoints(intent, facts).filter(|e| is_usable(facts, *e));
     let mut table = dns::NameTable::new(intent, reached().map(|e| e.row));
     for e in reached().filter(|e| is_untrusted(intent, e.node, e.row)) {
         table.set_untrusted(e.row, true);

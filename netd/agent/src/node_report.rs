@@ -20,6 +20,7 @@ pub(crate) async fn send_reports(agent: &Agent) {
     let mut encryption_wait = agent.tasks.encryption_wait.subscribe();
     let mut sweep_problem = agent.endpoints.sweep_problem.subscribe();
     let mut save_problem = agent.save_problem.subscribe();
+    let mut observed = agent.reported_problems.subscribe();
     let runners = agent.tasks.runners();
     let mut runner_changes = runners.changes();
     loop {
@@ -38,6 +39,7 @@ pub(crate) async fn send_reports(agent: &Agent) {
         problems.extend(agent.endpoints().address_problems(&placed, agent.me));
         problems.extend(sweep_problem.borrow_and_update().clone());
         problems.extend(save_problem.borrow_and_update().clone());
+        problems.extend(observed.borrow_and_update().clone());
         problems.extend(agent.confinement_problems());
         dns_problems.mark_unchanged();
         problems.extend(agent.names.problems());
@@ -63,6 +65,7 @@ pub(crate) async fn send_reports(agent: &Agent) {
             r = dns_problems.changed() => r,
             r = sweep_problem.changed() => r,
             r = save_problem.changed() => r,
+            r = observed.changed() => r,
             r = addresses.changed() => r,
             r = reconciled.changed() => r,
             r = tasks.changed() => r,

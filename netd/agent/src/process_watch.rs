@@ -54,15 +54,24 @@ fn endpoint_processes(endpoints: &LocalEndpoints) -> BTreeSet<Watched> {
 }
 
 async fn watch_process(agent: Arc<Agent>, (id, process): Watched) {
-    while let Err(e) = process.wait().await {
-        tracing::warn!(endpoint = %id, "cannot watch process {}: {e}", process.pid);
+    loop {
+        let ended = process.wait().await;
+        netd_config::failures::note(&format!("watch the process of the endpoint {id}"), "", &ended);
+        if ended.is_ok() {
+            break;
+        }
         tokio::time::sleep(RETRY).await;
     }
     mark_ended(&agent.endpoints, &id, &process);
     // A task of its own, since the removal aborts this one while it must still hold off other attaches.
     agent.clone().spawn(async move {
-        if let Err(e) = remove_ephemeral(&agent, &id).await {
-            tracing::warn!(endpoint = %id, "cannot remove it after the end of its process: {e}");
+        loop {
+            let removed = remove_ephemeral(&agent, &id).await.map_err(|e| e.message);
+            netd_config::failures::note(&format!("remove the ended endpoint {id}"), "df -h", &removed);
+            if removed.is_ok() {
+                break;
+            }
+            tokio::time::sleep(RETRY).await;
         }
     });
 }

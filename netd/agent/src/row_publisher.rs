@@ -46,9 +46,11 @@ impl RowPublisher<'_> {
             datapath: self.datapath.chosen().datapath,
             version: env!("CARGO_PKG_VERSION").to_owned(),
         };
-        if let Err(e) = self.gossip.put(RowKey::Node, RowBody::Node(row)) {
-            tracing::error!("this node's own row: {e}");
-        }
+        netd_config::failures::note(
+            "publish this node's row",
+            "",
+            &self.gossip.put(RowKey::Node, RowBody::Node(row)),
+        );
     }
 
     /// Republishes this node's row when the cluster settings change.
@@ -88,13 +90,11 @@ impl RowPublisher<'_> {
         // Keep the lock, or an older state could get the newer version.
         let table = self.endpoints.table();
         match table.get(id).and_then(|e| self.row(e)) {
-            Some(row) => match self.gossip.put(RowKey::Endpoint(id.clone()), RowBody::Endpoint(row)) {
-                Ok(version) => version,
-                Err(e) => {
-                    tracing::error!(endpoint = %id, "its row: {e}");
-                    0
-                }
-            },
+            Some(row) => {
+                let version = self.gossip.put(RowKey::Endpoint(id.clone()), RowBody::Endpoint(row));
+                netd_config::failures::note(&format!("publish the endpoint {id}"), "", &version);
+                version.unwrap_or(0)
+            }
             None => 0,
         }
     }

@@ -10,6 +10,8 @@ use cluster::{
     placement::NodeLoad,
     rows::Facts,
     state::{Command, NodeUpdate, Note, etag},
+    verdict::problems_of,
+    view::shown_health,
 };
 use model::{
     ApiError, Code, Intent, NodeId,
@@ -55,6 +57,13 @@ async fn views_of(c: &ClusterMember, sources: Sources, ids: Vec<NodeId>) -> Vec<
             let told = progress.as_ref().and_then(|p| p.nodes.iter().find(|p| p.id == *id));
             let load = loads.get(id).copied().unwrap_or_default();
             let all = n.machine.capacity;
+            // The last report of a node that hangs, or has no manager, lacks just that.
+            let mut problems = told.map(|p| p.problems.clone()).unwrap_or_default();
+            for problem in problems_of(&intent, &facts, *id) {
+                if !problems.contains(&problem) {
+                    problems.push(problem);
+                }
+            }
             NodeView {
                 meta: intent.meta(&ObjectKey::Node(*id)),
                 annotations: intent.record(&ObjectKey::Node(*id)).annotations.clone(),
@@ -62,11 +71,7 @@ async fn views_of(c: &ClusterMember, sources: Sources, ids: Vec<NodeId>) -> Vec<
                 hostname: n.hostname.clone(),
                 role: n.role,
                 availability: n.availability,
-                health: if *id == c.me {
-                    NodeHealth::Ready
-                } else {
-                    facts.health.get(id).copied().unwrap_or(NodeHealth::Unknown)
-                },
+                health: shown_health(&facts, c.me, *id),
                 leader: Some(*id) == leader,
                 me: *id == c.me,
                 addr: row.map(|r| r.datapath_addr.to_string()),
@@ -91,7 +96,7 @@ async fn views_of(c: &ClusterMember, sources: Sources, ids: Vec<NodeId>) -> Vec<
                     cpu_milli: all.cpu_milli.saturating_sub(load.reserved.cpu_milli),
                     memory: all.memory.saturating_sub(load.reserved.memory),
                 }),
-                problems: told.map(|p| p.problems.clone()).unwrap_or_default(),
+                problems,
             }
         })
         .collect()

@@ -17,7 +17,7 @@ use netd_manager::leader_client::{COMMAND_PATH, SETTLED_PATH};
 use crate::{
     ApiState, addresses,
     answer::{self, Answer, MAX_RESTORE},
-    assignments, attachments, audit, cluster, cluster_upgrade, doctor, encryption, endpoints, exec, feed,
+    assignments, attachments, audit, cluster, cluster_upgrade, diagnosis, doctor, encryption, endpoints, exec, feed,
     files::{self, Configs, Secrets},
     flows, internal,
     leader_route::{
@@ -52,7 +52,7 @@ const FEATURES: &[&str] = &[
     "node-access",
     "fixed-addresses", "small-subnets",
     "encryption", "behind-nat",
-    "upgrade", "behaviour", "volumes", "volume-moves", "cut-off", "recovery",
+    "upgrade", "behaviour", "volumes", "volume-moves", "cut-off", "recovery", "verdicts", "log-level",
 ];
 
 #[rustfmt::skip]
@@ -68,6 +68,8 @@ fn on_socket() -> Vec<Route> {
         route("GET /v1/flows", Here, Read, flows::all, "Traffic counters of all nodes"),
         route("GET /v1/flows/local", Here, Read, flows::local, "Traffic counters of this node").on_any_node(),
         route("POST /v1/audit", Here, Administer, audit::record, "Add a line to the audit log, as root"),
+        route("GET /v1/log-level", Here, Read, diagnosis::log_level, "The level of this node's log").on_any_node(),
+        route("PUT /v1/log-level", Here, Administer, diagnosis::set_log_level, "Change it").on_any_node(),
         route("GET /v1/doctor", Here, Read, doctor::examine, "Check the hosts and the network between them"),
         route("POST /v1/doctor/fix", Here, Administer, doctor::fix, "Apply the safe fixes on this node").on_any_node(),
         route("POST /v1/cluster/init", Here, Administer, cluster::init, "Start a cluster"),
@@ -109,6 +111,7 @@ fn on_socket() -> Vec<Route> {
         route("POST /v1/nodes/{id}/rekey", Leader, Administer, encryption::rekey, "Replace its WireGuard key"),
         route("GET /v1/nodes/{id}/access", View, Read, node_access::get, "What root on a node may do"),
         route("PUT /v1/nodes/{id}/access", Leader, Administer, node_access::set, "Give a worker its own access"),
+        route("GET /v1/nodes/{id}/verdict", Here, Read, diagnosis::verdict, "Whether it serves, and why").on_any_node(),
         route("GET /v1/nodes/{id}/tasks", Reports, Read, tasks::on, "Tasks of a node"),
         route("POST /v1/nodes/{id}/stream", Here, Operate, streams::open, "Connect to a program on a node"),
         route("GET /v1/addresses", Here, Read, addresses::list, "List the cluster's addresses"),

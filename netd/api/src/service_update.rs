@@ -140,12 +140,7 @@ async fn command(
     task_check::before_update(c, name, &mut spec, &had.spec, query).await?;
     spec.fields.behaviour = cluster::behaviour::to_store(&spec, Some(&had.spec), model::format::of(&c.intent()));
     spec.mark(&had.spec, had.changed);
-    for port in &spec.publish {
-        if !had.spec.publish.contains(port) {
-            c.manager()?.port_free(*port).await?;
-        }
-    }
-    c.manager()?.ranges_free(name, &spec, &[]).await?;
+    c.manager()?.new_ports_free(name, &spec, &had.spec).await?;
     find_new_volumes(d, name, &spec, Some(&had.spec)).await?;
     Ok(Command::ReplaceService {
         name: name.clone(),

@@ -229,8 +229,11 @@ pub(crate) async fn rollback(
     let c = d.cluster()?;
     let prepare = async {
         let intent = c.manager()?.store.intent().borrow().clone();
-        if let Some(previous) = intent.services.get(&name).and_then(|service| service.previous.as_ref()) {
+        if let Some(service) = intent.services.get(&name)
+            && let Some(previous) = &service.previous
+        {
             task_check::host_access(&c, &name, previous)?;
+            c.manager()?.new_ports_free(&name, previous, &service.spec).await?;
         }
         Ok(Command::Rollback { name: name.clone() })
     };

@@ -66,6 +66,16 @@ pub(crate) async fn status(State(d): State<ApiState>) -> Result<Answer<Status>, 
     let progress = nodes::progress(&c, intent.revision).await;
     let converged = progress.as_ref().map(|p| p.converged);
     let mut problems = local_problems(&d, &c);
+    // Only the leader can see NAT, or a copy of this node.
+    let own = progress
+        .iter()
+        .flat_map(|p| &p.nodes)
+        .filter(|node| node.id == c.me)
+        .flat_map(|node| &node.problems);
+    problems.extend(
+        own.filter(|problem| problem.starts_with(cluster::verdict::SEEN_BY_LEADER))
+            .cloned(),
+    );
     problems.extend(progress.iter().flat_map(crate::recovery::other_epochs));
     problems.extend(
         floating::views(&intent, &c.facts())
@@ -109,7 +119,7 @@ pub(crate) async fn status(State(d): State<ApiState>) -> Result<Answer<Status>, 
 pub(crate) fn local_problems(d: &Daemon, c: &ClusterMember) -> Vec<String> {
     let mut problems = c.reconciled().problems.clone();
     problems.extend(c.addresses().problem);
-    problems.extend(c.floating().failure());
+    problems.extend(c.observed_problems());
     problems.extend(c.encryption_switch_problem());
     problems.extend(c.gossip.tunnel_problem());
     problems.extend(d.problems());

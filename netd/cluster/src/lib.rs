@@ -33,5 +33,11 @@ pub mod settings;
 pub mod state;
 pub mod testing;
 pub mod upgrade;
+pub mod verdict;
 pub mod view;
 pub mod volumes;
+
+/// The log target under which the shells report the decisions of these cores, at the level debug.
+pub const DECISIONS: &str = "netd::decisions";
+/// Docker's label for the stack of a service.
+const STACK_LABEL: &str = "com.docker.stack.namespace";

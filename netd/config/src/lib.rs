@@ -7,6 +7,7 @@ mod access;
 mod address_name;
 mod atomic_file;
 mod dns;
+pub mod failures;
 mod help;
 mod metrics;
 mod pasted;
@@ -487,7 +488,7 @@ fn is_host_name(name: &str) -> bool {
 }
 
 /// Whether a log filter names a level or modules. Any other word would silence all logging.
-fn is_log_level(filter: &str) -> bool {
+pub fn is_log_level(filter: &str) -> bool {
     let is_level = |word: &str| word.parse::<tracing_subscriber::filter::LevelFilter>().is_ok();
     let says = |part: &str| match part.trim().rsplit_once('=') {
         Some((_, level)) => is_level(level),

@@ -78,6 +78,10 @@ impl Member {
                 format!("the host {name} answers, but its netd does not"),
                 "sudo netctl doctor",
             ),
+            NodeHealth::Down if self.manager => Check::NETD.failed(
+                format!("the host {name} does not answer"),
+                "start it or restore its network. If other nodes reach it, check this node's clock and tunnel",
+            ),
             NodeHealth::Down => Check::NETD.failed(
                 format!("the host {name} does not answer"),
                 format!(

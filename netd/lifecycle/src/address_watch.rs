@@ -79,9 +79,11 @@ impl ClusterMember {
                     }
                 }
                 addressing.record(&now);
-                if let Err(e) = addressing.save(&self.config) {
-                    tracing::warn!("{}", e.message);
-                }
+                netd_config::failures::note(
+                    "save this node's new address",
+                    "df -h",
+                    &addressing.save(&self.config).map_err(|e| e.message),
+                );
                 *self.addressing() = addressing;
                 self.publish_addresses(now);
             }

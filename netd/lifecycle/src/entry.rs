@@ -50,7 +50,7 @@ impl Daemon {
             .because("exists")
             .about("cluster", "self")),
             None if self.vault.locked().is_some() => Err(self.no_cluster_error()),
-            None => Ok(()),
+            None => self.duplicate.borrow().clone().map_or(Ok(()), Err),
         }
     }
 

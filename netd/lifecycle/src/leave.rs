@@ -21,6 +21,9 @@ impl Daemon {
         if force && self.vault.locked().is_some() {
             return self.leave_locked().await;
         }
+        if self.duplicate.borrow().is_some() {
+            return self.reset_copy();
+        }
         let c = self.cluster()?;
         let notified = self.notify_managers(&c, force).await;
         if let Err(e) = notified {

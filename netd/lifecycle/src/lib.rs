@@ -11,6 +11,7 @@ mod audit_log;
 mod autojoin;
 mod backup;
 pub mod discover;
+mod duplicate;
 mod entry;
 mod init;
 mod intent_file;
@@ -77,6 +78,8 @@ pub struct Daemon {
     locked: tokio::sync::Mutex<Option<LockedManager>>,
     /// The first pass of a locked manager is over.
     locked_ready: watch::Sender<bool>,
+    /// The managers' refusal, if this host is a copy of a running node.
+    duplicate: watch::Sender<Option<ApiError>>,
     unlock_limiter: Mutex<TokenLimiter>,
     /// Serialises init, join and leave.
     membership_lock: tokio::sync::Mutex<()>,
@@ -128,6 +131,7 @@ impl Daemon {
             vault,
             locked: tokio::sync::Mutex::new(None),
             locked_ready: watch::Sender::new(false),
+            duplicate: watch::Sender::new(None),
             unlock_limiter: Mutex::default(),
             membership_lock: tokio::sync::Mutex::new(()),
             problems: Mutex::default(),
@@ -285,7 +289,10 @@ impl Daemon {
             },
         )
         .await?;
-        self.cluster.send_replace(Some(c.clone()));
+        if !self.stand_down_if_copy(&c).await {
+            self.cluster.send_replace(Some(c.clone()));
+            self.watch_for_original(&c);
+        }
         self.restarting.store(false, Ordering::Release);
         Ok(c)
     }

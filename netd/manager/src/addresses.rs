@@ -81,7 +81,12 @@ impl Manager {
                 .map(|node| (node.id, node.applied))
                 .collect(),
         };
-        self.store.with(|state| state.address_step(command, &observed))
+        let unix_ms = netd_rpc::task_reports::unix_s() * 1000;
+        self.store.with(|state| {
+            state
+                .vip_in_the_way(command, unix_ms)
+                .or_else(|| state.address_step(command, &observed))
+        })
     }
 
     async fn change_addresses(&self, vni: Vni, change: AddressChange) -> Result<(), ApiError> {

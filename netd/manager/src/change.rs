@@ -99,6 +99,7 @@ impl Manager {
             let reservation = self
                 .annotation_quota
                 .reserve(&command, || self.store.with(State::intent))?;
+            self.own_ports_free(&command).await?;
             self.allow_syntax(&command).await?;
             let room = self.make_room(&command, crate::addresses::CLIENT_PATIENCE).await?;
             Ok::<_, E>((command, room, reservation))

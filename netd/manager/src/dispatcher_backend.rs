@@ -192,6 +192,7 @@ impl DispatcherBackend for ManagerBackend {
     fn health(&self, node: NodeId) -> NodeHealth {
         match self.node.me == node {
             true => NodeHealth::Ready,
+            false if cluster::view::is_stuck(&self.node.facts(), node) => NodeHealth::Unknown,
             false => self
                 .node
                 .facts()

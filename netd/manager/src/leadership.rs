@@ -57,6 +57,15 @@ impl Manager {
         };
         self.leader.send_if_modified(|old| {
             let changed = *old != now;
+            if changed {
+                let _span = tracing::debug_span!(target: cluster::DECISIONS, "election", term = status.term).entered();
+                let why = match now {
+                    Leader::Me => "a majority has voted for this manager",
+                    Leader::Other { .. } => "another manager leads in this term",
+                    Leader::Nobody => "the leader is silent, has stepped down, or has lost its majority",
+                };
+                tracing::debug!(target: cluster::DECISIONS, before = ?old, ?now, "{why}");
+            }
             *old = now;
             changed
         });

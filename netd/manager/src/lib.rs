@@ -24,6 +24,7 @@ mod leadership;
 mod log_gathering;
 mod node_monitor;
 mod own_node;
+mod placement_log;
 mod port_check;
 mod raft_members;
 pub mod raft_transport;
@@ -324,20 +325,26 @@ impl Manager {
     /// Each node's progress towards `revision`.
     pub fn progress(&self, revision: u64, intent: &Intent, facts: &Facts, me: NodeId) -> Convergence {
         let reports = self.dispatcher.snapshot();
+        let mut copies = self.dispatcher.recent_copies();
         let nodes: Vec<NodeProgress> = intent
             .nodes
             .iter()
             .map(|(id, n)| {
                 let report = reports.get(id);
                 let health = facts.health.get(id).copied().unwrap_or(NodeHealth::Unknown);
+                let mut problems = report.map(|r| r.report.problems.clone()).unwrap_or_default();
+                problems.extend(copies.remove(id));
+                let seen_as = report.filter(|r| r.connected).and_then(|r| r.from);
+                problems
+                    .extend(seen_as.and_then(|from| cluster::verdict::undeclared_nat(intent, facts, *id, from.ip())));
                 NodeProgress {
                     id: *id,
                     hostname: n.hostname.clone(),
                     living: *id == me
-                        || health == NodeHealth::Ready
+                        || (health == NodeHealth::Ready && !cluster::view::is_stuck(facts, *id))
                         || (health == NodeHealth::Unknown && report.is_some_and(|r| r.connected)),
                     applied: report.map_or(0, |r| r.report.applied),
-                    problems: report.map(|r| r.report.problems.clone()).unwrap_or_default(),
+                    problems,
                     datapath: report.map(|r| r.report.datapath.clone()).unwrap_or_default(),
                 }
             })

@@ -2,22 +2,24 @@
 //! period.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     sync::Weak,
     time::{Duration, Instant},
 };
 
 use cluster::{
+    DECISIONS,
     fences::FenceTimers,
-    node_monitor::{ExhaustedSlots, HealthView, MonitorAction, NodeMonitor},
+    node_monitor::{ExhaustedSlots, HealthView, MonitorAction, NodeMonitor, is_rejected, unstarted},
     rows::Facts,
     state::{Applied, Command, NewNode},
     view,
 };
-use model::{ApiError, Code, Intent, intent::Machine};
+use model::{ApiError, Code, Intent, Name, NodeId, intent::Machine};
 
 use crate::{
-    Manager, cluster_tasks::ClusterTasks, dispatcher::Leader, jobs, raft_transport, removed_networks, survivors,
+    Manager, cluster_tasks::ClusterTasks, dispatcher::Leader, jobs, placement_log, raft_transport, removed_networks,
+    survivors,
 };
 
 /// Interval between checks for dead nodes.
@@ -35,6 +37,7 @@ pub(crate) async fn run(m: Weak<Manager>) {
     let (mut monitor, started) = (NodeMonitor::default(), Instant::now());
     let (mut checked_revision, mut any_can_end) = (None, false);
     let mut fences = FenceTimers::default();
+    let mut explained = intents.borrow().clone();
     let mut tick = tokio::time::interval(OVERSEE);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
@@ -53,6 +56,7 @@ pub(crate) async fn run(m: Weak<Manager>) {
             // The next leader starts afresh from the nodes' reports.
             monitor = NodeMonitor::default();
             fences = FenceTimers::default();
+            explained = m.node.intent();
             m.failed_steps.problems().clear();
             m.with_board(|b| *b = ClusterTasks::default());
             continue;
@@ -78,6 +82,7 @@ pub(crate) async fn run(m: Weak<Manager>) {
         let view = HealthView {
             leader: m.node.me,
             health: &facts.health,
+            verdicts: &facts.verdicts,
             reported: &reported,
             idle: &idle,
         };
@@ -118,7 +123,12 @@ pub(crate) async fn run(m: Weak<Manager>) {
             removed_networks::delete_unused(&m, &intent, &facts).await,
         );
         failed.note(crate::encryption::STEP, crate::encryption::advance(&m, &intent).await);
-        move_exhausted(&m, &intent, &mut monitor, now).await;
+        failed.note(
+            "move tasks that cannot run on their node",
+            move_exhausted(&m, &intent, &facts, &mut monitor, now).await,
+        );
+        placement_log::explain(&explained, &intent);
+        explained = intent.clone();
         drop(m);
         if !ticked {
             // A round reads every report.
@@ -127,26 +137,75 @@ pub(crate) async fn run(m: Weak<Manager>) {
     }
 }
 
-/// Moves slots that have used up their restarts to other nodes, where possible.
-async fn move_exhausted(m: &Manager, intent: &Intent, monitor: &mut NodeMonitor, now: Duration) {
+/// The slots that their nodes cannot start, each with the reason.
+fn stranded(m: &Manager, intent: &Intent, facts: &Facts) -> BTreeMap<(Name, NodeId), BTreeMap<u32, String>> {
+    let mut found = BTreeMap::<_, BTreeMap<_, _>>::new();
+    m.dispatcher.each(|node, report| {
+        for (id, status) in report.tasks.iter().filter(|(_, status)| !status.message.is_empty()) {
+            let past = report.past.get(id).map_or(&[][..], Vec::as_slice);
+            if is_rejected(intent, node, id, status, past)
+                && let Some((name, slot)) = id.slot()
+            {
+                found
+                    .entry((name, node))
+                    .or_default()
+                    .insert(slot, status.message.clone());
+            }
+        }
+    });
+    for (name, node, slot) in unstarted(intent, facts) {
+        found
+            .entry((name, node))
+            .or_default()
+            .insert(slot, "the node can start no task".to_owned());
+    }
+    // If every node refuses a service, moving its slots would only gather them on the last one.
+    let refusing = BTreeSet::from_iter(found.keys().cloned());
+    found.retain(|(name, _), _| {
+        intent
+            .nodes
+            .iter()
+            .any(|(id, node)| !node.down && !refusing.contains(&(name.clone(), *id)))
+    });
+    found
+}
+
+/// Moves slots that cannot start, or have used up their restarts, to other nodes, where possible.
+async fn move_exhausted(
+    m: &Manager,
+    intent: &Intent,
+    facts: &Facts,
+    monitor: &mut NodeMonitor,
+    now: Duration,
+) -> Result<(), ApiError> {
     let reported = m.dispatcher.tasks(|_, t| t.exhausted);
-    let used_up = m.with_board(|b| b.used_up(&reported));
-    for due in monitor.handle_exhausted(now, intent, used_up) {
+    let mut all = m.with_board(|b| b.used_up(&reported));
+    let stranded = stranded(m, intent, facts);
+    for (key, more) in &stranded {
+        let slots = all.entry(key.clone()).or_default();
+        *slots = slots.iter().chain(more.keys().copied()).collect();
+    }
+    for due in monitor.handle_exhausted(now, intent, all) {
         let ExhaustedSlots { service, node, .. } = &due;
+        let cause = stranded
+            .get(&(service.clone(), *node))
+            .and_then(|slots| slots.values().next());
+        let cause = cause.map_or("their restarts are used up", String::as_str);
         let why = match m.propose(due.command()).await {
             Ok(_) => {
-                tracing::info!(%service, %node, "moved tasks that used up their restarts");
+                tracing::info!(%service, %node, "moved tasks off a node: {cause}");
                 None
             }
             Err(e) if e.code == Code::Conflict => Some(e.message),
-            Err(e) => {
-                tracing::warn!(%service, %node, "cannot move tasks that used up their restarts: {}", e.message);
-                continue;
-            }
+            Err(e) if e.code == Code::NotFound => continue,
+            Err(e) => return Err(e),
         };
+        let _span = tracing::debug_span!(target: DECISIONS, "placement", %service).entered();
+        tracing::debug!(target: DECISIONS, %node, cause, "{}", why.as_deref().unwrap_or("the service avoids the node"));
         m.with_board(|b| b.stays(service, *node, why));
         monitor.handle_answered(now, due);
     }
+    Ok(())
 }
 
 impl Manager {

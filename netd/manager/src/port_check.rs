@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use cluster::state::Command;
+use cluster::state::{Command, own_ports::own_port_held};
 use model::{ApiError, Code, Name, NodeId, PortRange, PortSpec, PublishAddress, ServiceSpec};
 use netd_rpc::message::{NodeAnswer, NodeQuery};
 
@@ -56,6 +56,39 @@ impl Manager {
             let refusal = |node, owner: &str| Some(range_taken(&self.node, node, range, owner));
             self.free_on_nodes(NodeQuery::RangeFree { range, except }, range, &range.key(), refusal)
                 .await?;
+        }
+        Ok(())
+    }
+
+    /// Refuses the ports of `spec` that `had` lacks, if any is in use.
+    pub async fn new_ports_free(&self, name: &Name, spec: &ServiceSpec, had: &ServiceSpec) -> Result<(), ApiError> {
+        for port in spec.publish.iter().filter(|port| !had.publish.contains(port)) {
+            self.port_free(*port).await?;
+        }
+        self.ranges_free(name, spec, &[]).await
+    }
+
+    /// Refuses a command that would move a tunnel to a port in use. A node that cannot say reports the conflict later.
+    pub(crate) async fn own_ports_free(&self, command: &Command) -> Result<(), ApiError> {
+        for (setting, range) in self.store.with(|state| state.gained_ports(command))? {
+            // That is netd's own WireGuard, if it has not ended yet.
+            let except = vec!["wireguard-go".to_owned()];
+            for (node, answer) in self.ask_all(NodeQuery::RangeFree { range, except }).await {
+                if let Ok(NodeAnswer::Taken { owner }) = answer {
+                    let hostname = self
+                        .node
+                        .intent()
+                        .nodes
+                        .get(&node)
+                        .map(|n| n.hostname.clone())
+                        .unwrap_or_default();
+                    return Err(own_port_held(
+                        setting,
+                        &range,
+                        &format!("{owner} on node {node} ({hostname})"),
+                    ));
+                }
+            }
         }
         Ok(())
     }

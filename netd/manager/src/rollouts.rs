@@ -7,8 +7,10 @@ use std::{
 };
 
 use cluster::{
+    DECISIONS,
     rollout::{ObservedTask, Rollouts, SlotNode},
     rows::Facts,
+    state::Command,
     view,
 };
 use model::{
@@ -80,6 +82,7 @@ pub(crate) async fn run(m: Weak<Manager>) {
             due = [due, step.next].into_iter().flatten().min();
             for command in step.commands {
                 tracing::info!(service = %name, ?command, "rolling");
+                log_step(name, service, &command, &slot_nodes);
                 let outcome = m.propose(command).await;
                 m.stuck.note(name, service, outcome.as_ref().err());
                 if outcome.is_err() {
@@ -92,6 +95,27 @@ pub(crate) async fn run(m: Weak<Manager>) {
         drop(m);
         tokio::time::sleep(ROUNDS_APART).await;
     }
+}
+
+/// Logs a step with the observations that have led to it.
+fn log_step(name: &Name, service: &Service, command: &Command, slots: &[SlotNode]) {
+    /// Unready slots that a step lists.
+    const MAX_LISTED: usize = 16;
+    let _span =
+        tracing::debug_span!(target: DECISIONS, "rollout", service = %name, generation = service.generation).entered();
+    let is_ready = |slot: &&SlotNode| slot.seen.as_ref().is_some_and(|task| task.ready);
+    let is_new = |slot: &&SlotNode| {
+        slot.seen
+            .as_ref()
+            .is_some_and(|task| task.generation == service.generation)
+    };
+    tracing::debug!(
+    target: DECISIONS,
+    slots = slots.len(),
+    new_and_ready = slots.iter().filter(is_ready).filter(is_new).count(),
+    unready = ?Vec::from_iter(slots.iter().filter(|slot| !is_ready(slot)).take(MAX_LISTED)),
+    "{command:?}"
+    );
 }
 
 /// Services with a rollout or move in progress.
@@ -180,7 +204,7 @@ fn slot_nodes(
     for (leaving, map) in maps {
         for (node, slots) in map.get(name).into_iter().flatten() {
             let health = facts.health.get(node);
-            let alive = *node == me || health == Some(&NodeHealth::Ready);
+            let alive = *node == me || (health == Some(&NodeHealth::Ready) && !view::is_stuck(facts, *node));
             let told = reports.get(node).map(|r| &r.report.tasks);
             out.extend(slots.iter().map(|slot| {
                 let status = told.and_then(|t| t.get(&EndpointId::task(name, slot)));

@@ -346,7 +346,7 @@ impl Ipvs {
             .warnings
             .extend(self.omitted_sctp_ports.iter().map(|p| p.to_string()));
         let mut lowered = lower(&wanted);
-        outcome.problems.extend(lowered.problems.iter().map(|p| p.to_string()));
+        outcome.record_mesh(&lowered.problems);
         self.apply_targets(&lowered, extent, outcome);
         self.missing_schedulers.clear();
         for sandbox in lowered.networks.values_mut() {

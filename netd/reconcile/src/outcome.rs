@@ -7,11 +7,13 @@ use std::{
 };
 
 use kernel::fabric::Round;
+use mesh::MeshProblem;
 use model::{EndpointId, error::chain};
 use netd_agent::{
     datapath::{EncryptionStatus, RuleLocations},
     endpoints::Endpoint,
 };
+use overlay::Ns;
 
 /// Describes the failed steps.
 pub(crate) fn failed_steps(round: &Round) -> Vec<String> {
@@ -24,6 +26,8 @@ pub struct PassOutcome {
     /// Writes into the kernel.
     pub writes: u64,
     pub problems: Vec<String>,
+    /// The positions of those problems that concern one service or endpoint. They are retried, and hold back no revision.
+    pub of_objects: BTreeSet<usize>,
     /// Warnings for the operator. They are shown with the problems, but cause no retry.
     pub warnings: Vec<String>,
     /// Those of the warnings that are other programs' chains.
@@ -46,17 +50,41 @@ pub struct PassOutcome {
 }
 
 impl PassOutcome {
+    /// The first problem that concerns the whole node.
+    pub(crate) fn node_problem(&self) -> Option<&String> {
+        let mut all = self.problems.iter().enumerate();
+        all.find(|(at, _)| !self.of_objects.contains(at))
+            .map(|(_, problem)| problem)
+    }
+
+    fn add_problem(&mut self, problem: String, is_of_object: bool) {
+        self.of_objects.extend(is_of_object.then_some(self.problems.len()));
+        self.problems.push(problem);
+    }
+
+    pub(crate) fn record_mesh<'a>(&mut self, problems: impl IntoIterator<Item = &'a MeshProblem>) {
+        for problem in problems {
+            // A full map may lack the objects of any change.
+            self.add_problem(problem.to_string(), !matches!(problem, MeshProblem::Full { .. }));
+        }
+    }
+
     /// Records the result of reconciling the objects.
     pub(crate) fn record_round(&mut self, round: &Round, endpoints: &BTreeMap<EndpointId, Endpoint>) {
         self.writes += round.report.done as u64;
         for step in &round.plan.steps {
             tracing::debug!("overlay: {step}");
         }
-        self.problems.extend(round.plan.conflicts.iter().map(|c| c.to_string()));
-        self.problems.extend(failed_steps(round));
-        let unreadable = round.survey.unreadable.iter();
-        self.problems
-            .extend(unreadable.map(|(path, e)| format!("{}: {}", path.display(), chain(e))));
+        for conflict in &round.plan.conflicts {
+            self.add_problem(conflict.to_string(), matches!(conflict.ns, Ns::Task(_)));
+        }
+        for (problem, (step, _)) in failed_steps(round).into_iter().zip(&round.report.failed) {
+            self.add_problem(problem, matches!(step.ns(), Ns::Task(_)));
+        }
+        for (path, error) in &round.survey.unreadable {
+            let is_of_endpoint = endpoints.values().any(|e| e.netns == *path);
+            self.add_problem(format!("{}: {}", path.display(), chain(error)), is_of_endpoint);
+        }
         self.endpoints.extend(round.wanted.refused.clone());
         for (id, e) in endpoints {
             if round.plan.gone.contains(&e.netns) {

@@ -276,8 +276,9 @@ impl KernelHandles {
             outcome.problems.push(chain(&e));
         }
         let mut tunnel = TunnelKind::Plain;
+        let node_problem = outcome.node_problem().cloned();
         if let Some(status) = &mut outcome.encryption {
-            status.report.pass_problem = outcome.problems.first().cloned();
+            status.report.pass_problem = node_problem;
             tunnel = TunnelKind::sending_in(status.report.phase);
         }
         outcome.locations = match &self.datapath {
@@ -325,7 +326,12 @@ impl KernelHandles {
         let mut protection = self.encryption.pass(inputs, intent, facts, underlay_mtu, outcome);
         let named_device = inputs.addresses.borrow().named_device.clone();
         if let Some(named) = &named_device {
-            protection.device = host::tunnel_device(&mut self.rtnl, named)?;
+            let peers = intent
+                .nodes
+                .iter()
+                .filter(|(id, _)| **id != inputs.me)
+                .filter_map(|(_, node)| node.machine.address);
+            protection.device = host::tunnel_device(&mut self.rtnl, named, peers)?;
         }
         if let Some(device) = &protection.device {
             protection.vpn = host::vpn_state(&mut self.rtnl, device)?;

@@ -415,6 +415,7 @@ impl PassLoop {
         self.total_writes += outcome.writes;
         self.runs += 1;
         let clean = outcome.problems.is_empty();
+        let is_applied = outcome.node_problem().is_none();
         for warning in outcome.warnings.iter().filter(|n| !before.problems.contains(n)) {
             tracing::warn!("{warning}");
         }
@@ -452,7 +453,7 @@ impl PassLoop {
         self.facts = facts;
         let status = Reconciled {
             // A single endpoint's problem, such as a vanished namespace, does not hold the revision back.
-            applied: if clean { intent.revision } else { before.applied },
+            applied: if is_applied { intent.revision } else { before.applied },
             tried: intent.revision,
             held,
             writes: KernelWrites {

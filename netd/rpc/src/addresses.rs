@@ -17,7 +17,7 @@ pub struct NodeAddresses {
     pub data_path: IpAddr,
     /// The local source address of VXLAN packets. Equals `data_path`, except behind NAT.
     pub source: IpAddr,
-    /// The device by whose name the user has chosen `data_path`.
+    /// The device of `data_path`, and how it was chosen.
     pub named_device: Option<NamedDevice>,
     /// A configured address that the host has had and has lost, with what to do.
     pub problem: Option<String>,
@@ -28,6 +28,8 @@ pub enum NamedDevice {
     DataPath(String),
     /// The data-path address only follows the advertised one.
     Advertised(String),
+    /// Nobody has named it, but it has the advertised address.
+    Holder(String),
 }
 
 impl NodeAddresses {

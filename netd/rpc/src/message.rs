@@ -119,6 +119,9 @@ pub struct NodeReport {
     pub encryption: Option<EncryptionReport>,
 }
 
+/// The reason of the refusal that a copy of a connected node gets.
+pub const DUPLICATE: &str = "duplicate";
+
 /// Node to manager.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum ToManager {
@@ -126,6 +129,9 @@ pub enum ToManager {
     Hello {
         revision: u64,
         version: String,
+        /// Random for each run of netd, to tell a node from a copy of its disk. 0 before release 0.4.
+        #[serde(default)]
+        instance: u64,
     },
     Report(Box<NodeReport>),
     /// Answered by [`ToNode::Reply`] with the same id.

@@ -7,6 +7,7 @@ mod containers;
 mod delivery;
 mod direct;
 mod dns;
+mod faults;
 mod figure;
 mod flows;
 mod gossip;
@@ -144,6 +145,7 @@ fn run(args: &Args) -> anyhow::Result<()> {
         }
         Name::Containers => containers::run(&programs, effort)?,
         Name::Swarm => swarm::run(&programs, effort)?,
+        Name::Faults => faults::run(&programs)?,
         Name::Cni => cni::run(&programs, effort)?,
         Name::Volumes => volumes::run(&programs, effort)?,
         Name::Idle => idle::run(&programs, effort, args.extra.poll)?,

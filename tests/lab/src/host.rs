@@ -212,6 +212,28 @@ impl Host {
         kill(Pid::from_raw(i32::try_from(pid)?), Signal::SIGKILL).with_context(|| format!("killing process {pid}"))
     }
 
+    /// Stops all of its processes. Its kernel still answers.
+    pub fn freeze(&self) -> anyhow::Result<()> {
+        self.script("kill -STOP -1", &[]).map(drop)
+    }
+
+    /// Undoes [`Host::freeze`].
+    pub fn thaw(&self) -> anyhow::Result<()> {
+        self.script("kill -CONT -1", &[])?;
+        // nsenter, outside the host, stops along with its child.
+        for pid in self.processes("")? {
+            let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+            let parent = status
+                .lines()
+                .find_map(|line| line.strip_prefix("PPid:")?.trim().parse().ok());
+            if let Some(parent) = parent.filter(|parent| *parent > 1) {
+                // It may just have ended.
+                let _ = kill(Pid::from_raw(parent), Signal::SIGCONT);
+            }
+        }
+        Ok(())
+    }
+
     /// Disconnects the host by taking its switch port down. Its own device stays configured.
     pub fn cut(&self) -> anyhow::Result<()> {
         fabric::set_link(self.switch, self.name(), false)

@@ -1,7 +1,5 @@
 //! Real faults on the hosts of a lab. None reaches beyond its host's namespaces.
 
-use std::{fs, os::unix::fs::PermissionsExt, path::PathBuf};
-
 use anyhow::{Context, Result};
 use lab::{Host, Lab, Process};
 
@@ -85,29 +83,8 @@ pub(crate) fn locked_forward_policy_drop(host: &Host) -> Result<Fault<'_>> {
     Ok(Fault::process(host.spawn("firewall", &["sh", "-c", SCRIPT])?))
 }
 
-/// Restarts netd under libfaketime. `offset` is such as `+1h`.
-pub(crate) fn clock_off<'a>(host: &'a Host, offset: &str) -> Result<Fault<'a>> {
-    let library = format!(
-        "/usr/lib/{}-linux-gnu/faketime/libfaketimeMT.so.1",
-        std::env::consts::ARCH
-    );
-    fs::metadata(&library).context("try: apt-get install libfaketime")?;
-    let (netd, wrapper) = (
-        PathBuf::from(host.tool()).with_file_name("netd"),
-        host.folder().join("bin/netd"),
-    );
-    let fake = format!("LD_PRELOAD={library} FAKETIME={offset} DONT_FAKE_MONOTONIC=1 NO_FAKE_STAT=1");
-    // The library leaves files there that are named after the pid, and labs have equal pids.
-    host.script("mount -t tmpfs none /dev/shm || mkdir /dev/shm", &[])?;
-    fs::create_dir_all(host.folder().join("bin"))?;
-    fs::write(&wrapper, format!("#!/bin/sh\n{fake} exec {} \"$@\"\n", netd.display()))?;
-    fs::set_permissions(&wrapper, fs::Permissions::from_mode(0o755))?;
-    let restart = move || host.stop_netd().and_then(|_| host.start_netd()).map(drop);
-    restart()?;
-    Ok(Fault(Box::new(move || {
-        fs::remove_file(wrapper)?;
-        restart()
-    })))
+pub(crate) fn clock_off(host: &Host, minutes: i32) -> Result<Fault<'_>> {
+    tests::half_alive::step_clock(host, minutes).map(Fault)
 }
 
 fn state(host: &Host) -> String {

@@ -255,7 +255,7 @@ fn forward_policy_drop(lab: &Lab) -> Result<()> {
 
 fn clock_off(lab: &Lab) -> Result<()> {
     let [n1, n2, _] = nodes(lab)?;
-    let fault = faults::clock_off(n2, "+1h")?;
+    let fault = faults::clock_off(n2, 60)?;
     for asker in [n1, n2] {
         doctor::names(asker, &["clock n2"], "the clock of n2 is 60 min ahead of that of n1")?;
     }
@@ -342,7 +342,7 @@ fn closed_control_ports(lab: &Lab) -> Result<()> {
 fn silent_nodes(lab: &Lab) -> Result<()> {
     let [n1, _, n3] = nodes(lab)?;
     // No certificate of the cluster is valid yet at that time.
-    let fault = faults::clock_off(n3, "-3h")?;
+    let fault = faults::clock_off(n3, -180)?;
     doctor::names(n1, &["clock n3"], "timedatectl")?;
     fault.mend()?;
     n3.cut()?;

@@ -2,7 +2,11 @@
 
 use anyhow::{Context, Result, ensure};
 use lab::Host;
-use tests::{containers::crash, encryption::provide_wireguard};
+use tests::{
+    containers::crash,
+    encryption::provide_wireguard,
+    half_alive::{HalfFault, Undo, filter_at_switch},
+};
 
 use super::processes::running_tasks;
 use super::schedule::{Fault, Kind, Layer, Track};
@@ -32,85 +36,84 @@ pub(super) fn inflict(storm: &Storm, track: &Track<Fault>) -> Result<()> {
         storm.wait_for_second(*at)?;
         let (host, peer) = (&storm.lab.nodes()[fault.node], &storm.lab.nodes()[fault.peer]);
         let title = match fault.kind {
-            Kind::Split | Kind::OneWay => format!("{:?} {} {}", fault.kind, host.name(), peer.name()),
+            Kind::Split | Kind::Half(HalfFault::OneWayPair | HalfFault::BrokenPair) => {
+                format!("{:?} {} {}", fault.kind, host.name(), peer.name())
+            }
             kind => format!("{kind:?} {}", host.name()),
         };
         if fault.kind.layer() == Layer::Processes {
             daemons_run(host)?;
         }
         storm.say(&title);
-        begin(storm, fault.kind, host, peer).context(title.clone())?;
+        let undo = begin(storm, fault.kind, host, peer).context(title.clone())?;
         storm.count(&format!("fault: {:?}", fault.kind), 1);
         if fault.kind != Kind::KillContainers {
             storm.wait_for_second(storm.second() + fault.seconds)?;
-            end(storm, fault.kind, host).with_context(|| format!("ending {title}"))?;
+            undo().with_context(|| format!("ending {title}"))?;
             storm.say(&format!("{title} is over"));
         }
     }
     Ok(())
 }
 
-fn begin(storm: &Storm, kind: Kind, host: &Host, peer: &Host) -> Result<()> {
-    let (own, peer) = (host.name(), peer.name());
+fn begin<'a>(storm: &'a Storm, kind: Kind, host: &'a Host, peer: &'a Host) -> Result<Undo<'a>> {
+    let own = host.name();
     let cut_off = |side: &str| {
         let rest = format!("!= {{ {side}, client }}");
         let rules = format!("iifname {{ {side} }} oifname {rest} drop; iifname {rest} oifname {{ {side} }} drop");
-        filter(storm, host, &rules)
+        filter_at_switch(storm.lab, host, &rules)
     };
-    match kind {
-        Kind::KillNetd => host.kill_netd(),
+    // dockerd does not start on a full disk. netd must.
+    let start_docker = move || storm.retry("dockerd to start", || host.start_docker());
+    Ok(match kind {
+        Kind::KillNetd => {
+            host.kill_netd()?;
+            Box::new(|| host.start_netd().map(drop))
+        }
         Kind::StopNetd => {
             let code = host.stop_netd()?;
             ensure!(code == 0, "netd ended with {code}");
-            Ok(())
+            Box::new(|| host.start_netd().map(drop))
         }
-        Kind::PauseNetd => host.pause_netd(),
-        Kind::KillRunner => host.kill_runner(),
-        Kind::KillDockerd => host.kill_dockerd(),
-        Kind::KillContainers => running_tasks(host)
-            .iter()
-            .filter(|task| task.release.is_some())
-            .try_for_each(|task| host.script("kill -9 $1 || true", &[&task.pid]).map(drop)),
-        Kind::Reboot => crash(host).and_then(|()| host.script(CLEAR_KERNEL, &[]).map(drop)),
-        Kind::FullDisk => on_each_disk(storm, host, FILL),
-        Kind::Isolate => cut_off(own),
-        Kind::Split => cut_off(&format!("{own}, {peer}")),
-        Kind::OneWay => filter(storm, host, &format!("iifname {own} oifname {peer} drop")),
+        Kind::PauseNetd => {
+            host.pause_netd()?;
+            Box::new(|| host.resume_netd())
+        }
+        Kind::KillRunner => {
+            host.kill_runner()?;
+            Box::new(|| host.start_runner())
+        }
+        Kind::KillDockerd => {
+            host.kill_dockerd()?;
+            Box::new(start_docker)
+        }
+        Kind::KillContainers => {
+            for task in running_tasks(host).iter().filter(|task| task.release.is_some()) {
+                host.script("kill -9 $1 || true", &[&task.pid])?;
+            }
+            Box::new(|| Ok(()))
+        }
+        Kind::Reboot => {
+            crash(host)?;
+            host.script(CLEAR_KERNEL, &[])?;
+            Box::new(move || {
+                provide_wireguard(host)?;
+                host.power_on()?;
+                start_docker()
+            })
+        }
+        Kind::FullDisk => {
+            on_each_disk(storm, host, FILL)?;
+            Box::new(|| on_each_disk(storm, host, MAKE_ROOM))
+        }
+        Kind::Isolate => cut_off(own)?,
+        Kind::Split => cut_off(&format!("{own}, {}", peer.name()))?,
         Kind::Loss => {
             let lose = "numgen random mod 100 < 30 drop";
-            filter(storm, host, &format!("iifname {own} {lose}; oifname {own} {lose}"))
+            filter_at_switch(storm.lab, host, &format!("iifname {own} {lose}; oifname {own} {lose}"))?
         }
-    }
-}
-
-fn end(storm: &Storm, kind: Kind, host: &Host) -> Result<()> {
-    // dockerd does not start on a full disk. netd must.
-    let start_docker = || storm.retry("dockerd to start", || host.start_docker());
-    match kind {
-        Kind::KillNetd | Kind::StopNetd => host.start_netd().map(drop),
-        Kind::PauseNetd => host.resume_netd(),
-        Kind::KillRunner => host.start_runner(),
-        Kind::KillDockerd => start_docker(),
-        Kind::KillContainers => Ok(()),
-        Kind::Reboot => {
-            provide_wireguard(host)?;
-            host.power_on()?;
-            start_docker()
-        }
-        Kind::FullDisk => on_each_disk(storm, host, MAKE_ROOM),
-        Kind::Isolate | Kind::Split | Kind::OneWay | Kind::Loss => storm
-            .lab
-            .switch()
-            .script("nft delete table bridge $1", &[host.name()])
-            .map(drop),
-    }
-}
-
-/// Gives the lab's switch a table of rules, named after `host`.
-fn filter(storm: &Storm, host: &Host, rules: &str) -> Result<()> {
-    let chain = format!("chain faults {{ type filter hook forward priority 0; {rules}; }}");
-    let table = format!("table bridge {} {{ {chain}; }}", host.name());
-    storm.lab.switch().run(&["nft", &table])?.ok().map(drop)
+        Kind::Half(fault) => fault.begin(storm.lab, host, peer)?,
+    })
 }
 
 /// Tries again, because a reboot may kill the script.

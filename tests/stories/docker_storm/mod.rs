@@ -8,18 +8,19 @@ mod judges;
 mod processes;
 mod schedule;
 mod storm;
+mod truth;
 mod tunnel;
 mod workload;
 
 use std::thread;
 
 use anyhow::{Context, Result, ensure};
-use lab::{Host, Lab};
+use lab::{Host, Lab, Options};
 use model::api::CustodyView;
 use serde_json::{Value, json};
 use tests::containers::form_docker_cluster;
 use tests::encryption::{Wire, provide_wireguard};
-use tests::{in_lab, managers, tally};
+use tests::{in_lab_with, managers, tally};
 
 use invariants::{Monitor, Writes};
 use judges::Usage;
@@ -35,7 +36,12 @@ const SETTINGS: &str = "node-grace=2s gossip-key-rotation=15s snapshot-interval=
 fn the_cluster_keeps_its_promises() {
     let setting = |name| std::env::var(name).map_or(1, |text| text.parse::<u64>().expect(name));
     let (minutes, seed) = (setting("NETD_STORM_MINUTES"), setting("NETD_STORM_SEED"));
-    in_lab("storm", NODES as u8, |lab| {
+    let options = Options {
+        nodes: NODES as u8,
+        clients: 2,
+        ..Options::default()
+    };
+    in_lab_with("storm", options, |lab| {
         let storm = Storm::new(lab);
         storm.say(&format!("forming the cluster for {minutes} min of seed {seed}"));
         let result = run(&storm, seed, minutes * 60);
@@ -56,6 +62,7 @@ fn run(storm: &Storm, seed: u64, seconds: u64) -> Result<()> {
     calm::settle(storm, &Workload::default())?;
     let before = measure(&survivors)?;
     let mut workload = deploy_in_plain(storm)?;
+    truth::endure(storm, &schedule, &mut workload)?;
     let mut tunnel = Tunnel::new(storm);
     tunnel.apply(TunnelChange::Encrypt(true))?;
     tunnel.record_when_on()?;

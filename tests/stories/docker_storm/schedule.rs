@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use rand::{RngExt, SeedableRng, rngs::StdRng, seq::SliceRandom};
+use tests::half_alive::HalfFault;
 
 pub(super) const NODES: usize = 5;
 /// The first nodes.
@@ -22,9 +23,8 @@ pub(super) enum Kind {
     Isolate,
     /// Cuts the node and its peer off from the rest.
     Split,
-    /// Drops the node's packets to its peer.
-    OneWay,
     Loss,
+    Half(HalfFault),
 }
 
 /// Faults of different layers may strike a node at the same time.
@@ -36,7 +36,7 @@ pub(super) enum Layer {
 }
 
 impl Kind {
-    const ALL: [Kind; 12] = [
+    const ALL: [Kind; 18] = [
         Kind::KillNetd,
         Kind::StopNetd,
         Kind::PauseNetd,
@@ -47,14 +47,22 @@ impl Kind {
         Kind::FullDisk,
         Kind::Isolate,
         Kind::Split,
-        Kind::OneWay,
         Kind::Loss,
+        Kind::Half(HalfFault::OneWayPair),
+        Kind::Half(HalfFault::BrokenPair),
+        Kind::Half(HalfFault::BlockedPort(2377)),
+        Kind::Half(HalfFault::SmallMtu),
+        Kind::Half(HalfFault::Freeze),
+        Kind::Half(HalfFault::HungDisk),
+        Kind::Half(HalfFault::FlappingAddress),
     ];
 
     pub(super) fn layer(self) -> Layer {
         match self {
             Kind::FullDisk => Layer::Disk,
-            Kind::Isolate | Kind::Split | Kind::OneWay | Kind::Loss => Layer::Network,
+            // These need processes on the node, which a reboot would end.
+            Kind::Half(HalfFault::Freeze | HalfFault::HungDisk | HalfFault::FlappingAddress) => Layer::Processes,
+            Kind::Isolate | Kind::Split | Kind::Loss | Kind::Half(_) => Layer::Network,
             _ => Layer::Processes,
         }
     }
@@ -96,6 +104,8 @@ pub(super) struct Schedule {
     /// A manager and a worker whose netd and netd-run never end, so that their leaks add up.
     pub survivors: [usize; 2],
     pub faults: BTreeMap<(usize, Layer), Track<Fault>>,
+    /// One for each minute. They precede the others, one at a time, each with its node.
+    pub lasting: Vec<(HalfFault, usize)>,
     pub changes: Track<Change>,
     /// The storm begins encrypted.
     pub tunnel: Track<TunnelChange>,
@@ -112,6 +122,7 @@ impl Schedule {
             faults: faults(&mut fork(), seconds, survivors),
             changes: changes(&mut fork(), seconds),
             tunnel: tunnel(&mut fork(), seconds),
+            lasting: lasting(seed, seconds, survivors),
         }
     }
 }
@@ -145,6 +156,24 @@ fn faults(rng: &mut StdRng, seconds: u64, survivors: [usize; 2]) -> BTreeMap<(us
         }
     }
     tracks
+}
+
+/// Five successive seeds of three minutes have every kind.
+fn lasting(seed: u64, seconds: u64, [manager, worker]: [usize; 2]) -> Vec<(HalfFault, usize)> {
+    let (manager, worker) = (
+        (manager + 1) % MANAGERS,
+        MANAGERS + (worker + 1 - MANAGERS) % (NODES - MANAGERS),
+    );
+    let kinds = HalfFault::ALL
+        .into_iter()
+        .cycle()
+        .skip(seed as usize % HalfFault::ALL.len() * 3);
+    let with_node = (0..seconds / 60).zip(kinds).map(|(minute, kind)| match kind {
+        HalfFault::LockedManager => (kind, manager),
+        HalfFault::Clone | HalfFault::ClockStep(_) => (kind, worker),
+        _ => (kind, if (seed % 3 + minute) % 3 == 2 { manager } else { worker }),
+    });
+    with_node.collect()
 }
 
 fn changes(rng: &mut StdRng, seconds: u64) -> Track<Change> {

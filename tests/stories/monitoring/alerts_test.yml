@@ -7,6 +7,7 @@ tests:
       - {series: 'netd_cluster_joined{job="netd"}', values: 1+0x30 0+0x30}
       - {series: 'netd_members{job="netd", state="down"}', values: 0+0x30 1+0x30}
       - {series: 'netd_raft_is_leader{job="netd"}', values: 1+0x30 1+0x30}
+      - {series: 'netd_node_finding{job="netd", peer="n2", finding="hung"}', values: 0+0x30 1+0x30}
       - {series: 'netd_raft_voters{job="netd"}', values: 3+0x30 3+0x30}
       - {series: 'netd_raft_reachable_voters{job="netd"}', values: 3+0x30 2+0x30}
       - {series: 'netd_manager_connected{job="netd"}', values: 1+0x30 0+0x30}
@@ -26,4 +27,4 @@ tests:
       - {eval_time: 30m, expr: ALERTS, exp_samples: []}
       - eval_time: 60m
         expr: count(count by (alertname) (ALERTS{alertstate="firing"}))
-        exp_samples: [{labels: "{}", value: 13}]
+        exp_samples: [{labels: "{}", value: 14}]

@@ -37,6 +37,7 @@ pub(super) const PACKETS: LongLane = LongLane {
     stories: &[
         "cluster_address",
         "encryption",
+        "half_alive",
         "kernel_names",
         "map_sizes",
         "real_packets",

@@ -29,6 +29,7 @@ impl Work {
         if [
             "cluster_address",
             "encryption",
+            "false_verdicts",
             "real_packets",
             "slow_nodes",
             "trace",

@@ -2,7 +2,7 @@
 
 use clap::Subcommand;
 use model::{
-    api::{NodeView, TaskView, worker_access::NodeAccess},
+    api::{LogLevel, NodeView, TaskView, VerdictView, worker_access::NodeAccess},
     intent::Availability,
     row::Datapath,
 };
@@ -23,11 +23,24 @@ pub(crate) enum Verb {
         after_help = "Examples:\n  netctl node ls\n  netctl node ls --filter health=down -q"
     )]
     Ls(ListArgs),
-    /// Show the details of a node, as JSON.
-    #[command(after_help = "Example:\n  netctl node inspect n2")]
+    /// Show the details of a node as JSON, with the verdict on it and its evidence.
+    #[command(after_help = "Examples:\n  netctl node inspect n2\n  netctl node inspect n2 --from n3")]
     Inspect {
         /// Node id (@2) or host name.
         node: String,
+        /// Show the verdict of this node instead of the local one.
+        #[arg(long, value_name = "NODE")]
+        from: Option<String>,
+    },
+    /// Show the log level of a node's netd, or change it until netd restarts.
+    #[command(
+        after_help = "Examples:\n  netctl node log-level n2\n  netctl node log-level n2 info,netd::decisions=debug"
+    )]
+    LogLevel {
+        /// Node id (@2) or host name.
+        node: String,
+        /// As log.level in netd's configuration.
+        level: Option<String>,
     },
     /// Change the availability, task limit, labels or access of nodes.
     #[command(
@@ -75,6 +88,9 @@ struct NodeDetails<'a> {
     #[serde(flatten)]
     node: encryption::InspectedNode<'a>,
     access: NodeAccess,
+    /// `None` from a netd before 0.4.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    verdict: Option<VerdictView>,
 }
 
 pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
@@ -97,10 +113,24 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
             let tasks: Vec<TaskView> = cx.client.get(&path).await?;
             cx.out.table(&tasks_table(&tasks), &list.filter)
         }
-        Verb::Inspect { node } => {
+        Verb::LogLevel { node, level } => {
+            let there = cx.client.with_header("netd-node", &node);
+            let now: LogLevel = match level {
+                Some(level) => there.put("/v1/log-level", &LogLevel { level }).await?,
+                None => there.get("/v1/log-level").await?,
+            };
+            cx.out.done(&format!("{node} logs at {}", now.level), &now.level, &now)
+        }
+        Verb::Inspect { node, from } => {
             let path = format!("/v1/nodes/{}", managers::in_path(&node)?);
             let view: NodeView = cx.client.get(&path).await?;
+            let of_verdict = format!("/v1/nodes/{}/verdict", view.id.in_path());
+            let verdict = match from {
+                Some(judge) => Some(cx.client.with_header("netd-node", &judge).get(&of_verdict).await?),
+                None => cx.client.get(&of_verdict).await.ok(),
+            };
             let details = NodeDetails {
+                verdict,
                 node: encryption::with_tunnels(cx, &view).await,
                 access: cx.client.get(&format!("{path}/access")).await?,
             };

@@ -1,9 +1,9 @@
 //! Affinity entries: the backend and the state of each flow that this node balances.
 
 use ebpf_abi::{
-    AffVal, Backend, C_EXPIRED, Flow, REV_HOST, REV_OUTSIDE, RevVal, SvcVal,
+    AffVal, BACKEND_ACTIVE, Backend, C_EXPIRED, Flow, REV_HOST, REV_OUTSIDE, RevVal, SvcVal,
     flow_state::{AFF_TIME, CLOSED, KEPT, NEW, ticks_since},
-    options::SVC_STICKY,
+    options::{SVC_NEAREST, SVC_STICKY},
 };
 
 use crate::{
@@ -13,7 +13,7 @@ use crate::{
     loads,
     maps::{AFFINITY, BACKENDS, scratch},
     options,
-    parse::{Packet, TCP},
+    parse::{Packet, TCP, UDP},
     schedule::{self, NONE},
     sticky,
 };
@@ -34,12 +34,16 @@ pub(crate) fn follow(p: &Packet, svc: &SvcVal) -> Option<&'static Backend> {
     (unchanged || advance(p, svc, a, b)).then_some(b)
 }
 
-/// Returns false if the flow has timed out.
+/// Returns false if the flow has timed out, or must choose anew.
 #[inline(never)]
 fn advance(p: &Packet, svc: &SvcVal, a: &mut AffVal, b: &Backend) -> bool {
     let (now, old, net_proto) = (now(), a.state(), b.vni << 8 | p.proto());
     if options::expired(net_proto, old, ticks_since(a.ts, now)) {
         count(C_EXPIRED);
+        return false;
+    }
+    // UDP has no end, so its flows would never return to a nearer backend.
+    if svc.flags & SVC_NEAREST != 0 && p.proto() == UDP && b.state == BACKEND_ACTIVE && options::weight(svc, b) == 0 {
         return false;
     }
     store(&p.flow, a, net_proto, if p.later { old } else { old & !NEW }, p.ends);

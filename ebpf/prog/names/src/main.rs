@@ -14,7 +14,7 @@ use aya_ebpf::{macros::classifier, programs::TcContext};
 use ebpf_abi::names::{LISTENER_PORT, NameEntry, NameKey};
 
 use crate::{
-    packet::{Headers, Listener, NEXT, PORT, Packet},
+    packet::{Headers, Listener, NEXT, PORT, Packet, SWALLOW},
     query::Query,
 };
 
@@ -42,6 +42,9 @@ fn answer(packet: Packet) -> Option<i32> {
         view.retired = 1;
         return None;
     }
+    if listener == Listener::Keeper {
+        maps::end_absence();
+    }
     let query = Query::parse(packet, &headers)?;
     let mut entry = NameEntry::default();
     let mut key = NameKey::default();
@@ -51,6 +54,10 @@ fn answer(packet: Packet) -> Option<i32> {
     }
     if listener == Listener::Keeper || !is_dns_port {
         return None;
+    }
+    // netd may only be restarting, and will answer the client's next try.
+    if maps::is_absence_short() {
+        return Some(SWALLOW);
     }
     // An unconnected socket never sees the ICMP refusal, and would wait for its timeout.
     reply::server_failure(packet, &mut headers, &query)

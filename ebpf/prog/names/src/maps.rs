@@ -5,6 +5,7 @@ use core::ptr;
 use aya_ebpf::{
     bindings::BPF_F_NO_PREALLOC,
     btf_maps::{Array, HashMap, PerCpuArray},
+    helpers::generated::bpf_ktime_get_ns,
     macros::btf_map,
 };
 use ebpf_abi::names::{MAX_NAMES, MAX_VIEWS, NameEntry, NameKey, ViewEntry, rank};
@@ -20,6 +21,37 @@ static ANSWERS: PerCpuArray<u64, 1> = PerCpuArray::new();
 /// The key of the newest view. Only netd reads it.
 #[btf_map(name = "last_view")]
 static LAST_VIEW: Array<u32, 1> = Array::new();
+
+/// When a query first found netd missing, in ns since boot; 0 while it listens.
+#[btf_map(name = "absent_since")]
+static ABSENT_SINCE: Array<u64, 1> = Array::new();
+
+/// Longer than a restart or an upgrade of netd takes, in ns.
+const SHORT_ABSENCE: u64 = 15_000_000_000;
+
+#[inline(always)]
+fn absent_since() -> Option<&'static mut u64> {
+    // SAFETY: the cell lives as long as the map. Racing CPUs write nearly the same time.
+    ABSENT_SINCE.get_ptr_mut(0).map(|since| unsafe { &mut *since })
+}
+
+#[inline(always)]
+pub(crate) fn end_absence() {
+    if let Some(since) = absent_since().filter(|since| **since != 0) {
+        *since = 0;
+    }
+}
+
+#[inline(always)]
+pub(crate) fn is_absence_short() -> bool {
+    let Some(since) = absent_since() else { return false };
+    // SAFETY: the call takes no argument.
+    let now = unsafe { bpf_ktime_get_ns() };
+    if *since == 0 {
+        *since = now;
+    }
+    now < since.wrapping_add(SHORT_ABSENCE)
+}
 
 #[inline(always)]
 pub(crate) fn view(id: u32) -> Option<&'static mut ViewEntry> {

@@ -12,6 +12,8 @@ use ebpf_abi::names::KEEPER_MARK;
 pub(crate) const NEXT: i32 = -1;
 /// `TC_ACT_SHOT`.
 pub(crate) const DROP: i32 = 2;
+/// `TC_ACT_STOLEN`. Unlike a drop, it gives the sender no error.
+pub(crate) const SWALLOW: i32 = 4;
 pub(crate) const PORT: u16 = 53u16.to_be();
 
 /// Offsets in the frame.

@@ -222,7 +222,7 @@ impl DesiredMaps {
                     let row = ServiceRow {
                         service: index,
                         tport: offer.tport,
-                        flags: offer.flags | options::vip_flags(&service.traffic),
+                        flags: offer.flags | options::vip_flags(service),
                         set,
                     };
                     self.take_key(key, row);
@@ -339,7 +339,7 @@ impl DesiredMaps {
                 let row = ServiceRow {
                     service: index,
                     tport,
-                    flags: flags | own | options::published_flags(&service.traffic, port.host),
+                    flags: flags | own | options::published_flags(service, port.host),
                     set,
                 };
                 self.take_key(key, row);
@@ -353,7 +353,7 @@ impl DesiredMaps {
             let row = ServiceRow {
                 service: index,
                 tport: 0,
-                flags: flags | options::published_flags(&service.traffic, range.host),
+                flags: flags | options::published_flags(service, range.host),
                 set,
             };
             for addr in published_keys::addresses(wanted, range.on.as_ref(), family == Family::V6, vni) {

@@ -1,20 +1,23 @@
 //! Lowers a service's traffic options to flags and to entries of `options`.
 
 use ebpf_abi::Addr;
-use ebpf_abi::options::{MASQUERADE, OptionKey, SVC_ALLOW, SVC_LEAST_LOADED, SVC_STICKY};
+use ebpf_abi::options::{MASQUERADE, OptionKey, SVC_ALLOW, SVC_LEAST_LOADED, SVC_NEAREST, SVC_STICKY};
 use ipnet::IpNet;
 use model::spec::{SourceIp, Traffic};
 
 use super::scheduler::{self, weight};
 use crate::desired::{Backend, BackendId, MeshService};
 
-pub(super) fn vip_flags(traffic: &Traffic) -> u16 {
-    scheduler::flags(traffic) | traffic.sticky.map_or(0, |_| SVC_STICKY)
+pub(super) fn vip_flags(service: &MeshService) -> u16 {
+    let traffic = &service.traffic;
+    let nearest = if service.distances.matter() { SVC_NEAREST } else { 0 };
+    nearest | scheduler::flags(traffic) | traffic.sticky.map_or(0, |_| SVC_STICKY)
 }
 
-pub(super) fn published_flags(traffic: &Traffic, host_mode: bool) -> u16 {
+pub(super) fn published_flags(service: &MeshService, host_mode: bool) -> u16 {
+    let traffic = &service.traffic;
     // A port of mode host has one task, and must not recall one on another node.
-    let balancing = if host_mode { 0 } else { vip_flags(traffic) };
+    let balancing = if host_mode { 0 } else { vip_flags(service) };
     let allow = if traffic.allow_from.is_empty() { 0 } else { SVC_ALLOW };
     balancing | allow | target_flags(traffic)
 }
@@ -45,7 +48,7 @@ pub(super) fn entries(
             .sticky
             .map(|sticky| (OptionKey::sticky_time(index), sticky.timeout_s)),
     );
-    if vip_flags(traffic) & (SVC_STICKY | SVC_LEAST_LOADED) == 0 {
+    if vip_flags(service) & (SVC_STICKY | SVC_LEAST_LOADED | SVC_NEAREST) == 0 {
         return out;
     }
     for (id, b) in backends

@@ -147,6 +147,8 @@ pub struct VipMarks {
     pub ports: BTreeMap<(Proto, u16), Mark>,
     /// All others, which lead to the same port of a backend.
     pub other: Option<Mark>,
+    /// Replaces `other` for UDP.
+    pub other_udp: Option<Mark>,
 }
 
 /// A published port.
@@ -319,15 +321,28 @@ impl Lowering {
                 let mut marks = VipMarks {
                     ports: BTreeMap::new(),
                     other,
+                    other_udp: service
+                        .udp_marks
+                        .get(vni)
+                        .and_then(|at| mark_of(at.checked_add(VIP_MARKS)?)),
                 };
                 for (at, port) in &mesh {
                     if let Some(mark) = self.mark(index, port) {
                         marks.ports.insert(*at, mark);
-                        self.put_port(*vni, mark, family, port, balanced(service, &here, Some(port)));
+                        self.put_port(
+                            *vni,
+                            mark,
+                            family,
+                            port,
+                            balanced(service, &here, Some(port), port.proto),
+                        );
                     }
                 }
                 if let Some(mark) = other {
-                    self.put(*vni, mark, family, balanced(service, &here, None));
+                    self.put(*vni, mark, family, balanced(service, &here, None, Proto::Tcp));
+                }
+                if let Some(mark) = marks.other_udp {
+                    self.put(*vni, mark, family, balanced(service, &here, None, Proto::Udp));
                 }
                 self.networks.entry(*vni).or_default().vips.insert(ip, marks);
             }
@@ -406,7 +421,13 @@ impl Lowering {
                 };
                 entry.port = target;
                 let own: Vec<_> = way.own.iter().filter(|(_, _, b)| b.vni == vni).copied().collect();
-                self.put_port(vni, mark, way.family, port, balanced(service, &own, Some(port)));
+                self.put_port(
+                    vni,
+                    mark,
+                    way.family,
+                    port,
+                    balanced(service, &own, Some(port), port.proto),
+                );
                 (address, vec![(vni, mark)])
             } else {
                 let Some((_, address)) = way.vip else { continue };
@@ -514,6 +535,7 @@ fn balanced(
     service: &desired::MeshService,
     backends: &[(&BackendId, IpAddr, &Backend)],
     port: Option<&MeshPort>,
+    proto: Proto,
 ) -> IpvsService {
     let (scheduler, mut flags) = scheduler(service.traffic.lb, service.distances.matter());
     let share = |id: &BackendId, b: &Backend| {
@@ -526,6 +548,8 @@ fn balanced(
     for (id, address, b) in backends {
         let port = port.map_or(0, |port| service.target(id, port));
         let weight = match service.distances.to(id.node) {
+            // UDP has no end. Only the removal of a destination makes its flows choose anew.
+            distance if distance > least && proto == Proto::Udp && b.state == BackendState::Active => continue,
             distance if distance > least => 0,
             0 if scheduler == Scheduler::Mh => share(id, b) * NEAR_FACTOR,
             _ => share(id, b),

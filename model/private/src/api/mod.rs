@@ -1,12 +1,14 @@
 //! Requests and answers on the sockets of netd and of runners.
 
+mod diagnosis;
 mod recovery;
 mod runner;
 mod volume_changes;
 mod volumes;
 
+pub use diagnosis::*;
 pub use recovery::*;
 pub use released_model::api::*;
-pub use runner::{Leases, RunnerRequest, VolumeAction, VolumeFacts, archive_frame};
+pub use runner::{Leases, PORT_IN_USE, RunnerRequest, VolumeAction, VolumeFacts, archive_frame};
 pub use volume_changes::*;
 pub use volumes::*;

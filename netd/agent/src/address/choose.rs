@@ -2,6 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
+use ipnet::IpNet;
 use model::{ApiError, Code};
 use netd_config::{AddressName, Config};
 use netd_rpc::{NamedDevice, NodeAddresses};
@@ -61,6 +62,29 @@ pub(super) fn interface_address(local: &[LocalAddress], name: &str) -> Result<Ip
             format!("one of: {}", format_addresses(local)),
         )
     })
+}
+
+/// The addresses that may succeed an automatic one. Any other network may be less private than the last, such as a VPN.
+fn on_same_network(addressing: &NodeAddress, local: &[LocalAddress]) -> Result<Vec<LocalAddress>, ApiError> {
+    let (Some(last), Some(device)) = (addressing.advertise, &addressing.interface) else {
+        return Ok(local.to_vec());
+    };
+    // The subnet recognises a card that has got another name, or has joined a bridge.
+    let subnet = IpNet::new_assert(last, if last.is_ipv4() { 24 } else { 64 });
+    let same = Vec::from_iter(
+        local
+            .iter()
+            .filter(|l| l.interface == *device || subnet.contains(&l.address))
+            .cloned(),
+    );
+    if same.is_empty() && !local.is_empty() {
+        let message = format!(
+            "{device} has lost this node's address {last}, and netd moves to no other network unasked; the host has {}",
+            format_addresses(local)
+        );
+        return Err(ApiError::new(Code::Conflict, message, "netctl cluster advertise ADDR"));
+    }
+    Ok(same)
 }
 
 /// Chooses an address when none is configured.
@@ -132,7 +156,13 @@ pub(super) fn choose(
         None => match config.datapath.address.as_ref().filter(|_| addressing.toward.is_none()) {
             Some(AddressName::Address(a)) => *a,
             Some(AddressName::Interface(name)) => interface_address(local, name)?,
-            None => choose_automatically(addressing, local, route_source, "--advertise-addr", ipv6)?,
+            None => choose_automatically(
+                addressing,
+                &on_same_network(addressing, local)?,
+                route_source,
+                "--advertise-addr",
+                ipv6,
+            )?,
         },
     };
     let is_local = |a: IpAddr| local.iter().any(|l| l.address == a);
@@ -149,25 +179,29 @@ pub(super) fn choose(
         source_behind_nat(addressing, local, route_source, data_path.is_ipv6())?
     };
     let port = addressing.port.unwrap_or(config.cluster.listen.port());
+    let interface = local
+        .iter()
+        .find(|l| l.address == advertise)
+        .map(|l| l.interface.clone());
     Ok(NodeAddresses {
         advertise,
-        interface: local
-            .iter()
-            .find(|l| l.address == advertise)
-            .map(|l| l.interface.clone()),
+        named_device: named_device(config, interface.as_ref().or(addressing.interface.as_ref())),
+        interface,
         rpc: SocketAddr::new(advertise, port),
         gossip: SocketAddr::new(advertise, config.cluster.gossip_port),
         data_path,
         source,
-        named_device: named_device(config),
+
         problem: lost_address(addressing, local, advertise, data_path, source),
     })
 }
 
-pub(super) fn named_device(config: &Config) -> Option<NamedDevice> {
+/// `holder` is the device that has the advertised address, or had it last.
+pub(super) fn named_device(config: &Config, holder: Option<&String>) -> Option<NamedDevice> {
     match (&config.datapath.address, &config.cluster.advertise) {
         (Some(AddressName::Interface(name)), _) => Some(NamedDevice::DataPath(name.clone())),
         (None, Some(AddressName::Interface(name))) => Some(NamedDevice::Advertised(name.clone())),
+        (None, _) => holder.cloned().map(NamedDevice::Holder),
         _ => None,
     }
 }

@@ -204,7 +204,7 @@ impl NodeAddress {
             gossip: SocketAddr::new(advertise, config.cluster.gossip_port),
             data_path,
             source: data_path,
-            named_device: choose::named_device(config),
+            named_device: choose::named_device(config, self.interface.as_ref()),
             problem: None,
         })
     }
@@ -212,7 +212,9 @@ impl NodeAddress {
     /// Records the current addresses.
     pub fn record(&mut self, now: &NodeAddresses) {
         self.advertise = Some(now.advertise);
-        self.interface.clone_from(&now.interface);
+        if now.interface.is_some() || !self.held.contains(&now.advertise) {
+            self.interface.clone_from(&now.interface);
+        }
         self.held.retain(|a| [now.advertise, now.data_path].contains(a));
         self.held.extend(now.interface.as_ref().map(|_| now.advertise));
         self.held.extend((now.source == now.data_path).then_some(now.source));
@@ -229,6 +231,7 @@ impl NodeAddress {
         let is_old = |a: IpAddr| a.is_loopback() || Some(a) == self.advertise;
         let data_path_moves = matches!(before.datapath.address, Some(AddressName::Address(a)) if is_old(a));
         let mut moved = NodeAddress {
+            interface: None,
             held: BTreeSet::new(),
             port: asked.port.or(self.port),
             listen: asked.listen.or(self.listen),

@@ -132,17 +132,12 @@ fn an_address_is_found_or_all_are_listed() {
             Some("198.51.100.1"),
             "10.0.0.1 10.0.0.1 10.0.0.1",
         ),
+        (was("10.0.0.9", "eth7"), &two, None, "10.0.0.1 10.0.0.1 10.0.0.1"),
         (
-            was("10.0.0.9", "eth7"),
-            &two,
-            None,
-            "Ambiguous: this host has several addresses",
-        ),
-        (
-            was("10.0.0.9", "eth7"),
+            was("10.0.0.9", "wg0"),
             &two[..1],
-            None,
-            "198.51.100.1 198.51.100.1 198.51.100.1",
+            Some("198.51.100.1"),
+            "Conflict: wg0 has lost this node's address 10.0.0.9",
         ),
     ] {
         let got = chosen(&p, &Config::default(), all, way);

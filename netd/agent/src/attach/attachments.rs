@@ -18,6 +18,7 @@ use crate::{
         not_found,
     },
     host::has_ipv6,
+    port_register::PortRegister,
 };
 
 /// In bytes.
@@ -63,13 +64,11 @@ impl Agent {
             );
             return Err(ApiError::new(Code::Conflict, message, format!("netctl endpoint rm {id}")).because("exists"));
         }
-        if !req.ports.is_empty() {
-            port_mappings::check_services(&intent, self.me, &req.ports)?;
-        }
+        let register = (!req.ports.is_empty()).then(|| PortRegister::for_mapping(&intent, self.me));
         let ports = port_mappings::allocate(&self.endpoints(), &e.netns, &req.ports)?;
         let (owner, req) = (req.owner.clone(), req.clone());
         let checked = tokio::task::spawn_blocking(move || {
-            port_mappings::check_host(&req.ports)?;
+            register.map_or(Ok(()), |register| port_mappings::check_free(&register, &req.ports))?;
             identify_namespace(&req)
         });
         let namespace = checked.await.map_err(unreadable)??;

@@ -2,6 +2,7 @@
 
 mod address;
 mod attachments;
+mod host_ports;
 mod port_mappings;
 mod reaper;
 mod request;
@@ -117,6 +118,9 @@ impl Agent {
             ..EndpointExtras::default()
         };
         let task = req.service.as_ref().zip(req.slot);
+        if let Some((service, slot)) = task {
+            self.check_host_ports(service, slot).await?;
+        }
         let runner = task.and_then(|(service, slot)| self.tasks.acting_runner(&EndpointId::task(service, slot)));
         let choose = |w: &RequestedEndpoint| match req.address {
             Some(address) if w.id == id => addresses.claim(&w.network, address),
@@ -392,8 +396,8 @@ impl Agent {
         // Close the DNS sockets first: they would keep the namespace alive.
         self.names.sync_namespaces(&self.endpoints).await;
         let done = tokio::task::spawn_blocking(move || netns::remove(&path)).await;
-        if let Ok(Err(e)) = done {
-            tracing::warn!("{e}");
+        if let Ok(removed) = done {
+            netd_config::failures::note("remove the namespace of an endpoint", "", &removed);
         }
     }
 }

@@ -5,15 +5,15 @@ use std::{
     path::Path,
 };
 
-use model::{ApiError, Code, Intent, NodeId, PublishAddress, PublishMode, api::PortMapping};
+use model::{ApiError, Code, PublishAddress, api::PortMapping};
 use netd_rpc::message::NodeAnswer;
 
 use crate::{
-    address::check_range,
     endpoints::{
         Endpoint, Endpoints,
         attachment::{answers_on, place},
     },
+    port_register::{PortRegister, held},
 };
 
 /// These runtimes bind a container's ports themselves, only to keep others from them.
@@ -50,8 +50,8 @@ fn overlap(a: &PortMapping, b: &PortMapping) -> bool {
     (a.published, a.proto) == (b.published, b.proto) && (covers(a, b) || covers(b, a))
 }
 
-/// Refuses a port on which a process of the host listens. Blocking.
-pub(super) fn check_host(ports: &[PortMapping]) -> Result<(), ApiError> {
+/// Refuses a port that the register has given to another. Blocking.
+pub(super) fn check_free(register: &PortRegister, ports: &[PortMapping]) -> Result<(), ApiError> {
     let keepers = PORT_KEEPERS.map(str::to_owned);
     let adjacent = |a: &PortMapping, b: &PortMapping| {
         (a.proto, a.address, a.published.checked_add(1)) == (b.proto, b.address, Some(b.published))
@@ -59,7 +59,7 @@ pub(super) fn check_host(ports: &[PortMapping]) -> Result<(), ApiError> {
     for run in ports.chunk_by(adjacent) {
         let mut range = place(&run[0]);
         range.last = run[run.len() - 1].published;
-        match check_range(&range, &keepers) {
+        match register.check_range(&range, &keepers) {
             NodeAnswer::Taken { owner } => return Err(held(&range.key(), &owner)),
             NodeAnswer::Failed { why } => return Err(ApiError::internal("listing the ports in use", why)),
             NodeAnswer::NotHere => {
@@ -71,23 +71,6 @@ pub(super) fn check_host(ports: &[PortMapping]) -> Result<(), ApiError> {
                 ));
             }
             _ => {}
-        }
-    }
-    Ok(())
-}
-
-/// Refuses a port that a service has on this node.
-pub(super) fn check_services(intent: &Intent, me: NodeId, ports: &[PortMapping]) -> Result<(), ApiError> {
-    for (name, service) in intent.services.iter() {
-        let runs_here = intent.slots(name, me).is_some();
-        for taken in service
-            .published()
-            .places()
-            .filter(|at| runs_here || at.mode == PublishMode::Ingress)
-        {
-            if let Some(wanted) = ports.iter().map(place).find(|wanted| wanted.meets(&taken)) {
-                return Err(held(&wanted.key(), &format!("the service {name}")));
-            }
         }
     }
     Ok(())
@@ -120,13 +103,6 @@ pub(super) fn allocate(
         return Err(ApiError::new(Code::Conflict, message, "netctl endpoint ls").because("exhausted"));
     }
     Ok(numbered)
-}
-
-fn held(port: &str, holder: &str) -> ApiError {
-    let message = format!("port {port} of this host is in use by {holder}");
-    ApiError::new(Code::Conflict, message, "another port of the host")
-        .because("port_held")
-        .about("port", port)
 }
 
 #[cfg(test)]

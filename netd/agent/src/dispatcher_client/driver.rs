@@ -6,7 +6,7 @@ use std::{
     collections::BTreeMap,
     io::{Error, ErrorKind, Result},
     net::SocketAddr,
-    sync::Arc,
+    sync::{Arc, LazyLock},
     time::Instant,
 };
 
@@ -19,7 +19,7 @@ use model::{
 };
 use netd_rpc::{
     LocalManager, MAX_DOWN, frame,
-    message::{NodeAnswer, NodeQuery, NodeReport, ToManager, ToNode},
+    message::{DUPLICATE, NodeAnswer, NodeQuery, NodeReport, ToManager, ToNode},
 };
 use tokio::{
     io::{AsyncRead, AsyncWrite},
@@ -34,6 +34,8 @@ use super::{
     pending::{PendingRequest, PendingRequests},
     state_machine::{ClientAction, ClientEvent, ClientMachine, ClientNow, RemoteManager},
 };
+
+static INSTANCE: LazyLock<u64> = LazyLock::new(rand::random);
 
 /// Written by the handles.
 pub(super) struct ClientInputs {
@@ -53,6 +55,7 @@ pub(super) struct ClientOutputs {
     pub(super) transfers: watch::Sender<IntentTransfers>,
     pub(super) keys: watch::Sender<Vec<GossipKey>>,
     pub(super) leader: watch::Sender<Option<NodeId>>,
+    pub(super) duplicate: watch::Sender<Option<ApiError>>,
 }
 
 /// Everything that ends with a stream.
@@ -90,7 +93,7 @@ pub(super) async fn run(config: DispatcherClientConfig, inputs: ClientInputs, ou
         pending: PendingRequests::default(),
         stream: None,
     };
-    while !driver.inputs.requests.is_closed() {
+    while !driver.inputs.requests.is_closed() && driver.outputs.duplicate.borrow().is_none() {
         let mut next = match driver.machine.next_timer() {
             None => Some(driver.connect_event()),
             Some(timer) if driver.stream.is_some() => driver.wait_on_stream(timer).await,
@@ -203,7 +206,12 @@ impl ClientDriver {
             }
             ClientAction::SendHello { revision } => {
                 let version = self.config.version.clone();
-                self.send(ToManager::Hello { revision, version }).await?;
+                self.send(ToManager::Hello {
+                    revision,
+                    version,
+                    instance: *INSTANCE,
+                })
+                .await?;
             }
             ClientAction::Resend => {
                 self.inputs.report.mark_changed();
@@ -262,6 +270,9 @@ impl ClientDriver {
         self.config.tls.note(&error);
         if let Some(refusal) = error.get_ref().and_then(|e| e.downcast_ref::<ApiError>()) {
             tracing::warn!(error = %refusal, "the manager refuses this node");
+            if refusal.reason == DUPLICATE {
+                self.outputs.duplicate.send_replace(Some(refusal.clone()));
+            }
             if refusal.code == Code::Forbidden {
                 self.config.tls.disowned();
             }

@@ -62,6 +62,7 @@ pub struct DispatcherClient {
     keys: watch::Receiver<Vec<GossipKey>>,
     prefer: watch::Sender<Option<SocketAddr>>,
     leader: watch::Receiver<Option<NodeId>>,
+    duplicate: watch::Receiver<Option<ApiError>>,
     gossiped: Arc<watch::Sender<BTreeMap<NodeId, SocketAddr>>>,
     address_changed: Arc<Notify>,
     discovered: Arc<watch::Sender<Vec<SocketAddr>>>,
@@ -79,7 +80,9 @@ impl DispatcherClient {
         let keys = watch::Sender::new(Vec::new());
         let prefer = watch::Sender::new(None);
         let leader = watch::Sender::new(None);
+        let duplicate = watch::Sender::new(None);
         let handle = DispatcherClient {
+            duplicate: duplicate.subscribe(),
             report: report.clone(),
             requests,
             connected: connected.subscribe(),
@@ -107,6 +110,7 @@ impl DispatcherClient {
             transfers: intent_transfers,
             keys,
             leader,
+            duplicate,
         };
         tokio::spawn(driver::run(config, inputs, outputs));
         (handle, queries)
@@ -230,6 +234,19 @@ impl DispatcherClient {
 
     pub fn leader_changes(&self) -> watch::Receiver<Option<NodeId>> {
         self.leader.clone()
+    }
+
+    /// The refusal that this node gets if another host with its identity is connected. The client then ends.
+    pub fn duplicate(&self) -> watch::Receiver<Option<ApiError>> {
+        self.duplicate.clone()
+    }
+
+    /// Waits briefly for a manager's first answer.
+    pub(crate) async fn is_refused_as_duplicate(&self) -> bool {
+        const FIRST_ANSWER: Duration = Duration::from_millis(300);
+        // The channel closes with the refusal.
+        let _ = timeout(FIRST_ANSWER, self.connected().wait_for(|connected| *connected)).await;
+        self.duplicate.borrow().is_some()
     }
 
     /// Whether a manager is reached.

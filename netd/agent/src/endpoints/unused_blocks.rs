@@ -49,15 +49,16 @@ pub(crate) async fn release_unused_blocks(endpoints: &LocalEndpoints, view: &Loc
                 .table()
                 .release(&mut unused, &intent, view.me(), Instant::now())
         };
-        let due = due.unwrap_or_else(|e| {
-            tracing::warn!("cannot release unused address blocks: {e}");
-            BTreeMap::new()
-        });
-        for (vni, blocks) in due {
-            if let Err(e) = to_manager.release_blocks(vni, blocks).await {
-                tracing::debug!(%vni, "cannot release address blocks, retrying in a minute: {}", e.message);
-            }
+        netd_config::failures::note("set unused address blocks aside", "df -h", &due);
+        let mut returned = Ok(());
+        for (vni, blocks) in due.unwrap_or_default() {
+            returned = returned.and(to_manager.release_blocks(vni, blocks).await);
         }
+        netd_config::failures::note(
+            "return unused address blocks",
+            "netctl cluster members",
+            &returned.map_err(|e| e.message),
+        );
     }
 }
 

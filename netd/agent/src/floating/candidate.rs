@@ -3,14 +3,15 @@
 use std::{collections::BTreeSet, io, net::IpAddr, time::Duration};
 
 use cluster::{
-    floating::{self, Election, ElectionAction, Heard, LocalLink, Peers},
+    DECISIONS,
+    floating::{self, Election, ElectionAction, HandicapWatch, Heard, LocalLink, Peers},
     rows::Facts,
 };
 use kernel::{
     rtnl::{Rtnl, RtnlError},
     underlay::{NeighbourMessage, NeighbourPacket, NeighbourSocket},
 };
-use model::{error::chain, floating::AddressRow};
+use model::{Intent, NodeId, error::chain, floating::AddressRow};
 
 use super::links::{Attachment, HostLinks};
 
@@ -24,6 +25,8 @@ pub(super) struct Round<'a> {
     pub(super) now: Duration,
     pub(super) host: &'a HostLinks,
     pub(super) at: Attachment<'a>,
+    pub(super) me: NodeId,
+    pub(super) intent: &'a Intent,
     pub(super) facts: &'a Facts,
     pub(super) peers: Peers,
     pub(super) serves: bool,
@@ -37,6 +40,9 @@ pub(super) struct Candidate {
     pub(super) has_taken: bool,
     socket: NeighbourSocket,
     election: Election,
+    handicaps: HandicapWatch,
+    /// The last row, to log its changes.
+    row: Option<AddressRow>,
     /// The neighbour that was heard last.
     witness: Option<IpAddr>,
     /// When and why the kernel refused the address.
@@ -50,6 +56,8 @@ impl Candidate {
             device,
             socket: NeighbourSocket::open(device, address)?,
             election: Election::default(),
+            handicaps: HandicapWatch::default(),
+            row: None,
             has_taken: false,
             witness: None,
             refusal: None,
@@ -70,6 +78,9 @@ impl Candidate {
             serves: round.serves,
             hands_over: round.hands_over,
             fault: self.fault(round),
+            handicaps: self
+                .handicaps
+                .follow(round.now, round.me, self.address, round.intent, round.facts),
         };
         let heard = self.receive(round.host);
         let actions = self.election.tick(round.now, &local, &round.peers, &heard);
@@ -77,7 +88,12 @@ impl Candidate {
         for action in actions {
             self.perform(rtnl, round, action)?;
         }
-        Ok(self.election.row(&local))
+        let row = self.election.row(&local);
+        if self.row.replace(row.clone()).as_ref() != Some(&row) {
+            let _span = tracing::debug_span!(target: DECISIONS, "election", address = %self.address).entered();
+            tracing::debug!(target: DECISIONS, obstacle = row.obstacle, hands_over = round.hands_over, peers = ?round.peers, "{:?}", row.state);
+        }
+        Ok(row)
     }
 
     fn fault(&self, round: &Round<'_>) -> Option<String> {

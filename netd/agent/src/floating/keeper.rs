@@ -80,6 +80,8 @@ impl Keeper {
                 now: self.started.elapsed(),
                 host: &self.host,
                 at,
+                me: view.me(),
+                intent,
                 facts: &facts,
                 peers: Peers::new(view.me(), address, intent, &facts, &answering, eligibility),
                 serves: served.contains(&address),

@@ -90,9 +90,13 @@ impl FloatingAddresses {
             let all = floating::views(&self.view.intent(), &self.view.facts());
             all.into_iter().filter(|view| view.is_held_by(self.view.me()))
         };
-        let mut moved = Vec::from_iter(held().map(|view| view.address));
+        let moved = Vec::from_iter(held().map(|view| view.address));
         let mut ticks = self.handovers.subscribe();
-        let can_move = || held().any(|view| view.standbys().next().is_some());
+        let has_moved = |address: &IpAddr| {
+            floating::holder(&self.view.facts(), *address).is_some_and(|node| node != self.view.me())
+        };
+        let is_vacant = |address: &IpAddr| floating::holder(&self.view.facts(), *address).is_none();
+        let can_move = || moved.iter().any(is_vacant) || held().any(|view| view.standbys().next().is_some());
         let _ = timeout(HANDOVER_TIMEOUT, async {
             while can_move() && ticks.changed().await.is_ok() {}
             // The successor's row may overtake the tick that releases the address here.
@@ -101,8 +105,7 @@ impl FloatingAddresses {
             }
         })
         .await;
-        let kept: Vec<IpAddr> = held().map(|view| view.address).collect();
-        moved.retain(|address| !kept.contains(address));
+        let (moved, kept) = moved.into_iter().partition(has_moved);
         AddressHandover { moved, kept }
     }
 

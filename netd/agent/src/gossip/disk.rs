@@ -5,15 +5,13 @@ use std::{
     io::ErrorKind,
     os::unix::fs::{DirBuilderExt, FileExt},
     path::{Path, PathBuf},
-    sync::{
-        Arc, Mutex, PoisonError,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::{Arc, Mutex, PoisonError},
     time::SystemTime,
 };
 
 use cluster::gossip::{Counters, Reservation, SavedView};
-use netd_config::write_atomic;
+use netd_config::{failures, write_atomic};
+use tokio::sync::watch;
 
 use super::GossipError;
 
@@ -24,12 +22,18 @@ const COUNTERS: &str = "counters.json";
 #[derive(Debug)]
 pub(super) struct GossipDisk {
     dir: PathBuf,
-    /// Numbers the changes of the view.
-    begun: AtomicU64,
-    /// The number of the last change on disk. An older one must not follow it.
-    done: Arc<Mutex<u64>>,
-    /// Each write holds a receiver until it ends.
-    writers: tokio::sync::watch::Sender<()>,
+    queue: watch::Sender<ViewQueue>,
+    /// Held during a change of the view's file. `true` once it is deleted for good.
+    is_deleted: Arc<Mutex<bool>>,
+}
+
+/// One thread writes views. Only the newest waits for it, so that none pile up in front of a stalled disk.
+#[derive(Debug, Default)]
+struct ViewQueue {
+    next: Option<SavedView>,
+    is_writing: bool,
+    /// Of the last write.
+    failure: Option<ErrorKind>,
 }
 
 fn disk_error(path: &Path) -> impl FnOnce(std::io::Error) -> GossipError + use<> {
@@ -104,9 +108,8 @@ impl GossipDisk {
         let reservation = Reservation::after(counters, clock);
         let disk = GossipDisk {
             dir,
-            begun: AtomicU64::new(0),
-            done: Arc::default(),
-            writers: Default::default(),
+            queue: watch::Sender::default(),
+            is_deleted: Arc::default(),
         };
         disk.save_counters(reservation.counters())?;
         Ok((disk, reservation, view))
@@ -122,52 +125,56 @@ impl GossipDisk {
         written.map_err(disk_error(&path))
     }
 
-    /// Starts writing at once, on another thread. Dropping the future does not cancel the write.
-    pub(super) fn save_view(&self, view: SavedView) -> impl Future<Output = Result<(), GossipError>> + use<> {
-        let path = self.dir.join(VIEW);
-        let disk_error = disk_error(&path);
-        let (number, done) = (self.begun.fetch_add(1, Ordering::Relaxed), self.done.clone());
-        let writer = self.writers.subscribe();
-        let writing = tokio::task::spawn_blocking(move || {
-            let _writer = writer;
-            let mut done = done.lock().unwrap_or_else(PoisonError::into_inner);
-            if number < *done {
-                return Ok(());
-            }
-            *done = number;
-            let bytes = encode_view(&view).map_err(std::io::Error::other)?;
-            write_atomic(&path, &bytes, 0o600)
+    /// Returns at once. Another thread writes.
+    pub(super) fn save_view(&self, view: SavedView) {
+        let mut has_writer = false;
+        self.queue.send_modify(|queue| {
+            queue.next = Some(view);
+            has_writer = std::mem::replace(&mut queue.is_writing, true);
         });
-        async move { writing.await.unwrap_or_else(|e| Err(e.into())).map_err(disk_error) }
+        if !has_writer {
+            let (path, queue, is_deleted) = (self.dir.join(VIEW), self.queue.clone(), self.is_deleted.clone());
+            tokio::task::spawn_blocking(move || write_views(&path, &queue, &is_deleted));
+        }
     }
 
-    /// Waits for the writes that [`GossipDisk::save_view`] has begun.
-    pub(super) async fn settle(&self) {
-        self.writers.closed().await;
+    /// Waits until the newest view is written.
+    pub(super) async fn settle(&self) -> Result<(), GossipError> {
+        let mut queue = self.queue.subscribe();
+        let failure = queue
+            .wait_for(|queue| !queue.is_writing)
+            .await
+            .ok()
+            .and_then(|queue| queue.failure);
+        failure.map_or(Ok(()), |kind| Err(disk_error(&self.dir.join(VIEW))(kind.into())))
+    }
+
+    pub(super) fn has_failed(&self) -> bool {
+        self.queue.borrow().failure.is_some()
     }
 
     /// Deletes the view, because this node is giving up its identity.
     pub(super) fn delete_view(&self) {
-        *self.done.lock().unwrap_or_else(PoisonError::into_inner) = self.begun.fetch_add(1, Ordering::Relaxed);
+        *self.is_deleted.lock().unwrap_or_else(PoisonError::into_inner) = true;
         let _ = fs::remove_file(self.dir.join(VIEW));
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn rows_count_as_verified_only_in_an_undamaged_file() {
-        let view = SavedView {
-            rows: vec![7; 300],
-            verified: 2,
-            ..SavedView::default()
-        };
-        let (mut bytes, older) = (encode_view(&view).unwrap(), postcard::to_allocvec(&view).unwrap());
-        assert_eq!(decode_view(&bytes).unwrap(), view);
-        assert!(bytes.starts_with(&older));
-        bytes[100] ^= 1;
-        assert_eq!([bytes, older].map(|file| decode_view(&file).unwrap().verified), [0, 0]);
+fn write_views(path: &Path, queue: &watch::Sender<ViewQueue>, is_deleted: &Mutex<bool>) {
+    loop {
+        let mut next = None;
+        queue.send_modify(|queue| {
+            next = queue.next.take();
+            queue.is_writing = next.is_some();
+        });
+        let Some(view) = next else { return };
+        let is_deleted = is_deleted.lock().unwrap_or_else(PoisonError::into_inner);
+        if !*is_deleted {
+            let written = encode_view(&view)
+                .map_err(std::io::Error::other)
+                .and_then(|bytes| write_atomic(path, &bytes, 0o600));
+            failures::note(&format!("write {}", path.display()), "df -h", &written);
+            queue.send_modify(|queue| queue.failure = written.err().map(|e| e.kind()));
+        }
     }
 }

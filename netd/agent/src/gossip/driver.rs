@@ -1,17 +1,15 @@
 //! Feeds datagrams, timers and the intent to the gossip core, and performs its actions.
 
-use std::{
-    net::{IpAddr, SocketAddr},
-    sync::Arc,
-};
+use std::{net::SocketAddr, sync::Arc};
 
 use cluster::{
-    gossip::{GossipAction, GossipEvent, GossipLog, GossipNode},
+    gossip::{GossipAction, GossipEvent, GossipLog, GossipNode, PROBE_TAG},
     membership::PingOutcome,
     nat,
     seal::{MAX_PACKET, NONCE},
 };
 use model::ids::NodeId;
+use netd_config::failures;
 use netd_identity::random;
 use tokio::{
     net::UdpSocket,
@@ -25,7 +23,7 @@ use super::{GossipShared, tcp};
 const READ_BURST: usize = 256;
 
 /// Runs until it is aborted.
-pub(super) async fn run(shared: Arc<GossipShared>, udp: UdpSocket) {
+pub(super) async fn run(shared: Arc<GossipShared>, udp: Arc<UdpSocket>) {
     let mut intent = shared.intent.clone();
     let mut cert_replaced = shared.tls.replaced();
     // One extra byte, to detect oversized datagrams.
@@ -35,15 +33,14 @@ pub(super) async fn run(shared: Arc<GossipShared>, udp: UdpSocket) {
         udp,
         pings: JoinSet::new(),
         comparisons: JoinSet::new(),
-        saves: JoinSet::new(),
     };
     loop {
         let next_tick = driver.tick().await;
         let tunnel = shared.tunnel.load_full();
         let tunnel_udp = tunnel.as_ref().map(|sockets| &sockets.udp);
         tokio::select! {
-            got = driver.udp.recv_from(&mut buf) => if let Ok((len, _)) = got {
-                receive(&shared, &buf[..len]);
+            got = driver.udp.recv_from(&mut buf) => if let Ok((len, from)) = got {
+                receive(&shared, &driver.udp, from, &buf[..len]);
             },
             Some(()) = async { tunnel_udp?.readable().await.ok() } => {}
             () = sleep_until(next_tick) => {}
@@ -60,12 +57,12 @@ pub(super) async fn run(shared: Arc<GossipShared>, udp: UdpSocket) {
             }
         }
         // Read before the tick, so that SWIM suspects no member whose answer waits in the socket.
-        for udp in tunnel_udp.into_iter().chain([&driver.udp]) {
+        for udp in tunnel_udp.into_iter().chain([&*driver.udp]) {
             for _ in 0..READ_BURST {
-                let Ok((len, _)) = udp.try_recv_from(&mut buf) else {
+                let Ok((len, from)) = udp.try_recv_from(&mut buf) else {
                     break;
                 };
-                receive(&shared, &buf[..len]);
+                receive(&shared, udp, from, &buf[..len]);
             }
         }
     }
@@ -73,10 +70,9 @@ pub(super) async fn run(shared: Arc<GossipShared>, udp: UdpSocket) {
 
 struct Driver {
     shared: Arc<GossipShared>,
-    udp: UdpSocket,
+    udp: Arc<UdpSocket>,
     pings: JoinSet<(NodeId, PingOutcome)>,
     comparisons: JoinSet<()>,
-    saves: JoinSet<()>,
 }
 
 impl Driver {
@@ -85,18 +81,24 @@ impl Driver {
         let actions = self.shared.handle(GossipEvent::Tick);
         let wait = self.shared.lock().next_timer().saturating_sub(self.shared.now());
         // No await in this loop: an abort must not lose a view that the core counts as saved.
-        let (mut datagrams, mut saving, mut left) = (Vec::new(), None, false);
+        let (mut datagrams, mut left) = (Vec::new(), false);
         for action in actions {
             match action {
                 GossipAction::Send { to, plain } => datagrams.push((to, plain)),
-                GossipAction::SaveView(view) => saving = Some(self.shared.disk.save_view(view)),
+                GossipAction::SaveView(view) => self.shared.disk.save_view(view),
                 GossipAction::Left => left = true,
                 GossipAction::Ping { node, addr, limits } => {
                     let shared = self.shared.clone();
                     self.pings
                         .spawn(async move { (node, tcp::ping(&shared, addr, node, limits).await) });
                 }
-                GossipAction::ListConnections => self.start_comparison(),
+                GossipAction::ListConnections => {
+                    self.start_comparison();
+                    // Its interval also suits the retries.
+                    if self.shared.disk.has_failed() {
+                        self.shared.handle(GossipEvent::SaveFailed);
+                    }
+                }
                 // Performed by `start_comparison` and `perform_locked`.
                 GossipAction::Compare { .. }
                 | GossipAction::SaveCounters(_)
@@ -110,17 +112,7 @@ impl Driver {
             self.shared.left.send_replace(true);
         }
         // Counted from here, so that sending a burst does not use up the pause after it.
-        let next_tick = Instant::now() + wait;
-        if let Some(saving) = saving {
-            // Waits only for the previous save, so that views do not pile up in front of a stalled disk.
-            self.saves.join_next().await;
-            self.saves.spawn(async {
-                if let Err(e) = saving.await {
-                    tracing::warn!(error = %e, "cannot save the gossip view");
-                }
-            });
-        }
-        next_tick
+        Instant::now() + wait
     }
 
     fn start_comparison(&mut self) {
@@ -158,10 +150,8 @@ impl GossipShared {
         actions.retain(|action| {
             match action {
                 GossipAction::SaveCounters(counters) => {
-                    if let Err(e) = self.disk.save_counters(*counters) {
-                        // Peers hold the higher versions and give them back after a restart.
-                        tracing::warn!(error = %e, "cannot save the gossip counters");
-                    }
+                    // After a failure, peers hold the higher versions and give them back after a restart.
+                    failures::note("save gossip's counters", "", &self.disk.save_counters(*counters));
                 }
                 GossipAction::DeleteView => self.disk.delete_view(),
                 GossipAction::Publish(facts) => drop(self.facts.send_replace(facts.clone())),
@@ -183,8 +173,15 @@ fn log(entry: &GossipLog) {
     }
 }
 
-fn receive(shared: &GossipShared, packet: &[u8]) {
+fn receive(shared: &GossipShared, udp: &UdpSocket, from: SocketAddr, packet: &[u8]) {
+    // A node whose question stays unanswered asks again.
+    if shared.receive_unsealed(packet, |answer| _ = udp.try_send_to(answer, from)) {
+        return;
+    }
     let opened = shared.keys.load().open(packet);
+    if let Ok([PROBE_TAG, message @ ..]) = opened.as_deref() {
+        return shared.receive_probe_message(message);
+    }
     shared.handle(match &opened {
         Ok(plain) => GossipEvent::Datagram(plain),
         Err(e) => {
@@ -194,18 +191,10 @@ fn receive(shared: &GossipShared, packet: &[u8]) {
     });
 }
 
-/// A dual-stack socket needs IPv4 addresses in mapped form (RFC 4291 2.5.5.2).
-fn destination_for(listen: SocketAddr, to: SocketAddr) -> SocketAddr {
-    match (listen, to.ip()) {
-        (SocketAddr::V6(_), IpAddr::V4(a)) => SocketAddr::new(a.to_ipv6_mapped().into(), to.port()),
-        _ => to,
-    }
-}
-
 async fn send_packet(shared: &GossipShared, udp: &UdpSocket, packet: &[u8], to: SocketAddr) -> std::io::Result<usize> {
     match nat::tunnel_peer(to) {
         Some(node) => shared.tunnel()?.send_to(packet, node).await,
-        None => udp.send_to(packet, destination_for(shared.listen, to)).await,
+        None => udp.send_to(packet, shared.destination(to)).await,
     }
 }
 

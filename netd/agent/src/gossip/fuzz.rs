@@ -86,6 +86,8 @@ pub fn packets(mut bytes: &[u8]) {
     while let Some((len, rest)) = bytes.split_first_chunk::<2>() {
         let (piece, rest) = rest.split_at(usize::from(u16::from_be_bytes(*len)).min(rest.len()));
         let _ = core.handle(now, GossipEvent::Datagram(piece));
+        let _ = super::probes::ProbeMessage::decode(piece);
+        let _ = netd_witness::wire::Answer::decode(piece);
         run_tick(&mut core, &mut now);
         bytes = rest;
     }

@@ -6,11 +6,14 @@
 //!
 //! [`cluster::gossip`] decides and `driver` performs. `tcp` carries comparisons and pings, on connections from `conn_pool`.
 //! `disk` saves the last view, so that a restarted daemon withdraws nothing. `tunnel` is the way across NAT.
+//! `judging` and `probes` gather the evidence for [`cluster::verdict`].
 
 mod conn_pool;
 mod disk;
 mod driver;
 pub mod fuzz;
+mod judging;
+mod probes;
 mod streams;
 mod tcp;
 #[cfg(test)]
@@ -34,9 +37,11 @@ use cluster::{
     nat,
     rows::{Facts, RowError, RowSigner},
     seal::{GossipKey, Keyring, SealError},
+    verdict::Judge,
 };
 use disk::GossipDisk;
 use model::{
+    api::NodeHealth,
     ids::NodeId,
     intent::Intent,
     row::{RowBody, RowKey},
@@ -51,6 +56,8 @@ use tokio_rustls::client::TlsStream;
 
 use crate::long_work;
 
+pub(crate) use judging::Arrivals;
+pub(crate) use probes::TunnelEnd;
 pub use streams::IncomingStream;
 
 /// How long leaving may take.
@@ -97,6 +104,9 @@ struct GossipShared {
     long_steps: AtomicUsize,
     tunnel: ArcSwapOption<tunnel::TunnelSockets>,
     tunnel_problem: ArcSwapOption<String>,
+    /// Empty after a stop, which frees the port.
+    udp: ArcSwapOption<UdpSocket>,
+    probes: probes::Probes,
     disk: GossipDisk,
     pool: Mutex<Connections>,
     streams: ArcSwapOption<mpsc::Sender<IncomingStream>>,
@@ -116,6 +126,14 @@ impl GossipShared {
         // A panic under the lock would leave the tables consistent.
         let wait = || self.core.lock().unwrap_or_else(|e| e.into_inner());
         long_work::run(self.long_steps.load(Ordering::Relaxed) > 0, wait)
+    }
+
+    /// A dual-stack socket needs IPv4 addresses in mapped form (RFC 4291 2.5.5.2).
+    fn destination(&self, to: SocketAddr) -> SocketAddr {
+        match (self.listen, to) {
+            (SocketAddr::V6(_), SocketAddr::V4(v4)) => SocketAddr::new(v4.ip().to_ipv6_mapped().into(), to.port()),
+            _ => to,
+        }
     }
 
     fn now(&self) -> Duration {
@@ -181,7 +199,7 @@ impl Gossip {
         let failed = |addr| move |source| GossipError::Listen { addr, source };
         let tcp = TcpListener::bind(config.listen).await.map_err(failed(config.listen))?;
         let listen = tcp.local_addr().map_err(failed(config.listen))?;
-        let udp = UdpSocket::bind(listen).await.map_err(failed(listen))?;
+        let udp = Arc::new(UdpSocket::bind(listen).await.map_err(failed(listen))?);
         let mut addr = config.advertise;
         if addr.port() == 0 {
             addr.set_port(listen.port());
@@ -194,6 +212,9 @@ impl Gossip {
             seed: u64::from_be_bytes(random()?),
             limits: GossipLimits::default(),
         };
+        let dead = last.health.iter().filter(|(_, health)| **health == NodeHealth::Down);
+        let judge = Judge::new(config.me, dead.map(|(id, _)| *id));
+        let verdicts = judge.verdicts().clone();
         let first = intent.borrow().clone();
         let core = GossipNode::new(Duration::ZERO, options, reservation, last, first);
         let shared = Arc::new(GossipShared {
@@ -202,6 +223,8 @@ impl Gossip {
             long_steps: AtomicUsize::new(0),
             tunnel: ArcSwapOption::empty(),
             tunnel_problem: ArcSwapOption::empty(),
+            udp: ArcSwapOption::new(Some(udp.clone())),
+            probes: probes::Probes::new(&config.cluster, config.me, judge),
             disk,
             pool: Mutex::default(),
             streams: ArcSwapOption::empty(),
@@ -215,6 +238,7 @@ impl Gossip {
             listen,
             started: Instant::now(),
         });
+        shared.handle(GossipEvent::Judged(&verdicts));
         shared.handle(GossipEvent::PublishNow);
         // The caller asks its peers next.
         shared.open_tunnel(&config.tunnel);
@@ -329,22 +353,23 @@ impl Gossip {
     pub async fn flush(&self) -> Result<(), GossipError> {
         for action in self.shared.handle(GossipEvent::SaveNow) {
             if let GossipAction::SaveView(view) = action {
-                self.shared.disk.save_view(view).await?;
+                self.shared.disk.save_view(view);
             }
         }
-        self.shared.disk.settle().await;
-        Ok(())
+        self.shared.disk.settle().await
     }
 
     /// Saves the view and closes the port, for all handles. Peers see a dead daemon and leave the data path unchanged.
     /// To leave permanently, call [`Gossip::leave`] first.
     pub async fn stop(&self) -> Result<(), GossipError> {
+        self.shared.announce_stop();
         for t in self.tasks.abort_all() {
             // An aborted task returns an error.
             let _ = t.await;
         }
         self.shared.with_pool(|pool, _| pool.clear());
         self.shared.tunnel.store(None);
+        self.shared.udp.store(None);
         self.flush().await
     }
 

@@ -1,4 +1,4 @@
-//! Mutual TLS between any two nodes. A connection carries one ping, a series of [`Comparison`]s, or a stream.
+//! Mutual TLS between any two nodes. A connection carries one ping or probe, a series of [`Comparison`]s, or a stream.
 //!
 //! The peer is checked against the intent at each message, so a removed node is cut off at once.
 
@@ -29,6 +29,7 @@ use tokio_rustls::client::TlsStream;
 use super::{
     Connections, GossipShared,
     conn_pool::{Conn, PoolContext},
+    probes::ProbeMessage,
     streams::{self, IncomingStream},
 };
 use crate::long_work;
@@ -218,6 +219,14 @@ async fn serve_connection(shared: &GossipShared, tcp: TcpStream, idle_permits: &
                 write(&mut s, &TcpMessage::Pong).await?;
                 return s.shutdown().await;
             }
+            TcpMessage::Probe(bytes) => {
+                let Some(ProbeMessage::Probe(probe)) = ProbeMessage::decode(&bytes) else {
+                    return Err(unexpected_message());
+                };
+                let reply = shared.answer_probe(probe).ok_or_else(unexpected_message)?;
+                write(&mut s, &TcpMessage::Probe(reply.encode())).await?;
+                return s.shutdown().await;
+            }
             offer @ TcpMessage::Offer { .. } => {
                 let mut conversation = Conversation {
                     shared,
@@ -319,110 +328,63 @@ impl GossipShared {
 
 /// Asks a node directly whether it lives.
 pub(super) async fn ping(shared: &GossipShared, addr: SocketAddr, node: NodeId, limits: PingLimits) -> PingOutcome {
+    let answer = async {
+        call(
+            shared,
+            reach(shared, addr, limits).await?,
+            node,
+            limits,
+            &TcpMessage::Ping,
+        )
+        .await
+    };
+    match answer.await {
+        Ok(TcpMessage::Pong) => PingOutcome::Pong,
+        Ok(_) => PingOutcome::Refused,
+        Err(outcome) => outcome,
+    }
+}
+
+/// A connection proves that the host is alive.
+pub(super) async fn reach(
+    shared: &GossipShared,
+    addr: SocketAddr,
+    limits: PingLimits,
+) -> std::result::Result<TcpStream, PingOutcome> {
     for _ in 0..limits.tries {
         match timeout(limits.connect, shared.connect(addr)).await {
-            // The host accepted the connection, so it is alive.
-            Ok(Ok(tcp)) => {
-                return match timeout(limits.pong, exchange_ping(&shared.tls, tcp)).await {
-                    Ok(Ok(who)) if who == node => PingOutcome::Pong,
-                    // Another node has this address now.
-                    Ok(Ok(_)) => PingOutcome::Silent,
-                    Ok(Err(_)) | Err(_) => PingOutcome::Refused,
-                };
-            }
+            Ok(Ok(tcp)) => return Ok(tcp),
             Ok(Err(e)) if matches!(e.kind(), ErrorKind::ConnectionRefused | ErrorKind::ConnectionReset) => {
-                return PingOutcome::Refused;
+                return Err(PingOutcome::Refused);
             }
             // No route. It may return within the probe timeout.
             Ok(Err(_)) => sleep(limits.connect).await,
             Err(_) => {}
         }
     }
-    PingOutcome::Silent
+    Err(PingOutcome::Silent)
 }
 
-async fn exchange_ping(tls: &Tls, tcp: TcpStream) -> Result<NodeId> {
+/// Sends one message to the daemon of `node`, and reads its answer.
+pub(super) async fn call(
+    shared: &GossipShared,
+    tcp: TcpStream,
+    node: NodeId,
+    limits: PingLimits,
+    message: &TcpMessage,
+) -> std::result::Result<TcpMessage, PingOutcome> {
+    match timeout(limits.pong, exchange(&shared.tls, tcp, message)).await {
+        Ok(Ok((who, answer))) if who == node => Ok(answer),
+        // Another node has this address now.
+        Ok(Ok(_)) => Err(PingOutcome::Silent),
+        Ok(Err(_)) => Err(PingOutcome::Refused),
+        Err(_) => Err(PingOutcome::Hung),
+    }
+}
+
+async fn exchange(tls: &Tls, tcp: TcpStream, message: &TcpMessage) -> Result<(NodeId, TcpMessage)> {
     tcp.set_nodelay(true)?;
     let (mut s, peer) = tls.connect(tcp).await?;
-    write(&mut s, &TcpMessage::Ping).await?;
-    match read(&mut s).await? {
-        TcpMessage::Pong => Ok(peer.node),
-        _ => Err(unexpected_message()),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::gossip::tests::World;
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn each_message_is_checked_against_the_log() {
-        let w = World::new(2);
-        let one = w.start(1).await;
-        let (key, c) = &w.nodes[&2];
-        let tls = Tls::new(c, key).unwrap();
-        let tcp = TcpStream::connect(one.listen()).await.unwrap();
-        let (mut s, _) = tls.connect(tcp).await.unwrap();
-        let offer = TcpMessage::Offer { root: 1, members: 1 };
-        let differ = || TcpMessage::Differ {
-            members: None,
-            pages: Some(Vec::new()),
-        };
-        // Three comparisons on one connection; in the middle of the third the node is removed.
-        for round in 0..3 {
-            write(&mut s, &offer).await.unwrap();
-            let TcpMessage::Answer { members, summary } = read(&mut s).await.unwrap() else {
-                panic!("no answer");
-            };
-            assert!(members.is_some() && summary.is_some());
-            if round == 2 {
-                w.change(|i| {
-                    i.nodes.remove(&NodeId(2));
-                });
-            }
-            write(&mut s, &differ()).await.unwrap();
-            match read(&mut s).await {
-                Ok(TcpMessage::Rows { .. }) if round < 2 => {}
-                Err(_) if round == 2 => return,
-                other => panic!("round {round}: {other:?}"),
-            }
-            let nothing = TcpMessage::Rows {
-                rows: Vec::new(),
-                want: Vec::new(),
-            };
-            write(&mut s, &nothing).await.unwrap();
-            assert!(matches!(read(&mut s).await, Ok(TcpMessage::Done)));
-        }
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn connections_that_wait_leave_room_for_pings() {
-        let w = World::new(2);
-        let one = w.start(1).await;
-        let (key, c) = &w.nodes[&2];
-        let tls = Tls::new(c, key).unwrap();
-        let (_, offer) = one.shared.lock().offer();
-        let mut all = Vec::new();
-        let mut closed = 0;
-        for _ in 0..MAX_IDLE + 5 {
-            let tcp = TcpStream::connect(one.listen()).await.unwrap();
-            let (mut s, _) = tls.connect(tcp).await.unwrap();
-            write(&mut s, &offer).await.unwrap();
-            assert!(matches!(read(&mut s).await, Ok(TcpMessage::Answer { .. })));
-            all.push(s);
-        }
-        for s in &mut all[MAX_IDLE..] {
-            closed += usize::from(read(s).await.is_err());
-        }
-        assert_eq!(closed, 5);
-        // The others go on.
-        write(&mut all[0], &offer).await.unwrap();
-        assert!(matches!(read(&mut all[0]).await, Ok(TcpMessage::Answer { .. })));
-        let limits = cluster::membership::Allowance::default().ping();
-        assert_eq!(
-            ping(&one.shared, one.listen(), NodeId(1), limits).await,
-            PingOutcome::Pong
-        );
-    }
+    write(&mut s, message).await?;
+    Ok((peer.node, read(&mut s).await?))
 }

@@ -42,6 +42,10 @@ impl TunnelSockets {
         })
     }
 
+    pub(super) fn try_send_to(&self, packet: &[u8], node: NodeId) -> io::Result<usize> {
+        self.udp.try_send_to(packet, inside(node))
+    }
+
     pub(super) async fn send_to(&self, packet: &[u8], node: NodeId) -> io::Result<usize> {
         self.udp.send_to(packet, inside(node)).await
     }

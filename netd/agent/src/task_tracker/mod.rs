@@ -84,9 +84,13 @@ impl TaskTracker {
             let history = changes.borrow_and_update().history();
             if history != saved {
                 // Not in another thread, whose write could follow the wipe of a node that leaves.
-                match history.save(state_dir) {
-                    Ok(()) => saved = history,
-                    Err(e) => tracing::warn!("{} cannot be written: {e}", task_history_file::FILE),
+                let written = tokio::task::block_in_place(|| history.save(state_dir));
+                netd_config::failures::note(&format!("write {}", task_history_file::FILE), "df -h", &written);
+                if written.is_ok() {
+                    saved = history;
+                } else {
+                    changes.mark_changed();
+                    tokio::time::sleep(HISTORY_PAUSE_LIMIT).await;
                 }
             }
             tokio::time::sleep((began.elapsed() * HISTORY_PAUSE_FACTOR).min(HISTORY_PAUSE_LIMIT)).await;
@@ -268,6 +272,11 @@ impl TaskTracker {
     /// Whether a task is running, according to its runner.
     pub fn is_running(&self, id: &EndpointId) -> Option<bool> {
         self.statuses.borrow().get(id).map(|t| t.state == TaskState::Running)
+    }
+
+    /// Whether the slot has had a task on this node.
+    pub(crate) fn has_run(&self, id: &EndpointId) -> bool {
+        self.statuses.borrow().last_end(id).is_some()
     }
 
     /// Refuses an id that is not placed here, not attached, and not that of a task that is still stopping.

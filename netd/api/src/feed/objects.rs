@@ -44,10 +44,7 @@ impl Sources {
     }
 
     pub(super) fn health(&self, node: NodeId) -> NodeHealth {
-        match self.me == Some(node) {
-            true => NodeHealth::Ready,
-            false => self.facts.health.get(&node).copied().unwrap_or(NodeHealth::Unknown),
-        }
+        cluster::view::shown_health(&self.facts, self.me.unwrap_or(NodeId(0)), node)
     }
 }
 
@@ -141,6 +138,9 @@ pub(super) fn changed_nodes(before: &Sources, now: &Sources) -> BTreeSet<NodeId>
     if !before.facts.health.same(&now.facts.health) {
         each_difference(&before.facts.health, &now.facts.health, |id, _, _| _ = ids.insert(*id));
     }
+    each_difference(&before.facts.verdicts, &now.facts.verdicts, |id, _, _| {
+        ids.extend((before.health(*id) != now.health(*id)).then_some(*id));
+    });
     ids
 }
 

@@ -61,10 +61,14 @@ fn node(out: &mut Exposition, c: &ClusterMember) {
 
 fn members(out: &mut Exposition, c: &ClusterMember) {
     let (intent, facts) = (c.intent(), c.facts());
-    let health = |id| match id == c.me {
-        true => NodeHealth::Ready,
-        false => facts.health.get(&id).copied().unwrap_or(NodeHealth::Unknown),
-    };
+    let health = |id| view::shown_health(&facts, c.me, id);
+    out.gauge("netd_node_finding", "A finding of this node's verdict on a member.");
+    for (id, verdict) in &facts.verdicts {
+        let peer = intent.nodes.get(id).map_or("", |node| &node.hostname);
+        for finding in verdict.words() {
+            out.sample(&[("peer", peer), ("peer_id", &id.to_string()), ("finding", finding)], 1);
+        }
+    }
     out.gauge("netd_members", "Nodes of the cluster, as this node sees them.");
     for (state, wanted) in [
         ("ready", NodeHealth::Ready),

@@ -20,6 +20,11 @@ pub enum AddressChange {
     Request(NodeId, AddressRequest),
     /// The leader's request in the name of a dead node. It has no effect if the node is up again.
     Reclaim(NodeId, AddressRequest),
+    /// Gives the VIP at one offset another. It has no effect unless netd has chosen that VIP, and `to` is free. Since 0.4.
+    MoveVip {
+        from: u32,
+        to: u32,
+    },
 }
 
 /// `Split` and `Return` name the revision that they answer, so a late copy cannot undo a later grant.

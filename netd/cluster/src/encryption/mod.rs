@@ -61,7 +61,12 @@ fn obstacle(intent: &Intent, wanted: bool, id: NodeId, report: Option<&Encryptio
     let node = intent.nodes.get(&id)?;
     let name = &node.hostname;
     // A dead node returns with more encryption than the others, which is safe. With less it would send plain packets.
-    if phase == EncryptionPhase::Off || (!wanted && node.down && report.is_none()) {
+    let fields = intent.fields.node(id);
+    let has_its_key = fields
+        .wireguard
+        .is_some_and(|key| key.generation >= fields.key_generation);
+    let may_be_away = !wanted || (phase == EncryptionPhase::On && has_its_key);
+    if phase == EncryptionPhase::Off || (may_be_away && node.down && report.is_none()) {
         return None;
     }
     let Some(report) = report else {
@@ -81,7 +86,6 @@ fn obstacle(intent: &Intent, wanted: bool, id: NodeId, report: Option<&Encryptio
     if let Some(problem) = report.device_problem.as_ref().or(report.pass_problem.as_ref()) {
         return Some(failure(problem));
     }
-    let fields = intent.fields.node(id);
     let Some(offered) = report.registration.filter(|r| r.generation >= fields.key_generation) else {
         return Some(format!("{name} has not made its key yet"));
     };

@@ -10,7 +10,7 @@ use model::{
     intent::Availability,
 };
 
-use super::{link_watch::LinkWatch, peers::Peers};
+use super::{handicaps::Handicaps, link_watch::LinkWatch, peers::Peers, site::SiteCheck};
 use crate::fault_injection::{self, Mutant};
 
 /// Interval between calls of [`Election::tick`].
@@ -41,6 +41,10 @@ const AUDIT: Duration = Duration::from_secs(1);
 const AUDITS: u32 = 3;
 /// Longest wait for a successor.
 const HANDOVER: Duration = Duration::from_secs(5);
+/// Pause before a holder with a handicap offers the address again, if nobody has taken it.
+const OFFER_AGAIN: Duration = Duration::from_secs(15);
+/// A holder that the cluster has lost lets go within this time, if any program still runs there.
+const DEAD_HOLDER: Duration = Duration::from_secs(2);
 const FIRST_ANNOUNCEMENTS: u32 = 3;
 /// Interval of later announcements, for neighbours that missed the first ones.
 const REANNOUNCE: Duration = Duration::from_secs(10);
@@ -69,6 +73,7 @@ pub struct LocalLink {
     pub hands_over: bool,
     /// Why the node cannot have the address, such as a missing carrier.
     pub fault: Option<String>,
+    pub handicaps: Handicaps,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -116,6 +121,7 @@ struct Tenure {
     /// When a second holder was heard first and last.
     rival: Option<(Duration, Duration)>,
     leaving_since: Option<Duration>,
+    next_offer: Duration,
 }
 
 /// Needs no disk: after a restart the kernel tells whether this node holds the address.
@@ -125,6 +131,10 @@ pub struct Election {
     tenure: Option<Tenure>,
     audit: Audit,
     link: LinkWatch,
+    site: SiteCheck,
+    /// When a dead holder's MAC was heard first and last.
+    dead_holder: Option<(Duration, Duration)>,
+    /// Above 0 once this node has held the address or heard its holder, and so is on its link.
     term: u64,
     last_tick: Duration,
     actions: Vec<ElectionAction>,
@@ -140,6 +150,14 @@ impl Election {
         if !heard.is_empty() || !peers.has_company {
             self.link.handle_packet(now);
         }
+        let hears_holder = heard
+            .iter()
+            .any(|packet| matches!(packet, Heard::Holder(mac) if peers.holders.contains(mac)));
+        self.term = self.term.max(peers.own_term).max(hears_holder.into());
+        if self.site.poll(now, self.term > 0 || local.holds, peers) {
+            self.actions.push(ElectionAction::Query);
+        }
+        let heard = &self.without_predecessors(now, local, peers, heard);
         if local.holds {
             self.search = None;
             if let Err(why) = self.hold(now, local, peers, heard) {
@@ -157,6 +175,30 @@ impl Election {
         std::mem::take(&mut self.actions)
     }
 
+    /// Drops the answers of a holder that leaves or is dead. A frozen host's kernel still answers, as may a bridge for it.
+    /// Its other cards answer too, with MACs that no row names.
+    fn without_predecessors(&mut self, now: Duration, local: &LocalLink, peers: &Peers, heard: &[Heard]) -> Vec<Heard> {
+        self.dead_holder.take_if(|(_, last)| now > *last + DEAD_HOLDER);
+        if peers.has_majority
+            && heard
+                .iter()
+                .any(|packet| matches!(packet, Heard::Holder(mac) if peers.dead_holders.contains(mac)))
+        {
+            self.dead_holder.get_or_insert((now, now)).1 = now;
+        }
+        let outlives = self
+            .dead_holder
+            .is_some_and(|(first, _)| local.holds || now >= first + DEAD_HOLDER);
+        let is_predecessor = |mac| {
+            !peers.living.contains(mac) && (outlives || !(peers.leaving.is_empty() || peers.unheard.contains(mac)))
+        };
+        heard
+            .iter()
+            .filter(|packet| !matches!(packet, Heard::Holder(mac) if is_predecessor(mac)))
+            .copied()
+            .collect()
+    }
+
     /// This node's row after a tick.
     pub fn row(&self, local: &LocalLink) -> AddressRow {
         let fault = self.fault(local);
@@ -172,13 +214,19 @@ impl Election {
             own: local.own,
             state,
             term: self.term,
-            obstacle: fault.or_else(|| stranger.map(answers_too)),
+            obstacle: fault
+                .or_else(|| stranger.map(answers_too))
+                .or_else(|| local.handicaps.obstacle()),
         }
     }
 
     fn fault(&self, local: &LocalLink) -> Option<String> {
         let silent = || "no other machine answers on its link".to_owned();
-        local.fault.clone().or_else(|| self.link.is_silent().then(silent))
+        local
+            .fault
+            .clone()
+            .or_else(|| self.site.fault())
+            .or_else(|| self.link.is_silent().then(silent))
     }
 
     /// Whether another node has the address, by its row and, for a confined worker, by its answers.
@@ -200,7 +248,8 @@ impl Election {
 
     fn stand_by(&mut self, now: Duration, local: &LocalLink, peers: &Peers, heard: &[Heard]) {
         let may_take = peers.availability == Some(Availability::Active) && self.fault(local).is_none();
-        if !may_take || peers.rank >= SEEKERS || self.believes_holder(now, peers, heard) {
+        let may_be_elsewhere = self.term == 0 && peers.has_home && !peers.holders.is_empty();
+        if !may_take || may_be_elsewhere || peers.rank >= SEEKERS || self.believes_holder(now, peers, heard) {
             self.search = None;
             return;
         }
@@ -289,6 +338,14 @@ impl Election {
                 return Err("no successor was heard in time".to_owned());
             }
             return Ok(());
+        }
+        let has_better = peers.standbys.iter().any(|other| local.handicaps.yield_to(other));
+        if now >= tenure.next_offer && (has_better || (tenure.leaving_since.is_some() && peers.is_held)) {
+            if now - *tenure.leaving_since.get_or_insert(now) < HANDOVER {
+                return Ok(());
+            }
+            // Serving in part is better than not at all.
+            tenure.next_offer = now + OFFER_AGAIN;
         }
         tenure.leaving_since = None;
 

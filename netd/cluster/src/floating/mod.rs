@@ -6,8 +6,10 @@
 mod check;
 mod election;
 mod eligibility;
+mod handicaps;
 mod link_watch;
 mod peers;
+mod site;
 #[cfg(test)]
 mod tests;
 mod view;
@@ -15,5 +17,6 @@ mod view;
 pub use check::{add_command, remove_command};
 pub use election::{Election, ElectionAction, Heard, LocalLink, TICK};
 pub use eligibility::Eligibility;
+pub use handicaps::{HandicapWatch, Handicaps};
 pub use peers::{Peers, rows};
 pub use view::{holder, view, views};

@@ -3,14 +3,17 @@
 use std::{collections::BTreeSet, net::IpAddr};
 
 use model::{
-    Intent, Mac, NodeId, RowBody, RowKey,
+    Intent, Mac, NodeId, Release, RowBody, RowKey,
     api::NodeHealth,
     floating::{AddressRow, AddressState},
     intent::Availability,
 };
 
-use super::eligibility::Eligibility;
-use crate::rows::Facts;
+use super::{eligibility::Eligibility, handicaps::in_obstacle};
+use crate::{rows::Facts, view::node_row};
+
+/// The obstacle of a node at another site.
+pub(super) const ELSEWHERE: &str = "it is on another link with the same subnet: the holder does not answer there";
 
 /// The nodes on an address's link, dead ones too, in their order of succession.
 pub fn rows(facts: &Facts, address: IpAddr) -> Vec<(NodeId, &AddressRow)> {
@@ -45,7 +48,9 @@ pub struct Peers {
     pub(super) trusts_holder: bool,
     /// A node that answers could take it.
     pub(super) has_standby: bool,
-    /// The number of such nodes before this one.
+    /// The handicaps of those of them that tell theirs.
+    pub(super) standbys: BTreeSet<BTreeSet<String>>,
+    /// The number of such nodes before this one. Those with fewer handicaps come first.
     pub(super) rank: u32,
     /// Nodes that answer, and offer the address to a successor.
     pub(super) leaving: BTreeSet<Mac>,
@@ -53,6 +58,15 @@ pub struct Peers {
     pub(super) unheard: BTreeSet<Mac>,
     /// Nodes whose death is not confirmed.
     pub(super) living: BTreeSet<Mac>,
+    /// Nodes that had the address when they died.
+    pub(super) dead_holders: BTreeSet<Mac>,
+    /// Nodes that answer, and have the address by their rows.
+    pub(super) holders: BTreeSet<Mac>,
+    /// Nodes within the constraints have seen the address on their link. One confined worker's word is not enough.
+    pub(super) has_home: bool,
+    /// From this node's own row, which outlives a restart.
+    pub(super) own_term: u64,
+    pub(super) was_elsewhere: bool,
     pub(super) highest_term: u64,
 }
 
@@ -74,8 +88,14 @@ impl Peers {
             has_majority: present.count() > missing.count(),
             ..Peers::default()
         };
-        let mut precedes = true;
-        for (id, row) in rows(facts, address) {
+        let all = rows(facts, address);
+        let own = all.iter().find(|(id, _)| *id == me).map(|(_, row)| *row);
+        let own_obstacle = own.and_then(|row| row.obstacle.as_deref());
+        peers.own_term = own.map_or(0, |row| row.term);
+        peers.was_elsewhere = own_obstacle == Some(ELSEWHERE);
+        let own_handicaps = in_obstacle(own_obstacle).len();
+        let (mut precedes, mut at_home) = (true, 0);
+        for (id, row) in all {
             peers.highest_term = peers.highest_term.max(row.term);
             if id == me {
                 precedes = false;
@@ -83,8 +103,18 @@ impl Peers {
             }
             let is_allowed = eligibility.of(id).is_some();
             peers.has_company |= is_allowed;
+            if is_allowed && row.term > 0 {
+                at_home += 1;
+                peers.has_home |= at_home > 1 || !intent.is_confined(id);
+            }
+            let has_it = matches!(row.state, AddressState::Holding | AddressState::Leaving);
+            peers
+                .holders
+                .extend((has_it && answering.contains(&id)).then_some(row.mac));
             if facts.health.get(&id) != Some(&NodeHealth::Down) {
                 peers.living.insert(row.mac);
+            } else if has_it {
+                peers.dead_holders.insert(row.mac);
             }
             match row.state {
                 _ if !answering.contains(&id) => _ = peers.unheard.insert(row.mac),
@@ -95,7 +125,12 @@ impl Peers {
                 AddressState::Leaving => _ = peers.leaving.insert(row.mac),
                 AddressState::Standby if eligibility.may_take(id) => {
                     peers.has_standby = true;
-                    peers.rank += u32::from(precedes);
+                    let handicaps = in_obstacle(row.obstacle.as_deref());
+                    peers.rank +=
+                        u32::from(handicaps.len() < own_handicaps || (handicaps.len() == own_handicaps && precedes));
+                    if node_row(facts, id).and_then(|row| Release::read(&row.version)) >= Some(Release(0, 4)) {
+                        peers.standbys.insert(handicaps);
+                    }
                 }
                 AddressState::Standby | AddressState::Unable => {}
             }

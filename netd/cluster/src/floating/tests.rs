@@ -92,6 +92,7 @@ impl Link {
             serves: holds && self.now >= self.hosts[me].serves_from,
             hands_over: false,
             fault: None,
+            handicaps: Handicaps::default(),
         };
         for action in self.hosts[me].election.tick(self.now, &local, &peers, heard) {
             match action {
@@ -199,6 +200,7 @@ fn only_a_handover_delays_the_announcement_until_the_ports_are_served() {
         serves: false,
         hands_over: false,
         fault: None,
+        handicaps: Handicaps::default(),
     };
     for (leaving, announces) in [(BTreeSet::new(), true), ([mac(0)].into(), false)] {
         let peers = Peers {

@@ -51,6 +51,8 @@ pub enum TcpMessage {
         want: Vec<(NodeId, RowKey)>,
     },
     Done,
+    /// A probe or its answer, for a pair that loses datagrams. Since release 0.4.
+    Probe(Vec<u8>),
 }
 
 /// The state of one side of a comparison. Side A starts with [`GossipNode::offer`], side B at `AwaitOffer`.

@@ -18,6 +18,8 @@ pub const SWIM_TAG: u8 = 1;
 pub const ROWS_TAG: u8 = 2;
 /// First byte of a datagram for a third node. Its id and the datagram follow. Only encrypted clusters send it.
 const RELAY_TAG: u8 = 3;
+/// First byte of a probe or its answer, which the shell handles. Since release 0.4.
+pub const PROBE_TAG: u8 = 4;
 /// Bytes after the tag, inside the tunnel and through a relay. The longest row just fits.
 const SHORT_ROOM: usize = 2 + MAX_ROW + SIGNATURE;
 

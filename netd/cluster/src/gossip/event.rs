@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 
-use model::{ids::NodeId, intent::Intent};
+use model::{ids::NodeId, intent::Intent, verdict::Verdict};
 
 use super::{counters::Counters, saved_view::SavedView};
 use crate::{
@@ -28,6 +28,8 @@ pub enum GossipEvent<'a> {
     },
     /// Whether these peers answer probes through WireGuard.
     Probed(&'a BTreeMap<NodeId, bool>),
+    /// Replaces the verdicts of [`crate::verdict::Judge`].
+    Judged(&'a BTreeMap<NodeId, Verdict>),
     /// Further addresses at which to look for other nodes.
     Seeds(&'a [SocketAddr]),
     /// Answers [`GossipAction::ListConnections`].
@@ -54,6 +56,8 @@ pub enum GossipEvent<'a> {
     PublishNow,
     /// Saves a changed view without waiting for its timer.
     SaveNow,
+    /// The last [`GossipAction::SaveView`] has failed, and should be repeated.
+    SaveFailed,
 }
 
 /// An address may be a [`crate::nat::tunnel_address`].

@@ -11,10 +11,14 @@ use model::{
     api::NodeHealth,
     ids::NodeId,
     row::{Row, RowKey},
+    verdict::{Fault, Verdict},
 };
 
 use super::{GossipAction, GossipNode, SavedView};
-use crate::rows::{Facts, SignedRow, grant};
+use crate::{
+    rows::{Facts, SignedRow, grant},
+    verdict::spare_last_backends,
+};
 
 impl GossipNode {
     pub(super) fn has_news(&self) -> bool {
@@ -55,16 +59,26 @@ impl GossipNode {
         let health = dirty
             .then(|| Shared::new(self.health()))
             .filter(|h| *h != self.facts.health);
-        if rows.is_none() && health.is_none() && self.facts.unreached == self.reach.unreached {
+        let has_changed = rows.is_some() || health.is_some() || self.facts.unreached != self.reach.unreached;
+        if !has_changed && !dirty {
             return;
         }
-        self.unsaved = true;
-        self.facts = Arc::new(Facts {
+        let mut facts = Facts {
             rows: rows.unwrap_or_else(|| self.facts.rows.clone()),
             health: health.unwrap_or_else(|| self.facts.health.clone()),
             unreached: self.reach.unreached.clone(),
+            verdicts: self
+                .current_verdicts()
+                .map(|(id, verdict)| (*id, verdict.clone()))
+                .collect(),
             seq: self.facts.seq + 1,
-        });
+        };
+        spare_last_backends(&mut facts, |service| self.table.owners_in(Some(service)).collect());
+        if !has_changed && facts.verdicts == self.facts.verdicts {
+            return;
+        }
+        self.unsaved |= has_changed;
+        self.facts = Arc::new(facts);
         self.actions.push(GossipAction::Publish(self.facts.clone()));
     }
 
@@ -94,8 +108,21 @@ impl GossipNode {
         self.actions.push(GossipAction::SaveView(view));
     }
 
+    /// Leaves out those that gossip has overtaken since the judge's last tick.
+    fn current_verdicts(&self) -> impl Iterator<Item = (&NodeId, &Verdict)> {
+        self.verdicts.iter().filter(|(id, verdict)| match self.health.of(**id) {
+            NodeHealth::Ready => !verdict.fault.is_some_and(Fault::is_death) && verdict.ended.is_empty(),
+            NodeHealth::DaemonDown => true,
+            NodeHealth::Down | NodeHealth::Unknown => false,
+        })
+    }
+
     fn health(&self) -> BTreeMap<NodeId, NodeHealth> {
         let mut h = self.health.health();
+        let convicted = self
+            .current_verdicts()
+            .filter(|(_, verdict)| verdict.fault.is_some_and(Fault::is_death));
+        h.extend(convicted.map(|(id, _)| (*id, NodeHealth::Down)));
         h.retain(|id, _| *id == self.me || self.intent.nodes.contains_key(id));
         h
     }

@@ -31,18 +31,19 @@ use model::{
     ids::NodeId,
     intent::Intent,
     row::{RowBody, RowKey},
+    verdict::Verdict,
 };
 use rand::{SeedableRng, rngs::StdRng};
 
 pub use comparison::{Comparison, ComparisonError, POOL_SIZE, TcpMessage};
 pub use counters::{Counters, Reservation};
-pub use datagrams::{ROWS_TAG, SWIM_TAG};
+pub use datagrams::{PROBE_TAG, ROWS_TAG, SWIM_TAG};
 pub use event::{GossipAction, GossipEvent, GossipLog, GossipStats};
 pub use saved_view::SavedView;
 
 use self::{reach::Reach, schedule::Schedule};
 use crate::{
-    membership::{HealthTracker, Member, MemberState, Membership},
+    membership::{HealthTracker, Member, MemberState, Membership, PingLimits, Silence},
     rows::{Deltas, Facts, RowSigner, RowTable, SignedRow, decode_all, names::NameCheck},
 };
 
@@ -98,6 +99,7 @@ pub struct GossipNode {
     membership: Membership,
     health: HealthTracker,
     reach: Reach,
+    verdicts: BTreeMap<NodeId, Verdict>,
     /// Other nodes' datagrams, which the next tick passes on.
     relayed: Vec<(NodeId, SocketAddr, Vec<u8>)>,
     deltas: Deltas,
@@ -163,6 +165,7 @@ impl GossipNode {
             membership: Membership::new(me, seed),
             health: HealthTracker::new(me.node, &last.health),
             reach: Reach::new(last.tunnels),
+            verdicts: BTreeMap::new(),
             relayed: Vec::new(),
             deltas: Deltas::new(limits.queue),
             fan: Vec::new(),
@@ -205,6 +208,10 @@ impl GossipNode {
             GossipEvent::Intent(intent) => self.on_intent(now, intent),
             GossipEvent::Pinged { node, outcome } => self.on_pinged(now, node, outcome),
             GossipEvent::Probed(verdicts) => self.on_probed(verdicts),
+            GossipEvent::Judged(verdicts) => {
+                self.verdicts.clone_from(verdicts);
+                self.health_dirty = true;
+            }
             GossipEvent::Seeds(seeds) => {
                 for seed in seeds {
                     self.seeds.entry(*seed).or_insert(None);
@@ -229,6 +236,7 @@ impl GossipNode {
             }
             GossipEvent::PublishNow => self.publish(),
             GossipEvent::SaveNow => self.save_view(now),
+            GossipEvent::SaveFailed => self.unsaved = true,
         }
         std::mem::take(&mut self.actions)
     }
@@ -259,6 +267,16 @@ impl GossipNode {
     /// This node, and the members that SWIM does not suspect. It changes seconds before their health does.
     pub fn answering(&self) -> BTreeSet<NodeId> {
         self.membership.unsuspected().chain([self.me]).collect()
+    }
+
+    /// The nodes whose netd does not answer, whatever the verdicts say.
+    pub fn silent(&self) -> BTreeMap<NodeId, Silence> {
+        self.health.silent()
+    }
+
+    /// Those for this node itself have the usual distance of its peers.
+    pub fn ping_limits(&self, node: NodeId) -> PingLimits {
+        self.membership.ping_limits(node)
     }
 
     pub fn stats(&self) -> GossipStats {

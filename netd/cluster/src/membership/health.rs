@@ -20,14 +20,27 @@ const DISTRUST: Duration = Duration::from_secs(15);
 pub enum PingOutcome {
     /// It was answered over mutual TLS.
     Pong,
-    /// The host answered, its daemon did not.
+    /// The host answered, and has no daemon that would.
     Refused,
+    /// The host accepted the connection, and nothing followed.
+    Hung,
     /// No attempt to connect got an answer.
     Silent,
 }
 
+/// The way in which a node's netd fails to answer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Silence {
+    Unmet,
+    Refuses,
+    Hangs,
+    HostDown,
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct PeerHealth {
+    /// The last ping ended as [`PingOutcome::Hung`].
+    hangs: bool,
     health: NodeHealth,
     /// Since when it is silent.
     silent: Option<Duration>,
@@ -48,6 +61,7 @@ impl HealthTracker {
         let peer = |h: &NodeHealth| PeerHealth {
             health: *h,
             silent: None,
+            hangs: false,
         };
         let peers = last.iter().filter(|(id, _)| **id != me);
         HealthTracker {
@@ -66,6 +80,7 @@ impl HealthTracker {
             self.peers.entry(id).or_insert(PeerHealth {
                 health: NodeHealth::Unknown,
                 silent: None,
+                hangs: false,
             });
         }
     }
@@ -77,6 +92,7 @@ impl HealthTracker {
             *p = PeerHealth {
                 health: NodeHealth::Ready,
                 silent: None,
+                hangs: false,
             };
         }
     }
@@ -140,9 +156,10 @@ impl HealthTracker {
             PingOutcome::Silent => Some(p.silent.unwrap_or(now)),
             _ => None,
         };
+        p.hangs = outcome == PingOutcome::Hung;
         match outcome {
             PingOutcome::Pong => p.health = NodeHealth::Ready,
-            PingOutcome::Refused => p.health = NodeHealth::DaemonDown,
+            PingOutcome::Refused | PingOutcome::Hung => p.health = NodeHealth::DaemonDown,
             PingOutcome::Silent if p.health == NodeHealth::Down => {}
             PingOutcome::Silent => self.settle(now),
         }
@@ -176,6 +193,25 @@ impl HealthTracker {
     pub fn health(&self) -> BTreeMap<NodeId, NodeHealth> {
         let others = self.peers.iter().map(|(id, p)| (*id, p.health));
         others.chain([(self.me, NodeHealth::Ready)]).collect()
+    }
+
+    /// The nodes that are not ready.
+    pub fn silent(&self) -> BTreeMap<NodeId, Silence> {
+        let silence = |p: &PeerHealth| match p.health {
+            NodeHealth::Ready => None,
+            NodeHealth::Unknown => Some(Silence::Unmet),
+            NodeHealth::DaemonDown if p.hangs => Some(Silence::Hangs),
+            NodeHealth::DaemonDown => Some(Silence::Refuses),
+            NodeHealth::Down => Some(Silence::HostDown),
+        };
+        self.peers
+            .iter()
+            .filter_map(|(id, p)| Some((*id, silence(p)?)))
+            .collect()
+    }
+
+    pub fn of(&self, node: NodeId) -> NodeHealth {
+        self.peers.get(&node).map_or(NodeHealth::Ready, |p| p.health)
     }
 
     /// Nodes that SWIM (`met`) does not consider alive.

@@ -26,7 +26,7 @@ use rand::{SeedableRng, rngs::StdRng};
 
 pub(crate) use codec::shorten;
 pub use codec::{Codec, CodecError, Member};
-pub use health::{HealthTracker, PingOutcome};
+pub use health::{HealthTracker, PingOutcome, Silence};
 pub use member_state::{Liveness, MemberState, digest};
 pub use patience::{Allowance, PingLimits};
 

@@ -29,6 +29,13 @@ pub struct PingLimits {
     pub pong: Duration,
 }
 
+impl PingLimits {
+    /// The time that distance and lateness add to the wait for a daemon.
+    pub fn patience(self) -> Duration {
+        self.pong.saturating_sub(PONG_TIMEOUT)
+    }
+}
+
 /// What a timer adds to its base value, for one member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Allowance {

@@ -1,6 +1,7 @@
-//! Decides when the leader moves slots off a node: it is dead beyond its grace, it has no runner, or a task has used up
-//! its restarts there.
+//! Decides when the leader moves slots off a node: it is dead beyond its grace, it is unfit or has no runner, or a
+//! task cannot start or has used up its restarts there.
 
+mod stranded;
 #[cfg(test)]
 mod tests;
 
@@ -13,7 +14,10 @@ use model::{
     Intent, Name, NodeId,
     api::NodeHealth,
     intent::{Availability, Node, SlotSet},
+    verdict::{Fault, Verdict},
 };
+
+pub use stranded::{is_rejected, unstarted};
 
 use crate::{
     fault_injection::{self, Mutant},
@@ -33,6 +37,7 @@ pub struct HealthView<'a> {
     pub leader: NodeId,
     /// From gossip.
     pub health: &'a BTreeMap<NodeId, NodeHealth>,
+    pub verdicts: &'a BTreeMap<NodeId, Verdict>,
     /// Nodes that have reported to this leader.
     pub reported: &'a BTreeSet<NodeId>,
     /// Nodes that report no runner.
@@ -55,7 +60,7 @@ pub enum MonitorAction {
     },
 }
 
-/// Slots of a service that have used up their restarts on a node.
+/// Slots of a service that have used up their restarts on a node, or cannot start there.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExhaustedSlots {
     pub service: Name,
@@ -83,9 +88,25 @@ pub struct NodeMonitor {
 impl NodeMonitor {
     /// Decides which nodes may have tasks. Call it periodically, because graces expire without an event.
     pub fn handle_health(&mut self, now: Duration, intent: &Intent, view: HealthView<'_>) -> Vec<MonitorAction> {
-        let health_of = |id: NodeId| match id == view.leader {
-            true => NodeHealth::Ready,
-            false => view.health.get(&id).copied().unwrap_or(NodeHealth::Unknown),
+        let doubted = doubted(view.verdicts);
+        // If most nodes seem unfit, the fault is more likely the leader's or the network's, and a move would only harm.
+        let others = intent
+            .nodes
+            .iter()
+            .filter(|(id, node)| !node.down && !doubted.contains(id));
+        let heeds_doubt = doubted.len() <= others.count();
+        let health_of = |id: NodeId| {
+            let known = if id == view.leader {
+                NodeHealth::Ready
+            } else {
+                view.health.get(&id).copied().unwrap_or(NodeHealth::Unknown)
+            };
+            match known {
+                _ if !doubted.contains(&id) => known,
+                _ if heeds_doubt => NodeHealth::Down,
+                NodeHealth::Down => NodeHealth::DaemonDown,
+                _ => known,
+            }
         };
         let without_runner = without_runner(intent, view.idle, health_of);
         let mut actions = Vec::new();
@@ -143,6 +164,17 @@ impl NodeMonitor {
     pub fn handle_answered(&mut self, now: Duration, tried: ExhaustedSlots) {
         self.attempts.insert((tried.service, tried.node), (tried.slots, now));
     }
+}
+
+/// The nodes whose tasks should move, although neither their hosts nor their tasks are known to be dead.
+fn doubted(verdicts: &BTreeMap<NodeId, Verdict>) -> BTreeSet<NodeId> {
+    let is_doubted =
+        |verdict: &Verdict| verdict.is_unfit() || matches!(verdict.fault, Some(Fault::Hung | Fault::Silent));
+    verdicts
+        .iter()
+        .filter(|(_, verdict)| is_doubted(verdict))
+        .map(|(id, _)| *id)
+        .collect()
 }
 
 /// Idle nodes to exclude from placement because they have no runner. If no node has one, none is excluded, and `service

@@ -36,6 +36,7 @@ fn marks(
     let view = HealthView {
         leader: NodeId(1),
         health: &[(N2, health)].into(),
+        verdicts: &BTreeMap::new(),
         reported: &reported.then_some(N2).into_iter().collect(),
         idle: &BTreeSet::new(),
     };
@@ -123,4 +124,30 @@ fn a_node_that_never_appears_is_marked_down_after_its_grace() {
     assert_eq!(at(wait * 2, true), None);
     assert_eq!(at(wait * 3 - MS, false), None, "a report starts the grace anew");
     assert_eq!(at(wait * 3, false), Some(true));
+}
+
+#[test]
+fn doubt_moves_the_tasks_of_a_minority_only() {
+    let (intent, hung) = (
+        three_nodes(),
+        Verdict {
+            fault: Some(Fault::Hung),
+            ..Verdict::default()
+        },
+    );
+    for (doubted, moved) in [(vec![N2], 1), (vec![N2, NodeId(3)], 0)] {
+        let view = HealthView {
+            leader: NodeId(1),
+            health: &doubted.iter().map(|id| (*id, NodeHealth::Down)).collect(),
+            verdicts: &doubted.iter().map(|id| (*id, hung.clone())).collect(),
+            reported: &intent.nodes.keys().copied().collect(),
+            idle: &BTreeSet::new(),
+        };
+        let mut monitor = NodeMonitor::default();
+        monitor.handle_health(Duration::ZERO, &intent, view);
+        assert_eq!(
+            monitor.handle_health(intent.settings.node_grace(), &intent, view).len(),
+            moved
+        );
+    }
 }

@@ -5,7 +5,7 @@ use std::{
     sync::Arc,
 };
 
-use model::{Map, NodeId, Row, RowKey, Shared, api::NodeHealth};
+use model::{Map, NodeId, Row, RowKey, Shared, api::NodeHealth, verdict::Verdict};
 
 /// Versions share their equal parts, so a clone and a comparison cost what has changed.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -17,6 +17,8 @@ pub struct Facts {
     pub health: Shared<BTreeMap<NodeId, NodeHealth>>,
     /// The nodes that this one does not reach through the encrypted tunnel, dead or alive.
     pub unreached: BTreeSet<NodeId>,
+    /// This node's verdicts that find something, also against itself. `health` already reflects them.
+    pub verdicts: BTreeMap<NodeId, Verdict>,
     /// Rises with each change.
     pub seq: u64,
 }

@@ -405,6 +405,13 @@ impl Command {
                 release: Release(0, 3),
                 field: "patch",
             })),
+            Command::Addresses {
+                change: crate::addresses::AddressChange::MoveVip { .. },
+                ..
+            } => Some(Requirement {
+                release: Release(0, 4),
+                field: "vips",
+            }),
             Command::Addresses { .. } => Some(Requirement {
                 release: Release(0, 3),
                 field: "ledgers",

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use model::{
     ApiError, Code, Name, NodeId, ServiceSpec, Vni,
-    intent::{BLOCK, Rollout, Service},
+    intent::{BLOCK, Rollout, Service, Vip},
     ledger::{Grant, Ledger, Owner},
 };
 
@@ -134,6 +134,19 @@ impl State {
         change: &AddressChange,
     ) -> Result<Applied, CommandRefusal> {
         self.try_edit_ledger(index, vni, |allocator| allocator.apply(change))?;
+        if let AddressChange::MoveVip { to, .. } = change {
+            let allocator = self.allocator(index, vni)?;
+            if let Some(name) = allocator.automatic_vip_at(*to) {
+                let (on, network) = (allocator.space.name.clone(), allocator.space.network);
+                let vip = Vip {
+                    v4: network.v4(*to),
+                    v6: network.v6(*to),
+                };
+                if let Some(service) = self.change(index).services.get_mut(&name) {
+                    service.vips.insert(on, vip);
+                }
+            }
+        }
         Ok(Applied::Done)
     }
 

@@ -21,6 +21,7 @@ mod ledgers;
 mod networks;
 mod node_update;
 mod nodes;
+pub mod own_ports;
 mod placement_check;
 mod port_ranges;
 mod ports;

@@ -2,16 +2,21 @@
 
 use std::borrow::Cow;
 
-use model::{ApiError, Name, ServiceSpec, Vni};
+use model::{ApiError, Name, Release, ServiceSpec, Vni, intent::ObjectKey};
 
 use super::{Command, State};
 use crate::{
+    STACK_LABEL,
     addresses::{self, AddressChange, AddressRequest, AddressSpace, Demand, Need, Observed, Step, Want},
     rows::Facts,
 };
 
 /// With fewer free VIPs in a pool, concurrent commands may take the last ones from each other.
 const PLENTY: u32 = 256;
+/// A service that is older has clients that may remember its VIP. In ms.
+const SAME_DEPLOYMENT: u64 = 300_000;
+/// A VIP that gives way takes the last of so many free addresses, since users number theirs from the start.
+const OUT_OF_THE_WAY: usize = 64;
 
 impl State {
     /// Whether the command takes addresses that may be scarce. If not, it needs no [`State::address_step`].
@@ -37,6 +42,43 @@ impl State {
         }
         let (name, spec) = self.new_spec(command)?;
         self.room_for_service(name, &spec, observed)
+    }
+
+    /// A stack's services arrive one by one, so an earlier one may have got as its VIP what a later one names. That VIP
+    /// gives way. `unix_ms` is the time of the wall clock.
+    pub fn vip_in_the_way(&self, command: &Command, unix_ms: u64) -> Option<(Vni, Step)> {
+        let (name, spec) = self
+            .new_spec(command)
+            .filter(|_| model::format::of(&self.intent) >= Release(0, 4))?;
+        let stack = spec.labels.get(STACK_LABEL)?;
+        addresses::check_service(&self.intent, name, &spec).ok()?;
+        let gives_way = |other: Name| {
+            let is_sibling = other != *name
+                && self
+                    .intent
+                    .services
+                    .get(&other)
+                    .is_some_and(|s| s.spec.labels.get(STACK_LABEL) == Some(stack));
+            is_sibling && unix_ms.abs_diff(self.intent.meta(&ObjectKey::Service(other)).created_ms) < SAME_DEPLOYMENT
+        };
+        self.demands(name, &spec)
+            .filter(|(_, demand)| demand.needs_ledger())
+            .find_map(|(vni, demand)| {
+                let allocator = self.allocator(self.applied + 1, vni).ok()?;
+                let mut named = demand.listed;
+                if let Some(Need::At(vip)) = demand.vip {
+                    named.insert(vip);
+                }
+                let from = *named
+                    .iter()
+                    .find(|offset| allocator.automatic_vip_at(**offset).is_some_and(gives_way))?;
+                let to = allocator
+                    .free()
+                    .filter(|offset| !named.contains(offset))
+                    .take(OUT_OF_THE_WAY)
+                    .last()?;
+                Some((vni, Step::Propose(AddressChange::MoveVip { from, to })))
+            })
     }
 
     /// Why the log would refuse a node's request. A waiting task repeats it, which must not fill the log.

@@ -135,6 +135,7 @@ pub fn changed_nodes((old, before): (&Intent, &Facts), (new, now): (&Intent, &Fa
     let mut nodes: BTreeSet<NodeId> = changed_node_rows(before, now).collect();
     nodes.extend(old.fields.nodes.diff(&new.fields.nodes).map(|(node, ..)| node));
     nodes.extend(before.unreached.symmetric_difference(&now.unreached));
+    each_difference(&before.verdicts, &now.verdicts, |node, _, _| _ = nodes.insert(*node));
     if !old.nodes.same(&new.nodes) {
         each_difference(&old.nodes, &new.nodes, |node, _, _| _ = nodes.insert(*node));
     }
@@ -152,6 +153,7 @@ pub fn changed_nodes((old, before): (&Intent, &Facts), (new, now): (&Intent, &Fa
 pub fn differ_in_remote_endpoints_alone(before: &Facts, now: &Facts, me: NodeId) -> bool {
     before.health == now.health
         && before.unreached == now.unreached
+        && before.verdicts == now.verdicts
         && before.rows.get(&me) == now.rows.get(&me)
         && changed_node_rows(before, now).next().is_none()
 }

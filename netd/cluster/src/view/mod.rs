@@ -14,6 +14,7 @@ use model::{
     api::{BackendView, NodeHealth},
     intent::{PortKey, PublishedPort, Service},
     row::{describe_silence, listens},
+    verdict::Verdict,
 };
 
 use crate::rows::Facts;
@@ -36,16 +37,17 @@ pub struct EndpointFact<'a> {
 
 /// Every endpoint of every node that is still a member, in the order of nodes and ids.
 pub fn endpoints<'a>(intent: &'a Intent, facts: &'a Facts) -> impl Iterator<Item = EndpointFact<'a>> {
-    facts
-        .rows
-        .iter()
-        .filter(|(node, _)| intent.nodes.contains_key(node))
-        .flat_map(|(node, rows)| {
-            rows.iter().filter_map(|(key, row)| match (key, &row.body) {
-                (RowKey::Endpoint(id), RowBody::Endpoint(row)) => Some(EndpointFact { node: *node, id, row }),
-                _ => None,
-            })
-        })
+    let members = facts.rows.keys().filter(|node| intent.nodes.contains_key(node));
+    members.flat_map(|node| endpoints_of(facts, *node))
+}
+
+/// The endpoints of one node.
+pub fn endpoints_of(facts: &Facts, node: NodeId) -> impl Iterator<Item = EndpointFact<'_>> {
+    let rows = facts.rows.get(&node).into_iter().flat_map(|rows| rows.iter());
+    rows.filter_map(move |(key, row)| match (key, &row.body) {
+        (RowKey::Endpoint(id), RowBody::Endpoint(row)) => Some(EndpointFact { node, id, row }),
+        _ => None,
+    })
 }
 
 /// Like [`endpoints`], for the given keys. Skips missing ones.
@@ -85,13 +87,54 @@ pub fn forwards(facts: &Facts, node: NodeId) -> bool {
 
 /// Like [`forwards`], for the connections that begin on this node.
 pub fn is_reached(facts: &Facts, node: NodeId) -> bool {
-    forwards(facts, node) && !facts.unreached.contains(&node)
+    let has_fault = facts.verdicts.get(&node).is_some_and(|verdict| verdict.fault.is_some());
+    forwards(facts, node) && !facts.unreached.contains(&node) && !has_fault
 }
 
-/// Why an endpoint gets no new connections, or `None` if it does.
+/// Whether this node's balancing and names may lead to an endpoint, whatever its state.
+pub fn is_usable(facts: &Facts, e: EndpointFact<'_>) -> bool {
+    match facts.verdicts.get(&e.node) {
+        Some(verdict) if verdict.ended.contains(e.id) => false,
+        Some(verdict) if is_spared(verdict, e) => !facts.unreached.contains(&e.node),
+        _ => is_reached(facts, e.node),
+    }
+}
+
+/// Nothing can stand in for an endpoint without a service.
+fn is_spared(verdict: &Verdict, e: EndpointFact<'_>) -> bool {
+    verdict.fault.is_some_and(|fault| fault.is_doubt())
+        && e.row
+            .service
+            .as_ref()
+            .is_none_or(|service| verdict.spared.contains(service))
+}
+
+/// A node's health as users see it. One whose netd answers is not ready while it cannot do its work.
+pub fn shown_health(facts: &Facts, me: NodeId, node: NodeId) -> NodeHealth {
+    match facts.verdicts.get(&node) {
+        Some(verdict) if verdict.is_unfit() => NodeHealth::Down,
+        Some(verdict) if verdict.is_stuck() => NodeHealth::Unknown,
+        _ if node == me => NodeHealth::Ready,
+        _ => facts.health.get(&node).copied().unwrap_or(NodeHealth::Unknown),
+    }
+}
+
+/// Whether a node reports that it cannot apply the cluster's changes. Nothing should wait for it.
+pub fn is_stuck(facts: &Facts, node: NodeId) -> bool {
+    facts.verdicts.get(&node).is_some_and(Verdict::is_stuck)
+}
+
+/// Why an endpoint does not count as ready, or `None` if it does. See also [`is_usable`].
 pub fn out_because(intent: &Intent, facts: &Facts, e: EndpointFact<'_>) -> Option<String> {
     if !forwards(facts, e.node) {
         return Some(format!("node {} is down", e.node));
+    }
+    if facts
+        .verdicts
+        .get(&e.node)
+        .is_some_and(|verdict| verdict.ended.contains(e.id))
+    {
+        return Some("ended while its netd is down".to_owned());
     }
     match e.row.state {
         EndpointState::Ready => None,

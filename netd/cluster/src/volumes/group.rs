@@ -8,8 +8,7 @@ use model::{
 };
 
 use super::mounts::{copy, has_data_mounts, is_bind, old_and_new};
-
-const STACK_LABEL: &str = "com.docker.stack.namespace";
+use crate::STACK_LABEL;
 
 /// A task needs all of its volumes, a volume takes all of its tasks along, and a Compose project stays together.
 #[derive(Debug, Default, PartialEq, Eq)]

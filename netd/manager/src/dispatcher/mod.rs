@@ -4,6 +4,7 @@ mod acks;
 mod backend;
 mod broadcast;
 mod cert_recovery;
+mod copies;
 mod delta_history;
 mod report_filter;
 mod server;
@@ -93,6 +94,7 @@ struct DispatcherState {
     /// Increments for nodes that reconnect.
     recent: DeltaHistory,
     filter: ReportFilter,
+    copies: copies::Copies,
 }
 
 /// A handle shared by all streams.

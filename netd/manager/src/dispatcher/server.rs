@@ -206,8 +206,21 @@ impl Dispatcher {
 
     async fn stream(&self, mut stream: TlsStream<TcpStream>, peer: PeerId, from: SocketAddr) -> Result<()> {
         match timeout(HANDSHAKE, frame::read(&mut stream, MAX_FIRST)).await?? {
-            ToManager::Hello { revision, version } => {
+            ToManager::Hello {
+                revision,
+                version,
+                instance,
+            } => {
                 self.wait_for(peer.node).await;
+                let is_member = netd_identity::admit_node(&self.port.intent().borrow(), &peer).is_ok();
+                if is_member && let Err(refusal) = self.refuse_copy(peer.node, instance, from).await {
+                    let refuse = async {
+                        frame::write(&mut stream, &netd_rpc::message::ToNode::Refused(refusal)).await?;
+                        // Closing with an unread report would reset the connection, and could lose the refusal.
+                        tokio::io::copy(&mut stream, &mut tokio::io::sink()).await.map(drop)
+                    };
+                    return timeout(HANDSHAKE, refuse).await?;
+                }
                 session::serve(self, stream, peer.node, Some(peer), Some(from), revision, version).await
             }
             // The transport's refusal includes the revision, since the peer may be a manager from before a recovery.

@@ -97,7 +97,13 @@ fn destination_marks(sandbox: &Sandbox) -> BTreeMap<rules::Destination, u32> {
     for (vip, marks) in &sandbox.vips {
         let sctp = sandbox.sctp_vips.contains(vip).then_some(Proto::Sctp);
         for proto in [Proto::Tcp, Proto::Udp].into_iter().chain(sctp) {
-            out.extend(marks.other.map(|m| (to(*vip, proto, None), m)));
+            out.extend(
+                marks
+                    .other_udp
+                    .filter(|_| proto == Proto::Udp)
+                    .or(marks.other)
+                    .map(|m| (to(*vip, proto, None), m)),
+            );
         }
     }
     out.extend(
@@ -239,6 +245,7 @@ mod tests {
         let marks = VipMarks {
             ports: [((Proto::Tcp, 80), MARK_BASE + 1)].into(),
             other: Some(MARK_BASE + VIP_MARKS),
+            other_udp: None,
         };
         let sandbox = Sandbox {
             vips: [(vip, marks)].into(),

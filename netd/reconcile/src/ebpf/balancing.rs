@@ -122,7 +122,7 @@ fn apply_balancing(
         plan = mesh::ebpf::plan(wanted, &observed);
     }
     let plan = if only_add { plan.additions(&observed) } else { plan };
-    outcome.problems.extend(plan.problems.iter().map(|p| p.to_string()));
+    outcome.record_mesh(&plan.problems);
     for step in &plan.steps {
         outcome.writes += apply_step(dp, step)?;
         observed.apply(step);

@@ -14,7 +14,7 @@ use model::{NodeId, encryption::Registration, error::chain, fields::NodeFields};
 use netd_identity::WireguardKeys;
 use overlay::{
     inner_address,
-    wireguard::{WantedPeer, WantedWireguard, plan},
+    wireguard::{ObservedWireguard, WantedPeer, WantedWireguard, WireguardStep, plan},
 };
 
 use super::probes::Probes;
@@ -67,14 +67,14 @@ impl Device {
     /// Reads replies and sends the probes that are due. Returns whether a pass is needed.
     pub(super) fn poll(&mut self) -> bool {
         if let Some(((_, echo), last)) = self.echo.as_ref().zip(self.last.as_ref()) {
-            let before = [self.probes.reached(), self.probes.silent()];
+            let before = [self.probes.reached(), self.probes.silent(), self.probes.lost()];
             for to in self
                 .probes
                 .advance(&BTreeSet::from_iter(echo.replies()), Instant::now())
             {
                 echo.send(to, last.mtu);
             }
-            if before != [self.probes.reached(), self.probes.silent()] {
+            if before != [self.probes.reached(), self.probes.silent(), self.probes.lost()] {
                 self.request_resync();
             }
         }
@@ -126,7 +126,7 @@ impl Device {
         keys: &WireguardKeys,
     ) -> Result<(), WireguardError> {
         let device = namespace.device()?;
-        let observed = namespace.observe(&device)?;
+        let mut observed = namespace.observe(&device)?;
         if observed.peers.is_empty() {
             // A new device has no sessions, so it greets every peer.
             self.probes = Probes::default();
@@ -137,13 +137,30 @@ impl Device {
             .filter_map(|(id, peer)| Some((*id, observed.peers.get(&peer.key)?.last_handshake)));
         self.handshakes = handshakes.filter(|(_, at)| *at > 0).collect();
         if !desired.stale || observed.peers.is_empty() {
-            namespace.apply(&device, &plan(&self.wanted(desired, keys), &observed), desired.port)?;
+            let mut steps = self.forget_lost_peers(desired, &mut observed);
+            steps.extend(plan(&self.wanted(desired, keys), &observed));
+            namespace.apply(&device, &steps, desired.port)?;
         }
         namespace.bring_up(&device, inner_address(desired.me), desired.mtu, desired.port)?;
         if self.echo.is_none() {
             self.echo = Some((namespace.id(), namespace.echo_socket()?));
         }
         Ok(())
+    }
+
+    /// WireGuard refuses a handshake that is older than the peer's last, as after a boot with the clock set back. This node
+    /// cannot begin one with a peer behind NAT. Adding the peer anew clears its time, and so happens once for a session.
+    fn forget_lost_peers(&self, desired: &DesiredDevice, observed: &mut ObservedWireguard) -> Vec<WireguardStep> {
+        let lost = self.probes.lost();
+        let behind_nat = lost
+            .iter()
+            .filter_map(|id| desired.peers.get(id))
+            .filter(|peer| peer.endpoint.is_none());
+        let keys = BTreeSet::from_iter(behind_nat.map(|peer| peer.key));
+        let forgotten = observed
+            .peers
+            .extract_if(.., |key, peer| keys.contains(key) && peer.last_handshake > 0);
+        forgotten.map(|(key, _)| WireguardStep::RemovePeer(key)).collect()
     }
 
     fn wanted(&self, desired: &DesiredDevice, keys: &WireguardKeys) -> WantedWireguard {

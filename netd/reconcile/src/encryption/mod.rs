@@ -116,8 +116,9 @@ impl Encryption {
             pass_problem: None,
             unreached: intent
                 .nodes
-                .keys()
-                .copied()
+                .iter()
+                .filter(|(_, node)| phase != EncryptionPhase::On || !node.down)
+                .map(|(id, _)| *id)
                 .find(|id| probe && *id != me && !reached.contains(id) && !nat::hides_both(intent, me, *id)),
         };
         outcome.encryption = Some(EncryptionStatus {

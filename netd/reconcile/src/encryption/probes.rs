@@ -18,6 +18,8 @@ const RETRY: Duration = Duration::from_millis(450);
 const SILENT_RETRY: Duration = Duration::from_secs(2);
 /// So many unanswered probes outlast one lost handshake, which costs 5 s.
 const SILENT_AFTER: u32 = 16;
+/// So many take over 15 s, after which the peer itself gives its session up.
+const LOST_AFTER: u32 = 20;
 
 struct PeerProbes {
     due: Instant,
@@ -73,6 +75,10 @@ impl Probes {
 
     pub(super) fn silent(&self) -> BTreeSet<NodeId> {
         self.select(PeerProbes::is_silent)
+    }
+
+    pub(super) fn lost(&self) -> BTreeSet<NodeId> {
+        self.select(|peer| peer.unanswered >= LOST_AFTER)
     }
 
     fn select(&self, wanted: impl Fn(&PeerProbes) -> bool) -> BTreeSet<NodeId> {

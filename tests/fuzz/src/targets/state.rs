@@ -195,6 +195,7 @@ fn single_addresses(vni: Vni) -> impl Iterator<Item = Command> {
     let request = |request| AddressChange::Request(NodeId(1), request);
     let changes = [
         AddressChange::Open,
+        AddressChange::MoveVip { from: 2, to: 9 },
         request(AddressRequest::Take(Want::Any)),
         request(AddressRequest::Take(Want::At(9))),
         request(AddressRequest::Take(Want::Task(sure("named".parse()), 1))),

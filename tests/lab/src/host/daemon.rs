@@ -179,6 +179,11 @@ impl Host {
     /// process trees.
     pub fn power_cut(&self) -> anyhow::Result<()> {
         self.cut()?;
+        self.kill_processes()
+    }
+
+    /// Kills all processes of the host, and leaves its kernel on the network.
+    pub fn kill_processes(&self) -> anyhow::Result<()> {
         let mut guard = self.daemons()?;
         let daemons = &mut *guard;
         for process in daemons.netd.iter_mut().chain(&mut daemons.runner) {

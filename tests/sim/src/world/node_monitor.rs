@@ -60,6 +60,7 @@ impl World {
         let view = HealthView {
             leader,
             health,
+            verdicts: &BTreeMap::new(),
             reported: &state.reports.keys().copied().collect(),
             idle: &idle.map(|(node, _)| *node).collect(),
         };

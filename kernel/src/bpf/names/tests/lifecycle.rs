@@ -28,8 +28,16 @@ fn ask(name: &str) -> Option<(u8, u8)> {
     }
 }
 
+/// Whether a later query is answered first, and without an error.
+fn is_swallowed(name: &str) -> bool {
+    let (client, later) = (client(), query("few", 1));
+    client.send(&query(name, 28)).unwrap();
+    client.send(&later).unwrap();
+    receive(&client).unwrap()[12..].starts_with(b"\x03few\0")
+}
+
 #[test]
-fn without_a_listener_the_table_answers_and_other_names_fail_at_once() {
+fn without_a_listener_the_table_answers_and_other_names_wait_for_netd() {
     isolated(|mut program, netns| {
         crate::sysctl::set("net/ipv4/conf/all/rp_filter", "1").unwrap();
         fill(&mut program);
@@ -45,7 +53,7 @@ fn without_a_listener_the_table_answers_and_other_names_fail_at_once() {
             assert_eq!(ask(name), Some((0, count)), "{name}");
         }
         for name in ["tasks.many", "www.example.org", &format!("{LONGEST}.app")] {
-            assert_eq!(ask(name), Some((dns::rcode::SERVFAIL, 0)), "{name}");
+            assert!(is_swallowed(name), "{name}");
         }
         let client = client();
         let reply = |_| {
@@ -88,7 +96,7 @@ fn a_tasks_own_server_on_port_53_gets_no_query_for_netd() {
         dns_port::divert(*SERVER.ip()).unwrap();
         let _own = UdpSocket::bind("0.0.0.0:53").unwrap();
         assert_eq!(ask("few"), Some((0, 1)), "netd is down");
-        assert_eq!(ask("www.example.org"), Some((dns::rcode::SERVFAIL, 0)));
+        assert!(is_swallowed("www.example.org"));
 
         let netd = bind_as_keeper(SocketAddrV4::new(*SERVER.ip(), LISTENER_PORT)).unwrap();
         dns_port::receive_on(&netd).unwrap();

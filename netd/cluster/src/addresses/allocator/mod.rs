@@ -35,6 +35,12 @@ impl Allocator<'_> {
     pub(crate) fn apply(&mut self, change: &AddressChange) -> Result<(), ApiError> {
         match change {
             AddressChange::Open => {}
+            AddressChange::MoveVip { from, to } => {
+                if let Some(service) = self.automatic_vip_at(*from).filter(|_| self.check_free(*to).is_ok()) {
+                    self.quarantine(*from, crate::ipam::REST_MS);
+                    self.grant(*to, Owner::Vip(service), None);
+                }
+            }
             AddressChange::Recall(blocks) => {
                 for block in blocks.iter().filter(|block| self.blocks.contains_key(block)) {
                     self.ledger.recalled.entry(*block).or_insert(self.revision);

@@ -55,6 +55,15 @@ impl Allocator<'_> {
         }
     }
 
+    /// The service that has this offset as its VIP without having asked for it.
+    pub(crate) fn automatic_vip_at(&self, offset: u32) -> Option<Name> {
+        let Owner::Vip(name) = &self.ledger.grants.get(&offset)?.owner else {
+            return None;
+        };
+        let demand = Demand::of(&self.space, &self.intent.services.get(name)?.spec, None);
+        (demand.vip == Some(Need::Any)).then(|| name.clone())
+    }
+
     fn vip(&self, service: &Name) -> Option<u32> {
         let mut grants = self.ledger.grants.iter();
         let found = grants.find(|(_, grant)| matches!(&grant.owner, Owner::Vip(of) if of == service));

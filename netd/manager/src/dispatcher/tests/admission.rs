@@ -106,6 +106,7 @@ async fn a_node_without_certificate_can_only_join() {
     let m = manager().await;
     let (mut s, _) = connect_pinned(m.addr, m.token().pin).await.unwrap();
     let hello = ToManager::Hello {
+        instance: 0,
         revision: 0,
         version: String::new(),
     };

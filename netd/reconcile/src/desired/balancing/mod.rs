@@ -8,14 +8,14 @@ use std::{
 use cluster::{
     rows::Facts,
     view::{
-        EndpointFact, ServiceSelection, distance, endpoints, endpoints_at, forwards, node_row, out_because,
-        some_translate_early, target_there,
+        EndpointFact, ServiceSelection, distance, endpoints, endpoints_at, is_usable, node_row, some_translate_early,
+        target_there,
     },
 };
 use mesh::{Backend, BackendId, BackendLocation, BackendState, MeshPort};
 use model::{
     EndpointId, EndpointState, Intent, Name, NodeId, Proto, PublishAddress, PublishMode,
-    intent::{PublishedPort, Service, Vip},
+    intent::{BLOCK, Network, PublishedPort, Service, Vip},
     row::listens,
     spec::{Lb, Locality},
 };
@@ -115,6 +115,10 @@ impl<'a> MeshInputs<'a> {
                 vip_marks: vips()
                     .filter_map(|(net, vip)| Some((net.vni, net.offset(vip.v4)?)))
                     .collect(),
+                udp_marks: vips()
+                    .filter(|_| !service.spec.fields.prefer.is_empty())
+                    .filter_map(|(net, vip)| Some((net.vni, udp_mark(net, vip)?)))
+                    .collect(),
                 traffic: service.spec.traffic.clone(),
                 ports: service.ports.values().map(|p| mesh_port(p, self.host)).collect(),
                 ranges: ranges.map(|range| mesh_range(range, self.host)).collect(),
@@ -146,15 +150,15 @@ impl<'a> MeshInputs<'a> {
         {
             return;
         }
-        let state = match (out_because(intent, facts, e), e.row.state) {
+        let state = match e.row.state {
+            _ if !is_usable(facts, e) => return,
+            EndpointState::Starting => return,
             // Local state overrides a row from before a restart.
-            (None, _) if e.node == host.me && !own.get(e.id).is_some_and(|o| o.serves(intent)) => {
+            EndpointState::Ready if e.node == host.me && !own.get(e.id).is_some_and(|o| o.serves(intent)) => {
                 BackendState::Draining
             }
-            (None, _) if e.row.extras.weight.get() == 0 => BackendState::Draining,
-            (None, _) => BackendState::Active,
-            (Some(_), EndpointState::Draining) if forwards(facts, e.node) => BackendState::Draining,
-            _ => return,
+            EndpointState::Ready if e.row.extras.weight.get() > 0 => BackendState::Active,
+            EndpointState::Ready | EndpointState::Draining => BackendState::Draining,
         };
         let Some(location) = backend_location(intent, facts, host, e) else {
             return;
@@ -255,6 +259,12 @@ impl<'a> MeshInputs<'a> {
                 .collect(),
         }
     }
+}
+
+/// Counts down from the last mark of VIPs. `None` in a network so large that another VIP may have that mark.
+fn udp_mark(network: &Network, vip: Vip) -> Option<u32> {
+    let mark = (mesh::ipvs::VIP_MARKS - 1).checked_sub(network.offset(vip.v4)?)?;
+    (mark / BLOCK >= network.block_numbers().end).then_some(mark)
 }
 
 /// A node's balancing weight, from its label.
@@ -364,7 +374,7 @@ fn backend_location(intent: &Intent, facts: &Facts, host: &HostFacts, e: Endpoin
     if e.node == host.me {
         return host.ifindex.get(e.id).map(|i| BackendLocation::Local { ifindex: *i });
     }
-    let row = node_row(facts, e.node).filter(|_| !facts.unreached.contains(&e.node))?;
+    let row = node_row(facts, e.node)?;
     let mut vtep = underlay::tunnel_destination(intent, host, e.node, row).ok()?;
     // The lowering must still recognise this node's own address.
     if host.datapath == model::row::Datapath::Ebpf && vtep != host.vtep {

@@ -1,0 +1,112 @@
+//! Shows netd that netd-run and Docker answer, and shows other nodes that the tasks run while netd is silent.
+
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use hyper::Method;
+use kernel::netns::Process;
+use netd_witness::{
+    Witness,
+    pulse::{self, RunnerPulse},
+    wire::{self, Answer},
+};
+use tokio::{
+    sync::watch,
+    task::JoinSet,
+    time::{Instant, sleep, sleep_until},
+};
+
+use crate::{
+    docker::{Docker, DockerError, within},
+    record::{RecordStore, TaskRecord},
+};
+
+/// Between the pings of Docker, and the longest wait for one.
+const PING_INTERVAL: Duration = Duration::from_secs(3);
+/// So many failed pings in a row outlast a restart of dockerd.
+const SILENT_AFTER: u32 = 3;
+
+pub(crate) struct Vitals {
+    folder: PathBuf,
+    witness: Option<Witness>,
+    tasks: JoinSet<()>,
+}
+
+impl Vitals {
+    pub(crate) fn start(netd_socket: &Path, store: RecordStore, docker: Docker) -> Vitals {
+        let folder = netd_socket.with_file_name("");
+        let witness = Witness::start(&folder, move || observe(&store))
+            .inspect_err(|e| tracing::warn!("cannot answer other nodes while netd is down: {e}"))
+            .ok();
+        let is_engine_silent = watch::Sender::new(false);
+        let mut tasks = JoinSet::new();
+        tasks.spawn(beat(folder.clone(), witness.is_some(), is_engine_silent.subscribe()));
+        tasks.spawn(ping(docker, is_engine_silent));
+        Vitals { folder, witness, tasks }
+    }
+
+    pub(crate) async fn stop(mut self) {
+        self.tasks.shutdown().await;
+        pulse::end::<RunnerPulse>(&self.folder);
+        sleep(self.witness.as_ref().map_or(Duration::ZERO, Witness::take_leave)).await;
+    }
+}
+
+async fn beat(folder: PathBuf, is_witness: bool, is_engine_silent: watch::Receiver<bool>) {
+    for count in 0.. {
+        let pulse = RunnerPulse {
+            pid: std::process::id(),
+            is_witness,
+            is_engine_silent: *is_engine_silent.borrow(),
+        };
+        // netd makes the folder. Without a pulse it promises other nodes nothing.
+        if let Err(e) = pulse::beat(&folder, count, &pulse) {
+            tracing::trace!("no pulse in {}: {e}", folder.display());
+        }
+        sleep(pulse::INTERVAL).await;
+    }
+}
+
+async fn ping(docker: Docker, is_silent: watch::Sender<bool>) {
+    // `None` until the first answer: Docker may be absent, or take long to boot.
+    let mut failures: Option<u32> = None;
+    loop {
+        let next = Instant::now() + PING_INTERVAL;
+        failures = match within(PING_INTERVAL, docker.stream(Method::GET, "/_ping", &[])).await {
+            Err(DockerError::Away(_)) => failures.map(|count| count.saturating_add(1)),
+            _ => Some(0),
+        };
+        is_silent.send_replace(failures >= Some(SILENT_AFTER));
+        sleep_until(next).await;
+    }
+}
+
+/// A task that cannot be examined counts as running.
+fn observe(store: &RecordStore) -> Answer {
+    let Ok(records) = store.load() else {
+        return Answer {
+            has_tasks: true,
+            ..Answer::default()
+        };
+    };
+    let (running, ended): (Vec<_>, Vec<_>) = records.iter().partition(|record| runs(record));
+    Answer {
+        has_tasks: !running.is_empty() || ended.iter().any(|record| record.done.is_some()),
+        is_last: false,
+        ended: ended.iter().map(|record| wire::digest(&record.order.task.id)).collect(),
+    }
+}
+
+fn runs(record: &TaskRecord) -> bool {
+    match record
+        .process
+        .as_ref()
+        .map(|marks| Process::find(marks.pid, marks.start))
+    {
+        Some(Ok(process)) => process.is_some_and(|process| !process.is_stopped()),
+        Some(Err(_)) => true,
+        None => false,
+    }
+}

@@ -1,0 +1,40 @@
+//! The ways to ask a node why: its verdicts, and the level of its log.
+
+use serde::{Deserialize, Serialize};
+
+/// Answer to `GET /v1/nodes/{id}/verdict`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct VerdictView {
+    /// Host name of the node that judges.
+    pub seen_from: String,
+    /// Whether that node sends new connections there.
+    pub serves: bool,
+    /// What it finds against the node, such as `hung` or `stale_view`. Later releases may add words.
+    pub findings: Vec<String>,
+    /// Seconds since the findings last changed, or since the judging netd started.
+    pub age_s: u64,
+    /// The observations behind them.
+    pub evidence: Vec<Evidence>,
+}
+
+/// One observation about a node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct Evidence {
+    /// `daemon`, `runner`, `engine`, `disk`, `view`, `tunnel` or `tasks`.
+    pub subject: String,
+    /// For people.
+    pub observed: String,
+    /// Seconds since then.
+    pub age_s: u64,
+}
+
+/// `GET` and `PUT /v1/log-level`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct LogLevel {
+    /// As `log.level` in the configuration: `debug`, or `info,netd::decisions=debug`.
+    pub level: String,
+}

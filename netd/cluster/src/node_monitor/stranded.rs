@@ -1,0 +1,84 @@
+//! Finds the slots that their node cannot start, and that another node may try.
+
+use model::{
+    EndpointId, Intent, Name, NodeId, RowKey, ServiceSpec,
+    api::{PORT_IN_USE, TaskState, TaskStatus},
+    spec::{Mode, MountKind},
+    verdict::Condition,
+};
+
+use crate::{job, rows::Facts, volumes};
+
+/// Whether `node` keeps refusing a task. `past` has the slot's ends on that node.
+pub fn is_rejected(intent: &Intent, node: NodeId, task: &EndpointId, status: &TaskStatus, past: &[TaskStatus]) -> bool {
+    let is_refused = match status.state {
+        TaskState::Rejected => status.restarts > 0,
+        TaskState::Preparing => status.message.contains(PORT_IN_USE),
+        _ => false,
+    };
+    let Some((name, slot)) = task.slot().filter(|_| is_refused) else {
+        return false;
+    };
+    let Some(service) = intent.services.get(&name) else {
+        return false;
+    };
+    let (spec, generation) = service.template(slot);
+    let never_ran = past.len() >= status.restarts as usize && past.iter().all(|end| end.state == TaskState::Rejected);
+    // A rollout judges the failures of its tasks itself.
+    status.generation == generation
+        && !service.rollout.as_ref().is_some_and(|rollout| rollout.is_open())
+        && !job::is_final(service, slot, status)
+        && may_leave(intent, &name, spec, slot, node)
+        && (never_ran || written_binds(spec).all(|path| status.message.contains(path)))
+}
+
+/// The slots without an endpoint on nodes that can start nothing, by their own report.
+pub fn unstarted(intent: &Intent, facts: &Facts) -> Vec<(Name, NodeId, u32)> {
+    let mut found = Vec::new();
+    for (&node, verdict) in facts
+        .verdicts
+        .iter()
+        .filter(|(_, verdict)| !verdict.conditions.is_empty())
+    {
+        let Some(rows) = facts.rows.get(&node) else { continue };
+        for (name, service) in intent.services.iter() {
+            let spec = &service.spec;
+            let lacks_runner = verdict.has(Condition::RunnerSilent)
+                || (verdict.has(Condition::EngineSilent) && spec.run().image.is_some());
+            let cannot_start = verdict.is_stuck() || (lacks_runner && spec.runner.is_none());
+            // Such a task may have run and ended, and the node could not say so.
+            let may_have_ended = job::can_complete(spec) || job::can_fail(spec);
+            if !cannot_start || may_have_ended || written_binds(spec).next().is_some() {
+                continue;
+            }
+            for slot in intent.slots(name, node).into_iter().flat_map(|slots| slots.iter()) {
+                if !rows.contains_key(&RowKey::Endpoint(EndpointId::task(name, slot)))
+                    && may_leave(intent, name, spec, slot, node)
+                {
+                    found.push((name.clone(), node, slot));
+                }
+            }
+        }
+    }
+    found
+}
+
+/// A slot never leaves a volume behind only because it cannot start.
+fn may_leave(intent: &Intent, name: &Name, spec: &ServiceSpec, slot: u32, node: NodeId) -> bool {
+    let is_recorded = volumes::is_tracked(spec) && model::format::of(intent) >= model::Release(0, 4);
+    let has_data = |source: &str| !is_recorded || volumes::copy(intent, source, node).is_some();
+    spec.mode == Mode::Replicated
+        && intent.slots(name, node).is_some_and(|slots| slots.contains(slot))
+        && !volumes::of_slot(intent, name, spec, slot)
+            .iter()
+            .any(|mount| has_data(&mount.source))
+}
+
+fn written_binds(spec: &ServiceSpec) -> impl Iterator<Item = &str> {
+    let binds = spec
+        .run()
+        .mounts
+        .iter()
+        .filter(|mount| mount.kind == MountKind::Bind && !mount.read_only);
+    binds.map(|mount| mount.source.as_str())
+}

@@ -1,0 +1,79 @@
+//! The datagrams to and from a witness.
+//!
+//! netd-run has no key. An answer counts because it repeats the random number of a question that only its node has got.
+//! A question names the cluster, so that strangers get no answer.
+
+use model::{EndpointId, NodeId};
+
+const QUESTION: &[u8] = b"netd?\x01";
+const ANSWER: &[u8] = b"netd!\x01";
+const HAS_TASKS: u8 = 1;
+const IS_LAST: u8 = 2;
+/// An answer with so many tasks still fits the encrypted tunnel.
+const MAX_ENDED: usize = 256;
+
+pub type Nonce = [u8; 8];
+
+/// The start of every question about a node. The nonce follows.
+pub fn mark(cluster: &str, node: NodeId) -> Vec<u8> {
+    let cluster = cluster.bytes().take(32);
+    QUESTION
+        .iter()
+        .copied()
+        .chain(node.0.to_be_bytes())
+        .chain(cluster)
+        .collect()
+}
+
+/// Stands for a task, whose name should not cross the network in clear.
+pub fn digest(task: &EndpointId) -> u32 {
+    crc32c::crc32c(task.as_str().as_bytes())
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Answer {
+    /// Some task has a process, or a result that waits for netd.
+    pub has_tasks: bool,
+    /// netd-run is stopping.
+    pub is_last: bool,
+    /// The [`digest`] of each task without a process.
+    pub ended: Vec<u32>,
+}
+
+impl Answer {
+    pub fn encode(&self, nonce: Nonce) -> Vec<u8> {
+        let flags = u8::from(self.has_tasks) * HAS_TASKS + u8::from(self.is_last) * IS_LAST;
+        let mut bytes = [ANSWER, &nonce, &[flags]].concat();
+        bytes.extend(self.ended.iter().take(MAX_ENDED).flat_map(|task| task.to_be_bytes()));
+        bytes
+    }
+
+    pub fn decode(bytes: &[u8]) -> Option<(Nonce, Answer)> {
+        let (nonce, rest) = bytes.strip_prefix(ANSWER)?.split_first_chunk()?;
+        let (flags, tasks) = rest.split_first()?;
+        let answer = Answer {
+            has_tasks: flags & HAS_TASKS != 0,
+            is_last: flags & IS_LAST != 0,
+            ended: tasks.as_chunks().0.iter().copied().map(u32::from_be_bytes).collect(),
+        };
+        Some((*nonce, answer))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_bytes_of_an_answer_stay_as_released() {
+        let answer = Answer {
+            has_tasks: true,
+            is_last: true,
+            ended: vec![0x0102_0304],
+        };
+        let bytes = b"netd!\x01abcdefgh\x03\x01\x02\x03\x04";
+        assert_eq!(answer.encode(*b"abcdefgh"), bytes);
+        assert_eq!(Answer::decode(bytes), Some((*b"abcdefgh", answer)));
+        assert!((0..15).all(|length| Answer::decode(&bytes[..length]).is_none()));
+    }
+}

@@ -1,0 +1,122 @@
+//! Hosts whose programs hang, end, stay locked, or run twice.
+
+use std::time::Duration;
+
+use anyhow::ensure;
+use lab::{Options, eventually};
+use model::api::NodeHealth;
+use tests::{
+    half_alive::HalfFault, homes, in_cluster, in_lab, in_lab_with, inspect_node, managers, placed_elsewhere, running,
+};
+
+use super::{LIMIT, all_is_well, publish_web, recovers, says};
+
+/// Twice the promise, because other stories run beside these. `bench faults` measures.
+const WITHDRAWN: Duration = Duration::from_secs(20);
+
+#[test]
+fn a_frozen_worker_loses_its_traffic_and_its_tasks() {
+    in_cluster("frozen", 3, |lab| {
+        let [n1, n2, n3] = lab.nodes() else { unreachable!() };
+        publish_web(lab)?;
+        ensure!(n1.netctl("node log-level n1 loud")?.code == 2);
+        n1.netctl("node log-level n1 INFO,netd::decisions=debug")?.ok()?;
+        says(n1, "node log-level n2", "n2 logs at info")?;
+        n3.freeze()?;
+        let failed_for = recovers(lab, &[n1.at(80), n2.at(80)])?;
+        println!("requests failed for {failed_for:.1?}");
+        ensure!(!failed_for.is_zero() && failed_for < WITHDRAWN, "{failed_for:?}");
+        ensure!(says(n1, "status", "n3 hangs")? != 0);
+        says(n1, "node inspect n3 --from n2", "does not react to a connection")?;
+        ensure!(managers::fresh(n1, "/v1/metrics")?.contains("finding=\"hung\"} 1"));
+        placed_elsewhere(n1, n3)?;
+        running(n1, 3)?;
+        let log = n1.netd_log()?;
+        ensure!(
+            log.contains("verdict{node=@3}") && log.contains("slots leave: the node is down"),
+            "no decision is logged"
+        );
+        n3.thaw()?;
+        all_is_well(lab)
+    });
+}
+
+#[test]
+fn a_node_without_daemons_keeps_its_traffic_as_long_as_its_tasks() {
+    in_cluster("daemonless", 3, |lab| {
+        let [n1, n2, n3] = lab.nodes() else { unreachable!() };
+        publish_web(lab)?;
+        let entrances = [n1.at(80), n2.at(80)];
+        n3.kill_netd()?;
+        says(n1, "node inspect n3", "answers; tasks without a process: 0")?;
+        n3.kill_runner()?;
+        says(n1, "node inspect n3", "unanswered questions: 6")?;
+        ensure!(inspect_node(n1, "n3")?.health == NodeHealth::DaemonDown && homes(n1)?.contains("n3"));
+        n3.kill_processes()?;
+        ensure!(recovers(lab, &entrances)? < WITHDRAWN);
+        ensure!(says(n1, "status", "its tasks are gone")? != 0);
+        placed_elsewhere(n1, n3).map(drop)
+    });
+}
+
+#[test]
+fn the_dead_tasks_of_a_locked_manager_stay_out() {
+    in_lab("lockedout", 3, |lab| {
+        let [n1, n2, n3] = lab.nodes() else { unreachable!() };
+        managers::form(lab, 3)?;
+        publish_web(lab)?;
+        let unlock = HalfFault::LockedManager.begin(lab, n3, n1)?;
+        ensure!(recovers(lab, &[n1.at(80), n2.at(80)])? < WITHDRAWN);
+        n3.cut()?;
+        for node in [n1, n2] {
+            says(node, "node inspect n3", "neither it nor its host answers")?;
+        }
+        n3.heal()?;
+        ensure!(
+            recovers(lab, &[n1.at(80), n2.at(80)])?.is_zero(),
+            "its tasks got traffic again"
+        );
+        says(n1, "status", "its tasks are gone")?;
+        unlock()?;
+        all_is_well(lab)
+    });
+}
+
+#[test]
+fn a_copy_of_a_worker_stands_down_and_can_be_reset() {
+    let options = Options {
+        nodes: 2,
+        clients: 2,
+        ..Options::default()
+    };
+    in_lab_with("copied", options, |lab| {
+        let ([n1, n2], copy) = ([lab.host("n1")?, lab.host("n2")?], lab.host("client2")?);
+        lab.form_cluster()?;
+        publish_web(lab)?;
+        let task = n2.processes("lab-tool serve")?;
+        let reset = HalfFault::Clone.begin(lab, n2, n1)?;
+        for host in [n1, n2, copy] {
+            ensure!(
+                says(
+                    host,
+                    "status",
+                    &format!("it keeps {}, and has refused {}", n2.v4(), copy.v4())
+                )? != 0
+            );
+        }
+        eventually("the copy to run no task", LIMIT, || {
+            Ok(copy.processes("lab-tool serve")?.is_empty())
+        })?;
+        ensure!(
+            !copy.join(n1, &n1.join_token()?)?.success(),
+            "it joined with the key of n2"
+        );
+        reset()?;
+        n1.sees_ready(2, LIMIT)?;
+        recovers(lab, &[n1.at(80), n2.at(80)])?;
+        ensure!(n2.processes("lab-tool serve")? == task, "the original lost its task");
+        copy.power_on()?;
+        copy.join(n1, &n1.join_token()?)?.ok()?;
+        n1.sees_ready(3, LIMIT).map(drop)
+    });
+}
