@@ -32,6 +32,7 @@ mod docker_exec;
 mod docker_failures;
 mod docker_fields;
 mod docker_first_cluster;
+mod docker_half_alive;
 mod docker_import;
 mod docker_lab;
 mod docker_networks;

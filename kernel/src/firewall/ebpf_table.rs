@@ -116,6 +116,13 @@ fn table(filter: &Filter) -> NftTable {
         // Masqueraded, it would pass as this node's VXLAN, at any address of another member.
         let text = format!("iifname nv* udp dport {port} drop");
         guard.push(rule(&text, &[&from_task, &to_udp_port(port), &[DROP]]));
+        // A host that has lost its address would pass its peers' packets on to its gateway.
+        guard.extend(
+            filter
+                .tunnel_device
+                .as_deref()
+                .map(|device| confined(port, "oifname", MetaKey::Out, device)),
+        );
     }
     let masquerade = |text, key, set| rule(text, &[&source_in(key, set), &[Expression::Masquerade]]);
     let outside = vec![

@@ -189,7 +189,7 @@ pub fn read_host(rtnl: &mut Rtnl, vtep: IpAddr) -> Result<Host, RtnlError> {
 pub fn tunnel_device(
     rtnl: &mut Rtnl,
     named: &NamedDevice,
-    mut peers: impl Iterator<Item = IpAddr>,
+    peers: impl Iterator<Item = IpAddr>,
 ) -> Result<Option<String>, RtnlError> {
     let (NamedDevice::DataPath(name) | NamedDevice::Advertised(name) | NamedDevice::Holder(name)) = named;
     let link = rtnl.link(name)?;
@@ -202,13 +202,17 @@ pub fn tunnel_device(
     if confines && matches!(named, NamedDevice::Holder(_)) {
         // The gateway of a site has some peers on its own side of the VPN.
         let routes = rtnl.routes()?;
-        confines = !peers.any(|peer| {
+        let best = |peer: IpAddr| {
             let matching = routes
                 .iter()
                 .filter(|route| route.to.prefix_len() > 1 && route.to.contains(&peer));
-            let best = matching.max_by_key(|route| route.to.prefix_len());
-            best.is_some_and(|route| link.as_ref().is_none_or(|link| link.index != route.index))
-        });
+            matching.max_by_key(|route| route.to.prefix_len())
+        };
+        let (inside, outside): (Vec<_>, Vec<_>) = peers
+            .filter_map(best)
+            .partition(|route| link.as_ref().is_some_and(|link| link.index == route.index));
+        // While the VPN's routes are missing, a wider route through a gateway matches its peers too.
+        confines = outside.iter().all(|route| inside.is_empty() && route.via.is_some());
     }
     Ok(confines.then(|| name.clone()))
 }

@@ -4,6 +4,8 @@
 //! answers, are the bare path of a GET: a manager of release 0.3 takes a relayed request only for a public route, and
 //! only while it leads. Nodes of 0.3 also send `stuck`, `told` and `logs NAME BODY`.
 
+use std::{sync::Arc, time::Duration};
+
 use axum::{
     Router,
     body::Body,
@@ -11,6 +13,7 @@ use axum::{
     http::header,
     response::{IntoResponse, Response},
 };
+use cluster::{rows::Facts, view};
 use model::{ApiError, Code, NodeId, api::CallerRole};
 use netd_lifecycle::ClusterMember;
 use netd_manager::{Manager, leader_client::NOT_LEADER};
@@ -40,8 +43,24 @@ pub(crate) async fn from_leader<T: DeserializeOwned>(
 ) -> Result<T, ApiError> {
     match c.leading() {
         Some(m) => Ok(read(&m)),
-        None => from_manager(c, query).await,
+        None => tokio::select! {
+            biased;
+            answer = from_manager(c, query) => answer,
+            () = loss_of_leader(c) => Err(ApiError::new(Code::Unavailable, "no manager is reached", "netctl doctor")),
+        },
     }
+}
+
+/// Gossip knows long before the stream's heartbeats that no answer will come, and `status` is needed most then.
+async fn loss_of_leader(c: &ClusterMember) {
+    /// The stream may work although gossip does not.
+    const LAST_CHANCE: Duration = Duration::from_secs(1);
+    let is_lost = |facts: &Arc<Facts>| {
+        view::is_stuck(facts, c.me) || c.leader().is_some_and(|leader| !view::is_reached(facts, leader))
+    };
+    // An error means that this node stops.
+    let _ = c.facts_changes().wait_for(is_lost).await;
+    tokio::time::sleep(LAST_CHANCE).await;
 }
 
 /// Asks the manager at the other end of this node's stream.

@@ -11,7 +11,7 @@ use std::{
 const SHOWN: Duration = Duration::from_secs(300);
 /// A write that takes longer has stalled.
 const STALL: Duration = Duration::from_secs(10);
-const MAX_FAILURES: usize = 16;
+const MAX_SHOWN: usize = 16;
 
 struct Register {
     /// By the work that failed.
@@ -34,11 +34,10 @@ pub fn note<T, E: Display>(work: &str, hint: &str, result: &Result<T, E>) {
     let known = register.failures.remove(work);
     let Err(e) = result else { return };
     let text = model::hint::inline(&format!("cannot {work}: {e}"), hint);
-    if register.failures.len() < MAX_FAILURES {
-        register
-            .failures
-            .insert(work.to_owned(), (Instant::now(), text.clone()));
-    }
+
+    register
+        .failures
+        .insert(work.to_owned(), (Instant::now(), text.clone()));
     drop(register);
     if known.is_none_or(|(_, known)| known != text) {
         tracing::warn!("{text}");
@@ -48,7 +47,11 @@ pub fn note<T, E: Display>(work: &str, hint: &str, result: &Result<T, E>) {
 pub fn current() -> Vec<String> {
     let failures = &mut register().failures;
     failures.retain(|_, (at, _)| at.elapsed() < SHOWN);
-    failures.values().map(|(_, text)| text.clone()).collect()
+    failures
+        .values()
+        .take(MAX_SHOWN)
+        .map(|(_, text)| text.clone())
+        .collect()
 }
 
 /// Forgets the failures of a membership that has ended.

@@ -33,6 +33,7 @@ mod removed_networks;
 mod request_id;
 mod rollouts;
 pub mod store;
+mod stranded;
 mod survivors;
 mod task_check;
 mod task_pages;

@@ -2,7 +2,7 @@
 //! period.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     sync::Weak,
     time::{Duration, Instant},
 };
@@ -10,16 +10,16 @@ use std::{
 use cluster::{
     DECISIONS,
     fences::FenceTimers,
-    node_monitor::{ExhaustedSlots, HealthView, MonitorAction, NodeMonitor, is_rejected, unstarted},
+    node_monitor::{ExhaustedSlots, HealthView, MonitorAction, NodeMonitor},
     rows::Facts,
     state::{Applied, Command, NewNode},
     view,
 };
-use model::{ApiError, Code, Intent, Name, NodeId, intent::Machine};
+use model::{ApiError, Code, Intent, intent::Machine};
 
 use crate::{
     Manager, cluster_tasks::ClusterTasks, dispatcher::Leader, jobs, placement_log, raft_transport, removed_networks,
-    survivors,
+    stranded::stranded, survivors,
 };
 
 /// Interval between checks for dead nodes.
@@ -135,39 +135,6 @@ pub(crate) async fn run(m: Weak<Manager>) {
             tokio::time::sleep(netd_rpc::report_interval(&intent).clamp(ROUNDS_APART, OVERSEE)).await;
         }
     }
-}
-
-/// The slots that their nodes cannot start, each with the reason.
-fn stranded(m: &Manager, intent: &Intent, facts: &Facts) -> BTreeMap<(Name, NodeId), BTreeMap<u32, String>> {
-    let mut found = BTreeMap::<_, BTreeMap<_, _>>::new();
-    m.dispatcher.each(|node, report| {
-        for (id, status) in report.tasks.iter().filter(|(_, status)| !status.message.is_empty()) {
-            let past = report.past.get(id).map_or(&[][..], Vec::as_slice);
-            if is_rejected(intent, node, id, status, past)
-                && let Some((name, slot)) = id.slot()
-            {
-                found
-                    .entry((name, node))
-                    .or_default()
-                    .insert(slot, status.message.clone());
-            }
-        }
-    });
-    for (name, node, slot) in unstarted(intent, facts) {
-        found
-            .entry((name, node))
-            .or_default()
-            .insert(slot, "the node can start no task".to_owned());
-    }
-    // If every node refuses a service, moving its slots would only gather them on the last one.
-    let refusing = BTreeSet::from_iter(found.keys().cloned());
-    found.retain(|(name, _), _| {
-        intent
-            .nodes
-            .iter()
-            .any(|(id, node)| !node.down && !refusing.contains(&(name.clone(), *id)))
-    });
-    found
 }
 
 /// Moves slots that cannot start, or have used up their restarts, to other nodes, where possible.

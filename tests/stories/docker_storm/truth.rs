@@ -5,6 +5,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use lab::Host;
 use serde_json::json;
+use tests::encryption::provide_wireguard;
 use tests::half_alive::{HalfFault, Requests, TRY_LIMIT, status_names};
 
 use super::calm;
@@ -33,6 +34,9 @@ pub(super) fn endure(storm: &Storm, schedule: &Schedule, workload: &mut Workload
             watch(storm, *fault, node, observer).context(title.clone())
         })?;
         undo().with_context(|| format!("ending {title}"))?;
+        if matches!(fault, HalfFault::EndProcesses | HalfFault::LockedManager) {
+            provide_wireguard(node)?;
+        }
         if fault.ends_docker() {
             storm.retry("dockerd to start", || node.start_docker())?;
         }

@@ -57,7 +57,12 @@ fn a_slot_leaves_the_nodes_that_cannot_start_it() {
         says(n1, "service ps edge -o json", "in use by the endpoint c")?;
         n1.netctl("network create unrelated")?.ok()?;
         n1.netctl("node activate n3")?.ok()?;
-        all_run_on(n1, "edge", "n3")
+        all_run_on(n1, "edge", "n3")?;
+
+        // The nodes that it avoids are better than none.
+        n2.sh("mkdir /run/site")?.ok()?;
+        n1.netctl("node drain -d n3")?.ok()?;
+        all_run_on(n1, "site", "n2")
     });
 }
 
@@ -116,6 +121,27 @@ fn a_lasting_udp_flow_returns_to_the_nearest_task() {
                 })?;
             }
         }
+        Ok(())
+    });
+}
+
+#[test]
+fn a_rebalance_stops_one_task_at_a_time() {
+    in_cluster("batches", 2, |lab| {
+        let n1 = lab.host("n1")?;
+        let file = lab.folder().join("events");
+        let script = "echo start >>$0; trap 'echo stop >>$0; exit' TERM; sleep 1000 & wait";
+        let create = "netctl service create db --replicas 4 --move-order stop-first -- sh -c";
+        n1.netctl("node pause n2")?.ok()?;
+        n1.run(&Vec::from_iter(
+            create.split(' ').chain([script, &file.display().to_string()]),
+        ))?
+        .ok()?;
+        n1.netctl("node activate n2")?.ok()?;
+        std::fs::write(&file, "")?;
+        n1.netctl("service rebalance db")?.ok()?;
+        let events = std::fs::read_to_string(&file)?;
+        ensure!(events.lines().eq(["stop", "start", "stop", "start"]), "{events}");
         Ok(())
     });
 }

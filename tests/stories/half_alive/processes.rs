@@ -120,3 +120,20 @@ fn a_copy_of_a_worker_stands_down_and_can_be_reset() {
         n1.sees_ready(3, LIMIT).map(drop)
     });
 }
+
+#[test]
+fn tasks_leave_a_node_whose_runner_has_died_with_them() {
+    in_cluster("runnerless", 2, |lab| {
+        let [n1, n2] = lab.nodes() else { unreachable!() };
+        publish_web(lab)?;
+        n2.kill_runner()?;
+        says(n1, "status", "netd-run on n2 does not answer")?;
+        n1.netctl("service scale -d web=4")?.ok()?;
+        running(n1, 4)?;
+        ensure!(homes(n1)?.contains("n2"), "a running task has moved");
+        n2.script("kill -9 $(pidof lab-tool)", &[])?;
+        placed_elsewhere(n1, n2)?;
+        n2.start_runner()?;
+        all_is_well(lab)
+    });
+}

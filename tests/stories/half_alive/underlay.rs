@@ -93,6 +93,7 @@ fn a_node_never_leaves_its_vpn_unasked() {
         publish_web(lab)?;
         let remote = format!("{}:9", n1.attach("t1", "app", None)?.v4);
         n2.attach("t2", "app", None)?;
+        n2.sh("ip route add 198.19.0.0/16 via 198.18.0.1")?.ok()?;
         let wire = Wire::record(lab)?;
         n2.sh("ip address del 198.19.9.2/24 dev wg0")?.ok()?;
         send_bytes(n2, Some("t2"), &remote, MARKER.as_bytes(), 5)?;

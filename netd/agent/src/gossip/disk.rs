@@ -178,3 +178,22 @@ fn write_views(path: &Path, queue: &watch::Sender<ViewQueue>, is_deleted: &Mutex
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rows_count_as_verified_only_in_an_undamaged_file() {
+        let view = SavedView {
+            rows: vec![7; 300],
+            verified: 2,
+            ..SavedView::default()
+        };
+        let (mut bytes, older) = (encode_view(&view).unwrap(), postcard::to_allocvec(&view).unwrap());
+        assert_eq!(decode_view(&bytes).unwrap(), view);
+        assert!(bytes.starts_with(&older));
+        bytes[100] ^= 1;
+        assert_eq!([bytes, older].map(|file| decode_view(&file).unwrap().verified), [0, 0]);
+    }
+}

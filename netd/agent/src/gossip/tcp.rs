@@ -388,3 +388,79 @@ async fn exchange(tls: &Tls, tcp: TcpStream, message: &TcpMessage) -> Result<(No
     write(&mut s, message).await?;
     Ok((peer.node, read(&mut s).await?))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::gossip::tests::World;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn each_message_is_checked_against_the_log() {
+        let w = World::new(2);
+        let one = w.start(1).await;
+        let (key, c) = &w.nodes[&2];
+        let tls = Tls::new(c, key).unwrap();
+        let tcp = TcpStream::connect(one.listen()).await.unwrap();
+        let (mut s, _) = tls.connect(tcp).await.unwrap();
+        let offer = TcpMessage::Offer { root: 1, members: 1 };
+        let differ = || TcpMessage::Differ {
+            members: None,
+            pages: Some(Vec::new()),
+        };
+        // Three comparisons on one connection; in the middle of the third the node is removed.
+        for round in 0..3 {
+            write(&mut s, &offer).await.unwrap();
+            let TcpMessage::Answer { members, summary } = read(&mut s).await.unwrap() else {
+                panic!("no answer");
+            };
+            assert!(members.is_some() && summary.is_some());
+            if round == 2 {
+                w.change(|i| {
+                    i.nodes.remove(&NodeId(2));
+                });
+            }
+            write(&mut s, &differ()).await.unwrap();
+            match read(&mut s).await {
+                Ok(TcpMessage::Rows { .. }) if round < 2 => {}
+                Err(_) if round == 2 => return,
+                other => panic!("round {round}: {other:?}"),
+            }
+            let nothing = TcpMessage::Rows {
+                rows: Vec::new(),
+                want: Vec::new(),
+            };
+            write(&mut s, &nothing).await.unwrap();
+            assert!(matches!(read(&mut s).await, Ok(TcpMessage::Done)));
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn connections_that_wait_leave_room_for_pings() {
+        let w = World::new(2);
+        let one = w.start(1).await;
+        let (key, c) = &w.nodes[&2];
+        let tls = Tls::new(c, key).unwrap();
+        let (_, offer) = one.shared.lock().offer();
+        let mut all = Vec::new();
+        let mut closed = 0;
+        for _ in 0..MAX_IDLE + 5 {
+            let tcp = TcpStream::connect(one.listen()).await.unwrap();
+            let (mut s, _) = tls.connect(tcp).await.unwrap();
+            write(&mut s, &offer).await.unwrap();
+            assert!(matches!(read(&mut s).await, Ok(TcpMessage::Answer { .. })));
+            all.push(s);
+        }
+        for s in &mut all[MAX_IDLE..] {
+            closed += usize::from(read(s).await.is_err());
+        }
+        assert_eq!(closed, 5);
+        // The others go on.
+        write(&mut all[0], &offer).await.unwrap();
+        assert!(matches!(read(&mut all[0]).await, Ok(TcpMessage::Answer { .. })));
+        let limits = cluster::membership::Allowance::default().ping();
+        assert_eq!(
+            ping(&one.shared, one.listen(), NodeId(1), limits).await,
+            PingOutcome::Pong
+        );
+    }
+}

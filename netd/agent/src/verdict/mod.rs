@@ -72,11 +72,10 @@ async fn judge(agent: &Arc<Agent>, own: &watch::Sender<OwnState>) {
 fn tunnel_end(agent: &Agent) -> Option<TunnelEnd> {
     // A network's own MTU may be its user's answer to a narrow path.
     let intent = agent.intent();
-    let mtu = intent
-        .networks
-        .values()
-        .filter_map(|network| network.mtu)
-        .fold(agent.reconciled().mtu, u16::min);
+    let is_used = |vni| intent.blocks.contains_key(vni) || intent.fields.ledgers.contains_key(vni);
+    let used = intent.networks.values().filter(|network| is_used(&network.vni));
+    let largest = used.map(|network| network.mtu.unwrap_or(u16::MAX)).max();
+    let mtu = agent.reconciled().mtu.min(largest.unwrap_or(u16::MAX));
     (mtu > 0).then(|| TunnelEnd {
         source: agent.addresses.borrow().source,
         mtu,

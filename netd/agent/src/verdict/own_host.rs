@@ -85,11 +85,11 @@ fn have_all_tasks_ended(agent: &Agent) -> bool {
         .iter()
         .filter(|(name, _)| intent.slots(name, agent.me).is_some());
     let specs = Vec::from_iter(placed.map(|(_, service)| &service.spec));
-    // Such a task need not have a process in its endpoint's namespace.
+    // Such a task need not have a process in its endpoint's namespace, or may have completed and must not run again.
     if specs.is_empty()
         || specs
             .iter()
-            .any(|spec| spec.runner.is_some() || spec.run().host_network)
+            .any(|spec| spec.runner.is_some() || spec.run().host_network || cluster::job::can_complete(spec))
     {
         return false;
     }

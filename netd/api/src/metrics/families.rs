@@ -63,11 +63,17 @@ fn members(out: &mut Exposition, c: &ClusterMember) {
     let (intent, facts) = (c.intent(), c.facts());
     let health = |id| view::shown_health(&facts, c.me, id);
     out.gauge("netd_node_finding", "A finding of this node's verdict on a member.");
-    for (id, verdict) in &facts.verdicts {
+    let unreached = facts
+        .unreached
+        .iter()
+        .filter(|id| view::forwards(&facts, **id) && !cluster::nat::hides_both(&intent, c.me, **id));
+    let findings = facts
+        .verdicts
+        .iter()
+        .flat_map(|(id, verdict)| verdict.words().map(move |word| (id, word)));
+    for (id, finding) in findings.chain(unreached.map(|id| (id, model::verdict::Fault::Cut.word()))) {
         let peer = intent.nodes.get(id).map_or("", |node| &node.hostname);
-        for finding in verdict.words() {
-            out.sample(&[("peer", peer), ("peer_id", &id.to_string()), ("finding", finding)], 1);
-        }
+        out.sample(&[("peer", peer), ("peer_id", &id.to_string()), ("finding", finding)], 1);
     }
     out.gauge("netd_members", "Nodes of the cluster, as this node sees them.");
     for (state, wanted) in [

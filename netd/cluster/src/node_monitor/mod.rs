@@ -90,10 +90,10 @@ impl NodeMonitor {
     pub fn handle_health(&mut self, now: Duration, intent: &Intent, view: HealthView<'_>) -> Vec<MonitorAction> {
         let doubted = doubted(view.verdicts);
         // If most nodes seem unfit, the fault is more likely the leader's or the network's, and a move would only harm.
-        let others = intent
-            .nodes
-            .iter()
-            .filter(|(id, node)| !node.down && !doubted.contains(id));
+        let others = intent.nodes.iter().filter(|(id, node)| {
+            let has_fault = view.verdicts.get(id).is_some_and(|verdict| verdict.fault.is_some());
+            !node.down && !doubted.contains(id) && !has_fault && view.health.get(id) != Some(&NodeHealth::Down)
+        });
         let heeds_doubt = doubted.len() <= others.count();
         let health_of = |id: NodeId| {
             let known = if id == view.leader {

@@ -23,17 +23,25 @@ pub fn is_rejected(intent: &Intent, node: NodeId, task: &EndpointId, status: &Ta
         return false;
     };
     let (spec, generation) = service.template(slot);
-    let never_ran = past.len() >= status.restarts as usize && past.iter().all(|end| end.state == TaskState::Rejected);
+    // A full history may have lost a run.
+    let never_ran = (past.len() as u64) < intent.settings.task_history_limit
+        && past.iter().all(|end| end.state == TaskState::Rejected);
     // A rollout judges the failures of its tasks itself.
     status.generation == generation
         && !service.rollout.as_ref().is_some_and(|rollout| rollout.is_open())
         && !job::is_final(service, slot, status)
         && may_leave(intent, &name, spec, slot, node)
-        && (never_ran || written_binds(spec).all(|path| status.message.contains(path)))
+        && (never_ran || !writes_to_bind(spec))
 }
 
 /// The slots without an endpoint on nodes that can start nothing, by their own report.
-pub fn unstarted(intent: &Intent, facts: &Facts) -> Vec<(Name, NodeId, u32)> {
+///
+/// `is_new` tells whether a node's last report shows that the task has never begun there.
+pub fn unstarted(
+    intent: &Intent,
+    facts: &Facts,
+    is_new: impl Fn(NodeId, &EndpointId) -> bool,
+) -> Vec<(Name, NodeId, u32)> {
     let mut found = Vec::new();
     for (&node, verdict) in facts
         .verdicts
@@ -46,13 +54,15 @@ pub fn unstarted(intent: &Intent, facts: &Facts) -> Vec<(Name, NodeId, u32)> {
             let lacks_runner = verdict.has(Condition::RunnerSilent)
                 || (verdict.has(Condition::EngineSilent) && spec.run().image.is_some());
             let cannot_start = verdict.is_stuck() || (lacks_runner && spec.runner.is_none());
-            // Such a task may have run and ended, and the node could not say so.
-            let may_have_ended = job::can_complete(spec) || job::can_fail(spec);
-            if !cannot_start || may_have_ended || written_binds(spec).next().is_some() {
+            // The node may have run a job without being able to say so.
+            if !cannot_start || (verdict.is_stuck() && spec.job.is_some()) {
                 continue;
             }
+            let may_repeat = !job::can_complete(spec) && !job::can_fail(spec) && !writes_to_bind(spec);
             for slot in intent.slots(name, node).into_iter().flat_map(|slots| slots.iter()) {
-                if !rows.contains_key(&RowKey::Endpoint(EndpointId::task(name, slot)))
+                let task = EndpointId::task(name, slot);
+                if (may_repeat || is_new(node, &task))
+                    && !rows.contains_key(&RowKey::Endpoint(task))
                     && may_leave(intent, name, spec, slot, node)
                 {
                     found.push((name.clone(), node, slot));
@@ -74,11 +84,9 @@ fn may_leave(intent: &Intent, name: &Name, spec: &ServiceSpec, slot: u32, node: 
             .any(|mount| has_data(&mount.source))
 }
 
-fn written_binds(spec: &ServiceSpec) -> impl Iterator<Item = &str> {
-    let binds = spec
-        .run()
+fn writes_to_bind(spec: &ServiceSpec) -> bool {
+    spec.run()
         .mounts
         .iter()
-        .filter(|mount| mount.kind == MountKind::Bind && !mount.read_only);
-    binds.map(|mount| mount.source.as_str())
+        .any(|mount| mount.kind == MountKind::Bind && !mount.read_only)
 }

@@ -63,6 +63,40 @@ impl State {
         ))
     }
 
+    /// Lets a service try the nodes that it avoids. Managers of 0.3 would not.
+    pub(super) fn forgive(&mut self, index: u64, name: &Name) {
+        if model::format::of(&self.intent) >= model::Release(0, 4) && self.avoided.remove(name).is_some() {
+            self.place(index, name);
+        }
+    }
+
+    /// Changes a node. A service that loses its slots there, and finds no other place, no longer avoids any node.
+    pub(super) fn forgiving(
+        &mut self,
+        index: u64,
+        node: NodeId,
+        change: impl FnOnce(&mut State) -> Result<Applied, CommandRefusal>,
+    ) -> Result<Applied, CommandRefusal> {
+        let concerned = Vec::from_iter(
+            self.avoided
+                .keys()
+                .filter(|name| self.intent.slots(name, node).is_some())
+                .cloned(),
+        );
+        let applied = change(self)?;
+        for name in concerned {
+            let waits = self
+                .intent
+                .services
+                .get(&name)
+                .is_some_and(|service| service.problem.is_some());
+            if waits && self.intent.slots(&name, node).is_none() {
+                self.forgive(index, &name);
+            }
+        }
+        Ok(applied)
+    }
+
     /// Whether the service currently avoids this node.
     pub(super) fn avoids(&self, name: &Name, node: NodeId) -> bool {
         let until = self.avoided.get(name).and_then(|n| n.get(&node));

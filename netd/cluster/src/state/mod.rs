@@ -271,10 +271,14 @@ impl State {
             Command::InitCluster(init) => self.init(index, init),
             _ if self.pools.is_none() => Err(no_cluster()),
             Command::AddNode(node) => self.add_node(index, node, Availability::Active),
-            Command::RemoveNode { node } => self.remove_node(index, *node),
-            Command::SetNodeDown { node, down } => self.set_down(index, *node, *down),
+            Command::RemoveNode { node } => self.forgiving(index, *node, |state| state.remove_node(index, *node)),
+            Command::SetNodeDown { node, down } => {
+                self.forgiving(index, *node, |state| state.set_down(index, *node, *down))
+            }
             Command::Retired4(never) | Command::Retired11(never) => match *never {},
-            Command::UpdateNode { node, update } => self.update_node(index, *node, update),
+            Command::UpdateNode { node, update } => {
+                self.forgiving(index, *node, |state| state.update_node(index, *node, update))
+            }
             Command::SetMachine { node, machine } => self.set_machine(index, *node, machine),
             Command::Rebalance { service, budget } => self.rebalance(index, service, *budget),
             Command::CreateNetwork { name, spec, avoid } => self.create_network(index, name, spec, avoid),

@@ -37,11 +37,11 @@ impl State {
         if old.changed != seen {
             return Err(changed_meanwhile(name, old.changed, seen));
         }
-        // The new tasks may well start where the old ones could not. Managers of 0.3 would keep the list.
-        let forgives = old.spec.replaces(spec) && model::format::of(&self.intent) >= model::Release(0, 4);
+        // The new tasks may well start where the old ones could not.
+        let forgives = old.spec.replaces(spec);
         let applied = self.put_service(index, name, spec.clone(), Some(old))?;
-        if forgives && self.avoided.remove(name).is_some() {
-            self.place(index, name);
+        if forgives {
+            self.forgive(index, name);
         }
         self.resume(index, name);
         Ok(applied)

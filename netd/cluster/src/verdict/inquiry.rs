@@ -13,7 +13,7 @@ use model::{
 };
 
 use super::evidence::{Knock, KnockTarget, Testimony, line};
-use crate::view::EndpointFact;
+use crate::{job::can_complete, view::EndpointFact};
 
 /// A node is convicted after so many rounds without a sign of life, over at least [`SILENCE`].
 const ROUNDS: u32 = 3;
@@ -30,7 +30,7 @@ const NEVER_KNOCKED: u16 = 3306;
 
 #[derive(Debug, Default)]
 pub(super) struct Inquiry {
-    /// netd-run was promised, or something has answered before. Otherwise silence proves nothing.
+    /// netd-run was promised, or has answered before. Otherwise its silence proves nothing.
     pub(super) expects_answer: bool,
     /// The node was down, and nothing has shown since that its tasks survived.
     pub(super) was_down: bool,
@@ -40,6 +40,8 @@ pub(super) struct Inquiry {
     unanswered_questions: u32,
     testimony: Option<Testimony>,
     knocks: BTreeMap<EndpointId, Knock>,
+    /// The tasks that have answered a knock. Some programs never do.
+    reacting: BTreeSet<EndpointId>,
 }
 
 /// The id of the task that owns an endpoint, or else the endpoint's own.
@@ -107,7 +109,8 @@ impl Inquiry {
 
     pub(super) fn end_round(&mut self, testimony: Option<Testimony>, knocks: BTreeMap<EndpointId, Knock>) {
         self.knocks = knocks;
-        self.expects_answer |= self.has_knock(Knock::Answered);
+        let answered = self.knocks.iter().filter(|(_, knock)| **knock == Knock::Answered);
+        self.reacting.extend(answered.map(|(task, _)| task.clone()));
         let has_tasks = testimony.as_ref().is_some_and(|testimony| testimony.has_tasks);
         match testimony {
             Some(testimony) => {
@@ -130,6 +133,11 @@ impl Inquiry {
     pub(super) fn acquit(&mut self) {
         self.failing = None;
         self.was_down = false;
+    }
+
+    /// Whether this node knows nothing but that the daemons are silent.
+    pub(super) fn lacks_own_evidence(&self) -> bool {
+        !self.was_down && self.knocks.is_empty()
     }
 
     pub(super) fn has_knock(&self, knock: Knock) -> bool {
@@ -161,18 +169,20 @@ impl Inquiry {
         let lasts = self
             .failing
             .is_some_and(|(since, rounds)| rounds >= ROUNDS && now >= since + SILENCE + patience);
-        // A job may have completed, and must not run again elsewhere.
-        let has_job = endpoints
+        // Such a task must not run again elsewhere.
+        let may_have_completed = endpoints
             .iter()
-            .any(|e| service_of(intent, e).is_some_and(|service| service.spec.job.is_some()));
-        let have_all_ended = lasts && !has_job && ended.len() == endpoints.len();
-        let is_silent = lasts && self.unanswered_questions >= ROUNDS;
-        let fault = if !endpoints.is_empty() && (self.was_down || have_all_ended) {
+            .any(|e| service_of(intent, e).is_some_and(|service| can_complete(&service.spec)));
+        let have_all_ended = !may_have_completed && ended.len() == endpoints.len();
+        let is_mute = |(task, knock)| knock == &Knock::Unanswered && (hangs || self.reacting.contains(task));
+        let is_silent =
+            lasts && self.unanswered_questions >= ROUNDS && (self.expects_answer || self.knocks.iter().any(is_mute));
+        let fault = if !endpoints.is_empty() && have_all_ended && (lasts || self.was_down) {
             Some(Fault::TasksGone)
-        } else if is_silent && hangs && (self.expects_answer || self.has_knock(Knock::Unanswered)) {
-            Some(Fault::Hung)
+        } else if is_silent || (self.was_down && !endpoints.is_empty()) {
+            Some(if hangs { Fault::Hung } else { Fault::Silent })
         } else {
-            (is_silent && self.expects_answer).then_some(Fault::Silent)
+            None
         };
         Verdict {
             fault,

@@ -32,10 +32,10 @@ pub const TICK: Duration = Duration::from_millis(500);
 const ROUTINE: Duration = Duration::from_millis(1900);
 /// Most routine probes at a time. Also the most other probes, and the most inquiries, in one tick.
 pub(super) const BATCH: usize = 16;
-/// In a larger cluster only managers knock, or a task would get thousands of connections a second.
-const ALL_KNOCK_UP_TO: usize = 32;
-/// A node is isolated only if no tunnel has carried a probe for so long.
-const CARRIED: Duration = Duration::from_secs(3);
+/// In a larger cluster only managers knock and follow conditions, or a node would get thousands of questions a second.
+const SMALL_CLUSTER: usize = 32;
+/// An answer counts for isolation, and outside the managers of a large cluster, for so long.
+const RECENT: Duration = Duration::from_secs(10);
 const FIRST_RELEASE_WITH_PROBES: Release = Release(0, 4);
 
 /// What this node has observed on its own host.
@@ -101,18 +101,26 @@ fn managers(intent: &Intent) -> impl Iterator<Item = NodeId> {
         .map(|(id, _)| *id)
 }
 
+fn watches_closely(intent: &Intent, node: NodeId) -> bool {
+    intent.nodes.len() <= SMALL_CLUSTER || intent.nodes.get(&node).is_some_and(|node| node.role == Role::Manager)
+}
+
+fn answers_probes(facts: &Facts, node: NodeId) -> bool {
+    node_row(facts, node).and_then(|row| Release::read(&row.version)) >= Some(FIRST_RELEASE_WITH_PROBES)
+}
+
 impl Judge {
     /// The `dead` nodes of the last run stay down until their tasks or their netd answer.
     pub fn new(me: NodeId, dead: impl IntoIterator<Item = NodeId>) -> Judge {
         let inquiries: BTreeMap<_, _> = dead.into_iter().map(|id| (id, Inquiry::of_dead_node())).collect();
-        let gone = Verdict {
-            fault: Some(Fault::TasksGone),
+        let silent = Verdict {
+            fault: Some(Fault::Silent),
             ..Verdict::default()
         };
         Judge {
             me,
             pairs: BTreeMap::new(),
-            verdicts: inquiries.keys().map(|id| (*id, gone.clone())).collect(),
+            verdicts: inquiries.keys().map(|id| (*id, silent.clone())).collect(),
             inquiries,
             view: OwnView::default(),
             vitals: Vitals::default(),
@@ -156,8 +164,9 @@ impl Judge {
             }
             // Any peer may speak for a node. None may speak against one.
             for vouched in &vitals.vouches_for {
-                if let Some(inquiry) = self.inquiries.get_mut(vouched) {
-                    inquiry.expects_answer |= !intent.is_confined(node);
+                if let Some(inquiry) = self.inquiries.get_mut(vouched)
+                    && (!intent.is_confined(node) || inquiry.lacks_own_evidence())
+                {
                     inquiry.acquit();
                 }
             }
@@ -178,6 +187,12 @@ impl Judge {
 
     pub fn handle_inquired(&mut self, node: NodeId, testimony: Option<Testimony>, knocks: BTreeMap<EndpointId, Knock>) {
         self.asking.remove(&node);
+        // With more, each is asked so rarely that this node may miss the witness's last answer.
+        let is_crowded = self.inquiries.len() > BATCH;
+        let testimony = testimony.map(|testimony| Testimony {
+            is_last: testimony.is_last || is_crowded,
+            ..testimony
+        });
         if let Some(inquiry) = self.inquiries.get_mut(&node) {
             inquiry.end_round(testimony, knocks);
         }
@@ -238,7 +253,7 @@ impl Judge {
         self.view.follow(now, seen.intent.revision, seen.own.has_manager);
         let mut conditions = seen.own.conditions.clone();
         conditions.extend(self.view.is_stale(seen.patience).then_some(Condition::StaleView));
-        conditions.extend(self.is_isolated(now, seen.intent).then_some(Condition::Isolated));
+        conditions.extend(self.is_isolated(now, seen).then_some(Condition::Isolated));
         let answering = self
             .inquiries
             .iter()
@@ -257,13 +272,21 @@ impl Judge {
         self.vitals = vitals;
     }
 
-    /// One broken pair does not show which end is at fault. And confined workers may lie, also together.
-    fn is_isolated(&self, now: Duration, intent: &Intent) -> bool {
-        let cut = || self.pairs.iter().filter(|(_, pair)| pair.fault() == Some(Fault::Cut));
-        let recently = now.saturating_sub(CARRIED + self.patience);
-        cut().count() >= 2
-            && cut().any(|(id, _)| !intent.is_confined(*id))
-            && !self.pairs.values().any(|pair| pair.has_carried_since(recently))
+    /// One broken pair does not show which end is at fault, and a peer that answers nothing may be dead. Confined workers
+    /// may lie, also together.
+    fn is_isolated(&self, now: Duration, seen: Observed<'_>) -> bool {
+        let is_cut = |id: &NodeId, pair: &Pair| pair.fault() == Some(Fault::Cut) || seen.facts.unreached.contains(id);
+        let recently = now.saturating_sub(RECENT + self.patience);
+        let answering = self
+            .pairs
+            .iter()
+            .filter(|(_, pair)| pair.vitals.as_ref().is_some_and(|(at, _)| *at >= recently));
+        let (cut, others): (Vec<_>, Vec<_>) = answering.partition(|(id, pair)| is_cut(id, pair));
+        let is_untested = |id: &NodeId| !seen.silent.contains_key(id) && !answers_probes(seen.facts, *id);
+        cut.len() >= 2
+            && cut.iter().any(|(id, _)| !seen.intent.is_confined(**id))
+            && others.iter().all(|(_, pair)| pair.is_unsettled())
+            && !seen.intent.nodes.keys().any(is_untested)
     }
 
     fn judge_all(&mut self, now: Duration, seen: Observed<'_>) {
@@ -294,7 +317,7 @@ impl Judge {
             return Vec::new();
         }
         due.sort_by_key(|(_, inquiry)| inquiry.due_at());
-        let may_knock = seen.intent.nodes.len() <= ALL_KNOCK_UP_TO || managers(seen.intent).any(|id| id == self.me);
+        let may_knock = watches_closely(seen.intent, self.me);
         let networks: BTreeSet<Vni> = endpoints_of(seen.facts, self.me)
             .filter(|_| may_knock)
             .map(|e| e.row.vni)
@@ -309,10 +332,7 @@ impl Judge {
 
     fn due_probes(&mut self, now: Duration, seen: Observed<'_>) -> Vec<Question> {
         let me = self.me;
-        let can_answer = |id: &NodeId| {
-            let release = node_row(seen.facts, *id).and_then(|row| Release::read(&row.version));
-            *id != me && release >= Some(FIRST_RELEASE_WITH_PROBES) && !seen.silent.contains_key(id)
-        };
+        let can_answer = |id: &NodeId| *id != me && answers_probes(seen.facts, *id) && !seen.silent.contains_key(id);
         let mut due = BTreeSet::new();
         if now >= self.next_routine {
             self.next_routine = now + ROUTINE;
@@ -327,7 +347,7 @@ impl Judge {
             self.pairs.retain(|id, pair| {
                 nodes.contains_key(id) && (!pair.is_troubled() || can_answer(id) || seen.silent.contains_key(id))
             });
-            self.watch_troubles(now, seen.intent);
+            self.watch_troubles(now, seen);
         }
         self.unnotified.retain(can_answer);
         for id in &self.unnotified {
@@ -350,12 +370,24 @@ impl Judge {
     }
 
     /// Queues the peers that have a trouble, and the managers if this node may have one: their word counts.
-    fn watch_troubles(&mut self, now: Duration, intent: &Intent) {
-        let troubled = self.pairs.iter().filter(|(_, pair)| pair.is_troubled());
-        let mut watched = Vec::from_iter(troubled.map(|(id, _)| *id));
-        let cut = self.pairs.values().filter(|pair| pair.fault() == Some(Fault::Cut));
-        if self.view.is_in_doubt() || cut.count() >= BATCH {
-            watched.extend(managers(intent));
+    fn watch_troubles(&mut self, now: Duration, seen: Observed<'_>) {
+        let (mut watched, mut cut) = (Vec::new(), seen.facts.unreached.len());
+        for (id, pair) in self.pairs.iter_mut().filter(|(_, pair)| pair.is_troubled()) {
+            cut += usize::from(pair.fault().is_some());
+            if pair.fault().is_some() || watches_closely(seen.intent, self.me) {
+                watched.push(*id);
+            } else {
+                pair.vitals.take_if(|(at, _)| now > *at + RECENT);
+            }
+        }
+        // All nodes may lose their manager at once, so they take turns.
+        let turns = seen.intent.nodes.len().div_ceil(SMALL_CLUSTER).max(1) as u64;
+        let is_its_turn = (now.as_secs() / 2 + self.me.0).is_multiple_of(turns);
+        if self.view.is_suspect()
+            || self.vitals.conditions != 0
+            || (is_its_turn && (!seen.own.has_manager || cut >= BATCH))
+        {
+            watched.extend(managers(seen.intent));
         }
         for id in watched {
             self.urgent.entry(id).or_insert(now);

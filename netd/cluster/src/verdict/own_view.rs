@@ -40,8 +40,8 @@ impl OwnView {
         }
     }
 
-    pub(super) fn is_in_doubt(&self) -> bool {
-        self.behind.is_some() || !self.has_manager
+    pub(super) fn is_suspect(&self) -> bool {
+        self.behind.is_some() || self.alone.is_some()
     }
 
     pub(super) fn is_stale(&self, patience: Duration) -> bool {

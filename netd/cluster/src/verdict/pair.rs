@@ -102,11 +102,6 @@ impl Pair {
         }
     }
 
-    /// Whether a probe since `time` has found the tunnel usable.
-    pub(super) fn has_carried_since(&self, time: Duration) -> bool {
-        self.fault() != Some(Fault::Cut) && self.streak.is_none() && self.tested_at.is_some_and(|at| at >= time)
-    }
-
     /// Whether the next probes may change the result.
     pub(super) fn is_unsettled(&self) -> bool {
         self.streak.is_some()

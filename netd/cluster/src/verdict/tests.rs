@@ -192,7 +192,9 @@ fn each_event_leads_to_this_fault_within_seven_seconds_and_to_no_other() {
         ("one after the other", |w| w.stops().witness(true, false).run(3).witness(true, true).run(2).testimony = None, None),
         ("then the tasks end", |w| w.stops().run(60).knock = Some(Knock::Refused), Some(TasksGone)),
         ("netd-run has no task left", |w| _ = w.stops().witness(false, false), Some(TasksGone)),
-        ("a dead host boots without netd", |w| _ = w.netd(HostDown).run(1).netd(Refuses), Some(TasksGone)),
+        ("a dead host boots without netd", |w| _ = w.netd(HostDown).run(1).netd(Refuses), Some(Silent)),
+        ("and refuses knocks", |w| w.netd(HostDown).run(1).netd(Refuses).knock = Some(Knock::Refused), Some(TasksGone)),
+        ("this node can no longer knock", |w| { w.stops().knock = Some(Knock::Answered); w.run(9).knock = None }, None),
         ("a cut-off host returns without it", |w| _ = w.netd(HostDown).run(1).netd(Refuses).witness(true, false), None),
         ("the pair is cut", |w| _ = w.probe(PEER, ProbeOutcome::Lost), Some(Cut)),
         ("on the way there", |w| _ = w.probe(PEER, answer(All, Nothing, |_| {})), Some(Cut)),
@@ -216,6 +218,7 @@ fn only_trusted_peers_make_a_node_doubt_itself() {
     let ahead = answer(Carriage::All, Carriage::All, |vitals| vitals.revision = 9);
     for (outcomes, condition) in [
         (vec![deaf()], None),
+        (vec![ProbeOutcome::Lost; 2], None),
         (vec![deaf(), deaf()], Some(Condition::Isolated)),
         (vec![ahead], Some(Condition::StaleView)),
     ] {

@@ -413,6 +413,15 @@ impl HostRules {
                 Action::Drop,
             );
         }
+        if let Some((address, port)) = self.tunnel.filter(|_| self.tunnel_device.is_some()) {
+            // A host that has lost its address would pass its peers' packets on to its gateway.
+            r.add(
+                Filter,
+                Forward,
+                [Port(Transport::Udp, port), To(address.into())],
+                Action::Drop,
+            );
+        }
         r.add(Filter, Forward, [In(self.inside())], Action::Accept);
     }
 }
