@@ -269,6 +269,7 @@ impl Agent {
         self.spawn_with(leases::keep);
         self.spawn_with(verdict::run);
         self.spawn_with(attach::reap_attachments);
+        self.spawn_with(attach::remove_orphaned_namespaces);
         self.spawn_with(|a| async move { a.floating.keep(&a.gossip, &a.datapath).await });
         self.spawn_with(encryption::follow_switch);
         self.spawn_with(encryption::follow_probes);

@@ -137,3 +137,16 @@ fn tasks_leave_a_node_whose_runner_has_died_with_them() {
         all_is_well(lab)
     });
 }
+
+#[test]
+fn the_namespace_of_an_interrupted_detach_is_removed() {
+    in_cluster("orphan", 1, |lab| {
+        let [n1] = lab.nodes() else { unreachable!() };
+        n1.kill_netd()?;
+        n1.sh("mkdir -p /run/netd/netns && cd /run/netd/netns && touch web.7 && unshare --net=web.7 true")?
+            .ok()?;
+        ensure!(tests::attached(n1)?.0.len() == 1);
+        n1.start_netd()?;
+        eventually("the namespace to go", LIMIT, || Ok(tests::attached(n1)?.0.is_empty())).map(drop)
+    });
+}

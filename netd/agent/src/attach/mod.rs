@@ -3,6 +3,7 @@
 mod address;
 mod attachments;
 mod host_ports;
+mod orphans;
 mod port_mappings;
 mod reaper;
 mod request;
@@ -29,6 +30,7 @@ use crate::{
 use address::Addresses;
 use request::RequestedEndpoint;
 
+pub(crate) use orphans::remove_orphaned_namespaces;
 pub(crate) use reaper::reap_attachments;
 pub(crate) use request::check_membership;
 
