@@ -19,6 +19,7 @@ use crate::{
     parse::{Packet, TCP, same},
     probation, reverse_entry,
     routes::{in_pools, route_of},
+    skb::same_mac,
 };
 
 const BPF_NOEXIST: u64 = 1;
@@ -55,6 +56,10 @@ pub(crate) fn remember(p: &Packet, back: &mut Flow, c: &Client) -> bool {
         && is_of(r, p, c.vtep)
         && reverse_entry::on_request(r, p, back, c.flags)
     {
+        // A node that has joined anew, or a task's successor, may use the same address and port.
+        if r.ifindex != c.ifindex || !same_mac(&r.cmac, &c.mac) {
+            (r.ifindex, r.cmac) = (c.ifindex, c.mac);
+        }
         return true;
     }
     let (Some(s), Some(arguments)) = (scratch(), arguments::get()) else {
@@ -142,6 +147,7 @@ fn rewritten(p: &Packet, s: &mut Scratch) -> Step {
     if let Some(r) = REVERSE.get(&s.back) {
         let own = is_of(r, p, s.way.vtep) && same(&r.caddr, &s.way.caddr);
         if own && reverse_entry::on_request(r, p, &s.back, s.way.flags) {
+            (r.ifindex, r.cmac) = (s.way.ifindex, s.way.cmac);
             return Step::Recorded;
         }
     } else if (f.pad ^ s.way.flags) & MASQUERADE == 0 {
