@@ -290,7 +290,14 @@ fn released(name: &Name, service: &Service, slot_nodes: &[SlotNode], stops_first
                 && !s.fit
                 && !job::is_final_on_old_node(service, p.slot, &s.status())
         };
-        stops_first && placed.contains(&p.slot) && p.seen.as_ref().is_some_and(idle)
+        // Two nodes that a slot is leaving would each wait for the other.
+        let has_rival = || {
+            slot_nodes
+                .iter()
+                .any(|other| other.leaving && other.slot == p.slot && other.node != p.node)
+        };
+        let is_idle = stops_first && p.seen.as_ref().is_some_and(idle);
+        is_idle && (placed.contains(&p.slot) || has_rival())
     };
     let mut out: BTreeMap<NodeId, Vec<u32>> = BTreeMap::new();
     for p in slot_nodes

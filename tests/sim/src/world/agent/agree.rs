@@ -70,7 +70,11 @@ impl World {
         }
         for (name, s) in &intent.services {
             if s.rollout.as_ref().is_some_and(|r| r.is_moving()) {
-                return Err(format!("{name} is still being changed"));
+                let (placed, leaving) = (intent.placements.get(name), intent.leaving.get(name));
+                return Err(format!(
+                    "{name} is still being changed: {:?}, placed {placed:?}, leaving {leaving:?}",
+                    s.rollout
+                ));
             }
             let moves = intent.leaving.get(name).into_iter().flat_map(|l| l.values());
             let placed = intent.placements.get(name);
