@@ -17,6 +17,8 @@ pub enum Fault {
     Cut,
     /// It loses those of full size.
     Narrow,
+    /// The path between the two nodes fails again and again.
+    Flapping,
 }
 
 impl Fault {
@@ -38,6 +40,7 @@ impl Fault {
             Fault::TasksGone => "tasks_gone",
             Fault::Cut => "tunnel_cut",
             Fault::Narrow => "tunnel_narrow",
+            Fault::Flapping => "tunnel_flapping",
         }
     }
 }

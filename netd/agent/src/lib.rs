@@ -118,6 +118,8 @@ pub struct Agent {
     pub to_manager: DispatcherClient,
     /// Why the last intent is not on disk.
     pub save_problem: watch::Sender<Option<String>>,
+    /// While this node leads: the nodes without a stream to it.
+    pub streamless: watch::Sender<std::collections::BTreeSet<NodeId>>,
     /// [`Agent::observed_problems`], as of the last second.
     reported_problems: watch::Sender<Vec<String>>,
 
@@ -248,6 +250,7 @@ impl Agent {
             datapath,
             to_manager,
             save_problem: watch::Sender::new(None),
+            streamless: watch::Sender::default(),
             reported_problems: watch::Sender::default(),
             floating: FloatingAddresses::new(view.clone()),
             view,

@@ -126,6 +126,7 @@ impl ClusterMember {
             intent: agent.intent_changes(),
             facts: agent.facts_changes(),
             addresses: agent.address_changes(),
+            streamless: agent.streamless.clone(),
             vault,
             state_dir: agent.config.node.state_dir.clone(),
             router: inputs.router,

@@ -15,7 +15,7 @@ use cluster::{
     state::{Applied, Command, NewNode},
     view,
 };
-use model::{ApiError, Code, Intent, intent::Machine};
+use model::{ApiError, Code, Intent, NodeId, intent::Machine};
 
 use crate::{
     Manager, cluster_tasks::ClusterTasks, dispatcher::Leader, jobs, placement_log, raft_transport, removed_networks,
@@ -79,6 +79,9 @@ pub(crate) async fn run(m: Weak<Manager>) {
             m.dispatcher.each(|node, report| board.ended(node, &report.past));
             board.evict();
         });
+        if ticked {
+            m.node.streamless.send_replace(streamless(&m, &intent));
+        }
         let view = HealthView {
             leader: m.node.me,
             health: &facts.health,
@@ -137,6 +140,14 @@ pub(crate) async fn run(m: Weak<Manager>) {
     }
 }
 
+fn streamless(m: &Manager, intent: &Intent) -> BTreeSet<NodeId> {
+    let reports = m.dispatcher.snapshot();
+    let nodes = intent.nodes.keys().copied();
+    nodes
+        .filter(|id| reports.get(id).is_none_or(|report| !report.connected))
+        .collect()
+}
+
 /// Moves slots that cannot start, or have used up their restarts, to other nodes, where possible.
 async fn move_exhausted(
     m: &Manager,
@@ -147,7 +158,13 @@ async fn move_exhausted(
 ) -> Result<(), ApiError> {
     let reported = m.dispatcher.tasks(|_, t| t.exhausted);
     let mut all = m.with_board(|b| b.used_up(&reported));
-    let stranded = stranded(m, intent, facts);
+    let mut stranded = stranded(m, intent, facts);
+    for (name, node, slot) in monitor.evacuated(intent) {
+        stranded
+            .entry((name, node))
+            .or_default()
+            .insert(slot, "the node is isolated".to_owned());
+    }
     for (key, more) in &stranded {
         let slots = all.entry(key.clone()).or_default();
         *slots = slots.iter().chain(more.keys().copied()).collect();

@@ -1,6 +1,6 @@
 //! The manager's interface to the node that it runs on.
 
-use std::{path::PathBuf, sync::Arc};
+use std::{collections::BTreeSet, path::PathBuf, sync::Arc};
 
 use cluster::{rows::Facts, view};
 use futures_util::future::BoxFuture;
@@ -18,6 +18,8 @@ pub struct OwnNode {
     pub intent: watch::Receiver<Arc<Intent>>,
     pub facts: watch::Receiver<Arc<Facts>>,
     pub addresses: watch::Receiver<NodeAddresses>,
+    /// Tells the node's judge which nodes have no stream to this leader.
+    pub streamless: watch::Sender<BTreeSet<NodeId>>,
     pub vault: Arc<Vault>,
     pub state_dir: PathBuf,
     /// The socket's API, which answers other nodes too.

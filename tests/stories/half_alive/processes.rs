@@ -76,7 +76,7 @@ fn the_dead_tasks_of_a_locked_manager_stay_out() {
             recovers(lab, &[n1.at(80), n2.at(80)])?.is_zero(),
             "its tasks got traffic again"
         );
-        says(n1, "status", "its tasks are gone")?;
+        says(n1, "status", "the host n3 is up, but")?;
         unlock()?;
         all_is_well(lab)
     });
@@ -143,8 +143,10 @@ fn the_namespace_of_an_interrupted_detach_is_removed() {
     in_cluster("orphan", 1, |lab| {
         let [n1] = lab.nodes() else { unreachable!() };
         n1.kill_netd()?;
-        n1.sh("mkdir -p /run/netd/netns && cd /run/netd/netns && touch web.7 && unshare --net=web.7 true")?
-            .ok()?;
+        n1.script(
+            "mkdir -p /run/netd/netns && cd /run/netd/netns && touch web.7 && unshare --net=web.7 true",
+            &[],
+        )?;
         ensure!(tests::attached(n1)?.0.len() == 1);
         n1.start_netd()?;
         eventually("the namespace to go", LIMIT, || Ok(tests::attached(n1)?.0.is_empty())).map(drop)

@@ -149,3 +149,60 @@ fn a_lost_peer_behind_nat_may_return_with_any_clock() {
         n1.sees_ready(3, LIMIT).map(drop)
     });
 }
+
+#[test]
+fn an_isolated_node_keeps_the_task_that_has_no_other_place() {
+    in_cluster("isolated", 3, |lab| {
+        let [n1, n2, n3] = lab.nodes() else { unreachable!() };
+        publish_web(lab)?;
+        n1.netctl("service create db --constraint node.hostname==n3 -- sleep 987")?
+            .ok()?;
+        let database = n3.processes("sleep 987")?;
+        let heal = HalfFault::BlockedPort(4789).begin(lab, n3, n1)?;
+        eventually("web to leave n3", LIMIT, || {
+            Ok(n3.processes("lab-tool serve")?.is_empty())
+        })?;
+        recovers(lab, &[n1.at(80), n2.at(80)])?;
+        heal()?;
+        all_is_well(lab)?;
+        ensure!(!database.is_empty() && n3.processes("sleep 987")? == database);
+        Ok(())
+    });
+}
+
+#[test]
+fn a_worker_that_is_cut_off_from_the_leader_alone_gets_no_tasks() {
+    in_cluster("leaderless", 3, |lab| {
+        let [n1, _, n3] = lab.nodes() else { unreachable!() };
+        let heal = HalfFault::BrokenPair.begin(lab, n3, n1)?;
+        says(n1, "status", "n3 gets no changes")?;
+        n1.netctl("service create idle --replicas 3 -- sleep 987")?.ok()?;
+        heal()?;
+        all_is_well(lab)
+    });
+}
+
+/// The node has another MAC then, which the other nodes' entries for earlier flows lack.
+#[test]
+fn a_node_that_joins_anew_serves_the_ports_that_clients_used_before() {
+    in_cluster("anew", 2, |lab| {
+        let [n1, n2] = lab.nodes() else { unreachable!() };
+        n1.netctl(&format!(
+            "service create web --publish 80:80/udp --constraint node.hostname==n1 -- {} serve --port 80",
+            n1.tool()
+        ))?
+        .ok()?;
+        let answers = |node: &lab::Host, ports: &str| {
+            let words = format!("--to {} --udp -n 2 --ports {ports}", node.at(80));
+            eventually("answers", LIMIT / 4, || {
+                all_answered(lab.client()?, None, &words).map(|_| true)
+            })
+        };
+        // The task sees 5001 from n2 under another port.
+        answers(n1, "5001-5002")?;
+        answers(n2, "5000-5001")?;
+        n2.netctl("cluster leave")?.ok()?;
+        join_with(n2, n1, n1, "")?.ok()?;
+        answers(n2, "5000-5001").map(drop)
+    });
+}

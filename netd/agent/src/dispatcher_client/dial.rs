@@ -10,6 +10,7 @@ use futures_util::{StreamExt, stream::FuturesUnordered};
 use model::intent::{Intent, Role};
 use netd_identity::{PeerId, Tls, admit_manager, admit_node};
 use netd_rpc::HANDSHAKE;
+use nix::sys::socket::{setsockopt, sockopt::TcpUserTimeout};
 use tokio::{
     net::TcpStream,
     time::{sleep, timeout},
@@ -48,11 +49,15 @@ pub(super) async fn dial_any(
     Err(last)
 }
 
+/// The kernel closes a stream whose bytes go unacknowledged for so long, however rare `dispatcher-heartbeat` is.
+const UNACKNOWLEDGED_MS: u32 = 15_000;
+
 /// With `trust_roles`, the peer must be a manager in `intent` as well as in its certificate.
 pub(super) async fn dial_one(tls: &Tls, intent: &Intent, addr: SocketAddr, trust_roles: bool) -> Result<ManagerStream> {
     let attempt = async {
         let tcp = TcpStream::connect(addr).await?;
         tcp.set_nodelay(true)?;
+        setsockopt(&tcp, TcpUserTimeout, &UNACKNOWLEDGED_MS)?;
         let (stream, peer) = tls.connect(tcp).await?;
         if peer.role != Role::Manager {
             return Err(Error::other(format!("node {} is not a manager", peer.node)));

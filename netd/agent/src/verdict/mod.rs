@@ -36,14 +36,16 @@ async fn judge(agent: &Arc<Agent>, own: &watch::Sender<OwnState>) {
     loop {
         ticks.tick().await;
         while asking.try_join_next().is_some() {}
+
+        let (end, own) = (tunnel_end(agent), own.borrow().clone());
+        let questions = agent.gossip.judge(&own, end);
         let facts = agent.facts();
         for node in judged_anew(&logged, &facts) {
             log_verdict(agent, node);
         }
         logged = facts;
-        let (end, own) = (tunnel_end(agent), own.borrow().clone());
         let mut arrivals = None;
-        for question in agent.gossip.judge(&own, end) {
+        for question in questions {
             match question {
                 Question::Probe {
                     node,

@@ -50,6 +50,11 @@ pub(super) async fn watch(agent: &Arc<Agent>, own: &watch::Sender<OwnState>) {
             has_witness: beaten.is_ok() && !hangs && pulse.is_some_and(|(pulse, _)| pulse.is_witness),
             has_manager: *agent.to_manager.connected().borrow() && agent.to_manager.leader().is_some(),
             conditions,
+            streamless: if agent.to_manager.leader() == Some(agent.me) {
+                agent.streamless.borrow().clone()
+            } else {
+                BTreeSet::new()
+            },
         });
         let problems = agent.observed_problems();
         agent

@@ -14,7 +14,7 @@ use model::{
     Intent, Name, NodeId,
     api::NodeHealth,
     intent::{Availability, Node, SlotSet},
-    verdict::{Fault, Verdict},
+    verdict::{Condition, Fault, Verdict},
 };
 
 pub use stranded::{is_rejected, unstarted};
@@ -83,6 +83,8 @@ pub struct NodeMonitor {
     since: BTreeMap<NodeId, (NodeHealth, Duration)>,
     /// The last answered attempt to move exhausted slots, and its time.
     attempts: BTreeMap<(Name, NodeId), (SlotSet, Duration)>,
+    /// The isolated nodes beyond their grace that are not marked down, since that would stop a task that is bound to them.
+    spared: BTreeSet<NodeId>,
 }
 
 impl NodeMonitor {
@@ -110,6 +112,7 @@ impl NodeMonitor {
         };
         let without_runner = without_runner(intent, view.idle, health_of);
         let mut actions = Vec::new();
+        self.spared.clear();
         self.since.retain(|id, _| intent.nodes.contains_key(id));
         for (&node, entry) in &intent.nodes {
             let health = health_of(node);
@@ -132,6 +135,14 @@ impl NodeMonitor {
             };
             let down = health != NodeHealth::Ready || without_runner.contains(&node);
             if entry.down != down && now.saturating_sub(*since) >= grace {
+                let is_only_isolated = view
+                    .verdicts
+                    .get(&node)
+                    .is_some_and(|verdict| verdict.has(Condition::Isolated) && !verdict.has(Condition::RunsNothing));
+                if down && is_only_isolated && stranded::has_bound_slot(intent, node) {
+                    self.spared.insert(node);
+                    continue;
+                }
                 if without_runner.contains(&node) {
                     actions.push(MonitorAction::LogMissingRunner { node });
                 }
@@ -139,6 +150,14 @@ impl NodeMonitor {
             }
         }
         actions
+    }
+
+    /// The slots that leave an isolated node one by one, because others must stay there.
+    pub fn evacuated(&self, intent: &Intent) -> Vec<(Name, NodeId, u32)> {
+        self.spared
+            .iter()
+            .flat_map(|node| stranded::movable(intent, *node))
+            .collect()
     }
 
     /// Takes all exhausted slots, and returns those to move now.

@@ -73,6 +73,26 @@ pub fn unstarted(
     found
 }
 
+/// Whether a task has data on `node`, or may find no other node.
+pub(super) fn has_bound_slot(intent: &Intent, node: NodeId) -> bool {
+    intent.tasks_on(node).any(|(name, service, slot)| {
+        let spec = &service.spec;
+        spec.mode == Mode::Replicated
+            && (writes_to_bind(spec)
+                || !spec.placement.constraints.is_empty()
+                || !may_leave(intent, name, spec, slot, node))
+    })
+}
+
+/// The slots that leave neither data nor a result behind on `node`.
+pub(super) fn movable(intent: &Intent, node: NodeId) -> impl Iterator<Item = (Name, NodeId, u32)> {
+    intent.tasks_on(node).filter_map(move |(name, service, slot)| {
+        let spec = &service.spec;
+        (!job::can_complete(spec) && !writes_to_bind(spec) && may_leave(intent, name, spec, slot, node))
+            .then(|| (name.clone(), node, slot))
+    })
+}
+
 /// A slot never leaves a volume behind only because it cannot start.
 fn may_leave(intent: &Intent, name: &Name, spec: &ServiceSpec, slot: u32, node: NodeId) -> bool {
     let is_recorded = volumes::is_tracked(spec) && model::format::of(intent) >= model::Release(0, 4);

@@ -31,7 +31,8 @@ const NEVER_KNOCKED: u16 = 3306;
 #[derive(Debug, Default)]
 pub(super) struct Inquiry {
     /// netd-run was promised, or has answered before. Otherwise its silence proves nothing.
-    pub(super) expects_answer: bool,
+    /// `None`: this node has heard neither daemon.
+    pub(super) is_witness_promised: Option<bool>,
     /// The node was down, and nothing has shown since that its tasks survived.
     pub(super) was_down: bool,
     asked_at: Option<Duration>,
@@ -55,6 +56,11 @@ fn task_of(e: &EndpointFact<'_>) -> EndpointId {
 fn service_of<'a>(intent: &'a Intent, e: &EndpointFact<'_>) -> Option<&'a Service> {
     e.row.slot?;
     intent.services.get(e.row.service.as_ref()?)
+}
+
+/// Whether the endpoint belongs to a task of netd-run.
+pub(super) fn is_witnessed(intent: &Intent, e: &EndpointFact<'_>) -> bool {
+    service_of(intent, e).is_some_and(|service| service.spec.runner.is_none())
 }
 
 impl Inquiry {
@@ -114,7 +120,7 @@ impl Inquiry {
         let has_tasks = testimony.as_ref().is_some_and(|testimony| testimony.has_tasks);
         match testimony {
             Some(testimony) => {
-                self.expects_answer = !testimony.is_last;
+                self.is_witness_promised = Some(!testimony.is_last);
                 // Its silence counts anew, also on a node without tasks.
                 self.unanswered_questions = 0;
                 self.testimony = Some(testimony);
@@ -146,11 +152,13 @@ impl Inquiry {
 
     fn has_ended(&self, intent: &Intent, e: &EndpointFact<'_>) -> bool {
         let task = task_of(e);
-        let is_witnessed = service_of(intent, e).is_some_and(|service| service.spec.runner.is_none());
+
         match (self.knocks.get(&task), &self.testimony) {
             (Some(Knock::Answered), _) => false,
             (Some(Knock::Refused), _) => true,
-            (_, Some(testimony)) => is_witnessed && (!testimony.has_tasks || testimony.ended.contains(&task)),
+            (_, Some(testimony)) => {
+                is_witnessed(intent, e) && (!testimony.has_tasks || testimony.ended.contains(&task))
+            }
             (_, None) => false,
         }
     }
@@ -175,8 +183,9 @@ impl Inquiry {
             .any(|e| service_of(intent, e).is_some_and(|service| can_complete(&service.spec)));
         let have_all_ended = !may_have_completed && ended.len() == endpoints.len();
         let is_mute = |(task, knock)| knock == &Knock::Unanswered && (hangs || self.reacting.contains(task));
-        let is_silent =
-            lasts && self.unanswered_questions >= ROUNDS && (self.expects_answer || self.knocks.iter().any(is_mute));
+        let is_silent = lasts
+            && self.unanswered_questions >= ROUNDS
+            && (self.is_witness_promised == Some(true) || self.knocks.iter().any(is_mute));
         let fault = if !endpoints.is_empty() && have_all_ended && (lasts || self.was_down) {
             Some(Fault::TasksGone)
         } else if is_silent || (self.was_down && !endpoints.is_empty()) {
@@ -200,7 +209,7 @@ impl Inquiry {
                 format!("answers; tasks without a process: {}", testimony.ended.len())
             }
             (Some(_), 0) => "answers; no task has a process".to_owned(),
-            (_, count) if self.expects_answer => format!("unanswered questions: {count}"),
+            (_, count) if self.is_witness_promised == Some(true) => format!("unanswered questions: {count}"),
             _ => "silent, which proves nothing: it was stopped, or never known to run".to_owned(),
         };
         let mut lines = vec![line("runner", runner, age)];

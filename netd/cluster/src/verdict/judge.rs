@@ -16,7 +16,8 @@ use model::{
 
 use super::{
     evidence::{Carriage, Knock, KnockTarget, ProbeOutcome, Testimony, Vitals, describe_vitals, line},
-    inquiry::Inquiry,
+    flaps::Flaps,
+    inquiry::{Inquiry, is_witnessed},
     own_view::OwnView,
     pair::Pair,
 };
@@ -44,6 +45,8 @@ pub struct OwnState {
     pub has_witness: bool,
     pub has_manager: bool,
     pub conditions: BTreeSet<Condition>,
+    /// On the leader: the nodes without a stream to it.
+    pub streamless: BTreeSet<NodeId>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -75,6 +78,7 @@ pub struct Judge {
     me: NodeId,
     pairs: BTreeMap<NodeId, Pair>,
     inquiries: BTreeMap<NodeId, Inquiry>,
+    flaps: BTreeMap<NodeId, Flaps>,
     view: OwnView,
     vitals: Vitals,
     patience: Duration,
@@ -122,6 +126,7 @@ impl Judge {
             pairs: BTreeMap::new(),
             verdicts: inquiries.keys().map(|id| (*id, silent.clone())).collect(),
             inquiries,
+            flaps: BTreeMap::new(),
             view: OwnView::default(),
             vitals: Vitals::default(),
             patience: Duration::ZERO,
@@ -148,7 +153,9 @@ impl Judge {
 
     pub fn tick(&mut self, now: Duration, seen: Observed<'_>) -> Vec<Question> {
         self.patience = seen.patience;
-        self.follow_gossip(seen);
+        self.flaps
+            .retain(|id, flaps| !flaps.is_calm(now) && seen.intent.nodes.contains_key(id));
+        self.follow_gossip(now, seen);
         self.examine_self(now, seen);
         self.judge_all(now, seen);
         let mut questions = self.due_inquiries(now, seen);
@@ -171,6 +178,11 @@ impl Judge {
                 }
             }
         }
+        match (&outcome, self.flaps.get_mut(&node)) {
+            (ProbeOutcome::Lost, _) => self.flaps.entry(node).or_default().handle_loss(now),
+            (ProbeOutcome::Answered { .. }, Some(flaps)) => flaps.handle_answer(),
+            _ => {}
+        }
         let pair = self.pairs.entry(node).or_default();
         let before = pair.inbound;
         pair.handle(now, self.patience, outcome);
@@ -180,7 +192,7 @@ impl Judge {
         if pair.inbound != before {
             self.unnotified.insert(node);
         }
-        if pair.is_unsettled() {
+        if pair.is_unsettled() || self.flaps.get(&node).is_some_and(|flaps| !flaps.is_lasting()) {
             self.urgent.entry(node).or_insert(now);
         }
     }
@@ -213,7 +225,13 @@ impl Judge {
     pub fn evidence(&self, now: Duration, node: NodeId, silence: Option<Silence>) -> Vec<Evidence> {
         let daemon = match (silence, self.pairs.get(&node)) {
             _ if node == self.me => return describe_vitals(&self.vitals, Duration::ZERO),
-            (None, Some(pair)) => return pair.describe(now),
+            (None, Some(pair)) => {
+                let flaps = self
+                    .flaps
+                    .get(&node)
+                    .map(|flaps| line("tunnel", flaps.describe(), Duration::ZERO));
+                return pair.describe(now).into_iter().chain(flaps).collect();
+            }
             (None, None) => "answers gossip; not probed yet, or of a release before 0.4",
             (Some(Silence::Unmet), _) => "not met yet",
             (Some(Silence::Refuses), _) => "its host refuses connections to it",
@@ -230,20 +248,31 @@ impl Judge {
         lines
     }
 
-    fn follow_gossip(&mut self, seen: Observed<'_>) {
+    fn follow_gossip(&mut self, now: Duration, seen: Observed<'_>) {
         self.inquiries.retain(|id, _| seen.silent.contains_key(id));
         for (id, silence) in seen.silent {
             match silence {
                 Silence::Unmet => _ = self.pairs.remove(id),
                 Silence::HostDown => {
-                    self.pairs.remove(id);
+                    if self.pairs.remove(id).is_some() {
+                        self.flaps.entry(*id).or_default().handle_loss(now);
+                    }
                     self.inquiries.insert(*id, Inquiry::of_dead_node());
                 }
                 Silence::Refuses | Silence::Hangs => {
                     let pair = self.pairs.entry(*id).or_default();
                     pair.interrupt();
-                    let promised = pair.vitals.take().is_some_and(|(_, vitals)| vitals.has_witness);
-                    self.inquiries.entry(*id).or_default().expects_answer |= promised;
+                    let promised = pair.vitals.take().map(|(_, vitals)| vitals.has_witness);
+                    let inquiry = self.inquiries.entry(*id).or_default();
+                    inquiry.is_witness_promised = promised.or(inquiry.is_witness_promised);
+                    // This node has started too late for a promise. But a netd that hangs was not stopped in good order.
+                    if inquiry.is_witness_promised.is_none()
+                        && *silence == Silence::Hangs
+                        && answers_probes(seen.facts, *id)
+                        && endpoints_of(seen.facts, *id).any(|e| is_witnessed(seen.intent, &e))
+                    {
+                        inquiry.is_witness_promised = Some(true);
+                    }
                 }
             }
         }
@@ -302,6 +331,15 @@ impl Judge {
             verdict
                 .conditions
                 .extend(pair.vitals.iter().flat_map(|(_, vitals)| vitals.conditions()));
+        }
+        for (id, flaps) in self.flaps.iter().filter(|(id, _)| !seen.silent.contains_key(id)) {
+            let verdict = all.entry(*id).or_default();
+            if !flaps.is_lasting() {
+                verdict.fault = verdict.fault.or(flaps.is_flapping().then_some(Fault::Flapping));
+            } else if seen.own.streamless.contains(id) {
+                // It cannot tell this node so itself.
+                verdict.conditions.insert(Condition::StaleView);
+            }
         }
         all.entry(self.me).or_default().conditions = self.vitals.conditions();
         all.retain(|id, verdict| *verdict != Verdict::default() && seen.intent.nodes.contains_key(id));

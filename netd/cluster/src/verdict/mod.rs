@@ -4,6 +4,7 @@
 //! answers, `inquiry` asks about the tasks of one whose netd does not, and `own_view` finds this node's view stale.
 
 mod evidence;
+mod flaps;
 mod inquiry;
 mod judge;
 mod own_view;

@@ -88,7 +88,11 @@ fn describe(condition: Condition, name: &str) -> String {
 pub fn own_problems(intent: &Intent, facts: &Facts, me: NodeId) -> Vec<String> {
     let mut lines = problems_of(intent, facts, me);
     let (name, port) = (hostname(intent, me), intent.settings.data_path_port);
-    for (fault, lost) in [(Fault::Cut, "all packets"), (Fault::Narrow, "packets of full size")] {
+    for (fault, lost) in [
+        (Fault::Cut, "all packets"),
+        (Fault::Narrow, "packets of full size"),
+        (Fault::Flapping, "packets again and again"),
+    ] {
         let peers = facts
             .verdicts
             .iter()

@@ -182,6 +182,7 @@ fn each_event_leads_to_this_fault_within_seven_seconds_and_to_no_other() {
     #[rustfmt::skip]
     let table: &[(&str, Event, Option<Fault>)] = &[
         ("the host freezes", |w| _ = w.netd(Hangs), Some(Hung)),
+        ("while this node restarts", |w| w.netd(Hangs).judge = Judge::new(ME, []), Some(Hung)),
         ("netd alone hangs", |w| _ = w.netd(Hangs).witness(true, false), None),
         ("netd is killed", |w| _ = w.netd(Refuses).witness(true, false), None),
         ("with netd-run", |w| w.netd(Refuses).knock = Some(Knock::Answered), None),
@@ -281,6 +282,33 @@ fn doubt_spares_the_last_backends_and_certainty_does_not() {
         assert_eq!(
             nodes.map(|node| endpoints_of(&facts, node).any(|e| is_usable(&facts, e))),
             usable
+        );
+    }
+}
+
+#[test]
+fn a_path_is_avoided_from_its_third_short_outage_until_it_is_calm() {
+    let mut world = World::new(3);
+    for outage in 1..10 {
+        world.probe(PEER, ProbeOutcome::Lost).run(3).probes.clear();
+        assert_eq!(
+            world.run(3).verdict(PEER).fault,
+            (outage >= 3).then_some(Fault::Flapping),
+            "outage {outage}"
+        );
+    }
+    assert_eq!(world.run(14).verdict(PEER).fault, None);
+}
+
+#[test]
+fn the_leader_finds_the_view_stale_of_a_node_that_it_cannot_ask() {
+    for (is_lost, is_streamless) in [(true, true), (true, false), (false, true)] {
+        let mut world = World::new(3);
+        world.probes.extend(is_lost.then_some((PEER, ProbeOutcome::Lost)));
+        world.own.streamless.extend(is_streamless.then_some(PEER));
+        assert_eq!(
+            world.run(40).verdict(PEER).has(Condition::StaleView),
+            is_lost && is_streamless
         );
     }
 }

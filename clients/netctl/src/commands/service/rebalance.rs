@@ -61,6 +61,9 @@ async fn move_in_batches(cx: &Context, args: &RebalanceArgs) -> Result<Rebalance
         if answer.moved < budget || moved >= args.budget {
             return Ok(Rebalanced { moved, ..answer });
         }
+        if moved == answer.moved {
+            progress.note("note: the tasks move in batches; if you interrupt this, run it again for the rest");
+        }
         wait::everywhere(cx, &args.wait, answer.revision, &mut progress).await?;
         wait::service_steady(cx, &args.wait, &args.name, &mut progress).await?;
     }
