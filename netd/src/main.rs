@@ -113,6 +113,9 @@ fn open_many() {
     }
 }
 
+/// A hung disk or kernel call must not hold up a restart. Ending early is as safe as a crash.
+const STOP_LIMIT: std::time::Duration = std::time::Duration::from_secs(8);
+
 async fn serve(config: Config) -> anyhow::Result<()> {
     let mut term = signal(SignalKind::terminate())?;
     let mut int = signal(SignalKind::interrupt())?;
@@ -154,7 +157,12 @@ async fn serve(config: Config) -> anyhow::Result<()> {
     register.abort();
     streams.abort();
     served.abort();
-    daemon.stop().await;
+    if tokio::time::timeout(STOP_LIMIT, daemon.stop()).await.is_err() {
+        tracing::warn!(
+            "netd ends with work left after {} s; its next start takes that up",
+            STOP_LIMIT.as_secs()
+        );
+    }
     // The file is ours alone: a second daemon would have refused to start.
     let _ = std::fs::remove_file(&socket);
     let why = ended?;
