@@ -122,8 +122,10 @@ impl<'a> Storm<'a> {
         };
         self.retry(&format!("{method} {path}"), || {
             let (status, text) = http(&self.manager().socket(), method, path, Some(id), &body)?;
+            // The next try may reach a manager that is not locked.
+            let answer: Value = serde_json::from_str(&text)?;
             ensure!(
-                serde_json::from_str::<Value>(&text)?["retryable"] != true,
+                answer["retryable"] != true && answer["code"] != "locked",
                 "{status} {text}"
             );
             Ok((status, text))
