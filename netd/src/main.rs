@@ -113,8 +113,9 @@ fn open_many() {
     }
 }
 
-/// A hung disk or kernel call must not hold up a restart. Ending early is as safe as a crash.
-const STOP_LIMIT: std::time::Duration = std::time::Duration::from_secs(8);
+/// A hung disk, or the verifier during a growth of the maps, must not hold up a restart.
+/// Ending early is as safe as a crash.
+const STOP_LIMIT: std::time::Duration = std::time::Duration::from_secs(5);
 
 async fn serve(config: Config) -> anyhow::Result<()> {
     let mut term = signal(SignalKind::terminate())?;

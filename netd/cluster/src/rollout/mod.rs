@@ -212,11 +212,12 @@ impl RolloutMemory {
             self.moving.entry(*slot).or_insert(now);
         }
         let monitor = plan::monitor(service, rollout);
+        let waiting = waiting_for_a_place(slot_nodes, &placed);
         let mut there = BTreeSet::new();
         let mut out = Vec::new();
         // A leaving slot without a new node counts on its old one.
         for p in slot_nodes.iter().filter(|p| !p.leaving || !placed.contains(&p.slot)) {
-            if !there.insert(p.slot) {
+            if waiting.contains(&p.slot) || !there.insert(p.slot) {
                 continue;
             }
             let pending = rollout.is_pending(p.slot);
@@ -272,6 +273,17 @@ impl RolloutMemory {
     }
 }
 
+/// The slots without a new node that are leaving several, and run on none. Each of those nodes waits for the others.
+fn waiting_for_a_place(slot_nodes: &[SlotNode], placed: &BTreeSet<u32>) -> BTreeSet<u32> {
+    let mut holders = BTreeMap::<u32, Vec<&SlotNode>>::new();
+    for p in slot_nodes.iter().filter(|p| !placed.contains(&p.slot)) {
+        holders.entry(p.slot).or_default().push(p);
+    }
+    let runs = |p: &&SlotNode| p.seen.as_ref().is_some_and(|task| task.state == TaskState::Running);
+    holders.retain(|_, nodes| nodes.len() > 1 && !nodes.iter().any(runs));
+    holders.into_keys().collect()
+}
+
 /// Releases slots from their old nodes once they are ready on the new ones or, with `stops_first`, have stopped.
 fn released(name: &Name, service: &Service, slot_nodes: &[SlotNode], stops_first: bool) -> Vec<Command> {
     let ready = |p: &&SlotNode| {
@@ -290,14 +302,7 @@ fn released(name: &Name, service: &Service, slot_nodes: &[SlotNode], stops_first
                 && !s.fit
                 && !job::is_final_on_old_node(service, p.slot, &s.status())
         };
-        // Two nodes that a slot is leaving would each wait for the other.
-        let has_rival = || {
-            slot_nodes
-                .iter()
-                .any(|other| other.leaving && other.slot == p.slot && other.node != p.node)
-        };
-        let is_idle = stops_first && p.seen.as_ref().is_some_and(idle);
-        is_idle && (placed.contains(&p.slot) || has_rival())
+        stops_first && placed.contains(&p.slot) && p.seen.as_ref().is_some_and(idle)
     };
     let mut out: BTreeMap<NodeId, Vec<u32>> = BTreeMap::new();
     for p in slot_nodes
