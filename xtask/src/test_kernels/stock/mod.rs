@@ -70,7 +70,7 @@ const BOTH: [&str; 2] = ["datapath_switch", "two_datapaths"];
 const LOADS: [&str; 4] = [
     "kernel::bpf::socket_events::tests::the_verifier_takes_the_programs",
     "kernel::bpf::tests::programs::the_verifier_has_room_to_spare",
-    "kernel::bpf::names::tests::lifecycle::without_a_listener_the_table_answers_and_other_names_fail_at_once",
+    "kernel::bpf::names::tests::lifecycle::without_a_listener_the_table_answers_and_other_names_wait_for_netd",
     "kernel::fabric::tests::routed::tunnel_filters::each_ingress_node_has_its_own_flow",
 ];
 /// How long one guest may take.
