@@ -6,8 +6,9 @@ use std::process::Command;
 
 use anyhow::Context;
 
-use crate::packages;
+use crate::arch::Arch;
 use crate::process::{at_low_priority, succeed};
+use crate::{cross, packages};
 
 /// The lab's own programs.
 pub const LAB: &[&str] = &["lab-anchor", "lab-tool"];
@@ -127,13 +128,20 @@ pub(crate) fn programs_and_examples(profile: Profile, programs: &[&str], example
 }
 
 /// Builds programs as the packages have them, static and in the profile `dist`. Returns their directory.
-pub(crate) fn shipped(programs: &[&str]) -> anyhow::Result<PathBuf> {
+pub(crate) fn shipped(programs: &[&str], arch: Arch) -> anyhow::Result<PathBuf> {
     // With --target, the flags do not reach procedural macros, which cannot be static.
-    let target = format!("{}-unknown-linux-gnu", std::env::consts::ARCH);
-    let flags = std::env::var("RUSTFLAGS").unwrap_or_default();
+    let target = arch.rust_target();
+    let mut flags = std::env::var("RUSTFLAGS").unwrap_or_default();
+    if arch == Arch::Arm64 {
+        // The static glibc reaches only 4,096 entries of the GOT, and position-independent code fills them. Rust makes
+        // no static PIE for this target, so the flag costs no randomisation.
+        flags += " -C relocation-model=static";
+    }
     let target_dir = Profile::Dist.target_dir()?;
+    let mut cargo = cargo();
+    cross::set_toolchain(&mut cargo, arch)?;
     succeed(
-        cargo()
+        cargo
             .args(["build", "--locked", "--profile", Profile::Dist.name()])
             .args(["--target", &target, "--target-dir"])
             .arg(&target_dir)

@@ -75,7 +75,7 @@ fn guided(args: &Args) -> anyhow::Result<()> {
     ];
     let mut cargo = build::cargo();
     // An explicit `--target` keeps the coverage flags out of build scripts and macros.
-    let host = "x86_64-unknown-linux-gnu";
+    let host = &crate::arch::Arch::of_this_machine()?.rust_target();
     cargo
         .args(build)
         .args(["--target", host])

@@ -3,8 +3,11 @@
 //! Every command waits for this package to compile, so it depends on neither tokio nor `model`.
 #![allow(clippy::disallowed_methods, reason = "tooling around the daemon: it measures time")]
 
+mod arch;
 pub mod bench;
 pub mod build;
+mod cache;
+mod cross;
 pub mod demo;
 pub mod deny;
 pub mod ebpf;

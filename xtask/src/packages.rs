@@ -7,6 +7,7 @@ use std::process::Command;
 
 use anyhow::{Context, bail};
 
+use crate::arch::Arch;
 use crate::process::output;
 
 /// A package, and the program by which its presence is known.
@@ -193,6 +194,19 @@ pub const PACKAGING: &[Package] = &[
     },
 ];
 
+/// Packages that build for arm64 on another machine.
+pub const CROSS_ARM64: &[Package] = &[
+    Package {
+        name: "gcc-aarch64-linux-gnu",
+        program: "aarch64-linux-gnu-gcc",
+        purpose: "linking for arm64",
+    },
+    Package {
+        name: "libc6-dev-arm64-cross",
+        program: "/usr/aarch64-linux-gnu/lib/libc.a",
+        purpose: "the C library of arm64",
+    },
+];
 /// Extra packages for the lane `operations`.
 pub const OPERATIONS: &[Package] = &[
     Package {
@@ -330,27 +344,38 @@ impl Apt {
     /// Fetches the package lists of another suite, such as `bullseye-security`, into `dir`. Uses this machine's mirror
     /// for the same kind of suite (`-security`). The machine's own sources stay unchanged.
     pub fn of(suite: &str, dir: &Path) -> anyhow::Result<Apt> {
-        let mut text = mirrors()?;
-        // A fresh machine has no lists, and apt names only the mirrors that it has lists of.
-        if mirror(&text, suite).is_none() {
-            Apt::default().update()?;
-            text = mirrors()?;
-        }
-        let from = mirror(&text, suite).with_context(|| format!("apt-get indextargets names no mirror for {suite}"))?;
+        Apt::with_own_lists(&[suite], dir, Vec::new())
+    }
+
+    /// Like [`Apt::of`], for a system of `arch` on which nothing is installed.
+    pub(crate) fn bare(suites: &[&str], arch: Arch, dir: &Path) -> anyhow::Result<Apt> {
+        let options = vec![
+            format!("-oAPT::Architecture={}", arch.debian()),
+            format!("-oAPT::Architectures={}", arch.debian()),
+            "-oDir::State::status=/dev/null".to_owned(),
+        ];
+        Apt::with_own_lists(suites, dir, options)
+    }
+
+    fn with_own_lists(suites: &[&str], dir: &Path, mut options: Vec<String>) -> anyhow::Result<Apt> {
+        let lines: String = suites
+            .iter()
+            .map(|suite| source_line(suite))
+            .collect::<anyhow::Result<_>>()?;
         // apt keeps nothing in it but its lists.
         let lists = dir.join("lists");
         std::fs::create_dir_all(lists.join("partial")).with_context(|| format!("making {}", dir.display()))?;
         let sources = dir.join("sources.list");
-        std::fs::write(&sources, format!("deb {from} {suite} main\n"))
-            .with_context(|| format!("writing {}", sources.display()))?;
+        std::fs::write(&sources, lines).with_context(|| format!("writing {}", sources.display()))?;
         let set = |key: &str, value: &Path| format!("-oDir::{key}={}", value.display());
-        let apt = Apt(vec![
+        options.extend([
             set("Etc::sourcelist", &sources),
             set("Etc::sourceparts", Path::new("/dev/null")),
             set("State::lists", &lists),
             set("Cache::pkgcache", Path::new("")),
             set("Cache::srcpkgcache", Path::new("")),
         ]);
+        let apt = Apt(options);
         apt.update()?;
         Ok(apt)
     }
@@ -377,10 +402,10 @@ impl Apt {
         Ok(std::fs::remove_dir_all(archives)?)
     }
 
-    /// A package, and those of its dependencies that this machine lacks.
-    pub(crate) fn missing_for(&self, name: &str) -> anyhow::Result<Vec<String>> {
-        let simulate = ["--simulate", "--no-install-recommends", "install", name];
-        let plan = || output(Command::new("apt-get").args(&self.0).args(simulate));
+    /// The packages and their dependencies, without those that are installed.
+    pub(crate) fn missing_for(&self, names: &[&str]) -> anyhow::Result<Vec<String>> {
+        let simulate = ["--simulate", "--no-install-recommends", "install"];
+        let plan = || output(Command::new("apt-get").args(&self.0).args(simulate).args(names));
         // A fresh machine has no lists.
         let plan = plan().or_else(|_| self.update().and_then(|()| plan()))?;
         let installs = plan.lines().filter_map(|line| line.strip_prefix("Inst "));
@@ -425,6 +450,17 @@ impl Apt {
         }
         Ok(())
     }
+}
+
+fn source_line(suite: &str) -> anyhow::Result<String> {
+    let mut text = mirrors()?;
+    // A fresh machine has no lists, and apt names only the mirrors that it has lists of.
+    if mirror(&text, suite).is_none() {
+        Apt::default().update()?;
+        text = mirrors()?;
+    }
+    let from = mirror(&text, suite).with_context(|| format!("apt-get indextargets names no mirror for {suite}"))?;
+    Ok(format!("deb {from} {suite} main\n"))
 }
 
 fn mirrors() -> anyhow::Result<String> {

@@ -1,48 +1,49 @@
 //! QEMU: this machine's, or Debian's unpacked. Installing it could remove another release of its tools.
 
-use std::fs::{self, File};
+use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::Context;
 
-use crate::build;
+use crate::arch::Arch;
+use crate::cache;
 use crate::packages::{self, Apt};
 use crate::process::quoted;
-use crate::ui::during;
-
-const PACKAGE: &str = "qemu-system-x86";
-const PROGRAM: &str = "qemu-system-x86_64";
 
 pub(crate) struct Qemu {
+    program: String,
+
     /// The folder of the unpacked packages. `None` if the machine has QEMU.
     root: Option<PathBuf>,
 }
 
 impl Qemu {
-    /// Unpacks it into the target directory, unless it is there or installed.
+    /// The emulator of x86-64.
     pub(crate) fn get() -> anyhow::Result<Qemu> {
-        if packages::program(PROGRAM).is_ok() {
-            return Ok(Qemu { root: None });
+        Qemu::of(Arch::Amd64)
+    }
+
+    /// Unpacks it into the target directory, unless it is there or installed.
+    pub(crate) fn of(arch: Arch) -> anyhow::Result<Qemu> {
+        let program = format!("qemu-system-{}", arch.machine());
+        if packages::program(&program).is_ok() {
+            return Ok(Qemu { program, root: None });
         }
-        let dir = &build::target_dir()?.join("lanes/qemu");
-        fs::create_dir_all(dir).with_context(|| format!("making {}", dir.display()))?;
-        // Another lane may be unpacking it.
-        let lock = File::open(dir)?;
-        lock.lock()?;
-        let root = dir.join("root");
-        if !root.is_dir() {
-            let unfinished = dir.join("new");
-            let _ = fs::remove_dir_all(&unfinished);
-            during(&format!("unpacking {PACKAGE}"), || {
-                let apt = Apt::default();
-                let missing = apt.missing_for(PACKAGE)?;
-                apt.unpack(&missing.iter().map(String::as_str).collect::<Vec<_>>(), &unfinished)
-            })?;
-            fs::rename(&unfinished, &root).with_context(|| format!("making {}", root.display()))?;
-        }
-        Ok(Qemu { root: Some(root) })
+        let (folder, package) = match arch {
+            Arch::Amd64 => ("qemu", "qemu-system-x86"),
+            Arch::Arm64 => ("qemu-arm", "qemu-system-arm"),
+        };
+        let root = cache::folder(folder, |root| {
+            let apt = Apt::default();
+            let missing = apt.missing_for(&[package])?;
+            apt.unpack(&Vec::from_iter(missing.iter().map(String::as_str)), root)
+        })?;
+        Ok(Qemu {
+            program,
+            root: Some(root),
+        })
     }
 
     /// Writes a script that runs the emulator with its own arguments.
@@ -62,7 +63,7 @@ impl Qemu {
     /// Appends the emulator to a command that runs its arguments.
     pub(crate) fn append_to(&self, command: &mut Command) {
         let Some(root) = &self.root else {
-            command.arg(PROGRAM);
+            command.arg(&self.program);
             return;
         };
         let libraries = root.join(format!("usr/lib/{}-linux-gnu", std::env::consts::ARCH));
@@ -72,7 +73,7 @@ impl Qemu {
             format!("{}:{}", libraries.display(), older_place.display()),
         );
         command.env("QEMU_MODULE_DIR", libraries.join("qemu"));
-        command.arg(root.join("usr/bin").join(PROGRAM));
+        command.arg(root.join("usr/bin").join(&self.program));
         for firmware in ["usr/share/qemu", "usr/share/seabios"] {
             command.arg("-L").arg(root.join(firmware));
         }

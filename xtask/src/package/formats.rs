@@ -1,17 +1,18 @@
 //! Packs one tree of files in each format.
 
-use std::env::consts::ARCH;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use super::tree;
+use crate::arch::Arch;
 use crate::build;
 use crate::process::output;
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 pub(super) struct Packer<'a> {
+    pub(super) arch: Arch,
     pub(super) programs: &'a Path,
     pub(super) scratch: &'a Path,
     pub(super) out: &'a Path,
@@ -20,9 +21,9 @@ pub(super) struct Packer<'a> {
 
 impl Packer<'_> {
     pub(super) fn pack_all(&self, cargo_deb: &Path) -> anyhow::Result<[PathBuf; 3]> {
-        let name = format!("netd-{VERSION}-{ARCH}-linux");
+        let name = format!("netd-{VERSION}-{}-linux", self.arch.machine());
         let (prefix, root) = (self.scratch.join(&name), self.scratch.join("root"));
-        tree::fill(&prefix, self.programs)?;
+        tree::fill(&prefix, self.programs, self.arch)?;
         let tarball = self.tarball(&name)?;
         tree::move_to_usr(&prefix, &root)?;
         Ok([self.deb(&root, cargo_deb)?, self.rpm(&root)?, tarball])
@@ -62,6 +63,7 @@ impl Packer<'_> {
             Command::new(cargo_deb)
                 .args(["--no-build", "--no-strip", "--compress-system", "--compress-type"])
                 .args(if self.fast { &["gzip", "--fast"][..] } else { &["xz"] })
+                .args(["--target", &self.arch.rust_target()])
                 .arg("--output")
                 .arg(self.out.join(""))
                 .current_dir(self.scratch),
@@ -70,7 +72,7 @@ impl Packer<'_> {
     }
 
     fn rpm(&self, root: &Path) -> anyhow::Result<PathBuf> {
-        let name = format!("netd-{VERSION}-1.{ARCH}.rpm");
+        let name = format!("netd-{VERSION}-1.{}.rpm", self.arch.machine());
         let macros = [
             format!("netd_version {VERSION}"),
             format!("netd_tree {}", root.display()),
@@ -83,7 +85,7 @@ impl Packer<'_> {
         output(
             Command::new("rpmbuild")
                 .args(macros.iter().flat_map(|definition| ["--define", definition.as_str()]))
-                .arg("-bb")
+                .args(["--target", self.arch.machine(), "-bb"])
                 .arg(build::root().join("dist/rpm/netd.spec")),
         )?;
         Ok(self.out.join(name))

@@ -8,10 +8,14 @@ use std::path::{Path, PathBuf, absolute};
 
 use nix::sys::stat::{Mode, umask};
 
-use crate::{build, packages};
+use crate::arch::Arch;
+use crate::{build, cross, packages};
 
 #[derive(clap::Args)]
 pub struct Args {
+    /// The hosts' architecture [default: this machine's]
+    #[arg(long, value_enum)]
+    arch: Option<Arch>,
     /// Pack the programs in this folder, and build none.
     #[arg(long, value_name = "DIR")]
     programs: Option<PathBuf>,
@@ -26,18 +30,31 @@ pub struct Args {
 /// Packs the programs of a folder with little compression.
 pub(crate) fn pack_quickly(programs: PathBuf, out: &Path) -> anyhow::Result<()> {
     run(&Args {
+        arch: None,
         programs: Some(programs),
         out: Some(out.to_owned()),
         fast: true,
     })
 }
 
+/// Builds the packages for `arch` with little compression.
+pub(crate) fn build_quickly(arch: Arch, out: &Path) -> anyhow::Result<()> {
+    run(&Args {
+        arch: Some(arch),
+        programs: None,
+        out: Some(out.to_owned()),
+        fast: true,
+    })
+}
+
 pub fn run(args: &Args) -> anyhow::Result<()> {
+    let arch = args.arch.map_or_else(Arch::of_this_machine, Ok)?;
     packages::ensure(packages::PACKAGING)?;
+    cross::ensure_binutils(arch)?;
     let cargo_deb = build::tool("cargo-deb", "3.8.0")?;
     let programs = match &args.programs {
         Some(folder) => folder.clone(),
-        None => build::shipped(&tree::PROGRAMS)?,
+        None => build::shipped(&tree::PROGRAMS, arch)?,
     };
     let out = absolute(args.out.clone().unwrap_or(build::target_dir()?.join("dist")))?;
     let scratch = out.join(".netd-scratch");
@@ -45,6 +62,7 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
     // The packages take their modes from the files.
     umask(Mode::S_IWGRP | Mode::S_IWOTH);
     let packer = formats::Packer {
+        arch,
         programs: &programs,
         scratch: &scratch,
         out: &out,

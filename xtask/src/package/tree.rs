@@ -7,8 +7,9 @@ use std::process::Command;
 
 use anyhow::Context;
 
-use crate::build;
+use crate::arch::Arch;
 use crate::process::output;
+use crate::{build, cross};
 
 pub(super) const PROGRAMS: [&str; 7] = [
     "netd",
@@ -51,19 +52,19 @@ const COMPLETIONS: [(&str, &str, &str); 3] = [
 ];
 
 /// Fills `prefix` with the contents of `/usr/local`.
-pub(super) fn fill(prefix: &Path, programs: &Path) -> anyhow::Result<()> {
+pub(super) fn fill(prefix: &Path, programs: &Path, arch: Arch) -> anyhow::Result<()> {
     let (bin, man) = (prefix.join("bin"), prefix.join("share/man"));
     fs::create_dir_all(&bin).with_context(|| format!("making {}", bin.display()))?;
     for name in PROGRAMS {
         output(
-            Command::new("strip")
+            Command::new(arch.gnu_tool("strip"))
                 .arg(programs.join(name))
                 .arg("-o")
                 .arg(bin.join(name)),
         )?;
         // netd-runc passes its arguments to runc.
         if name != "netd-runc" {
-            output(Command::new(bin.join(name)).arg("--write-man").arg(&man))?;
+            output(cross::command(arch, &bin.join(name))?.arg("--write-man").arg(&man))?;
         }
     }
     for (folder, name) in PLUGIN_LINKS {
@@ -72,7 +73,7 @@ pub(super) fn fill(prefix: &Path, programs: &Path) -> anyhow::Result<()> {
     }
     output(Command::new("gzip").arg("-9nr").arg(man))?;
     for (shell, file, more) in COMPLETIONS {
-        let script = output(Command::new(bin.join("netctl")).args(["completion", shell]))?;
+        let script = output(cross::command(arch, &bin.join("netctl"))?.args(["completion", shell]))?;
         write(&prefix.join("share").join(file), format!("{script}\n{more}"))?;
     }
     COPIES

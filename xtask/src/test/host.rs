@@ -15,7 +15,11 @@ use crate::{package, packages, suite};
 /// Names a folder with the output of `cargo xtask package`, to use instead of release programs.
 const PACKAGE_DIR: &str = "NETD_PACKAGE_DIR";
 
-pub(super) fn run(report: &Report) -> anyhow::Result<()> {
+pub(super) fn run(filter: Option<&str>, report: &Report) -> anyhow::Result<()> {
+    ensure!(
+        filter.is_none(),
+        "the steps of the lane host build on each other; leave out the filter"
+    );
     ensure!(cfg!(target_arch = "x86_64"), "the lane's guests are for x86-64 alone");
     let inputs = build::target_dir()?.join("tmp/host");
     let _ = fs::remove_dir_all(&inputs);

@@ -122,13 +122,7 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
     lab::sweep();
     match args.lane {
         Some(Lane::Docker) => lanes::docker(filter, &report)?,
-        Some(Lane::Host) => {
-            ensure!(
-                filter.is_none(),
-                "the steps of the lane host build on each other; leave out the filter"
-            );
-            host::run(&report)?;
-        }
+        Some(Lane::Host) => host::run(filter, &report)?,
         Some(Lane::Operations) => lanes::OPERATIONS.run(filter, &report)?,
         Some(Lane::Packets) => lanes::PACKETS.run(filter, &report)?,
         _ if args.long => long_run(args, &report)?,
