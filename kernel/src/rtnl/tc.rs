@@ -221,6 +221,16 @@ impl Rtnl {
         Ok(clsact.filter_map(|a| word(&a.body, 4)).collect())
     }
 
+    /// The devices that have a qdisc of one of these kinds, such as `tbf`.
+    pub fn devices_with_qdisc(&mut self, kinds: &[&str]) -> Result<Vec<u32>, RtnlError> {
+        let device = |body: &[u8]| {
+            let kind = Attrs(body.get(TCMSG..)?).string(TCA_KIND)?;
+            word(body, 4).filter(|_| kinds.contains(&kind.as_str()))
+        };
+        let qdiscs = self.tc(RTM_GETQDISC, 0, 0)?;
+        Ok(qdiscs.iter().filter_map(|qdisc| device(&qdisc.body)).collect())
+    }
+
     /// Whether another program has a filter or the qdisc `ingress` at the ingress of a device.
     pub fn has_foreign_ingress(&mut self, device: &str) -> Result<bool, RtnlError> {
         let Some(link) = self.link(device)? else {

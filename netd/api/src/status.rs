@@ -127,6 +127,7 @@ pub(crate) fn local_problems(d: &Daemon, c: &ClusterMember) -> Vec<String> {
     problems.extend(c.names().problems());
     problems.extend(c.confinement_problems());
     problems.extend(c.sweep_problem());
+    problems.extend(c.rate_limit_problems());
     problems.extend(c.save_problem.borrow().clone());
     problems.extend(c.manager_now().and_then(|m| m.held_slots_problem()));
     problems.extend(c.endpoints().address_problems(&c.intent(), c.me));

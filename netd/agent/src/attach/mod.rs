@@ -5,6 +5,7 @@ mod attachments;
 mod host_ports;
 mod orphans;
 mod port_mappings;
+mod rate_limits;
 mod reaper;
 mod request;
 
