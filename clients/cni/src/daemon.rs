@@ -9,9 +9,21 @@ use model::{
 use netd_client::{Client, DEFAULT_SOCKET};
 use tokio::time::{Instant, sleep};
 
-/// How long ADD waits for a netd that is starting. Podman never retries a start that failed at boot.
+/// How long a call waits for a netd that is starting. Podman never retries a start that failed at boot, and Nomad
+/// destroys the network of a running job after one failed CHECK.
 const PATIENCE: Duration = Duration::from_secs(20);
 const RETRY: Duration = Duration::from_millis(100);
+
+/// Repeats a request while netd is down or not ready, for up to [`PATIENCE`].
+pub(crate) async fn with_retries<T>(request: impl AsyncFn() -> Result<T, ApiError>) -> Result<T, ApiError> {
+    let began = Instant::now();
+    loop {
+        match request().await {
+            Err(e) if e.retryable && began.elapsed() < PATIENCE => sleep(RETRY).await,
+            answer => return answer,
+        }
+    }
+}
 
 pub(crate) struct Daemon {
     socket: PathBuf,
@@ -29,13 +41,8 @@ impl Daemon {
     }
 
     pub(crate) async fn attach(&self, id: &EndpointId, request: &AttachmentCreate) -> Result<AttachmentView, ApiError> {
-        let began = Instant::now();
-        loop {
-            match self.client.put(&format!("/v1/attachments/{id}"), request).await {
-                Err(e) if e.retryable && began.elapsed() < PATIENCE => sleep(RETRY).await,
-                answer => return answer,
-            }
-        }
+        let path = format!("/v1/attachments/{id}");
+        with_retries(|| self.client.put(&path, request)).await
     }
 
     /// Leaves a note for a netd that cannot do it now, since runtimes do not repeat a DEL.
@@ -58,7 +65,7 @@ impl Daemon {
 
     /// Detaches what `owner` has besides `valid`. Goes on after a failure.
     pub(crate) async fn detach_others(&self, owner: &str, valid: &BTreeSet<EndpointId>) -> Result<(), ApiError> {
-        let all: Vec<AttachmentView> = self.client.get("/v1/attachments").await?;
+        let all: Vec<AttachmentView> = with_retries(|| self.client.get("/v1/attachments")).await?;
         let mut outcome = Ok(());
         for stale in all
             .iter()
@@ -70,9 +77,11 @@ impl Daemon {
     }
 
     pub(crate) async fn attachment(&self, id: &EndpointId) -> Result<AttachmentView, ApiError> {
-        self.client.get(&format!("/v1/attachments/{id}")).await
+        let path = format!("/v1/attachments/{id}");
+        with_retries(|| self.client.get(&path)).await
     }
 
+    /// Asks once, since STATUS must answer at once.
     pub(crate) async fn network(&self, name: &Name) -> Result<NetworkView, ApiError> {
         self.client.get(&format!("/v1/networks/{name}")).await
     }

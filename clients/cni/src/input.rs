@@ -2,9 +2,12 @@
 
 use std::net::IpAddr;
 
-use model::{ApiError, Code, EndpointId, api::PortMapping, row::Aliases};
+use model::{ApiError, Code, EndpointId, Mac, api::PortMapping, row::Aliases};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+
+/// The keys that list the attachments which GC must keep. The first text of specification 1.1 had the second name.
+pub(crate) const VALID_ATTACHMENTS: [&str; 2] = ["cni.dev/valid-attachments", "cni.dev/attachments"];
 
 pub(crate) fn invalid(message: impl Into<String>, hint: impl Into<String>) -> ApiError {
     ApiError::new(Code::Invalid, message, hint)
@@ -18,6 +21,12 @@ pub fn parse_json(bytes: &[u8]) -> Result<Value, ApiError> {
     }
     let text = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes);
     let mut value = Value::Object(serde_json::from_slice(text).map_err(|e| refusal(format!("cannot be read: {e}")))?);
+    // Here an empty list differs from a missing one: it makes GC detach everything.
+    for key in VALID_ATTACHMENTS {
+        if let Some(list @ Value::Null) = value.get_mut(key) {
+            *list = Value::Array(Vec::new());
+        }
+    }
     remove_nulls(&mut value);
     Ok(value)
 }
@@ -48,9 +57,12 @@ pub(crate) fn endpoint_id(owner: &str, container: &str, interface: &str) -> Resu
     Ok(format!("cni-{}-{hash:016x}", String::from_iter(readable.take(shown))).parse()?)
 }
 
-/// A container's name and its aliases. A name that DNS cannot carry is left out, since the runtime allows it.
-pub(crate) fn names<'a>(container: &str, aliases: impl IntoIterator<Item = &'a str>) -> Result<Aliases, ApiError> {
-    let mut names = Aliases::try_from(vec![container.to_owned()]).unwrap_or_default();
+/// A container's own names and its aliases. An own name that DNS cannot carry is left out, since the runtime allows it.
+pub(crate) fn names<'a>(own: &[&str], aliases: impl IntoIterator<Item = &'a str>) -> Result<Aliases, ApiError> {
+    let mut names = Aliases::default();
+    for name in own {
+        let _ = names.add(name);
+    }
     aliases.into_iter().try_for_each(|alias| names.add(alias))?;
     Ok(names)
 }
@@ -83,11 +95,24 @@ pub(crate) fn port_mapping(
     })
 }
 
-pub(crate) fn refuse_mac(mac: Option<&str>) -> Result<(), ApiError> {
-    mac.filter(|mac| !mac.is_empty()).map_or(Ok(()), |mac| {
+/// Adds the IPv4 address that `mac` stands for. Podman asks for a container's former MAC when it reloads or restores it.
+pub(crate) fn fixed_addresses(mut addresses: Vec<IpAddr>, mac: Option<&str>) -> Result<Vec<IpAddr>, ApiError> {
+    let Some(mac) = mac.filter(|mac| !mac.is_empty()) else {
+        return Ok(addresses);
+    };
+    let refusal = || {
         let message = format!("a container cannot choose the MAC {mac}: netd derives it from the IPv4 address");
-        Err(invalid(message, "a fixed address gives a constant MAC"))
-    })
+        invalid(message, "a fixed address gives a constant MAC")
+    };
+    let Ok(Mac([0x02, 0x6e, v4 @ ..])) = mac.parse() else {
+        return Err(refusal());
+    };
+    match addresses.iter().find(|address| address.is_ipv4()) {
+        Some(fixed) if *fixed != IpAddr::from(v4) => return Err(refusal()),
+        Some(_) => {}
+        None => addresses.push(v4.into()),
+    }
+    Ok(addresses)
 }
 
 /// The words of the lines of a resolv.conf(5) that begin with `key`.

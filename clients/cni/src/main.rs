@@ -1,6 +1,7 @@
 //! netd-cni: a CNI plug-in if `CNI_COMMAND` is set, else a plug-in of netavark.
 
 mod daemon;
+mod host_interface;
 
 use std::{
     env,
@@ -17,7 +18,7 @@ use netd_cni::{
 };
 use serde_json::{Value, json};
 
-use crate::daemon::Daemon;
+use crate::daemon::{Daemon, with_retries};
 
 /// In bytes. All 65,535 ports of both protocols fit.
 const MAX_INPUT: u64 = 16 << 20;
@@ -47,10 +48,18 @@ enum Cli {
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> ExitCode {
-    let answer = if env::var_os("CNI_COMMAND").is_some() {
+    let answer = if env::var_os("CNI_COMMAND").is_some_and(|command| !command.is_empty()) {
         let input = read_input();
         let config = input.clone().unwrap_or_default();
         serve_cni(input).await.map_err(|failure| failure.to_json(&config))
+    } else if env::args_os().len() == 1 {
+        // Nomad runs each plug-in like this, and takes the first word that is a version.
+        let (version, protocols) = (env!("CARGO_PKG_VERSION"), cni::VERSIONS.join(", "));
+        let _ = writeln!(
+            io::stderr(),
+            "CNI netd-cni plugin v{version}\nCNI protocol versions supported: {protocols}"
+        );
+        Ok(Value::Null)
     } else {
         netd_startup::man::answer::<Cli>("8");
         serve_netavark(Cli::parse())
@@ -86,7 +95,10 @@ async fn serve_cni(input: Result<Value, ApiError>) -> Result<Value, Failure> {
         Call::Version => {
             return Ok(json!({"cniVersion": cni::version_of(&config), "supportedVersions": cni::VERSIONS}));
         }
-        Call::Add(id, request) => return Ok(cni::result(&config, &netd.attach(&id, &request).await?)),
+        Call::Add(id, request) => {
+            let view = netd.attach(&id, &request).await?;
+            return Ok(cni::result(&config, &view, host_interface::find(&id)));
+        }
         Call::Del(id) => netd.detach(&id).await?,
         Call::Check(id) => cni::check(&config, &netd.attachment(&id).await?)?,
         Call::Gc {
@@ -125,7 +137,8 @@ async fn serve_netavark(command: Cli) -> Result<Value, ApiError> {
         Cli::Create => {
             let input = read_input()?;
             let network = Network::parse(&input)?;
-            let view = Daemon::at(network.socket()).network(&network.name_in_netd()?).await?;
+            let (netd, name) = (Daemon::at(network.socket()), network.name_in_netd()?);
+            let view = with_retries(|| netd.network(&name)).await?;
             netavark::created(input, &view.name, &view.network)
         }
         Cli::Setup { netns } => {

@@ -1,4 +1,4 @@
-//! The protocol of netavark's plug-ins, which Podman 5 speaks.
+//! The protocol of netavark's plug-ins, which Podman 5 and 6 speak.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -10,7 +10,7 @@ use model::{
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::input::{decode, endpoint_id, invalid, items, names, port_mapping, refuse_mac, resolver_values};
+use crate::input::{decode, endpoint_id, fixed_addresses, invalid, items, names, port_mapping, resolver_values};
 
 pub const API_VERSION: &str = "1.0.0";
 
@@ -100,7 +100,6 @@ impl Container {
 
     pub fn request(&self, netns: &str) -> Result<AttachmentCreate, ApiError> {
         let own = &self.network_options;
-        refuse_mac(own.static_mac.as_deref())?;
         check_options(&own.options, &["service"])?;
         let service = own.options.get("service").or(self.network.options.get("service"));
         // One too many is enough for netd's refusal.
@@ -118,8 +117,8 @@ impl Container {
                 .filter(|name| !name.is_empty())
                 .map(|name| name.parse())
                 .transpose()?,
-            addresses: own.static_ips.clone(),
-            aliases: names(&self.container_name, own.aliases.iter().map(String::as_str))?,
+            addresses: fixed_addresses(own.static_ips.clone(), own.static_mac.as_deref())?,
+            aliases: names(&[&self.container_name], own.aliases.iter().map(String::as_str))?,
             ports: ports.collect::<Result<_, _>>()?,
         })
     }

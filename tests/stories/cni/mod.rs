@@ -1,6 +1,7 @@
 //! netd-cni without a runtime: the verbs of CNI, bad input, and calls that are cut short or never come.
 
 pub(crate) mod plugin;
+mod runtimes;
 
 use std::fs;
 

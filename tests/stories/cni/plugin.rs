@@ -1,6 +1,6 @@
 //! Calls netd-cni as a runtime does.
 
-use std::time::Duration;
+use std::{path::Path, time::Duration};
 
 use anyhow::ensure;
 use lab::{Host, Output, Process, eventually};
@@ -10,14 +10,15 @@ pub(crate) const LIMIT: Duration = Duration::from_secs(40);
 
 /// Its namespace has its name.
 #[derive(Clone)]
-pub(super) struct Container<'a> {
+pub(crate) struct Container<'a> {
     host: &'a Host,
     variables: Vec<String>,
+    program: String,
     config: Value,
 }
 
 impl<'a> Container<'a> {
-    pub(super) fn new(host: &'a Host, name: &str) -> anyhow::Result<Self> {
+    pub(crate) fn new(host: &'a Host, name: &str) -> anyhow::Result<Self> {
         let netns = host.make_netns(name)?;
         Ok(Container {
             host,
@@ -26,24 +27,33 @@ impl<'a> Container<'a> {
                 format!("CNI_NETNS={netns}"),
                 "CNI_IFNAME=eth0".into(),
             ],
+            program: "netd-cni".into(),
             config: json!({"cniVersion": "1.1.0", "name": "app", "type": "netd-cni"}),
         })
     }
 
-    pub(super) fn env(&self, variable: &str) -> Self {
+    pub(crate) fn env(&self, variable: &str) -> Self {
         let mut copy = self.clone();
         copy.variables.push(variable.to_owned());
         copy
     }
 
-    pub(super) fn key(&self, key: &str, value: Value) -> Self {
+    pub(crate) fn key(&self, key: &str, value: Value) -> Self {
         let mut copy = self.clone();
         copy.config[key] = value;
         copy
     }
 
+    /// Calls `program` in place of netd-cni, as the next plug-in of a list.
+    pub(crate) fn chained(&self, program: &Path, previous: Value) -> Self {
+        Container {
+            program: program.display().to_string(),
+            ..self.key("prevResult", previous)
+        }
+    }
+
     /// Maps these ports to port 80, over TCP and UDP.
-    pub(super) fn mapping(&self, ports: &[(&str, u16)]) -> Self {
+    pub(crate) fn mapping(&self, ports: &[(&str, u16)]) -> Self {
         let both = |(ip, port): &(&str, u16)| {
             ["tcp", "udp"]
                 .map(|protocol| json!({"hostIP": ip, "hostPort": port, "containerPort": 80, "protocol": protocol}))
@@ -56,20 +66,21 @@ impl<'a> Container<'a> {
 
     fn with_command<T>(&self, verb: &str, run: impl FnOnce(&[&str]) -> T) -> T {
         let (config, command) = (self.config.to_string(), format!("CNI_COMMAND={verb}"));
-        let mut argv = vec!["sh", "-c", r#"echo "$0" | env "$@" netd-cni"#, &config, &command];
+        let mut argv = vec!["sh", "-c", r#"echo "$0" | env "$@""#, &config, &command];
         argv.extend(self.variables.iter().map(String::as_str));
+        argv.push(&self.program);
         run(&argv)
     }
 
-    pub(super) fn start(&self, verb: &str) -> anyhow::Result<Process> {
-        self.with_command(verb, |argv| self.host.spawn("cni", argv))
+    pub(crate) fn start(&self, verb: &str) -> anyhow::Result<Process> {
+        self.with_command(verb, |argv| self.host.spawn(&format!("cni-{verb}"), argv))
     }
 
-    pub(super) fn call(&self, verb: &str) -> anyhow::Result<Output> {
+    pub(crate) fn call(&self, verb: &str) -> anyhow::Result<Output> {
         self.with_command(verb, |argv| self.host.run(argv))?.ok()
     }
 
-    pub(super) fn fails(&self, verb: &str, code: u8, cause: &str) -> anyhow::Result<()> {
+    pub(crate) fn fails(&self, verb: &str, code: u8, cause: &str) -> anyhow::Result<()> {
         let said = self.with_command(verb, |argv| self.host.run(argv))?;
         let error: Value = serde_json::from_str(&said.stdout).unwrap_or_default();
         ensure!(

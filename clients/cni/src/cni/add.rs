@@ -6,7 +6,7 @@ use model::{ApiError, Name, api::AttachmentCreate};
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::input::{address, decode, invalid, items, names, port_mapping, refuse_mac};
+use crate::input::{address, decode, fixed_addresses, invalid, items, names, port_mapping};
 
 const OWN_KEYS: [&str; 3] = ["network", "service", "socket"];
 const KEYS_OF_CNI: [&str; 8] = [
@@ -26,6 +26,25 @@ pub(super) struct Container<'a> {
     pub(super) netns: &'a str,
     pub(super) interface: &'a str,
     pub(super) arguments: BTreeMap<String, &'a str>,
+}
+
+impl Container<'_> {
+    fn own_names(&self) -> Vec<&str> {
+        if let Some(name) = self.arguments.get("K8S_POD_NAME") {
+            return vec![name];
+        }
+        // nerdctl passes `--hostname`, but not `--name`. A worker may be forbidden to announce a name with a dot.
+        let host_name = self.arguments.get("NERDCTL_CNI_DHCP_HOSTNAME");
+        let label = host_name.and_then(|name| name.split('.').next());
+        label.into_iter().chain([self.short_id()]).collect()
+    }
+
+    /// A DNS label cannot hold 64 digits, so this returns the 12 that runtimes show. nerdctl and `ctr` put containerd's
+    /// namespace and a hyphen before an id.
+    fn short_id(&self) -> &str {
+        let digits = self.id.rsplit('-').next().filter(|digits| digits.len() == 64);
+        digits.and_then(|digits| digits.get(..12)).unwrap_or(self.id)
+    }
 }
 
 #[derive(Default, Deserialize)]
@@ -118,7 +137,7 @@ pub(super) fn request(owner: &str, container: &Container<'_>, config: &Value) ->
     } = decode(config)?;
     let argument = |key: &str| container.arguments.get(key).copied();
     let listed = |key| items(argument(key).unwrap_or_default());
-    refuse_mac(argument("MAC").or(runtime.mac.as_deref()).or(args.cni.mac.as_deref()))?;
+    let mac = argument("MAC").or(runtime.mac.as_deref()).or(args.cni.mac.as_deref());
     let aliases = if runtime.aliases.is_object() {
         &runtime.aliases[&name]
     } else {
@@ -150,8 +169,8 @@ pub(super) fn request(owner: &str, container: &Container<'_>, config: &Value) ->
         interface: container.interface.to_owned(),
         owner: owner.to_owned(),
         service: service.map(str::parse).transpose()?,
-        addresses: addresses.map(address).collect::<Result<_, _>>()?,
-        aliases: names(argument("K8S_POD_NAME").unwrap_or(container.id), aliases)?,
+        addresses: fixed_addresses(addresses.map(address).collect::<Result<_, _>>()?, mac)?,
+        aliases: names(&container.own_names(), aliases)?,
         ports: ports.collect::<Result<_, _>>()?,
     })
 }

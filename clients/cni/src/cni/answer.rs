@@ -53,11 +53,18 @@ pub fn version_of(config: &Value) -> &str {
     config["cniVersion"].as_str().unwrap_or("1.1.0")
 }
 
+/// The host's end of a container's veth.
+pub struct HostInterface {
+    pub name: String,
+    pub mac: String,
+}
+
 /// The result of ADD, after that of earlier plug-ins in the list.
-pub fn result(config: &Value, view: &AttachmentView) -> Value {
+pub fn result(config: &Value, view: &AttachmentView, host: Option<HostInterface>) -> Value {
     let (version, endpoint) = (version_of(config), &view.endpoint);
     let earlier = |key: &str| config["prevResult"][key].as_array().cloned().unwrap_or_default();
     let (mut interfaces, mut ips, mut routes) = (earlier("interfaces"), earlier("ips"), earlier("routes"));
+    interfaces.extend(host.map(|host| json!({"name": host.name, "mac": host.mac})));
     for own in &view.addresses {
         let mut ip = json!({"address": own.address, "gateway": own.gateway, "interface": interfaces.len()});
         if version.starts_with("0.") {

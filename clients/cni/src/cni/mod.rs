@@ -9,8 +9,8 @@ use model::{EndpointId, Name, api::AttachmentCreate};
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::input::{decode, endpoint_id, invalid};
-pub use answer::{ErrorCode, Failure, VERSIONS, check, result, version_of};
+use crate::input::{VALID_ATTACHMENTS, decode, endpoint_id, invalid};
+pub use answer::{ErrorCode, Failure, HostInterface, VERSIONS, check, result, version_of};
 
 pub type Environment = BTreeMap<String, String>;
 
@@ -104,11 +104,7 @@ fn check_version(config: &Value) -> Result<(), Failure> {
 }
 
 fn valid_ids(owner: &str, config: &Value) -> Result<Option<BTreeSet<EndpointId>>, Failure> {
-    // The first text of specification 1.1 had the second name.
-    let Some(listed) = config
-        .get("cni.dev/valid-attachments")
-        .or(config.get("cni.dev/attachments"))
-    else {
+    let Some(listed) = VALID_ATTACHMENTS.iter().find_map(|key| config.get(key)) else {
         return Ok(None);
     };
     let listed: Vec<ValidAttachment> = decode(listed)?;

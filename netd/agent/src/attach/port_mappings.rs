@@ -16,8 +16,9 @@ use crate::{
     port_register::{PortRegister, held},
 };
 
-/// These runtimes bind a container's ports themselves, only to keep others from them.
-const PORT_KEEPERS: [&str; 3] = ["podman", "conmon", "crio"];
+/// These runtimes bind a container's ports themselves, only to keep others from them. nerdctl hands its sockets to a
+/// `sleep`, and has them open itself during ADD.
+const PORT_KEEPERS: [&str; 5] = ["podman", "conmon", "crio", "nerdctl", "sleep"];
 
 pub(super) fn validate(ports: &[PortMapping]) -> Result<(), ApiError> {
     let invalid = |message: String, hint| Err(ApiError::new(Code::Invalid, message, hint));
