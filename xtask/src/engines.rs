@@ -31,6 +31,8 @@ const PODMAN_PROGRAMS: &[&str] = &["podman", "conmon", "runc"];
 struct Source {
     suite: &'static str,
     packages: Vec<&'static str>,
+    /// Those of `packages` that come from Debian experimental while it has them.
+    experimental: &'static [&'static str],
     programs: Vec<&'static str>,
 }
 
@@ -39,11 +41,13 @@ fn source(engine: Engine) -> Source {
         Engine::V20 => Source {
             suite: "bookworm",
             packages: [PACKAGES, &["tini", "docker-registry", "libdevmapper1.02.1"]].concat(),
+            experimental: &[],
             programs: [PROGRAMS, &["containerd-shim", "docker-registry"]].concat(),
         },
         Engine::V28 => Source {
             suite: "sid",
             packages: [PACKAGES, &["tini-static", "docker-cli", "docker-compose"]].concat(),
+            experimental: &[],
             programs: [PROGRAMS, &["docker-compose"]].concat(),
         },
     }
@@ -59,6 +63,7 @@ fn podman_source(podman: Podman) -> Source {
                 &["libgpgme11", "libassuan0", "libsubid4", "libglib2.0-0"],
             ]
             .concat(),
+            experimental: &[],
             programs: PODMAN_PROGRAMS.to_vec(),
         },
         Podman::V5 => Source {
@@ -69,6 +74,7 @@ fn podman_source(podman: Podman) -> Source {
                 &["libgpgme11t64", "libassuan9", "libsubid5", "libglib2.0-0t64"],
             ]
             .concat(),
+            experimental: &[],
             programs: [PODMAN_PROGRAMS, &["netavark"]].concat(),
         },
     }
@@ -85,6 +91,21 @@ pub fn ensure_podman(releases: &[Podman]) -> anyhow::Result<()> {
     releases
         .iter()
         .try_for_each(|&podman| ensure_unpacked(&podman_source(podman), &podman.folder()))
+}
+
+pub(crate) fn ensure_newest_podman(folder: &Path) -> anyhow::Result<()> {
+    let source = Source {
+        suite: "sid",
+        packages: [
+            PODMAN_PACKAGES,
+            &["netavark", "libsqlite3-0", "libatomic1"],
+            &["libgpgme45", "libassuan9", "libsubid6", "libglib2.0-0t64"],
+        ]
+        .concat(),
+        experimental: &["podman", "netavark"],
+        programs: [PODMAN_PROGRAMS, &["netavark"]].concat(),
+    };
+    ensure_unpacked(&source, folder)
 }
 
 fn ensure_unpacked(source: &Source, folder: &Path) -> anyhow::Result<()> {
@@ -110,6 +131,15 @@ fn fetch(source: &Source, folder: &Path) -> anyhow::Result<()> {
     let names = source.packages.iter().chain(LIBRARIES);
     let names = Vec::from_iter(names.map(|name| format!("{name}/{}", source.suite)));
     Apt::of(source.suite, &scratch)?.unpack(&Vec::from_iter(names.iter().map(String::as_str)), &root)?;
+    if !source.experimental.is_empty() {
+        let apt = Apt::of("experimental", &scratch)?;
+        for name in source.experimental {
+            // A release leaves experimental when it enters unstable.
+            if let Err(e) = apt.unpack(&[&format!("{name}/experimental")], &root) {
+                eprintln!("taking {name} from {}: {e:#}", source.suite);
+            }
+        }
+    }
     for name in &source.programs {
         let places = ["usr/sbin", "usr/bin", "bin", "usr/lib/podman"].map(|place| root.join(place).join(name));
         let program = places.iter().find(|file| file.is_file());

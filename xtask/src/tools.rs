@@ -7,6 +7,7 @@ use std::process::Command;
 use anyhow::Context;
 use lab::Tool;
 
+use crate::engines;
 use crate::packages::Apt;
 use crate::process::output;
 
@@ -59,6 +60,14 @@ fn unpack(tool: Tool, scratch: &Path) -> anyhow::Result<PathBuf> {
             Ok(root.join("usr/bin").join(tool.name()))
         }
         Tool::Compose => from_conda_forge("docker-compose", "5", &root),
+        Tool::Nomad => from_conda_forge("nomad", "1", &root),
+        Tool::Podman => {
+            // Its programs have the paths of their libraries built in, so only a link to them can move.
+            let folder = tool.path().with_extension("packages");
+            engines::ensure_newest_podman(&folder)?;
+            std::os::unix::fs::symlink(folder.join("bin"), &root)?;
+            Ok(root)
+        }
         Tool::Traefik => from_conda_forge("traefik", "3", &root),
     }
 }

@@ -1,4 +1,4 @@
-//! The releases of Podman that a lab host can run, and where `cargo xtask` unpacks them.
+//! Podman of Debian's stable releases, and where `cargo xtask` unpacks it. The newest one is [`crate::Tool::Podman`].
 
 use std::path::PathBuf;
 

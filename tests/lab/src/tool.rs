@@ -10,15 +10,20 @@ use crate::Engine;
 pub enum Tool {
     Compose,
     DockerPy,
+    Nomad,
+    /// The newest release that Debian has, with netavark.
+    Podman,
     Prometheus,
     Promtool,
     Traefik,
 }
 
 impl Tool {
-    pub const ALL: [Tool; 5] = [
+    pub const ALL: [Tool; 7] = [
         Tool::Compose,
         Tool::DockerPy,
+        Tool::Nomad,
+        Tool::Podman,
         Tool::Prometheus,
         Tool::Promtool,
         Tool::Traefik,
@@ -28,6 +33,8 @@ impl Tool {
         match self {
             Tool::Compose => "compose",
             Tool::DockerPy => "docker_py",
+            Tool::Nomad => "nomad",
+            Tool::Podman => "podman",
             Tool::Prometheus => "prometheus",
             Tool::Promtool => "promtool",
             Tool::Traefik => "traefik",
@@ -39,7 +46,7 @@ impl Tool {
         format!("the_real_{}", self.name())
     }
 
-    /// The program, or the folder of a Python library. It exists only when it is complete.
+    /// The program, or the folder of a Python library or of Podman's programs. It exists only when it is complete.
     pub fn path(self) -> PathBuf {
         Engine::V20.folder().with_file_name("tools").join(self.name())
     }
