@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, ensure};
-use lab::Engine;
+use lab::{Engine, EngineForm};
 
 use crate::build;
 
@@ -37,7 +37,7 @@ pub(crate) struct Suite {
     pub(crate) program: PathBuf,
     pub(crate) tests: Vec<Test>,
     /// Set in the lane `docker`.
-    pub(crate) engine: Option<Engine>,
+    pub(crate) engine: Option<EngineForm>,
     /// Also run the ignored tests, and show the output of all.
     pub(crate) include_ignored: bool,
 }

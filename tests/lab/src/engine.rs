@@ -6,6 +6,7 @@ use anyhow::{bail, ensure};
 
 /// Shared by all checkouts; `NETD_LAB_CACHE` chooses another place.
 const CACHE: &str = "/var/cache/netd-lab";
+const CONTAINERD_STORE: &str = "28-containerd";
 
 pub(crate) fn cache() -> PathBuf {
     std::env::var_os("NETD_LAB_CACHE").map_or(CACHE.into(), PathBuf::from)
@@ -21,7 +22,7 @@ pub enum Engine {
 
 impl Engine {
     pub const ALL: [Engine; 2] = [Engine::V20, Engine::V28];
-    /// The environment variable that holds an [`Engine::name`]. Default: 20.
+    /// The environment variable that holds an [`EngineForm::name`]. Default: 20.
     pub const VARIABLE: &str = "NETD_LAB_DOCKER";
 
     pub fn of_environment() -> anyhow::Result<Engine> {
@@ -32,8 +33,8 @@ impl Engine {
         match std::env::var(variable).as_deref() {
             Err(_) => Ok(default),
             Ok("20") => Ok(Engine::V20),
-            Ok("28") => Ok(Engine::V28),
-            Ok(other) => bail!("{variable}={other} names no engine; try: 20 or 28"),
+            Ok("28" | CONTAINERD_STORE) => Ok(Engine::V28),
+            Ok(other) => bail!("{variable}={other} names no engine; try: 20, 28 or {CONTAINERD_STORE}"),
         }
     }
 
@@ -58,5 +59,35 @@ impl Engine {
             bin.display()
         );
         Ok(bin)
+    }
+}
+
+/// An engine with its image store.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum EngineForm {
+    Classic(Engine),
+    /// Engine 28 with containerd's image store, the default of engine 29.
+    ContainerdStore,
+}
+
+impl EngineForm {
+    pub const ALL: [EngineForm; 3] = [
+        EngineForm::Classic(Engine::V20),
+        EngineForm::Classic(Engine::V28),
+        EngineForm::ContainerdStore,
+    ];
+
+    pub fn of_environment() -> anyhow::Result<EngineForm> {
+        match std::env::var(Engine::VARIABLE).as_deref() {
+            Ok(CONTAINERD_STORE) => Ok(EngineForm::ContainerdStore),
+            _ => Engine::of_environment().map(EngineForm::Classic),
+        }
+    }
+
+    pub fn name(self) -> &'static str {
+        match self {
+            EngineForm::Classic(engine) => engine.name(),
+            EngineForm::ContainerdStore => CONTAINERD_STORE,
+        }
     }
 }

@@ -43,7 +43,7 @@ pub mod traffic;
 mod wait;
 
 pub use cluster::Attached;
-pub use engine::Engine;
+pub use engine::{Engine, EngineForm};
 pub use exec::{Output, Process};
 pub use fabric::{OUTSIDE_V4, OUTSIDE_V6, SWITCH_V4, SWITCH_V6};
 pub use folder::{end_kept, kept, leave, sweep};

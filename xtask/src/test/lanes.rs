@@ -1,6 +1,6 @@
 //! The lanes `docker`, `operations` and `packets`: all tests of some stories, also those that other runs ignore.
 
-use lab::Engine;
+use lab::{Engine, EngineForm};
 
 use super::report::Report;
 use super::stories;
@@ -78,11 +78,11 @@ impl LongLane {
 /// These compare with answers of Swarm 28, and install that engine themselves.
 const ALWAYS_28: &[&str] = &["docker_recordings", "docker_scenarios"];
 
-/// Runs the stories `docker_*` on each engine. `NETD_LAB_DOCKER` limits the run to one.
+/// Runs the stories `docker_*` on each engine and image store. `NETD_LAB_DOCKER` limits the run to one.
 pub(super) fn docker(filter: Option<&str>, report: &Report) -> anyhow::Result<()> {
     let engines = match std::env::var_os(Engine::VARIABLE) {
-        Some(_) => vec![Engine::of_environment()?],
-        None => Engine::ALL.to_vec(),
+        Some(_) => vec![EngineForm::of_environment()?],
+        None => EngineForm::ALL.to_vec(),
     };
     let not_run = report.prepare("install", || {
         engines::ensure_podman(&lab::Podman::ALL)?;
@@ -91,8 +91,9 @@ pub(super) fn docker(filter: Option<&str>, report: &Report) -> anyhow::Result<()
     let all = report.prepare("build", suite::stories)?;
     let mut runs = Vec::new();
     for story in whole(&all, filter).into_iter().filter(Suite::needs_docker) {
-        let is_repeat =
-            |engine: &Engine| engines.len() > 1 && *engine != Engine::V28 && ALWAYS_28.contains(&story.name.as_str());
+        let is_repeat = |engine: &EngineForm| {
+            engines.len() > 1 && *engine != EngineForm::Classic(Engine::V28) && ALWAYS_28.contains(&story.name.as_str())
+        };
         runs.extend(engines.iter().filter(|engine| !is_repeat(engine)).map(|engine| Suite {
             engine: Some(*engine),
             ..story.clone()

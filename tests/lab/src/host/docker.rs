@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use nix::sys::signal::Signal;
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
 use crate::cgroups;
-use crate::engine::Engine;
+use crate::engine::{Engine, EngineForm};
 use crate::exec::{Output, Process};
 use crate::host::Host;
 use crate::wait::eventually;
@@ -83,6 +83,13 @@ impl Host {
         if !docker.installed {
             self.mount_for_docker()?;
             docker.installed = true;
+            drop(docker);
+            // An upgraded engine keeps its store.
+            if engine == Engine::V28 && EngineForm::of_environment()? == EngineForm::ContainerdStore {
+                self.configure_docker(
+                    json!({"storage-driver": "overlayfs", "features": {"containerd-snapshotter": true}}),
+                )?;
+            }
         }
         Ok(())
     }
