@@ -94,7 +94,7 @@ impl Key {
             SettingField::Mask(_, r) => format!("{} to {}", r.start(), r.end()),
             SettingField::Port(_, r) => format!("{} to {}", r.start(), r.end()),
             SettingField::Switch(_) => "true or false".to_owned(),
-            SettingField::Pool(_) => "an IPv4 subnet, /8 to /24".to_owned(),
+            SettingField::Pool(_) => "an IPv4 subnet, /8 to /29".to_owned(),
             SettingField::Pool6(_) => "an IPv6 subnet, /48".to_owned(),
             SettingField::Signers(_) => "url=https://HOST/PATH[,cacert=FILE][;url=...], empty for none".to_owned(),
         }

@@ -54,14 +54,14 @@ pub struct ClusterSettings {
     /// Signers that sign certificates instead of the managers. The first one that answers is used. At most 4, default
     /// none.
     pub external_ca: Vec<ExternalCa>,
-    /// Pool for the IPv4 subnets of networks without `--subnet`, /8 to /24. A change affects later networks only.
+    /// Pool for the IPv4 subnets of networks without `--subnet`, /8 to /29. A change affects later networks only.
     ///
     /// The default, 10.64.0.0/11, avoids the ranges that others use by default: Google Cloud's subnets (10.128.0.0/9),
     /// Kubernetes' services and pods (10.96.0.0/12, 10.244.0.0/16, 10.42.0.0/15), AWS and Azure (from 10.0.0.0/16 on,
     ///  172.31.0.0/16), Docker (172.17.0.0/12, 192.168.0.0/16).
     #[cfg_attr(feature = "schema", schemars(with = "String"))]
     pub default_addr_pool: Ipv4Net,
-    /// Prefix length of the subnets cut from the pool; a smaller pool is used whole. 8 to 24, default 17. The default
+    /// Prefix length of the subnets cut from the pool; a smaller pool is used whole. 8 to 29, default 17. The default
     /// gives 64 networks, each with room for 2,000 nodes and 2,047 services.
     pub default_addr_pool_mask_length: u8,
     /// Pool for IPv6 subnets, a /48 that is cut into /64s. Always set in a cluster; default: a random ULA prefix (RFC
@@ -166,7 +166,7 @@ impl ClusterSettings {
             Key::GossipKeyRotation => SettingField::Time(&mut self.gossip_key_rotation_ms, 1_000..=8_760 * HOUR),
             Key::ExternalCa => SettingField::Signers(&mut self.external_ca),
             Key::DefaultAddrPool => SettingField::Pool(&mut self.default_addr_pool),
-            Key::DefaultAddrPoolMaskLength => SettingField::Mask(&mut self.default_addr_pool_mask_length, 8..=24),
+            Key::DefaultAddrPoolMaskLength => SettingField::Mask(&mut self.default_addr_pool_mask_length, 8..=29),
             Key::DataPathPort => SettingField::Port(&mut self.data_path_port, 1024..=u16::MAX),
             Key::DefaultAddrPool6 => SettingField::Pool6(&mut self.default_addr_pool6),
         }

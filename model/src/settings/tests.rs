@@ -90,8 +90,8 @@ fn a_wrong_value_is_told_its_range_and_a_wrong_key_the_keys() {
             "url=https",
         ),
         ("default-addr-pool", "10.0.0.0", "is not an IPv4 subnet", "10.64.0.0/11"),
-        ("default-addr-pool-mask-length", "33", "33 is not 8 to 24", "17"),
-        ("default-addr-pool-mask-length", "280", "280 is not 8 to 24", "17"),
+        ("default-addr-pool-mask-length", "33", "33 is not 8 to 29", "17"),
+        ("default-addr-pool-mask-length", "280", "280 is not 8 to 29", "17"),
         (
             "default-addr-pool6",
             "10.0.0.0/8",

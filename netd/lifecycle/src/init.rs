@@ -67,13 +67,13 @@ impl Daemon {
             changes, mut fields, ..
         } = SettingsChange::parse(req.settings, &defaults)?;
         let older_access = fields.worker_access.take_if(|_| defaults.format.is_none());
-        cluster::state::check_pools(&fields.further_addr_pools)?;
         if fields.encryption {
             netd_agent::encryption::check_host(&self.hostname).await?;
             // A single node has nobody to keep in step with.
             fields.encryption_phase = EncryptionPhase::On;
         }
         let settings = self.initial_settings(&changes)?;
+        cluster::state::check_pools(&settings, &fields)?;
         let config = addressing.effective(&self.config);
         self.ensure_ports_free(Some(config.cluster.listen), &config, settings.data_path_port)
             .await?;

@@ -70,7 +70,7 @@ impl State {
             pools.next_v4 = next_v4.unwrap_or(pools.next_v4);
             pools.next_v6 = next_v6.unwrap_or(pools.next_v6);
         }
-        if fields.small_subnet || fields.ipam != Ipam::default() {
+        if fields.small_subnet || subnet.prefix_len() > LONGEST_WITH_POOLS || fields.ipam != Ipam::default() {
             self.change(index).fields.ledgers.insert(vni, Ledger::default());
         } else {
             self.nets.insert(vni, NetPools::new(&network));

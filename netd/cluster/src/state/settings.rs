@@ -1,10 +1,13 @@
 //! The command that changes settings of the cluster.
 
 use ipnet::Ipv4Net;
-use model::{ClusterSettings, settings::Change};
+use model::{ClusterSettings, Release, fields::ClusterFields, format, settings::Change};
 
 use super::{Applied, CommandRefusal, State};
-use crate::ipam;
+use crate::{
+    addresses::{LONGEST_PREFIX, LONGEST_WITH_POOLS},
+    ipam,
+};
 
 impl State {
     pub(super) fn update_settings(&mut self, index: u64, changes: &[Change]) -> Result<Applied, CommandRefusal> {
@@ -14,7 +17,7 @@ impl State {
             new.set(change)?;
         }
         check(&new)?;
-        check_pools(&self.intent.fields.cluster.further_addr_pools)?;
+        check_pools(&new, &self.intent.fields.cluster)?;
         super::privileged_tasks::check_cluster(&self.intent)?;
         if new == *old {
             return Ok(Applied::Unchanged);
@@ -34,7 +37,7 @@ impl State {
 /// Validates settings: their ranges, and the rules that a range cannot express.
 pub fn check(s: &ClusterSettings) -> Result<(), CommandRefusal> {
     s.check()?;
-    check_pools(&[s.default_addr_pool])?;
+    check_subnets(&[s.default_addr_pool])?;
     let ula = s.default_addr_pool6.ok_or_else(|| {
         CommandRefusal::invalid("there is no IPv6 pool", "a random prefix such as fd12:3456:789a::/48")
     })?;
@@ -46,10 +49,26 @@ pub fn check(s: &ClusterSettings) -> Result<(), CommandRefusal> {
     })
 }
 
-/// Validates pools of IPv4 subnets.
-pub fn check_pools(pools: &[Ipv4Net]) -> Result<(), CommandRefusal> {
+/// Validates the further IPv4 pools, and that the cluster's format allows the subnets of all pools.
+pub fn check_pools(settings: &ClusterSettings, fields: &ClusterFields) -> Result<(), CommandRefusal> {
+    check_subnets(&fields.further_addr_pools)?;
+    let pools = fields.further_addr_pools.iter().chain([&settings.default_addr_pool]);
+    let longest = pools
+        .map(Ipv4Net::prefix_len)
+        .fold(settings.default_addr_pool_mask_length, u8::max);
+    // A manager of 0.3 refuses such a pool, and all managers must apply the log alike.
+    if longest > LONGEST_WITH_POOLS && fields.format < Some(Release(0, 4)) {
+        return Err(CommandRefusal::invalid(
+            format!("a default pool with subnets of /{longest} needs the format of netd 0.4"),
+            format::FINISH,
+        ));
+    }
+    Ok(())
+}
+
+fn check_subnets(pools: &[Ipv4Net]) -> Result<(), CommandRefusal> {
     pools.iter().try_for_each(|pool| {
-        ipam::check_v4(*pool, 8, 24).map_err(|e| {
+        ipam::check_v4(*pool, 8, LONGEST_PREFIX).map_err(|e| {
             CommandRefusal::invalid(
                 format!("the default pool {pool} cannot be used: {e}"),
                 "default-addr-pool=10.64.0.0/11",

@@ -43,6 +43,7 @@ fn settings_change_all_together_or_not_at_all() {
         ("127.0.0.0/8", "reserved"),
         ("10.0.0.0/7", "prefix"),
         ("10.1.2.3/16", "host bits"),
+        ("10.1.2.0/26", "needs the format of netd 0.4"),
     ] {
         let e = log.no(update(&[("default-addr-pool", pool)]));
         assert!(e.message.contains(why), "{pool}: {e}");
