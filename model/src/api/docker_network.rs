@@ -20,6 +20,19 @@ pub struct DockerNetwork {
 
 impl DockerNetwork {
     pub const LABEL: &str = "netd.twin";
+    /// A probe can have no label, so its name is this and the id.
+    const PROBE: &str = "netd-probe-";
+
+    /// The `id` for which a network was made. `local` is Docker's description of a twin or a probe.
+    pub fn owner(local: &Value) -> Option<&str> {
+        let of_probe = || DockerNetwork::probed_by(local["Name"].as_str()?);
+        local["Labels"][DockerNetwork::LABEL].as_str().or_else(of_probe)
+    }
+
+    /// The `id` in the name of a probe.
+    pub fn probed_by(name: &str) -> Option<&str> {
+        name.strip_prefix(DockerNetwork::PROBE).filter(|id| id.len() == 25)
+    }
 
     /// The network `bridge`, which every engine has.
     pub fn default_bridge(options: DriverOptions) -> DockerNetwork {
@@ -45,7 +58,23 @@ impl DockerNetwork {
         (!name.is_empty()).then_some(name)
     }
 
-    /// The body to send. `config` is Docker's description of [`DockerNetwork::config_from`].
+    /// The name and the body of a short-lived network that reveals the subnets of `config`, unless that lists them.
+    ///
+    /// Engine 29 lists only allocated subnets, and a configuration network allocates none.
+    pub fn probe(&self, config: &Value) -> Option<(String, Value)> {
+        let name = format!("{}{}", DockerNetwork::PROBE, self.id);
+        let request = self.parsed();
+        let body = json!({
+            "Name": name,
+            "Driver": request["Driver"],
+            "Internal": request["Internal"],
+            "ConfigFrom": request["ConfigFrom"],
+            "CheckDuplicate": true,
+        });
+        config["IPAM"]["Config"][0].is_null().then_some((name, body))
+    }
+
+    /// The body to send. `config` is Docker's description of [`DockerNetwork::config_from`], or of its probe.
     pub fn body(&self, config: Option<&Value>) -> Value {
         let mut body = self.parsed();
         // Docker takes no label together with `ConfigFrom`.

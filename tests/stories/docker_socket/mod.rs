@@ -1,5 +1,6 @@
 //! netd-docker-api's socket: the swarm and its nodes, the way to dockerd, and failures on both sides.
 
+mod config_networks;
 mod failures;
 mod objects;
 mod outages;

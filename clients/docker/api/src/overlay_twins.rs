@@ -49,7 +49,7 @@ fn is_twin(local: &Value, info: &NetworkInfo) -> bool {
 
 /// The id of the cluster's network that dockerd's was made for.
 pub(crate) fn owner(local: &Value) -> Option<&str> {
-    local["Labels"][LABEL].as_str()
+    DockerNetwork::owner(local)
 }
 
 /// Hides twins, and the networks of a swarm that dockerd is still in.
@@ -121,10 +121,18 @@ pub(crate) async fn allow_fixed_addresses(dockerd: &Dockerd, info: &NetworkInfo)
 }
 
 async fn create_local(dockerd: &Dockerd, local: &DockerNetwork) -> Result<()> {
-    let config = match local.config_from() {
+    let mut config = match local.config_from() {
         Some(name) => Some(dockerd.get(&format!("/networks/{}", escape(&name))).await?),
         None => None,
     };
+    if let Some((name, body)) = config.as_ref().and_then(|config| local.probe(config)) {
+        match dockerd.post("/networks/create", &body).await {
+            // After 409, an interrupted try has left the probe.
+            Err(e) if e.status != 409 => return Err(e),
+            _ => config = Some(dockerd.get(&format!("/networks/{name}")).await?),
+        }
+        dockerd.delete(&format!("/networks/{name}")).await?;
+    }
     dockerd
         .post("/networks/create", &local.body(config.as_ref()))
         .await
@@ -139,7 +147,7 @@ async fn remove(dockerd: &Dockerd, twin: &Value) -> Result<()> {
     }
 }
 
-/// Removes the twins whose overlay is gone.
+/// Removes the twins and probes whose overlay is gone.
 pub(crate) async fn sweep(dockerd: &Dockerd, mirror: &Mirror) -> Result<()> {
     let _alone = CHANGING.lock().await;
     let twins = list(dockerd).await?;
@@ -150,7 +158,7 @@ pub(crate) async fn sweep(dockerd: &Dockerd, mirror: &Mirror) -> Result<()> {
     };
     let mut swept = Ok(());
     for twin in &twins {
-        if owner(twin).is_some() && overlay_of(&cluster, twin).is_none() {
+        if owner(twin).is_some_and(|id| cluster.networks.values().all(|info| info.meta.id != id)) {
             swept = swept.and(remove(dockerd, twin).await);
         }
     }
@@ -195,6 +203,9 @@ pub(crate) fn rewrite_event(cluster: &Cluster, event: &mut Value) -> bool {
     let attributes = &event["Actor"]["Attributes"];
     if event["Type"] != "network" {
         return true;
+    }
+    if attributes["name"].as_str().and_then(DockerNetwork::probed_by).is_some() {
+        return false;
     }
     let named = attributes["name"]
         .as_str()

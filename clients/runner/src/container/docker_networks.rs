@@ -81,16 +81,30 @@ impl Engine {
                 .filter(|local| local["ConfigOnly"] == true)
                 .ok_or_else(|| missing(name))
         };
-        let body = network.body(network.config_from().map(config).transpose()?);
-        if self.docker.post::<IgnoredAny>("/networks/create", &body).await.is_ok() {
+        let config = network.config_from().map(config).transpose()?;
+        if self.create_twin(network, config).await.is_ok() {
             return Ok(());
         }
         // A removed network may still hold the subnet or the parent device. Docker keeps those in use.
-        let is_rival =
-            |local: &&Value| local["Driver"] == body["Driver"] && local["Labels"][DockerNetwork::LABEL].is_string();
+        let driver = network.body(None)["Driver"].take();
+        let is_rival = |local: &&Value| local["Driver"] == driver && DockerNetwork::owner(local).is_some();
         for rival in all.iter().filter(is_rival) {
             let _ = self.remove_network(rival).await;
         }
+        self.create_twin(network, config).await
+    }
+
+    async fn create_twin(&self, network: &DockerNetwork, config: Option<&Value>) -> Result<(), DockerError> {
+        let mut config = config.cloned();
+        if let Some((name, body)) = config.as_ref().and_then(|config| network.probe(config)) {
+            match self.docker.post::<IgnoredAny>("/networks/create", &body).await {
+                // After 409, an interrupted try has left the probe.
+                Err(e) if !e.is(409) => return Err(e),
+                _ => config = self.docker.get(&format!("/networks/{name}")).await?,
+            }
+            self.docker.delete(&format!("/networks/{name}")).await?;
+        }
+        let body = network.body(config.as_ref());
         self.docker
             .post::<IgnoredAny>("/networks/create", &body)
             .await
