@@ -54,6 +54,21 @@ fn a_stack_keeps_its_address_and_its_range() {
         );
 
         let said = docker(n1, &deploy)?.ok()?.all();
+        has(private)?;
+        ensure!(said.contains("keeps the label"), "{said}");
+        refused(client, &n1.at(5432))?;
+        fs::write(&file, FILE.replace("5432", "5433"))?;
+        docker(n1, &deploy)?.ok()?;
+        has(["127.0.0.1:5433:12000/tcp", "9000-12000/tcp"])?;
+        fs::write(&file, FILE)?;
+        docker(n1, &deploy)?.ok()?;
+        has(private)?;
+
+        fs::write(
+            &file,
+            format!("{FILE}    deploy: {{labels: ['netd.publish.address=']}}"),
+        )?;
+        let said = docker(n1, &deploy)?.ok()?.all();
         ensure!(said.contains("5432:12000/tcp is now open on all addresses"), "{said}");
         has(["5432:12000/tcp", "9000-12000/tcp"])?;
         fs::write(
@@ -61,6 +76,9 @@ fn a_stack_keeps_its_address_and_its_range() {
             format!("{FILE}    deploy: {{labels: ['netd.publish.address=127.0.0.1:5432']}}"),
         )?;
         docker(n1, &deploy)?.ok()?;
-        has(private)
+        has(private)?;
+        fs::write(&file, FILE.replace("'127.0.0.1:5432:12000'", "'81:81'"))?;
+        docker(n1, &deploy)?.ok()?;
+        has(["81/tcp", "9000-12000/tcp"])
     });
 }

@@ -11,7 +11,7 @@ use super::{
     check,
     credentials::{self, credentials_of},
     doubts::{self, Doubts},
-    networks, render, request,
+    networks, port_addresses, render, request,
     wire::Spec,
 };
 use crate::{
@@ -47,13 +47,17 @@ pub async fn create(netd: &Client, body: &Value, options: &Options) -> Result<Ou
     write(netd, &check::name(&swarm.name)?, swarm, None, options).await
 }
 
+/// An update by a client of Docker's API. Unlike [`apply`], it keeps the addresses of a stack's ports.
 pub async fn update(netd: &Client, name: &str, body: &Value, options: &Options) -> Result<Outcome> {
     let mut swarm = request::read(body)?;
     let stored = read(netd, name, options.version).await?;
     if swarm.name.is_empty() {
         swarm.name = render::name(&stored.name, &stored.service.spec);
     }
-    write(netd, &stored.name, swarm, Some(&stored), options).await
+    let kept = port_addresses::keep_in_stack(&mut swarm, &stored.service.spec);
+    let mut outcome = write(netd, &stored.name, swarm, Some(&stored), options).await?;
+    outcome.warnings.extend(kept);
+    Ok(outcome)
 }
 
 /// Creates the service, or updates it if it exists.

@@ -1,13 +1,18 @@
 //! The label that keeps published ports on one address. Swarm's specification has no field for that.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
 
 use model::{PortSpec, Proto, PublishAddress, ServiceSpec, spec::PortList};
 
+use super::wire::Spec;
 use crate::{Error, Result};
 
 /// `127.0.0.1:5432, [2001:db8::1]:53/udp`. An address alone applies to all other ports.
 const LABEL: &str = "netd.publish.address";
+const STACK_LABEL: &str = "com.docker.stack.namespace";
 /// Bounds what the label expands to: every port of three protocols on two addresses.
 const MAX_PORTS: usize = 6 << 16;
 
@@ -29,9 +34,8 @@ impl Addresses {
         let mut out = Addresses::default();
         let mut count = 0;
         let label = spec.labels.get(LABEL).map_or("", String::as_str);
-        let entries = label.split(|c: char| c.is_whitespace() || ",\"'".contains(c));
-        for entry in entries.filter(|entry| !entry.is_empty()) {
-            if let Ok(ip) = entry.trim_matches(['[', ']']).parse() {
+        for entry in entries(label) {
+            if let Some(ip) = lone_address(entry) {
                 out.others.insert(PublishAddress::address(ip).map_err(refusal)?);
                 count += PortList::of(spec).expanded().count();
             } else {
@@ -55,6 +59,15 @@ impl Addresses {
     fn of(&self, port: &PortSpec) -> &BTreeSet<PublishAddress> {
         self.by_port.get(&identity(port)).unwrap_or(&self.others)
     }
+}
+
+fn entries(label: &str) -> impl Iterator<Item = &str> {
+    let entries = label.split(|c: char| c.is_whitespace() || ",\"'".contains(c));
+    entries.filter(|entry| !entry.is_empty())
+}
+
+fn lone_address(entry: &str) -> Option<IpAddr> {
+    entry.trim_matches(['[', ']']).parse().ok()
 }
 
 fn refusal(why: impl std::fmt::Display) -> Error {
@@ -103,7 +116,52 @@ pub(super) fn apply(spec: &mut ServiceSpec, stored: Option<&ServiceSpec>) -> Res
     Ok(())
 }
 
-/// A warning if a port has left the label. `docker stack deploy` drops the one that `netctl stack deploy` has added.
+/// Gives a stack's service its label back, for the ports that remain. Returns a warning if it did.
+///
+/// `docker stack deploy` sends neither the file's addresses nor the label that `netctl stack deploy` has made of them.
+pub(super) fn keep_in_stack(swarm: &mut Spec, stored: &ServiceSpec) -> Option<String> {
+    if swarm.labels.contains_key(LABEL) || !swarm.labels.contains_key(STACK_LABEL) {
+        return None;
+    }
+    let (old_label, before) = (stored.labels.get(LABEL)?, Addresses::read(stored).ok()?);
+    let old_ports = PortList::of(stored);
+    let known: BTreeSet<Identity> = old_ports.expanded().map(|port| identity(&port)).collect();
+    // A port whose published number changes is recognised by its target.
+    let by_target: BTreeMap<_, _> = old_ports
+        .expanded()
+        .filter_map(|port| Some(((port.target, port.proto), before.by_port.get(&identity(&port))?)))
+        .collect();
+    let mut bound = Vec::new();
+    for port in swarm.endpoint_spec.iter().flat_map(|endpoint| &endpoint.ports) {
+        let port = PortSpec::new(
+            port.published_port,
+            port.target_port,
+            port.protocol.parse().unwrap_or(Proto::Tcp),
+        );
+        let addresses = match known.contains(&identity(&port)) {
+            true => before.by_port.get(&identity(&port)),
+            false => by_target.get(&(port.target, port.proto)).copied(),
+        };
+        bound.extend(addresses.into_iter().flatten().map(|on| PortSpec { on: *on, ..port }));
+    }
+    let label = if BTreeSet::from_iter(bound.iter().map(identity))
+        .iter()
+        .eq(before.by_port.keys())
+    {
+        old_label.clone()
+    } else {
+        let others = entries(old_label).filter(|entry| lone_address(entry).is_some());
+        Vec::from_iter(others.map(str::to_owned).chain(PortList::from(bound).texts())).join(",")
+    };
+    entries(&label).next()?;
+    let warning = format!(
+        "the service keeps the label {LABEL}={label}; to open its ports on all addresses, set that label to \"\""
+    );
+    swarm.labels.insert(LABEL.into(), label);
+    Some(warning)
+}
+
+/// A warning if a port has left the label.
 pub(super) fn opened(stored: &ServiceSpec, spec: &ServiceSpec) -> Option<String> {
     let before = Addresses::read(stored).ok()?;
     let port = PortList::of(spec)
