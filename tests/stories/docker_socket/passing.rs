@@ -3,7 +3,7 @@
 use anyhow::{Context, Result, ensure};
 use lab::{Engine, Host};
 use serde_json::json;
-use tests::docker_api::{command, get, request};
+use tests::docker_api::{SOCKET, command, get, request};
 use tests::in_lab;
 
 use super::{refuses, said, says};
@@ -30,6 +30,7 @@ fn both_clients_reach_dockerd_without_netd() {
             n1.script(STREAMS, &[&command(client)?])?;
         }
         versions(n1).context("versions")?;
+        newer_clients(n1).context("newer clients")?;
         long_urls(n1).context("long URLs")?;
         says(
             n1,
@@ -41,7 +42,7 @@ fn both_clients_reach_dockerd_without_netd() {
 }
 
 fn versions(n1: &Host) -> Result<()> {
-    for prefix in (24..=51).map(|minor| format!("/v1.{minor}")).chain([String::new()]) {
+    for prefix in (24..=55).map(|minor| format!("/v1.{minor}")).chain([String::new()]) {
         ensure!(get(n1, &format!("{prefix}/containers/json"))?[0]["Names"][0] == "/box");
     }
     ensure!(get(n1, "/version")?["MinAPIVersion"] == "1.24");
@@ -57,6 +58,36 @@ fn versions(n1: &Host) -> Result<()> {
         ensure!(
             answer.0 == status && answer.1.to_string().contains(text),
             "{target}: {answer:?}"
+        );
+    }
+    Ok(())
+}
+
+/// Engine 20.10 serves API 1.41, which has other defaults.
+fn newer_clients(n1: &Host) -> Result<()> {
+    let offered = |release: &str| {
+        let ping = "curl -sI -A \"Docker-Client/$1 (linux)\" --unix-socket $2 http://localhost/_ping | sed -n 's/^api-version: //Ip'";
+        anyhow::Ok(n1.script(ping, &[release, SOCKET])?.stdout.trim().to_owned())
+    };
+    let of_dockerd = n1.docker("version -f {{.Server.APIVersion}}")?.ok()?.stdout;
+    ensure!(offered("29.3.0")? == of_dockerd.trim());
+    ensure!(offered("29.1.5")? == of_dockerd.trim().max("1.44"));
+
+    said(n1, "volume create named")?;
+    for (query, left) in [("", 200), ("?filters=%7B%22all%22:%5B%22true%22%5D%7D", 404)] {
+        ensure!(request(n1, "POST", &format!("/v1.44/volumes/prune{query}"), None)?.0 == 200);
+        ensure!(request(n1, "GET", "/volumes/named", None)?.0 == left, "{query}");
+    }
+    for status in [201, 409] {
+        let answer = request(n1, "POST", "/v1.44/networks/create", Some(&json!({"Name": "once"})))?;
+        ensure!(answer.0 == status, "{answer:?}");
+    }
+    let now = std::time::UNIX_EPOCH.elapsed()?.as_secs_f64();
+    for (minor, has_old_fields) in [(51, true), (52, false)] {
+        let events = get(n1, &format!("/v1.{minor}/events?since=1&until={now:.3}"))?;
+        ensure!(
+            events.as_str().context("too few events")?.contains("\"from\":") == has_old_fields,
+            "{events}"
         );
     }
     Ok(())

@@ -12,7 +12,10 @@ use netd_swarm::{Error, Result};
 use serde_json::Value;
 use tokio::{net::UnixStream, time::timeout};
 
-use crate::http::{self, Answer, Request, Version};
+use crate::{
+    http::{self, Answer, Request, Version},
+    older_engine,
+};
 
 /// Limit for this program's own calls. Clients set their own.
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -45,12 +48,13 @@ impl Dockerd {
 
     /// Passes a request on, with the nearest version that dockerd serves.
     pub(crate) async fn forward(&self, mut request: Request) -> Answer {
-        if let Some(version) = &mut request.version {
+        if let Some(version) = request.version {
             let versions = match self.known_versions() {
                 Some(versions) => versions,
                 None => self.read_versions().await?,
             };
-            *version = (*version).max(*versions.start()).min(*versions.end());
+            let served = version.max(*versions.start()).min(*versions.end());
+            request = older_engine::translate(request, served).await?;
         }
         self.send(request).await
     }

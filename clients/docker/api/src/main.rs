@@ -21,6 +21,7 @@ mod membership;
 mod mirror;
 mod networks;
 mod nodes;
+mod older_engine;
 mod orphaned_credentials;
 mod overlay_twins;
 mod removed_services;

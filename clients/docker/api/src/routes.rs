@@ -7,15 +7,16 @@ use crate::{
     api::Api,
     events, files,
     http::{Answer, Request, Response, Version},
-    logs, membership, networks, nodes, services, swarm, system, tasks,
+    logs, membership, networks, nodes, older_engine, services, swarm, system, tasks,
 };
 
 pub(crate) async fn answer(api: &Api, request: Request) -> Response {
+    let oldest = older_engine::oldest_accepted(&request);
     let mut response = match refuse_version(&request) {
         Some(refusal) => refusal,
         None => route(api, request).await.unwrap_or_else(Response::from),
     };
-    system::add_headers(api, &mut response);
+    system::add_headers(api, oldest, &mut response);
     response
 }
 

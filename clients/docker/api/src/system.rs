@@ -19,9 +19,9 @@ const RELEASE: &str = env!("CARGO_PKG_VERSION");
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
 const INFO_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Adds the headers that dockerd puts on every response.
-pub(crate) fn add_headers(api: &Api, response: &mut Response) {
-    let version = offered_version(api, response.headers.get("Api-Version"));
+/// Adds the headers that dockerd puts on every response. The client accepts no version below `oldest`.
+pub(crate) fn add_headers(api: &Api, oldest: Version, response: &mut Response) {
+    let version = offered_version(api, response.headers.get("Api-Version")).max(oldest);
     response.headers.set("Api-Version", version);
     response.headers.set("Ostype", "linux");
     response.headers.set("Server", format!("Docker/netd-{RELEASE} (linux)"));

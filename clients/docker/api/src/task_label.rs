@@ -14,3 +14,13 @@ pub(crate) fn running_task(container: &Value) -> Option<&str> {
     let attached = (state == "running" || state == "paused") && container["HostConfig"]["NetworkMode"] != "host";
     labels[TASK_LABEL].as_str().filter(|_| attached)
 }
+
+/// Takes an item of a list. The name counts too, since `docker commit` passes a task's labels on to plain containers.
+pub(crate) fn is_task(container: &Value) -> bool {
+    let labels = &container["Labels"];
+    let name = container["Names"][0]
+        .as_str()
+        .unwrap_or_default()
+        .trim_start_matches('/');
+    labels[TASK_LABEL].is_string() && (labels["com.docker.swarm.task.name"] == name || name.starts_with("netd-"))
+}

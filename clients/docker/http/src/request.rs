@@ -22,7 +22,13 @@ pub struct Version(pub(crate) u32);
 
 impl Version {
     pub const OLDEST: Version = Version(24);
-    pub const NEWEST: Version = Version(51);
+    pub const NEWEST: Version = Version(55);
+    /// From here on, a prune spares named volumes.
+    pub const V1_42: Version = Version(42);
+    /// That of engine 25. From here on, the names of networks are always unique.
+    pub const V1_44: Version = Version(44);
+    /// That of engine 29.0. From here on, events lack `status`, `id` and `from`.
+    pub const V1_52: Version = Version(52);
 
     pub fn parse(text: &str) -> Option<Version> {
         let minor = text.strip_prefix("1.")?;

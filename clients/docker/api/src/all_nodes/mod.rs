@@ -12,7 +12,7 @@ use crate::{
     access::Caller,
     api::Api,
     http::{Answer, Request, Response, escape},
-    routes, system,
+    older_engine, routes, system,
 };
 
 pub(crate) use engines::stream_socket;
@@ -46,6 +46,7 @@ impl AllNodes {
             }
             _ => return routes::answer(api, request).await,
         };
+        let oldest = older_engine::oldest_accepted(&request);
         let engines = Engines::new(api, caller, &self.netd_socket).await;
         let answer = match name {
             [] => list::list(&engines, &self.locations, request).await,
@@ -55,7 +56,7 @@ impl AllNodes {
             }
         };
         let mut response = answer.unwrap_or_else(Response::from);
-        system::add_headers(api, &mut response);
+        system::add_headers(api, oldest, &mut response);
         response
     }
 

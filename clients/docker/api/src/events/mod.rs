@@ -14,7 +14,7 @@ use tokio::time::sleep;
 use crate::{
     api::Api,
     event_log::{Cursor, Event, now_nanos},
-    http::{Answer, Query, Request, Response},
+    http::{Answer, Query, Request, Response, Version},
     overlay_twins,
 };
 
@@ -38,7 +38,7 @@ const LAST_EVENTS: Duration = Duration::from_millis(200);
 pub(crate) async fn stream(api: &Api, mut request: Request) -> Answer {
     let filters = parse_filters(request.query.text("filters"))?;
     overlay_twins::widen_event_filter(&api.mirror.last(), &filters, &mut request.query);
-    let now = now_nanos();
+    let (now, version) = (now_nanos(), request.version);
     let period = period(&request.query, now)?;
     let (since, until) = (*period.start(), *period.end());
     let wanted = move |event: &Event| period.contains(&event.nanos) && matches(event, &filters);
@@ -62,8 +62,15 @@ pub(crate) async fn stream(api: &Api, mut request: Request) -> Answer {
     let lines = stream::iter(past)
         .map(Ok)
         .chain(live)
-        .map(|event| Ok(Bytes::from(format!("{}\n", event?))));
+        .map(move |event| Ok(line(event?, version)));
     Ok(Response::stream("application/json", lines))
+}
+
+fn line(mut event: Value, version: Option<Version>) -> Bytes {
+    if let Some(fields) = event.as_object_mut().filter(|_| version >= Some(Version::V1_52)) {
+        fields.retain(|key, _| !["status", "id", "from"].contains(&key.as_str()));
+    }
+    format!("{event}\n").into()
 }
 
 /// One of dockerd's events as clients see it, unless it is hidden.

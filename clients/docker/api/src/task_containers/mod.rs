@@ -13,11 +13,11 @@ pub(crate) use health::record_health_events;
 use crate::{
     api::Api,
     http::{Request, escape},
-    task_label::running_task,
+    task_label::{is_task, running_task},
 };
 
 /// The filters that dockerd cannot apply to tasks.
-const OWN_FILTERS: [&str; 3] = ["health", "publish", "expose"];
+const OWN_FILTERS: [&str; 4] = ["health", "is-task", "publish", "expose"];
 
 pub(crate) fn complete_inspected(api: &Api, container: &mut Value) {
     if let Some(health) = api.health.of(&container["Name"], &container["Config"]["Labels"]) {
@@ -92,6 +92,8 @@ impl OwnFilter {
                 Some(health) => values.any(|wanted| wanted == health::status(&container["State"], &health)),
                 None => for_dockerd,
             },
+            "is-task" if is_task(container) => values.any(|wanted| wanted == "true" || wanted == "1"),
+            "is-task" => for_dockerd,
             key if running_task(container).is_some() => values.any(|wanted| ports::has(container, key, wanted)),
             _ => for_dockerd,
         }

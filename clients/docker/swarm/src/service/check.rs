@@ -173,7 +173,12 @@ pub(super) fn warnings(spec: &Spec) -> Vec<String> {
     let task = &spec.task_template;
     let mut ports = spec.endpoint_spec.iter().flat_map(|endpoint| &endpoint.ports);
     let mut configs = spec.update_config.iter().chain(&spec.rollback_config);
+    let mut limits = task.resources.iter().flat_map(|resources| &resources.limits);
     let all = [
+        (
+            limits.any(|limits| (1..super::placement::MIN_CPU_LIMIT).contains(&limits.nano_cpus)),
+            "the tasks get a CPU limit of 0.01, the smallest that the kernel enforces",
+        ),
         (
             ports.any(|port| port.publish_mode == "host") && configs.any(|config| config.order == "start-first"),
             "only one task on a node can hold a port in host mode, so without a free node tasks are replaced stop-first",

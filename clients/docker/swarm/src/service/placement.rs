@@ -14,6 +14,8 @@ use super::wire::{
 use crate::{Error, Result};
 
 const NANO_PER_MILLI: u64 = 1_000_000;
+/// The kernel's smallest quota, in billionths of a CPU. Swarm accepts a tenth of it.
+pub(super) const MIN_CPU_LIMIT: u64 = 10 * NANO_PER_MILLI;
 const LABELS: &str = "node.labels.";
 const ENGINE_LABELS: &str = "engine.labels.";
 const OTHER_KEYS: &str = "node.id node.hostname node.role node.ip node.address node.platform.os node.platform.arch";
@@ -208,7 +210,7 @@ pub(super) fn to_netd(placement: Placement, resources: Resources, nodes: &[Node]
         ..PlacementSpec::default()
     };
     let limits = Limits {
-        cpu_milli: limits.nano_cpus / NANO_PER_MILLI,
+        cpu_milli: given(limits.nano_cpus).map_or(0, |nanos| nanos.max(MIN_CPU_LIMIT) / NANO_PER_MILLI),
         memory: limits.memory_bytes,
         pids: limits.pids.max(0).cast_unsigned(),
     };
