@@ -19,3 +19,11 @@ outcome "/etc/hosts gives it the inspected address" inside "$NAME" "grep -x '$ad
 inside "$NAME" "ping -c 1 -W 1 $SWITCH" >&2
 has_traffic() { n2 docker stats --no-stream --format '{{.NetIO}}' "$id" | grep -vx '0B / 0B'; }
 outcome "stats counts traffic" has_traffic
+outcome "/etc/hostname has it" is "$id" inside "$NAME" 'cat /etc/hostname'
+whole=$(n2 docker inspect "$id" --format '{{.Id}}')
+echo "mounted from containers/ID:" $(inside "$NAME" "grep /containers/$whole/ /proc/self/mountinfo" | cut -d' ' -f5 | sort)
+plain=$(n2 docker create --label netd.task=inherited.1 "$IMAGE" true | cut -c-12)
+for wanted in true false 1 0 perhaps; do
+    echo "is-task=$wanted:" $(n2 docker ps -aq -f "id=$id" -f "id=$plain" -f "is-task=$wanted" 2>&1 | sed "s/$id/task/; s/$plain/plain/")
+done
+n2 docker rm "$plain" >&2

@@ -188,3 +188,42 @@ fn a_web_tier_keeps_its_data_in_a_database_cluster() {
         known(lab, "db", 3)
     });
 }
+
+#[test]
+#[ignore = "lane docker"]
+fn an_image_that_was_built_here_needs_no_registry() {
+    in_lab("built-here", 1, |lab| {
+        form_docker_cluster(lab, false)?;
+        let (n1, server) = (lab.host("n1")?, lab.client()?);
+        let registry = server.start_registry()?;
+        let image = format!("{registry}/web:1");
+        n1.docker_login(&registry)?;
+        push(n1, &image, "pushed")?;
+        n1.import_image(&image, &[], &["ENV BUILT=here"])?;
+        let create =
+            format!("service create web --with-registry-auth --restart-delay 1ms --image {image} -- sleep 900");
+        n1.netctl(&create)?.ok()?;
+        let runs_own = || {
+            Ok(n1
+                .script("docker exec $(docker ps -q) env", &[])?
+                .stdout
+                .contains("BUILT=here"))
+        };
+        eventually("the image that was built here", SOON, runs_own)?;
+
+        let restart = || n1.script("docker kill $(docker ps -q)", &[]);
+        server.cut()?;
+        restart()?;
+        let took = eventually("a restart without the registry", Duration::from_secs(10), runs_own)?;
+        println!("the task runs again after {took:.1?}");
+
+        // Once pushed, the tag is followed.
+        server.heal()?;
+        n1.docker(&format!("push {image}"))?.ok()?;
+        n1.docker(&format!("tag {image} kept"))?.ok()?;
+        push(n1, &image, "newer")?;
+        n1.docker(&format!("tag kept {image}"))?.ok()?;
+        restart()?;
+        eventually("the registry's image", SOON, || runs_own().map(|own| !own)).map(drop)
+    });
+}

@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 use lab::Host;
 use tests::containers::in_task;
 
-use super::{create, equals_dockers, sees, shows};
+use super::{create, equals_dockers, refused, sees, shows};
 
 /// Stands in for the driver's list and for the hook. dockerd offers its GPU driver if it finds the latter.
 const STAND_INS: &str = r#"
@@ -18,6 +18,15 @@ chmod +x /usr/local/bin/nvidia-container-runtime-hook"#;
 
 /// dockerd tells the hook the GPUs in this variable.
 const VISIBLE: &str = "xargs -0n1 </proc/1/environ | sed -n s/^NVIDIA_VISIBLE_DEVICES=//p";
+
+const AMD_CDI_FILE: &str = r#"
+mkdir -p /etc/cdi
+echo 'cdiVersion: 0.5.0
+kind: amd.com/gpu
+devices:
+  - {name: "0", containerEdits: {env: [CARD0=yes]}}
+  - {name: "1", containerEdits: {env: [CARD1=yes]}}
+  - {name: all, containerEdits: {env: [CARD0=yes, CARD1=yes]}}' > /etc/cdi/amd.yaml"#;
 
 pub(super) fn install(host: &Host) -> Result<()> {
     host.script(STAND_INS, &[]).map(drop)
@@ -64,6 +73,30 @@ pub(super) fn shared(n1: &Host, n2: &Host) -> Result<()> {
         sees(n1, &task, VISIBLE, visible)?;
         equals_dockers(n2, &task, &flags)?;
     }
+    create(n1, "short", "--gpus device=GPU-2,1")?.ok()?;
+    sees(n1, "short.1", VISIBLE, "GPU-22,1")?;
     create(n1, "other", "--gpus all,driver=other --detach")?.ok()?;
     shows(n1, "service ps other", "Docker has no driver")
+}
+
+pub(super) fn install_amd(host: &Host) -> Result<()> {
+    host.script(AMD_CDI_FILE, &[]).map(drop)
+}
+
+pub(super) fn of_amd(n1: &Host) -> Result<()> {
+    for (name, request, cards) in [
+        ("first", "1", "CARD0"),
+        ("second", "1", "CARD1"),
+        ("all", "all", "CARD0 CARD1"),
+        ("chosen", "device=1", "CARD1"),
+    ] {
+        create(n1, name, &format!("--gpus {request}"))?.ok()?;
+        sees(
+            n1,
+            &format!("{name}.1"),
+            "xargs -0n1 </proc/1/environ | grep -o CARD.",
+            cards,
+        )?;
+    }
+    refused(create(n1, "three", "--gpus 3")?, "3 GPUs")
 }

@@ -139,3 +139,12 @@ fn privileges_come_and_go() {
         privileges::denied(n1).context("privileged-tasks=deny")
     });
 }
+
+#[test]
+#[ignore = "lane docker"]
+fn a_cdi_file_is_enough_for_amds_gpus() {
+    // Engine 20.10 has no CDI.
+    if lab::Engine::of_environment().unwrap() == lab::Engine::V28 {
+        in_lab("amd-gpus", 2, |lab| gpus::of_amd(form(lab, gpus::install_amd)?.0));
+    }
+}

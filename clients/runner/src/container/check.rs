@@ -151,7 +151,7 @@ impl Engine {
             _ if is_pinned && !wants_platforms => None,
             _ if is_pinned => within(STEP / 2, self.pin(reference, auth)).await.ok(),
             // It was built or imported here, and never pushed.
-            Some(image) if image.repo_digests.as_ref().is_none_or(Vec::is_empty) => None,
+            Some(image) if !self.is_from_registry(&image).await => None,
             Some(_) => self.pin(reference, auth).await.ok(),
             None => Some(self.pin(reference, auth).await?),
         };

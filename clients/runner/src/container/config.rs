@@ -10,7 +10,8 @@ use model::spec::{Mount, MountKind, RunSpec, template::MAX_HOSTNAME};
 use serde_json::{Value, json};
 
 use super::{
-    bind_options, engine::OWNER_LABEL, history::HISTORY_LABEL, own_files, partners::Partners, runtime::EngineInfo,
+    bind_options, engine::OWNER_LABEL, etc_files::EtcFiles, history::HISTORY_LABEL, own_files, partners::Partners,
+    runtime::EngineInfo,
 };
 use crate::task::TaskOrder;
 
@@ -72,7 +73,6 @@ impl ContainerStart {
     }
 
     pub(super) fn config(&self, info: &EngineInfo, owner: &str, folder: &Path) -> Value {
-        let hosts = &folder.join("hosts");
         let (task, run) = (&self.order.task, &self.order.task.run);
         let mut env = self.order.environment();
         if !run.host_network {
@@ -114,12 +114,12 @@ impl ContainerStart {
             "Healthcheck": {"Test": ["NONE"]},
             // Spares Docker the setup of a network sandbox.
             "NetworkDisabled": true,
-            "HostConfig": self.host_config(info, hosts),
+            "HostConfig": self.host_config(info, EtcFiles(folder)),
         });
         if run.host_network {
             self.use_host_network(&mut config);
         }
-        super::host_access::tell_docker(&task.details.host_access, &mut config["HostConfig"]);
+        super::host_access::tell_docker(&task.details.host_access, info, &mut config["HostConfig"]);
         self.partners
             .tell_docker(&task.details.joins, &mut config["HostConfig"]);
         super::docker_networks::join_first(&mut config, task);
@@ -144,7 +144,7 @@ impl ContainerStart {
         config["DnsOptions"] = json!(run.dns_options);
     }
 
-    fn host_config(&self, info: &EngineInfo, hosts: &Path) -> Value {
+    fn host_config(&self, info: &EngineInfo, etc: EtcFiles<'_>) -> Value {
         let (limits, run) = (self.order.task.limits, &self.order.task.run);
         let ulimits = run.ulimits.iter();
         let ulimits = ulimits.map(|(name, limit)| json!({"Name": name, "Soft": limit.soft, "Hard": limit.hard}));
@@ -165,7 +165,7 @@ impl ContainerStart {
             "LogConfig": log_config(run, info),
             "Tmpfs": tmpfs,
             "OomScoreAdj": run.oom_score_adj,
-            "Mounts": self.mounts(info, hosts),
+            "Mounts": self.mounts(etc),
             "ReadonlyRootfs": run.read_only,
             "GroupAdd": run.groups,
             "CapAdd": run.cap_add,
@@ -201,7 +201,13 @@ impl ContainerStart {
         ))
     }
 
-    fn mounts(&self, info: &EngineInfo, hosts: &Path) -> Vec<Value> {
+    /// A VPN client may rewrite the file. With SELinux only one container can have it, and the others get copies.
+    pub(super) fn bound_resolv_conf(&self, info: &EngineInfo) -> &Path {
+        let shared = self.partners.network.as_ref().filter(|_| !info.has_selinux());
+        shared.map_or(&self.resolv_conf, |network| &network.resolv_conf)
+    }
+
+    fn mounts(&self, etc: EtcFiles<'_>) -> Vec<Value> {
         let run = &self.order.task.run;
         let mut mounts: Vec<Value> = run
             .mounts
@@ -210,15 +216,14 @@ impl ContainerStart {
             .map(mount)
             .collect();
         bind_options::tell_docker(&self.order.task, &mut mounts);
-        // A VPN client may rewrite the file. With SELinux only one container can have it, and the others get copies.
-        let shared = self.partners.network.as_ref().filter(|_| !info.has_selinux());
-        let resolv_conf = shared.map_or(&self.resolv_conf, |network| &network.resolv_conf);
+        let read_only = run.read_only;
         let files = [
-            (resolv_conf.as_path(), "/etc/resolv.conf", run.read_only),
-            (hosts, "/etc/hosts", run.read_only),
+            (etc.resolv_conf(), "/etc/resolv.conf"),
+            (etc.hostname(), "/etc/hostname"),
+            (etc.hosts(), "/etc/hosts"),
         ];
-        for (source, target, read_only) in files {
-            if !run.host_network && !run.mounts.iter().any(|m| m.target == target) {
+        for (source, target) in files {
+            if !run.host_network && !run.mounts.iter().any(|m| Path::new(&m.target) == Path::new(target)) {
                 let source = source.to_string_lossy();
                 mounts.push(json!({"Type": "bind", "Source": source, "Target": target, "ReadOnly": read_only}));
             }

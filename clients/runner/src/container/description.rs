@@ -16,6 +16,7 @@ use tokio::{
 
 use super::{
     engine::Engine,
+    gpus::HostGpus,
     host_devices::{self, DeviceWatch},
     runtime::EngineInfo,
 };
@@ -32,8 +33,6 @@ const RETRY: Duration = Duration::from_secs(2);
 struct Info {
     #[serde(flatten)]
     engine: EngineInfo,
-    #[serde(rename = "CDISpecDirs")]
-    cdi_folders: Option<Vec<String>>,
     labels: Option<Vec<String>>,
     plugins: BTreeMap<String, Option<BTreeSet<String>>>,
     generic_resources: Option<Vec<Value>>,
@@ -63,7 +62,8 @@ impl Info {
                 .saturating_add(spec["Value"].as_u64().unwrap_or(u64::from(spec["Value"].is_string())));
             resource.names.extend(spec["Value"].as_str().map(str::to_owned));
         }
-        let watch = host_devices::describe(&mut engine, &self.cdi_folders.unwrap_or_default());
+        let watch = host_devices::describe(&mut engine, &self.engine.cdi_folders.unwrap_or_default());
+        HostGpus::read(engine.cdi_devices.iter().cloned()).offer(&mut engine);
         (engine, watch)
     }
 }

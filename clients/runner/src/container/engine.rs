@@ -161,7 +161,7 @@ impl Engine {
         if let Some(info) = self.state().info.clone() {
             return Ok(info);
         }
-        let info: EngineInfo = self.docker.get("/info").await?;
+        let info: EngineInfo = self.docker.for_any_release().get("/info").await?;
         let mut state = self.state();
         state.has_answered = true;
         state.info = info.runtime().is_ok().then(|| info.clone());

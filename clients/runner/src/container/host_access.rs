@@ -3,7 +3,13 @@
 use model::spec::{GpuRequest, HostAccess, HostDevice};
 use serde_json::{Value, json};
 
-pub(super) fn tell_docker(access: &HostAccess, config: &mut Value) {
+use super::{
+    gpus::{self, HostGpus},
+    host_devices::cdi_devices,
+    runtime::EngineInfo,
+};
+
+pub(super) fn tell_docker(access: &HostAccess, info: &EngineInfo, config: &mut Value) {
     if access.is_empty() {
         return;
     }
@@ -21,7 +27,12 @@ pub(super) fn tell_docker(access: &HostAccess, config: &mut Value) {
         }
     }
     let cdi = (!cdi_names.is_empty()).then(|| json!({"Driver": "cdi", "DeviceIDs": cdi_names}));
-    let requests: Vec<_> = access.gpus.iter().map(gpu_request).chain(cdi).collect();
+    let requests: Vec<_> = access
+        .gpus
+        .iter()
+        .map(|request| gpu_request(request, info))
+        .chain(cdi)
+        .collect();
     config["Devices"] = paths.into();
     config["DeviceRequests"] = (!requests.is_empty()).then_some(requests).into();
     config["Privileged"] = access.privileged.into();
@@ -31,13 +42,18 @@ pub(super) fn tell_docker(access: &HostAccess, config: &mut Value) {
 }
 
 /// Never passes on a count, for which Docker gives every container the first GPUs. The run has chosen `ids` for it.
-fn gpu_request(request: &GpuRequest) -> Value {
+fn gpu_request(request: &GpuRequest, info: &EngineInfo) -> Value {
+    let host = HostGpus::read(cdi_devices(info.cdi_folders.as_deref().unwrap_or_default()));
+    if let Some(devices) = host.amd_devices(request) {
+        return json!({"Driver": "cdi", "DeviceIDs": devices});
+    }
+    let ids: Vec<_> = request.ids.iter().map(|id| host.whole_id(id)).collect();
     let capabilities: Vec<_> = request.capabilities.iter().map(String::as_str).chain(["gpu"]).collect();
-    let wants_all = request.count.is_none() && request.ids.is_empty();
+    let wants_all = gpus::wants_all(request);
     json!({
         "Driver": request.driver,
         "Count": if wants_all { -1 } else { 0 },
-        "DeviceIDs": (!wants_all).then_some(&request.ids),
+        "DeviceIDs": (!wants_all).then_some(ids),
         "Capabilities": [capabilities],
         "Options": request.options,
     })

@@ -1,4 +1,4 @@
-//! Lists the host's device nodes, CDI devices and GPUs, and notices when they change.
+//! Lists the host's device nodes and CDI devices, and notices when they change.
 
 use std::{
     fs,
@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use model::api::{DeviceList, EngineDescription, GenericResource};
+use model::api::{DeviceList, EngineDescription};
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
 use serde_json::Value;
 use tokio::{io::unix::AsyncFd, time::sleep};
@@ -29,8 +29,6 @@ const UNLISTED: [&str; 5] = [
     "/dev/cpu",
     "/dev/disk/by-diskseq",
 ];
-/// Has a folder for each GPU, named after its PCI address. `/dev/nvidia0` may appear only at the first use.
-const NVIDIA_GPUS: &str = "/proc/driver/nvidia/gpus";
 /// Time for udev to add a new device's links.
 const SETTLE: Duration = Duration::from_millis(500);
 
@@ -44,10 +42,8 @@ pub(super) fn describe(engine: &mut EngineDescription, cdi_folders: &[String]) -
     engine.devices.shrink_to(EngineDescription::MAX_BYTES / 4);
     for folder in cdi_folders {
         watch.add(folder, AddWatchFlags::IN_CLOSE_WRITE);
-        let files = entries(folder).filter_map(|file| read_cdi(&file.path()));
-        engine.cdi_devices.extend(files.flatten());
     }
-    add_gpus(engine);
+    engine.cdi_devices.extend(cdi_devices(cdi_folders));
     watch
 }
 
@@ -72,7 +68,7 @@ impl DeviceWatch {
     }
 }
 
-fn entries(folder: &str) -> impl Iterator<Item = fs::DirEntry> {
+pub(super) fn entries(folder: &str) -> impl Iterator<Item = fs::DirEntry> {
     fs::read_dir(folder).into_iter().flatten().flatten()
 }
 
@@ -90,6 +86,11 @@ fn add_nodes(list: &mut DeviceList, folder: &str, watch: &DeviceWatch) {
         }
     }
     list.insert(folder, &names);
+}
+
+pub(super) fn cdi_devices(folders: &[String]) -> impl Iterator<Item = String> {
+    let files = folders.iter().flat_map(|folder| entries(folder));
+    files.filter_map(|file| read_cdi(&file.path())).flatten()
 }
 
 /// Engines before 28.2 use these files, but do not list their devices.
@@ -113,27 +114,6 @@ pub(super) fn cdi_names(bytes: &[u8]) -> Option<Vec<String>> {
             _ => None,
         });
     Some(names.collect())
-}
-
-/// GPUs that daemon.json lists take the place of those of the driver.
-fn add_gpus(engine: &mut EngineDescription) {
-    let field = |text: &str, key: &str| Some(text.lines().find_map(|line| line.strip_prefix(key))?.trim().to_owned());
-    let gpus = entries(NVIDIA_GPUS).map(|gpu| fs::read_to_string(gpu.path().join("information")).unwrap_or_default());
-    let gpus: Vec<_> = gpus
-        .filter(|text| field(text, "GPU Excluded:").as_deref() != Some("Yes"))
-        .collect();
-    if gpus.is_empty() {
-        return;
-    }
-    // The driver writes question marks until a GPU is initialised.
-    let uuids = gpus
-        .iter()
-        .map(|text| field(text, "GPU UUID:").filter(|uuid| !uuid.contains('?')));
-    engine.gpu_uuids = uuids.collect::<Option<_>>().unwrap_or_default();
-    engine.gpu_uuids.sort();
-    let (kind, count) = (engine.gpu_kind().to_owned(), gpus.len() as u64);
-    let names = (0..count).map(|index| index.to_string()).collect();
-    engine.resources.entry(kind).or_insert(GenericResource { count, names });
 }
 
 #[cfg(test)]

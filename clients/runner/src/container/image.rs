@@ -41,14 +41,13 @@ pub(super) enum Refresh {
 }
 
 impl Refresh {
-    fn applies(self, reference: &str, local: &Image) -> bool {
+    async fn applies(self, engine: &Engine, reference: &str, local: &Image) -> bool {
         let is_id = (reference.len() >= 12 && local.id.contains(reference)) || reference.starts_with("sha256:");
-        let pulled = local.repo_digests.as_ref().is_some_and(|digests| !digests.is_empty());
         match self {
             _ if is_id || reference.contains('@') => false,
             Refresh::Never => false,
-            Refresh::IfPulled => pulled,
-            Refresh::AlsoBuiltHere => pulled || reference.contains('/'),
+            Refresh::IfPulled => engine.is_from_registry(local).await,
+            Refresh::AlsoBuiltHere => reference.contains('/') || engine.is_from_registry(local).await,
         }
     }
 }
@@ -214,7 +213,7 @@ impl Engine {
     ) -> Result<Image, DockerError> {
         let (asked, name) = (Instant::now(), without_digest(reference));
         match self.local_image(reference).await? {
-            Some(image) if !refresh.applies(reference, &image) => return Ok(image),
+            Some(image) if !refresh.applies(self, reference, &image).await => return Ok(image),
             Some(_) => {}
             None => progress(format!("pulling {name}")),
         }
@@ -222,7 +221,9 @@ impl Engine {
         let lock = self.pull_lock(reference);
         let mut last_pull = lock.lock().await;
         let local = match self.local_image(reference).await? {
-            Some(image) if *last_pull >= Some(asked) || !refresh.applies(reference, &image) => return Ok(image),
+            Some(image) if *last_pull >= Some(asked) || !refresh.applies(self, reference, &image).await => {
+                return Ok(image);
+            }
             local => local,
         };
         let began = Instant::now();

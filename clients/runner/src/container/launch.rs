@@ -15,13 +15,15 @@ use super::{
     bind_options,
     config::{ContainerStart, log_driver},
     engine::{Engine, PATIENCE, RETRY},
+    etc_files::EtcFiles,
     exit::{ContainerState, stop_requested},
+    gpus,
     image::{Image, Refresh},
     interface_sysctls, log_options, own_files,
     partners::Partners,
     runtime::{EngineInfo, NO_WRAPPER, lacks_containerd, lacks_wrapper},
 };
-use crate::{docker::DockerError, files, process, task::CheckRules};
+use crate::{docker::DockerError, process, task::CheckRules};
 
 pub(super) const NO_DOCKER: &str =
     "Docker is not installed on this node; hint: install it, or keep the service off this node with --constraint";
@@ -84,9 +86,7 @@ impl From<DockerError> for StartError {
         match error {
             DockerError::Away(_) => StartError::Away(format!("{text}; try: systemctl status docker")),
             _ if lacks_wrapper(&text) => StartError::Unfit(NO_WRAPPER),
-            _ if text.contains("could not select device driver") && text.contains("gpu") => {
-                StartError::Failed(NO_GPU_DRIVER.into())
-            }
+            _ if gpus::lacks_driver(&text) => StartError::Failed(NO_GPU_DRIVER.into()),
             _ if lacks_containerd(&text) => StartError::Away(format!("containerd does not answer: {text}")),
             _ => StartError::Failed(cause(&text).to_owned()),
         }
@@ -162,11 +162,6 @@ impl Engine {
         if let Some(network) = &start.partners.network {
             fs::copy(&network.resolv_conf, &start.resolv_conf)?;
         }
-        // Its text follows once the container has an id.
-        fs::File::options()
-            .append(true)
-            .create(true)
-            .open(self.folder(name).join("hosts"))?;
         match start.order.task.run.log_driver.as_deref() {
             Some("none") => Ok(()),
             _ => self.begin_log(name, &start.log, start.order.task.run.tty),
@@ -254,7 +249,8 @@ impl Engine {
         let folder = self.folder(name);
         let remap = if info.remaps_users() { self.remap().await? } else { None };
         if let Some(remap) = &remap {
-            remap.chown(&folder.join("hosts"), (0, 0))?;
+            remap.chown(&EtcFiles(&folder).hostname(), (0, 0))?;
+            remap.chown(&EtcFiles(&folder).hosts(), (0, 0))?;
             remap.chown(&start.resolv_conf, (0, 0))?;
         }
         for (path, &(uid, gid)) in &start.owners {
@@ -268,10 +264,13 @@ impl Engine {
     }
 
     async fn create_and_start(&self, name: &str, start: &ContainerStart, info: &EngineInfo) -> Result<(), StartError> {
+        let (owner, folder) = (&self.shared.owner, self.folder(name));
+        EtcFiles(&folder)
+            .create(start.bound_resolv_conf(info))
+            .map_err(|e| StartError::Failed(self.unwritable(name, &e)))?;
         self.prepare_binds(name, start, info)
             .await
             .map_err(|e| StartError::Failed(process::why(e.as_ref())))?;
-        let (owner, folder) = (&self.shared.owner, self.folder(name));
         let mut config = start.config(info, owner, &folder);
         own_files::redirect(&mut config["HostConfig"], owner.as_ref(), &folder, info.has_selinux())
             .map_err(|e| StartError::Failed(self.unwritable(name, &e)))?;
@@ -284,7 +283,7 @@ impl Engine {
             .await
         {
             Ok(created) => {
-                self.write_hosts(name, start, &created)?;
+                self.complete_etc(name, start, &created)?;
                 Ok(self.start(name, start).await?)
             }
             Err(e) if e.is(409) => self.resume(name, start).await,
@@ -292,10 +291,11 @@ impl Engine {
         }
     }
 
-    fn write_hosts(&self, name: &str, start: &ContainerStart, container: &Value) -> Result<(), StartError> {
-        let text = start.hosts(container["Id"].as_str().unwrap_or_default());
-        let path = self.folder(name).join("hosts");
-        files::put(&path, &text).map_err(|e| StartError::Failed(self.unwritable(name, &e)))
+    fn complete_etc(&self, name: &str, start: &ContainerStart, container: &Value) -> Result<(), StartError> {
+        let id = container["Id"].as_str().unwrap_or_default();
+        EtcFiles(&self.folder(name))
+            .complete(self.shared.owner.as_ref(), id, &start.hostname(id), &start.hosts(id))
+            .map_err(|e| StartError::Failed(self.unwritable(name, &e)))
     }
 
     async fn start(&self, name: &str, start: &ContainerStart) -> Result<(), DockerError> {
@@ -312,7 +312,7 @@ impl Engine {
         if state.status != "created" {
             return Ok(());
         }
-        self.write_hosts(name, start, &state.inspected)?;
+        self.complete_etc(name, start, &state.inspected)?;
         match self.start(name, start).await {
             // containerd may hold remains of that try under the container's id. This is no failure of the task.
             Err(DockerError::Refused { message, .. }) => {

@@ -69,9 +69,10 @@ pub(super) fn retire<'a>(folder: &Path, sources: impl Iterator<Item = &'a Path>)
     };
     fs::create_dir_all(folder)?;
     remove(&netns_link(folder))?;
-    for source in sources.filter(|source| source.parent() == Some(folder)) {
+    for source in sources.filter(|source| source.starts_with(folder)) {
         if !fs::symlink_metadata(source).is_ok_and(|file| file.is_file()) {
             remove(source)?;
+            fs::create_dir_all(source.parent().unwrap_or(folder))?;
             fs::write(source, "")?;
         }
     }

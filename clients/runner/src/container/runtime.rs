@@ -23,6 +23,10 @@ pub(super) struct EngineInfo {
     security_options: Option<Vec<String>>,
     pub(super) logging_driver: String,
     pub(super) live_restore_enabled: bool,
+    #[serde(rename = "CDISpecDirs")]
+    pub(super) cdi_folders: Option<Vec<String>>,
+    /// Its `Address` and `Namespaces`, from engine 27 on.
+    pub(super) containerd: Value,
     #[serde(rename = "NCPU")]
     cpus: u64,
     /// The engine's `log-opts` for json-file, once they are known.

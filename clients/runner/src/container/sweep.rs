@@ -16,6 +16,7 @@ use tokio::{
 
 use super::{
     engine::{Engine, OWNER_LABEL},
+    etc_files::EtcFiles,
     history::Candidate,
     own_files,
 };
@@ -142,6 +143,7 @@ impl Engine {
             match self.remove(&name).await {
                 Ok(()) => {
                     self.write_health(&name, None);
+                    drop(EtcFiles(&self.folder(&name)).remove());
                     drop(fs::remove_dir_all(self.folder(&name)));
                 }
                 Err(e @ DockerError::Away(_)) => return Err(e),

@@ -110,6 +110,14 @@ impl Docker {
         Docker { api, ..self.clone() }
     }
 
+    /// A client that names no API, and so gets the engine's newest. Older APIs leave fields out.
+    pub(crate) fn for_any_release(&self) -> Docker {
+        Docker {
+            api: "",
+            ..self.clone()
+        }
+    }
+
     pub(crate) fn socket(&self) -> &Path {
         &self.socket
     }
