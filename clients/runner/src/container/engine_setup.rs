@@ -30,7 +30,7 @@ const RELOAD: Duration = Duration::from_secs(15);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct EngineSetup {
-    /// Directory in containerd's PATH that gets a link to netd-runc.
+    /// Directory in containerd's PATH that gets a link to netd-runc. If it is read-only, daemon.json names netd-runc.
     #[arg(long, default_value = "/usr/local/bin", value_name = "DIR")]
     bin_dir: PathBuf,
     /// Docker's configuration file. A running engine of release 23 or newer needs no entry there.
@@ -52,15 +52,18 @@ impl EngineSetup {
         let docker = Docker::new(socket.to_owned());
         let running = docker.get::<EngineInfo>("/info").await.ok();
         let info = running.clone().unwrap_or_default();
+        let linked = match self.link(&wrapper) {
+            Ok(()) => true,
+            Err(e) if e.kind() == io::ErrorKind::ReadOnlyFilesystem => false,
+            Err(e) => return Err(e).context(format!("cannot link netd-runc into {}", self.bin_dir.display())),
+        };
         // dockerd refuses to start with a setting both in a flag and in the file, so only missing ones are added.
-        let register = !info.finds_shims() && !info.lists_runtime();
+        let register = !is_known(&info, linked);
         let live_restore = self.live_restore && !info.live_restore_enabled;
         let pid = dockerd_pid(socket).await;
         if let Some(pid) = pid {
             check_flags(pid, &[("--add-runtime", register), ("--live-restore", live_restore)])?;
         }
-        self.link(&wrapper)
-            .with_context(|| format!("cannot link netd-runc into {}", self.bin_dir.display()))?;
         if register || live_restore {
             let edited = self.edit(register.then_some(&*wrapper), live_restore);
             edited.with_context(|| format!("{} is left unchanged", self.daemon_json.display()))?;
@@ -78,7 +81,7 @@ impl EngineSetup {
                 Signal::SIGHUP,
             )?;
         }
-        self.confirm(&docker).await
+        self.confirm(&docker, linked).await
     }
 
     fn link(&self, wrapper: &Path) -> io::Result<()> {
@@ -127,11 +130,11 @@ impl EngineSetup {
         }
     }
 
-    async fn confirm(&self, docker: &Docker) -> anyhow::Result<()> {
+    async fn confirm(&self, docker: &Docker, linked: bool) -> anyhow::Result<()> {
         let deadline = Instant::now() + RELOAD;
         while Instant::now() < deadline {
             let info: EngineInfo = docker.get("/info").await?;
-            if (info.finds_shims() || info.lists_runtime()) && (info.live_restore_enabled || !self.live_restore) {
+            if is_known(&info, linked) && (info.live_restore_enabled || !self.live_restore) {
                 self.try_runtime(docker, info.runtime().map_err(anyhow::Error::msg)?)
                     .await?;
                 println!("Docker can run netd's tasks");
@@ -147,6 +150,11 @@ impl EngineSetup {
             self.daemon_json.display()
         )
     }
+}
+
+/// Whether the engine has a way to netd-runc: the link, or an entry in daemon.json.
+fn is_known(info: &EngineInfo, linked: bool) -> bool {
+    (linked && info.finds_shims()) || info.lists_runtime()
 }
 
 /// The process behind the socket. With socket activation that is systemd, so the pid file comes next.
