@@ -47,6 +47,7 @@ cd /usr/lib/systemd/system && systemctl --quiet disable netd.service netd-* || t
 /usr/lib/cni/*
 /usr/lib/netavark/*
 /usr/lib/firewalld/*/*
+/usr/lib/NetworkManager/conf.d/*
 /usr/lib/netd
 /usr/lib/*.d/*
 /usr/lib/systemd/system/*

@@ -85,7 +85,7 @@ fn the_rpm_runs_a_service() {
 #[ignore = "lane operations"]
 fn the_tarball_runs_a_service() {
     on_debian("tarball", 1, |lab| {
-        // The lines of docs/install.md.
+        // The lines that earlier releases have documented.
         let unpack = "
             tar -xf /packages/netd-*-linux.tar.gz -C /usr/local --strip-components=1 --no-overwrite-dir
             /usr/local/lib/netd/hooks activate";
@@ -95,9 +95,67 @@ fn the_tarball_runs_a_service() {
             systemctl enable --now netd netd-run
             man -w netctl";
         serve_after(lab, &format!("{unpack}{enable}"))?;
-        without_loss(lab, "tarball", unpack)
+        without_loss(lab, "tarball", unpack)?;
+        without_loss(lab, "setup", &install_tarball("/usr/local"))?;
+        let uninstall = "
+            test -s /etc/NetworkManager/conf.d/60-netd.conf -a ! -e /etc/systemd/system/netd.service
+            touch /usr/local/bin/netdata
+            /usr/local/lib/netd/setup uninstall
+            rm /usr/local/bin/netdata
+            find /usr/local -type f | fails grep .";
+        sh(lab.host("n1")?, &format!("{uninstall}{ONLY_SETTINGS_AND_STATE_STAY}")).map(drop)
     });
 }
+
+#[test]
+#[ignore = "lane operations"]
+fn the_tarball_replaces_the_deb_under_any_prefix() {
+    on_debian("prefix", 1, |lab| {
+        let n1 = serve_after(lab, INSTALL)?;
+        let refusals = "
+            mkdir '/opt/a b'
+            tar -xf /packages/netd-*-linux.tar.gz -C '/opt/a b' --strip-components=1
+            '/opt/a b/lib/netd/setup' install 2>&1 | grep 'cannot name the prefix'
+            mv '/opt/a b' /opt/netd-old
+            /opt/netd-old/lib/netd/setup install 2>&1 | grep 'the package netd is installed'";
+        sh(n1, refusals)?;
+        let replace = "
+            dpkg -r netd
+            /opt/netd-old/lib/netd/setup install
+            systemctl enable --now netd netd-run
+            dpkg -P netd 2>&1 | grep 'keeps its cluster'
+            mount --bind -o ro /usr /usr
+            mkdir -p /etc/netd
+            echo '# mine' | tee /etc/sysctl.d/60-netd.conf >>/etc/netd/config.toml";
+        let install = install_tarball("/opt/netd");
+        let remove_old = "/opt/netd-old/lib/netd/setup uninstall";
+        without_loss(lab, "move", &[replace, &install, remove_old].join("\n"))?;
+        without_loss(lab, "upgrade", &install)?;
+        reboot(n1)?;
+        wait_for(n1, "systemctl is-active netd && grep -sqx lab-tool /proc/[0-9]*/comm")?;
+        let uninstall = "
+            bash -lc 'netctl service ls && man -w netctl'
+            fails grep /usr/local /etc/systemd/system/netd*
+            /opt/netd/lib/netd/setup uninstall
+            grep '# mine' /etc/netd/config.toml
+            rm /etc/sysctl.d/60-netd.conf";
+        sh(n1, &format!("{uninstall}{ONLY_SETTINGS_AND_STATE_STAY}")).map(drop)
+    });
+}
+
+/// The lines of docs/install.md that install and upgrade.
+fn install_tarball(prefix: &str) -> String {
+    format!(
+        "mkdir -p {prefix}
+        tar -xf /packages/netd-*-linux.tar.gz -C {prefix} --strip-components=1 --no-overwrite-dir
+        {prefix}/lib/netd/setup install"
+    )
+}
+
+const ONLY_SETTINGS_AND_STATE_STAY: &str = "
+    fails grep -sqxE 'netd|netd-run' /proc/[0-9]*/comm
+    test -s /etc/netd/config.toml -a -d /var/lib/netd/identity
+    find /etc /opt /usr/local -name '*netd' -o -name '*netd[-.]*' -o -name '*netctl*' | fails grep -vx /etc/netd";
 
 #[test]
 #[ignore = "lane operations"]

@@ -26,6 +26,8 @@ const COPIES: &[(&str, &str)] = &[
     ("dist/systemd", "lib/systemd/system"),
     ("dist/firewalld", "lib/firewalld"),
     ("dist/hooks", "lib/netd/hooks"),
+    ("dist/setup", "lib/netd/setup"),
+    ("dist/network-manager.conf", "lib/NetworkManager/conf.d/60-netd.conf"),
     ("dist/modules.conf", "lib/modules-load.d/netd.conf"),
     ("dist/sysctl.conf", "lib/sysctl.d/60-netd.conf"),
     ("dist/sysusers.conf", "lib/sysusers.d/netd.conf"),
@@ -87,6 +89,8 @@ pub(super) fn move_to_usr(prefix: &Path, root: &Path) -> anyhow::Result<()> {
         &prefix.join("share/netd/config.toml"),
         &root.join("etc/netd/config.toml"),
     )?;
+    // The package manager does this script's job.
+    fs::remove_file(prefix.join("lib/netd/setup"))?;
     for unit in files(&prefix.join("lib/systemd/system"))? {
         write(
             &unit,
