@@ -25,4 +25,4 @@ for node in $N1 $N2; do
 done
 is 2 nodes_on ipvs
 n1 'docker exec $(docker ps -q | head -1) cat /proc/1/attr/current | grep docker-default'
-both 'netctl doctor >doctor.txt || { cat doctor.txt; false; }'
+doctor_passes

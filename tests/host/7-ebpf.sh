@@ -1,5 +1,5 @@
 # The same encrypted cluster on eBPF: published ports, names, and a warning about firewall rules that it bypasses.
-both "sed -i 's/^\\[datapath\\]\$/&\\nmode = \"ebpf\"/' /etc/netd/config.toml; systemctl restart netd"
+switch_to_ebpf
 wait_for is 2 nodes_on ebpf
 for node in $N1 $N2; do
     wait_for page $node:8080

@@ -1,6 +1,6 @@
 # What the lane's steps share. They run on the lab's client, in a folder that all of them use.
-set -euo pipefail
-trap 'echo "failed at ${BASH_SOURCE##*/}:$LINENO: $BASH_COMMAND"' ERR
+set -Eeuo pipefail
+trap 'echo "failed at ${BASH_SOURCE##*/}:$LINENO, called from lines ${BASH_LINENO[*]}: ${BASH_COMMAND:0:60}" >&2' ERR
 trap 'status=$?; touch stop-requests; ((status == 0)) || evidence; exit $status' EXIT
 
 N1=198.18.0.11 N2=198.18.0.12 CLIENT=198.18.0.101
@@ -8,6 +8,7 @@ N1=198.18.0.11 N2=198.18.0.12 CLIENT=198.18.0.101
 # Runs a script on a guest, where `docker` uses netd's socket and `engine` dockerd's. It fails at its first failure.
 guest() {
     local prelude='set -eo pipefail; export DOCKER_HOST=unix:///run/netd/docker.sock DEBIAN_FRONTEND=noninteractive
+        PATH=$PATH:/opt/netd/bin
         engine() { env -u DOCKER_HOST docker "$@"; }'
     # One connection serves all commands, since a login takes an emulated CPU seconds.
     ssh -F none -i "$INPUTS/image/key" -o BatchMode=yes -o LogLevel=error -o ConnectTimeout=60 \
@@ -30,7 +31,7 @@ both() { for_both on "$1"; }
 say() { echo "  [$SECONDS s] $*"; }
 
 wait_for() {
-    local end=$((SECONDS + 420))
+    local end=$((SECONDS + ${WAIT_SECONDS:-420}))
     until "$@" >last-try 2>&1; do
         if ((SECONDS >= end)); then
             echo "waited in vain for: $*"
@@ -86,9 +87,86 @@ replicas() { n1 "docker service ls -f name=$1 --format '{{.Replicas}}'"; }
 
 nodes_on() { n1 "netctl node ls -o wide | grep -cw $1"; }
 
+wait_for_boot() {
+    WAIT_SECONDS=900 wait_for n1 true
+    wait_for n2 true
+    both 'systemctl is-system-running --wait >/dev/null || systemctl --failed'
+    say "$(n1 'echo "Linux $(uname -r), $(systemctl --version | head -1), $(engine --version)"')"
+    is '2 systemd' n1 "engine info -f '{{.CgroupVersion}} {{.CgroupDriver}}'"
+}
+
+# Gives a node the image web:1, whose page names the client and the task's host.
+import_image() {
+    "$1" 'mkdir -p image/bin image/www/cgi-bin; cat >image/www/cgi-bin/who' <<'END'
+#!/bin/sh
+printf 'Content-Type: text/plain\r\n\r\n'
+echo "client $REMOTE_ADDR host $(hostname)"
+END
+    "$1" 'chmod +x image/www/cgi-bin/who; cp /usr/bin/busybox image/bin; chroot image /bin/busybox --install /bin
+        tar -C image -c . | engine import -c "CMD [\"httpd\", \"-f\", \"-h\", \"/www\"]" - web:1 >/dev/null'
+}
+
 install_netd() {
     "$1" 'cat >netd.deb' <"$INPUTS/netd.deb"
     "$1" 'apt-get install -qq -y ./netd.deb >/dev/null'
+}
+
+doctor_passes() { both 'netctl doctor >doctor.txt || { cat doctor.txt; false; }'; }
+
+switch_to_ebpf() {
+    both "sed -i 's/^\\[datapath\\]\$/&\\nmode = \"ebpf\"/' /etc/netd/config.toml; systemctl restart netd"
+}
+
+# Prints a node's devices whose names begin like netd's, unless NetworkManager's configuration excludes them (reason 74).
+managed_devices() {
+    "$1" 'nmcli -g GENERAL.DEVICE,GENERAL.REASON device show || echo nv-unknown' |
+        awk -v RS= '/^n[vwx]/ && $2 != 74 { print $1 }'
+}
+
+# Reloads firewalld and restarts NetworkManager under requests to ADDRESS:PORT.
+survives_neighbours() {
+    local node
+    start_requests "$1"
+    # netd restores what is deleted, so only the kernel's events show a loss.
+    both 'ip -o monitor link address route rule >events 2>&1 &
+        firewall-cmd --quiet --reload; systemctl restart NetworkManager; nm-online -qs -t 300; sleep 10; kill $!'
+    no_request_failed
+    for node in n1 n2; do
+        is '' $node "grep Deleted events | grep -E ' n[vwx][0-9a-h]|proto 110|metric $((0x6e64))'"
+        is '' managed_devices $node
+    done
+}
+
+# Makes a Swarm whose service `front` publishes port 8090.
+start_swarm() {
+    local join
+    join=$(n1 "engine swarm init --advertise-addr $N1" | grep -o 'swarm join --token .*')
+    n2 "engine $join"
+    n1 'engine service create --name front --detach --quiet --no-resolve-image --init --replicas 2 -p 8090:80 web:1'
+}
+
+join_beside_swarm() {
+    local join beside='--listen-addr 0.0.0.0:12377 --gossip-port 17946'
+    join=$(n1 "netctl cluster init $beside --data-path-port 14789 --advertise-addr $N1" | grep 'netctl cluster join')
+    n2 "$join $beside --advertise-addr $N2"
+}
+
+# Moves `front` from Swarm's ingress to netd under requests.
+hand_over() {
+    wait_for is 2/2 n1 "engine service ls --format '{{.Replicas}}'"
+    wait_for page $N1:8090
+    wait_for page $N2:8090
+    say 'Swarm answers'
+
+    n1 'netctl import swarm front --yes'
+    start_requests $N2:8090
+    n1 'netctl import swarm front --yes --hand-over --drain 10s'
+    wait_for is '' n2 'engine ps -q -f label=com.docker.swarm.task -f label=com.docker.swarm.service.name=front \
+        | grep -vxF "$(engine ps -q -f label=netd.task)"'
+    no_request_failed
+    # Swarm's ingress hides the client's address, and netd keeps it.
+    head -1 requests | refused grep "$CLIENT"
+    tail -1 requests | grep "$CLIENT"
 }
 
 evidence() {

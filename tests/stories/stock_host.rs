@@ -1,4 +1,5 @@
-//! Two emulated hosts as users have them: Debian's kernel, systemd, cgroup v2, AppArmor, Docker and ufw.
+//! Two emulated hosts as users have them: Debian's kernel, systemd, cgroup v2 and Docker. One form adds AppArmor
+//! and ufw, the other SELinux, firewalld and NetworkManager.
 //!
 //! The steps are the numbered scripts in `tests/host`. They run on the lab's client, and reach the guests by ssh.
 
@@ -8,42 +9,81 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use lab::{Host, Lab, until};
-use tests::in_lab;
+use tests::{in_lab, start_resolver};
 
-/// `cargo xtask test --lane host` puts `qemu`, `image` and `netd.deb` here.
+/// `cargo xtask test --lane host` puts `qemu`, `image` and the packages into each form's folder here.
 const INPUTS: &str = concat!(env!("CARGO_TARGET_TMPDIR"), "/host");
 const STEP_LIMIT: Duration = Duration::from_secs(20 * 60);
 
-/// Starts guest number `$2` on the switch. Its writes go to a file without a name, which ends with QEMU.
+/// Starts guest number `$2` on the switch, with `$3` MiB and the kernel options `$4`.
+/// Its writes go to a file without a name, which ends with QEMU.
 const BOOT: &str = r#"
 ip tuntap add tap$2 mode tap
 ip link set tap$2 master br0 up
-exec "$1/qemu" -accel tcg,tb-size=1024 -cpu max,la57=off -smp 1 -m 2048 -nodefaults -display none -serial stdio \
+exec "$1/qemu" -accel tcg,tb-size=1024 -cpu max,la57=off -smp 1 -m $3 -nodefaults -display none -serial stdio \
     -kernel "$1/image/vmlinuz" -initrd "$1/image/initrd.img" -device virtio-rng-pci \
     -drive "file=$1/image/disk.img,format=raw,if=virtio,cache=unsafe,snapshot=on" \
-    -append "root=/dev/vda rw console=ttyS0 quiet mitigations=off no_timer_check systemd.hostname=n$2 \
+    -append "root=/dev/vda rw console=ttyS0 quiet mitigations=off no_timer_check systemd.hostname=n$2 $4 \
         systemd.firstboot=off systemd.default_timeout_start_sec=600 systemd.default_device_timeout_sec=600" \
     -netdev tap,id=lab,ifname=tap$2,script=no,downscript=no,vhost=off \
     -device virtio-net-pci,netdev=lab,romfile=,mac=52:54:00:18:00:1$2
 "#;
 
+struct Form {
+    name: &'static str,
+    /// The folder of its steps, below `tests/host`.
+    steps: &'static str,
+    memory_mib: [&'static str; 2],
+    kernel_options: &'static str,
+}
+
+impl Form {
+    fn inputs(&self) -> String {
+        format!("{INPUTS}/{}", self.name)
+    }
+}
+
 #[test]
 #[ignore = "lane host"]
-fn netd_serves_on_debian_from_install_to_purge() {
+fn netd_serves_beside_apparmor_and_ufw_from_install_to_purge() {
+    let form = Form {
+        name: "apparmor",
+        steps: ".",
+        memory_mib: ["2048", "2048"],
+        kernel_options: "",
+    };
     in_lab("host", 0, |lab| {
-        boot_guests(lab)?;
+        boot_guests(lab, &form)?;
         record_wire(lab)?;
-        steps()?.iter().try_for_each(|step| run(lab.client()?, step))
+        run_steps(lab, &form)
     });
 }
 
-fn boot_guests(lab: &Lab) -> Result<()> {
+#[test]
+#[ignore = "lane host"]
+fn netd_serves_beside_selinux_firewalld_and_network_manager() {
+    let form = Form {
+        name: "selinux",
+        steps: "selinux",
+        memory_mib: ["1024", "2048"],
+        kernel_options: "security=selinux",
+    };
+    in_lab("selinux", 0, |lab| {
+        start_resolver(lab)?;
+        boot_guests(lab, &form)?;
+        run_steps(lab, &form)
+    });
+}
+
+fn boot_guests(lab: &Lab, form: &Form) -> Result<()> {
+    let inputs = form.inputs();
     ensure!(
-        Path::new(INPUTS).join("netd.deb").is_file(),
-        "{INPUTS} has no package; try: cargo xtask test --lane host"
+        Path::new(&inputs).join("netd.deb").is_file(),
+        "{inputs} has no package; try: cargo xtask test --lane host {}",
+        form.name
     );
-    for number in ["1", "2"] {
-        let boot = ["sh", "-ec", BOOT, "sh", INPUTS, number];
+    for (number, memory) in ["1", "2"].into_iter().zip(form.memory_mib) {
+        let boot = ["sh", "-ec", BOOT, "sh", &inputs, number, memory, form.kernel_options];
         lab.switch().keep(lab.switch().spawn(&format!("n{number}"), &boot)?)?;
     }
     Ok(())
@@ -64,24 +104,26 @@ fn folder() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("host")
 }
 
-fn steps() -> Result<Vec<PathBuf>> {
+fn run_steps(lab: &Lab, form: &Form) -> Result<()> {
     let mut files = Vec::new();
-    for entry in fs::read_dir(folder())? {
+    for entry in fs::read_dir(folder().join(form.steps))? {
         files.push(entry?.path());
     }
     files.retain(|file| file.extension().is_some_and(|extension| extension == "sh"));
     files.sort();
-    Ok(files)
+    files
+        .iter()
+        .try_for_each(|step| run(lab.client()?, &form.inputs(), step))
 }
 
 /// Runs a step, and prints its output as it comes.
-fn run(client: &Host, step: &Path) -> Result<()> {
+fn run(client: &Host, inputs: &str, step: &Path) -> Result<()> {
     let name = step.file_stem().context("the step has no name")?.to_string_lossy();
     println!("... {name}");
     let start = Instant::now();
     let [library, step, own] = [&folder().join("steps.bash"), step, client.folder()].map(|p| p.display().to_string());
     let script = r#"INPUTS=$1; cd "$2"; source "$3"; source "$4""#;
-    let mut process = client.spawn(&name, &["bash", "-c", script, "step", INPUTS, &own, &library, &step])?;
+    let mut process = client.spawn(&name, &["bash", "-c", script, "step", inputs, &own, &library, &step])?;
     let mut shown = 0;
     let (code, _) = until(&name, STEP_LIMIT, || {
         let (ended, output) = (process.ended(), process.output());

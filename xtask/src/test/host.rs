@@ -1,10 +1,10 @@
-//! The lane `host`: gathers QEMU, the guests' image and the .deb for the story `stock_host`, and runs it.
+//! The lane `host`: gathers QEMU, the guests' image and the packages for the story `stock_host`, and runs it.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 
 use super::report::Report;
 use crate::build::{self, Profile};
@@ -16,12 +16,13 @@ use crate::{package, packages, suite};
 const PACKAGE_DIR: &str = "NETD_PACKAGE_DIR";
 
 pub(super) fn run(filter: Option<&str>, report: &Report) -> anyhow::Result<()> {
-    ensure!(
-        filter.is_none(),
-        "the steps of the lane host build on each other; leave out the filter"
-    );
+    let form = match filter {
+        None => "apparmor",
+        Some(form @ ("apparmor" | "selinux")) => form,
+        Some(other) => bail!("the lane host has no form `{other}`; try: apparmor, which is the default, or selinux"),
+    };
     ensure!(cfg!(target_arch = "x86_64"), "the lane's guests are for x86-64 alone");
-    let inputs = build::target_dir()?.join("tmp/host");
+    let inputs = build::target_dir()?.join("tmp/host").join(form);
     let _ = fs::remove_dir_all(&inputs);
     fs::create_dir_all(&inputs).with_context(|| format!("making {}", inputs.display()))?;
     report.prepare("install", || {
@@ -29,12 +30,13 @@ pub(super) fn run(filter: Option<&str>, report: &Report) -> anyhow::Result<()> {
         Qemu::get()?.write_launcher(&inputs.join("qemu"))
     })?;
     let image = report.prepare("image", || {
-        output(Command::new(build::root().join("tests/host/make-image")).stderr(Stdio::inherit()))
+        let script = build::root().join("tests/host/make-image");
+        output(Command::new(script).arg(form).stderr(Stdio::inherit()))
     })?;
     std::os::unix::fs::symlink(image.trim(), inputs.join("image"))?;
-    let deb = report.prepare("package", || deb(&inputs.join("packages")))?;
-    fs::copy(&deb, inputs.join("netd.deb")).with_context(|| format!("copying {}", deb.display()))?;
+    report.prepare("package", || copy_packages(&inputs))?;
     let mut story = suite::named("stock_host", &report.prepare("build", suite::stories)?)?;
+    story.tests.retain(|test| test.name.contains(form));
     story.include_ignored = true;
     report.check("steps on two guests", || {
         let sums = story.run(&["--nocapture"], &Profile::Debug.output()?, &mut |line| {
@@ -47,16 +49,24 @@ pub(super) fn run(filter: Option<&str>, report: &Report) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn deb(out: &Path) -> anyhow::Result<PathBuf> {
-    let given = std::env::var_os(PACKAGE_DIR).map(PathBuf::from);
+fn copy_packages(inputs: &Path) -> anyhow::Result<()> {
+    let (given, out) = (
+        std::env::var_os(PACKAGE_DIR).map(PathBuf::from),
+        inputs.join("packages"),
+    );
     if given.is_none() {
         // Debug programs are too slow for emulated CPUs.
-        package::pack_quickly(build::programs(Profile::Release, build::ALL)?, out)?;
+        package::pack_quickly(build::programs(Profile::Release, build::ALL)?, &out)?;
     }
-    let folder = given.as_deref().unwrap_or(out);
-    let entries = fs::read_dir(folder).with_context(|| format!("listing {}", folder.display()))?;
-    let mut files = entries.flatten().map(|entry| entry.path());
-    files
-        .find(|file| file.extension().is_some_and(|extension| extension == "deb"))
-        .with_context(|| format!("{} has no .deb; try: cargo xtask package", folder.display()))
+    let folder = given.unwrap_or(out);
+    // The folder may also hold the packages for arm64.
+    for (ending, name) in [("_amd64.deb", "netd.deb"), ("-x86_64-linux.tar.gz", "netd.tar.gz")] {
+        let entries = fs::read_dir(&folder).with_context(|| format!("listing {}", folder.display()))?;
+        let mut files = entries.flatten().map(|entry| entry.path());
+        let file = files
+            .find(|file| file.to_string_lossy().ends_with(ending))
+            .with_context(|| format!("{} has no *{ending}; try: cargo xtask package", folder.display()))?;
+        fs::copy(&file, inputs.join(name)).with_context(|| format!("copying {}", file.display()))?;
+    }
+    Ok(())
 }
