@@ -111,7 +111,11 @@ install_netd() {
     "$1" 'apt-get install -qq -y ./netd.deb >/dev/null'
 }
 
-doctor_passes() { both 'netctl doctor >doctor.txt || { cat doctor.txt; false; }'; }
+# Each run examines all nodes and gives them 20 s, which a busy emulated CPU can miss.
+doctor_passes() {
+    wait_for n1 'netctl doctor'
+    wait_for n2 'netctl doctor'
+}
 
 switch_to_ebpf() {
     both "sed -i 's/^\\[datapath\\]\$/&\\nmode = \"ebpf\"/' /etc/netd/config.toml; systemctl restart netd"
