@@ -1,5 +1,6 @@
 //! Lists the ports in use and the processes that hold them (`NETLINK_SOCK_DIAG`, linux/inet_diag.h).
 
+mod proc_net;
 mod sctp;
 
 use std::{
@@ -7,6 +8,7 @@ use std::{
     fs,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     ops::RangeInclusive,
+    sync::atomic::{AtomicBool, Ordering},
 };
 
 use model::Proto;
@@ -35,13 +37,9 @@ const UNDER_WAY: u32 = ESTABLISHED | 1 << 3 | 1 << 4 | 1 << 8 | 1 << 9 | 1 << 11
 /// The sockets could not be listed.
 #[derive(Debug, thiserror::Error)]
 pub enum SockDiagError {
-    /// The kernel lacks sock_diag for this protocol.
-    #[error("the kernel cannot list {proto} sockets; hint: a kernel with {option}")]
-    Missing {
-        proto: Proto,
-        /// The missing kernel configuration option.
-        option: &'static str,
-    },
+    /// The kernel lacks sock_diag for a protocol, and its table in /proc cannot be read.
+    #[error("cannot list sockets in /proc/net; hint: mount /proc")]
+    Proc(#[from] std::io::Error),
     /// The exchange failed.
     #[error("cannot list sockets")]
     Netlink(#[from] NetlinkError),
@@ -72,49 +70,71 @@ fn users() -> Result<BTreeSet<Listener>, SockDiagError> {
 }
 
 fn sockets(tcp: u32, udp: u32) -> Result<BTreeSet<Listener>, SockDiagError> {
-    let mut socket = Socket::open(NETLINK_SOCK_DIAG)?;
-    let mut out = BTreeSet::new();
-    for (proto, states) in [(Proto::Tcp, tcp), (Proto::Udp, udp)] {
-        dump(&mut socket, proto, states, |body| out.extend(parse(proto, body)))?;
-    }
-    Ok(out)
+    let both = [list(Proto::Tcp, tcp)?, list(Proto::Udp, udp)?];
+    Ok(both.into_iter().flatten().map(|(near, _)| near).collect())
 }
 
-/// Hands every socket's message to `take`.
-fn dump(socket: &mut Socket, proto: Proto, states: u32, mut take: impl FnMut(&[u8])) -> Result<(), SockDiagError> {
-    let option = match proto {
-        Proto::Tcp => "CONFIG_INET_TCP_DIAG",
-        Proto::Udp => "CONFIG_INET_UDP_DIAG",
-        Proto::Sctp => "CONFIG_INET_SCTP_DIAG",
+/// The TCP or UDP sockets in `states`, each with its remote address.
+fn list(proto: Proto, states: u32) -> Result<Vec<(Listener, SocketAddr)>, SockDiagError> {
+    // Remembered, because the kernel runs modprobe for each request that it cannot serve.
+    static LACKS_TCP_DIAG: AtomicBool = AtomicBool::new(false);
+    static LACKS_UDP_DIAG: AtomicBool = AtomicBool::new(false);
+    let lacks_diag = if proto == Proto::Tcp {
+        &LACKS_TCP_DIAG
+    } else {
+        &LACKS_UDP_DIAG
     };
+    if !lacks_diag.load(Ordering::Relaxed) {
+        match dump(proto, states) {
+            Err(e) if e.is(Errno::ENOENT) || e.is(Errno::EINVAL) => lacks_diag.store(true, Ordering::Relaxed),
+            other => return Ok(other?),
+        }
+    }
+    let rows = proc_net::list(proto, states)?.into_iter();
+    Ok(rows
+        .map(|row| {
+            (
+                Listener {
+                    proto,
+                    at: row.near,
+                    inode: row.inode,
+                },
+                row.far,
+            )
+        })
+        .collect())
+}
+
+fn dump(proto: Proto, states: u32) -> Result<Vec<(Listener, SocketAddr)>, NetlinkError> {
+    let mut socket = Socket::open(NETLINK_SOCK_DIAG)?;
+    let mut found = Vec::new();
     for family in [libc::AF_INET as u8, libc::AF_INET6 as u8] {
         // struct inet_diag_req_v2: family, protocol, extensions, padding, states, and an id of zeros.
         let mut body = vec![family, proto.number(), 0, 0];
         body.extend_from_slice(&states.to_ne_bytes());
         body.resize(body.len() + 48, 0);
-        let answers = match socket.dump(&Request {
+        let answers = socket.dump(&Request {
             kind: SOCK_DIAG_BY_FAMILY,
             flags: 0,
             body,
-        }) {
-            Err(e) if e.is(Errno::ENOENT) || e.is(Errno::EINVAL) => {
-                return Err(SockDiagError::Missing { proto, option });
-            }
-            other => other?,
-        };
-        answers.iter().for_each(|a| take(&a.body));
+        })?;
+        found.extend(
+            answers
+                .iter()
+                .filter_map(|answer| parse(proto, &answer.body).zip(far(&answer.body))),
+        );
     }
-    Ok(())
+    Ok(found)
 }
 
 /// Counts unfinished TCP and SCTP connections on the local `ports` in the calling thread's namespace. Excludes those
 /// with both ends inside it.
 pub fn connections(ports: &BTreeSet<(Proto, u16)>) -> Result<usize, SockDiagError> {
-    let mut socket = Socket::open(NETLINK_SOCK_DIAG)?;
-    let mut ends = Vec::new();
-    dump(&mut socket, Proto::Tcp, UNDER_WAY, |body| {
-        ends.extend(parse(Proto::Tcp, body).and_then(|near| Some((near.at, far(body)?))));
-    })?;
+    let ends = Vec::from_iter(
+        list(Proto::Tcp, UNDER_WAY)?
+            .into_iter()
+            .map(|(near, far)| (near.at, far)),
+    );
     // A connection within the namespace lists both ends, possibly with IPv4-mapped addresses.
     let plain = |a: SocketAddr| SocketAddr::new(a.ip().to_canonical(), a.port());
     let near: BTreeSet<SocketAddr> = ends.iter().map(|(near, _)| plain(*near)).collect();
@@ -387,5 +407,40 @@ mod tests {
     fn short_messages_are_no_sockets() {
         assert_eq!(parse(Proto::Tcp, &[2; 71]), None);
         assert_eq!(parse(Proto::Tcp, &[99; 72]), None);
+    }
+
+    #[test]
+    fn proc_lists_the_sockets_that_sock_diag_lists() {
+        let compare = || {
+            let mut open = Vec::new();
+            for address in ["127.0.0.1:4660", "[::1]:4661", "[::ffff:127.0.0.2]:4662", "[::]:4663"] {
+                let server = std::net::TcpListener::bind(address).unwrap();
+                let client = std::net::TcpStream::connect(address).unwrap();
+                open.push((
+                    server.accept().unwrap(),
+                    server,
+                    client,
+                    std::net::UdpSocket::bind(address).unwrap(),
+                ));
+            }
+            for (proto, states, count) in [
+                (Proto::Tcp, LISTEN, 4),
+                (Proto::Tcp, UNDER_WAY, 8),
+                (Proto::Udp, UNCONNECTED, 4),
+            ] {
+                let by_diag = dump(proto, states)
+                    .unwrap()
+                    .into_iter()
+                    .map(|(near, far)| (near.at, far, near.inode));
+                let by_proc = proc_net::list(proto, states)
+                    .unwrap()
+                    .into_iter()
+                    .map(|row| (row.near, row.far, row.inode));
+                assert_eq!(by_proc.len(), count, "{proto}");
+                assert_eq!(BTreeSet::from_iter(by_proc), BTreeSet::from_iter(by_diag));
+            }
+        };
+        let folder = crate::testing::Folder::new("proc-net");
+        crate::netns::run_in(&crate::netns::create(&folder.path().join("a")).unwrap(), compare).unwrap();
     }
 }

@@ -1,0 +1,57 @@
+//! Reads TCP and UDP sockets from `/proc/net`, for kernels without sock_diag. Raspberry Pi OS lacks `udp_diag`.
+
+use std::{
+    fs, io,
+    net::{IpAddr, SocketAddr},
+};
+
+use model::Proto;
+
+pub(super) struct Row {
+    pub(super) near: SocketAddr,
+    pub(super) far: SocketAddr,
+    pub(super) inode: u32,
+}
+
+/// The sockets of the calling thread's namespace. `states` has a bit for each wanted state.
+pub(super) fn list(proto: Proto, states: u32) -> io::Result<Vec<Row>> {
+    let v4 = fs::read_to_string(format!("/proc/thread-self/net/{proto}"))?;
+    let v6 = match fs::read_to_string(format!("/proc/thread-self/net/{proto}6")) {
+        // The kernel has no IPv6.
+        Err(e) if e.kind() == io::ErrorKind::NotFound => String::new(),
+        other => other?,
+    };
+    Ok(v4
+        .lines()
+        .chain(v6.lines())
+        .filter_map(|line| row(line, states))
+        .collect())
+}
+
+/// `sl local_address rem_address st queues timer retransmits uid timeout inode ...`
+fn row(line: &str, states: u32) -> Option<Row> {
+    let words: Vec<&str> = line.split_whitespace().collect();
+    let state = u32::from_str_radix(words.get(3)?, 16).ok()?;
+    if states & 1u32.checked_shl(state)? == 0 {
+        return None;
+    }
+    Some(Row {
+        near: address(words.get(1)?)?,
+        far: address(words.get(2)?)?,
+        inode: words.get(9)?.parse().ok()?,
+    })
+}
+
+/// The kernel prints each four bytes of an address as a number in this host's byte order.
+fn address(text: &str) -> Option<SocketAddr> {
+    let (words, port) = text.split_once(':')?;
+    let mut bytes = Vec::new();
+    for at in (0..words.len()).step_by(8) {
+        bytes.extend(u32::from_str_radix(words.get(at..at + 8)?, 16).ok()?.to_ne_bytes());
+    }
+    let ip = match bytes.len() {
+        4 => IpAddr::from(*bytes.first_chunk::<4>()?),
+        _ => IpAddr::from(*bytes.first_chunk::<16>()?),
+    };
+    Some(SocketAddr::new(ip, u16::from_str_radix(port, 16).ok()?))
+}
