@@ -307,3 +307,32 @@ fn a_vacancy_is_reported_and_nothing_is_left_behind() {
         Ok(())
     });
 }
+
+#[test]
+fn sixteen_idle_addresses_cost_a_few_packets_a_second() {
+    const SECONDS: usize = 10;
+    in_cluster("sixteen", 2, |lab| {
+        let n1 = lab.host("n1")?;
+        n1.netctl("node update n2 --availability pause")?.ok()?;
+        std::thread::scope(|scope| {
+            let adds = Vec::from_iter(
+                (64..80).map(|last| scope.spawn(move || n1.netctl(&format!("address add 198.18.0.{last}"))?.ok())),
+            );
+            adds.into_iter().try_for_each(|add| add.join().unwrap().map(drop))
+        })?;
+        let record = format!("timeout {SECONDS} tcpdump -i eth0 -Z root -Q out -n -l -tt arp");
+        // The first recording may still have announcements of the takeovers.
+        eventually("n1 to send little ARP", SOON, || {
+            let packets = n1.sh(&record)?.stdout;
+            let seconds = Vec::from_iter(packets.lines().filter_map(|line| Some(line.split_once('.')?.0)));
+            let peak = seconds.chunk_by(|a, b| a == b).map(<[_]>::len).max().unwrap_or(0);
+            println!("{} packets in {SECONDS} s, at most {peak} in one", seconds.len());
+            ensure!(
+                (SECONDS..=5 * SECONDS).contains(&seconds.len()) && peak <= 10,
+                "{packets}"
+            );
+            Ok(true)
+        })
+        .map(drop)
+    });
+}

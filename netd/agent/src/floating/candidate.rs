@@ -1,6 +1,6 @@
 //! Performs the election of one address on this host's link.
 
-use std::{collections::BTreeSet, io, net::IpAddr, time::Duration};
+use std::{cell::RefCell, collections::BTreeSet, io, net::IpAddr, time::Duration};
 
 use cluster::{
     DECISIONS,
@@ -31,6 +31,8 @@ pub(super) struct Round<'a> {
     pub(super) peers: Peers,
     pub(super) serves: bool,
     pub(super) hands_over: bool,
+    /// The neighbours that any address has asked in this tick, with their devices. All addresses hear an answer.
+    pub(super) asked: &'a RefCell<BTreeSet<(u32, IpAddr)>>,
 }
 
 pub(super) struct Candidate {
@@ -129,7 +131,9 @@ impl Candidate {
             ElectionAction::Announce(mac) => self.send(&NeighbourPacket::announcement(mac, address)),
             ElectionAction::AskNeighbours { unanswered } => {
                 for witness in self.witnesses(rtnl, round, unanswered as usize)? {
-                    self.send(&query(witness));
+                    if round.asked.borrow_mut().insert((self.device, witness)) {
+                        self.send(&query(witness));
+                    }
                 }
             }
             ElectionAction::Take => match rtnl.add_floating_address(self.device, address) {

@@ -68,6 +68,7 @@ impl Keeper {
         self.remove_unwanted()?;
         let facts = view.facts();
         let answering = gossip.answering();
+        let asked = std::cell::RefCell::default();
         for (&address, eligibility) in &self.eligibility {
             let Some(at) = self.host.attachment(address) else {
                 continue;
@@ -85,6 +86,7 @@ impl Keeper {
                 facts: &facts,
                 peers: Peers::new(view.me(), address, intent, &facts, &answering, eligibility),
                 serves: served.contains(&address),
+                asked: &asked,
                 hands_over,
             };
             let row = candidate.tick(&mut self.rtnl, &round)?;

@@ -108,6 +108,7 @@ struct Search {
 #[derive(Debug, Default)]
 struct Audit {
     next_query: Duration,
+    next_turn: Duration,
     unanswered: u32,
 }
 
@@ -115,6 +116,8 @@ struct Audit {
 #[derive(Debug, Default)]
 struct Tenure {
     next_query: Duration,
+    /// Without a sign of a second holder, the query also waits for this time.
+    next_turn: Duration,
     next_announcement: Duration,
     announcements: u32,
     has_served: bool,
@@ -238,7 +241,13 @@ impl Election {
         if !peers.is_held || self.audit.unanswered > AUDITS {
             return false;
         }
-        if !peers.trusts_holder && now >= self.audit.next_query {
+        let due = if self.audit.unanswered == 0 {
+            self.audit.next_turn
+        } else {
+            self.audit.next_query
+        };
+        if !peers.trusts_holder && now >= due {
+            self.audit.next_turn = peers.turn.next_in_row(now, AUDIT);
             self.audit.next_query = now + AUDIT;
             self.audit.unanswered += 1;
             self.actions.push(ElectionAction::Query);
@@ -349,7 +358,9 @@ impl Election {
         }
         tenure.leaving_since = None;
 
-        if now >= tenure.next_query {
+        let suspects_rival = tenure.rival.is_some() || !peers.holders.is_empty();
+        if now >= tenure.next_query && (suspects_rival || now >= tenure.next_turn) {
+            tenure.next_turn = peers.turn.next_in_row(now, RIVAL_CHECK);
             tenure.next_query = now + RIVAL_CHECK;
             self.actions.push(ElectionAction::Query);
         }
@@ -358,7 +369,11 @@ impl Election {
         if (tenure.has_served || peers.leaving.is_empty()) && now >= tenure.next_announcement {
             tenure.announcements = tenure.announcements.saturating_add(1);
             let is_new = tenure.announcements < FIRST_ANNOUNCEMENTS;
-            tenure.next_announcement = now + if is_new { RECHECK } else { REANNOUNCE };
+            tenure.next_announcement = if is_new {
+                now + RECHECK
+            } else {
+                peers.turn.next_within(now, REANNOUNCE)
+            };
             self.actions.push(ElectionAction::Announce(local.mac));
         }
         Ok(())

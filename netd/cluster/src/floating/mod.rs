@@ -12,6 +12,7 @@ mod peers;
 mod site;
 #[cfg(test)]
 mod tests;
+mod turn;
 mod view;
 
 pub use check::{add_command, remove_command};

@@ -9,7 +9,7 @@ use model::{
     intent::Availability,
 };
 
-use super::{eligibility::Eligibility, handicaps::in_obstacle};
+use super::{eligibility::Eligibility, handicaps::in_obstacle, turn::Turn};
 use crate::{rows::Facts, view::node_row};
 
 /// The obstacle of a node at another site.
@@ -68,6 +68,7 @@ pub struct Peers {
     pub(super) own_term: u64,
     pub(super) was_elsewhere: bool,
     pub(super) highest_term: u64,
+    pub(super) turn: Turn,
 }
 
 impl Peers {
@@ -86,6 +87,7 @@ impl Peers {
         let mut peers = Peers {
             availability: eligibility.of(me),
             has_majority: present.count() > missing.count(),
+            turn: Turn::of(address, intent.fields.cluster.addresses.keys().copied()),
             ..Peers::default()
         };
         let all = rows(facts, address);
