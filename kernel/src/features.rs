@@ -8,9 +8,10 @@ use overlay::Filter;
 
 use crate::{
     bpf::probe,
-    fabric::{self, Lack},
+    fabric,
     firewall::{NatBypass, dns_port, ebpf_table},
     ipvs::Ipvs,
+    modules::Lack,
     netns::{self, NetnsError},
     rtnl::{
         Rtnl, RtnlError,
@@ -26,7 +27,7 @@ const fn lack(what: &'static str, option: &'static str, module: &'static str) ->
 const VETH: Lack = lack("veth", "CONFIG_VETH", "veth");
 const VXLAN: Lack = lack("VXLAN", "CONFIG_VXLAN", "vxlan");
 const IPVS: Lack = lack("IPVS", "CONFIG_IP_VS", "ip_vs");
-const IPV6: Lack = lack("IPv6", "CONFIG_IPV6", "ipv6");
+const IPV6: Lack = lack("IPv6", "CONFIG_IPV6, and no ipv6.disable=1", "");
 const BPF: Lack = lack("eBPF", "CONFIG_BPF_SYSCALL", "");
 const REDIRECT_PEER: Lack = lack("the eBPF helper redirect_peer", "the features of Linux 5.10", "");
 const CLSACT: Lack = lack("the qdisc clsact", "CONFIG_NET_SCH_INGRESS", "sch_ingress");
@@ -46,7 +47,7 @@ pub fn lacks(datapath: Datapath) -> Result<Vec<Lack>, NetnsError> {
 }
 
 /// Features that only some tasks need, each with its use.
-pub fn lacks_for_tasks() -> Result<Vec<&'static str>, NetnsError> {
+pub fn lacks_for_tasks() -> Result<Vec<Lack>, NetnsError> {
     let anywhere = SocketAddrV4::new(Ipv4Addr::LOCALHOST, 53);
     let owns_tables = netns::run_in_new(|| NatBypass::open(anywhere, Ipv4Addr::UNSPECIFIED).is_ok())?;
     let diverts = netns::run_in_new(|| dns_port::divert(Ipv4Addr::LOCALHOST).is_ok())?;
@@ -56,15 +57,27 @@ pub fn lacks_for_tasks() -> Result<Vec<&'static str>, NetnsError> {
     let trials = [
         // A kernel without nf_tables is no old one.
         (
-            "tables of nf_tables with an owner, for names in containers of `docker run`",
+            lack(
+                "tables of nf_tables with an owner, for names in containers of `docker run`",
+                "the features of Linux 5.12",
+                "",
+            ),
             owns_tables || lacks_nft()?,
         ),
         (
-            "the module nft_socket (CONFIG_NFT_SOCKET), for tasks that listen on 0.0.0.0:53",
+            lack(
+                "nft_socket, for tasks that listen on 0.0.0.0:53",
+                "CONFIG_NFT_SOCKET",
+                "nft_socket",
+            ),
             diverts || lacks_nft()?,
         ),
         (
-            "mount_setattr, for the mounts of processes",
+            lack(
+                "mount_setattr, for the mounts of processes",
+                "the features of Linux 5.12",
+                "",
+            ),
             sets_mounts != Err(Errno::ENOSYS),
         ),
     ];

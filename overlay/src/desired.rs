@@ -123,6 +123,8 @@ pub struct OverlayEndpoint {
     pub shared: bool,
     /// Its IPv4 default route names the host's address, since programs for Docker look for their host there.
     pub via_host: bool,
+    /// The addresses in 169.254.0.0/16 that it may reach.
+    pub open_link_local: BTreeSet<Ipv4Addr>,
 }
 
 impl OverlayEndpoint {

@@ -281,6 +281,13 @@ fn endpoint(out: &mut OverlayRows, ep: &OverlayEndpoint, ifindex: u32, internal:
             );
         }
     }
+    for to in &ep.open_link_local {
+        let key = EpExtraKey {
+            addr: Addr::v4(to.octets()),
+            ifindex: ifindex | abi::EXTRA_DESTINATION,
+        };
+        out.ep_extra.insert(key, 1);
+    }
     for a in &ep.extra {
         out.ep_extra.insert(
             EpExtraKey {

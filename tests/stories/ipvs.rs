@@ -53,7 +53,7 @@ fn refused_by_name(lab: &Lab) -> anyhow::Result<()> {
     std::fs::write(&file, "[datapath]\nmode = \"ipvs\"\n")?;
     let said = n1.run(&["netd", "--config", &file.display().to_string()])?;
     ensure!(
-        !said.success() && said.stderr.contains("IPVS") && said.stderr.contains("modprobe ip_vs"),
+        !said.success() && said.stderr.contains("IPVS") && said.stderr.to_lowercase().contains("ip_vs"),
         "what is missing, and what to do: {said:?}"
     );
     Ok(())

@@ -258,6 +258,9 @@ pub const EP_BACKEND: u16 = 2;
 /// Has entries in `ep_extra`.
 pub const EP_EXTRA: u16 = 4;
 
+/// In [`EpExtraKey::ifindex`]: the address is no source, but a link-local destination that the interface may reach.
+pub const EXTRA_DESTINATION: u32 = 1 << 31;
+
 /// Key of map `ep_extra`: a further source address that an interface may use. Value: `u32` 1.
 #[repr(C)]
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]

@@ -23,7 +23,8 @@ use std::{
 
 use overlay::{Abilities, DesiredOverlay, ObservedObjects, OverlayPlan, OverlayStep, WantedObjects};
 
-pub use self::{apply::apply, cache::NamespaceCache, observe::observe, tc_probe::Lack};
+pub use self::{apply::apply, cache::NamespaceCache, observe::observe};
+use crate::modules::Lack;
 use crate::{
     firewall::FirewallError,
     netlink::{NetlinkError, Refusal},
@@ -141,7 +142,7 @@ pub fn routed_lacks() -> Result<Vec<Lack>, NetnsError> {
         lacks.push(Lack {
             what: "IPv6",
             option: "CONFIG_IPV6, and no ipv6.disable=1",
-            module: "ipv6",
+            module: "",
         });
     }
     Ok(lacks)
@@ -182,6 +183,7 @@ impl OverlayKind<'_> {
                 let setting = overlay::ipvs::RoutedOptions {
                     folder,
                     abilities: abilities(),
+                    connmark: tc_probe::has_connmark(),
                     ipvs: sysctl::read("net/ipv4/vs/conntrack").is_ok_and(|v| v.is_some()),
                     classifiers,
                     program,

@@ -1,30 +1,31 @@
 //! Probes which tc features the kernel has.
 
-use std::os::fd::AsRawFd as _;
+use std::{
+    os::fd::AsRawFd as _,
+    sync::atomic::{AtomicBool, Ordering},
+};
 
 use model::Mac;
 use overlay::{Classifier, FIRST_PRIORITY, FilterAction, FilterHook, MaskedMark, Match};
 
 use crate::{
     bpf::ipvs_flows,
+    modules::Lack,
     netns::{self, NetnsError},
     rtnl::{
         Rtnl,
-        tc::{add, add_clsact},
+        tc::{MAC_EDITOR, MacEditor, add, add_clsact, add_with},
     },
 };
 
-/// A required feature that the kernel lacks.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Lack {
-    pub what: &'static str,
-    /// Kernel configuration option.
-    pub option: &'static str,
-    /// The kernel module that provides it.
-    pub module: &'static str,
+static LACKS_CONNMARK: AtomicBool = AtomicBool::new(false);
+
+/// As of the last call of [`lacks`].
+pub(super) fn has_connmark() -> bool {
+    !LACKS_CONNMARK.load(Ordering::Relaxed)
 }
 
-/// Finds missing tc features by trying them in a temporary namespace.
+/// Finds missing tc features by trying them in a temporary namespace. Notes which of the optional ones work.
 pub(crate) fn lacks() -> Result<Vec<Lack>, NetnsError> {
     let frame = Match::Frame {
         mac: None,
@@ -53,15 +54,14 @@ pub(crate) fn lacks() -> Result<Vec<Lack>, NetnsError> {
         ),
         (set_mark, "the action skbedit", "CONFIG_NET_ACT_SKBEDIT", "act_skbedit"),
         (by_mark, "the classifier fw", "CONFIG_NET_CLS_FW", "cls_fw"),
-        (set_mac, "the action skbmod", "CONFIG_NET_ACT_SKBMOD", "act_skbmod"),
+        (set_mac, "the action pedit", "CONFIG_NET_ACT_PEDIT", "act_pedit"),
         (
             program,
             "the classifier bpf, or the right to load its program",
             "CONFIG_BPF_SYSCALL, CONFIG_NET_CLS_BPF",
             "cls_bpf",
         ),
-        (recall, "the action connmark", "CONFIG_NET_ACT_CONNMARK", "act_connmark"),
-        (reassemble, "the action ct (Linux 5.3)", "CONFIG_NET_ACT_CT", "act_ct"),
+        (reassemble, "the action ct", "CONFIG_NET_ACT_CT", "act_ct"),
         (redirect, "the action mirred", "CONFIG_NET_ACT_MIRRED", "act_mirred"),
     ];
     let empty = ipvs_flows::empty_program().ok();
@@ -76,10 +76,33 @@ pub(crate) fn lacks() -> Result<Vec<Lack>, NetnsError> {
                 module: "sch_ingress",
             }]);
         }
-        for (i, ((hook, on, verdict), what, option, module)) in (0..).zip(trials) {
+        let mut priorities = FIRST_PRIORITY..;
+        let mut works = |editor, (hook, on, verdict)| {
+            let priority = priorities.next().unwrap_or_default();
+            rtnl.execute_all(&[add_with(
+                editor,
+                1,
+                &Classifier {
+                    hook,
+                    priority,
+                    on,
+                    verdict,
+                },
+                1,
+            )])
+            .is_ok()
+        };
+        if let Some(editor) = [MacEditor::Skbmod, MacEditor::Pedit]
+            .into_iter()
+            .find(|editor| works(*editor, set_mac))
+        {
+            MAC_EDITOR.get_or_init(|| editor);
+        }
+        LACKS_CONNMARK.store(!works(MacEditor::Skbmod, recall), Ordering::Relaxed);
+        for (priority, (trial @ (hook, on, verdict), what, option, module)) in priorities.zip(trials) {
             let classifier = Classifier {
                 hook,
-                priority: FIRST_PRIORITY + i,
+                priority,
                 on,
                 verdict,
             };
@@ -89,6 +112,10 @@ pub(crate) fn lacks() -> Result<Vec<Lack>, NetnsError> {
             };
             if !matches!(rtnl.execute(&[add(1, &classifier, by)])?.as_slice(), [Ok(())]) {
                 out.push(Lack { what, option, module });
+                // The later trials use flower too.
+                if trial == drop_all {
+                    break;
+                }
             }
         }
         Ok(out)

@@ -147,6 +147,7 @@ impl World {
         let mut d = self.desired();
         for (id, net, n, task, interface) in ids {
             let ep = OverlayEndpoint {
+                open_link_local: Default::default(),
                 vni: vni(*net),
                 netns: self.path(task),
                 interface: (*interface).to_owned(),

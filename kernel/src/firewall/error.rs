@@ -10,7 +10,7 @@ use crate::{netlink::NetlinkError, netns::NetnsError};
 #[derive(Debug, thiserror::Error)]
 pub enum FirewallError {
     /// The kernel lacks something.
-    #[error("the kernel cannot make {what} of table inet netd; hint: it needs {option}; try: modprobe {module}")]
+    #[error("the kernel cannot make {what} of table inet netd without {option} ({module}){}", model::hint::inline("", &crate::modules::advice(module, option)))]
     Missing {
         /// The refused operation.
         what: String,

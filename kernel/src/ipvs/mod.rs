@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 use mesh::ipvs::{Dest, DestKey, IpvsStep, IpvsTable, Scheduler, ServiceKey};
 use nix::errno::Errno;
 
-pub use self::probe::{Abilities, probe};
+pub use self::probe::{Abilities, probe, scheduler_advice};
 use self::{genl::Genl, message::Forced};
 use crate::{
     netlink::{NetlinkError, Refusal, Request},
@@ -34,8 +34,7 @@ const WINDOW: usize = 1024;
 pub enum IpvsError {
     /// The kernel does not have it.
     #[error(
-        "this kernel has no IPVS: it was built without CONFIG_IP_VS, or its module ip_vs is not there; try: modprobe ip_vs, or set datapath.mode = \"ebpf\""
-    )]
+        "{}", model::hint::inline("this kernel has no IPVS", &crate::modules::advice("ip_vs", "CONFIG_IP_VS")))]
     Missing(#[source] NetlinkError),
     /// Permission denied.
     #[error(

@@ -21,11 +21,19 @@ pub struct Abilities {
 }
 
 impl Abilities {
-    /// The modules of the schedulers that do not work.
-    pub fn missing_modules(&self) -> Vec<String> {
-        let missing = Scheduler::ALL.into_iter().filter(|s| !self.schedulers.contains(s));
-        missing.map(|scheduler| format!("ip_vs_{scheduler}")).collect()
+    pub fn missing_schedulers(&self) -> impl Iterator<Item = Scheduler> {
+        Scheduler::ALL
+            .into_iter()
+            .filter(|scheduler| !self.schedulers.contains(scheduler))
     }
+}
+
+/// How this host can get a missing scheduler.
+pub fn scheduler_advice(scheduler: Scheduler) -> String {
+    crate::modules::advice(
+        &format!("ip_vs_{scheduler}"),
+        &format!("CONFIG_IP_VS_{}", scheduler.name().to_uppercase()),
+    )
 }
 
 impl fmt::Display for Abilities {

@@ -3,7 +3,7 @@
 //! Encodes and decodes only what [`Classifier`] can express. For any other filter at one of netd's priorities, only the
 //! position is known.
 
-use std::net::IpAddr;
+use std::{net::IpAddr, sync::OnceLock};
 
 use ipnet::IpNet;
 use model::Mac;
@@ -15,6 +15,12 @@ use crate::netlink::{Attrs, Request, Writer};
 
 mod action;
 mod program;
+mod set_mac;
+
+pub(crate) use set_mac::MacEditor;
+
+/// The probe of the kernel sets it, before the first filter.
+pub(crate) static MAC_EDITOR: OnceLock<MacEditor> = OnceLock::new();
 
 pub(crate) use program::{EgressProgram, set_classic_program, set_egress_program};
 
@@ -117,6 +123,10 @@ pub fn add_clsact(index: u32) -> Request {
 /// Adds a filter. Fails with EEXIST if its priority has one with the same match. `by` is the ifindex that the action
 /// redirects to, or the descriptor of the program. A program replaces the one at its priority.
 pub fn add(index: u32, c: &Classifier, by: u32) -> Request {
+    add_with(MAC_EDITOR.get().copied().unwrap_or(MacEditor::Skbmod), index, c, by)
+}
+
+pub(crate) fn add_with(editor: MacEditor, index: u32, c: &Classifier, by: u32) -> Request {
     let handle = match c.on {
         Match::Frame { .. } | Match::Fragment => 0,
         Match::Program { .. } => PROGRAM_HANDLE,
@@ -142,14 +152,14 @@ pub fn add(index: u32, c: &Classifier, by: u32) -> Request {
                 if let Some(net) = destination {
                     within(o, net, FLOWER_IPV4_DST, FLOWER_IPV6_DST);
                 }
-                o.nest(FLOWER_ACT, |list| action::write(list, c.verdict, by));
+                o.nest(FLOWER_ACT, |list| action::write(list, c.verdict, by, editor));
             });
         }
         Match::Fragment => {
             w.string(TCA_KIND, "flower").nest(TCA_OPTIONS, |o| {
                 o.bytes(FLOWER_KEY_FLAGS, &IS_FRAGMENT)
                     .bytes(FLOWER_KEY_FLAGS_MASK, &IS_FRAGMENT)
-                    .nest(FLOWER_ACT, |list| action::write(list, c.verdict, by));
+                    .nest(FLOWER_ACT, |list| action::write(list, c.verdict, by, editor));
             });
         }
         Match::Program { role, .. } => return program::set(w, by.cast_signed(), FLOW_PROGRAM, role),
@@ -158,7 +168,7 @@ pub fn add(index: u32, c: &Classifier, by: u32) -> Request {
                 if mark.mask != u32::MAX {
                     o.bytes(FW_MASK, &mark.mask.to_ne_bytes());
                 }
-                o.nest(FW_ACT, |list| action::write(list, c.verdict, by));
+                o.nest(FW_ACT, |list| action::write(list, c.verdict, by, editor));
             });
         }
     }
@@ -498,8 +508,9 @@ mod tests {
             on: all()[0].on,
             verdict: FilterAction::ToHost(Mac([2; 6])),
         };
-        for c in all().into_iter().chain([to_host]) {
-            let mut body = add(7, &c, 1).body;
+        let filters = all().into_iter().chain([to_host]);
+        for (editor, c) in filters.flat_map(|c| [(MacEditor::Skbmod, c), (MacEditor::Pedit, c)]) {
+            let mut body = add_with(editor, 7, &c, 1).body;
             // The kernel assigns a handle to a filter that has none.
             if !matches!(c.on, Match::Mark(_)) {
                 body[8] = 1;

@@ -6,7 +6,7 @@ use crate::{netlink::NetlinkError, netns::NetnsError, rtnl::RtnlError};
 
 #[derive(Debug, thiserror::Error)]
 pub enum WireguardError {
-    #[error("this kernel has no WireGuard; try: modprobe wireguard")]
+    #[error("{}", model::hint::inline("this kernel has no WireGuard", &crate::modules::advice("wireguard", "CONFIG_WIREGUARD")))]
     Missing,
     #[error("another program holds WireGuard's port {0}/udp; try: netctl cluster update encryption-port=PORT")]
     PortHeld(u16),

@@ -3,8 +3,11 @@
 //! It re-exports `netd-model`, whose released types are frozen. An item that is declared here hides the released one of
 //! its name, and may change in any release. So copy a frozen type here when it must change, and no sooner.
 
+pub mod address_set;
 pub mod api;
+pub mod bypass;
 pub mod format;
+pub mod link_local;
 pub mod verdict;
 
 pub use released_model::*;

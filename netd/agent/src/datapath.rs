@@ -50,6 +50,8 @@ pub struct Reconciled {
     pub problems: Vec<String>,
     /// Those of the problems that are other programs' chains.
     pub obstacles: Vec<String>,
+    /// The rules of the host that published ports bypass.
+    pub bypassed: Vec<model::api::PortGuard>,
     /// Problems by endpoint.
     pub endpoints: BTreeMap<EndpointId, String>,
     /// Host-side interface index of each fully attached endpoint.

@@ -165,14 +165,15 @@ fn parse_name(text: &str) -> Option<Datapath> {
 
 /// Probes the kernel's IPVS capabilities. The error says why this data path is unavailable.
 fn probe_ipvs() -> Result<Abilities, String> {
-    let support = ipvs::probe().map_err(|e| chain(&e))?;
+    kernel::rights::check().map_err(|denial| denial.to_string())?;
+    let support = ipvs::probe().map_err(|e| match e {
+        ipvs::IpvsError::Missing(_) => e.to_string(),
+        _ => chain(&e),
+    })?;
     let lacks = fabric::routed_lacks().map_err(|e| chain(&e))?;
     match lacks.first() {
         None => Ok(support),
-        Some(lack) => Err(format!(
-            "this kernel lacks {}; try: modprobe {} (it is built with {})",
-            lack.what, lack.module, lack.option
-        )),
+        Some(lack) => Err(lack.to_string()),
     }
 }
 

@@ -49,6 +49,7 @@ pub(crate) async fn send_reports(agent: &Agent) {
             tasks: current,
             past,
             held: pass.held.clone(),
+            bypassed: pass.bypassed.clone(),
             holds: holding.borrow_and_update().clone(),
             machine: hardware::describe(addresses.borrow_and_update().data_path),
             datapath: agent.datapath.chosen().why.clone(),

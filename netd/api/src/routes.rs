@@ -17,7 +17,8 @@ use netd_manager::leader_client::{COMMAND_PATH, SETTLED_PATH};
 use crate::{
     ApiState, addresses,
     answer::{self, Answer, MAX_RESTORE},
-    assignments, attachments, audit, cluster, cluster_upgrade, diagnosis, doctor, encryption, endpoints, exec, feed,
+    assignments, attachments, audit, cluster, cluster_upgrade, datapath, diagnosis, doctor, encryption, endpoints,
+    exec, feed,
     files::{self, Configs, Secrets},
     flows, internal,
     leader_route::{
@@ -52,7 +53,7 @@ const FEATURES: &[&str] = &[
     "node-access",
     "fixed-addresses", "small-subnets",
     "encryption", "behind-nat",
-    "upgrade", "behaviour", "volumes", "volume-moves", "cut-off", "recovery", "verdicts", "log-level",
+    "upgrade", "behaviour", "volumes", "volume-moves", "cut-off", "recovery", "verdicts", "log-level", "datapath",
 ];
 
 #[rustfmt::skip]
@@ -70,6 +71,8 @@ fn on_socket() -> Vec<Route> {
         route("POST /v1/audit", Here, Administer, audit::record, "Add a line to the audit log, as root"),
         route("GET /v1/log-level", Here, Read, diagnosis::log_level, "The level of this node's log").on_any_node(),
         route("PUT /v1/log-level", Here, Administer, diagnosis::set_log_level, "Change it").on_any_node(),
+        route("GET /v1/datapath", Here, Read, datapath::choice, "This node's data path, and why").on_any_node(),
+        route("GET /v1/cluster/bypassed-rules", Reports, Read, datapath::bypassed, "Hosts' rules that eBPF bypasses"),
         route("GET /v1/doctor", Here, Read, doctor::examine, "Check the hosts and the network between them"),
         route("POST /v1/doctor/fix", Here, Administer, doctor::fix, "Apply the safe fixes on this node").on_any_node(),
         route("POST /v1/cluster/init", Here, Administer, cluster::init, "Start a cluster"),
@@ -280,6 +283,7 @@ mod tests {
             open,
             [
                 "/v1/convergence",
+                "/v1/cluster/bypassed-rules",
                 "/v1/cluster/members",
                 "/v1/cluster/quorum",
                 "/v1/cluster/encryption",

@@ -149,6 +149,7 @@ impl Daemon {
             .because("exists")
             .about("cluster", "self"));
         }
+        self.ensure_host_usable().await?;
         let (_, mut state) = open(&req).await?;
         let flags = AddressFlags {
             advertise: req.advertise_addr.as_deref(),

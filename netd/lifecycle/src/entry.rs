@@ -11,6 +11,14 @@ use netd_rpc::NodeAddresses;
 use crate::Daemon;
 
 impl Daemon {
+    /// Fails if the kernel lacks a feature of the data path, or refuses it to netd.
+    pub(crate) async fn ensure_host_usable(&self) -> Result<(), ApiError> {
+        let mode = self.config.datapath.mode;
+        tokio::task::spawn_blocking(move || netd_doctor::host::ensure_usable(mode))
+            .await
+            .map_err(|e| ApiError::internal("probing the kernel", e))?
+    }
+
     /// Chooses this node's addresses from the flags and the configuration.
     pub(crate) async fn choose_addresses(
         &self,

@@ -45,6 +45,7 @@ impl Daemon {
     pub async fn init(self: &Arc<Self>, mut req: ClusterInit) -> Result<ClusterInitAnswer, ApiError> {
         let _guard = self.membership_lock.lock().await;
         self.ensure_no_cluster()?;
+        self.ensure_host_usable().await?;
         // A manager that listens on loopback has no other address to advertise.
         let loopback = req
             .listen_addr

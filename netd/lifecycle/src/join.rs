@@ -73,6 +73,7 @@ impl Daemon {
     pub async fn join(self: &Arc<Self>, req: ClusterJoin, behind_nat: bool) -> Result<ClusterJoined, ApiError> {
         let _guard = self.membership_lock.lock().await;
         self.ensure_no_cluster()?;
+        self.ensure_host_usable().await?;
         let behind_nat = behind_nat || self.config.cluster.behind_nat;
         let token = req.token.parse()?;
         let port = self.config.cluster.listen.port();

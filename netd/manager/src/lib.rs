@@ -8,6 +8,7 @@ mod addresses;
 mod annotation_quota;
 pub mod backup;
 mod bootstrap;
+mod bypassed_rules;
 mod change;
 mod cluster_tasks;
 mod dispatcher;

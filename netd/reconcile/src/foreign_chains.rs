@@ -1,6 +1,7 @@
 //! Keeps other programs' packet filters from dropping netd's traffic.
 
 use std::{
+    collections::BTreeSet,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -12,6 +13,8 @@ use kernel::firewall::{
     FirewallError,
     foreign_chains::{self, RequiredTraffic},
 };
+
+use model::api::PortGuard;
 
 /// Resync interval, for changes that raise no event.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
@@ -28,6 +31,9 @@ pub(crate) struct ForeignChains {
     legacy_in_use: bool,
     /// Chains that still block our traffic.
     obstacles: Vec<String>,
+    /// The devices on which published ports bypass the chains.
+    bypassing: BTreeSet<String>,
+    bypassed: Vec<PortGuard>,
 }
 
 impl ForeignChains {
@@ -39,6 +45,19 @@ impl ForeignChains {
     /// Whether [`Self::recheck`] must be called periodically.
     pub(crate) fn needs_polling(&self) -> bool {
         self.legacy_in_use
+    }
+
+    /// Names the devices on which published ports bypass the chains.
+    pub(crate) fn set_bypassing(&mut self, devices: &BTreeSet<String>) {
+        if self.bypassing != *devices {
+            self.bypassing.clone_from(devices);
+            self.last_sync = None;
+        }
+    }
+
+    /// The effect that the chains would have on those ports.
+    pub(crate) fn bypassed(&self) -> &[PortGuard] {
+        &self.bypassed
     }
 
     /// Updates the chains if a check is due. Returns the number of writes.
@@ -56,6 +75,9 @@ impl ForeignChains {
         self.last_sync = None;
         let (writes, obstacles) = foreign_chains::keep(&required)?;
         self.obstacles = obstacles.iter().map(ToString::to_string).collect();
+        if !self.bypassing.is_empty() {
+            self.bypassed = foreign_chains::port_guards(&self.bypassing)?;
+        }
         self.legacy_in_use = foreign_chains::is_legacy_used();
         self.last_sync = Some((required, Instant::now()));
         Ok(writes)
@@ -67,8 +89,8 @@ impl ForeignChains {
         let Some((required, _)) = self.last_sync.clone() else {
             return true;
         };
-        let before = self.obstacles.clone();
-        self.sync(required).is_err() || self.obstacles != before
+        let (obstacles, bypassed) = (self.obstacles.clone(), self.bypassed.clone());
+        self.sync(required).is_err() || self.obstacles != obstacles || self.bypassed != bypassed
     }
 
     /// Chains that still block our traffic, for the status.

@@ -125,7 +125,7 @@ impl Ipvs {
 
     /// Makes the next pass read the kernel instead of trusting its cached copy.
     pub(crate) fn invalidate_caches(&mut self) {
-        if !self.missing_schedulers.is_empty()
+        if self.abilities.missing_schedulers().next().is_some()
             && let Ok(abilities) = ipvs::probe()
         {
             // A missing module may have been loaded since.
@@ -352,11 +352,16 @@ impl Ipvs {
         for sandbox in lowered.networks.values_mut() {
             self.adapt_to_kernel(&mut sandbox.table);
         }
-        outcome.warnings.extend(self.missing_schedulers.iter().map(|(was, servers)| {
-            format!(
-                "this kernel's IPVS has no scheduler {was}: {servers} virtual servers have rr instead; hint: netd looks again within a minute after: modprobe ip_vs_{was}"
-            )
-        }));
+        outcome
+            .warnings
+            .extend(self.missing_schedulers.iter().map(|(was, servers)| {
+                let message =
+                    format!("this kernel's IPVS has no scheduler {was}: {servers} virtual servers have rr instead");
+                model::hint::inline(
+                    &message,
+                    &format!("{}, or choose another --lb", ipvs::scheduler_advice(*was)),
+                )
+            }));
         let outline = lowered.outline();
         for (vni, rules) in desired::sandbox_rules(desired, &lowered) {
             if !sandboxes_present.contains(&vni) {
@@ -410,7 +415,10 @@ impl Ipvs {
             table.services.retain(|key, _| key.family == Family::V4);
         }
         for (_, was) in table.settle_for(&self.abilities.schedulers) {
-            *self.missing_schedulers.entry(was).or_default() += 1;
+            // The default scheduler is nobody's choice, so its lack is only a warning of `doctor`.
+            if was != Scheduler::Mh {
+                *self.missing_schedulers.entry(was).or_default() += 1;
+            }
         }
     }
 

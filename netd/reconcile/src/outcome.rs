@@ -32,6 +32,8 @@ pub struct PassOutcome {
     pub warnings: Vec<String>,
     /// Those of the warnings that are other programs' chains.
     pub obstacles: Vec<String>,
+    /// The rules of the host that published ports bypass.
+    pub bypassed: Vec<model::api::PortGuard>,
     /// Problems by endpoint.
     pub endpoints: BTreeMap<EndpointId, String>,
     /// Host-side interface index of each fully attached endpoint.

@@ -275,6 +275,7 @@ impl KernelHandles {
         if let Err(e) = self.try_pass(inputs, intent, facts, endpoints, publish_addresses, &mut outcome) {
             outcome.problems.push(chain(&e));
         }
+        outcome.bypassed = self.foreign_chains.bypassed().to_vec();
         let mut tunnel = TunnelKind::Plain;
         let node_problem = outcome.node_problem().cloned();
         if let Some(status) = &mut outcome.encryption {
@@ -403,6 +404,9 @@ impl KernelHandles {
         }
         if !inputs.only_add {
             self.remove_previous_datapath(outcome)?;
+        }
+        if self.chosen.datapath == Datapath::Ebpf {
+            self.foreign_chains.set_bypassing(&observed_host.ingress_devices);
         }
         let uplink = observed_host.underlay.clone().unwrap_or_default().0;
         let mut pass = PassInputs {

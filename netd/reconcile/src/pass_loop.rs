@@ -463,6 +463,7 @@ impl PassLoop {
             },
             problems: outcome.problems,
             obstacles: outcome.obstacles,
+            bypassed: outcome.bypassed,
             endpoints: outcome.endpoints,
             attached: outcome.attached,
             mtu: outcome.mtu,

@@ -117,6 +117,9 @@ pub struct NodeReport {
     /// Absent while encryption is off.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub encryption: Option<EncryptionReport>,
+    /// The rules of the host that published ports bypass.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub bypassed: Vec<model::api::PortGuard>,
 }
 
 /// The reason of the refusal that a copy of a connected node gets.

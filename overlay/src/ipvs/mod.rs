@@ -57,6 +57,8 @@ pub struct RoutedOptions<'a> {
     /// The kernel has `flower`, `fw` and their actions. Without them, senders go unchecked and replies miss the ingress
     /// node, so only tests may pass `false`.
     pub classifiers: bool,
+    /// The kernel has the action `connmark`. Only connections from release 0.1 need it.
+    pub connmark: bool,
     /// Id of the flow program. Endpoints get no filters without it, so it must be loaded before the first one.
     pub program: Option<u32>,
 }
@@ -113,7 +115,10 @@ pub fn want(desired: &DesiredOverlay, setting: &RoutedOptions<'_>) -> WantedObje
             rules::marked(&mut sandbox.space, network);
             if let Some(program) = setting.program {
                 let filters = filters::of_endpoint(node, ep, network, end_macs(ep.vni).0, program, &desired.protection);
-                let at = filters.into_iter().map(|f| (names::veth(id), f));
+                let usable = filters
+                    .into_iter()
+                    .filter(|f| setting.connmark || f.verdict != crate::FilterAction::Recall);
+                let at = usable.map(|f| (names::veth(id), f));
                 sandbox.space.classifiers.extend(at);
                 sandbox
                     .space

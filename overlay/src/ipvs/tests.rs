@@ -15,6 +15,7 @@ const FULL: Abilities = Abilities {
 
 fn setting() -> RoutedOptions<'static> {
     RoutedOptions {
+        connmark: true,
         folder: Path::new("/n"),
         abilities: FULL,
         ipvs: true,

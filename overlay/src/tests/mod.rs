@@ -67,6 +67,7 @@ pub(crate) fn cluster() -> DesiredOverlay {
 /// Endpoint number `n` of a network, in a namespace and on an interface.
 pub(crate) fn endpoint(net: u32, n: u8, netns: &str, interface: &str) -> OverlayEndpoint {
     OverlayEndpoint {
+        open_link_local: Default::default(),
         vni: vni(net),
         netns: PathBuf::from(netns),
         interface: interface.to_owned(),

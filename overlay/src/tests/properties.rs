@@ -119,6 +119,7 @@ fn wish(d: &DesiredOverlay, routed: bool, abilities: Abilities) -> WantedObjects
         true => ipvs::want(
             d,
             &ipvs::RoutedOptions {
+                connmark: true,
                 folder,
                 abilities,
                 ipvs: true,

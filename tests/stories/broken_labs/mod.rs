@@ -278,7 +278,7 @@ fn missing_module(lab: &Lab) -> Result<()> {
         return Ok(());
     };
     doctor::names(n1, &["netd n2"], "its netd does not; sudo netctl doctor")?;
-    doctor::names_with(n2, &config_flag(n2), 4, &["netd n2", "kernel n2"], "modprobe -a ip_vs")?;
+    doctor::names_with(n2, &config_flag(n2), 4, &["netd n2", "kernel n2"], "lacks IPVS")?;
     trace::no_daemon(n1)?;
     fault.mend()
 }

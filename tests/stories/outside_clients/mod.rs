@@ -89,6 +89,45 @@ fn tasks_reach_no_link_local_address() {
     });
 }
 
+#[test]
+fn a_service_reaches_the_link_local_addresses_that_it_names() {
+    in_cluster("opened", 1, |lab| {
+        let n1 = lab.host("n1")?;
+        create_app_network(n1)?;
+        for (holder, address) in [lab.switch(), n1].into_iter().zip(LINK_LOCAL) {
+            holder.sh(&format!("ip addr add {address}/32 dev lo"))?.ok()?;
+            holder.serve("serve", &["lab-tool", "serve", "--port", "8000"])?;
+        }
+        n1.netctl(&format!(
+            "service create web --network app --allow-link-local {}",
+            LINK_LOCAL[0]
+        ))?
+        .ok()?;
+        n1.attach("member", "app", Some("web"))?;
+        n1.attach("other", "app", None)?;
+        let only_reaches = |open: &str, closed: &str| {
+            for flag in ["", "--udp"] {
+                all_answered(n1, Some("member"), &format!("--to {open}:8000 -n 2 {flag}"))?;
+                is_closed(n1, Some("member"), &format!("{closed}:8000 {flag}"))?;
+                is_closed(n1, Some("other"), &format!("{open}:8000 {flag}"))?;
+            }
+            anyhow::Ok(())
+        };
+        only_reaches(LINK_LOCAL[0], LINK_LOCAL[1])?;
+        n1.netctl(&format!("service update web --allow-link-local {}", LINK_LOCAL[1]))?
+            .ok()?;
+        n1.kill_netd()?;
+        only_reaches(LINK_LOCAL[1], LINK_LOCAL[0])?;
+        n1.start_netd()?;
+        ensure!(
+            tests::status(n1)?.writes.total == 0,
+            "netd did not recognise its own rules"
+        );
+        n1.netctl("service update web --allow-link-local none")?.ok()?;
+        is_closed(n1, Some("member"), &format!("{}:8000", LINK_LOCAL[1]))
+    });
+}
+
 /// Such a task has its host as its gateway. Its namespace gets the name `dockers`.
 fn start_task_as_for_docker(host: &Host) -> anyhow::Result<()> {
     let spec = r#"{"networks":["app"],"replicas":1,"command":["sleep","999"],"behaviour":"swarm"}"#;

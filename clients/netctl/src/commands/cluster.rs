@@ -12,7 +12,7 @@ use model::intent::Availability;
 
 use crate::{
     Run,
-    commands::{backup, identity, managers, settings, upgrade},
+    commands::{backup, datapath, identity, managers, settings, upgrade},
     context::{Context, ListArgs, duration},
     output::{Column, Table, cell, column},
     progress::Progress,
@@ -246,6 +246,7 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
                 settings: settings::collect(set)?,
             };
             let answer: ClusterInitAnswer = slow(cx, timeout, "making the cluster", "/v1/cluster/init", &body).await?;
+            datapath::announce(cx).await;
             let mut sentence = format!(
                 "cluster {} is made; this node is {}, its manager\nto add a node, run on it:\n  netctl cluster join {} {}",
                 answer.cluster, answer.node, answer.worker_token, answer.addr
@@ -309,6 +310,7 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
                 "/v1/cluster/join"
             };
             let joined: ClusterJoined = slow(cx, timeout, &what, path, &body).await?;
+            datapath::announce(cx).await;
             if let Some((warning, hint)) = joined.warning.as_deref().map(model::hint::split) {
                 crate::output::stderr(&format!("warning: {warning}\nhint: {hint}\n"));
             }

@@ -5,6 +5,7 @@ mod availability;
 mod backup;
 mod cluster;
 pub(crate) mod completion;
+mod datapath;
 mod dial_stdio;
 mod doctor;
 mod encryption;

@@ -14,7 +14,7 @@ use tokio::time::sleep;
 
 use crate::{
     Run,
-    commands::{address, endpoint, names, network, node, service, upgrade},
+    commands::{address, datapath, endpoint, names, network, node, service, upgrade},
     context::Context,
     output::{self, Cell, Column, Format, Output, Table, Tone, cell, column, paint},
     wait,
@@ -68,14 +68,20 @@ pub(crate) async fn run(cx: &Context, args: StatusArgs) -> Run {
 struct Extras {
     addresses: Vec<AddressView>,
     upgrade: Option<String>,
+    bypassed: Vec<model::api::BypassedRules>,
 }
 
 async fn fetch(cx: &Context) -> Result<(Status, Extras), ApiError> {
     let status = cx.client.get("/v1/status").await;
-    let status = status.map_err(|e| names::with_frozen_table(e, cx.client.target()))?;
+    let status: Status = status.map_err(|e| names::with_frozen_table(e, cx.client.target()))?;
     let extras = Extras {
         addresses: address::list(cx).await?,
         upgrade: upgrade::reminder(cx).await?,
+        // Only the leader knows, and the status says so if that is away.
+        bypassed: match status.converged {
+            Some(_) => datapath::bypassed_rules(cx).await.unwrap_or_default(),
+            None => Vec::new(),
+        },
     };
     Ok((status, extras))
 }
@@ -147,6 +153,13 @@ fn screen(s: &Status, extras: &Extras, out: Output) -> Result<String, ApiError> 
     let others = counters(s, false);
     if !others.is_empty() {
         text.push_str(&format!("counters       {others}\n"));
+    }
+    for warning in s
+        .services
+        .iter()
+        .filter_map(|view| datapath::warning(view, &extras.bypassed))
+    {
+        text.push_str(&format!("\nwarning: {}\n", paint(&warning, Tone::Warn, out.color)));
     }
     problems(&mut text, s, out);
     Ok(text)

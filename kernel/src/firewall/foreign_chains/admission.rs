@@ -21,11 +21,13 @@ impl Packet<'_> {
         match condition {
             Condition::Input(name) => name.matches(self.input),
             Condition::Output(name) => name.matches(self.output),
-            Condition::Source => self.from_node,
+            Condition::Source(_) => self.from_node,
             Condition::Protocol(number) => self.udp_port.is_some() && i32::from(*number) == libc::IPPROTO_UDP,
-            Condition::DestinationPort(ports) => self.udp_port.is_some_and(|port| ports.contains(&port)),
+            Condition::DestinationPort(ports) => self
+                .udp_port
+                .is_some_and(|port| ports.iter().any(|range| range.contains(&port))),
             Condition::Translated => self.translated,
-            Condition::Unknown => false,
+            Condition::State(_) | Condition::Unknown => false,
         }
     }
 }
@@ -73,7 +75,7 @@ fn follow<E>(
             _ => None,
         };
         let ends = accepted.is_some() || matches!(rule.verdict, RuleEffect::Return | RuleEffect::Goto(_));
-        if accepted == Some(true) || (ends && !rule.conditions.contains(&Condition::Source)) {
+        if accepted == Some(true) || (ends && !rule.conditions.iter().any(|c| matches!(c, Condition::Source(_)))) {
             return Ok(accepted);
         }
     }

@@ -2,7 +2,7 @@
 //! linux/netfilter_ipv4/ip_tables.h). A table is one block of entries, and jumps are offsets into it.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     convert::Infallible,
     fs::{self, File},
     io,
@@ -11,6 +11,7 @@ use std::{
 };
 
 use mesh::lower::ipvs::{Family, rules::TableName};
+use model::api::PortGuard;
 use nix::{
     errno::Errno,
     fcntl::{Flock, FlockArg},
@@ -19,7 +20,7 @@ use nix::{
 use super::{
     AllowedTraffic, FORWARD, INPUT, Obstacle, RequiredTraffic,
     chain_effect::{ForeignChain, ForeignRule, RuleEffect, judge},
-    client_filters,
+    client_filters::Forwarding,
     condition::{self, Condition, DeviceName},
     legacy_name_of, mark_of, nft,
 };
@@ -64,8 +65,11 @@ const fn goto(family: Family) -> u8 {
     }
 }
 const WITH_PROTOCOL: u8 = 1;
-/// `IPT_INV_VIA_OUT`.
+/// `IPT_INV_VIA_IN`, `_VIA_OUT`, `_SRCIP`, `_PROTO`.
+const NOT_INPUT: u8 = 1;
 const NOT_OUTPUT: u8 = 2;
+const NOT_SOURCE: u8 = 8;
+const NOT_PROTOCOL: u8 = 0x40;
 
 const fn layout(family: Family) -> Layout {
     match family {
@@ -124,11 +128,11 @@ pub(super) fn refusing() -> impl Iterator<Item = (Family, u32)> {
     })
 }
 
-pub(super) fn filtering_clients() -> Vec<String> {
+pub(super) fn port_guards(devices: &BTreeSet<String>) -> Vec<PortGuard> {
     let of_table = |table: LegacyTable| {
         let mut read = |start: &str| Ok::<_, Infallible>(table.forwarding_chain(start.parse().unwrap_or(usize::MAX)));
-        let Ok(found) = client_filters::find(&table.info.hook_entry[FORWARD as usize].to_string(), &mut read);
-        found.into_iter().map(move |name| legacy_name_of(table.family, &name))
+        let Ok(forwarding) = Forwarding::read(&table.info.hook_entry[FORWARD as usize].to_string(), &mut read);
+        forwarding.guards(Some(table.family), devices, &|name| legacy_name_of(table.family, name))
     };
     tables().flat_map(of_table).collect()
 }
@@ -203,6 +207,40 @@ fn name(part: &[u8]) -> &str {
 fn verdict(target: &[u8]) -> Option<i32> {
     let verdict = target.get(PART..)?.first_chunk().map(|b| i32::from_ne_bytes(*b));
     verdict.filter(|_| name(target).is_empty())
+}
+
+/// The conditions in `struct ipt_ip` or `ip6t_ip6`.
+fn header_conditions(layout: &Layout, entry: &[u8]) -> Option<Vec<Condition>> {
+    let negations = *entry.get(layout.inversion)?;
+    let is_set = |mask: &[u8]| mask.iter().any(|byte| *byte != 0);
+    let (source_mask, destination_mask) = entry
+        .get(layout.address_masks.clone())?
+        .split_at(layout.address_masks.len() / 2);
+    let device = |at: usize, negation: u8| {
+        let length = entry.get(at + 32..at + 48)?.iter().filter(|byte| **byte != 0).count();
+        let prefix = entry.get(at..at + length).filter(|_| length > 0)?.to_vec();
+        Some(DeviceName {
+            prefix,
+            negated: negations & negation != 0,
+        })
+    };
+    let mut conditions = Vec::new();
+    if is_set(source_mask) {
+        conditions.push(Condition::source(
+            entry.get(..source_mask.len())?,
+            source_mask,
+            negations & NOT_SOURCE != 0,
+        ));
+    }
+    conditions.extend(is_set(destination_mask).then_some(Condition::Unknown));
+    conditions.extend(device(layout.devices, NOT_INPUT).map(Condition::Input));
+    conditions.extend(device(layout.devices + 16, NOT_OUTPUT).map(Condition::Output));
+    match u16_at(entry, layout.protocol)? {
+        0 => {}
+        _ if negations & NOT_PROTOCOL != 0 => conditions.push(Condition::Unknown),
+        number => conditions.push(Condition::Protocol(number as u8)),
+    }
+    Some(conditions)
 }
 
 impl LegacyTable {
@@ -281,28 +319,14 @@ impl LegacyTable {
                 && zero(l.protocol..l.protocol + 2)
                 && zero(l.inversion..l.inversion + 1)
                 && (self.family == Family::V6 || flags & 1 == 0),
-            conditions: Vec::new(),
+            conditions: header_conditions(&l, entry)?,
             verdict,
             comment: None,
         };
-        if !zero(l.address_masks.start..l.address_masks.start + l.address_masks.len() / 2) {
-            rule.conditions.push(Condition::Source);
-        }
-        let output_length = entry
-            .get(l.devices + 48..l.devices + 64)?
-            .iter()
-            .filter(|b| **b != 0)
-            .count();
-        if output_length > 0 {
-            rule.conditions.push(Condition::Output(DeviceName {
-                prefix: entry.get(l.devices + 16..l.devices + 16 + output_length)?.to_vec(),
-                negated: entry.get(l.inversion)? & NOT_OUTPUT != 0,
-            }));
-        }
         let mut matches = entry.get(l.length..u16_at(entry, l.target)?)?;
         while let Some(length) = u16_at(matches, 0).filter(|n| *n >= PART) {
             let (one, rest) = matches.split_at_checked(length)?;
-            rule.conditions.extend(condition::of_match(name(one)));
+            rule.conditions.extend(condition::of_match(name(one), one.get(PART..)?));
             match name(one) {
                 "comment" => {
                     let text = one.get(PART..)?.split(|b| *b == 0).next()?;

@@ -14,9 +14,10 @@ mod firewalld;
 mod legacy;
 mod nft;
 
-use std::{error::Error, fmt};
+use std::{collections::BTreeSet, error::Error, fmt};
 
 use mesh::lower::ipvs::Family;
+use model::api::PortGuard;
 use nix::errno::Errno;
 
 use super::{FirewallError, nft::read::BaseChain};
@@ -111,9 +112,9 @@ pub fn refusing() -> Result<Vec<RefusingChain>, FirewallError> {
         .collect())
 }
 
-/// Names the chains with rules that refuse forwarded packets of chosen clients, or to chosen ports.
-pub fn client_filters() -> Result<Vec<String>, FirewallError> {
-    Ok([nft::filtering_clients()?, legacy::filtering_clients()].concat())
+/// The clients that forwarding rules keep from published ports, if they arrive on one of `devices`.
+pub fn port_guards(devices: &BTreeSet<String>) -> Result<Vec<PortGuard>, FirewallError> {
+    Ok([nft::port_guards(devices)?, legacy::port_guards(devices)].concat())
 }
 
 fn nft_name(chain: &BaseChain) -> String {

@@ -1,16 +1,20 @@
 //! Other programs' chains in nf_tables, of families `ip`, `ip6` and `inet`.
 
+use std::collections::BTreeSet;
+
 use mesh::lower::ipvs::rules::{
     Transport,
     nft::{Comparison, Expression, Header, MetaKey},
 };
+use model::api::PortGuard;
 use nix::errno::Errno;
 
 use super::{
     AllowedTraffic, FORWARD, INPUT, Obstacle, RequiredTraffic,
     admission::admits,
     chain_effect::{ForeignChain, ForeignRule, RuleEffect, judge},
-    client_filters, condition, mark_of, nft_name_beside,
+    client_filters::Forwarding,
+    condition, mark_of, nft_name_beside,
 };
 use crate::{
     firewall::{
@@ -56,18 +60,19 @@ pub(super) fn refusing() -> Result<Vec<BaseChain>, FirewallError> {
     Ok(chains)
 }
 
-pub(super) fn filtering_clients() -> Result<Vec<String>, FirewallError> {
+pub(super) fn port_guards(devices: &BTreeSet<String>) -> Result<Vec<PortGuard>, FirewallError> {
     let Some((mut socket, chains)) = filter_chains()? else {
         return Ok(Vec::new());
     };
-    let mut names = Vec::new();
+    let mut guards = Vec::new();
     for base in chains.iter().filter(|chain| chain.hook == FORWARD) {
         let mut read = |name: &str| rules(&mut socket, base, name).map(|rules| (name.to_owned(), rules));
         // The chain may be gone by now.
-        let found = client_filters::find(&base.name, &mut read).unwrap_or_default();
-        names.extend(found.iter().map(|name| nft_name_beside(base, name)));
+        if let Ok(table) = Forwarding::read(&base.name, &mut read) {
+            guards.extend(table.guards(base.family(), devices, &|name| nft_name_beside(base, name)));
+        }
     }
-    Ok(names)
+    Ok(guards)
 }
 
 /// Other programs' input and forward chains; `None` on a kernel without nf_tables.

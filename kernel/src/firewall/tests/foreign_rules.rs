@@ -191,8 +191,72 @@ fn a_rule_that_is_added_later_holds_too() {
     }
 }
 
+fn port_guards(w: &World) -> Vec<model::api::PortGuard> {
+    let devices = ["up0", "docker0"].map(str::to_owned).into();
+    netns::run_in(&w.node, || foreign_chains::port_guards(&devices))
+        .unwrap()
+        .unwrap()
+}
+
 fn client_filters(w: &World) -> Vec<String> {
-    netns::run_in(&w.node, foreign_chains::client_filters).unwrap().unwrap()
+    let mut chains = Vec::from_iter(port_guards(w).into_iter().map(|guard| guard.chains));
+    chains.dedup();
+    chains
+}
+
+#[test]
+fn rules_against_clients_become_an_allow_list() {
+    let office = "192.0.2.0/24";
+    for tool in backends() {
+        let w = world("fw-allow");
+        // Rules of DOCKER-USER, and the list for the port 8080:80/tcp. "?" marks a list that may be too strict.
+        for (rules, list) in [
+            ("-i up0 ! -s 192.0.2.0/24 -j DROP", office),
+            (
+                "-i up0 -s 192.0.2.0/24 -j RETURN; -s 10.8.0.0/13 -j ACCEPT; -j DROP",
+                "10.8.0.0/13,192.0.2.0/24",
+            ),
+            (
+                "-m conntrack --ctstate ESTABLISHED,RELATED -j RETURN; ! -s 192.0.2.0/24 -j DROP",
+                office,
+            ),
+            ("-m state --state NEW ! -s 192.0.2.0/24 -j DROP", office),
+            ("-p tcp --dport 80 ! -s 192.0.2.0/24 -j DROP", office),
+            (
+                "-p tcp -m multiport --dports 22,8000:9000 ! -s 192.0.2.0/24 -j DROP",
+                office,
+            ),
+            (
+                "-p tcp -m conntrack --ctorigdstport 8080 --ctdir ORIGINAL ! -s 192.0.2.0/24 -j DROP",
+                office,
+            ),
+            ("-o docker_gwbridge ! -s 192.0.2.0/24 -j DROP", office),
+            ("-s 64.0.0.0/2 -j REJECT", "0.0.0.0/2,128.0.0.0/1,::/0"),
+            ("-d 172.16.0.0/12 ! -s 192.0.2.0/24 -j DROP", "192.0.2.0/24?"),
+            ("-i up0 -j DROP", "no list"),
+            ("-p tcp -m conntrack --ctorigdstport 8080 -j RETURN; -j DROP", "open"),
+            ("-p tcp --dport 5432 -j DROP; -p udp -j DROP", "open"),
+            ("-i docker0 -j DROP; -m conntrack --ctstate INVALID -j DROP", "open"),
+        ] {
+            run(&w, &format!("{tool}-restore"), rules!("docker.v4"));
+            for rule in rules.rsplit("; ") {
+                iptables(&w.node, &w.folder, &format!("{tool} -I DOCKER-USER {rule}"));
+            }
+            let hosts = [model::api::BypassedRules {
+                nodes: vec!["n1".to_owned()],
+                guards: port_guards(&w),
+            }];
+            let found = model::bypass::Bypass::of_ports(&"8080:80".parse().unwrap(), &hosts).map(|bypass| {
+                let doubt = if bypass.to_string().contains("check it") {
+                    "?"
+                } else {
+                    ""
+                };
+                bypass.allow_list().unwrap_or_else(|| "no list".to_owned()) + doubt
+            });
+            assert_eq!(found.as_deref().unwrap_or("open"), list, "{tool} {rules}");
+        }
+    }
 }
 
 #[test]
@@ -209,7 +273,7 @@ fn rules_against_clients_are_told_from_those_of_the_firewalls_themselves() {
             ("-A FORWARD -s 198.18.0.9/32 -j DROP", Some("FORWARD")),
             ("-A FORWARD -s 198.18.0.0/21 ! -o docker0 -j REJECT", Some("FORWARD")),
             ("-A FORWARD -p tcp --dport 80 -j DROP", Some("FORWARD")),
-            ("-A DOCKER-USER -i up0 -j DROP", Some("DOCKER-USER")),
+            ("-I DOCKER-USER -i up0 -j DROP", Some("DOCKER-USER")),
             ("-A DOCKER-USER -s 198.18.0.9/32 -j ACCEPT", None),
             ("-A FORWARD -d 198.18.0.9/32 -j DROP", None),
             ("-A INPUT -s 198.18.0.9/32 -j DROP", None),

@@ -65,8 +65,8 @@ fn the_probe_tells_what_is_there_or_what_is_missing() {
         Err(e @ IpvsError::Missing(_)) => {
             assert_ne!(std::env::var("NETD_LANE").as_deref(), Ok("ipvs"), "{e}");
             let text = e.to_string();
-            for word in ["CONFIG_IP_VS", "modprobe ip_vs", "mode = \"ebpf\""] {
-                assert!(text.contains(word), "{text}");
+            for word in ["no ipvs", "ip_vs"] {
+                assert!(text.to_lowercase().contains(word), "{text}");
             }
         }
         Err(e) => panic!("{e}"),

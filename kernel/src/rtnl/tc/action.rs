@@ -1,8 +1,9 @@
-//! tc actions: gact, skbedit, skbmod, ct, connmark and mirred (linux/tc_act/).
+//! tc actions: gact, skbedit, ct, connmark and mirred (linux/tc_act/), and their lists.
 
 use model::Mac;
 use overlay::{FilterAction, names};
 
+use super::set_mac::{MacEditor, MacField, PEDIT_PARMS_EX};
 use crate::netlink::{Attrs, Writer};
 
 const ACT_KIND: u16 = 1;
@@ -14,11 +15,6 @@ const CT_PARMS: u16 = 1;
 const SKBEDIT_MARK: u16 = 5;
 const SKBEDIT_PTYPE: u16 = 7;
 const PACKET_HOST: &[u8] = &[0; 2];
-const SKBMOD_DMAC: u16 = 3;
-const SKBMOD_SMAC: u16 = 4;
-/// `SKBMOD_F_DMAC`, `SKBMOD_F_SMAC`.
-const SKBMOD_F_DMAC: u64 = 1;
-const SKBMOD_F_SMAC: u64 = 2;
 /// `TCA_CT_ACTION`: flags for commit, clear and NAT.
 const CT_ACTION: u16 = 3;
 /// `TCA_EGRESS_REDIR`.
@@ -40,14 +36,6 @@ fn general(follows: i32) -> Vec<u8> {
     out
 }
 
-/// `struct tc_skbmod`: the flags are aligned to eight bytes.
-fn skbmod(follows: i32, flag: u64) -> Vec<u8> {
-    let mut out = general(follows);
-    out.resize(24, 0);
-    out.extend(flag.to_ne_bytes());
-    out
-}
-
 /// `struct tc_mirred`.
 fn redirect(by: u32) -> Vec<u8> {
     let mut out = general(STOLEN);
@@ -57,7 +45,7 @@ fn redirect(by: u32) -> Vec<u8> {
 }
 
 /// The actions of a verdict; `by` is the index of the device that it needs.
-pub(super) fn write(list: &mut Writer, verdict: FilterAction, by: u32) {
+pub(super) fn write(list: &mut Writer, verdict: FilterAction, by: u32, editor: MacEditor) {
     let mut order = 0;
     let mut action = |kind: &str, options: &dyn Fn(&mut Writer)| {
         order += 1;
@@ -79,8 +67,8 @@ pub(super) fn write(list: &mut Writer, verdict: FilterAction, by: u32) {
             o.bytes(PARMS, &general(OK)).bytes(SKBEDIT_MARK, &mark.to_ne_bytes());
         }),
         FilterAction::SetDestination(mac) => {
-            action("skbmod", &|o| {
-                o.bytes(PARMS, &skbmod(PIPE, SKBMOD_F_DMAC)).bytes(SKBMOD_DMAC, &mac.0);
+            action(editor.kind(), &|o| {
+                editor.write(o, general(PIPE), MacField::Destination, mac)
             });
             action("skbedit", &|o| {
                 o.bytes(PARMS, &general(OK)).bytes(SKBEDIT_MARK, &[0; 4]);
@@ -106,17 +94,16 @@ pub(super) fn write(list: &mut Writer, verdict: FilterAction, by: u32) {
             });
         }
         FilterAction::Redirect { source, .. } => {
-            action("skbmod", &|o| {
-                o.bytes(PARMS, &skbmod(PIPE, SKBMOD_F_SMAC))
-                    .bytes(SKBMOD_SMAC, &source.0);
+            action(editor.kind(), &|o| {
+                editor.write(o, general(PIPE), MacField::Source, source)
             });
             action("mirred", &|o| {
                 o.bytes(PARMS, &redirect(by));
             });
         }
         FilterAction::ToHost(mac) => {
-            action("skbmod", &|o| {
-                o.bytes(PARMS, &skbmod(PIPE, SKBMOD_F_DMAC)).bytes(SKBMOD_DMAC, &mac.0);
+            action(editor.kind(), &|o| {
+                editor.write(o, general(PIPE), MacField::Destination, mac)
             });
             action("mirred", &|o| {
                 o.bytes(PARMS, &redirect(by));
@@ -143,6 +130,7 @@ impl<'a> TcAction<'a> {
     fn parms(&self) -> Option<&'a [u8]> {
         let key = match self.kind.as_str() {
             "ct" | "connmark" => CT_PARMS,
+            "pedit" => PEDIT_PARMS_EX,
             _ => PARMS,
         };
         self.options.get(key)
@@ -156,8 +144,13 @@ impl<'a> TcAction<'a> {
         self.options.get(key)?.first_chunk().map(|b| u32::from_ne_bytes(*b))
     }
 
-    fn mac(&self, key: u16) -> Option<Mac> {
-        Some(Mac(self.options.get(key)?.try_into().ok()?))
+    fn mac(&self, field: MacField) -> Option<Mac> {
+        let editor = if self.kind == "pedit" {
+            MacEditor::Pedit
+        } else {
+            MacEditor::Skbmod
+        };
+        editor.read(self.options, field)
     }
 }
 
@@ -175,8 +168,8 @@ pub(super) fn read(list: &[u8], device: &dyn Fn(u32) -> Option<String>) -> Optio
         [("gact", SHOT)] => Some(FilterAction::Drop),
         [("skbedit", OK)] if first.options.get(SKBEDIT_PTYPE) == Some(PACKET_HOST) => Some(FilterAction::Accept),
         [("skbedit", OK)] => Some(FilterAction::SetMark(first.number(SKBEDIT_MARK)?)),
-        [("skbmod", PIPE), ("skbedit", OK)] => {
-            let mac = first.mac(SKBMOD_DMAC)?;
+        [("skbmod" | "pedit", PIPE), ("skbedit", OK)] => {
+            let mac = first.mac(MacField::Destination)?;
             (last.number(SKBEDIT_MARK)? == 0).then_some(FilterAction::SetDestination(mac))
         }
         [("ct", CONTINUE)] => {
@@ -188,11 +181,11 @@ pub(super) fn read(list: &[u8], device: &dyn Fn(u32) -> Option<String>) -> Optio
             let zone = last.parms()?.get(20..22)?;
             (first.number(SKBEDIT_MARK)? == 0 && zone == [0, 0]).then_some(FilterAction::Recall)
         }
-        [("skbmod", PIPE), ("mirred", STOLEN)] => {
+        [("skbmod" | "pedit", PIPE), ("mirred", STOLEN)] => {
             let parms = last.parms()?;
             let direction = super::word(parms, 20)?;
             let by = device(super::word(parms, 24)?).filter(|_| direction == EGRESS_REDIRECT)?;
-            match (first.mac(SKBMOD_SMAC), first.mac(SKBMOD_DMAC)) {
+            match (first.mac(MacField::Source), first.mac(MacField::Destination)) {
                 (Some(source), None) => {
                     let tunnel = names::network_of_tunnel(&by)?;
                     let kind = overlay::TunnelKind::of_device(&by)?;

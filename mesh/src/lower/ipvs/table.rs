@@ -197,10 +197,15 @@ pub struct IpvsTable {
 }
 
 impl IpvsTable {
-    /// Falls back to `rr` where the kernel lacks a scheduler, and returns the affected services.
+    /// Falls back to `rr` where the kernel lacks a scheduler, and returns the affected services. A hash of the client's
+    /// address alone falls back to `sh`, which also keeps each client with one backend.
     pub fn settle_for(&mut self, offered: &BTreeSet<Scheduler>) -> BTreeMap<ServiceKey, Scheduler> {
         let mut replaced = BTreeMap::new();
         for (key, service) in &mut self.services {
+            let hashes_address = service.scheduler == Scheduler::Mh && !service.flags.port;
+            if hashes_address && !offered.contains(&Scheduler::Mh) && offered.contains(&Scheduler::Sh) {
+                service.scheduler = Scheduler::Sh;
+            }
             if service.scheduler != Scheduler::Rr && !offered.contains(&service.scheduler) {
                 replaced.insert(*key, std::mem::replace(&mut service.scheduler, Scheduler::Rr));
                 service.flags = SchedFlags::default();

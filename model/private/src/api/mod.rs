@@ -1,11 +1,13 @@
 //! Requests and answers on the sockets of netd and of runners.
 
+mod datapath;
 mod diagnosis;
 mod recovery;
 mod runner;
 mod volume_changes;
 mod volumes;
 
+pub use datapath::*;
 pub use diagnosis::*;
 pub use recovery::*;
 pub use released_model::api::*;

@@ -215,6 +215,9 @@ json! {
         /// User and group that own the containers' tmpfs mounts, by target. Default: root.
         #[since(0, 4)]
         pub tmpfs_owners: BTreeMap<String, [u32; 2]>,
+        /// Addresses in 169.254.0.0/16 that the tasks may reach, 16 at most. Default: none.
+        #[since(0, 4)]
+        pub allow_link_local: BTreeSet<std::net::Ipv4Addr>,
     }
 }
 

@@ -117,7 +117,7 @@ fn as_member(d: &Daemon, c: &ClusterMember) -> Vec<Finding> {
     findings.extend(status(&problems));
     findings.extend(firewall::examine(&c.config, Some(&reconciled.obstacles)));
     if c.datapath().chosen().datapath == Datapath::Ebpf {
-        findings.extend(limits_of_ebpf(c));
+        findings.extend(limits_of_ebpf(d, c));
     }
     let active = intent
         .nodes
@@ -132,11 +132,9 @@ fn as_member(d: &Daemon, c: &ClusterMember) -> Vec<Finding> {
     findings
 }
 
-fn limits_of_ebpf(c: &ClusterMember) -> Vec<Finding> {
+fn limits_of_ebpf(d: &Daemon, c: &ClusterMember) -> Vec<Finding> {
     let (intent, facts) = (c.intent(), c.facts());
-    let unguarded = intent.services.iter();
-    let unguarded = unguarded.filter(|(_, s)| !s.published().is_empty() && s.spec.traffic.allow_from.is_empty());
-    let bypassed = firewall::bypassed_rules(&Vec::from_iter(unguarded.map(|(name, _)| name)));
+    let bypassed = firewall::bypassed_rules(&intent, &d.hostname, &c.reconciled().bypassed);
     let peers = intent
         .nodes
         .keys()

@@ -42,6 +42,8 @@ pub(super) fn check(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
         is_variable,
         "--env-unset NAME",
     )?;
+    model::link_local::check(&fields.allow_link_local)
+        .map_err(|why| CommandRefusal::invalid(why, "name single addresses in 169.254.0.0/16"))?;
     binds(spec)?;
     single_writer(spec)?;
     tmpfs_owners(spec)?;

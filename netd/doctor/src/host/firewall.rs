@@ -1,7 +1,11 @@
 //! Other programs' chains that drop whatever no rule accepts, and rules that published ports bypass.
 
-use kernel::firewall::foreign_chains::{RefusingChain, client_filters, refusing};
-use model::{Name, api::Finding};
+use kernel::firewall::foreign_chains::{RefusingChain, refusing};
+use model::{
+    Intent,
+    api::{BypassedRules, Finding, PortGuard},
+    bypass::Bypass,
+};
 use netd_config::Config;
 
 use crate::check::Check;
@@ -18,21 +22,18 @@ pub fn examine(config: &Config, obstacles: Option<&[String]>) -> Vec<Finding> {
     )
 }
 
-/// For a node with eBPF. `unguarded` are the services that publish a port to every client.
-pub fn bypassed_rules(unguarded: &[&Name]) -> Option<Finding> {
-    let first = unguarded.first()?;
-    let chains = client_filters().ok().filter(|chains| !chains.is_empty())?;
-    let more = match unguarded.len() - 1 {
-        0 => String::new(),
-        count => format!(" and {count} more"),
-    };
-    Some(Check::FIREWALL.warning(
-        format!(
-            "rules in {} refuse some clients, but with eBPF no forwarding rule sees the published ports of service {first}{more}",
-            chains.join(", ")
-        ),
-        format!("netctl service update {first} --allow-from SUBNET\nor set datapath.mode = \"ipvs\""),
-    ))
+/// A warning for each service whose ports bypass rules of this host.
+pub fn bypassed_rules(intent: &Intent, hostname: &str, guards: &[PortGuard]) -> Vec<Finding> {
+    const MAX_SERVICES: usize = 16;
+    let hosts = [BypassedRules {
+        nodes: vec![hostname.to_owned()],
+        guards: guards.to_vec(),
+    }];
+    let warnings = intent.services.iter().filter_map(|(name, service)| {
+        let bypass = Bypass::of_service(service, &hosts)?;
+        Some(Check::FIREWALL.warning(format!("service {name}: {bypass}"), bypass.command(name)))
+    });
+    warnings.take(MAX_SERVICES).collect()
 }
 
 fn judge(config: &Config, chains: &[RefusingChain], in_cluster: bool) -> Finding {

@@ -13,6 +13,8 @@ pub mod tunnel_source;
 use model::{api::Finding, row::Datapath};
 use netd_config::Config;
 
+pub use kernel_features::ensure_usable;
+
 /// Checks the kernel, its tables and the disk. `nodes` is the size of the cluster.
 pub fn examine(config: &Config, in_use: Option<Datapath>, nodes: usize) -> Vec<Finding> {
     let mut findings = kernel_features::examine(config.datapath.mode, in_use);

@@ -103,6 +103,7 @@ pub fn desired_overlay(
     let addressed = endpoints.iter().filter(|(_, e)| !e.has_lost_address(intent, host.me));
     let local = addressed.filter_map(|(id, e)| {
         let network = intent.network_by_vni(e.vni)?.1;
+        let service = e.service.as_ref().and_then(|name| intent.services.get(name));
         let wanted = overlay::OverlayEndpoint {
             vni: e.vni,
             netns: e.netns.clone(),
@@ -114,6 +115,10 @@ pub fn desired_overlay(
             backend: e.service.is_some() || e.mapped_ports().next().is_some(),
             shared: e.docker || e.attachment.is_some(),
             via_host: e.follows_swarm && !e.docker && underlay::holds_ipv4(host),
+            open_link_local: service
+                .filter(|_| !network.internal)
+                .map(|service| service.spec.fields.allow_link_local.clone())
+                .unwrap_or_default(),
         };
         Some((id.clone(), wanted))
     });

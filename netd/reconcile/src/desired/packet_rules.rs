@@ -18,6 +18,12 @@ pub(crate) fn host_rules(desired: &overlay::DesiredOverlay, lowered: &Lowered, h
         pools: n.subnets().map(|s| s.trunc()).collect(),
         outside: !n.internal,
     });
+    let open_link_local = desired.endpoints.values().flat_map(|endpoint| {
+        endpoint
+            .open_link_local
+            .iter()
+            .filter_map(|to| Some((endpoint.v4?, *to)))
+    });
     let published = lowered.published.iter().map(|(key, entry)| rules::Published {
         transport: key.proto.into(),
         port: key.port,
@@ -44,6 +50,7 @@ pub(crate) fn host_rules(desired: &overlay::DesiredOverlay, lowered: &Lowered, h
             .collect(),
         published: published.collect(),
         ranges: lowered.ranges.clone(),
+        open_link_local: open_link_local.collect(),
     }
 }
 

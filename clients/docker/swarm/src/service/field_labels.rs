@@ -26,11 +26,18 @@ pub(super) fn follow_labels(spec: &mut ServiceSpec, stored: Option<&ServiceSpec>
         // Release 0.3 stores any label and ignores it. One that protects data must not stay without effect.
         let is_ignored = match key.as_str() {
             "netd.volumes" => spec.fields.volumes.is_none(),
+            "netd.allow-from" => spec.traffic.allow_from.is_empty(),
             "netd.stop-when-cut-off" => spec.fields.stop_when_cut_off_ms.is_none(),
             _ => false,
         };
         if is_ignored || wanted != stored.and_then(|stored| label(stored, &[&key])) {
             let (_, text) = wanted.unwrap_or_default();
+            if key == "netd.allow-from" {
+                spec.traffic.allow_from = subnets(unquoted(text.trim()))?;
+            } else if key == "netd.allow-link-local" {
+                spec.fields.allow_link_local = model::link_local::parse(unquoted(text.trim()))
+                    .map_err(|why| Error::invalid_argument(format!("label {key}: {why}")))?;
+            }
             set(&mut spec.fields, &key, unquoted(text.trim()))
                 .map_err(|form| Error::invalid_argument(format!("label {key}: \"{text:.80}\" is not {form}")))?;
         }
@@ -68,6 +75,23 @@ fn set(fields: &mut ServiceFields, key: &str, text: &str) -> Result<(), &'static
         },
     }
     Ok(())
+}
+
+fn subnets(text: &str) -> Result<BTreeSet<ipnet::IpNet>> {
+    if text.eq_ignore_ascii_case("all") {
+        return Ok(BTreeSet::new());
+    }
+    let subnet = |word: &str| {
+        let parsed = word
+            .parse()
+            .or_else(|_| word.parse::<std::net::IpAddr>().map(Into::into));
+        parsed.map_err(|_| {
+            Error::invalid_argument(format!(
+                "label netd.allow-from: \"{word:.80}\" is neither a subnet nor an address"
+            ))
+        })
+    };
+    text.split(',').flat_map(str::split_whitespace).map(subnet).collect()
 }
 
 fn partner(text: &str) -> Result<Option<Name>, &'static str> {
@@ -129,5 +153,21 @@ mod tests {
                 "{message}"
             );
         }
+    }
+
+    #[test]
+    fn labels_name_clients_and_link_local_addresses() {
+        let labels = json!({"netd.allow-from": "192.0.2.0/24, 2001:db8::1", "netd.allow-link-local": "'169.254.7.7'"});
+        let mut spec: ServiceSpec = serde_json::from_value(json!({"labels": labels})).unwrap();
+        follow_labels(&mut spec, None).unwrap();
+        assert_eq!(
+            json!(spec.traffic.allow_from),
+            json!(["192.0.2.0/24", "2001:db8::1/128"])
+        );
+        assert_eq!(json!(spec.fields), json!({"allow_link_local": ["169.254.7.7"]}));
+        let stored = spec.clone();
+        spec.labels.clear();
+        follow_labels(&mut spec, Some(&stored)).unwrap();
+        assert!(spec.traffic.allow_from.is_empty() && spec.fields.allow_link_local.is_empty());
     }
 }

@@ -97,6 +97,7 @@ async fn read_cluster(cx: &Context) -> Result<Cluster, ApiError> {
         secrets: cx.client.get("/v1/secrets").await?,
         configs: cx.client.get("/v1/configs").await?,
         has_register: super::volume::has_register(cx).await?,
+        bypassed: super::datapath::bypassed_rules(cx).await?,
     };
     // The list omits the content.
     for config in &mut cluster.configs {

@@ -87,6 +87,7 @@ pub(super) async fn run(cx: &Context, args: Create) -> Run {
         stderr(&format!("note: {}", attached(&args.name)));
     }
     let done = format!("service {} created{given}", args.name);
+    crate::commands::datapath::warn(cx, std::slice::from_ref(&args.name)).await;
     settle(cx, &args.wait, &args.name, &changed, &done).await
 }
 

@@ -150,6 +150,7 @@ pub(super) async fn publish(cx: &Context, ports: Ports) -> Run {
         return Ok(());
     }
     let answer: PublishAnswer = cx.client.post("/v1/publish", &ports.request()?).await?;
+    crate::commands::datapath::warn(cx, std::slice::from_ref(&answer.service)).await;
     if ports.wait.detach {
         let sentence = format!(
             "{} -> {}; not waiting for the nodes (revision {})",

@@ -172,6 +172,7 @@ async fn settle(
     done: &str,
     aim: RolloutTarget,
 ) -> Run {
+    crate::commands::datapath::warn(cx, std::slice::from_ref(name)).await;
     if !wait.detach {
         let mut progress = Progress::new(cx.out);
         wait::rolled_out(cx, wait, name, aim, &mut progress).await?;

@@ -159,6 +159,7 @@ async fn deploy(cx: &Context, args: &Deploy, stack: &str, cluster: &Inventory, p
             return Err(error);
         }
     };
+    crate::commands::datapath::warn(cx, &Vec::from_iter(services.iter().map(|info| info.name.clone()))).await;
     if args.wait.detach {
         return report.print(
             cx,

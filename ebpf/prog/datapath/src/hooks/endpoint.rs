@@ -3,7 +3,7 @@
 use ebpf_abi::{
     C_EP_OUTSIDE, C_EP_REPLY, C_EP_ROUTED, C_EP_SERVICE, CFG_EARLY, D_CHECKSUM, D_INTERNAL, D_MALFORMED, D_METADATA,
     D_NO_ENDPOINT, D_NO_ROUTE, D_NO_TARGET, D_NOT_IP, D_NOT_UNICAST, D_SPOOF, EP_BACKEND, EP_EXTRA, EP_INTERNAL,
-    EpAddrKey, EpCfg, EpExtraKey, NodeCfg, ROUTE_LOCAL, ROUTE_NODE, ROUTE_VIP, RouteVal,
+    EXTRA_DESTINATION, EpAddrKey, EpCfg, EpExtraKey, NodeCfg, ROUTE_LOCAL, ROUTE_NODE, ROUTE_VIP, RouteVal,
 };
 
 use crate::{
@@ -64,7 +64,7 @@ pub(crate) fn run(skb: Skb) -> i32 {
     if !owns(skb, ep, &p) {
         return foreign(ep, &p);
     }
-    if let Some(verdict) = fenced(&p, seen) {
+    if let Some(verdict) = fenced(skb, &p, seen) {
         return verdict;
     }
     if ep.flags & EP_BACKEND != 0 {
@@ -179,7 +179,7 @@ fn foreign(ep: &EpCfg, p: &Packet) -> i32 {
 
 /// Blocks destinations that must not leave the link, and the cloud's metadata address.
 #[inline(always)]
-fn fenced(p: &Packet, seen: Parsed) -> Option<i32> {
+fn fenced(skb: Skb, p: &Packet, seen: Parsed) -> Option<i32> {
     let ports = u32::from(u16::from_be(p.flow.sport)) << 16 | u32::from(u16::from_be(p.flow.dport));
     if seen == Parsed::Ports && p.proto() == UDP && (ports == DHCP_SERVER || ports == DHCPV6_SERVER) {
         return Some(drop(D_SPOOF));
@@ -191,12 +191,22 @@ fn fenced(p: &Packet, seen: Parsed) -> Option<i32> {
         return (w >> 24 == 0xff || w >> 22 == 0xfe80 >> 6 || low).then(|| drop(D_NOT_UNICAST));
     }
     let w = u32::from_be(p.flow.daddr.w[3]);
-    if w >> 16 == METADATA >> 16 {
+    if w >> 16 == METADATA >> 16 && !is_opened(skb, p) {
         return Some(drop(if w == METADATA { D_METADATA } else { D_NOT_UNICAST }));
     }
     // 224.0.0.0/4, 240.0.0.0/4 with the broadcast address, 127.0.0.0/8, 0.0.0.0/8. Nodes without an IPv4 address
     // connect from 240.0.0.0/8.
     (w >> 29 == 7 && w >> 24 != 240 || w >> 24 == 127 || w >> 24 == 0).then(|| drop(D_NOT_UNICAST))
+}
+
+/// Whether the endpoint's service has opened the link-local destination.
+#[inline(never)]
+fn is_opened(skb: Skb, p: &Packet) -> bool {
+    let key = EpExtraKey {
+        addr: p.flow.daddr,
+        ifindex: skb.ifindex() | EXTRA_DESTINATION,
+    };
+    EXTRA.get_ptr(key).is_some()
 }
 
 /// Forwards to an endpoint of the same network.

@@ -170,6 +170,7 @@ impl Cluster {
                 [10, 79, 16, *n]
             };
             let ep = OverlayEndpoint {
+                open_link_local: Default::default(),
                 vni: vni(*net),
                 netns: self.folder.path().join(task),
                 interface: if *net == 4096 { "eth0" } else { "eth1" }.to_owned(),

@@ -40,6 +40,8 @@ pub struct HostRules {
     /// Published ports. No two are of one protocol, port and address.
     pub published: BTreeSet<Published>,
     pub ranges: BTreeSet<PublishedRange>,
+    /// A task's address, and a link-local address that it may reach.
+    pub open_link_local: BTreeSet<(Ipv4Addr, Ipv4Addr)>,
 }
 
 /// A network on a node.
@@ -126,6 +128,9 @@ const OUTSIDE: &str = "outside";
 /// RFC 3927. Clouds serve a host's credentials there. A task's gateway answers in its sandbox.
 const LINK_LOCAL: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(169, 254, 0, 0), 16);
 
+/// List of the exceptions, by task and address.
+const OPENED: &str = "opened";
+
 const SOURCE: ListKey = ListKey {
     from: true,
     to: false,
@@ -196,12 +201,7 @@ impl HostRules {
                 r.add(Raw, Prerouting, [tunnel(), family(), Local], Action::Drop);
             }
         }
-        r.add(
-            Raw,
-            Prerouting,
-            [To(LINK_LOCAL.into()), In(self.inside())],
-            Action::Drop,
-        );
+        self.guard_link_local(r);
         r.add(Raw, Prerouting, [In(self.inside())], Action::Return);
         r.add(
             Raw,
@@ -222,6 +222,25 @@ impl HostRules {
         let outside = self.networks.iter().filter(|n| n.outside).flat_map(pools).collect();
         r.lists.insert(POOLS, sources(all));
         r.lists.insert(OUTSIDE, sources(outside));
+    }
+
+    fn guard_link_local(&self, r: &mut Rules) {
+        use {Hook::Prerouting, Match::*, TableName::Raw};
+        if !self.open_link_local.is_empty() {
+            let mut opened = List::new(ListKey { to: true, ..SOURCE }, Holds::Nothing);
+            for &(task, to) in &self.open_link_local {
+                let pair = entry(Family::V4).from(IpAddr::from(task).into()).to(to.into());
+                opened.entries.insert(pair.0, ListValue::There);
+            }
+            r.lists.insert(OPENED, opened);
+            r.add(Raw, Prerouting, [In(self.inside()), Listed(OPENED)], Action::Return);
+        }
+        r.add(
+            Raw,
+            Prerouting,
+            [To(LINK_LOCAL.into()), In(self.inside())],
+            Action::Drop,
+        );
     }
 
     /// Drops disallowed sources before DNAT, so that no process on the host answers instead.

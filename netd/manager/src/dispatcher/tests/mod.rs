@@ -347,6 +347,7 @@ async fn reports_reach_the_hub_and_asks_reach_the_node() {
         ..TaskStatus::of(TaskState::Running)
     };
     let report = NodeReport {
+        bypassed: Vec::new(),
         encryption: None,
         applied: 9,
         problems: vec!["p".into()],

@@ -66,7 +66,16 @@ impl ViewInputs {
 
     /// Whether the host, the networks and the interfaces of this node's endpoints are unchanged.
     pub(crate) fn has_same_devices(&self, before: &ViewInputs) -> bool {
-        self.has_same_host(before) && same_attachments(&before.endpoints, &self.endpoints)
+        self.has_same_host(before)
+            && same_attachments(&before.endpoints, &self.endpoints)
+            && self.opens_same_link_local(before)
+    }
+
+    fn opens_same_link_local(&self, before: &ViewInputs) -> bool {
+        before.intent.services.diff(&self.intent.services).all(|(_, was, is)| {
+            let [was, is] = [was, is].map(|service| service.into_iter().flat_map(|s| &s.spec.fields.allow_link_local));
+            was.eq(is)
+        })
     }
 
     /// Whether host and networks are unchanged.

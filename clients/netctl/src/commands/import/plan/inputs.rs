@@ -40,6 +40,7 @@ pub(crate) struct Cluster {
     pub(crate) configs: Vec<FileView>,
     /// Whether netd can be told which node has each slot's data.
     pub(crate) has_register: bool,
+    pub(crate) bypassed: Vec<model::api::BypassedRules>,
 }
 
 #[derive(Clone, Copy)]

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use model::{Name, NodeId, PortRange, PortSpec, ServiceSpec};
+use model::{Name, NodeId, PortRange, PortSpec, ServiceSpec, bypass::Bypass, spec::PortList};
 use serde_json::Value;
 
 use super::inputs::{Inputs, hostname};
@@ -67,6 +67,14 @@ impl<'a> Move<'a> {
                     "a service of this name exists here and is no copy; try: netctl service inspect {name}"
                 )),
             };
+        }
+        let has_allow_list = existing
+            .into_iter()
+            .chain([&spec])
+            .any(|spec| !spec.traffic.allow_from.is_empty());
+        if !has_allow_list && let Some(bypass) = Bypass::of_ports(&PortList::of(&spec), &inputs.cluster.bypassed) {
+            let list = bypass.allow_list().unwrap_or_else(|| "SUBNET".to_owned());
+            notes.push(format!("after the import, {bypass}. To give the copy --allow-from {list} from its start, first run in the swarm: docker service update --label-add netd.allow-from={list} {}", original.name));
         }
         let mut planned = Move {
             original,

@@ -32,6 +32,10 @@ pub(super) struct TrafficFlags {
     /// Checked when a connection starts. A node's connections to itself and tasks on the service's networks are exempt.
     #[arg(long, value_name = "CIDR|all", value_delimiter = ',')]
     allow_from: Vec<Source>,
+    /// Let the tasks reach this address in 169.254.0.0/16, such as a cloud's service for credentials; may be repeated;
+    /// default: none.
+    #[arg(long, value_name = "IP|none")]
+    allow_link_local: Vec<String>,
     /// How long idle connections are tracked: tcp=TIME (default 2h4m), tcp-fin=TIME (after the first FIN; 2m) or
     /// udp=TIME (5m); =usual restores a default.
     ///
@@ -138,6 +142,16 @@ impl FromStr for Timeout {
 impl TrafficFlags {
     pub(super) fn apply(&self, spec: &mut ServiceSpec) -> Result<(), ApiError> {
         spec.traffic.lb = self.lb.unwrap_or(spec.traffic.lb);
+        if !self.allow_link_local.is_empty() {
+            spec.fields.allow_link_local =
+                model::link_local::parse(&self.allow_link_local.join(",")).map_err(|why| {
+                    ApiError::new(
+                        Code::Invalid,
+                        format!("--allow-link-local: {why}"),
+                        "name single addresses in 169.254.0.0/16, or none",
+                    )
+                })?;
+        }
         if !self.prefer.is_empty() {
             spec.fields.prefer = Locality::parse_list(&self.prefer.join(","))?;
         }

@@ -39,6 +39,7 @@ fn host() -> HostRules {
         outside,
     };
     HostRules {
+        open_link_local: Default::default(),
         tunnel: Some((ip("198.18.0.1"), 4789)),
         tunnel_device: None,
         members: [ip("198.18.0.2"), ip("198.18.0.3")].into(),

@@ -1,0 +1,142 @@
+//! Says how this host can get a feature that its kernel lacks. `modprobe` helps only if the module is installed.
+
+use std::{fmt, fs, path::Path};
+
+/// A feature that the kernel lacks.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Lack {
+    pub what: &'static str,
+    /// Kernel configuration options, separated by commas.
+    pub option: &'static str,
+    /// The modules that provide it, separated by commas. Empty if it cannot be a module.
+    pub module: &'static str,
+}
+
+impl Lack {
+    pub fn advice(&self) -> String {
+        advice(self.module, self.option)
+    }
+}
+
+impl fmt::Display for Lack {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&model::hint::inline(
+            &format!("this kernel lacks {}", self.what),
+            &self.advice(),
+        ))
+    }
+}
+
+/// A command or a hint that gives this host the `modules`, which `options` build.
+pub fn advice(modules: &str, options: &str) -> String {
+    Installation::read().advice(modules, options)
+}
+
+/// The files of the running kernel. A missing one is empty.
+#[derive(Default)]
+struct Installation {
+    release: String,
+    can_load_modules: bool,
+    /// The text of `modules.dep`.
+    loadable: String,
+    /// The text of `modules.builtin`.
+    built_in: String,
+    config: String,
+}
+
+impl Installation {
+    fn read() -> Installation {
+        let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
+        let release = read("/proc/sys/kernel/osrelease").trim().to_owned();
+        Installation {
+            can_load_modules: Path::new("/proc/modules").exists(),
+            loadable: read(&format!("/lib/modules/{release}/modules.dep")),
+            built_in: read(&format!("/lib/modules/{release}/modules.builtin")),
+            config: read(&format!("/boot/config-{release}")) + &read(&format!("/lib/modules/{release}/config")),
+            release,
+        }
+    }
+
+    fn advice(&self, modules: &str, options: &str) -> String {
+        let is_in = |list: &str, module: &str| list.contains(&format!("/{module}.ko"));
+        let modules = Vec::from_iter(
+            modules
+                .split(", ")
+                .filter(|name| !name.is_empty() && !is_in(&self.built_in, name)),
+        );
+        let other_kernel = format!("use a kernel with {options}");
+        if modules.is_empty() || !self.can_load_modules {
+            return other_kernel;
+        }
+        let (load, release) = (format!("modprobe -a {}", modules.join(" ")), &self.release);
+        let is_built = |option| {
+            ["m", "y"]
+                .iter()
+                .any(|value| self.config.contains(&format!("{option}={value}")))
+        };
+        if self.loadable.is_empty() {
+            format!(
+                "the modules of Linux {release} are not installed. After an upgrade of the kernel, reboot. In a container, run on its host: {load}"
+            )
+        } else if modules.iter().all(|module| is_in(&self.loadable, module)) {
+            load
+        } else if !options.split(", ").all(is_built) {
+            other_kernel
+        } else if release.contains(".el") || release.contains(".fc") {
+            format!("sudo dnf install kernel-modules-{release} kernel-modules-extra-{release}")
+        } else if release.ends_with("-generic") || release.ends_with("-raspi") {
+            format!("sudo apt install linux-modules-extra-{release}")
+        } else {
+            format!("install the package with the further modules of Linux {release}")
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_advice_follows_the_installed_files() {
+        let (both, other) = (
+            "kernel/a.ko.xz:\nkernel/b.ko.xz: kernel/a.ko.xz\n",
+            "kernel/a.ko:\nkernel/bb.ko:\n",
+        );
+        let built = "CONFIG_A=m\nCONFIG_B=m\n";
+        for (release, loadable, built_in, config, advice) in [
+            ("6.1.0", both, "", "", "modprobe -a a b"),
+            ("6.1.0", other, "kernel/b.ko", "", "modprobe -a a"),
+            (
+                "6.1.0",
+                other,
+                "",
+                "CONFIG_A=m\n# CONFIG_B is not set\n",
+                "use a kernel with CONFIG_A, CONFIG_B",
+            ),
+            ("6.1.0", other, "", "", "use a kernel with"),
+            ("6.1.0", "", "", built, "the modules of Linux 6.1.0 are not installed"),
+            (
+                "5.15.0-1-raspi",
+                other,
+                "",
+                built,
+                "sudo apt install linux-modules-extra-5.15.0-1-raspi",
+            ),
+            ("6.12.0-5.el10.x86_64", other, "", built, "sudo dnf install"),
+        ] {
+            let host = Installation {
+                release: release.into(),
+                can_load_modules: true,
+                loadable: loadable.into(),
+                built_in: built_in.into(),
+                config: config.into(),
+            };
+            let given = host.advice("a, b", "CONFIG_A, CONFIG_B");
+            assert!(given.starts_with(advice), "{given}");
+        }
+        assert_eq!(
+            Installation::default().advice("a", "CONFIG_A"),
+            "use a kernel with CONFIG_A"
+        );
+    }
+}

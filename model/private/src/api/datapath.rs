@@ -1,0 +1,51 @@
+//! A node's data path, and the rules of its host's firewall that the data path bypasses.
+
+use std::net::IpAddr;
+
+use released_model::{Proto, row::Datapath};
+use serde::{Deserialize, Serialize};
+
+/// Answer to `GET /v1/datapath`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct DatapathChoice {
+    /// The data path of the node that answers.
+    pub datapath: Datapath,
+    /// The reason, for people.
+    pub why: String,
+}
+
+/// An item of `GET /v1/cluster/bypassed-rules`: nodes with eBPF whose hosts have the same forwarding rules.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct BypassedRules {
+    /// Host names.
+    pub nodes: Vec<String>,
+    /// The effect that the rules would have on published ports.
+    pub guards: Vec<PortGuard>,
+}
+
+/// The clients that a host's forwarding rules keep from a range of ports.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct PortGuard {
+    /// The chains with the rules, for people.
+    pub chains: String,
+    /// Transport protocol.
+    pub proto: Proto,
+    /// Lowest port.
+    pub first: u16,
+    /// Highest port.
+    pub last: u16,
+    /// Ranges of addresses, each with its first and its last.
+    pub refused: Vec<(IpAddr, IpAddr)>,
+    /// If false, the rules have conditions that netd cannot read, and may refuse fewer clients.
+    pub exact: bool,
+}
+
+impl PortGuard {
+    /// Most guards of a host.
+    pub const MAX: usize = 128;
+    /// Most ranges of a guard.
+    pub const MAX_RANGES: usize = 32;
+}
