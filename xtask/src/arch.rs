@@ -3,7 +3,7 @@
 use anyhow::Context;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub enum Arch {
+pub(crate) enum Arch {
     #[value(aliases = ["x86_64", "x86-64"])]
     Amd64,
     #[value(alias = "aarch64")]

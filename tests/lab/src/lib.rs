@@ -27,6 +27,7 @@
 mod anchor;
 mod cgroups;
 mod cluster;
+mod distribution;
 mod engine;
 mod exec;
 mod fabric;
@@ -43,6 +44,7 @@ pub mod traffic;
 mod wait;
 
 pub use cluster::Attached;
+pub use distribution::Distribution;
 pub use engine::{Engine, EngineForm};
 pub use exec::{Output, Process};
 pub use fabric::{OUTSIDE_V4, OUTSIDE_V6, SWITCH_V4, SWITCH_V6};

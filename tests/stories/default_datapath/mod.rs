@@ -3,10 +3,10 @@
 //! `cargo xtask test --e2e default_datapath` boots Debian's kernel for it. All steps share one cluster, because the
 //! boot and the cluster cost more than a step.
 
-mod balancing;
+pub(crate) mod balancing;
 mod kernel_objects;
 mod killed_daemon;
-mod scene;
+pub(crate) mod scene;
 mod wireguard;
 
 use anyhow::{Context, Result};

@@ -9,18 +9,18 @@ use tests::encryption::MARKER;
 use tests::{SERVICE, address_kept, create_app_network, known, vip_of};
 
 /// A namespace in the network `app`, on each node.
-pub(super) const CALLER: &str = "caller";
+pub(crate) const CALLER: &str = "caller";
 /// For TCP and UDP.
-pub(super) const PUBLISHED_PORT: u16 = 80;
-pub(super) const TARGET_PORT: u16 = 8000;
+pub(crate) const PUBLISHED_PORT: u16 = 80;
+pub(crate) const TARGET_PORT: u16 = 8000;
 /// The flags of `lab-tool tally` for TCP and for UDP.
-pub(super) const PROTOCOLS: [&str; 2] = ["", "--udp"];
+pub(crate) const PROTOCOLS: [&str; 2] = ["", "--udp"];
 /// A request counts as lost after this time. All hosts share one slow CPU.
-pub(super) const ANSWER_LIMIT: Duration = Duration::from_secs(5);
+pub(crate) const ANSWER_LIMIT: Duration = Duration::from_secs(5);
 /// So many new flows miss one of two tasks once in two billion times.
-pub(super) const FLOWS: usize = 32;
+pub(crate) const FLOWS: usize = 32;
 
-pub(super) struct Scene<'a> {
+pub(crate) struct Scene<'a> {
     pub lab: &'a Lab,
     pub n1: &'a Host,
     pub client: &'a Host,
@@ -28,7 +28,7 @@ pub(super) struct Scene<'a> {
 }
 
 impl<'a> Scene<'a> {
-    pub(super) fn new(lab: &'a Lab) -> Result<Scene<'a>> {
+    pub(crate) fn new(lab: &'a Lab) -> Result<Scene<'a>> {
         for node in lab.nodes() {
             node.use_data_path("auto")?;
         }
@@ -58,7 +58,7 @@ impl<'a> Scene<'a> {
 }
 
 /// Asks by TCP and by UDP. Fails unless both tasks answer, no request is lost, and the tasks see the sender's address.
-pub(super) fn both_tasks_answer(host: &Host, netns: Option<&str>, to: &str) -> Result<()> {
+pub(crate) fn both_tasks_answer(host: &Host, netns: Option<&str>, to: &str) -> Result<()> {
     let limit = ANSWER_LIMIT.as_millis();
     for protocol in PROTOCOLS {
         // With a rate, lost requests wait for their limit together.

@@ -13,7 +13,7 @@ use crate::qemu::Qemu;
 use crate::{package, packages, suite};
 
 /// Names a folder with the output of `cargo xtask package`, to use instead of release programs.
-const PACKAGE_DIR: &str = "NETD_PACKAGE_DIR";
+pub(super) const PACKAGE_DIR: &str = "NETD_PACKAGE_DIR";
 
 pub(super) fn run(filter: Option<&str>, report: &Report) -> anyhow::Result<()> {
     let form = match filter {

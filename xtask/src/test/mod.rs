@@ -1,5 +1,7 @@
 //! `cargo xtask test`: the short run, the long run, and the lanes.
 
+mod arm64;
+mod distributions;
 mod host;
 mod lanes;
 mod report;
@@ -26,6 +28,8 @@ const HAS_GUESTS: bool = cfg!(target_arch = "x86_64");
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Lane {
     Kernel(test_kernels::Lane),
+    Arm64,
+    Distributions,
     Docker,
     Host,
     Operations,
@@ -38,6 +42,8 @@ impl ValueEnum for Lane {
             Lane::Kernel(Kernel61),
             Lane::Kernel(Kernel510),
             Lane::Kernel(Ipvs),
+            Lane::Arm64,
+            Lane::Distributions,
             Lane::Docker,
             Lane::Host,
             Lane::Operations,
@@ -48,6 +54,13 @@ impl ValueEnum for Lane {
     fn to_possible_value(&self) -> Option<PossibleValue> {
         match self {
             Lane::Kernel(kernel) => kernel.to_possible_value(),
+            Lane::Arm64 => Some(
+                PossibleValue::new("arm64").help("The package for arm64 in a guest, beside a node of this machine"),
+            ),
+            Lane::Distributions => Some(
+                PossibleValue::new("distributions")
+                    .help("A cluster on kernels without the modules that other systems lack"),
+            ),
             Lane::Docker => Some(PossibleValue::new("docker").help("All stories with containers, on Docker 20 and 28")),
             Lane::Host => {
                 Some(PossibleValue::new("host").help("The .deb on two emulated hosts with systemd and Docker"))
@@ -121,6 +134,8 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
     let report = Report::new();
     lab::sweep();
     match args.lane {
+        Some(Lane::Arm64) => arm64::run(filter, &report)?,
+        Some(Lane::Distributions) => distributions::run(filter, &report)?,
         Some(Lane::Docker) => lanes::docker(filter, &report)?,
         Some(Lane::Host) => host::run(filter, &report)?,
         Some(Lane::Operations) => lanes::OPERATIONS.run(filter, &report)?,
@@ -188,10 +203,22 @@ fn other_stories_and_guests(all: &[Suite], args: &Args, report: &Report) -> anyh
         report.check("IPVS in User-Mode Linux", || {
             test_kernels::check_ipvs(all, args.guests())
         });
-        report.check("eBPF programs on Linux 6.1", || test_kernels::load_programs(all));
-        check_default_datapath(&suite::named(DEFAULT_DATAPATH, all)?, report);
+        let (default, imitation) = (
+            suite::named(DEFAULT_DATAPATH, all)?,
+            suite::named(distributions::STORY, all)?,
+        );
+        beside(
+            || {
+                report.check("eBPF programs on Linux 6.1", || test_kernels::load_programs(all));
+                distributions::check("raspberry-pi-os", &imitation, report);
+            },
+            || {
+                check_default_datapath(&default, report);
+                distributions::check("rhel", &imitation, report);
+            },
+        );
     } else {
-        println!("IPVS and Linux 6.1 are left out: their guests are for x86-64 alone");
+        println!("IPVS, Linux 6.1 and the distributions are left out: their guests are for x86-64 alone");
     }
     Ok(())
 }
@@ -205,6 +232,9 @@ fn selected_run(args: &Args, report: &Report) -> anyhow::Result<()> {
         let (in_guest, chosen): (Vec<_>, Vec<_>) = suite::matching(&stories, filter)
             .into_iter()
             .partition(|story| HAS_GUESTS && story.name == DEFAULT_DATAPATH);
+        if chosen.iter().any(|story| story.name == DEFAULT_DATAPATH) {
+            println!("{DEFAULT_DATAPATH} is left out: its guest is for x86-64 alone");
+        }
         if chosen.iter().any(Suite::needs_docker) {
             engines::ensure(&Engine::ALL)?;
         }

@@ -21,12 +21,14 @@ pub(super) struct Guest<'a> {
     pub(super) terminal: &'a str,
     /// The kernel modules' directory, with one subdirectory per release and `depmod`'s output.
     pub(super) modules: &'a Path,
+    /// The modules to load at the boot.
+    pub(super) preloaded: &'a [&'a str],
     /// Host directories that must be visible at the same paths.
     pub(super) visible: &'a [&'a Path],
 }
 
 /// Modules for both data paths and the tests, loaded with their dependencies. The kernel loads others on demand.
-const MODULES: &[&str] = &[
+pub(super) const MODULES: &[&str] = &[
     "ipv6",
     "veth",
     "bridge",
@@ -139,7 +141,7 @@ pub(super) fn text(script: &str, guest: &Guest<'_>) -> anyhow::Result<String> {
         "must mkdir -p /dev/modules/lib\nmust ln -s {modules} /dev/modules/lib/modules"
     );
     text.push_str(LOADER);
-    let _ = writeln!(text, "must /dev/modules/modprobe -a {}", MODULES.join(" "));
+    let _ = writeln!(text, "must /dev/modules/modprobe -a {}", guest.preloaded.join(" "));
     // Programs of a service expect no less.
     text.push_str("must ulimit -n 65536\nmust ip link set lo up\n");
     text.push_str(WORK);
@@ -188,6 +190,7 @@ mod tests {
     fn with(visible: &[&Path], script: &str) -> String {
         let guest = Guest {
             lane: "ipvs",
+            preloaded: MODULES,
             terminal: "/dev/tty1",
             modules: Path::new("/usr/lib/uml/modules"),
             visible,

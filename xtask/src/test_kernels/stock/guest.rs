@@ -64,6 +64,7 @@ pub(super) fn run(
 ) -> anyhow::Result<i32> {
     let guest = Guest {
         lane,
+        preloaded: linux.preloaded,
         terminal: "/dev/ttyS1",
         modules: linux.modules.parent().context("modules without a folder")?,
         visible,

@@ -20,6 +20,8 @@ pub(super) struct Linux {
     pub(super) vmlinuz: PathBuf,
     /// The folder that holds its modules and `modules.builtin`.
     pub(super) modules: PathBuf,
+    /// The modules to load at the boot.
+    pub(super) preloaded: &'static [&'static str],
 }
 
 /// Returns the kernel in `dir`, downloading and unpacking it first if needed.
@@ -52,7 +54,7 @@ pub(super) fn get(dir: &Path, stock: &Stock) -> anyhow::Result<Linux> {
 }
 
 /// Runs `depmod` once, as installing the package would. The file that it checks for is written last.
-fn depend(kept: &Path, linux: &Linux) -> anyhow::Result<()> {
+pub(super) fn depend(kept: &Path, linux: &Linux) -> anyhow::Result<()> {
     if linux.modules.join("modules.devname").is_file() {
         return Ok(());
     }
@@ -131,14 +133,14 @@ fn package(apt: &Apt, stock: &Stock) -> anyhow::Result<String> {
 }
 
 /// The kernel's package in what `apt-cache depends` says of [`META`].
-fn dependency(text: &str) -> Option<String> {
+pub(super) fn dependency(text: &str) -> Option<String> {
     text.lines()
         .filter_map(|line| line.trim().strip_prefix("Depends: "))
         .find(|name| name.starts_with("linux-image-"))
         .map(str::to_owned)
 }
 
-fn find(kept: &Path) -> anyhow::Result<Linux> {
+pub(super) fn find(kept: &Path) -> anyhow::Result<Linux> {
     let vmlinuz = one(&kept.join("boot"), |name| name.starts_with("vmlinuz-"))?;
     let release = vmlinuz
         .file_name()
@@ -155,6 +157,7 @@ fn find(kept: &Path) -> anyhow::Result<Linux> {
         release,
         vmlinuz,
         modules,
+        preloaded: crate::test_kernels::init::MODULES,
     })
 }
 

@@ -5,6 +5,8 @@
 //! about a tenth of native speed.
 
 mod archive;
+pub(crate) mod arm64;
+pub(crate) mod distributions;
 mod guest;
 mod initramfs;
 mod linux;
@@ -114,26 +116,33 @@ pub(crate) fn load_programs(built: &[Suite]) -> anyhow::Result<()> {
 /// take its peer for dead.
 pub(crate) fn run_debug_story(story: &Suite) -> anyhow::Result<()> {
     packages::ensure(packages::KERNEL61)?;
-    let linux = unpacked(&KERNEL61)?;
+    run_debug_story_on(
+        &unpacked(&KERNEL61)?,
+        story,
+        "export NETD_LAB_DATAPATH=ipvs",
+        &story.name,
+    )
+}
+
+/// `setup` is shell code that runs first. `title` begins each line of output.
+fn run_debug_story_on(linux: &linux::Linux, story: &Suite, setup: &str, title: &str) -> anyhow::Result<()> {
     let visible = visible()?;
     let visible: Vec<&Path> = visible.iter().map(PathBuf::as_path).collect();
     let programs = quoted(&Profile::Debug.output()?.display().to_string());
-    let environment = format!(
-        "export NETD_BIN_DIR={programs} NETD_LAB_DATAPATH=ipvs\n{}",
-        ipvs::host()
-    );
+    let environment = format!("export NETD_BIN_DIR={programs}\n{setup}\n{}", ipvs::host());
     let work = Work::of(story, " --include-ignored --nocapture", |_| true);
     let work = work.with_context(|| format!("the story {} has no test", story.name))?;
     println!("... Linux {} under emulation", linux.release);
-    parallel_guests::run(vec![work.after(&environment)], 1, &|script, each| {
+    parallel_guests::run(vec![work.named(title).after(&environment)], 1, &|script, each| {
         let boot = Instant::now();
         let mut timed = |line: &str| {
-            print!("{:>4} s | ", boot.elapsed().as_secs());
+            let _whole_line = std::io::stdout().lock();
+            print!("{title} {:>4} s | ", boot.elapsed().as_secs());
             each(line);
         };
         guest::run(
             KERNEL61.lane,
-            &linux,
+            linux,
             guest::COUNTING_LEAN,
             script,
             &visible,

@@ -83,6 +83,7 @@ pub(super) fn boot(
 ) -> anyhow::Result<i32> {
     let guest = Guest {
         lane: "ipvs",
+        preloaded: init::MODULES,
         terminal: "/dev/tty1",
         modules: Path::new(MODULES),
         visible,
