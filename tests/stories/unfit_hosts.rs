@@ -35,7 +35,7 @@ fn an_unprivileged_container_is_named() {
 pub(crate) fn refuses_to_start(host: &Host, cause: &str) -> Result<()> {
     let files = || {
         host.script(
-            r#"find "$1/state" -type f ! -name 'audit*' | sort"#,
+            r#"find "$1/state" -type f ! -path '*/audit/*' | sort"#,
             &[&host.folder().display().to_string()],
         )
         .map(|found| found.stdout)

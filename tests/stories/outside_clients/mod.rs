@@ -104,10 +104,15 @@ fn a_service_reaches_the_link_local_addresses_that_it_names() {
         ))?
         .ok()?;
         n1.attach("member", "app", Some("web"))?;
+        // The server listens on all addresses, so only this route gives its datagrams the source that was asked.
+        lab.switch()
+            .sh(&format!("ip route add {} dev br0 src {}", n1.v4(), LINK_LOCAL[0]))?
+            .ok()?;
+        all_answered(n1, Some("member"), &format!("--to {}:8000 -n 2 --udp", LINK_LOCAL[0]))?;
         n1.attach("other", "app", None)?;
         let only_reaches = |open: &str, closed: &str| {
+            all_answered(n1, Some("member"), &format!("--to {open}:8000 -n 2"))?;
             for flag in ["", "--udp"] {
-                all_answered(n1, Some("member"), &format!("--to {open}:8000 -n 2 {flag}"))?;
                 is_closed(n1, Some("member"), &format!("{closed}:8000 {flag}"))?;
                 is_closed(n1, Some("other"), &format!("{open}:8000 {flag}"))?;
             }
