@@ -9,10 +9,10 @@ use overlay::Filter;
 use crate::{
     bpf::probe,
     fabric,
-    firewall::{NatBypass, dns_port, ebpf_table},
+    firewall::{Firewall, NatBypass, dns_port, ebpf_table},
     ipvs::Ipvs,
     modules::Lack,
-    netns::{self, NetnsError},
+    netns::{self, Netns, NetnsError},
     rtnl::{
         Rtnl, RtnlError,
         request::{VethEnd, create_external_vxlan, create_veth},
@@ -102,7 +102,11 @@ fn try_out(datapath: Datapath) -> Result<Vec<Lack>, RtnlError> {
         (VXLAN, works(create_external_vxlan("tunnel", 4789, Mac([2; 6]), 1500))),
     ];
     match datapath {
-        Datapath::Ipvs => trials.extend([(IPVS, Ipvs::open().is_ok()), (IPV6, fabric::abilities().ipv6)]),
+        Datapath::Ipvs => trials.extend([
+            (IPVS, Ipvs::open().is_ok()),
+            (IPV6, fabric::abilities().ipv6),
+            (NFT, has_packet_filter()),
+        ]),
         Datapath::Ebpf => trials.extend([
             (
                 BPF,
@@ -119,4 +123,10 @@ fn try_out(datapath: Datapath) -> Result<Vec<Lack>, RtnlError> {
         .filter(|(_, works)| !works)
         .map(|(lack, _)| lack)
         .collect())
+}
+
+/// IPVS can use iptables-legacy in place of nf_tables.
+fn has_packet_filter() -> bool {
+    let firewall = Netns::current().ok().and_then(|netns| Firewall::open(&netns).ok());
+    firewall.is_some_and(|mut firewall| firewall.is_there().is_ok())
 }

@@ -1,9 +1,6 @@
 //! Probes which tc features the kernel has.
 
-use std::{
-    os::fd::AsRawFd as _,
-    sync::atomic::{AtomicBool, Ordering},
-};
+use std::{os::fd::AsRawFd as _, sync::OnceLock};
 
 use model::Mac;
 use overlay::{Classifier, FIRST_PRIORITY, FilterAction, FilterHook, MaskedMark, Match};
@@ -18,11 +15,11 @@ use crate::{
     },
 };
 
-static LACKS_CONNMARK: AtomicBool = AtomicBool::new(false);
+static HAS_CONNMARK: OnceLock<bool> = OnceLock::new();
 
-/// As of the last call of [`lacks`].
+/// As of the first call of [`lacks`].
 pub(super) fn has_connmark() -> bool {
-    !LACKS_CONNMARK.load(Ordering::Relaxed)
+    HAS_CONNMARK.get() != Some(&false)
 }
 
 /// Finds missing tc features by trying them in a temporary namespace. Notes which of the optional ones work.
@@ -98,7 +95,7 @@ pub(crate) fn lacks() -> Result<Vec<Lack>, NetnsError> {
         {
             MAC_EDITOR.get_or_init(|| editor);
         }
-        LACKS_CONNMARK.store(!works(MacEditor::Skbmod, recall), Ordering::Relaxed);
+        HAS_CONNMARK.get_or_init(|| works(MacEditor::Skbmod, recall));
         for (priority, (trial @ (hook, on, verdict), what, option, module)) in priorities.zip(trials) {
             let classifier = Classifier {
                 hook,

@@ -25,6 +25,8 @@ pub struct Bypass<'a> {
     refused: AddressSet,
     /// The allow list may refuse clients that the rules admit.
     is_stricter: bool,
+    /// A rule that netd has read whole refuses some client.
+    is_certain: bool,
 }
 
 impl<'a> Bypass<'a> {
@@ -56,16 +58,16 @@ impl<'a> Bypass<'a> {
 
     /// Returns the clients that this host would keep from the place.
     fn add(&mut self, host: &'a BypassedRules, place: &PortRange, target: u16) -> AddressSet {
-        let has_catch_all = host
+        let catch_all = host
             .guards
             .iter()
-            .any(|guard| guard.proto == place.proto && guard.first == 0);
+            .filter(|guard| guard.proto == place.proto && guard.first == 0);
         // A forwarding rule sees the published port under Swarm's ingress, and otherwise the target.
         let covers = |guard: &&PortGuard| {
             let has_published = guard.first <= place.last && place.first <= guard.last;
             // Under a rule for all other ports, the gaps between the admitted ones say nothing about a target.
-            let names_target =
-                (guard.first..=guard.last).contains(&target) && (guard.first == guard.last || !has_catch_all);
+            let names_target = (guard.first..=guard.last).contains(&target)
+                && catch_all.clone().all(|all| all.refused != guard.refused);
             guard.proto == place.proto && (has_published || names_target)
         };
         let mut refused = Vec::new();
@@ -73,6 +75,7 @@ impl<'a> Bypass<'a> {
             refused.extend(&guard.refused);
             self.chains.insert(&guard.chains);
             self.is_stricter |= !guard.exact;
+            self.is_certain |= guard.exact;
         }
         if !refused.is_empty() {
             self.nodes.extend(host.nodes.iter().map(String::as_str));
@@ -113,6 +116,9 @@ impl fmt::Display for Bypass<'_> {
             f,
             "every client reaches {ports} on {nodes}, because eBPF bypasses the rules in {chains}"
         )?;
+        if !self.is_certain {
+            f.write_str(", which may be meant for it")?;
+        }
         if self.is_stricter && self.allow_list().is_some() {
             f.write_str(". This allow list may refuse more than those rules, so check it")?;
         }

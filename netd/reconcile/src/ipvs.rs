@@ -355,13 +355,14 @@ impl Ipvs {
         outcome
             .warnings
             .extend(self.missing_schedulers.iter().map(|(was, servers)| {
-                let message =
-                    format!("this kernel's IPVS has no scheduler {was}: {servers} virtual servers have rr instead");
-                model::hint::inline(
-                    &message,
-                    &format!("{}, or choose another --lb", ipvs::scheduler_advice(*was)),
-                )
-            }));
+            let message = format!(
+                "this kernel's IPVS has no scheduler {was}: {servers} virtual servers take their tasks in turn instead"
+            );
+            model::hint::inline(
+                &message,
+                &format!("{}, or choose another --lb", ipvs::scheduler_advice(*was)),
+            )
+        }));
         let outline = lowered.outline();
         for (vni, rules) in desired::sandbox_rules(desired, &lowered) {
             if !sandboxes_present.contains(&vni) {

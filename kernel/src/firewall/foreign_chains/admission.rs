@@ -26,6 +26,7 @@ impl Packet<'_> {
             Condition::DestinationPort(ports) => self
                 .udp_port
                 .is_some_and(|port| ports.iter().any(|range| range.contains(&port))),
+            Condition::Family(_) => true,
             Condition::Translated => self.translated,
             Condition::State(_) | Condition::Unknown => false,
         }

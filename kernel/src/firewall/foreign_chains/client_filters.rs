@@ -18,7 +18,7 @@ const USER_CHAINS: [&str; 3] = ["DOCKER-USER", "ufw-user-forward", "ufw6-user-fo
 /// A published port's packets leave through these under Swarm, and under IPVS.
 const OUTPUTS: [&str; 2] = ["docker_gwbridge", overlay::names::HOST_PREFIX];
 /// Name prefixes of the devices behind which this host's own guests are, and no clients.
-const INNER_DEVICES: [&str; 6] = ["docker", "br-", "veth", "cni", "podman", "virbr"];
+const INNER_DEVICES: [&str; 5] = ["docker", "veth", "cni", "podman", "virbr"];
 /// Bounds the work for a list of thousands of banned addresses, whose result would be too long anyway.
 const MAX_STEPS: usize = 200_000;
 
@@ -80,11 +80,12 @@ impl Forwarding {
                     steps,
                     ..Walk::default()
                 };
-                for input in &inputs {
+                for (input, output) in inputs.iter().flat_map(|input| OUTPUTS.map(|output| (input, output))) {
                     let packet = Packet {
                         proto,
                         port: first,
                         input,
+                        output,
                     };
                     walk.follow(self, &self.base, &packet, clients.clone(), Path::default());
                 }
@@ -165,10 +166,7 @@ impl Forwarding {
     /// One of each group of devices that the rules treat alike.
     fn distinct_inputs<'a>(&self, devices: &'a BTreeSet<String>) -> Vec<&'a str> {
         let mut groups = BTreeMap::new();
-        for device in devices
-            .iter()
-            .filter(|name| *name != "lo" && !INNER_DEVICES.iter().any(|prefix| name.starts_with(prefix)))
-        {
+        for device in devices.iter().filter(|name| !is_inner(name)) {
             let answers = self
                 .conditions()
                 .map(|c| matches!(c, Condition::Input(name) if name.matches(device)));
@@ -176,6 +174,14 @@ impl Forwarding {
         }
         groups.into_values().collect()
     }
+}
+
+fn is_inner(device: &str) -> bool {
+    // Docker names its bridges by 12 digits of their ids. Other bridges, such as br-lan, are uplinks.
+    let is_id = |rest: &str| rest.len() == 12 && rest.bytes().all(|digit| digit.is_ascii_hexdigit());
+    device == "lo"
+        || device.strip_prefix("br-").is_some_and(is_id)
+        || INNER_DEVICES.iter().any(|prefix| device.starts_with(prefix))
 }
 
 /// Joins the guard to the last one, if that has the ports before it and the same effect.
@@ -206,6 +212,7 @@ struct Packet<'a> {
     proto: Proto,
     port: u16,
     input: &'a str,
+    output: &'a str,
 }
 
 impl Packet<'_> {
@@ -215,7 +222,8 @@ impl Packet<'_> {
             Condition::Protocol(number) => *number == self.proto.number(),
             Condition::DestinationPort(ranges) => ranges.iter().any(|range| range.contains(&self.port)),
             Condition::State(passes) => *passes,
-            Condition::Output(_) | Condition::Source(_) | Condition::Translated | Condition::Unknown => true,
+            Condition::Output(name) => name.matches(self.output),
+            Condition::Family(_) | Condition::Source(_) | Condition::Translated | Condition::Unknown => true,
         }
     }
 }
@@ -262,7 +270,7 @@ impl<'a> Walk<'a> {
                 .conditions
                 .iter()
                 .fold(clients.clone(), |matched, condition| match condition {
-                    Condition::Source(Some(sources)) => matched.intersection(sources),
+                    Condition::Family(sources) | Condition::Source(Some(sources)) => matched.intersection(sources),
                     _ => matched,
                 });
             if matched.is_empty() {
@@ -285,8 +293,6 @@ impl<'a> Walk<'a> {
                     self.refused = self.refused.union(&matched);
                     self.chains.extend(path.selected_by);
                 }
-                // Docker's own rules accept for one of the outputs, and so say nothing about the other.
-                RuleEffect::Accept if path.selected_by.is_none() && !rule.always => continue,
                 RuleEffect::Accept => {}
                 RuleEffect::Return => returned = returned.union(&matched),
                 RuleEffect::Jump(to) => leaving = leaving.without(&self.follow(table, to, packet, matched, path)),

@@ -13,6 +13,8 @@ pub(super) enum Condition {
     Output(DeviceName),
     /// The source is one of these. `None`: some other test of the source, such as a named set.
     Source(Option<AddressSet>),
+    /// The packet is of the family that has these addresses.
+    Family(AddressSet),
     Protocol(u8),
     /// The port is in one of these ranges.
     DestinationPort(Vec<RangeInclusive<u16>>),
@@ -218,6 +220,11 @@ fn of_test(loaded: Loaded<'_>, name: &str, data: Attrs<'_>) -> Vec<Condition> {
     };
     let port = |attribute| value(data, attribute).first_chunk().map(|b| u16::from_be_bytes(*b));
     vec![match (loaded, name, data.be32(2)) {
+        (Loaded::Family, "cmp", Some(operator @ (EQUAL | UNEQUAL))) => {
+            let [v4, v6] = AddressSet::families();
+            let names_v4 = value(data, 3) == [libc::NFPROTO_IPV4 as u8];
+            Condition::Family(if names_v4 == (operator == EQUAL) { v4 } else { v6 })
+        }
         (Loaded::Family, ..) => return Vec::new(),
         (Loaded::Source(size, mask), "cmp", Some(operator @ (EQUAL | UNEQUAL))) => {
             let mut address = value(data, 3).to_vec();

@@ -192,7 +192,7 @@ fn a_rule_that_is_added_later_holds_too() {
 }
 
 fn port_guards(w: &World) -> Vec<model::api::PortGuard> {
-    let devices = ["up0", "docker0"].map(str::to_owned).into();
+    let devices = ["up0", "br-lan", "docker0"].map(str::to_owned).into();
     netns::run_in(&w.node, || foreign_chains::port_guards(&devices))
         .unwrap()
         .unwrap()
@@ -205,6 +205,24 @@ fn client_filters(w: &World) -> Vec<String> {
 }
 
 #[test]
+fn a_rule_for_one_family_admits_no_client_of_the_other() {
+    if !has_nftables() {
+        return;
+    }
+    let w = world("fw-family");
+    let table = "table inet own { chain forward { type filter hook forward priority 0; ct state established accept
+        meta nfproto ipv6 tcp dport 5432 accept; ip saddr 128.0.0.0/1 accept; tcp dport 5432 drop; }; }\n";
+    run(&w, "nft -f -", table);
+    let guards = port_guards(&w);
+    assert_eq!(
+        (guards.len(), guards[0].first, guards[0].exact),
+        (1, 5432, true),
+        "{guards:?}"
+    );
+    assert_eq!(guards[0].refused, [([0; 4].into(), [127, 255, 255, 255].into())]);
+}
+
+#[test]
 fn rules_against_clients_become_an_allow_list() {
     let office = "192.0.2.0/24";
     for tool in backends() {
@@ -213,7 +231,7 @@ fn rules_against_clients_become_an_allow_list() {
         for (rules, list) in [
             ("-i up0 ! -s 192.0.2.0/24 -j DROP", office),
             (
-                "-i up0 -s 192.0.2.0/24 -j RETURN; -s 10.8.0.0/13 -j ACCEPT; -j DROP",
+                "-i up0 -s 192.0.2.0/24 -j RETURN; -s 10.8.0.0/13 -j ACCEPT; -i up0 -j DROP",
                 "10.8.0.0/13,192.0.2.0/24",
             ),
             (
@@ -233,7 +251,12 @@ fn rules_against_clients_become_an_allow_list() {
             ("-o docker_gwbridge ! -s 192.0.2.0/24 -j DROP", office),
             ("-s 64.0.0.0/2 -j REJECT", "0.0.0.0/2,128.0.0.0/1,::/0"),
             ("-d 172.16.0.0/12 ! -s 192.0.2.0/24 -j DROP", "192.0.2.0/24?"),
-            ("-i up0 -j DROP", "no list"),
+            ("! -o docker_gwbridge -j RETURN; ! -s 192.0.2.0/24 -j DROP", office),
+            (
+                "-s 203.0.113.7 -j DROP; -p tcp --dport 80:81 ! -s 192.0.2.0/24 -j DROP",
+                office,
+            ),
+            ("-i br-lan -j DROP", "no list"),
             ("-p tcp -m conntrack --ctorigdstport 8080 -j RETURN; -j DROP", "open"),
             ("-p tcp --dport 5432 -j DROP; -p udp -j DROP", "open"),
             ("-i docker0 -j DROP; -m conntrack --ctstate INVALID -j DROP", "open"),

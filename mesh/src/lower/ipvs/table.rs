@@ -197,7 +197,7 @@ pub struct IpvsTable {
 }
 
 impl IpvsTable {
-    /// Falls back to `rr` where the kernel lacks a scheduler, and returns the affected services. A hash of the client's
+    /// Falls back to `wrr` or `rr` where the kernel lacks a scheduler, and returns the affected services. A hash of the client's
     /// address alone falls back to `sh`, which also keeps each client with one backend.
     pub fn settle_for(&mut self, offered: &BTreeSet<Scheduler>) -> BTreeMap<ServiceKey, Scheduler> {
         let mut replaced = BTreeMap::new();
@@ -205,9 +205,16 @@ impl IpvsTable {
             let hashes_address = service.scheduler == Scheduler::Mh && !service.flags.port;
             if hashes_address && !offered.contains(&Scheduler::Mh) && offered.contains(&Scheduler::Sh) {
                 service.scheduler = Scheduler::Sh;
+                // `sh` gives each backend as many of its 256 buckets in a row as its weight says.
+                while service.dests.values().any(|dest| dest.weight > 0)
+                    && service.dests.values().all(|dest| dest.weight % 2 == 0)
+                {
+                    service.dests.values_mut().for_each(|dest| dest.weight /= 2);
+                }
             }
             if service.scheduler != Scheduler::Rr && !offered.contains(&service.scheduler) {
-                replaced.insert(*key, std::mem::replace(&mut service.scheduler, Scheduler::Rr));
+                let in_turn = offered.get(&Scheduler::Wrr).copied().unwrap_or(Scheduler::Rr);
+                replaced.insert(*key, std::mem::replace(&mut service.scheduler, in_turn));
                 service.flags = SchedFlags::default();
             }
         }

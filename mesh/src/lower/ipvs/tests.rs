@@ -156,7 +156,12 @@ fn what_the_kernel_does_not_offer_is_replaced_and_told() {
     let mut other = wanted.clone();
     assert_eq!(wanted.settle_for(&BTreeSet::from([Scheduler::Mh])), BTreeMap::new());
     assert_eq!(wanted, other);
-    let told = other.settle_for(&BTreeSet::from([Scheduler::Wrr]));
+    wanted.settle_for(&BTreeSet::from([Scheduler::Wrr, Scheduler::Sh]));
+    assert_eq!(wanted, table(Scheduler::Wrr, &[(1, 1)]));
+    let mut by_address = table(Scheduler::Mh, &[(1, 32), (2, 96), (3, 0)]);
+    by_address.settle_for(&BTreeSet::from([Scheduler::Sh]));
+    assert_eq!(by_address, table(Scheduler::Sh, &[(1, 1), (2, 3), (3, 0)]));
+    let told = other.settle_for(&BTreeSet::from([Scheduler::Lc]));
     assert_eq!(told, BTreeMap::from([(key(1, Family::V4), Scheduler::Mh)]));
     assert_eq!(
         other,

@@ -31,9 +31,10 @@ pub(super) fn follow_labels(spec: &mut ServiceSpec, stored: Option<&ServiceSpec>
             _ => false,
         };
         if is_ignored || wanted != stored.and_then(|stored| label(stored, &[&key])) {
+            let is_removed = wanted.is_none();
             let (_, text) = wanted.unwrap_or_default();
             if key == "netd.allow-from" {
-                spec.traffic.allow_from = subnets(unquoted(text.trim()))?;
+                spec.traffic.allow_from = subnets(if is_removed { "all" } else { unquoted(text.trim()) })?;
             } else if key == "netd.allow-link-local" {
                 spec.fields.allow_link_local = model::link_local::parse(unquoted(text.trim()))
                     .map_err(|why| Error::invalid_argument(format!("label {key}: {why}")))?;
@@ -80,6 +81,12 @@ fn set(fields: &mut ServiceFields, key: &str, text: &str) -> Result<(), &'static
 fn subnets(text: &str) -> Result<BTreeSet<ipnet::IpNet>> {
     if text.eq_ignore_ascii_case("all") {
         return Ok(BTreeSet::new());
+    }
+    // An unset variable in a stack file must not open the ports.
+    if text.split(',').all(|word| word.trim().is_empty()) {
+        return Err(Error::invalid_argument(
+            "label netd.allow-from is empty; name subnets, or all",
+        ));
     }
     let subnet = |word: &str| {
         let parsed = word
@@ -166,6 +173,8 @@ mod tests {
         );
         assert_eq!(json!(spec.fields), json!({"allow_link_local": ["169.254.7.7"]}));
         let stored = spec.clone();
+        spec.labels.insert("netd.allow-from".into(), " ".into());
+        assert!(follow_labels(&mut spec, Some(&stored)).is_err());
         spec.labels.clear();
         follow_labels(&mut spec, Some(&stored)).unwrap();
         assert!(spec.traffic.allow_from.is_empty() && spec.fields.allow_link_local.is_empty());

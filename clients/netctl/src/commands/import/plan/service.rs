@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use model::{Name, NodeId, PortRange, PortSpec, ServiceSpec, bypass::Bypass, spec::PortList};
+use model::{
+    Name, NodeId, PortRange, PortSpec, PublishMode, ServiceSpec, bypass::Bypass, row::Datapath, spec::PortList,
+};
 use serde_json::Value;
 
 use super::inputs::{Inputs, hostname};
@@ -68,13 +70,12 @@ impl<'a> Move<'a> {
                 )),
             };
         }
-        let has_allow_list = existing
+        if existing
             .into_iter()
             .chain([&spec])
-            .any(|spec| !spec.traffic.allow_from.is_empty());
-        if !has_allow_list && let Some(bypass) = Bypass::of_ports(&PortList::of(&spec), &inputs.cluster.bypassed) {
-            let list = bypass.allow_list().unwrap_or_else(|| "SUBNET".to_owned());
-            notes.push(format!("after the import, {bypass}. To give the copy --allow-from {list} from its start, first run in the swarm: docker service update --label-add netd.allow-from={list} {}", original.name));
+            .all(|spec| spec.traffic.allow_from.is_empty())
+        {
+            notes.extend(firewall_notes(inputs, original, &spec));
         }
         let mut planned = Move {
             original,
@@ -305,6 +306,27 @@ impl<'a> Move<'a> {
             pinned: !self.homes.is_empty(),
         })
     }
+}
+
+/// The hosts' rules that would no longer guard the service's ports.
+fn firewall_notes(inputs: Inputs, original: &Original, spec: &ServiceSpec) -> Vec<String> {
+    let mut notes = Vec::new();
+    if let Some(bypass) = Bypass::of_ports(&PortList::of(spec), &inputs.cluster.bypassed) {
+        let list = bypass.allow_list().unwrap_or_else(|| "SUBNET".to_owned());
+        notes.push(format!("after the import, {bypass}. To give the copy --allow-from {list} from its start, first run in the swarm: docker service update --label-add netd.allow-from={list} {}", original.name));
+    }
+    let has_ipvs = inputs
+        .cluster
+        .nodes
+        .iter()
+        .any(|node| node.datapath == Some(Datapath::Ipvs));
+    let is_renumbered = |port: &&PortSpec| port.mode == PublishMode::Ingress && port.published != port.target;
+    if let Some(PortSpec { published, target, .. }) = spec.publish.iter().find(is_renumbered)
+        && has_ipvs
+    {
+        notes.push(format!("if a rule in DOCKER-USER guards it by --dport {published}, make that -m conntrack --ctorigdstport {published}: with IPVS, --dport sees {target}"));
+    }
+    notes
 }
 
 fn labelled(mut body: Value, origin: String) -> Value {
