@@ -39,6 +39,7 @@ fn two_nodes_serve_and_doctor_gives_advice_that_works() {
 
 fn serves(lab: &Lab, system: &Distribution, datapath: &str) -> Result<()> {
     println!("step: two nodes and a service");
+    tests::start_resolver(lab)?;
     let scene = Scene::new(lab)?;
     for node in lab.nodes() {
         let choice: DatapathChoice = serde_json::from_str(&fresh(node, "/v1/datapath")?)?;

@@ -30,6 +30,7 @@ fn serves(lab: &Lab, mode: &str, datapath: &str) -> Result<()> {
         "step: a cluster with {}",
         arm.run("uname -rm; grep -q 'KernelPageSize: *16 kB' /proc/self/smaps")?
     );
+    tests::start_resolver(lab)?;
     let netd = format!("NETD_DATAPATH__MODE={mode} netd");
     arm.start(&netd)?;
     arm.wait_for("netctl status")?;
