@@ -121,6 +121,9 @@ fn the_tarball_replaces_the_deb_under_any_prefix() {
         sh(n1, refusals)?;
         let replace = "
             dpkg -r netd
+            chown nobody /opt/netd-old
+            /opt/netd-old/lib/netd/setup install 2>&1 | grep 'another user can change /opt/netd-old,'
+            chown root /opt/netd-old
             /opt/netd-old/lib/netd/setup install
             systemctl enable --now netd netd-run
             dpkg -P netd 2>&1 | grep 'keeps its cluster'
@@ -140,6 +143,25 @@ fn the_tarball_replaces_the_deb_under_any_prefix() {
             grep '# mine' /etc/netd/config.toml
             rm /etc/sysctl.d/60-netd.conf";
         sh(n1, &format!("{uninstall}{ONLY_SETTINGS_AND_STATE_STAY}")).map(drop)
+    });
+}
+
+#[test]
+#[ignore = "lane operations"]
+fn the_deb_replaces_the_tarball() {
+    on_debian("yield", 1, |lab| {
+        let enable = "systemctl enable --now netd netd-run";
+        let n1 = serve_after(lab, &[&install_tarball("/opt/netd"), enable].join("\n"))?;
+        let replace = "
+            dpkg -i --force-confold /packages/netd_*.deb
+            /opt/netd/lib/netd/setup uninstall";
+        without_loss(lab, "replace", replace)?;
+        let runs_from_package = "
+            test ! -e /opt/netd
+            test $(readlink /proc/$(systemctl show --value -p MainPID netd)/exe) = /usr/bin/netd
+            systemctl is-enabled netd
+            test -e /etc/systemd/system/multi-user.target.wants/netd-run.service";
+        sh(n1, runs_from_package).map(drop)
     });
 }
 
