@@ -77,6 +77,10 @@ fn a_stack_keeps_its_address_and_its_range() {
         )?;
         docker(n1, &deploy)?.ok()?;
         has(private)?;
+        docker(n1, "service update -d --label-rm netd.publish.address shop_db")?.ok()?;
+        has(["5432:12000/tcp", "9000-12000/tcp"])?;
+        docker(n1, &deploy)?.ok()?;
+        has(private)?;
         fs::write(&file, FILE.replace("'127.0.0.1:5432:12000'", "'81:81'"))?;
         docker(n1, &deploy)?.ok()?;
         has(["81/tcp", "9000-12000/tcp"])

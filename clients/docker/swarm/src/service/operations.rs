@@ -54,7 +54,10 @@ pub async fn update(netd: &Client, name: &str, body: &Value, options: &Options) 
     if swarm.name.is_empty() {
         swarm.name = render::name(&stored.name, &stored.service.spec);
     }
-    let kept = port_addresses::keep_in_stack(&mut swarm, &stored.service.spec);
+    let kept = match request::is_edited_copy(body) {
+        true => None,
+        false => port_addresses::keep_in_stack(&mut swarm, &stored.service.spec),
+    };
     let mut outcome = write(netd, &stored.name, swarm, Some(&stored), options).await?;
     outcome.warnings.extend(kept);
     Ok(outcome)

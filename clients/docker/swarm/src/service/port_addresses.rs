@@ -126,18 +126,20 @@ pub(super) fn keep_in_stack(swarm: &mut Spec, stored: &ServiceSpec) -> Option<St
     let (old_label, before) = (stored.labels.get(LABEL)?, Addresses::read(stored).ok()?);
     let old_ports = PortList::of(stored);
     let known: BTreeSet<Identity> = old_ports.expanded().map(|port| identity(&port)).collect();
+    let ports = swarm.endpoint_spec.iter().flat_map(|endpoint| &endpoint.ports);
+    let ports = Vec::from_iter(ports.map(|port| {
+        let proto = port.protocol.parse().unwrap_or(Proto::Tcp);
+        PortSpec::new(port.published_port, port.target_port, proto)
+    }));
+    let remaining: BTreeSet<Identity> = ports.iter().map(identity).collect();
     // A port whose published number changes is recognised by its target.
     let by_target: BTreeMap<_, _> = old_ports
         .expanded()
+        .filter(|port| !remaining.contains(&identity(port)))
         .filter_map(|port| Some(((port.target, port.proto), before.by_port.get(&identity(&port))?)))
         .collect();
     let mut bound = Vec::new();
-    for port in swarm.endpoint_spec.iter().flat_map(|endpoint| &endpoint.ports) {
-        let port = PortSpec::new(
-            port.published_port,
-            port.target_port,
-            port.protocol.parse().unwrap_or(Proto::Tcp),
-        );
+    for port in ports {
         let addresses = match known.contains(&identity(&port)) {
             true => before.by_port.get(&identity(&port)),
             false => by_target.get(&(port.target, port.proto)).copied(),

@@ -46,6 +46,12 @@ pub(super) fn read(body: &Value) -> Result<Spec> {
     Ok(swarm)
 }
 
+/// Whether the client has edited the specification that it had read, as `docker service update` does. What such a
+/// body lacks was removed on purpose. `docker stack deploy` builds its body anew, and names no runtime.
+pub(super) fn is_edited_copy(body: &Value) -> bool {
+    json::from_value::<Spec>(body).is_ok_and(|sent| !sent.task_template.runtime.is_empty())
+}
+
 /// Replaces the names and ids of overlay networks with netd's names.
 pub(super) fn resolve_networks(swarm: &mut Spec, networks: &[NetworkInfo]) -> Result<()> {
     for attachment in &mut swarm.task_template.networks {
