@@ -58,10 +58,8 @@ pub fn check_pools(settings: &ClusterSettings, fields: &ClusterFields) -> Result
         .fold(settings.default_addr_pool_mask_length, u8::max);
     // A manager of 0.3 refuses such a pool, and all managers must apply the log alike.
     if longest > LONGEST_WITH_POOLS && fields.format < Some(Release(0, 4)) {
-        return Err(CommandRefusal::invalid(
-            format!("a default pool with subnets of /{longest} needs the format of netd 0.4"),
-            format::FINISH,
-        ));
+        let what = format!("a default pool with subnets of /{longest}");
+        return Err(format::unfinished(&what, Release(0, 4), format::OLDEST).into());
     }
     Ok(())
 }
