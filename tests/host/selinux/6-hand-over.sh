@@ -1,4 +1,4 @@
-# A service moves from Swarm's ingress to netd on eBPF, the data path of RHEL, and no request fails.
+# A service moves from Swarm's ingress to netd on eBPF, and no request fails.
 n2 'netctl cluster leave'
 n1 'netctl cluster leave'
 for node in n1 n2; do
