@@ -211,7 +211,7 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
         .filter(|name| !build::LAB.contains(name))
         .collect();
     if !programs.is_empty() {
-        let shipped = build::shipped(&programs, crate::arch::Arch::of_this_machine()?)?;
+        let shipped = crate::shipped::programs(&programs, crate::arch::Arch::of_this_machine()?)?;
         for name in programs {
             let link = folder.join(name);
             let _ = fs::remove_file(&link);

@@ -6,9 +6,8 @@ use std::process::Command;
 
 use anyhow::Context;
 
-use crate::arch::Arch;
+use crate::packages;
 use crate::process::{at_low_priority, succeed};
-use crate::{cross, packages};
 
 /// The lab's own programs.
 pub const LAB: &[&str] = &["lab-anchor", "lab-tool"];
@@ -55,7 +54,7 @@ impl Profile {
     }
 
     /// The target directory of its builds.
-    fn target_dir(self) -> anyhow::Result<PathBuf> {
+    pub(crate) fn target_dir(self) -> anyhow::Result<PathBuf> {
         match self {
             // `target/dist` is the folder of the packages.
             Profile::Dist => Ok(target_dir()?.join("lto")),
@@ -125,30 +124,6 @@ pub(crate) fn programs_and_examples(profile: Profile, programs: &[&str], example
             .args(examples.iter().flat_map(|example| ["--example", example])),
     )?;
     profile.output()
-}
-
-/// Builds programs as the packages have them, static and in the profile `dist`. Returns their directory.
-pub(crate) fn shipped(programs: &[&str], arch: Arch) -> anyhow::Result<PathBuf> {
-    // With --target, the flags do not reach procedural macros, which cannot be static.
-    let target = arch.rust_target();
-    let mut flags = std::env::var("RUSTFLAGS").unwrap_or_default();
-    if arch == Arch::Arm64 {
-        // The static glibc reaches only 4,096 entries of the GOT, and position-independent code fills them. Rust makes
-        // no static PIE for this target, so the flag costs no randomisation.
-        flags += " -C relocation-model=static";
-    }
-    let target_dir = Profile::Dist.target_dir()?;
-    let mut cargo = cargo();
-    cross::set_toolchain(&mut cargo, arch)?;
-    succeed(
-        cargo
-            .args(["build", "--locked", "--profile", Profile::Dist.name()])
-            .args(["--target", &target, "--target-dir"])
-            .arg(&target_dir)
-            .args(programs.iter().flat_map(|program| ["--bin", program]))
-            .env("RUSTFLAGS", format!("{flags} -C target-feature=+crt-static")),
-    )?;
-    Ok(target_dir.join(target).join(Profile::Dist.folder()))
 }
 
 /// Finds a program in PATH, or installs the crate of that name below the target directory.

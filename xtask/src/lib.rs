@@ -19,6 +19,7 @@ pub mod packages;
 mod process;
 mod qemu;
 pub mod released_types;
+mod shipped;
 pub mod sim;
 pub mod storm;
 mod suite;

@@ -54,7 +54,7 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
     let cargo_deb = build::tool("cargo-deb", "3.8.0")?;
     let programs = match &args.programs {
         Some(folder) => folder.clone(),
-        None => build::shipped(&tree::PROGRAMS, arch)?,
+        None => crate::shipped::programs(&tree::PROGRAMS, arch)?,
     };
     let out = absolute(args.out.clone().unwrap_or(build::target_dir()?.join("dist")))?;
     let scratch = out.join(".netd-scratch");

@@ -1,0 +1,32 @@
+//! Builds programs as the packages have them: static, and in the profile `dist`.
+
+use std::path::PathBuf;
+
+use crate::arch::Arch;
+use crate::build::{Profile, cargo};
+use crate::cross;
+use crate::process::succeed;
+
+/// Builds programs and returns their directory.
+pub(crate) fn programs(programs: &[&str], arch: Arch) -> anyhow::Result<PathBuf> {
+    // With --target, the flags do not reach procedural macros, which cannot be static.
+    let target = arch.rust_target();
+    let mut flags = std::env::var("RUSTFLAGS").unwrap_or_default();
+    if arch == Arch::Arm64 {
+        // The static glibc reaches only 4,096 entries of the GOT, and position-independent code fills them. Rust makes
+        // no static PIE for this target, so the flag costs no randomisation.
+        flags += " -C relocation-model=static";
+    }
+    let target_dir = Profile::Dist.target_dir()?;
+    let mut cargo = cargo();
+    cross::set_toolchain(&mut cargo, arch)?;
+    succeed(
+        cargo
+            .args(["build", "--locked", "--profile", Profile::Dist.name()])
+            .args(["--target", &target, "--target-dir"])
+            .arg(&target_dir)
+            .args(programs.iter().flat_map(|program| ["--bin", program]))
+            .env("RUSTFLAGS", format!("{flags} -C target-feature=+crt-static")),
+    )?;
+    Ok(target_dir.join(target).join(Profile::Dist.folder()))
+}
