@@ -53,6 +53,12 @@ fn instruction(code: u8, destination: u8, source: u8, offset: i16, value: i32) -
 
 /// Runs `return bpf_skb_set_tunnel_key(skb, zeros, size, 0)` on a packet that goes nowhere. `size` is at most 48.
 fn takes_tunnel_key(size: i32) -> io::Result<bool> {
+    let mut run = Run::default();
+    set_tunnel_key(size, &mut run)?;
+    Ok(run.result == 0)
+}
+
+fn set_tunnel_key(size: i32, run: &mut Run) -> io::Result<()> {
     let zero_stack = (1..=6).map(|word| instruction(0x7a, 10, 0, -8 * word, 0));
     let call = [
         // r2 = r10 - 48, r3 = size, r4 = 0, call, exit.
@@ -73,20 +79,27 @@ fn takes_tunnel_key(size: i32) -> io::Result<bool> {
     // SAFETY: both addresses are readable during the call. Nobody else owns the descriptor that it returns.
     let program = unsafe { OwnedFd::from_raw_fd(bpf(PROG_LOAD, &mut load)? as i32) };
     let packet = [0u8; 64];
-    let mut run = Run {
+    *run = Run {
         program: raw(program.as_fd()),
         size_in: packet.len() as u32,
         data_in: addr(packet.as_ptr()),
         ..Run::default()
     };
     // SAFETY: the packet is readable for the size given.
-    unsafe { bpf(PROG_TEST_RUN, &mut run) }?;
-    Ok(run.result == 0)
+    unsafe { bpf(PROG_TEST_RUN, run) }.map(drop)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn results_stay_out_of_the_memory_behind_a_short_argument() {
+        let mut runs = [Run::default(), Run::default()];
+        set_tunnel_key(28, &mut runs[0]).unwrap();
+        // The whole union has the duration of the run at this offset.
+        assert_eq!(runs[1].size_out, 0);
+    }
 
     #[test]
     fn the_kernel_tells_which_tunnel_keys_it_takes() {

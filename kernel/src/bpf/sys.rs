@@ -89,14 +89,17 @@ plain!(
 /// # Safety
 /// Every address in `attr` must be valid for what the command does with it.
 pub(super) unsafe fn bpf<T>(cmd: libc::c_int, attr: &mut T) -> io::Result<libc::c_long> {
-    // SAFETY: `attr` is readable and writable for its size; what it points to is the caller's promise.
+    // The kernel writes a command's results to their places in `union bpf_attr`, also beyond the size that it was given.
+    const UNION_SIZE: usize = 256;
+    const { assert!(size_of::<T>() <= UNION_SIZE) };
+    let mut whole = std::mem::MaybeUninit::<[u8; UNION_SIZE]>::zeroed();
+    let (whole, part) = (whole.as_mut_ptr().cast::<u8>(), std::ptr::from_mut(attr).cast::<u8>());
+    // SAFETY: both are readable and writable for the size of `T`; what it points to is the caller's promise.
     let r = unsafe {
-        libc::syscall(
-            libc::SYS_bpf,
-            cmd,
-            std::ptr::from_mut(attr),
-            size_of::<T>() as libc::c_uint,
-        )
+        whole.copy_from_nonoverlapping(part, size_of::<T>());
+        let r = libc::syscall(libc::SYS_bpf, cmd, whole, size_of::<T>() as libc::c_uint);
+        part.copy_from_nonoverlapping(whole, size_of::<T>());
+        r
     };
     if r < 0 { Err(io::Error::last_os_error()) } else { Ok(r) }
 }
