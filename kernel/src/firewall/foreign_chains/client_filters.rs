@@ -25,7 +25,7 @@ const MAX_STEPS: usize = 200_000;
 /// A chain's name for people, and its rules.
 type Chain = (String, Vec<ForeignRule>);
 
-/// A base chain at the hook `forward`, and the chains that it leads to.
+/// A base chain at the hook `prerouting` or `forward`, and the chains that it leads to.
 pub(super) struct Forwarding {
     base: String,
     chains: BTreeMap<String, Chain>,
@@ -53,6 +53,42 @@ impl Forwarding {
             base: base.to_owned(),
             chains,
         })
+    }
+
+    /// In prerouting, Docker and others drop by destination, and administrators by TCP's flags. Neither guards a port.
+    pub(super) fn omit_unread_refusals(&mut self) {
+        for (_, rules) in self.chains.values_mut() {
+            rules.retain(|rule| rule.verdict != RuleEffect::Refuse || !rule.conditions.contains(&Condition::Unknown));
+        }
+    }
+
+    /// Counts the base chain's catch-all as the administrator's, if it follows rules that accept chosen sources.
+    /// The chains of Docker, ufw and firewalld jump elsewhere first.
+    pub(super) fn close_allow_list(&mut self, policy_drops: bool) {
+        let Some((_, rules)) = self.chains.get_mut(&self.base) else {
+            return;
+        };
+        let catch_all = rules
+            .iter()
+            .position(|rule| rule.always && rule.verdict == RuleEffect::Refuse);
+        let Some(end) = catch_all.or(policy_drops.then_some(rules.len())) else {
+            return;
+        };
+        let jumps = |rule: &ForeignRule| matches!(rule.verdict, RuleEffect::Jump(_) | RuleEffect::Goto(_));
+        let admits = |rule: &ForeignRule| {
+            rule.verdict == RuleEffect::Accept && rule.conditions.iter().any(|c| matches!(c, Condition::Source(_)))
+        };
+        if rules[..end].iter().any(admits) && !rules[..end].iter().any(jumps) {
+            let [v4, v6] = AddressSet::families();
+            let all_others = ForeignRule {
+                handle: 0,
+                always: true,
+                conditions: vec![Condition::Source(Some(v4.union(&v6)))],
+                verdict: RuleEffect::Refuse,
+                comment: None,
+            };
+            rules.insert(end, all_others);
+        }
     }
 
     /// `devices` are those on which clients may arrive. `title` words a chain's name.

@@ -131,7 +131,8 @@ pub(super) fn refusing() -> impl Iterator<Item = (Family, u32)> {
 pub(super) fn port_guards(devices: &BTreeSet<String>) -> Vec<PortGuard> {
     let of_table = |table: LegacyTable| {
         let mut read = |start: &str| Ok::<_, Infallible>(table.forwarding_chain(start.parse().unwrap_or(usize::MAX)));
-        let Ok(forwarding) = Forwarding::read(&table.info.hook_entry[FORWARD as usize].to_string(), &mut read);
+        let Ok(mut forwarding) = Forwarding::read(&table.info.hook_entry[FORWARD as usize].to_string(), &mut read);
+        forwarding.close_allow_list(table.judge(FORWARD as usize).refuses);
         forwarding.guards(Some(table.family), devices, &|name| legacy_name_of(table.family, name))
     };
     tables().flat_map(of_table).collect()

@@ -26,7 +26,8 @@ use crate::netlink::NetlinkError;
 /// Comment prefix of netd's rules in foreign chains.
 pub const MARK: &str = "netd: ";
 
-/// `NF_INET_LOCAL_IN`, `NF_INET_FORWARD`.
+/// `NF_INET_PRE_ROUTING`, `NF_INET_LOCAL_IN`, `NF_INET_FORWARD`.
+const PREROUTING: u32 = 0;
 const INPUT: u32 = 1;
 const FORWARD: u32 = 2;
 

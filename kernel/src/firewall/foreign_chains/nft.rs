@@ -10,7 +10,7 @@ use model::api::PortGuard;
 use nix::errno::Errno;
 
 use super::{
-    AllowedTraffic, FORWARD, INPUT, Obstacle, RequiredTraffic,
+    AllowedTraffic, FORWARD, INPUT, Obstacle, PREROUTING, RequiredTraffic,
     admission::admits,
     chain_effect::{ForeignChain, ForeignRule, RuleEffect, judge},
     client_filters::Forwarding,
@@ -31,7 +31,7 @@ use crate::{
 
 /// Makes every chain allow `ways`, and adds failures to `obstacles`. Returns the number of writes.
 pub(super) fn keep(ways: &RequiredTraffic, obstacles: &mut Vec<Obstacle>) -> Result<u64, FirewallError> {
-    let Some((mut socket, chains)) = filter_chains()? else {
+    let Some((mut socket, chains)) = filter_chains([INPUT, FORWARD])? else {
         return Ok(0);
     };
     let mut writes = 0;
@@ -53,7 +53,7 @@ pub(super) fn keep(ways: &RequiredTraffic, obstacles: &mut Vec<Obstacle>) -> Res
 }
 
 pub(super) fn refusing() -> Result<Vec<BaseChain>, FirewallError> {
-    let Some((mut socket, mut chains)) = filter_chains()? else {
+    let Some((mut socket, mut chains)) = filter_chains([INPUT, FORWARD])? else {
         return Ok(Vec::new());
     };
     chains.retain(|chain| read_chain(&mut socket, chain).is_ok_and(|judged| judged.refuses));
@@ -61,28 +61,32 @@ pub(super) fn refusing() -> Result<Vec<BaseChain>, FirewallError> {
 }
 
 pub(super) fn port_guards(devices: &BTreeSet<String>) -> Result<Vec<PortGuard>, FirewallError> {
-    let Some((mut socket, chains)) = filter_chains()? else {
+    let Some((mut socket, chains)) = filter_chains([PREROUTING, FORWARD])? else {
         return Ok(Vec::new());
     };
     let mut guards = Vec::new();
-    for base in chains.iter().filter(|chain| chain.hook == FORWARD) {
+    for base in &chains {
         let mut read = |name: &str| rules(&mut socket, base, name).map(|rules| (name.to_owned(), rules));
         // The chain may be gone by now.
-        if let Ok(table) = Forwarding::read(&base.name, &mut read) {
+        if let Ok(mut table) = Forwarding::read(&base.name, &mut read) {
+            if base.hook == PREROUTING {
+                table.omit_unread_refusals();
+            }
+            table.close_allow_list(base.policy_drops);
             guards.extend(table.guards(base.family(), devices, &|name| nft_name_beside(base, name)));
         }
     }
     Ok(guards)
 }
 
-/// Other programs' input and forward chains; `None` on a kernel without nf_tables.
-fn filter_chains() -> Result<Option<(Socket, Vec<BaseChain>)>, FirewallError> {
+/// Other programs' filter chains at these hooks; `None` on a kernel without nf_tables.
+fn filter_chains(hooks: [u32; 2]) -> Result<Option<(Socket, Vec<BaseChain>)>, FirewallError> {
     let Ok(mut socket) = open() else { return Ok(None) };
     let mut chains = match base_chains(&mut socket) {
         Err(FirewallError::Netlink { source, .. }) if source.refusal().is_some() => return Ok(None),
         other => other?,
     };
-    chains.retain(|chain| chain.table != TABLE && chain.kind == "filter" && matches!(chain.hook, INPUT | FORWARD));
+    chains.retain(|chain| chain.table != TABLE && chain.kind == "filter" && hooks.contains(&chain.hook));
     Ok(Some((socket, chains)))
 }
 

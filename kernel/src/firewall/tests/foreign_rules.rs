@@ -223,6 +223,33 @@ fn a_rule_for_one_family_admits_no_client_of_the_other() {
 }
 
 #[test]
+fn allow_lists_and_rules_before_routing_guard_ports_too() {
+    if !has_nftables() {
+        return;
+    }
+    for (hook, rules, guards) in [
+        ("forward", "policy drop; ip saddr 128.0.0.0/1 accept", true),
+        ("forward", "ip saddr 128.0.0.0/1 accept; drop", true),
+        ("forward", "policy drop; ct state established accept", false),
+        ("prerouting", "ip saddr 0.0.0.0/1 drop", true),
+        // Docker 28 has this for a port on loopback.
+        (
+            "prerouting",
+            "ip daddr 127.0.0.1 iifname != lo tcp dport 80 drop",
+            false,
+        ),
+    ] {
+        let w = world("fw-own");
+        let table = format!("table ip own {{ chain c {{ type filter hook {hook} priority 0; {rules}; }}; }}\n");
+        run(&w, "nft -f -", &table);
+        keep(&w, &ways());
+        let lower_half = vec![([0; 4].into(), [127, 255, 255, 255].into())];
+        let refused = port_guards(&w).pop().map(|guard| guard.refused);
+        assert_eq!(refused, guards.then_some(lower_half), "{rules}");
+    }
+}
+
+#[test]
 fn rules_against_clients_become_an_allow_list() {
     let office = "192.0.2.0/24";
     for tool in backends() {
