@@ -43,6 +43,27 @@ fn serves(lab: &Lab, through: &Host) -> Result<()> {
 }
 
 #[test]
+fn a_restored_manager_listens_on_the_port_that_it_advertises() {
+    in_lab("restore-port", 2, |lab| {
+        let (n1, n2) = (lab.host("n1")?, lab.host("n2")?);
+        n1.start_netd()?;
+        n2.start_netd()?;
+        n1.init_cluster_with("--listen-addr 0.0.0.0:12377")?;
+        let (token, at) = (n1.join_token()?, n1.at(12377));
+        n2.netctl(&format!("cluster join {token} {at} --advertise-addr {}", n2.v4()))?
+            .ok()?;
+        let backup = back_up(n1)?;
+        lose_state(n1)?;
+        let said = n1
+            .netctl(&format!("cluster restore {backup} --advertise-addr {at}"))?
+            .ok()?
+            .all();
+        ensure!(!said.contains("no word yet"), "{said}");
+        n1.sees_ready(2, LIMIT).map(drop)
+    });
+}
+
+#[test]
 fn survivors_keep_their_addresses_and_their_encryption() {
     in_cluster("restore-survivors", 2, |lab| {
         let (n1, n2) = (lab.host("n1")?, lab.host("n2")?);

@@ -155,8 +155,13 @@ impl Daemon {
             advertise: req.advertise_addr.as_deref(),
             ..AddressFlags::default()
         };
-        let (addressing, now) = self.choose_addresses(flags).await?;
-        let rpc = now.rpc;
+        let (mut addressing, now) = self.choose_addresses(flags).await?;
+        let (rpc, listen) = (now.rpc, self.config.cluster.listen);
+        // A restore has no --listen-addr, and no NAT leads from this host's own address to the default port.
+        let is_default = listen == netd_config::Config::default().cluster.listen;
+        if is_default && now.interface.is_some() && rpc.port() != listen.port() {
+            addressing.listen = Some(SocketAddr::new(listen.ip(), rpc.port()));
+        }
         let key = NodeKey::load_or_create(&self.vault)?;
         let before = state.intent();
         let me = NewNode {
@@ -178,7 +183,7 @@ impl Daemon {
             .map(|(id, _)| *id);
         let former = other_managers(&before, own);
         let others = before.nodes.keys().copied().filter(|id| Some(*id) != own).collect();
-        let listener = bind_rpc(rpc_listen(&self.config, &now)).await?;
+        let listener = bind_rpc(rpc_listen(&addressing.effective(&self.config), &now)).await?;
         let restart = Restart {
             highest_revision: survivors::highest_revision(listener, &tls, others).await,
             at_ms: now_ms(),
