@@ -37,7 +37,7 @@ pub(crate) enum Verb {
         /// Address pool for networks created without --subnet; may be repeated; default: 10.64.0.0/11.
         #[arg(long, value_name = "CIDR", alias = "default-pool", value_delimiter = ',')]
         default_addr_pool: Vec<Ipv4Net>,
-        /// Prefix length of the subnets taken from the pool; default: 16.
+        /// Prefix length of the subnets taken from the pool; default: 17.
         #[arg(long, value_name = "LENGTH")]
         default_addr_pool_mask_length: Option<u8>,
         /// Encrypt the managers' keys on disk. A restarted manager then needs the unlock key that this command prints.

@@ -157,7 +157,7 @@ pub(super) fn keep_in_stack(swarm: &mut Spec, stored: &ServiceSpec) -> Option<St
     };
     entries(&label).next()?;
     let warning = format!(
-        "the service keeps the label {LABEL}={label}; to open its ports on all addresses, set that label to \"\""
+        "the service keeps the label {LABEL}={label}, and its other ports are open on all addresses; to open all, set that label to \"\""
     );
     swarm.labels.insert(LABEL.into(), label);
     Some(warning)

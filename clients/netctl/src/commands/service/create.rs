@@ -69,7 +69,8 @@ pub(super) async fn run(cx: &Context, args: Create) -> Run {
     if !spec.has_tasks() && args.flags.asks_for_tasks() {
         return Err(no_command(&args.name, &shell_words::typed()));
     }
-    for note in args.flags.surprises() {
+    let unguarded = super::guard_notes::of_change(&ServiceSpec::default(), &spec);
+    for note in args.flags.surprises().iter().chain(&unguarded) {
         stderr(&format!("note: {note}\n"));
     }
     if args.dry_run {

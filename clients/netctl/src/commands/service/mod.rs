@@ -3,6 +3,7 @@
 pub(crate) mod create;
 mod dry_run;
 pub(crate) mod flags;
+mod guard_notes;
 mod help;
 mod list_flags;
 mod publish;

@@ -77,7 +77,8 @@ pub(super) async fn update(cx: &Context, args: Update) -> Run {
     let path = format!("/v1/services/{}", args.name);
     let view: ServiceView = cx.client.get(&path).await?;
     let (mut spec, gone) = changed(&args, view.service.spec.clone())?;
-    for note in gone.iter().chain(&args.flags.surprises()) {
+    let unguarded = super::guard_notes::of_change(&view.service.spec, &spec);
+    for note in gone.iter().chain(&args.flags.surprises()).chain(&unguarded) {
         stderr(&format!("note: {note}\n"));
     }
     if args.dry_run {

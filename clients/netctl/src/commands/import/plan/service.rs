@@ -313,7 +313,7 @@ fn firewall_notes(inputs: Inputs, original: &Original, spec: &ServiceSpec) -> Ve
     let mut notes = Vec::new();
     if let Some(bypass) = Bypass::of_ports(&PortList::of(spec), &inputs.cluster.bypassed) {
         let list = bypass.allow_list().unwrap_or_else(|| "SUBNET".to_owned());
-        notes.push(format!("after the import, {bypass}. To give the copy --allow-from {list} from its start, first run in the swarm: docker service update --label-add netd.allow-from={list} {}", original.name));
+        notes.push(format!("after the import, {bypass}. Its trial ports are open at once. To give the copy --allow-from {list} from its start, first run in the swarm: docker service update --label-add netd.allow-from={list} {}", original.name));
     }
     let has_ipvs = inputs
         .cluster

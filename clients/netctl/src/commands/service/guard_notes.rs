@@ -1,0 +1,42 @@
+//! Notes on changes that protect a service less than they seem to.
+
+use model::ServiceSpec;
+
+/// Labels that stand for a flag in stack files and in Docker's API.
+const LABELS: [(&str, &str); 5] = [
+    ("netd.allow-from", "--allow-from"),
+    ("netd.allow-link-local", "--allow-link-local"),
+    ("netd.publish.address", "--publish ADDRESS:PORT"),
+    ("netd.stop-when-cut-off", "--stop-when-cut-off"),
+    ("netd.volumes", "--volumes"),
+];
+
+pub(super) fn of_change(before: &ServiceSpec, after: &ServiceSpec) -> Vec<String> {
+    let mut notes = Vec::new();
+    for (key, flag) in LABELS {
+        if after.labels.contains_key(key) && after.labels.get(key) != before.labels.get(key) {
+            notes.push(format!(
+                "the label {key} acts only through stack files and the docker command; here, use {flag}"
+            ));
+        }
+    }
+    if after.traffic.allow_from.is_empty() && !before.traffic.allow_from.is_empty() {
+        notes.push("without an allow list, every client reaches the published ports".to_owned());
+    }
+    notes
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_label_in_place_of_the_allow_list_is_noted_once() {
+        let (mut listed, mut labelled) = (ServiceSpec::default(), ServiceSpec::default());
+        listed.traffic.allow_from.insert("192.0.2.0/24".parse().unwrap());
+        labelled.labels.insert("netd.allow-from".into(), "192.0.2.0/24".into());
+        let notes = of_change(&listed, &labelled);
+        assert!(notes[0].ends_with("use --allow-from") && notes[1].contains("every client"));
+        assert!(of_change(&labelled, &labelled).is_empty());
+    }
+}
