@@ -158,7 +158,7 @@ impl Daemon {
         let (mut addressing, now) = self.choose_addresses(flags).await?;
         let (rpc, listen) = (now.rpc, self.config.cluster.listen);
         // A restore has no --listen-addr, and no NAT leads from this host's own address to the default port.
-        let is_default = listen == netd_config::Config::default().cluster.listen;
+        let is_default = listen.port() == netd_config::Config::default().cluster.listen.port();
         if is_default && now.interface.is_some() && rpc.port() != listen.port() {
             addressing.listen = Some(SocketAddr::new(listen.ip(), rpc.port()));
         }
