@@ -150,7 +150,7 @@ start_swarm() {
 }
 
 join_beside_swarm() {
-    local join beside='--listen-addr 0.0.0.0:12377 --gossip-port 17946 --timeout 5m'
+    local join beside='--listen-addr 0.0.0.0:12377 --gossip-port 17946'
     join=$(n1 "netctl cluster init $beside --data-path-port 14789 --advertise-addr $N1" | grep 'netctl cluster join')
     n2 "$join $beside --advertise-addr $N2"
 }

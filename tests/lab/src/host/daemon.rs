@@ -12,8 +12,7 @@ use crate::exec::Process;
 use crate::host::Host;
 
 /// A daemon that is not ready after this time has failed.
-/// Beside other labs on two cores, the verifier alone can take half a minute.
-const READY: Duration = Duration::from_secs(90);
+const READY: Duration = Duration::from_secs(30);
 
 /// Environment variable with the data path, for labs and hosts that set none. The default is `ebpf`, because `auto`
 /// would make results depend on the machine.
@@ -47,7 +46,7 @@ impl Daemons {
 }
 
 impl Host {
-    /// Starts netd, waits up to 90 s for its READY=1, and returns the time taken. Fails if it already runs. Errors
+    /// Starts netd, waits up to 30 s for its READY=1, and returns the time taken. Fails if it already runs. Errors
     /// include its log.
     pub fn start_netd(&self) -> anyhow::Result<Duration> {
         let start = Instant::now();
