@@ -157,7 +157,7 @@ pub(super) fn keep_in_stack(swarm: &mut Spec, stored: &ServiceSpec) -> Option<St
     };
     entries(&label).next()?;
     let warning = format!(
-        "the service keeps the label {LABEL}={label}, and its other ports are open on all addresses; to open all, set that label to \"\""
+        "the service keeps the label {LABEL}={label}, which guards only the ports that it covers; to open those, set that label to \"\""
     );
     swarm.labels.insert(LABEL.into(), label);
     Some(warning)
