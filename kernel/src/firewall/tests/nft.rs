@@ -101,9 +101,13 @@ fn a_chain_that_takes_no_rule_is_named_with_its_cure() {
         said.ends_with(" --change-interface=nv+; firewall-cmd --reload"),
         "{said}"
     );
-    // The table goes with its owner.
+    // The table goes with its owner's socket. A child that another test has forked holds that until its exec.
     drop(owner);
-    assert!(keep().1.is_empty());
+    let until = std::time::Instant::now() + std::time::Duration::from_secs(10);
+    while !keep().1.is_empty() {
+        assert!(std::time::Instant::now() < until, "the table outlives its owner");
+        std::thread::sleep(std::time::Duration::from_millis(10));
+    }
 }
 
 #[test]
