@@ -75,6 +75,21 @@ field_set! {
         /// After a restore, no task starts and no address is given out until the surviving nodes have had time to report.
         #[since(0, 4)]
         pub awaits_survivors: bool,
+        /// The setting `acme-email`.
+        #[since(0, 4)]
+        pub acme_email: Option<String>,
+        /// The setting `acme-directory`.
+        #[since(0, 4)]
+        pub acme_directory: Option<String>,
+        /// The setting `acme-ca`.
+        #[since(0, 4)]
+        pub acme_ca: Option<String>,
+        /// The setting `https-image`.
+        #[since(0, 4)]
+        pub https_image: Option<String>,
+        /// The setting `https-constraints`.
+        #[since(0, 4)]
+        pub https_constraints: Option<Vec<String>>,
     }
 }
 

@@ -136,6 +136,8 @@ async fn serve(config: Config) -> anyhow::Result<()> {
     let metrics = tokio::spawn(netd_api::run_metrics(daemon.clone()));
     let streams = tokio::spawn(netd_api::serve_streams(daemon.clone()));
     let register = tokio::spawn(netd_api::keep_register(daemon.clone()));
+    let https = tokio::spawn(netd_api::keep_https(daemon.clone()));
+    let images = tokio::spawn(netd_api::keep_images(daemon.clone()));
     let ready = {
         let daemon = daemon.clone();
         tokio::spawn(async move {
@@ -156,6 +158,8 @@ async fn serve(config: Config) -> anyhow::Result<()> {
     feeds.abort();
     metrics.abort();
     register.abort();
+    https.abort();
+    images.abort();
     streams.abort();
     served.abort();
     if tokio::time::timeout(STOP_LIMIT, daemon.stop()).await.is_err() {

@@ -29,7 +29,7 @@ pub(crate) fn is_missing_for(test: &str) -> bool {
     Tool::ALL.into_iter().any(missing)
 }
 
-fn ensure(tool: Tool) -> anyhow::Result<()> {
+pub(crate) fn ensure(tool: Tool) -> anyhow::Result<()> {
     let path = tool.path();
     let folder = path.parent().context("the cache is no folder")?;
     fs::create_dir_all(folder).with_context(|| format!("making {}", folder.display()))?;
@@ -58,6 +58,11 @@ fn unpack(tool: Tool, scratch: &Path) -> anyhow::Result<PathBuf> {
         Tool::Prometheus | Tool::Promtool => {
             Apt::default().unpack(&["prometheus"], &root)?;
             Ok(root.join("usr/bin").join(tool.name()))
+        }
+        Tool::Caddy => from_conda_forge("caddy", "2.11", &root),
+        Tool::Pebble => {
+            Apt::default().unpack(&["pebble"], &root)?;
+            Ok(root.join("usr/bin/pebble"))
         }
         Tool::Compose => from_conda_forge("docker-compose", "5", &root),
         Tool::Nomad => from_conda_forge("nomad", "1", &root),

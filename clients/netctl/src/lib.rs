@@ -12,6 +12,7 @@ mod hint;
 mod local_image;
 mod output;
 mod progress;
+mod push;
 mod shell_words;
 mod swarm_syntax;
 mod tab_candidates;

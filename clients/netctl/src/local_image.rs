@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use model::{ApiError, ServiceSpec, spec::image::without_digest};
+use model::{ApiError, ServiceSpec, pushed_image, spec::image::without_digest};
 use netd_client::Client;
 use serde_json::Value;
 
@@ -10,9 +10,14 @@ use crate::{docker_credentials::registry_auth, output::stderr};
 
 const DOCKER_SOCKET: &str = "/run/docker.sock";
 
-/// Prints a note if this host's Docker has another image under the tag that netd has pinned.
+/// Prints a note if this host's Docker has another image under the tag that netd has pinned, or one that it could not pin.
 pub(crate) async fn note_difference(stored: &ServiceSpec) {
-    let Some(pinned) = stored.run().image.as_deref().filter(|image| image.contains('@')) else {
+    let Some(pinned) = stored
+        .run()
+        .image
+        .as_deref()
+        .filter(|_| pushed_image::of_spec(stored).is_none())
+    else {
         return;
     };
     let docker = Client::new(DOCKER_SOCKET).with_timeout(Duration::from_secs(2));
@@ -39,7 +44,11 @@ pub(crate) async fn why_not_in_registry(image: &str) -> Result<Option<String>, A
 }
 
 fn difference(pinned: &str, local: &Value) -> Option<String> {
-    let (tag, digest) = pinned.split_once('@')?;
+    let Some((tag, digest)) = pinned.split_once('@') else {
+        return Some(format!(
+            "note: each node runs its own image named {pinned}; --push gives all the one of this host\n"
+        ));
+    };
     let mut digests = local["RepoDigests"]
         .as_array()
         .into_iter()

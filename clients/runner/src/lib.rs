@@ -14,6 +14,7 @@ mod exec;
 mod files;
 pub mod fuzz;
 mod health;
+mod images;
 mod leases;
 mod logs;
 mod messages;
@@ -85,6 +86,9 @@ struct Cli {
     /// Give up the pull of an image after this long without progress.
     #[arg(long, env = "NETD_RUN_PULL_TIMEOUT", default_value = "2m", value_parser = duration, value_name = "TIME")]
     pull_timeout: Duration,
+    /// Remove a pushed image when no service has named it for this long.
+    #[arg(long, env = "NETD_RUN_KEEP_IMAGES", default_value = "24h", value_parser = duration, value_name = "TIME")]
+    keep_images: Duration,
     #[command(subcommand)]
     verb: Option<Verb>,
 }
@@ -163,7 +167,13 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
     let mut interrupt = signal(SignalKind::interrupt()).context("cannot listen for SIGINT")?;
     let mut stop_request = signal(SignalKind::user_defined1()).context("cannot listen for SIGUSR1")?;
     let vitals = vitals::Vitals::start(&cli.socket, store.clone(), checker.engine.docker().clone());
-    tokio::spawn(socket::serve(cli.socket, checker, store));
+    tokio::spawn(images::remove_unused(
+        checker.engine.docker().clone(),
+        Client::new(&cli.socket),
+        cli.keep_images,
+    ));
+    let secrets = secret_files::SecretFiles::new(&cli.state_dir, Client::new(&cli.socket));
+    tokio::spawn(socket::serve(cli.socket, checker, store, secrets));
     let stops_tasks = tokio::select! {
         _ = terminate.recv() => cli.stop_tasks,
         _ = interrupt.recv() => cli.stop_tasks,

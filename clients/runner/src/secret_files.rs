@@ -169,6 +169,19 @@ impl SecretFiles {
         Ok(prepared)
     }
 
+    /// Writes in place, since the task's mount holds the inode.
+    pub(crate) fn rewrite(&self, id: &EndpointId, path: &str, content: &[u8]) -> io::Result<()> {
+        let kept: PreparedFiles = serde_json::from_slice(&fs::read(self.folder.join(id.as_str()).join(MANIFEST))?)?;
+        let mount = kept
+            .mounts
+            .iter()
+            .find(|mount| mount.target == path)
+            .ok_or(io::ErrorKind::NotFound)?;
+        let mut file = File::options().write(true).open(&mount.source)?;
+        file.write_all(content)?;
+        file.set_len(content.len() as u64)
+    }
+
     /// The tmpfs of `/run` would not do: it may be swapped out, and often forbids scripts.
     fn mount(&self) -> io::Result<()> {
         fs::create_dir_all(&self.folder)?;

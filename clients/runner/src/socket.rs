@@ -20,15 +20,19 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use crate::{check::TaskChecker, container, data, exec, record::RecordStore, reply::reply};
+use crate::{
+    check::TaskChecker, container, data, exec, images, record::RecordStore, reply::reply, secret_files::SecretFiles,
+};
 
 /// More than netd opens. Further connections wait in the kernel's queue.
 const MAX_CONNECTIONS: usize = 1024;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY: Duration = Duration::from_secs(5);
+/// In bytes, as for all files of a task.
+const MAX_SECRET: usize = 8 << 20;
 
 /// Listens beside `netd_socket` until the task is dropped.
-pub(crate) async fn serve(netd_socket: PathBuf, checker: TaskChecker, store: RecordStore) {
+pub(crate) async fn serve(netd_socket: PathBuf, checker: TaskChecker, store: RecordStore, secrets: SecretFiles) {
     let path = runner_socket(
         netd_socket.parent().unwrap_or(&netd_socket),
         ServiceSpec::DEFAULT_RUNNER,
@@ -39,7 +43,7 @@ pub(crate) async fn serve(netd_socket: PathBuf, checker: TaskChecker, store: Rec
             let listener = listen(&path)?;
             while let Ok(permit) = room.clone().acquire_owned().await {
                 let (stream, _) = listener.accept().await?;
-                let answered = answer(BufReader::new(stream), checker.clone(), store.clone());
+                let answered = answer(BufReader::new(stream), checker.clone(), store.clone(), secrets.clone());
                 tokio::spawn(async move {
                     if let Err(e) = answered.await {
                         tracing::debug!("a request of netd ended: {e}");
@@ -71,7 +75,12 @@ fn listen(path: &Path) -> io::Result<UnixListener> {
     Ok(listener)
 }
 
-async fn answer(mut stream: BufReader<UnixStream>, checker: TaskChecker, store: RecordStore) -> io::Result<()> {
+async fn answer(
+    mut stream: BufReader<UnixStream>,
+    checker: TaskChecker,
+    store: RecordStore,
+    secrets: SecretFiles,
+) -> io::Result<()> {
     let mut line = Vec::new();
     let mut limited = (&mut stream).take(MAX_RUNNER_LINE as u64);
     timeout(REQUEST_TIMEOUT, limited.read_until(b'\n', &mut line)).await??;
@@ -104,6 +113,26 @@ async fn answer(mut stream: BufReader<UnixStream>, checker: TaskChecker, store: 
                 records: store,
             };
             Box::pin(volume.serve(action, stream)).await
+        }
+        RunnerRequest::Images => reply(&mut stream, images::list(&checker.engine).await).await,
+        RunnerRequest::SendImage { name } => Box::pin(images::send(checker.engine.docker(), &name, stream)).await,
+        RunnerRequest::ReceiveImage { name } => Box::pin(images::receive(&checker.engine, &name, stream)).await,
+        RunnerRequest::RewriteSecret { task, path, bytes } => {
+            reply(&mut stream, Ok(Done {})).await?;
+            if bytes > MAX_SECRET {
+                return Err(io::ErrorKind::FileTooLarge.into());
+            }
+            let mut content = vec![0; bytes];
+            timeout(REQUEST_TIMEOUT, stream.read_exact(&mut content)).await??;
+            let failed = |e| ApiError::new(Code::Unavailable, format!("cannot write {path} of {task}: {e}"), "");
+            reply(
+                &mut stream,
+                secrets
+                    .rewrite(&task, &path, &content)
+                    .map(|()| Done {})
+                    .map_err(failed),
+            )
+            .await
         }
         RunnerRequest::Exec { task, exec } => match exec::start(&store, checker.engine.docker(), &task, exec).await {
             Ok(session) => {

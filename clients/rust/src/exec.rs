@@ -33,13 +33,23 @@ impl ExecStream {
 impl Client {
     /// Starts a command in a task on any node. The name of a service picks one of its running tasks.
     pub async fn exec(&self, task: &str, exec: &Exec) -> Result<ExecStream, ApiError> {
-        let path = format!("/v1/tasks/{task}/exec");
+        self.upgrade(&format!("/v1/tasks/{task}/exec"), EXEC_PROTOCOL, exec)
+            .await
+    }
+
+    /// `POST path` with a JSON body, after which the connection carries the bytes of `protocol`.
+    pub async fn upgrade(
+        &self,
+        path: &str,
+        protocol: &str,
+        body: &(impl serde::Serialize + Sync),
+    ) -> Result<ExecStream, ApiError> {
         let what = format!("POST {path}");
         let client = self
             .with_header("connection", "upgrade")
-            .with_header("upgrade", EXEC_PROTOCOL);
+            .with_header("upgrade", protocol);
         let upgrade = async {
-            let (response, _connection) = client.send(Method::POST, &path, encode(exec)?).await?;
+            let (response, _connection) = client.send(Method::POST, path, encode(body)?).await?;
             match response.status() {
                 StatusCode::SWITCHING_PROTOCOLS => match hyper::upgrade::on(response).await {
                     Ok(stream) => Ok(ExecStream {

@@ -18,16 +18,20 @@ const SILENT = {
 
 const trouble = (node) => SILENT[node.health] ?? (node.problems.length ? { word: "problem", tone: "warn" } : null);
 
-export function verdict({ nodes, addresses, services, agreeing }) {
+export function verdict({ nodes, addresses, services, https = [], agreeing }) {
   if (agreeing === null) return { tone: "bad", text: "No leader answers" };
   const vacant = addresses.find(({ holder }) => !holder);
   if (vacant) return { tone: "bad", text: `No node holds ${vacant.address}` };
-  const counts = { node: nodes.filter(trouble).length, service: services.filter(severity).length };
+  const counts = {
+    node: nodes.filter(trouble).length,
+    service: services.filter(severity).length,
+    "public name": https.filter(({ problem }) => problem).length,
+  };
   const parts = Object.entries(counts).flatMap(([noun, n]) => (n ? counted(n, noun) : []));
   if (!parts.length) return { tone: "good", text: "All nodes and services are ready" };
   const outage =
     nodes.some((node) => node.health === "down") || services.some((service) => severity(service) === "bad");
-  const verb = counts.node + counts.service === 1 ? "needs" : "need";
+  const verb = Object.values(counts).reduce((a, b) => a + b) === 1 ? "needs" : "need";
   return { tone: outage ? "bad" : "warn", text: `${parts.join(" and ")} ${verb} attention` };
 }
 

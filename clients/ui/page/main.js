@@ -4,6 +4,7 @@ import { nodeSection, summary, verdict } from "./cluster.js";
 import { byId, h, patch } from "./dom.js";
 import { readings, signIn } from "./feed.js";
 import { age, sentence } from "./format.js";
+import { httpsSection } from "./https.js";
 import { handleKey } from "./keyboard.js";
 import { networkSection } from "./networks.js";
 import { footnotes, matching, serviceTable } from "./services.js";
@@ -53,6 +54,7 @@ function render() {
   patch(byId("matches"), `${services.length}${of}`, view.node !== null && ` on ${view.nodeName(view.node)}`);
   patch(byId("services"), serviceTable(services, view));
   patch(byId("footnotes"), footnotes(overview));
+  patch(byId("https"), httpsSection(overview));
   patch(byId("networks"), networkSection(overview));
 }
 

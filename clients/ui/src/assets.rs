@@ -17,6 +17,7 @@ pub(crate) const ASSETS: &[(&str, &str, &str)] = &[
     ("/dom.js", JS, include_str!("../page/dom.js")),
     ("/feed.js", JS, include_str!("../page/feed.js")),
     ("/format.js", JS, include_str!("../page/format.js")),
+    ("/https.js", JS, include_str!("../page/https.js")),
     ("/keyboard.js", JS, include_str!("../page/keyboard.js")),
     ("/marks.js", JS, include_str!("../page/marks.js")),
     ("/networks.js", JS, include_str!("../page/networks.js")),

@@ -51,6 +51,14 @@ impl Monitor {
         // The rest of the page is of use without them.
         let addresses: Vec<AddressView> = self.client.get("/v1/addresses").await.unwrap_or_default();
         overview.addresses = addresses.iter().map(Address::new).collect();
+        if status.converged.is_some()
+            && status
+                .services
+                .iter()
+                .any(|view| !view.service.spec.fields.https.is_empty())
+        {
+            overview.https = self.client.get("/v1/https").await.unwrap_or_default();
+        }
         self.add_history(&mut overview);
         Ok(overview)
     }

@@ -7,7 +7,9 @@ pub mod address_set;
 pub mod api;
 pub mod bypass;
 pub mod format;
+pub mod https;
 pub mod link_local;
+pub mod pushed_image;
 pub mod verdict;
 
 pub use released_model::*;

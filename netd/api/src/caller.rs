@@ -43,6 +43,14 @@ pub(crate) struct Caller {
 }
 
 impl Caller {
+    /// The leader acts in its own name. A client's request was authorised and audited when it came.
+    pub(crate) fn leader() -> Caller {
+        Caller {
+            role: Some(CallerRole::Operate),
+            ..Caller::default()
+        }
+    }
+
     /// The credentials that the peer had when it connected. `roles` has the role of each gid.
     pub(crate) fn on_socket(stream: &UnixStream, roles: &BTreeMap<u32, CallerRole>) -> io::Result<Caller> {
         let peer = stream.peer_cred()?;

@@ -10,7 +10,7 @@ use axum::{
     extract::{Path, State},
 };
 use cluster::{
-    files::{Files, StoredFile, users},
+    files::{Files, StoredFile},
     state::{Applied, Command, check_file, etag},
 };
 use model::{
@@ -56,6 +56,30 @@ async fn read(d: &ApiState) -> Result<(Files, Arc<Intent>), ApiError> {
     let m = c.manager()?;
     m.settle().await?;
     Ok(m.store.with(|state| (state.files().clone(), state.intent())))
+}
+
+fn users(intent: &Intent, kind: FileKind) -> BTreeMap<&str, BTreeSet<&Name>> {
+    let mut users = cluster::files::users(intent, kind);
+    for (secret, service) in netd_https::check::used_secrets(intent).filter(|_| kind == FileKind::Secret) {
+        users.entry(secret).or_default().insert(service);
+    }
+    users
+}
+
+/// The log itself keeps the files that tasks have.
+fn keep_certificates(intent: &Intent, command: &Command) -> Result<(), ApiError> {
+    if let Command::RemoveFile {
+        kind: FileKind::Secret,
+        name,
+    } = command
+        && let Some((_, service)) = netd_https::check::used_secrets(intent).find(|(secret, _)| secret == name)
+    {
+        let message = format!("the secret {name} is in use by: {service}, as a certificate for HTTPS");
+        return Err(ApiError::new(model::Code::Conflict, message, "netctl https ls")
+            .because("in_use")
+            .about("secret", name));
+    }
+    Ok(())
 }
 
 fn view(
@@ -178,7 +202,10 @@ async fn change(
     [done, needless]: [&str; 2],
 ) -> Result<Answer<ChangeAnswer>, Fail> {
     let c = d.cluster()?;
-    let prepare = async { Ok(command) };
+    let prepare = async {
+        keep_certificates(&c.intent(), &command)?;
+        Ok(command)
+    };
     let Changed { revision, applied, .. } = commit(&c, condition, prepare).await?;
     let outcome = if applied == Applied::Unchanged { needless } else { done };
     Ok(Answer(ChangeAnswer {

@@ -13,6 +13,7 @@ use model::{
     ApiError, Code, Intent, Name, NetworkSpec, NodeId, RowBody, Vni,
     api::{ChangeAnswer, NetworkView, NodeHealth},
     fields::{NetworkFields, ObjectPatch, Patch},
+    https::PROXY,
     intent::{Network, ObjectKey},
 };
 use netd_lifecycle::ClusterMember;
@@ -117,7 +118,7 @@ pub(crate) async fn one(State(d): State<ApiState>, path: Path<String>) -> Result
 }
 
 /// Checks a new network against the hosts' addresses and routes.
-async fn creation(c: &ClusterMember, name: &Name, mut spec: NetworkSpec) -> Result<Command, Fail> {
+pub(crate) async fn creation(c: &ClusterMember, name: &Name, mut spec: NetworkSpec) -> Result<Command, Fail> {
     let mut fields = NetworkFields::default();
     fields.docker_network = spec.docker_network.take();
     fields.encrypted = std::mem::take(&mut spec.encrypted);
@@ -214,12 +215,14 @@ pub(crate) async fn remove(
     let name: Name = segment(path)?;
     let c = d.cluster()?;
     let prepare = async {
+        let began = Instant::now();
+        wait_for_proxy(&c, &name).await;
         let intent = c.intent();
         // The state machine refuses to remove a network in use, and names the service.
         let used = intent.services.values().any(|s| s.networks().any(|n| *n == name));
         let mut stopping = false;
         if let Some(network) = intent.networks.get(&name).filter(|_| !used) {
-            stopping = wait_for_tasks(&c, &name, network.vni, query.grace_ms.map(Duration::from_millis)).await?;
+            stopping = wait_for_tasks(&c, &name, network.vni, began, query.grace_ms.map(Duration::from_millis)).await?;
         }
         let (patch, remove) = (
             ObjectPatch::removed(&name, true),
@@ -242,16 +245,35 @@ pub(crate) async fn remove(
     }))
 }
 
+/// The proxy leaves a network by an update, once no route needs it. `docker stack rm` does not wait for that.
+async fn wait_for_proxy(c: &ClusterMember, name: &Name) {
+    let is_left = |intent: &std::sync::Arc<Intent>| {
+        let users = intent.services.iter().filter(|(_, s)| s.networks().any(|n| n == name));
+        name.as_str() == PROXY
+            || netd_https::proxy::find(intent).is_none()
+            || !users.map(|(user, _)| user.as_str()).eq([PROXY])
+    };
+    // Afterwards the log refuses, and names the proxy.
+    let _ = tokio::time::timeout(LEAVING, c.intent_changes().wait_for(is_left)).await;
+}
+
 /// Waits for the tasks of removed services to leave a network, and refuses if other endpoints stay on it. Returns whether
 /// some still stop after `grace`.
-async fn wait_for_tasks(c: &ClusterMember, name: &Name, vni: Vni, grace: Option<Duration>) -> Result<bool, Fail> {
+async fn wait_for_tasks(
+    c: &ClusterMember,
+    name: &Name,
+    vni: Vni,
+    began: Instant,
+    grace: Option<Duration>,
+) -> Result<bool, Fail> {
     let mut facts = c.facts_changes();
-    let until = Instant::now() + grace.unwrap_or(LEAVING).min(LEAVING);
+    let until = began + grace.unwrap_or(LEAVING).min(LEAVING);
     loop {
         let (intent, now) = (c.intent(), facts.borrow_and_update().clone());
         let on_network = view::endpoints(&intent, &now).filter(|e| e.row.vni == vni);
         let (ending, left): (Vec<_>, Vec<_>) = on_network.partition(|e| match (&e.row.service, e.row.slot) {
-            (Some(service), Some(slot)) => !intent.holds(service, e.node, slot),
+            // No service is on the network any more, so a task of the proxy is being replaced.
+            (Some(service), Some(slot)) => !intent.holds(service, e.node, slot) || service.as_str() == PROXY,
             _ => false,
         });
         if !left.is_empty() {

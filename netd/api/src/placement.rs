@@ -47,7 +47,8 @@ pub(crate) async fn preview(
 ) -> Result<Answer<PlacementView>, Fail> {
     let name: Name = segment(path)?;
     let proposal = match req {
-        Preview::Spec(spec) => {
+        Preview::Spec(mut spec) => {
+            crate::https::handlers::preview(&*d.cluster()?.manager()?, &name, &mut spec).await?;
             task_check::host_access(&*d.cluster()?, &name, &spec)?;
             Proposal::Spec(spec)
         }

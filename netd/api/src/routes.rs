@@ -20,7 +20,10 @@ use crate::{
     assignments, attachments, audit, cluster, cluster_upgrade, datapath, diagnosis, doctor, encryption, endpoints,
     exec, feed,
     files::{self, Configs, Secrets},
-    flows, internal,
+    flows,
+    https::handlers as https,
+    images::handlers as images,
+    internal, leader_problems,
     leader_route::{
         Access,
         AnsweredBy::{self, AnyManager, Here, Leader, Reports, View},
@@ -53,7 +56,7 @@ const FEATURES: &[&str] = &[
     "node-access",
     "fixed-addresses", "small-subnets",
     "encryption", "behind-nat",
-    "upgrade", "behaviour", "volumes", "volume-moves", "cut-off", "recovery", "verdicts", "log-level", "datapath",
+    "upgrade", "behaviour", "volumes", "volume-moves", "cut-off", "recovery", "verdicts", "log-level", "datapath", "https", "images",
 ];
 
 #[rustfmt::skip]
@@ -139,6 +142,15 @@ fn on_socket() -> Vec<Route> {
         route("DELETE /v1/volumes/{name}/move", Leader, Operate, moves::cancel, "Cancel a move"),
         route("POST /v1/volumes/{name}/use", Leader, Operate, copies::choose, "Send its tasks to one copy"),
         route("POST /v1/volumes/{name}/remove", Leader, Operate, copies::remove, "Delete one copy"),
+        route("GET /v1/images", Here, Read, images::list, "Pushed images of all nodes"),
+        route("GET /v1/images/local", Here, Read, images::list_here, "Pushed images of this node").on_any_node(),
+        route("POST /v1/images/upload", Here, Operate, images::upload, "Send an image to one node"),
+        route("POST /v1/images/copies", Leader, Operate, images::copy, "Copy it to further nodes"),
+
+        route("GET /v1/https", Reports, Read, https::list, "Public names and their certificates"),
+        route("GET /v1/https/proxy", Reports, Read, https::proxy, "The revision that the proxy has loaded"),
+        route("POST /v1/https/{name}/retry", Leader, Operate, https::retry, "Repeat a failed order sooner"),
+
         route("GET /v1/secrets", Leader, Read, files::list::<Secrets>, "List secrets"),
         route("PUT /v1/secrets/{name}", Leader, Operate, files::create::<Secrets>, "Create a secret")
             .body_limit(files::MAX_BODY),
@@ -223,6 +235,7 @@ fn between_nodes() -> Vec<(&'static str, AnsweredBy, MethodRouter<ApiState>)> {
         (worker_access::PATH, AnyManager, get(worker_access::get)),
         (feed::TASK_CHANGES, Reports, get(feed::handlers::task_changes)),
         (doctor::step::PATH, Here, post(doctor::step::answer)),
+        (leader_problems::PATH, Reports, get(leader_problems::get)),
         (STUCK, Reports, get(internal::stuck)),
         (TROUBLE, Reports, get(internal::task_trouble)),
     ]

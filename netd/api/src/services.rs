@@ -30,6 +30,7 @@ use crate::{
     change::commit,
     condition::{IfMatch, IfNoneMatch, Tagged},
     feed::{self, Resource, Sources},
+    https::handlers as https,
     page::{ListQuery, Page},
     parameters::Query,
     stream_query::{STUCK, TROUBLE, from_leader},
@@ -198,6 +199,7 @@ pub(crate) async fn create(
             .services
             .get(&name)
             .map(|had| had.spec.clone());
+        https::admit(&m, &name, &mut spec).await?;
         task_check::before_create(&c, &name, &mut spec, had.as_ref(), query).await?;
         spec.fields.behaviour = cluster::behaviour::to_store(&spec, had.as_ref(), model::format::of(&c.intent()));
         for port in &spec.publish {
@@ -233,6 +235,7 @@ pub(crate) async fn rollback(
             && let Some(previous) = &service.previous
         {
             task_check::host_access(&c, &name, previous)?;
+            https::admit_rollback(&*c.manager()?, &name, previous).await?;
             c.manager()?.new_ports_free(&name, previous, &service.spec).await?;
         }
         Ok(Command::Rollback { name: name.clone() })

@@ -87,6 +87,11 @@ pub(crate) async fn status(State(d): State<ApiState>) -> Result<Answer<Status>, 
             .map(|refusal| model::hint::inline(&refusal.message, &refusal.hint).to_string()),
     );
     problems.extend(crate::volumes::moves::failures(&intent));
+    if converged.is_some()
+        && let Ok(told) = crate::leader_problems::read(&c).await
+    {
+        problems.extend(told.https.into_iter().chain(told.images));
+    }
     if let Some(waiting) = c.leading().and_then(|m| m.custody().ok()).and_then(|v| ca_waits(&v)) {
         problems.push(waiting);
     }

@@ -7,7 +7,7 @@ use netd_manager::without_binds;
 
 use crate::answer::Fail;
 
-#[derive(Clone, Copy, serde::Deserialize, schemars::JsonSchema)]
+#[derive(Clone, Copy, Default, serde::Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct CheckQuery {
     /// Whether to check the image and pin it to its digest. Default: true.
@@ -43,6 +43,14 @@ pub(crate) async fn before_update(
     had: &ServiceSpec,
     query: CheckQuery,
 ) -> Result<(), Fail> {
+    if let Some(image) = spec
+        .run()
+        .image
+        .as_ref()
+        .filter(|image| image.starts_with(model::pushed_image::PREFIX))
+    {
+        crate::images::handlers::check_name(&c.intent(), image)?;
+    }
     host_access(c, name, spec)?;
     let mut task = question(spec);
     if !spec.has_tasks() || task == TaskCheck::default() || (had.has_tasks() && task == question(had)) {

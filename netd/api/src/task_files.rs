@@ -82,5 +82,7 @@ fn deliver(
     run: Option<EndpointId>,
 ) -> Result<TaskFiles, ApiError> {
     let (files, intent) = m.store.with(|state| (state.files().clone(), state.intent()));
-    files.deliver(&intent, node, id, generation, run.as_ref().map(EndpointId::as_str))
+    let mut delivered = files.deliver(&intent, node, id, generation, run.as_ref().map(EndpointId::as_str))?;
+    crate::https::Stored::insert_bundle(m, id, &mut delivered)?;
+    Ok(delivered)
 }

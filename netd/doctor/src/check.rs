@@ -28,10 +28,12 @@ impl Check {
     pub const PREFER: Check = Check("prefer");
     pub const RUNNER: Check = Check("runner");
     pub const WORKERS: Check = Check("workers");
+    pub const IMAGES: Check = Check("images");
+    pub const HTTPS: Check = Check("https");
     pub const STATUS: Check = Check("status");
 
     /// Causes come before their usual effects.
-    const ORDER: [Check; 19] = [
+    const ORDER: [Check; 21] = [
         Check::NETD,
         Check::KERNEL,
         Check::ADDRESS,
@@ -50,6 +52,8 @@ impl Check {
         Check::PREFER,
         Check::RUNNER,
         Check::WORKERS,
+        Check::IMAGES,
+        Check::HTTPS,
         Check::STATUS,
     ];
 

@@ -17,6 +17,7 @@ mod encryption;
 mod engines;
 mod failed_steps;
 pub mod held_slots_file;
+mod image_gate;
 mod intent_notices;
 mod jobs;
 mod key_rotation;
@@ -77,6 +78,7 @@ use tokio::{net::TcpListener, sync::watch, task::JoinSet};
 pub use bootstrap::{FirstCommand, found};
 pub use change::{Changed, Condition};
 pub use dispatcher::{Leader, ReceivedReport};
+pub use image_gate::{ImageGate, ImageGates};
 pub use own_node::{OwnNode, QueryHandler};
 pub use raft_transport::RaftTransport;
 pub use request_id::RequestId;
@@ -102,6 +104,7 @@ pub struct Manager {
     pub peers: RaftTransport,
     /// Requests to the leader.
     pub leader_client: LeaderClient,
+    pub image_gates: watch::Sender<ImageGates>,
     known: IntentWatch,
     pub(crate) clock: LogClock,
     wall_clock: Mutex<Option<wall_clock::ClockReading>>,
@@ -175,6 +178,7 @@ impl Manager {
             clock: LogClock::new(&store),
             tls: tls.clone(),
             board: Mutex::default(),
+            image_gates: watch::Sender::default(),
             wall_clock: Mutex::default(),
             stuck: rollouts::StuckServices::default(),
             failed_steps: failed_steps::FailedSteps::default(),

@@ -21,7 +21,7 @@ use model::{
 };
 use tokio::time::sleep_until;
 
-use crate::{Manager, dispatcher::Leader};
+use crate::{Manager, dispatcher::Leader, image_gate};
 
 /// Minimum interval between rounds, to coalesce bursts of changes.
 const ROUNDS_APART: Duration = Duration::from_millis(20);
@@ -35,11 +35,12 @@ pub(crate) async fn run(m: Weak<Manager>) {
     else {
         return;
     };
-    let Some(mut facts) = m.upgrade().map(|m| m.node.facts.clone()) else {
+    let Some((mut facts, mut gates)) = m.upgrade().map(|m| (m.node.facts.clone(), m.image_gates.subscribe())) else {
         return;
     };
     let (began, mut rollouts, mut due) = (Instant::now(), Rollouts::default(), None::<Duration>);
     let (mut open, mut served) = (OpenRollouts::default(), BTreeMap::new());
+    let mut gated = BTreeSet::new();
     loop {
         let timer = began + due.unwrap_or_default();
         let leads = *leader.borrow() == Leader::Me;
@@ -47,6 +48,7 @@ pub(crate) async fn run(m: Weak<Manager>) {
             r = intents.changed(), if leads => if r.is_err() { return },
             r = reports.changed(), if !open.names.is_empty() => if r.is_err() { return },
             r = facts.changed(), if !open.names.is_empty() => if r.is_err() { return },
+            r = gates.changed(), if !open.names.is_empty() => if r.is_err() { return },
             r = leader.changed() => if r.is_err() { return },
             () = sleep_until(timer.into()), if due.is_some() => {}
         }
@@ -66,6 +68,7 @@ pub(crate) async fn run(m: Weak<Manager>) {
         for name in open.follow(&intent) {
             rollouts.forget(&name);
             served.remove(&name);
+            gated.remove(&name);
             m.stuck.lock().remove(&name);
         }
         for (name, service) in open.names.iter().filter_map(|n| intent.services.get_key_value(n)) {
@@ -78,7 +81,17 @@ pub(crate) async fn run(m: Weak<Manager>) {
                 served.entry(name.clone()).or_default(),
             );
             rollouts.differs_by_slot = cluster::rollout::differs_by_slot(&intent, &service.spec);
-            let step = rollouts.step(now, name, service, &slot_nodes);
+            let mut step = rollouts.step(now, name, service, &slot_nodes);
+            if let Some(why) = image_gate::obstacle(gates.borrow().get(name), &intent, service, &slot_nodes) {
+                // The time of a copy does not count against a new task.
+                rollouts.forget(name);
+                step.commands
+                    .retain(|command| !matches!(command, Command::Advance { .. }));
+                m.stuck.lock().insert(name.clone(), why);
+                gated.insert(name.clone());
+            } else if gated.remove(name) {
+                m.stuck.lock().remove(name);
+            }
             due = [due, step.next].into_iter().flatten().min();
             for command in step.commands {
                 tracing::info!(service = %name, ?command, "rolling");

@@ -8,9 +8,12 @@ use crate::Engine;
 
 #[derive(Debug, Clone, Copy)]
 pub enum Tool {
+    Caddy,
     Compose,
     DockerPy,
     Nomad,
+    /// Let's Encrypt's CA for tests.
+    Pebble,
     /// The newest release that Debian has, with netavark.
     Podman,
     Prometheus,
@@ -19,7 +22,9 @@ pub enum Tool {
 }
 
 impl Tool {
-    pub const ALL: [Tool; 7] = [
+    pub const ALL: [Tool; 9] = [
+        Tool::Caddy,
+        Tool::Pebble,
         Tool::Compose,
         Tool::DockerPy,
         Tool::Nomad,
@@ -31,6 +36,8 @@ impl Tool {
 
     pub fn name(self) -> &'static str {
         match self {
+            Tool::Caddy => "caddy",
+            Tool::Pebble => "pebble",
             Tool::Compose => "compose",
             Tool::DockerPy => "docker_py",
             Tool::Nomad => "nomad",
@@ -43,7 +50,10 @@ impl Tool {
 
     /// The start of the name of each test that needs it.
     pub fn tests(self) -> String {
-        format!("the_real_{}", self.name())
+        match self {
+            Tool::Pebble => Tool::Caddy.tests(),
+            _ => format!("the_real_{}", self.name()),
+        }
     }
 
     /// The program, or the folder of a Python library or of Podman's programs. It exists only when it is complete.

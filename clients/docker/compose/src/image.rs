@@ -15,7 +15,7 @@ static REFERENCE: LazyLock<Regex> = LazyLock::new(|| {
 });
 
 /// Checks a reference, and spells it as Docker's client does: with a tag, and without the name of Docker Hub.
-pub(crate) fn normalize(image: &str) -> Result<String> {
+pub fn normalize(image: &str) -> Result<String> {
     if image.is_empty() {
         refuse!("no image specified");
     }

@@ -31,6 +31,7 @@ mod units;
 mod yaml;
 
 pub use error::Error;
+pub use image::normalize as normalize_image;
 pub use interpolation::Variables;
 pub use mounts::is_remote_volume;
 pub use namespace::{IMAGE_LABEL, PROJECT_LABEL, SERVICE_LABEL, SLOW_START_LABEL, STACK_LABEL, TMPFS_OWNER_LABEL};

@@ -14,7 +14,9 @@ mod events;
 mod exec;
 mod files;
 mod flows;
+mod https;
 mod identity;
+mod image;
 mod import;
 mod lab;
 mod logs;
@@ -83,6 +85,12 @@ pub(crate) enum Noun {
     /// Show the volumes of all nodes, and who uses them.
     #[command(subcommand)]
     Volume(volume::Verb),
+    /// Copy images to the nodes without a registry.
+    #[command(subcommand)]
+    Image(image::Verb),
+    /// Show the public names that `service publish https://NAME` has made, with their certificates.
+    #[command(subcommand)]
+    Https(https::Verb),
     /// Attach network namespaces on this node to networks.
     #[command(subcommand)]
     Endpoint(endpoint::Verb),
@@ -150,6 +158,8 @@ pub(crate) async fn run(cli: Cli) -> Result<ExitCode, ApiError> {
         Noun::Node(verb) => node::run(&context, verb).await,
         Noun::Network(verb) => network::run(&context, verb).await,
         Noun::Address(verb) => address::run(&context, verb).await,
+        Noun::Image(verb) => image::run(&context, verb).await,
+        Noun::Https(verb) => https::run(&context, verb).await,
         Noun::Volume(verb) => volume::run(&context, verb).await,
         Noun::Endpoint(verb) => endpoint::run(&context, verb).await,
         Noun::Service(verb) => service::run(&context, verb).await,

@@ -39,6 +39,7 @@ pub(crate) fn collect(pairs: Vec<(String, String)>) -> Result<BTreeMap<String, S
     for (key, value) in pairs {
         let value = match key.as_str() {
             "external-ca" => with_certificates(&value)?,
+            "acme-ca" => with_roots(value)?,
             _ => value,
         };
         if out.insert(key.clone(), value).is_some() {
@@ -73,6 +74,26 @@ fn with_certificates(value: &str) -> Result<String, ApiError> {
         Ok(parts.collect::<Result<Vec<_>, ApiError>>()?.join(","))
     });
     Ok(signers.collect::<Result<Vec<_>, ApiError>>()?.join(";"))
+}
+
+/// The same for `acme-ca`, whose value is a file.
+fn with_roots(value: String) -> Result<String, ApiError> {
+    let path = value.trim();
+    if path.is_empty() || path.eq_ignore_ascii_case("system") || path.contains("-----BEGIN") {
+        return Ok(value);
+    }
+    let refused = |why: &dyn std::fmt::Display| {
+        ApiError::new(
+            Code::Invalid,
+            format!("acme-ca cannot take {path}: {why}"),
+            "name a file with certificates in PEM, or system",
+        )
+    };
+    let pem = model::text::decode(&std::fs::read(path).map_err(|e| refused(&e))?).map_err(|e| refused(&e))?;
+    if pem.contains("PRIVATE KEY") || !pem.contains("BEGIN CERTIFICATE") {
+        return Err(refused(&"it must hold certificates, and no key"));
+    }
+    Ok(Vec::from_iter(pem.split(['\r', '\n']).map(str::trim).filter(|line| !line.is_empty())).join("\n"))
 }
 
 pub(crate) async fn inspect(cx: &Context, list: ListArgs) -> Run {
@@ -128,6 +149,7 @@ fn table(settings: &[SettingView]) -> Table {
         // Only `-o json` shows the whole certificate.
         let value = match s.value.split_once(",cacert=") {
             Some((url, _)) => format!("{url},cacert=..."),
+            None if s.value.contains("-----BEGIN") => "(certificates)".to_owned(),
             None => s.value.clone(),
         };
         let cells = vec![

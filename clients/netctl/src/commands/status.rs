@@ -67,6 +67,7 @@ pub(crate) async fn run(cx: &Context, args: StatusArgs) -> Run {
 #[derive(Default)]
 struct Extras {
     addresses: Vec<AddressView>,
+    https: Vec<model::api::HttpsView>,
     upgrade: Option<String>,
     bypassed: Vec<model::api::BypassedRules>,
 }
@@ -74,8 +75,16 @@ struct Extras {
 async fn fetch(cx: &Context) -> Result<(Status, Extras), ApiError> {
     let status = cx.client.get("/v1/status").await;
     let status: Status = status.map_err(|e| names::with_frozen_table(e, cx.client.target()))?;
+    let has_names = status
+        .services
+        .iter()
+        .any(|view| !view.service.spec.fields.https.is_empty());
     let extras = Extras {
         addresses: address::list(cx).await?,
+        https: match status.converged {
+            Some(_) if has_names => cx.client.get("/v1/https").await.unwrap_or_default(),
+            _ => Vec::new(),
+        },
         upgrade: upgrade::reminder(cx).await?,
         // Only the leader knows, and the status says so if that is away.
         bypassed: match status.converged {
@@ -126,6 +135,9 @@ fn screen(s: &Status, extras: &Extras, out: Output) -> Result<String, ApiError> 
     section(&mut text, "nodes", &node::table(&s.nodes), out)?;
     if !extras.addresses.is_empty() {
         section(&mut text, "addresses", &address::table(&extras.addresses), out)?;
+    }
+    if !extras.https.is_empty() {
+        section(&mut text, "https", &super::https::table(&extras.https), out)?;
     }
     if !s.networks.is_empty() {
         section(&mut text, "networks", &network::table(&s.networks), out)?;

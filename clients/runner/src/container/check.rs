@@ -13,7 +13,7 @@ use serde_json::json;
 use tokio::time::timeout;
 
 use super::{
-    engine::{Engine, OWNER_LABEL},
+    engine::{Claim, Engine, OWNER_LABEL},
     image::{Image, ImageConfig, Refresh},
     launch::NO_DOCKER,
 };
@@ -113,7 +113,7 @@ impl Engine {
             Err(_) if self.is_absent() => ImageCheck::Refused(NO_DOCKER.into()),
             Err(DockerError::Away(_)) => ImageCheck::Unknown,
             Err(e) => ImageCheck::Refused(format!(
-                "cannot find the image {reference}: {e}; hint: check the name, or use docker login and --with-registry-auth"
+                "cannot find the image {reference}: {e}; hint: check the name, or use docker login and --with-registry-auth, or --push for a local image"
             )),
         };
         let ImageCheck::Fits { pinned, platforms } = &found else {
@@ -146,6 +146,13 @@ impl Engine {
         if let Err(why) = self.info().await?.runtime() {
             return Ok(ImageCheck::Refused(why.into()));
         }
+        if model::pushed_image::digest(reference).is_some() {
+            let fits = |image: Image| ImageCheck::Fits {
+                pinned: None,
+                platforms: [format!("{}/{}", image.os, image.architecture)].into(),
+            };
+            return Ok(self.local_image(reference).await?.map_or(ImageCheck::Unknown, fits));
+        }
         let is_pinned = reference.contains('@');
         let answer = match self.local_image(reference).await? {
             _ if is_pinned && !wants_platforms => None,
@@ -177,12 +184,8 @@ impl Engine {
         if self.state().checked.contains(&key) {
             return Ok(None);
         }
-        // Docker shows an image's files only through a container. This one never starts.
-        let claim = self.claim_new("check");
-        let labels = json!({OWNER_LABEL: self.shared.owner});
-        let config = json!({"Image": image.id, "Cmd": ["none"], "Labels": labels, "NetworkDisabled": true});
-        let path = format!("/containers/create?name={}", claim.name);
-        self.docker.post::<IgnoredAny>(&path, &config).await?;
+        // Docker shows an image's files only through a container.
+        let claim = self.unstarted_container(&image.id).await?;
         if !self.has_program(&claim.name, &needs.paths).await? {
             return Ok(Some(format!("command {}", needs.program)));
         }
@@ -200,6 +203,16 @@ impl Engine {
         }
         checked.insert(key);
         Ok(None)
+    }
+
+    /// Docker can create one only from an image with all its layers.
+    pub(crate) async fn unstarted_container(&self, image: &str) -> Result<Claim, DockerError> {
+        let claim = self.claim_new("check");
+        let labels = json!({OWNER_LABEL: self.shared.owner});
+        let config = json!({"Image": image, "Cmd": ["none"], "Labels": labels, "NetworkDisabled": true});
+        let path = format!("/containers/create?name={}", claim.name);
+        self.docker.post::<IgnoredAny>(&path, &config).await?;
+        Ok(claim)
     }
 
     async fn has_program(&self, name: &str, paths: &[PathBuf]) -> Result<bool, DockerError> {

@@ -129,6 +129,10 @@ impl Engine {
         &self.docker
     }
 
+    pub(crate) fn is_claimed(&self, name: &str) -> bool {
+        self.state().claimed.contains_key(name)
+    }
+
     pub(crate) fn claim(&self, name: String) -> Claim {
         self.state().claimed.insert(name.clone(), None);
         let engine = self.clone();

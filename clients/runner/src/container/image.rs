@@ -9,6 +9,7 @@ use std::{
 use base64::{Engine as _, engine::general_purpose::URL_SAFE};
 use model::{
     api::ImageQuestion,
+    pushed_image,
     spec::{
         DockerHealth,
         image::{platform, registry, server, without_digest},
@@ -56,6 +57,8 @@ impl Refresh {
 #[serde(rename_all = "PascalCase", default)]
 pub(super) struct Image {
     pub(super) id: String,
+    pub(super) os: String,
+    pub(super) architecture: String,
     pub(super) repo_digests: Option<Vec<String>>,
     pub(super) config: Option<ImageConfig>,
 }
@@ -167,6 +170,9 @@ async fn ask_registry(docker: &Docker, method: Method, path: &str, auth: Option<
 }
 
 async fn begin_pull(docker: &Docker, reference: &str, auth: Option<&[u8]>) -> Result<Stream, DockerError> {
+    if reference.starts_with(pushed_image::PREFIX) {
+        return Err(failed("this node has no copy of it".into()));
+    }
     let (repository, version) = split(reference);
     let path = format!(
         "/images/create?fromImage={}&tag={}",
@@ -211,6 +217,9 @@ impl Engine {
         refresh: Refresh,
         progress: impl Fn(String),
     ) -> Result<Image, DockerError> {
+        if pushed_image::digest(reference).is_some() {
+            return self.await_copy(reference, progress).await;
+        }
         let (asked, name) = (Instant::now(), without_digest(reference));
         match self.local_image(reference).await? {
             Some(image) if !refresh.applies(self, reference, &image).await => return Ok(image),
@@ -244,6 +253,20 @@ impl Engine {
         }
         let image = self.local_image(reference).await?;
         image.ok_or_else(|| failed(format!("the image {name} is missing after its pull")))
+    }
+
+    /// No registry has a pushed image. The leader sends it.
+    async fn await_copy(&self, reference: &str, progress: impl Fn(String)) -> Result<Image, DockerError> {
+        if let Some(image) = self.local_image(reference).await? {
+            return Ok(image);
+        }
+        progress(format!("waiting for a copy of {}", pushed_image::short(reference)));
+        loop {
+            tokio::time::sleep(super::engine::RETRY).await;
+            if let Some(image) = self.local_image(reference).await? {
+                return Ok(image);
+            }
+        }
     }
 
     /// Appends the digest that the registry has for a tag. Returns the image's platforms too.

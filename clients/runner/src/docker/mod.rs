@@ -1,5 +1,6 @@
 //! A client of the Docker engine's API. Each call has its own connection, so dropping a call cancels it.
 
+mod piped_body;
 mod stream;
 
 use std::{
@@ -9,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use http_body_util::Full;
+use http_body_util::{Either, Full};
 pub(crate) use hyper::Method;
 use hyper::{
     Request, Response,
@@ -19,9 +20,10 @@ use hyper::{
 use hyper_util::rt::TokioIo;
 use kernel::socket_activation::SocketActivation;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use piped_body::PipedBody;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 pub(crate) use stream::{Stream, read_frame, split_frame};
-use tokio::{net::UnixStream, time::timeout};
+use tokio::{io::DuplexStream, net::UnixStream, time::timeout};
 
 /// The newest API of engine 20.10.
 const API: &str = "/v1.41";
@@ -152,6 +154,15 @@ impl Docker {
         within(CALL, call).await.map(drop)
     }
 
+    /// Posts all that comes out of a pipe, without a time limit. It names no API, since it cannot try a second one.
+    pub(crate) async fn post_pipe(&self, path: &str, pipe: DuplexStream) -> Result<Stream, DockerError> {
+        let head = Request::post(path)
+            .header("host", "docker")
+            .header("content-type", "application/x-tar");
+        let request = head.body(Either::Right(PipedBody::new(pipe))).map_err(bad_request)?;
+        Box::pin(self.exchange(request)).await.map(Stream::new)
+    }
+
     /// Posts `body`, and takes over the connection.
     pub(crate) async fn hijack(&self, path: &str, body: &impl Serialize) -> Result<Hijacked, DockerError> {
         let headers = [("connection", "Upgrade"), ("upgrade", "tcp")];
@@ -185,7 +196,7 @@ impl Docker {
             let head = Request::builder().method(&method).uri(format!("{api}{path}"));
             let common = [("host", "docker"), ("content-type", "application/json")];
             let head = common.iter().chain(headers).fold(head, |h, (k, v)| h.header(*k, *v));
-            head.body(Full::new(body.clone())).map_err(bad_request)
+            head.body(Either::Left(Full::new(body.clone()))).map_err(bad_request)
         };
         match Box::pin(self.exchange(request(self.api)?)).await {
             // The answer to HEAD has no message.
@@ -196,7 +207,10 @@ impl Docker {
         }
     }
 
-    async fn exchange(&self, request: Request<Full<Bytes>>) -> Result<Response<Incoming>, DockerError> {
+    async fn exchange(
+        &self,
+        request: Request<Either<Full<Bytes>, PipedBody>>,
+    ) -> Result<Response<Incoming>, DockerError> {
         #[derive(Deserialize)]
         struct Refusal {
             message: String,

@@ -48,6 +48,7 @@ pub struct Overview {
     pub subnets: BTreeMap<Name, Vec<String>>,
     pub nodes: Vec<Node>,
     pub addresses: Vec<Address>,
+    pub https: Vec<model::api::HttpsView>,
     pub networks: Vec<Network>,
     pub services: Vec<Service>,
 }
@@ -76,6 +77,7 @@ impl Overview {
                 .collect(),
             nodes,
             addresses: Vec::new(),
+            https: Vec::new(),
             networks: status.networks.iter().filter_map(Network::new).collect(),
             services: status.services.iter().map(service).collect(),
         }

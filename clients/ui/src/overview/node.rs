@@ -41,7 +41,12 @@ impl Node {
             version: view.version.clone(),
             behind: view.applied.is_some_and(|applied| applied < status.revision),
             encryption: encryption(view, status),
-            problems: problems.clone(),
+            // Public names have a section of their own.
+            problems: problems
+                .iter()
+                .filter(|text| !text.starts_with("https://"))
+                .cloned()
+                .collect(),
         }
     }
 }

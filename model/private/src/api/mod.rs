@@ -2,6 +2,8 @@
 
 mod datapath;
 mod diagnosis;
+mod https;
+mod images;
 mod recovery;
 mod runner;
 mod volume_changes;
@@ -9,6 +11,8 @@ mod volumes;
 
 pub use datapath::*;
 pub use diagnosis::*;
+pub use https::*;
+pub use images::*;
 pub use recovery::*;
 pub use released_model::api::*;
 pub use runner::{Leases, PORT_IN_USE, RunnerRequest, VolumeAction, VolumeFacts, archive_frame};

@@ -28,6 +28,19 @@ pub enum RunnerRequest {
         of_docker: bool,
         action: VolumeAction,
     },
+    /// The answer is a [`super::NodeImages`].
+    Images,
+    /// The answer is [`super::Done`]. Then the runner is the sender of a transfer of `netd-images`.
+    SendImage { name: String },
+    /// The answer is [`super::Done`]. Then the runner is the receiver.
+    ReceiveImage { name: String },
+    /// Gives a secret of a task new content, also for its restarts. The runner answers [`super::Done`], reads so many
+    /// bytes, and answers again.
+    RewriteSecret {
+        task: EndpointId,
+        path: String,
+        bytes: usize,
+    },
 }
 
 /// Empty lines before an answer show that the runner is at work.

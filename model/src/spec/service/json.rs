@@ -218,6 +218,9 @@ json! {
         /// Addresses in 169.254.0.0/16 that the tasks may reach, 16 at most. Default: none.
         #[since(0, 4)]
         pub allow_link_local: BTreeSet<std::net::Ipv4Addr>,
+        /// Public names in lower case that the cluster's proxy serves with HTTPS. The label `netd.https` adds to them.
+        #[since(0, 4)]
+        pub https: BTreeMap<String, spec::HttpsRoute>,
     }
 }
 

@@ -488,16 +488,24 @@ impl Endpoint {
     /// own listener.
     pub fn serves(&self, intent: &Intent) -> bool {
         let service = self.service.as_ref().and_then(|s| intent.services.get(s));
-        if service.is_some_and(|s| s.spec.ports_optional) {
+        if service.is_some_and(|s| s.spec.ports_optional && s.spec.fields.https.is_empty()) {
             return true;
         }
-        let published = self.published(intent);
+        let published = self.awaited(intent);
         published.is_empty() || !published.is_disjoint(&self.listening) || (self.served && !self.listening.is_empty())
     }
 
     /// Whether it listens nowhere, or not on all published ports of its service.
     pub fn lacks_listener(&self, intent: &Intent) -> bool {
-        self.listening.is_empty() || !self.published(intent).is_subset(&self.listening)
+        self.listening.is_empty() || !self.awaited(intent).is_subset(&self.listening)
+    }
+
+    /// The targets of its service's published ports, and of its routes of HTTPS.
+    fn awaited(&self, intent: &Intent) -> BTreeSet<(Proto, u16)> {
+        let service = self.service.as_ref().and_then(|s| intent.services.get(s));
+        let mut ports = self.published(intent);
+        ports.extend(service.into_iter().flat_map(cluster::view::routed_ports));
+        ports
     }
 
     /// The target ports of its service's published ports.

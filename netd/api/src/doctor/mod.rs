@@ -4,6 +4,7 @@ mod examination;
 mod floating;
 mod networks;
 mod own_host;
+mod services;
 pub(crate) mod step;
 mod workers;
 
@@ -56,7 +57,12 @@ pub(crate) async fn examine(
     let endpoints = cluster::view::endpoints(&c.intent(), &c.facts()).count();
     let size = netd_doctor::size::examine(c.intent().nodes.len(), endpoints);
     let examination = Examination::begin(&d, &caller, &nodes).await?;
-    let (links, hosts, workers) = tokio::join!(examination.links(), examination.hosts(), workers::examine(&c));
+    let (links, hosts, workers, services) = tokio::join!(
+        examination.links(),
+        examination.hosts(),
+        workers::examine(&c),
+        services::examine(&c)
+    );
     Ok(Answer(netd_doctor::report(
         [
             examination.members(),
@@ -66,6 +72,7 @@ pub(crate) async fn examine(
             netd_doctor::assign(size, &d.hostname, Some(c.me)),
             workers,
             networks::examine(&c),
+            services,
         ]
         .concat(),
     )))

@@ -1,5 +1,6 @@
 //! Prometheus metrics. A node answers from its own view and kernel, so a scrape never waits for another node.
 
+mod certificates;
 mod convergence;
 mod exposition;
 mod families;
@@ -18,6 +19,7 @@ pub(crate) async fn scrape(State(d): State<ApiState>) -> Exposition {
     families::daemon(&mut out, &d);
     if let Some(c) = d.cluster_now() {
         families::member(&mut out, &c);
+        certificates::write(&mut out, &c);
         ConvergenceTimes::of(&c).write(&mut out);
         TrafficTotals::of(&c).write(&mut out, &c).await;
     }

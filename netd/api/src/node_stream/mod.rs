@@ -13,9 +13,13 @@ use std::{io, time::Duration};
 
 use cluster::view::forwards;
 use futures_util::FutureExt;
-use model::{ApiError, Code, Intent};
+use model::{
+    ApiError, Code, Intent, NodeId,
+    api::{Done, RunnerRequest},
+};
 use netd_agent::runner_socket;
 use netd_identity::{PeerId, admit_node};
+use netd_images::transfer;
 use netd_lifecycle::ClusterMember;
 use netd_rpc::node_stream::LocalSocket;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, sink, split};
@@ -63,6 +67,32 @@ impl NodeStream {
             next_hop,
             _permit,
         })
+    }
+
+    /// Sends a request to a node's netd-run, and waits for its first answer. `path` stands for it in the audit log.
+    pub(crate) async fn to_runner(
+        c: &ClusterMember,
+        to: NodeId,
+        caller: Caller,
+        path: &str,
+        request: &RunnerRequest,
+    ) -> Result<NodeStream, ApiError> {
+        let opening = StreamRequest {
+            from: c.me,
+            to,
+            socket: LocalSocket::Runner(None),
+            caller,
+            method: "POST".to_owned(),
+            path: path.to_owned(),
+        };
+        let mut stream = Box::pin(NodeStream::open(c, &opening)).await?;
+        transfer::write_line(&mut stream.io, request)
+            .await
+            .map_err(transfer::broken)?;
+        let Done {} = transfer::read_answer(&mut stream.io)
+            .await
+            .map_err(transfer::broken)??;
+        Ok(stream)
     }
 
     /// Copies both ways until both have ended, the next node is removed or dead, or `allowed` turns false.

@@ -9,17 +9,14 @@ use cluster::{
 };
 use model::{
     ApiError, Code, Intent, NodeId, Release,
-    api::{
-        CallerRole, DataSearch, MAX_RUNNER_LINE, NodeData, RunnerAnswer, RunnerRequest, VolumeAction,
-        archive_frame::SILENCE,
-    },
+    api::{CallerRole, DataSearch, NodeData, RunnerRequest, VolumeAction, archive_frame::SILENCE},
 };
 use netd_lifecycle::ClusterMember;
 use netd_manager::Manager;
 use netd_rpc::node_stream::LocalSocket;
 use serde::de::DeserializeOwned;
 use tokio::{
-    io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt, AsyncWriteExt},
+    io::{AsyncBufRead, AsyncWriteExt},
     time::timeout,
 };
 
@@ -36,14 +33,6 @@ pub(super) struct Leader {
     d: ApiState,
     pub(super) c: Arc<ClusterMember>,
     pub(super) m: Arc<Manager>,
-}
-
-/// The leader acts in its own name. A client's request was authorised and audited when it came.
-fn caller() -> Caller {
-    Caller {
-        role: Some(CallerRole::Operate),
-        ..Caller::default()
-    }
 }
 
 /// Asks for volumes and binds.
@@ -115,7 +104,7 @@ impl Leader {
     }
 
     pub(super) fn search(&self, search: &DataSearch) -> NodeCall {
-        NodeCall::post(&self.d, &caller(), "/v1/volumes/search/local", search)
+        NodeCall::post(&self.d, &Caller::leader(), "/v1/volumes/search/local", search)
             .role(CallerRole::Operate)
             .timeout(NODE_TIMEOUT)
     }
@@ -158,7 +147,7 @@ impl Leader {
             from: self.c.me,
             to: node,
             socket: LocalSocket::Runner(None),
-            caller: caller(),
+            caller: Caller::leader(),
             method: "POST".to_owned(),
             path: format!("/v1/volumes/{name}/{verb}"),
         };
@@ -189,18 +178,5 @@ pub(super) fn broken(e: io::Error) -> ApiError {
 
 /// Waits as long as the runner shows that it is at work.
 pub(super) async fn read_answer<T: DeserializeOwned>(stream: &mut (impl AsyncBufRead + Unpin)) -> Result<T, ApiError> {
-    let mut line = b"\n".to_vec();
-    while line == b"\n" {
-        line.clear();
-        let read = timeout(
-            SILENCE,
-            (&mut *stream).take(MAX_RUNNER_LINE as u64).read_until(b'\n', &mut line),
-        )
-        .await;
-        read.unwrap_or_else(|e| Err(e.into())).map_err(broken)?;
-    }
-    match serde_json::from_slice(&line).map_err(|e| broken(e.into()))? {
-        RunnerAnswer::Ok(answer) => Ok(answer),
-        RunnerAnswer::Error(e) => Err(e),
-    }
+    netd_images::transfer::read_answer(stream).await.map_err(broken)?
 }

@@ -52,7 +52,7 @@ impl SettingsChange {
             key, range, example, ..
         } = setting;
         self.named.push(setting);
-        (setting.set)(&mut self.fields, &value.trim().to_ascii_lowercase()).ok_or_else(|| {
+        (setting.set)(&mut self.fields, value.trim()).ok_or_else(|| {
             let message = format!("{key}: \"{value:.80}\" is not {range}");
             ApiError::new(Code::Invalid, message, format!("{key}={example}"))
         })
@@ -65,7 +65,10 @@ impl SettingsChange {
             shown.push(with_pools(change.key, change.show(), &self.fields));
         }
         for setting in &self.named {
-            shown.extend((setting.show)(&self.fields).map(|value| format!("{}={value}", setting.key)));
+            shown.extend(
+                (setting.show)(&self.fields)
+                    .map(|value| format!("{}={}", setting.key, if value.contains('\n') { "..." } else { &value })),
+            );
         }
         shown
     }

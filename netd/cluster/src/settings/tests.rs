@@ -20,6 +20,20 @@ fn settings_are_read_as_people_type_them() {
         ("worker-access", "Read ", Some("read")),
         ("worker-access", "root", None),
         ("default-addr-pool", pools, Some(pools)),
+        ("acme-email", " 'Me@example.com'", Some("Me@example.com")),
+        ("acme-email", "me", None),
+        ("acme-directory", "http://ca.test/dir", None),
+        (
+            "acme-ca",
+            "-----BEGIN CERTIFICATE-----\n-----BEGIN PRIVATE KEY-----",
+            None,
+        ),
+        (
+            "https-constraints",
+            "node.labels.Edge==1, node.role==worker",
+            Some("node.labels.Edge==1,node.role==worker"),
+        ),
+        ("https-constraints", "edge", None),
         ("colour", "red", None),
     ] {
         let found = parse(key, value).ok().map(|change| change.show());

@@ -142,10 +142,9 @@ pub fn out_because(intent: &Intent, facts: &Facts, e: EndpointFact<'_>) -> Optio
         EndpointState::Starting if e.row.extras.healthy == Some(false) => Some("unhealthy".to_owned()),
         EndpointState::Starting => {
             let service = e.row.service.as_ref().and_then(|s| intent.services.get(s));
-            let listened = |really| service.into_iter().flat_map(move |s| listened(s, e.row, really));
+            let targets = |really| service.into_iter().flat_map(move |s| targets(s, e.row, really));
             // If it listens, the cause is its process or its health check.
-            let silent = listened(false).filter(|_| listened(true).next().is_none());
-            let silent = nothing_listens(e.row, silent.map(|(_, at)| at));
+            let silent = nothing_listens(e.row, targets(false).filter(|_| targets(true).next().is_none()));
             Some(silent.unwrap_or_else(|| "starting".to_owned()))
         }
     }
@@ -164,8 +163,18 @@ pub fn silence(intent: &Intent, facts: &Facts, node: NodeId, task: &EndpointId) 
     let RowBody::Endpoint(row) = &row.body else {
         return None;
     };
-    let silent = listened(intent.services.get(row.service.as_ref()?)?, row, false);
-    nothing_listens(row, silent.map(|(_, at)| at))
+    nothing_listens(row, targets(intent.services.get(row.service.as_ref()?)?, row, false))
+}
+
+/// The ports of a service's tasks to which the cluster's proxy connects.
+pub fn routed_ports(service: &Service) -> impl Iterator<Item = (Proto, u16)> {
+    service.spec.fields.https.values().map(|route| (Proto::Tcp, route.port))
+}
+
+/// The targets of [`listened`], and those of [`routed_ports`] likewise.
+fn targets<'s>(service: &'s Service, row: &'s EndpointRow, really: bool) -> impl Iterator<Item = (Proto, u16)> {
+    let routed = routed_ports(service).filter(move |at| listens(&row.listening, *at) == really);
+    listened(service, row, really).map(|(_, at)| at).chain(routed)
 }
 
 /// Describes ports on which an endpoint cannot be reached. `None` if there are none.
@@ -205,9 +214,7 @@ pub fn backends(intent: &Intent, facts: &Facts, wanted: impl Fn(&Name) -> bool) 
             in_use: why.is_none(),
             why,
             listening: e.row.listening.clone(),
-            silent: service
-                .flat_map(|s| listened(s, e.row, false).map(|(_, at)| at))
-                .collect(),
+            silent: service.flat_map(|s| targets(s, e.row, false)).collect(),
             loopback: e.row.extras.loopback.clone(),
         };
         match out.get_mut(name) {

@@ -30,7 +30,8 @@ bin/busybox --install bin
 printf '%s\n' root:x:0:0::/root:/bin/sh app:x:1000:1000::/home/app:/bin/sh nobody:x:65534:65534::/:/bin/sh > etc/passwd
 printf '%s\n' root:x:0: staff:x:50: app:x:1000: nogroup:x:65534: > etc/group
 shift
-tar -c . | docker import "$@"
+# The same bytes on each host, since netd reports a service whose tasks run different images.
+tar -c --sort=name --mtime=@0 . | docker import "$@"
 rm -r $root
 "#;
 

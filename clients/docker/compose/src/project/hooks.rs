@@ -41,6 +41,11 @@ impl Hook {
     /// Marks a step's job. On the service, it holds a checksum of the steps.
     pub const LABEL: &str = "netd.stack.pre-start";
 
+    /// `None` if it runs the service's image.
+    pub fn image_mut(&mut self) -> Option<&mut String> {
+        self.image.as_mut()
+    }
+
     /// The body of the step's job, from the final body of its service.
     pub fn job(&self, service: &Value) -> Value {
         let task = &service["TaskTemplate"];

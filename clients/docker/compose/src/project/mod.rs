@@ -102,6 +102,16 @@ impl Project {
             .collect()
     }
 
+    /// Gives each service with `build` and without `image` the name under which Compose builds it.
+    pub fn name_built_images(&mut self) {
+        let project = self.name().to_owned();
+        for (key, service) in entries_mut(&mut self.document, "services") {
+            if !service["build"].is_null() && text(&service["image"]).is_empty() {
+                service["image"] = format!("{project}-{key}").to_lowercase().into();
+            }
+        }
+    }
+
     /// The variables that hold secrets and configs. Compose does not print their values.
     pub fn needed_variables(&self) -> BTreeSet<&str> {
         let files = entries(&self.document["secrets"]).chain(entries(&self.document["configs"]));

@@ -6,7 +6,7 @@ use model::{
     api::{ChangeAnswer, Preview},
 };
 
-use super::{dry_run, flags::SpecFlags, publish, registry::RegistryFlags, settle};
+use super::{dry_run, flags::SpecFlags, publish, push_flags::PushFlags, registry::RegistryFlags, settle};
 use crate::{
     Run,
     context::{Context, WaitArgs},
@@ -22,6 +22,8 @@ pub(crate) struct Create {
     flags: SpecFlags,
     #[command(flatten)]
     registry: RegistryFlags,
+    #[command(flatten)]
+    push: PushFlags,
     /// Show where the tasks would run, without creating the service.
     #[arg(long, help_heading = "Previewing and waiting")]
     dry_run: bool,
@@ -66,6 +68,7 @@ fn attached(name: &Name) -> String {
 
 pub(super) async fn run(cx: &Context, args: Create) -> Run {
     let mut spec = spec(&args)?;
+    args.push.apply(cx, &args.name, &mut spec, args.dry_run).await?;
     if !spec.has_tasks() && args.flags.asks_for_tasks() {
         return Err(no_command(&args.name, &shell_words::typed()));
     }

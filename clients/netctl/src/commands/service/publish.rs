@@ -9,7 +9,7 @@ use model::{
     spec::PortList,
 };
 
-use super::{list_flags::PortChange, update};
+use super::{https_routes, list_flags::PortChange, update};
 use crate::{
     Run,
     context::{Context, WaitArgs},
@@ -22,7 +22,8 @@ pub(crate) struct Ports {
     /// Service name; may be omitted if only one service fits the port.
     service: Option<String>,
     /// Port, e.g. 80, 80:8080 (node port:task port), 53/udp, auto:80 (a free port in 30000-32767), 192.0.2.1:80,
-    /// 10000-30000/udp, eth0:80 or published=80,target=8080,mode=host.
+    /// 10000-30000/udp, eth0:80 or published=80,target=8080,mode=host. Or https://NAME[=PORT], for a public name with a
+    /// certificate.
     port: Option<String>,
     /// Where the port is open: on every node, balanced over all tasks (ingress), or only on nodes with a task, reaching
     /// that task (host).
@@ -34,11 +35,28 @@ pub(crate) struct Ports {
     /// Publish only on the addresses of this network interface.
     #[arg(long, value_name = "NAME")]
     interface: Option<Device>,
+    /// With https://NAME: the secret that holds your own chain and key as PEM; "" lets netd order a certificate.
+    #[arg(long, value_name = "SECRET")]
+    certificate: Option<String>,
     #[command(flatten)]
     wait: WaitArgs,
 }
 
 impl Ports {
+    /// The service and the URL, if a name is meant and not a port.
+    fn url(&self) -> Result<Option<(Option<&str>, &str)>, ApiError> {
+        let last = self.port.as_deref().or(self.service.as_deref());
+        let url = last.filter(|word| word.contains("://"));
+        let misfit = match url {
+            Some(_) if self.mode.is_some() || self.address.is_some() || self.interface.is_some() => {
+                "--mode, --address and --interface apply only to ports"
+            }
+            None if self.certificate.is_some() => "--certificate applies only to https://NAME",
+            _ => return Ok(url.map(|url| (self.port.as_ref().and(self.service.as_deref()), url))),
+        };
+        Err(ApiError::new(Code::Invalid, misfit, "leave the flag out"))
+    }
+
     fn request(&self) -> Result<Publish, ApiError> {
         let (service, port) = match (&self.service, &self.port) {
             (Some(port), None) => (None, parse(port)?),
@@ -146,6 +164,9 @@ async fn service_of(cx: &Context, word: &str, list: &PortList, change: &PortChan
 }
 
 pub(super) async fn publish(cx: &Context, ports: Ports) -> Run {
+    if let Some((service, url)) = ports.url()? {
+        return https_routes::publish(cx, service, url, ports.certificate.as_deref(), &ports.wait).await;
+    }
     if change_range(cx, &ports, PortChange::Add).await? {
         return Ok(());
     }
@@ -175,6 +196,16 @@ pub(super) async fn publish(cx: &Context, ports: Ports) -> Run {
 }
 
 pub(super) async fn unpublish(cx: &Context, ports: Ports) -> Run {
+    if ports.certificate.is_some() {
+        return Err(ApiError::new(
+            Code::Invalid,
+            "--certificate applies only to publish",
+            "leave the flag out",
+        ));
+    }
+    if let Some((service, url)) = ports.url()? {
+        return https_routes::unpublish(cx, service, url, &ports.wait).await;
+    }
     if change_range(cx, &ports, PortChange::Remove).await? {
         return Ok(());
     }
@@ -290,6 +321,7 @@ mod tests {
         };
         let word = |n: usize| words.get(n).map(|w| (*w).to_owned());
         Ports {
+            certificate: None,
             service: word(0),
             port: word(1),
             mode: None,
@@ -319,6 +351,7 @@ mod tests {
     #[test]
     fn flags_and_syntax_say_the_same() {
         let mut p = Ports {
+            certificate: None,
             service: Some("web".into()),
             port: Some("80:8080".into()),
             mode: Some(PublishMode::Host),

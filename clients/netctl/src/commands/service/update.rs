@@ -11,6 +11,7 @@ use super::{
     dry_run,
     flags::{FileListFlags, SpecFlags},
     list_flags::{self, ListFlags, PortChange},
+    push_flags::PushFlags,
     registry::RegistryFlags,
     run_lists::RunListFlags,
 };
@@ -32,6 +33,8 @@ pub(crate) struct Update {
     files: FileListFlags,
     #[command(flatten)]
     registry: RegistryFlags,
+    #[command(flatten)]
+    push: PushFlags,
     #[command(flatten)]
     parts: ListFlags,
     #[command(flatten)]
@@ -77,6 +80,7 @@ pub(super) async fn update(cx: &Context, args: Update) -> Run {
     let path = format!("/v1/services/{}", args.name);
     let view: ServiceView = cx.client.get(&path).await?;
     let (mut spec, gone) = changed(&args, view.service.spec.clone())?;
+    args.push.apply(cx, &args.name, &mut spec, args.dry_run).await?;
     let unguarded = super::guard_notes::of_change(&view.service.spec, &spec);
     for note in gone.iter().chain(&args.flags.surprises()).chain(&unguarded) {
         stderr(&format!("note: {note}\n"));

@@ -29,5 +29,6 @@ pub(super) async fn check(loaded: &Loaded, ask_registry: bool) -> Run {
     }
     let (compose, keys) = (&loaded.command, keys.join(" "));
     hint.push_str(&format!("{compose} build {keys} && {compose} push {keys}"));
+    hint.push_str("\nor deploy with --build, which needs no registry");
     Err(ApiError::new(Code::Invalid, faults.join("\n"), hint))
 }

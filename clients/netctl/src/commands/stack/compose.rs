@@ -91,6 +91,16 @@ impl Loaded {
     }
 }
 
+/// Runs `docker compose build`.
+pub(super) fn build(files: &[PathBuf], args: &ComposeArgs, project: &str) -> Result<(), ApiError> {
+    let mut command = Plugin::find()?.command();
+    crate::push::build(
+        command
+            .args(args.words(files))
+            .args([&format!("--project-name={project}"), "build"]),
+    )
+}
+
 fn invalid(message: impl Into<String>, hint: &str) -> ApiError {
     ApiError::new(Code::Invalid, message.into(), hint)
 }

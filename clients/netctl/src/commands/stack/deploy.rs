@@ -22,12 +22,13 @@ use super::{
     older_release,
     plan::{Plan, PlannedService, Planner, image_in, name_in, restart},
     pre_start::PreStart,
+    pushed_images::PushArgs,
     remove::remove,
     report::{Report, about},
 };
 use crate::{
     Run,
-    commands::{service::tasks_ended, volume::has_register},
+    commands::{https, service::tasks_ended, volume::has_register},
     context::{Context, WaitArgs},
     docker_credentials, local_image,
     output::stderr,
@@ -50,6 +51,8 @@ pub(crate) struct Deploy {
     compose: ComposeArgs,
     #[command(flatten)]
     data: DataArgs,
+    #[command(flatten)]
+    images: PushArgs,
     /// Show what would change and each key without effect, and change nothing.
     #[arg(long)]
     dry_run: bool,
@@ -92,7 +95,7 @@ pub(super) fn with_optional_value(flag: Arg) -> Arg {
 }
 
 pub(super) async fn run(cx: &Context, args: &Deploy) -> Run {
-    let (stack, mut wanted) = read(args).await?;
+    let (stack, mut wanted) = read(cx, args).await?;
     let (netd, cluster) = (&cx.client, &Inventory::read(&cx.client).await?);
     let mut notes = std::mem::take(&mut wanted.notes);
     if args.spec == Some(Spec::Compose) {
@@ -124,21 +127,37 @@ pub(super) async fn run(cx: &Context, args: &Deploy) -> Run {
     }
 }
 
-/// Returns the stack's name too. Needs no netd.
-async fn read(args: &Deploy) -> Result<(String, Conversion), ApiError> {
-    let stack = args.stack.as_deref();
+/// Returns the stack's name too. Needs netd only to push images.
+async fn read(cx: &Context, args: &Deploy) -> Result<(String, Conversion), ApiError> {
+    let (stack, files) = (args.stack.as_deref(), &args.files.compose_file);
+    args.images.check_files(files)?;
     if args.spec == Some(Spec::Compose) {
-        let loaded = Loaded::load(&args.files.compose_file, &args.compose, stack)?;
-        built_images::check(&loaded, args.resolve_image != Resolve::Never).await?;
+        let mut loaded = Loaded::load(files, &args.compose, stack)?;
+        if args.images.are_given() {
+            loaded.project.name_built_images();
+        } else {
+            built_images::check(&loaded, args.resolve_image != Resolve::Never).await?;
+        }
         let stack = stack.unwrap_or(loaded.project.name());
-        return Ok((stack.to_owned(), loaded.convert(stack)?));
+        let mut wanted = loaded.convert(stack)?;
+        let built = args.images.build(&loaded, files, &args.compose)?;
+        args.images.apply(cx, built, &mut wanted, args.dry_run).await?;
+        return Ok((stack.to_owned(), wanted));
     }
     if args.compose.are_given() || !args.data.data_on.is_empty() {
         let message = "a stack file takes none of --profile, --env-file and --data-on";
         return Err(ApiError::new(Code::Invalid, message, "--spec compose"));
     }
     let stack = stack.unwrap_or_default();
-    Ok((stack.to_owned(), args.files.convert(stack)?))
+    let mut wanted = args.files.convert(stack, args.images.build)?;
+    let mut built = Default::default();
+    if args.images.build {
+        built = args
+            .images
+            .build(&Loaded::load(files, &args.compose, Some(stack))?, files, &args.compose)?;
+    }
+    args.images.apply(cx, built, &mut wanted, args.dry_run).await?;
+    Ok((stack.to_owned(), wanted))
 }
 
 async fn deploy(cx: &Context, args: &Deploy, stack: &str, cluster: &Inventory, plan: &Plan<'_>) -> Run {
@@ -167,6 +186,12 @@ async fn deploy(cx: &Context, args: &Deploy, stack: &str, cluster: &Inventory, p
         );
     }
     let (healthy, wanted) = settle(cx, args, plan, &services, report.revision).await?;
+    for name in services.iter().flat_map(|info| info.service.spec.fields.https.keys()) {
+        stderr(&format!(
+            "{}\n",
+            https::sentence(&https::served(cx, &args.wait, name, None).await?)
+        ));
+    }
     report.print(cx, &format!("deployed ({healthy}/{wanted} healthy)"))
 }
 

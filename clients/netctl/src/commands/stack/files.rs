@@ -42,9 +42,15 @@ impl Files {
     }
 
     /// Also prints the notices of Docker's client.
-    pub(super) fn convert(&self, stack: &str) -> Result<Conversion, ApiError> {
+    pub(super) fn convert(&self, stack: &str, builds: bool) -> Result<Conversion, ApiError> {
         let file = self.load(false).map_err(suggest_compose)?;
-        for notice in file.notices() {
+        for mut notice in file.notices().iter().cloned() {
+            // The list of ignored keys is sorted.
+            if builds && notice.trim_end().ends_with("options: build") {
+                continue;
+            } else if builds {
+                notice = notice.replace("options: build, ", "options: ");
+            }
             stderr(&format!("{notice}\n"));
         }
         let ignored = |key| format!("the key {key} has no effect in a stack without --spec compose");

@@ -1,0 +1,166 @@
+//! `netctl https ...`, and the wait for a name's certificate.
+
+use std::time::Duration;
+
+use clap::Subcommand;
+use model::{
+    ApiError, Code,
+    api::{HttpsView, ServiceView},
+    hint,
+    https::PROXY,
+};
+
+use crate::{
+    Run,
+    context::{Context, ListArgs, WaitArgs},
+    output::{Cell, Column, Table, Tone, cell, column, maybe, optional, stderr},
+    progress::Progress,
+    timestamps::{now_ms, rfc3339},
+    wait::{Poller, not_converged},
+};
+
+/// The leader keeps at least so many seconds between two attempts.
+const LEAST_PAUSE: u64 = 60;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Verb {
+    /// List the names, their services and their certificates.
+    #[command(visible_alias = "list", after_help = "Example:\n  netctl https ls")]
+    Ls(ListArgs),
+}
+
+pub(crate) async fn run(cx: &Context, Verb::Ls(args): Verb) -> Run {
+    let views: Vec<HttpsView> = cx.client.get("/v1/https").await?;
+    cx.out.table(&table(&views), &args.filter)?;
+    for (view, problem) in views.iter().filter_map(|view| Some((view, view.problem.as_ref()?))) {
+        stderr(&format!("warning: https://{}: {problem}\n", view.name));
+    }
+    Ok(())
+}
+
+fn time(seconds: u64) -> String {
+    rfc3339(seconds.saturating_mul(1000)).replace(".000", "")
+}
+
+const COLUMNS: &[Column] = &[
+    column("NAME"),
+    column("SERVICE"),
+    column("PORT"),
+    column("STATE"),
+    column("EXPIRES"),
+    column("NEXT ORDER"),
+    optional("SECRET"),
+];
+
+pub(super) fn table(views: &[HttpsView]) -> Table {
+    let mut table = Table::new(COLUMNS);
+    for view in views {
+        let state = match (view.served, &view.problem) {
+            (true, None) => Cell::toned("served", Tone::Good),
+            (true, Some(_)) => Cell::toned("at risk", Tone::Warn),
+            (false, None) => Cell::toned("pending", Tone::Warn),
+            (false, Some(_)) => Cell::toned("failed", Tone::Bad),
+        };
+        let cells = vec![
+            cell(&view.name),
+            cell(&view.service),
+            cell(view.port),
+            state,
+            maybe(view.expires_at.map(time)),
+            maybe(view.next_order_at.map(time)),
+            cell(view.certificate.as_deref().unwrap_or_default()),
+        ];
+        table.row(&view.name, cells, view);
+    }
+    table
+}
+
+pub(super) fn sentence(view: &HttpsView) -> String {
+    let until = view.expires_at.map(time).unwrap_or_default();
+    format!(
+        "https://{} -> {}:{}, with a certificate until {until:.10}",
+        view.name, view.service, view.port
+    )
+}
+
+/// Waits until the proxy serves a name. `retried` is its state after a request to repeat a failed order.
+pub(super) async fn served(
+    cx: &Context,
+    args: &WaitArgs,
+    name: &str,
+    retried: Option<&HttpsView>,
+) -> Result<HttpsView, ApiError> {
+    let (mut poller, mut progress, mut last) = (Poller::new(args.timeout), Progress::new(cx.out), String::new());
+    let awaited = retried
+        .filter(|view| view.order_failed)
+        .and_then(|view| view.next_order_at)
+        .filter(|at| *at <= now_ms() / 1000 + LEAST_PAUSE);
+    loop {
+        let views = cx.client.get::<Vec<HttpsView>>("/v1/https").await;
+        let mut patience = args.timeout;
+        let state = match views.map(|views| views.into_iter().find(|view| view.name == name)) {
+            Ok(Some(view)) if view.order_failed && view.next_order_at == awaited => {
+                patience += Duration::from_secs(LEAST_PAUSE);
+                format!(
+                    "waiting for the next attempt at {}",
+                    awaited.map(time).unwrap_or_default()
+                )
+            }
+            Ok(Some(view))
+                if view.served
+                    && view
+                        .next_order_at
+                        .is_none_or(|at| awaited.is_none() || at > now_ms() / 1000) =>
+            {
+                view.problem
+                    .iter()
+                    .for_each(|problem| progress.note(&format!("warning: https://{name}: {problem}")));
+                return Ok(view);
+            }
+            // An expired certificate is no failure while its successor is being ordered.
+            Ok(Some(HttpsView {
+                problem: Some(problem),
+                order_failed,
+                expires_at,
+                ..
+            })) if order_failed || expires_at.is_none_or(|at| at > now_ms() / 1000) => {
+                let (why, advice) = hint::split(&problem);
+                return Err(not_converged(
+                    format!("https://{name} is stored, but not served: {why}"),
+                    advice,
+                ));
+            }
+            Ok(Some(view)) => pending(cx, &view).await,
+            Ok(None) => {
+                return Err(ApiError::new(
+                    Code::NotFound,
+                    format!("somebody has removed https://{name}"),
+                    "netctl https ls",
+                ));
+            }
+            Err(e) if e.retryable => e.message,
+            Err(e) => return Err(e),
+        };
+        // A task that keeps failing changes its message, but makes no progress.
+        if state != last && (!state.starts_with(PROXY) || state.contains("pulling")) {
+            poller.extend(patience);
+        }
+        progress.say(&format!("https://{name}: {state}"));
+        if !poller.wait().await {
+            return Err(not_converged(
+                format!("https://{name} is stored, but not served yet: {state}"),
+                "netctl https ls",
+            ));
+        }
+        last = state;
+    }
+}
+
+async fn pending(cx: &Context, view: &HttpsView) -> String {
+    match cx.client.get::<ServiceView>(&format!("/v1/services/{PROXY}")).await {
+        Ok(ServiceView { failing: Some(why), .. }) => why,
+        Ok(proxy) if proxy.ready > 0 && view.expires_at.is_none() => "ordering its certificate".into(),
+        Ok(proxy) if proxy.ready > 0 => format!("waiting for each task of {PROXY} to load it"),
+        _ => format!("{PROXY} is starting"),
+    }
+}

@@ -1,0 +1,62 @@
+//! Flags that bring a service's image from this host into the cluster.
+
+use std::{path::PathBuf, process::Command};
+
+use clap::Args;
+use model::{ApiError, Code, Name, ServiceSpec, pushed_image, spec::image::without_digest};
+
+use crate::{Run, context::Context, push};
+
+/// Holds the local name of the pushed image, so that the next `--push` needs no `--image`.
+const SOURCE: &str = "netd.pushed-from";
+
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Registry")]
+pub(super) struct PushFlags {
+    /// Copy the image from this host's Docker to the nodes, without a registry.
+    #[arg(long)]
+    push: bool,
+    /// Run `docker build` in this folder first, and push the result; default: the current folder.
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = ".", value_name = "DIR")]
+    build: Option<PathBuf>,
+}
+
+impl PushFlags {
+    pub(super) async fn apply(&self, cx: &Context, service: &Name, spec: &mut ServiceSpec, dry_run: bool) -> Run {
+        if !self.push && self.build.is_none() {
+            return Ok(());
+        }
+        let local = match local_name(spec) {
+            Some(local) => local,
+            None if self.build.is_some() => service.to_string(),
+            None => {
+                return Err(ApiError::new(
+                    Code::Invalid,
+                    "--push needs the name of a local image",
+                    "--image IMAGE",
+                ));
+            }
+        };
+        if let Some(folder) = &self.build {
+            push::build(
+                Command::new("docker")
+                    .args(["build", &format!("--tag={local}"), "--"])
+                    .arg(folder),
+            )?;
+        }
+        let image = push::for_service(cx, &local, dry_run).await?;
+        spec.annotations
+            .insert(SOURCE.into(), format!("{} {local}", image.name));
+        spec.run_mut().image = Some(image.name);
+        spec.fields.platforms = [image.platform].into();
+        Ok(())
+    }
+}
+
+fn local_name(spec: &ServiceSpec) -> Option<String> {
+    let image = spec.run().image.as_deref()?;
+    if pushed_image::digest(image).is_none() {
+        return Some(without_digest(image).to_owned());
+    }
+    Some(spec.annotations.get(SOURCE)?.strip_prefix(image)?.trim().to_owned())
+}

@@ -1,0 +1,206 @@
+//! Takes an image from the Docker that the `docker` command uses, and brings it to two nodes.
+
+use std::{
+    io,
+    process::{Command, Stdio},
+    time::{Duration, Instant},
+};
+
+use model::{
+    ApiError, Code,
+    api::{IMAGE_PROTOCOL, ImageCopies, ImagePush},
+    pushed_image,
+};
+use netd_images::{Archive, spool_file, transfer};
+use serde::Serialize;
+use serde_json::json;
+use tokio::{io::BufReader, time::sleep};
+
+use crate::{context::Context, output::stderr, progress::Progress};
+
+/// How long a failure of the second copy may last. The leader tries again meanwhile.
+const PATIENCE: Duration = Duration::from_secs(15);
+
+#[derive(Serialize)]
+pub(crate) struct Pushed {
+    #[serde(flatten)]
+    pub(crate) image: ImagePush,
+    /// Bytes of the layers that the first node lacked.
+    sent: u64,
+    nodes: Vec<String>,
+}
+
+impl Pushed {
+    pub(crate) fn sentence(&self, local: &str) -> String {
+        format!(
+            "image {local} is on {} ({} sent)",
+            self.nodes.join(", "),
+            size(self.sent)
+        )
+    }
+}
+
+pub(crate) fn size(bytes: u64) -> String {
+    match bytes {
+        ..1_000_000 => format!("{} kB", bytes.div_ceil(1000)),
+        _ => format!("{:.1} MB", bytes as f64 / 1e6),
+    }
+}
+
+fn no_docker(e: io::Error) -> ApiError {
+    ApiError::new(
+        Code::Unsupported,
+        format!("cannot run the command docker: {e}"),
+        "push from the host that has the image, with --socket ssh://NODE",
+    )
+}
+
+/// The id of a local image; `None` if there is no such image.
+pub(crate) fn local_id(image: &str) -> Result<Option<String>, ApiError> {
+    let output = Command::new("docker")
+        .args(["image", "inspect", "--format={{.Id}}", "--", image])
+        .output()
+        .map_err(no_docker)?;
+    let [id, said] = [output.stdout, output.stderr].map(|text| String::from_utf8_lossy(&text).trim().to_owned());
+    if output.status.success() {
+        Ok(Some(id))
+    } else if said.to_lowercase().contains("no such image") {
+        Ok(None)
+    } else {
+        Err(ApiError::new(
+            Code::Invalid,
+            format!("cannot read the image {image}: {said}"),
+            "docker image ls",
+        ))
+    }
+}
+
+/// Runs a build, whose output goes to standard error.
+pub(crate) fn build(command: &mut Command) -> Result<(), ApiError> {
+    let status = command
+        .stdin(Stdio::null())
+        .stdout(io::stderr())
+        .status()
+        .map_err(no_docker)?;
+    if status.success() {
+        return Ok(());
+    }
+    Err(ApiError::new(
+        Code::Invalid,
+        format!("the build failed ({status}), so nothing was changed"),
+        "see Docker's output above",
+    ))
+}
+
+/// By its id, since a name without a tag would save all tags.
+async fn save(local: &str) -> Result<(ImagePush, Archive), ApiError> {
+    let missing = || {
+        ApiError::new(
+            Code::NotFound,
+            format!("this host's Docker has no image {local}"),
+            "docker image ls",
+        )
+    };
+    let id = local_id(local)?.ok_or_else(missing)?;
+    let saved = async {
+        let file = spool_file()?;
+        let mut docker = tokio::process::Command::new("docker");
+        let docker = docker
+            .args(["save", &id])
+            .stdout(file.try_clone()?)
+            .stderr(Stdio::piped())
+            .kill_on_drop(true);
+        let output = docker.spawn()?.wait_with_output().await?;
+        if !output.status.success() {
+            return Err(io::Error::other(String::from_utf8_lossy(&output.stderr).trim()));
+        }
+        Archive::open(file)
+    };
+    let archive = saved.await.map_err(|e| {
+        ApiError::new(
+            Code::Unavailable,
+            format!("cannot save the image {local}: {e}"),
+            "it needs room in /var/tmp, or in $TMPDIR",
+        )
+    })?;
+    let config = &archive.config;
+    Ok((
+        ImagePush {
+            name: pushed_image::name(local, &config.digest),
+            platform: config.platform.clone(),
+        },
+        archive,
+    ))
+}
+
+/// For `--push` and `--build`. A dry run only finds the name that the image would get.
+pub(crate) async fn for_service(cx: &Context, local: &str, dry_run: bool) -> Result<ImagePush, ApiError> {
+    if dry_run {
+        return Ok(save(local).await?.0);
+    }
+    let pushed = push(cx, local).await?;
+    stderr(&format!("{}\n", pushed.sentence(local)));
+    Ok(pushed.image)
+}
+
+pub(crate) async fn push(cx: &Context, local: &str) -> Result<Pushed, ApiError> {
+    let mut progress = Progress::new(cx.out);
+    progress.say(&format!("{local}: reading it from Docker"));
+    let (image, mut archive) = save(local).await?;
+    let mut stream = cx.client.upgrade("/v1/images/upload", IMAGE_PROTOCOL, &image).await?;
+    let ((answers, to), mut shown) = (stream.split(), Instant::now());
+    let show = |sent, total| {
+        if sent == total || shown.elapsed() >= Duration::from_secs(1) {
+            progress.say(&format!("{local}: {} of {} sent", size(sent), size(total)));
+            shown = Instant::now();
+        }
+    };
+    let sent = transfer::send(&mut archive, BufReader::new(answers), to, show).await;
+    let sent = sent.map_err(|e| ApiError {
+        message: format!("cannot push {local}: {}", e.message),
+        ..e
+    })?;
+    drop((archive, stream));
+    let nodes = second_copy(cx, &image.name, &mut progress).await?;
+    Ok(Pushed { image, sent, nodes })
+}
+
+async fn second_copy(cx: &Context, name: &str, progress: &mut Progress) -> Result<Vec<String>, ApiError> {
+    let (began, mut last_good, mut uploaded) = (Instant::now(), Instant::now(), true);
+    loop {
+        let answer = cx
+            .client
+            .post::<ImageCopies>("/v1/images/copies", &json!({"name": name, "uploaded": uploaded}))
+            .await;
+        uploaded &= answer.is_err();
+        let is_late = last_good.elapsed() > PATIENCE;
+        match answer {
+            Ok(copies) if copies.complete => return Ok(copies.nodes),
+            Ok(ImageCopies {
+                problem: Some(why),
+                nodes,
+                ..
+            }) if is_late => {
+                if nodes.is_empty() {
+                    return Err(ApiError::new(Code::Unavailable, why, "netctl image ls"));
+                }
+                // A broken node must not keep a fix from the others.
+                progress.note(&format!("warning: only one node has the image: {why}"));
+                return Ok(nodes);
+            }
+            Ok(ImageCopies { problem: Some(why), .. }) => progress.say(&why),
+            Ok(copies) => {
+                last_good = Instant::now();
+                progress.say(
+                    copies
+                        .progress
+                        .first()
+                        .map_or("waiting for a second copy", String::as_str),
+                );
+            }
+            Err(e) if e.retryable && !is_late => progress.say(&e.message),
+            Err(e) => return Err(e),
+        }
+        sleep((began.elapsed() / 4).clamp(Duration::from_millis(200), Duration::from_secs(2))).await;
+    }
+}

@@ -1,0 +1,131 @@
+//! Asks Docker which images it has, and which the tasks run.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use model::{
+    ApiError, Code,
+    api::{ImageFacts, NodeImages},
+    pushed_image,
+};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use crate::{
+    container::Engine,
+    docker::{Docker, DockerError, escape},
+};
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(super) struct Listed {
+    pub(super) id: String,
+    pub(super) repo_tags: Option<Vec<String>>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(super) struct Inspected {
+    os: String,
+    architecture: String,
+    size: u64,
+    created: String,
+    config: Value,
+    #[serde(rename = "RootFS")]
+    pub(super) root: Root,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(super) struct Root {
+    pub(super) layers: Vec<String>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Container {
+    image: String,
+    #[serde(rename = "ImageID")]
+    image_id: String,
+    labels: Option<BTreeMap<String, String>>,
+}
+
+pub(super) async fn inspect(docker: &Docker, image: &str) -> Result<Option<Inspected>, DockerError> {
+    match docker.get(&format!("/images/{}/json", escape(image))).await {
+        Err(e) if e.is(404) => Ok(None),
+        answer => answer,
+    }
+}
+
+/// All tags below [`pushed_image::PREFIX`].
+pub(super) async fn own_tags(docker: &Docker) -> Result<Vec<String>, DockerError> {
+    let filter = json!({"reference": [format!("{}*", pushed_image::PREFIX)]});
+    let listed: Vec<Listed> = docker
+        .get(&format!("/images/json?filters={}", escape(&filter.to_string())))
+        .await?;
+    let tags = listed.into_iter().flat_map(|image| image.repo_tags.unwrap_or_default());
+    Ok(tags.filter(|tag| tag.starts_with(pushed_image::PREFIX)).collect())
+}
+
+pub(crate) async fn list(engine: &Engine) -> Result<NodeImages, ApiError> {
+    if engine.is_absent() {
+        return Ok(NodeImages::default());
+    }
+    let both = tokio::try_join!(pushed(engine.docker()), running(engine));
+    let (pushed, running) =
+        both.map_err(|e| ApiError::new(Code::Unavailable, e.to_string(), "systemctl status docker"))?;
+    Ok(NodeImages {
+        has_docker: true,
+        pushed,
+        running,
+    })
+}
+
+async fn pushed(docker: &Docker) -> Result<BTreeMap<String, ImageFacts>, DockerError> {
+    let mut all = BTreeMap::new();
+    for tag in own_tags(docker).await? {
+        if pushed_image::digest(&tag).is_some()
+            && let Some(image) = inspect(docker, &tag).await?
+        {
+            let platform = format!("{}/{}", image.os, image.architecture);
+            all.insert(
+                tag,
+                ImageFacts {
+                    platform,
+                    bytes: image.size,
+                    created: image.created,
+                },
+            );
+        }
+    }
+    Ok(all)
+}
+
+async fn running(engine: &Engine) -> Result<BTreeMap<String, BTreeSet<String>>, DockerError> {
+    let mut users = BTreeMap::<String, Vec<String>>::new();
+    for container in engine.docker().get::<Vec<Container>>("/containers/json").await? {
+        let label = |key: &str| container.labels.as_ref()?.get(&format!("com.docker.swarm.{key}"));
+        let is_tag = !container.image.contains('@') && !container.image.starts_with(pushed_image::PREFIX);
+        if is_tag && label("task.name").is_some_and(|name| engine.is_claimed(name)) {
+            users
+                .entry(container.image_id.clone())
+                .or_default()
+                .extend(label("service.name").map(|name| name.to_lowercase()));
+        }
+    }
+    let mut running = BTreeMap::<_, BTreeSet<_>>::new();
+    for (id, services) in users {
+        let Some(image) = inspect(engine.docker(), &id).await? else {
+            continue;
+        };
+        for service in services {
+            running.entry(service).or_default().insert(checksum(&image));
+        }
+    }
+    Ok(running)
+}
+
+/// An image's id depends on Docker's store. Its files, command and environment do not.
+fn checksum(image: &Inspected) -> String {
+    let lists = ["Entrypoint", "Cmd", "Env"].map(|key| image.config[key].as_array().cloned().unwrap_or_default());
+    netd_images::sha256(json!([image.root.layers, lists]).to_string().as_bytes())
+}

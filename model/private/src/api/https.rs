@@ -1,0 +1,38 @@
+//! Answers about routes of HTTPS.
+
+use released_model::Name;
+use serde::{Deserialize, Serialize};
+
+/// A public name. `GET /v1/https` returns a list of these. Times are in seconds since 1970.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct HttpsView {
+    /// The name, such as `shop.example.com`.
+    pub name: String,
+    /// The service behind it.
+    pub service: Name,
+    /// Port of the tasks.
+    pub port: u16,
+    /// The secret with the user's own certificate; null: netd orders one.
+    pub certificate: Option<String>,
+    /// Whether every ready task of the proxy has loaded this route and a valid certificate.
+    pub served: bool,
+    /// Start of the certificate; null: there is none.
+    pub issued_at: Option<u64>,
+    /// End of the certificate.
+    pub expires_at: Option<u64>,
+    /// When the leader orders next, or began the order that is under way.
+    pub next_order_at: Option<u64>,
+    /// Whether the last order has failed, and no other has begun.
+    pub order_failed: bool,
+    /// What is wrong, with a hint.
+    pub problem: Option<String>,
+}
+
+/// Answer to `GET /v1/https/proxy`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct ProxyView {
+    /// The newest revision whose routes all ready tasks of the proxy have loaded.
+    pub revision: u64,
+}

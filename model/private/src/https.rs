@@ -1,0 +1,197 @@
+//! Routes of HTTPS as users write them: names, and the label `netd.https`.
+
+use std::collections::BTreeMap;
+
+use released_model::{ApiError, Code, ServiceSpec, spec::HttpsRoute, text::unquoted};
+
+/// Holds `NAME=PORT`, or several with commas between them.
+pub const LABEL: &str = "netd.https";
+/// Names the secret with the certificate for all names of [`LABEL`]. With `.NAME` at its end, for that one.
+pub const CERTIFICATE_LABEL: &str = "netd.https.certificate";
+/// The name of the proxy's service, of its own network and of its secret.
+pub const PROXY: &str = "netd-proxy";
+
+pub const DEFAULT_DIRECTORY: &str = "https://acme-v02.api.letsencrypt.org/directory";
+pub const DEFAULT_IMAGE: &str = "caddy:2.11";
+/// The proxy holds every key.
+pub const DEFAULT_CONSTRAINT: &str = "node.role==manager";
+
+/// Reads a DNS name, also as `HTTPS://Name./`. The first label may be `*`.
+pub fn parse_name(text: &str) -> Result<String, ApiError> {
+    let lower = unquoted(text.trim()).to_ascii_lowercase();
+    let name = lower.strip_prefix("https://").unwrap_or(&lower);
+    let name = ["/", ":443", "."]
+        .iter()
+        .fold(name, |name, end| name.strip_suffix(end).unwrap_or(name));
+    let is_label = |label: &str| {
+        (1..=63).contains(&label.len())
+            && label.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-')
+            && !label.starts_with('-')
+            && !label.ends_with('-')
+    };
+    let (why, hint) = if !name.is_ascii() {
+        ("has letters outside of ASCII", "write it in Punycode, as xn--...")
+    } else if name.contains("://") {
+        (
+            "has another scheme than https",
+            "write https://NAME; plain requests are redirected",
+        )
+    } else if name.contains('/') {
+        ("has a path", "route whole names, or run a proxy of your own")
+    } else if name.trim_matches(['[', ']']).parse::<std::net::IpAddr>().is_ok() {
+        ("is an address", "use a DNS name that leads to it")
+    } else if name.contains(':') {
+        (
+            "has a port, but the proxy serves only 443",
+            "write NAME=PORT for the port of the tasks",
+        )
+    } else if name.len() > 253 || !name.strip_prefix("*.").unwrap_or(name).split('.').all(is_label) {
+        ("is not a DNS name", "use letters, digits, '-' and '.'")
+    } else {
+        return Ok(name.to_owned());
+    };
+    Err(ApiError::new(
+        Code::Invalid,
+        format!("\"{:.300}\" {why}", text.escape_debug().to_string()),
+        hint,
+    ))
+}
+
+/// Reads `NAME` or `NAME=PORT`.
+pub fn parse_route(text: &str) -> Result<(String, Option<u16>), ApiError> {
+    let Some((name, port)) = unquoted(text.trim()).split_once('=') else {
+        return Ok((parse_name(text)?, None));
+    };
+    let name = parse_name(name)?;
+    match port.trim().parse() {
+        Ok(port @ 1..) => Ok((name, Some(port))),
+        _ => {
+            let message = format!("\"{port:.80}\" is not a port from 1 to 65535");
+            Err(ApiError::new(
+                Code::Invalid,
+                message,
+                "write NAME=PORT, with commas between several",
+            ))
+        }
+    }
+}
+
+/// Compose's `labels` are those of the containers, so they count too.
+fn label<'a>(spec: &'a ServiceSpec, key: &str) -> Option<&'a str> {
+    let mut all = spec.labels.iter().chain(&spec.run().container_labels);
+    all.find(|(name, _)| name.eq_ignore_ascii_case(key))
+        .map(|(_, text)| unquoted(text.trim()))
+}
+
+/// The routes that a service's labels name.
+pub fn labelled(spec: &ServiceSpec) -> Result<BTreeMap<String, HttpsRoute>, ApiError> {
+    let refusal = |why: String, hint: String| ApiError::new(Code::Invalid, format!("label {LABEL}: {why}"), hint);
+    let mut routes = BTreeMap::new();
+    let entries = label(spec, LABEL).unwrap_or_default().split([',', '\n']);
+    for entry in entries.filter(|entry| !entry.trim().is_empty()) {
+        let (name, port) = parse_route(entry).map_err(|e| refusal(e.message, e.hint))?;
+        let port = port.ok_or_else(|| {
+            refusal(
+                format!("{name} lacks the port of the tasks"),
+                format!("write {name}=8080"),
+            )
+        })?;
+        let secret = label(spec, &format!("{CERTIFICATE_LABEL}.{name}")).or(label(spec, CERTIFICATE_LABEL));
+        let route = HttpsRoute::new(port, secret.map(str::to_owned));
+        if routes
+            .insert(name.clone(), route)
+            .is_some_and(|other| other.port != port)
+        {
+            return Err(refusal(format!("{name} has two ports"), "name it once".into()));
+        }
+    }
+    Ok(routes)
+}
+
+/// Makes the field `https` follow the labels. Routes that no label has named stay, so a deployment keeps those of netctl.
+pub fn follow_labels(spec: &mut ServiceSpec, had: &ServiceSpec) -> Result<(), ApiError> {
+    let routes = labelled(spec)?;
+    // A misspelt name must not send a private one to a public CA.
+    let is_known = |key: &str| match key.strip_prefix(CERTIFICATE_LABEL) {
+        Some("") => !routes.is_empty(),
+        Some(name) => name.strip_prefix('.').is_some_and(|name| routes.contains_key(name)),
+        None => !key.starts_with("netd.https."),
+    };
+    let mut keys = spec.labels.keys().chain(spec.run().container_labels.keys());
+    if let Some(key) = keys.find(|key| !is_known(&key.to_ascii_lowercase())) {
+        let message = format!("the label {key:.300} applies to no name in the label {LABEL}");
+        return Err(ApiError::new(
+            Code::Invalid,
+            message,
+            format!("remove it, or write {CERTIFICATE_LABEL}.NAME"),
+        ));
+    }
+    for name in labelled(had).unwrap_or_default().keys() {
+        spec.fields.https.remove(name);
+    }
+    spec.fields.https.extend(routes);
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn with(labels: &[(&str, &str)]) -> ServiceSpec {
+        let labels = labels
+            .iter()
+            .map(|(key, text)| (key.to_string(), text.to_string()))
+            .collect();
+        ServiceSpec {
+            labels,
+            ..ServiceSpec::default()
+        }
+    }
+
+    #[test]
+    fn a_label_is_read_as_people_type_it() {
+        let wanted = BTreeMap::from([("a.test".to_owned(), HttpsRoute::new(80, None))]);
+        for text in [
+            "a.test=80",
+            " A.Test. = 80 ,",
+            "\"https://a.test/=80\"",
+            "a.test=80\r\na.test:443=80\r\n",
+        ] {
+            assert_eq!(labelled(&with(&[(LABEL, text)])).unwrap(), wanted, "{text}");
+        }
+    }
+
+    #[test]
+    fn anything_but_a_name_and_a_port_is_refused_with_its_cause() {
+        for (text, cause) in [
+            ("a.test", "lacks the port"),
+            ("a.test=0", "not a port"),
+            ("a.test:8080", "has a port"),
+            ("a.test/api=80", "has a path"),
+            ("http://a.test=80", "scheme"),
+            ("192.0.2.1=80", "an address"),
+            ("bücher.test=80", "ASCII"),
+            ("{env.HOME}=80", "not a DNS name"),
+            ("..=80", "not a DNS name"),
+            ("a.*.test=80", "not a DNS name"),
+            ("=80", "not a DNS name"),
+            ("a.test=80,a.test=81", "two ports"),
+        ] {
+            let message = labelled(&with(&[(LABEL, text)])).unwrap_err().message;
+            assert!(message.contains(cause), "{text}: {message}");
+        }
+    }
+
+    #[test]
+    fn labels_change_only_their_own_routes() {
+        let mut had = with(&[(LABEL, "old.test=80")]);
+        had.fields.https.insert("typed.test".into(), HttpsRoute::new(81, None));
+        follow_labels(&mut had, &ServiceSpec::default()).unwrap();
+        let mut spec = with(&[(LABEL, "new.test=80"), ("netd.https.certificate.new.test", "pem")]);
+        spec.fields = had.fields.clone();
+        follow_labels(&mut spec, &had).unwrap();
+        assert!(spec.fields.https.keys().eq(["new.test", "typed.test"]));
+        assert_eq!(spec.fields.https["new.test"].certificate.as_deref(), Some("pem"));
+        assert!(follow_labels(&mut with(&[(LABEL, "a.test=80"), ("netd.https.cert", "pem")]), &had).is_err());
+    }
+}

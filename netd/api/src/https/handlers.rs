@@ -1,0 +1,100 @@
+//! `/v1/https`, and the checks of a service's routes.
+
+use axum::extract::{Path, State};
+use model::{
+    ApiError, Code, Name, Release, ServiceSpec,
+    api::{HttpsView, ProxyView},
+    https::{PROXY, follow_labels, parse_name},
+};
+use netd_https::{OrderRecord, check, proxy};
+use netd_lifecycle::ClusterMember;
+use netd_manager::Manager;
+
+use super::{
+    keeper, orders,
+    stored::{Stored, now},
+};
+use crate::{
+    ApiState,
+    answer::{Answer, Fail},
+};
+
+pub(crate) async fn list(State(d): State<ApiState>) -> Result<Answer<Vec<HttpsView>>, Fail> {
+    let c = d.cluster()?;
+    Ok(Answer(keeper::views(&c, &*c.manager()?)))
+}
+
+pub(crate) async fn proxy(State(d): State<ApiState>) -> Result<Answer<ProxyView>, Fail> {
+    let c = d.cluster()?;
+    Ok(Answer(ProxyView {
+        revision: keeper::loaded_revision(&c, &*c.manager()?),
+    }))
+}
+
+pub(crate) async fn retry(State(d): State<ApiState>, Path(name): Path<String>) -> Result<Answer<HttpsView>, Fail> {
+    let (c, name) = (d.cluster()?, parse_name(&name)?);
+    let m = c.manager()?;
+    orders::update(&m, &name, OrderRecord::hurry).await?;
+    let view = keeper::views(&c, &m).into_iter().find(|view| view.name == name);
+    view.map(Answer).ok_or_else(|| {
+        Fail::new(
+            Code::NotFound,
+            format!("no service has the name {name}"),
+            "netctl https ls",
+        )
+    })
+}
+
+/// On the leader.
+pub(crate) fn problems(c: &ClusterMember, m: &Manager) -> Vec<String> {
+    let views = Stored::read(m).routes().views(now(), |_, _| false).into_iter();
+    let of_names = views.filter_map(|view| Some(format!("https://{}: {}", view.name, view.problem?)));
+    keeper::proxy_problem(c).into_iter().chain(of_names).collect()
+}
+
+/// Turns labels into routes, and checks all that does not depend on a secret. A deployment may still create that.
+pub(crate) async fn preview(m: &Manager, name: &Name, spec: &mut ServiceSpec) -> Result<(), ApiError> {
+    let intent = m.store.intent().borrow().clone();
+    match intent.services.get(name) {
+        Some(had) => follow_labels(spec, &had.spec)?,
+        None => follow_labels(spec, &ServiceSpec::default())?,
+    }
+    check_routes(m, name, spec).await
+}
+
+async fn check_routes(m: &Manager, name: &Name, spec: &ServiceSpec) -> Result<(), ApiError> {
+    let intent = m.store.intent().borrow().clone();
+    if spec.fields.https.is_empty() {
+        return check::service(&intent, name, spec);
+    }
+    cluster::upgrade::require(&intent, Release(0, 4), "HTTPS")?;
+    check::service(&intent, name, spec)?;
+    if !netd_https::has_routes(&intent) && proxy::find(&intent).is_none() {
+        for port in proxy::first_spec()?.publish {
+            m.port_free(port).await.map_err(|e| ApiError {
+                message: format!("{PROXY} cannot serve HTTPS: {}", e.message),
+                ..e
+            })?;
+        }
+    }
+    Ok(())
+}
+
+/// For a new or changed service.
+pub(crate) async fn admit(m: &Manager, name: &Name, spec: &mut ServiceSpec) -> Result<(), ApiError> {
+    preview(m, name, spec).await?;
+    check_certificates(m, name, spec)
+}
+
+pub(crate) async fn admit_rollback(m: &Manager, name: &Name, previous: &ServiceSpec) -> Result<(), ApiError> {
+    check_routes(m, name, previous).await?;
+    check_certificates(m, name, previous)
+}
+
+fn check_certificates(m: &Manager, name: &Name, spec: &ServiceSpec) -> Result<(), ApiError> {
+    if spec.fields.https.is_empty() {
+        return Ok(());
+    }
+    let stored = Stored::read(m);
+    check::certificates(&stored.intent, &stored, name, spec, now())
+}
