@@ -107,6 +107,8 @@ struct Member {
     is_named: bool,
     /// It listens on no port. So it counts as still starting, and appears in `tasks` only if all others do so too.
     is_quiet: bool,
+    /// Its names have no AAAA record, because a client that tried only that address would be refused.
+    ipv4_only: bool,
 }
 
 impl Member {
@@ -118,6 +120,7 @@ impl Member {
             slot: row.slot,
             is_named: row.state == EndpointState::Ready || (early && row.state == EndpointState::Starting),
             is_quiet: row.listening.is_empty() && !early,
+            ipv4_only: row.ipv4_only,
         }
     }
 
@@ -149,12 +152,16 @@ impl ServiceNames {
             let all_quiet = named.clone().all(|m| m.is_quiet);
             let mut slots: BTreeMap<u32, Addresses> = BTreeMap::new();
             on.tasks = Addresses::default();
+            // The balancer may choose any task for the VIP, so one without IPv6 is enough.
+            let serves_ipv6 = !named.clone().any(|m| m.ipv4_only);
+            on.vip.v6 = Vec::from_iter(on.vip_v6.filter(|_| serves_ipv6));
             for member in named {
+                let v6 = member.v6.filter(|_| !member.ipv4_only);
                 if all_quiet || !member.is_quiet {
-                    on.tasks.add(member.v4, member.v6);
+                    on.tasks.add(member.v4, v6);
                 }
                 if let Some(slot) = member.slot {
-                    slots.entry(slot).or_default().add(member.v4, member.v6);
+                    slots.entry(slot).or_default().add(member.v4, v6);
                 }
             }
             on.tasks.seal();
@@ -172,6 +179,8 @@ impl ServiceNames {
 pub(crate) struct ServiceNetworkNames {
     /// `web`
     pub(crate) vip: Addresses,
+    /// The IPv6 VIP, also while `vip` leaves it out.
+    vip_v6: Option<Ipv6Addr>,
     /// `tasks.web`
     pub(crate) tasks: Addresses,
     /// `<slot>.web`
@@ -212,6 +221,11 @@ fn alias_key(vni: Vni, alias: &str) -> AliasKey {
 fn aliases(row: &EndpointRow) -> impl Iterator<Item = &String> {
     let names = row.extras.aliases.names().iter();
     names.filter(|_| row.state == EndpointState::Ready)
+}
+
+/// The address in the AAAA records of an endpoint's aliases.
+fn named_v6(row: &EndpointRow) -> Option<Ipv6Addr> {
+    row.v6.filter(|_| !row.ipv4_only)
 }
 
 fn alias_pointers(row: &EndpointRow) -> impl Iterator<Item = (IpAddr, Pointer)> {
@@ -259,7 +273,7 @@ impl NameTable {
     pub fn add_aliases(&mut self, row: &EndpointRow) {
         for key in aliases(row).map(|alias| alias_key(row.vni, alias)) {
             let addresses = self.aliases.or_default(key);
-            addresses.add(row.v4, row.v6);
+            addresses.add(row.v4, named_v6(row));
             addresses.v4.sort_unstable();
             addresses.v6.sort_unstable();
         }
@@ -271,7 +285,7 @@ impl NameTable {
         for key in aliases(row).map(|alias| alias_key(row.vni, alias)) {
             let addresses = self.aliases.or_default(key.clone());
             remove_one(&mut addresses.v4, row.v4.as_ref());
-            remove_one(&mut addresses.v6, row.v6.as_ref());
+            remove_one(&mut addresses.v6, named_v6(row).as_ref());
             if *addresses == Addresses::default() {
                 self.aliases.remove(&key);
             }
@@ -292,12 +306,12 @@ impl NameTable {
         for key in aliases(row).map(|alias| alias_key(row.vni, alias)) {
             let addresses = self.short_only.or_default(key.clone());
             if is_untrusted {
-                addresses.add(row.v4, row.v6);
+                addresses.add(row.v4, named_v6(row));
                 addresses.v4.sort_unstable();
                 addresses.v6.sort_unstable();
             } else {
                 remove_one(&mut addresses.v4, row.v4.as_ref());
-                remove_one(&mut addresses.v6, row.v6.as_ref());
+                remove_one(&mut addresses.v6, named_v6(row).as_ref());
             }
             if *addresses == Addresses::default() {
                 self.short_only.remove(&key);
@@ -364,10 +378,7 @@ impl NameTable {
             };
             let on = names.on.entry(vni).or_default();
             let Some(vip) = service.vips.get(network) else { continue };
-            on.vip = Addresses {
-                v4: vec![vip.v4],
-                v6: vip.v6.into_iter().collect(),
-            };
+            (on.vip.v4, on.vip_v6) = (vec![vip.v4], vip.v6);
             let to = Pointer {
                 vni,
                 service: name.clone(),

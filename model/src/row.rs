@@ -149,7 +149,7 @@ pub struct EndpointRow {
     pub state: EndpointState,
     /// Ports that the endpoint listens on, sorted; at most [`EndpointRow::MAX_LISTENING`].
     pub listening: Vec<(Proto, u16)>,
-    /// Encoded by [`RowBody`]. New facts go in here.
+    /// Encoded by [`RowBody`].
     #[serde(skip)]
     pub extras: EndpointExtras,
 }

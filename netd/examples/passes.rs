@@ -293,6 +293,7 @@ impl Load {
                     slot: None,
                     state: EndpointState::Ready,
                     listening: vec![(Proto::Tcp, 80)],
+                    ipv4_only: false,
                     extras: Default::default(),
                 };
                 let key = RowKey::Endpoint(Self::endpoint(service, backend)?);

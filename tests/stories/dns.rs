@@ -228,3 +228,35 @@ fn rcode(host: &Host, words: &str) -> anyhow::Result<String> {
 fn set<T: ToString>(all: impl IntoIterator<Item = T>) -> BTreeSet<String> {
     all.into_iter().map(|a| a.to_string()).collect()
 }
+
+#[test]
+fn names_have_no_ipv6_address_while_their_tasks_refuse_it() {
+    in_cluster("ipv4-only", 2, |lab| {
+        let (n1, n2) = (lab.host("n1")?, lab.host("n2")?);
+        create_app_network(n1)?;
+        n1.attach("t1", "app", None)?;
+        n1.netctl("service create old --network app --replicas 0 --alias legacy")?
+            .ok()?;
+        let backend = n2.attach("box", "app", Some("old"))?;
+        // The port stays the same, so that only the family changes the row.
+        for (address, family, records) in [("0.0.0.0", "AF_INET", 0), ("::", "AF_INET6", 1)] {
+            let server = format!(
+                "import signal, socket\ns = socket.create_server(('{address}', 80), family=socket.{family})\n\
+                 print('ready', flush=True)\nsignal.pause()"
+            );
+            n2.serve_in_netns(&backend.netns, family, &["python3", "-c", &server])?;
+            for name in ["old", "+tcp old", "tasks.old", "legacy.app"] {
+                eventually(
+                    &format!("{records} AAAA records of {name}"),
+                    Duration::from_secs(20),
+                    || {
+                        let count = |kind| anyhow::Ok(resolve(n1, "t1", &format!("{name} {kind}"))?.len());
+                        Ok(count("A")? == 1 && count("AAAA")? == records)
+                    },
+                )?;
+            }
+            ensure!(rcode(n1, "old AAAA")? == "NOERROR");
+        }
+        Ok(())
+    });
+}

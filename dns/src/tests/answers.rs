@@ -257,6 +257,27 @@ fn a_service_without_a_vip_is_its_tasks() {
 }
 
 #[test]
+fn a_task_without_an_ipv6_listener_is_in_no_aaaa_record() {
+    let mut rows = [1, 2].map(|n: u8| endpoint(APP, "web", Some(n.into()), n, EndpointState::Ready));
+    rows[0].ipv4_only = true;
+    rows[0].extras.aliases.add("first").unwrap();
+    let mut table = NameTable::new(&intent(), &rows);
+    for (name, records) in [
+        ("web.", 0),
+        ("tasks.web.", 1),
+        ("1.web.", 0),
+        ("2.web.", 1),
+        ("first.", 0),
+    ] {
+        let answer = ask(&table, &view(&[APP]), &query(name, AAAA, None), Transport::Udp, 0).unwrap();
+        assert_eq!(answer.answers.len(), records, "{name}");
+    }
+    table.remove_aliases(&rows[0]);
+    table.replace_endpoints(&rows[..1], []);
+    assert_eq!(table, NameTable::new(&intent(), &rows[1..]));
+}
+
+#[test]
 fn who_listens_nowhere_is_named_when_nobody_listens() {
     let row = |n: u8, listens: bool| EndpointRow {
         listening: if listens {

@@ -121,6 +121,7 @@ pub(super) fn endpoint(net: u32, service: &str, slot: Option<u32>, host: u8, sta
         slot,
         state,
         listening: vec![],
+        ipv4_only: false,
         extras: Default::default(),
     }
 }

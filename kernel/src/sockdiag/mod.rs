@@ -157,20 +157,26 @@ pub struct ListeningPorts {
     pub reachable: BTreeSet<(Proto, u16)>,
     /// Those that are bound to loopback addresses alone.
     pub loopback: BTreeSet<(Proto, u16)>,
+    /// Whether some ports are reachable, and none of them over IPv6.
+    pub ipv4_only: bool,
 }
 
 /// Call it in an endpoint's namespace. Skips the sockets on `resolver`, which are netd's or Docker's.
 pub fn listening_ports(resolver: Ipv4Addr) -> Result<ListeningPorts, SockDiagError> {
     let mut ports = ListeningPorts::default();
+    let mut accepts_ipv6 = false;
     for listener in listeners()?.iter().filter(|l| l.at.ip() != resolver) {
         // Java binds 127.0.0.1 as a mapped address.
-        let kind = match listener.at.ip().to_canonical().is_loopback() {
+        let address = listener.at.ip().to_canonical();
+        accepts_ipv6 |= address.is_ipv6() && !address.is_loopback();
+        let kind = match address.is_loopback() {
             true => &mut ports.loopback,
             false => &mut ports.reachable,
         };
         kind.insert((listener.proto, listener.at.port()));
     }
     ports.loopback.retain(|port| !ports.reachable.contains(port));
+    ports.ipv4_only = !accepts_ipv6 && !ports.reachable.is_empty();
     Ok(ports)
 }
 

@@ -8,6 +8,8 @@ pub mod api;
 pub mod bypass;
 pub mod format;
 pub mod link_local;
+pub mod row;
 pub mod verdict;
 
 pub use released_model::*;
+pub use row::{EndpointRow, Row, RowBody};

@@ -78,6 +78,7 @@ const HEALTHY: u16 = 1;
 const EPHEMERAL: u16 = 2;
 const ALIASES: u16 = 3;
 const LOOPBACK: u16 = 4;
+// Further tags are in `model/private/src/row.rs`.
 
 impl EndpointExtras {
     /// Most ports in `loopback`. The largest row must still fit into one datagram.
@@ -87,7 +88,8 @@ impl EndpointExtras {
         *self == EndpointExtras::default()
     }
 
-    pub(super) fn encode(&self) -> Vec<TaggedField> {
+    #[doc(hidden)]
+    pub fn encode(&self) -> Vec<TaggedField> {
         let EndpointExtras {
             weight,
             healthy,
@@ -105,7 +107,8 @@ impl EndpointExtras {
         fields.into_iter().flatten().collect()
     }
 
-    pub(super) fn decode(fields: &[TaggedField]) -> Result<EndpointExtras, &'static str> {
+    #[doc(hidden)]
+    pub fn decode(fields: &[TaggedField]) -> Result<EndpointExtras, &'static str> {
         let mut extras = EndpointExtras::default();
         for (tag, value) in fields {
             match (*tag, value.as_slice()) {

@@ -35,6 +35,7 @@ pub(crate) fn check_aliases(
         slot: e.slot,
         state: EndpointState::Ready,
         listening: Vec::new(),
+        ipv4_only: false,
         extras: EndpointExtras {
             aliases: aliases.clone(),
             ..EndpointExtras::default()

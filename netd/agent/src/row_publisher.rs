@@ -102,15 +102,17 @@ impl RowPublisher<'_> {
     fn row(&self, e: &Endpoint) -> Option<EndpointRow> {
         let intent = self.view.intent();
         let (_, network) = intent.network_by_vni(e.vni)?;
+        let v6 = network.v6(e.offset).filter(|_| has_ipv6());
         Some(EndpointRow {
             vni: e.vni,
             v4: Some(network.v4(e.offset)),
-            v6: network.v6(e.offset).filter(|_| has_ipv6()),
+            v6,
             mac: endpoint_mac(network, e.offset),
             service: e.service.clone(),
             slot: e.slot,
             state: e.state(&intent),
             listening: EndpointRow::list(&e.listening, &e.published(&intent)),
+            ipv4_only: e.ipv4_only && v6.is_some(),
             extras: self.row_extras(e),
         })
     }

@@ -303,6 +303,7 @@ mod tests {
                 slot: Some(1),
                 state: EndpointState::Ready,
                 listening: ports.iter().map(|p| (Proto::Tcp, *p)).collect(),
+                ipv4_only: false,
                 extras: Default::default(),
             }),
         };

@@ -236,6 +236,7 @@ mod tests {
                 slot: None,
                 state: EndpointState::Ready,
                 listening: Vec::new(),
+                ipv4_only: false,
                 extras: Default::default(),
             });
             let row = Row {

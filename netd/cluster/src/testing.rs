@@ -157,6 +157,7 @@ impl ChangingView {
             slot: (bits & 2 != 0).then_some(which.into()),
             state,
             listening: Vec::from_iter((bits & 4 != 0).then_some((Proto::Tcp, 8080 + u16::from(bits & 8)))),
+            ipv4_only: false,
             extras: Default::default(),
         };
         if bits & 16 != 0 {

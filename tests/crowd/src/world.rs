@@ -187,6 +187,7 @@ fn add_endpoints(
                 slot: Some(slot),
                 state: EndpointState::Ready,
                 listening: vec![(Proto::Tcp, 80)],
+                ipv4_only: false,
                 extras: Default::default(),
             };
             let key = RowKey::Endpoint(EndpointId::task(service, slot));

@@ -165,6 +165,7 @@ impl Agent {
                     running: self.tasks.is_running(&id),
                     origin: TaskOrigin::now(&self.intent(), req.service.as_ref(), req.slot),
                     listening: Default::default(),
+                    ipv4_only: false,
                     served: false,
                     loopback: Default::default(),
                     names: Default::default(),

@@ -55,7 +55,8 @@ impl Endpoints {
     pub(crate) fn set_listening(&mut self, id: &EndpointId, ports: &ListeningPorts) -> bool {
         let mut changed = false;
         self.update_volatile(id, |e| {
-            changed = e.listening != ports.reachable || e.loopback != ports.loopback;
+            changed = e.listening != ports.reachable || e.loopback != ports.loopback || e.ipv4_only != ports.ipv4_only;
+            e.ipv4_only = ports.ipv4_only;
             (e.listening, e.loopback) = (ports.reachable.clone(), ports.loopback.clone());
         });
         changed

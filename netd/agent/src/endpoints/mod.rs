@@ -108,6 +108,9 @@ pub struct Endpoint {
     /// The same for the ports that are bound to loopback addresses alone.
     #[serde(skip)]
     pub loopback: BTreeSet<(Proto, u16)>,
+    /// Whether it has listeners, and none of them accepts IPv6.
+    #[serde(skip)]
+    pub ipv4_only: bool,
     /// The endpoint was ready and has had a listener ever since, so publishing another port does not make it unready.
     /// Restored from its last row after a restart.
     #[serde(skip)]

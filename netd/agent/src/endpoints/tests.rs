@@ -33,6 +33,7 @@ pub(super) fn endpoint(vni: Vni, offset: u32) -> Endpoint {
         running: None,
         origin: None,
         listening: BTreeSet::new(),
+        ipv4_only: false,
         served: false,
         loopback: Default::default(),
         names: Default::default(),
@@ -233,6 +234,7 @@ fn a_port_waits_for_its_own_listener_and_everything_else_goes_on() {
             slot: Some(1),
             state,
             listening: Vec::new(),
+            ipv4_only: false,
             extras: Default::default(),
         };
         Row {

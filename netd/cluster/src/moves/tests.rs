@@ -54,6 +54,7 @@ impl Scene {
             slot: Some(slot),
             state: EndpointState::Draining,
             listening: Vec::new(),
+            ipv4_only: false,
             extras: Default::default(),
         });
         let row = Row {

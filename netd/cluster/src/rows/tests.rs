@@ -83,6 +83,7 @@ pub(crate) fn endpoint() -> EndpointRow {
         slot: Some(1),
         state: EndpointState::Ready,
         listening: vec![(Proto::Tcp, 8080)],
+        ipv4_only: false,
         extras: Default::default(),
     }
 }
@@ -139,6 +140,7 @@ fn the_largest_row_fits_a_packet() {
     extras.loopback = loopback.take(model::row::EndpointExtras::MAX_LOOPBACK).collect();
     let body = EndpointRow {
         listening: ports,
+        ipv4_only: true,
         extras,
         service: Some(name(&"s".repeat(63))),
         ..endpoint()

@@ -95,6 +95,7 @@ fn sample_rows() -> Vec<Row> {
         slot: Some(1),
         state: EndpointState::Ready,
         listening: vec![(model::Proto::Tcp, 80), (model::Proto::Udp, 53)],
+        ipv4_only: false,
         extras: Default::default(),
     };
     let mut extended = endpoint.clone();

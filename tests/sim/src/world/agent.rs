@@ -286,6 +286,7 @@ fn endpoint_row(host: usize, view: &Intent, service: &Name, slot: u32, e: SimEnd
         slot: Some(slot),
         state: EndpointState::Ready,
         listening: vec![],
+        ipv4_only: false,
         extras: Default::default(),
     })
 }

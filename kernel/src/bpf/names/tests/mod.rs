@@ -74,6 +74,7 @@ fn endpoint(n: usize, offset: u32, service: &str, slot: u32) -> EndpointRow {
         slot: Some(slot),
         state: EndpointState::Ready,
         listening: vec![],
+        ipv4_only: false,
         extras: Default::default(),
     }
 }

@@ -148,6 +148,7 @@ fn table(endpoints: u8) -> Arc<NameTable> {
             slot: Some(n.into()),
             state: EndpointState::Ready,
             listening: vec![],
+            ipv4_only: false,
             extras: Default::default(),
         })
         .collect();

@@ -179,6 +179,7 @@ fn endpoint(block: u32, state: EndpointState) -> RowBody {
         slot: None,
         state,
         listening: Vec::new(),
+        ipv4_only: false,
         extras: Default::default(),
     })
 }

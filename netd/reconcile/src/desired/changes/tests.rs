@@ -55,6 +55,7 @@ fn endpoint(id: &str, of: &str, state: EndpointState) -> (RowKey, Shared<Row>) {
         slot: None,
         state,
         listening: Vec::new(),
+        ipv4_only: false,
         extras: Default::default(),
     };
     row(2, RowKey::Endpoint(id.parse().unwrap()), RowBody::Endpoint(body))
@@ -250,6 +251,7 @@ fn the_health_of_an_own_endpoint_changes_its_service_and_no_object() {
         running: None,
         origin: None,
         listening: BTreeSet::new(),
+        ipv4_only: false,
         served: false,
         loopback: Default::default(),
         names: Default::default(),

@@ -1,0 +1,112 @@
+//! The rows that gossip spreads, with the facts that the frozen types have no field for.
+
+use std::{
+    collections::BTreeSet,
+    net::{Ipv4Addr, Ipv6Addr},
+};
+
+use released_model::{Mac, Name, NodeId, Proto, Vni, floating::AddressRow};
+use serde::{Deserialize, Serialize};
+
+pub use released_model::row::*;
+
+/// A tag after those of [`EndpointExtras`]. Older nodes skip it.
+const IPV4_ONLY: u16 = 5;
+
+/// A fact. `version` increases with each change that the owner makes to any of its rows, also across restarts. For one
+/// owner and key, the higher version wins.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Row {
+    /// Node that owns and signs the row.
+    pub owner: NodeId,
+    pub key: RowKey,
+    pub version: u64,
+    pub body: RowBody,
+}
+
+/// Content of a row.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "PackedBody", into = "PackedBody")]
+pub enum RowBody {
+    Node(NodeRow),
+    Endpoint(EndpointRow),
+    /// The subject is gone. Kept, so that an older version cannot return.
+    Tombstone,
+    Address(AddressRow),
+}
+
+/// Binary form of a [`RowBody`]. An endpoint without extras has the bytes of release 0.1.
+#[derive(Serialize, Deserialize)]
+enum PackedBody {
+    Node(NodeRow),
+    Endpoint(EndpointRow),
+    Tombstone,
+    /// Release 0.1 cannot read this.
+    ExtendedEndpoint(EndpointRow, Vec<(u16, Vec<u8>)>),
+    Address(AddressRow),
+}
+
+impl From<RowBody> for PackedBody {
+    fn from(body: RowBody) -> PackedBody {
+        match body {
+            RowBody::Node(row) => PackedBody::Node(row),
+            RowBody::Endpoint(row) if row.extras.is_empty() && !row.ipv4_only => PackedBody::Endpoint(row),
+            RowBody::Endpoint(row) => {
+                let mut fields = row.extras.encode();
+                fields.extend(row.ipv4_only.then(|| (IPV4_ONLY, Vec::new())));
+                PackedBody::ExtendedEndpoint(row, fields)
+            }
+            RowBody::Tombstone => PackedBody::Tombstone,
+            RowBody::Address(row) => PackedBody::Address(row),
+        }
+    }
+}
+
+impl TryFrom<PackedBody> for RowBody {
+    type Error = &'static str;
+    fn try_from(body: PackedBody) -> Result<RowBody, &'static str> {
+        Ok(match body {
+            PackedBody::Node(row) => RowBody::Node(row),
+            PackedBody::Endpoint(row) => RowBody::Endpoint(row),
+            PackedBody::Tombstone => RowBody::Tombstone,
+            PackedBody::Address(row) => RowBody::Address(row),
+            PackedBody::ExtendedEndpoint(row, fields) => RowBody::Endpoint(EndpointRow {
+                extras: EndpointExtras::decode(&fields)?,
+                ipv4_only: fields.iter().any(|(tag, _)| *tag == IPV4_ONLY),
+                ..row
+            }),
+        })
+    }
+}
+
+/// An endpoint's facts.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EndpointRow {
+    pub vni: Vni,
+    pub v4: Option<Ipv4Addr>,
+    pub v6: Option<Ipv6Addr>,
+    /// MAC address, unique in the cluster. It identifies the backend in packets that are translated late.
+    pub mac: Mac,
+    pub service: Option<Name>,
+    /// Slot of a task that the scheduler placed; `None`: attached manually.
+    pub slot: Option<u32>,
+    pub state: EndpointState,
+    /// Ports that the endpoint listens on, sorted; at most [`EndpointRow::MAX_LISTENING`].
+    pub listening: Vec<(Proto, u16)>,
+    /// Encoded by [`RowBody`].
+    #[serde(skip)]
+    pub extras: EndpointExtras,
+    /// It has an IPv6 address and listeners, but none of them accepts IPv6. Encoded by [`RowBody`].
+    #[serde(skip)]
+    pub ipv4_only: bool,
+}
+
+impl EndpointRow {
+    /// Most listening ports in a row.
+    pub const MAX_LISTENING: usize = released_model::EndpointRow::MAX_LISTENING;
+
+    /// See [`released_model::EndpointRow::list`].
+    pub fn list(listening: &BTreeSet<(Proto, u16)>, published: &BTreeSet<(Proto, u16)>) -> Vec<(Proto, u16)> {
+        released_model::EndpointRow::list(listening, published)
+    }
+}
