@@ -165,6 +165,33 @@ mod tests {
     }
 
     #[test]
+    fn a_dead_nodes_task_is_wanted_only_while_the_service_has_no_other() {
+        use NodeHealth::{DaemonDown, Down, Ready};
+        let (mut cluster, mut lists) = (Cluster::default(), Lists::default());
+        set_service(&mut cluster, "web", 2);
+        set_task(&mut cluster, TaskState::Running);
+        add_node(&mut cluster);
+        let mut second = cluster.tasks.get("web.1@1").unwrap().clone();
+        (second.slot, second.node) = (2, NodeId(2));
+        cluster.tasks.insert("web.2@2".into(), second);
+        for (healths, wanted) in [
+            ([Ready, DaemonDown], 2),
+            ([Ready, Down], 1),
+            ([Down, Down], 2),
+            ([Ready, Ready], 2),
+        ] {
+            for (id, health) in (1..).zip(healths) {
+                let mut node = cluster.nodes.get("1").unwrap().clone();
+                (node.id, node.health) = (NodeId(id), health);
+                cluster.nodes.insert(id.to_string(), node);
+            }
+            let tasks: Vec<serde_json::Value> = serde_json::from_slice(&list(&mut lists, &cluster, "web")).unwrap();
+            let running = tasks.iter().filter(|task| task["DesiredState"] == "running");
+            assert_eq!(running.count(), wanted, "{healths:?}");
+        }
+    }
+
+    #[test]
     fn any_three_changes_renew_the_list_of_their_service_and_no_other() {
         let changes: [fn(&mut Cluster); 6] = [
             |c| set_service(c, "web", 3),

@@ -15,7 +15,7 @@ use std::{
 
 use model::{
     Map, NodeId,
-    api::{JobInfo, NetworkInfo, NodeInfo, ServiceInfo, TaskHistory, TaskState, TaskStatus},
+    api::{JobInfo, NetworkInfo, NodeHealth, NodeInfo, ServiceInfo, TaskHistory, TaskState, TaskStatus},
     spec::Mode,
 };
 use serde_json::{Value, json};
@@ -124,6 +124,8 @@ impl<'a> Tasks<'a> {
     fn runs(self, info: &'a ServiceInfo, history: &'a TaskHistory) -> impl Iterator<Item = Task<'a>> {
         let node = self.node(history.node);
         let known = node.is_some() && history.service_id == info.meta.id;
+        // As in netd's balancing, a service keeps its doubted tasks while it has no others.
+        let lost = self.is_down(history.node) && info.service.spec.job.is_none() && self.runs_on_live_node(info);
         let runs = history.runs.iter().filter(move |_| known).enumerate();
         runs.map(move |(at, status)| Task {
             service: info,
@@ -131,6 +133,18 @@ impl<'a> Tasks<'a> {
             node,
             status: Cow::Borrowed(status),
             current: history.desired && at == 0 && failed_for(info, status).is_none(),
+            lost,
+        })
+    }
+
+    fn is_down(self, node: NodeId) -> bool {
+        self.node(node).is_none_or(|node| node.health == NodeHealth::Down)
+    }
+
+    fn runs_on_live_node(self, info: &ServiceInfo) -> bool {
+        self.histories_of(info).any(|history| {
+            let runs = history.runs.first().is_some_and(|run| run.state == TaskState::Running);
+            history.desired && runs && !self.is_down(history.node)
         })
     }
 
@@ -167,6 +181,7 @@ impl<'a> Tasks<'a> {
             node: ran_on.and_then(|(node, _)| self.node(*node)),
             status: Cow::Owned(TaskStatus::of(state)),
             current: false,
+            lost: false,
         }
     }
 
@@ -191,6 +206,7 @@ impl<'a> Tasks<'a> {
             node: None,
             status: Cow::Owned(TaskStatus::of(TaskState::New)),
             current: true,
+            lost: false,
         };
         free.take(missing).map(task).collect()
     }

@@ -19,6 +19,8 @@ pub struct Task<'a> {
     pub status: Cow<'a, TaskStatus>,
     /// Whether it fills its slot now.
     pub(super) current: bool,
+    /// Its node is down, and other tasks can take its traffic. Proxies must drop it before its slot has moved.
+    pub(super) lost: bool,
 }
 
 impl<'a> Task<'a> {
@@ -117,7 +119,7 @@ impl<'a> Task<'a> {
     }
 
     pub(super) fn desired_state(&self) -> &'static str {
-        let wanted = self.current && !self.status.state.is_end() && !self.is_stopping();
+        let wanted = self.current && !self.lost && !self.status.state.is_end() && !self.is_stopping();
         match self.service.service.spec.job {
             Some(_) if wanted || self.status.state == TaskState::Complete => "complete",
             None if wanted => "running",
