@@ -53,16 +53,32 @@ pub fn clock_ms() -> u64 {
     now.tv_sec as u64 * 1000 + now.tv_nsec as u64 / 1_000_000
 }
 
-/// Retransmissions and drops in a task's own network stack.
+/// Bytes, retransmissions and drops in a task's own network stack.
 pub fn of_task(netns: &Path) -> Result<FlowCounts<u64>, TrafficError> {
     let mut counts = FlowCounts::default();
     if_present(netns, || {
         let mib = Mib::read()?;
         counts = mib.drops(IN_TASK);
         counts.retransmissions = mib.sum(&["TcpRetransSegs"]);
+        (counts.bytes_in, counts.bytes_out) = interface_bytes(&fs::read_to_string("/proc/thread-self/net/dev")?);
         Ok(())
     })?;
     Ok(counts)
+}
+
+/// Received and sent bytes of all devices but `lo`. See `dev_seq_printf_stats()` in net/core/net-procfs.c.
+fn interface_bytes(table: &str) -> (u64, u64) {
+    let devices = table
+        .lines()
+        .filter_map(|line| line.split_once(':'))
+        .filter(|(name, _)| name.trim() != "lo");
+    let sum = |column| {
+        devices
+            .clone()
+            .filter_map(|(_, cells)| cells.split_whitespace().nth(column)?.parse::<u64>().ok())
+            .sum()
+    };
+    (sum(0), sum(8))
 }
 
 /// The IPVS data path's equivalent of [`FlowCounters::read`].

@@ -52,6 +52,7 @@ function clients({ networks, ports, rates }, { overview }) {
 }
 
 function ingress(service, view) {
+  if (!service.ingress.length && bytes(service.rates) > 0) return placeholder("Bytes counted at the tasks");
   if (!service.ingress.length) return placeholder(view.overview.measured ? "No traffic now" : "Not measured");
   return service.ingress.map(({ nodes, rates }) => {
     const [node] = nodes;

@@ -40,7 +40,7 @@ impl Monitor {
     /// The cluster now, with the rates since the last call. Fails only if netd gives no status of a cluster.
     pub async fn read(&mut self) -> Result<Overview, ApiError> {
         let before = self.before.take();
-        let (state, flows) = tokio::join!(self.state(), self.client.get::<Flows>("/v1/flows"));
+        let (state, flows) = tokio::join!(self.state(), self.flows());
         let (status, tasks) = state?;
         let traffic = match &flows {
             Ok(now) => Traffic::between(before.as_ref(), now, &status.nodes),
@@ -53,6 +53,14 @@ impl Monitor {
         overview.addresses = addresses.iter().map(Address::new).collect();
         self.add_history(&mut overview);
         Ok(overview)
+    }
+
+    async fn flows(&self) -> Result<Flows, ApiError> {
+        match self.client.get("/v1/flows?task_bytes=true").await {
+            // Release 0.3 refuses the parameter.
+            Err(e) if e.code == Code::Invalid => self.client.get("/v1/flows").await,
+            answer => answer,
+        }
     }
 
     async fn state(&self) -> Result<(Status, Vec<TaskView>), ApiError> {

@@ -71,6 +71,26 @@ impl Agent {
         Ok(view)
     }
 
+    /// A proxy that polls the tasks opens connections until its next poll, so a moment without any proves nothing.
+    async fn wait_for_drain_delay(&self, id: &EndpointId, e: &Endpoint) {
+        let began = tokio::time::Instant::now();
+        // Read anew each time: removing the service, or shortening its delay, ends the wait.
+        let delay = || {
+            Some(Duration::from_millis(
+                self.intent()
+                    .services
+                    .get(e.service.as_ref()?)?
+                    .spec
+                    .fields
+                    .drain_delay_ms,
+            ))
+        };
+        let listens = || self.endpoints().get(id).is_some_and(|e| !e.listening.is_empty());
+        while delay().is_some_and(|delay| began.elapsed() < delay) && listens() {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
     async fn drain_flows(
         &self,
         id: &EndpointId,
@@ -112,6 +132,7 @@ impl Agent {
             .to_manager
             .wait_for_ack(version, self.intent().settings.drain_ack_timeout())
             .await;
+        self.wait_for_drain_delay(id, e).await;
         let end = tokio::time::Instant::now() + limit;
         let cut = loop {
             // Stop waiting if the endpoint was detached meanwhile.

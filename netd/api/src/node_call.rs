@@ -92,6 +92,17 @@ impl NodeCall {
         }
     }
 
+    /// The answer of `node` as it came. The stream has no headers, so `is_text` gives the type of a success.
+    pub(crate) async fn relay(&self, node: NodeId, is_text: bool) -> Result<Response, ApiError> {
+        let (status, body) = self.send(node).await?;
+        let status = StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_GATEWAY);
+        let kind = match is_text && status.is_success() {
+            true => "text/plain; charset=utf-8",
+            false => "application/json",
+        };
+        Ok((status, [(CONTENT_TYPE, kind)], body).into_response())
+    }
+
     /// The result has an entry for each of `nodes`.
     pub(crate) async fn on_each<T: DeserializeOwned>(
         &self,
@@ -158,7 +169,7 @@ impl NodeCall {
 }
 
 /// Passes a client's request on to the node that its [`NODE_HEADER`] names.
-pub(crate) async fn pass_on(d: &ApiState, role: CallerRole, req: Request) -> Result<Response, Fail> {
+pub(crate) async fn pass_on(d: &ApiState, role: CallerRole, is_text: bool, req: Request) -> Result<Response, Fail> {
     let req = Repeatable::read(req).await?;
     let name = req.headers.get(NODE_HEADER).map(|name| name.as_bytes());
     let node = node_ref::find(&*d.cluster()?, &String::from_utf8_lossy(name.unwrap_or_default()))?;
@@ -168,7 +179,5 @@ pub(crate) async fn pass_on(d: &ApiState, role: CallerRole, req: Request) -> Res
         body: req.body.to_vec(),
         ..NodeCall::get(d, &caller, &req.path)
     };
-    let (status, body) = call.role(role).timeout(CLIENT_TIMEOUT).send(node).await?;
-    let status = StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_GATEWAY);
-    Ok((status, [(CONTENT_TYPE, "application/json")], body).into_response())
+    Ok(call.role(role).timeout(CLIENT_TIMEOUT).relay(node, is_text).await?)
 }

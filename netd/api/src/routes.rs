@@ -54,6 +54,7 @@ const FEATURES: &[&str] = &[
     "fixed-addresses", "small-subnets",
     "encryption", "behind-nat",
     "upgrade", "behaviour", "volumes", "volume-moves", "cut-off", "recovery", "verdicts", "log-level", "datapath",
+    "drain-delay", "read-metrics", "task-bytes",
 ];
 
 #[rustfmt::skip]
@@ -65,7 +66,7 @@ fn on_socket() -> Vec<Route> {
         route("GET /v1/readyz", Here, Read, status::readyz, "Whether its first plan is applied"),
         route("GET /v1/status", Here, Read, status::status, "Everything that this node knows").on_any_node(),
         route("GET /v1/convergence", Reports, Read, status::convergence, "The nodes that have a revision"),
-        route("GET /v1/metrics", Here, Read, metrics::scrape, "This node's metrics, for Prometheus"),
+        route("GET /v1/metrics", Here, Read, metrics::scrape, "This node's metrics, for Prometheus").on_any_node(),
         route("GET /v1/flows", Here, Read, flows::all, "Traffic counters of all nodes"),
         route("GET /v1/flows/local", Here, Read, flows::local, "Traffic counters of this node").on_any_node(),
         route("POST /v1/audit", Here, Administer, audit::record, "Add a line to the audit log, as root"),

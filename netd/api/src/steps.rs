@@ -60,7 +60,8 @@ impl Steps {
             self.check_any_node(&req)?;
         }
         if names_node {
-            return Box::pin(node_call::pass_on(&self.daemon, self.access.role, req)).await;
+            let is_text = self.signature.as_ref().is_some_and(|s| s.text);
+            return Box::pin(node_call::pass_on(&self.daemon, self.access.role, is_text, req)).await;
         }
         let route = |req| Box::pin(leader_route::route(&self.daemon, self.access, req, next));
         if let Some(signature) = &self.signature {

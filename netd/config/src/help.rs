@@ -54,10 +54,7 @@ const HELP: &[(&str, &str)] = &[
     ("audit.dir", "a folder, such as \"/var/log/netd\""),
     ("audit.max_size", "a size, such as \"8M\""),
     ("audit.keep", "a number of files from 1 to 255"),
-    (
-        "metrics.listen",
-        "a loopback address and a port, such as \"127.0.0.1:9377\"",
-    ),
+    ("metrics.listen", "an address and a port, such as \"127.0.0.1:9377\""),
     ("metrics.sampling", "a number of packets up to 65535, or 0 for off"),
 ];
 

@@ -372,12 +372,8 @@ impl Config {
                 "127.0.0.11",
             );
         }
-        if let Some(at) = self
-            .metrics
-            .listen
-            .filter(|at| !at.ip().is_loopback() || at.port() == 0)
-        {
-            let why = format!("is {at}, which is not a loopback address with a port");
+        if let Some(at) = self.metrics.listen.filter(|at| at.port() == 0) {
+            let why = format!("is {at}, which has no port");
             return value("metrics.listen", &why, "127.0.0.1:9377");
         }
         if self

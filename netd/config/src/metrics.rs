@@ -7,7 +7,7 @@ use serde::Deserialize;
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct MetricsSection {
-    /// Loopback address and TCP port that serve `/metrics` to every local user. Default: none.
+    /// Address and TCP port that serve `/metrics` to everybody who reaches them. Default: none.
     pub listen: Option<SocketAddr>,
     /// The eBPF data path estimates bytes from one packet in this many. With 0 it counts only drops. Default 100.
     pub sampling: u16,

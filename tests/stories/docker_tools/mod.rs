@@ -1,6 +1,7 @@
 //! The tools around Swarm, unmodified, against netd's Docker socket on three hosts.
 
 mod replay;
+mod shipped_stacks;
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -57,31 +58,6 @@ fn deploy_shop(lab: &Lab, manager: &Host) -> anyhow::Result<()> {
 
 fn curl(host: &Host, words: &str) -> anyhow::Result<String> {
     Ok(host.sh(&format!("curl -q -sS -m 10 --noproxy * {words}"))?.ok()?.stdout)
-}
-
-#[test]
-#[ignore = "lane docker"]
-fn the_real_traefik_routes_to_a_labelled_service_and_follows_it() {
-    with_network("traefik", |lab, manager| {
-        deploy_shop(lab, manager)?;
-        let stack = include_str!("traefik.yml").replace("PROGRAM", &Tool::Traefik.find()?);
-        deploy(manager, "proxy", &stack)?;
-        let requests = format!("-H Host:shop.test http://{}/?[1-12]", lab.host("n3")?.at(8000));
-        let answers_are = |wanted: &[&str]| {
-            eventually(&format!("the answers {wanted:?}"), SOON, || {
-                let answers = curl(lab.client()?, &requests)?;
-                let distinct: BTreeSet<&str> = answers.lines().collect();
-                ensure!(distinct.iter().eq(wanted), "{distinct:?}");
-                Ok(true)
-            })
-            .with_context(|| format!("{:?}", docker(manager, "service logs --tail 20 proxy_traefik")))
-        };
-        answers_are(&["slot-1", "slot-2"])?;
-        docker(manager, "service scale -d shop_web=4")?;
-        answers_are(&["slot-1", "slot-2", "slot-3", "slot-4"])?;
-        docker(manager, "stack rm shop")?;
-        answers_are(&["404 page not found"]).map(drop)
-    });
 }
 
 #[test]

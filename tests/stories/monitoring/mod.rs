@@ -22,7 +22,8 @@ const CONNECTIONS: &str = "netd_service_connections_total{service=\"web\"}";
 fn with_web(name: &str, story: impl FnOnce(&Lab) -> anyhow::Result<()>) {
     in_lab(name, 3, |lab| {
         for node in lab.nodes() {
-            node.configure(&format!("[metrics]\nlisten = \"{LISTEN}\"\nsampling = 1\n"))?;
+            let listen = if node.name() == "n3" { "[::]:9377" } else { LISTEN };
+            node.configure(&format!("[metrics]\nlisten = \"{listen}\"\nsampling = 1\n"))?;
         }
         lab.form_cluster()?;
         let n1 = lab.host("n1")?;
@@ -41,7 +42,8 @@ fn counters_equal_the_traffic() {
         bytes_of_a_download(lab).context("bytes")?;
         drops_have_reasons(lab).context("drops")?;
         a_broken_frame_is_counted(lab).context("the tunnel")?;
-        metrics_are_served_and_listed(lab.host("n1")?).context("metrics")
+        metrics_are_served_and_listed(lab.host("n1")?).context("metrics")?;
+        metrics_are_open_only_where_asked(lab).context("access to metrics")
     });
 }
 
@@ -194,6 +196,7 @@ fn metrics_are_served_and_listed(n1: &Host) -> anyhow::Result<()> {
         .ok()?
         .stdout;
     ensure!(text.contains(CONNECTIONS), "{text}");
+    ensure!(text.contains("# TYPE netd_node_finding "), "{text}");
     for name in text
         .lines()
         .filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next())
@@ -203,9 +206,33 @@ fn metrics_are_served_and_listed(n1: &Host) -> anyhow::Result<()> {
     }
     let api = n1.sh(&format!("curl -si http://{LISTEN}/v1/status"))?.stdout;
     ensure!(api.starts_with("HTTP/1.1 404"), "{api}");
-    let open = n1.sh("env NETD_METRICS__LISTEN=0.0.0.0:9377 netd --check")?.all();
-    ensure!(open.contains("not a loopback address"), "{open}");
+    let check = n1.sh("env NETD_METRICS__LISTEN=0.0.0.0:0 netd --check")?.all();
+    ensure!(check.contains("has no port"), "{check}");
     Ok(())
+}
+
+fn metrics_are_open_only_where_asked(lab: &Lab) -> anyhow::Result<()> {
+    let (n1, n3, client) = (lab.host("n1")?, lab.host("n3")?, lab.client()?);
+    for (at, is_open) in [(n1.at(9377), false), (n3.at(9377), true), (n3.at_v6(9377), true)] {
+        let answer = client.sh(&format!("curl -gfsS --noproxy * http://{at}/metrics"))?;
+        ensure!(answer.ok().is_ok() == is_open, "{at}");
+    }
+    n1.netctl("service create monitor --network app --replicas 0 --read-metrics")?
+        .ok()?;
+    n1.attach("monitor", "app", Some("monitor"))?;
+    let get = |netns, path: &str| {
+        n1.sh_in(
+            Some(netns),
+            &format!("curl -fsS --noproxy * http://127.0.0.11:9377/{path}"),
+        )?
+        .ok()
+    };
+    eventually("the metrics of n2", SOON, || {
+        Ok(get("monitor", "nodes/n2/metrics")?.stdout.contains("node=\"n2\""))
+    })?;
+    ensure!(get("t1", "targets").is_err() && get("monitor", "v1/status").is_err());
+    n1.netctl("service update monitor -d --read-metrics=false")?.ok()?;
+    eventually("the listener to close", SOON, || Ok(get("monitor", "targets").is_err())).map(drop)
 }
 
 fn lost_replies_are_retransmissions(lab: &Lab) -> anyhow::Result<()> {

@@ -22,6 +22,7 @@ fn the_real_prometheus_reads_three_nodes() {
         let promtool = Tool::Promtool.find()?;
         client.run(&[&promtool, "check", "rules", ALERTS])?.ok()?;
         client.run(&[&promtool, "test", "rules", ALERT_TESTS])?.ok()?;
+        the_dashboard_forgets_a_dead_agent(client, &promtool)?;
         for node in lab.nodes() {
             all_answered(client, None, &format!("--to {} -n 7", node.at(80)))?;
             let lint = format!("curl -fsS http://{LISTEN}/metrics | {promtool} check metrics");
@@ -45,7 +46,35 @@ fn the_real_prometheus_reads_three_nodes() {
     });
 }
 
-/// Starts the manual's setup: an agent on each node, and a server that they write to.
+/// A dead agent marks no series as stale, so Prometheus returns its last values for five minutes.
+fn the_dashboard_forgets_a_dead_agent(host: &Host, promtool: &str) -> anyhow::Result<()> {
+    let mut series = Vec::new();
+    for (node, ready, down, leads) in [
+        ("n1", "3", "0", "1"),
+        ("n2", "3 2 2", "0 1 1", "0 1 1"),
+        ("n3", "3 2 2", "0 1 1", "0 0 0"),
+    ] {
+        series.extend([
+            json!({"series": format!("netd_members{{instance='{node}', state='ready'}}"), "values": ready}),
+            json!({"series": format!("netd_members{{instance='{node}', state='down'}}"), "values": down}),
+            json!({"series": format!("netd_raft_is_leader{{instance='{node}'}}"), "values": leads}),
+        ]);
+    }
+    let dashboard: Value = serde_json::from_str(DASHBOARD)?;
+    // The panels of ready nodes, other nodes and leaders.
+    let checks = [(0, "1m", 3), (1, "1m", 0), (0, "2m", 2), (1, "2m", 1), (2, "2m", 1)].map(|(panel, time, value)| {
+        let query = &dashboard["panels"][panel]["targets"][0]["expr"];
+        json!({"expr": query, "eval_time": time, "exp_samples": [{"labels": "{}", "value": value}]})
+    });
+    let test = json!({"tests": [{"interval": "1m", "input_series": series, "promql_expr_test": checks}]});
+    let file = host.folder().join("dashboard_test.yml");
+    std::fs::write(&file, test.to_string())?;
+    host.run(&[promtool, "test", "rules", &file.to_string_lossy()])?
+        .ok()
+        .map(drop)
+}
+
+/// Starts an agent on each node, and a server that they write to.
 fn start(lab: &Lab) -> anyhow::Result<Vec<Process>> {
     let run = |host: &Host, config: Value, flags: &str| {
         let file = host.folder().join("prometheus.yml");
@@ -99,7 +128,10 @@ fn selectors_match(server: &Host, query: &str) -> anyhow::Result<()> {
         if rest[end..].starts_with('{') {
             end = rest.find('}').context("an open brace")? + 1;
         }
-        has_result(server, &rest[..end])?;
+        // A healthy cluster has no finding.
+        if &rest[..end] != "netd_node_finding" {
+            has_result(server, &rest[..end])?;
+        }
     }
     Ok(())
 }

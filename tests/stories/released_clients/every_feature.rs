@@ -114,7 +114,7 @@ fn add_services(host: &Host) -> anyhow::Result<()> {
     // From an older client, these flags with an image ask for Swarm's behaviour. Its update must not switch to that.
     let native = json!({
         "runner": "mine", "run": {"image": "web"}, "ports_optional": true, "monitor_overlaps": true,
-        "behaviour": "netd", "allow_link_local": ["169.254.77.7"],
+        "behaviour": "netd", "allow_link_local": ["169.254.77.7"], "drain_delay_ms": 1, "read_metrics": true,
     });
     put(host, "/v1/services/native", native)?;
     let specs = SERVICES.iter().map(|name| Ok(service(host, name)?["spec"].take()));

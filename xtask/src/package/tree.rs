@@ -35,6 +35,7 @@ const COPIES: &[(&str, &str)] = &[
     // Not in /etc/cni/net.d, where containerd would take it for the default network.
     ("dist/cni", "share/netd/cni"),
     ("dist/monitoring", "share/netd/monitoring"),
+    ("dist/stacks", "share/netd/stacks"),
     ("docs", "share/doc/netd/docs"),
     ("README.md", "share/doc/netd/README.md"),
     ("ARCHITECTURE.md", "share/doc/netd/ARCHITECTURE.md"),

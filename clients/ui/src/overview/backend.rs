@@ -50,9 +50,7 @@ impl Backend {
         let (state, why) = match (endpoint.state, endpoint.why.as_deref()) {
             _ if endpoint.in_use => return,
             // netd's reason names the node by its id, which the page does not show.
-            (_, Some(why)) if why == format!("node {} is down", endpoint.node) => {
-                (BackendState::Failed, format!("node {} is down", endpoint.hostname))
-            }
+            _ if is_on_dead_node(endpoint) => (BackendState::Failed, format!("node {} is down", endpoint.hostname)),
             (EndpointState::Ready, Some(why)) | (_, Some(why @ "unhealthy")) => (BackendState::Failed, why.to_owned()),
             (_, why) => (BackendState::Waiting, why.unwrap_or("starting").to_owned()),
         };
@@ -82,6 +80,13 @@ impl Backend {
             message => format!("{word}: {message}"),
         });
     }
+}
+
+pub(super) fn is_on_dead_node(endpoint: &BackendView) -> bool {
+    endpoint
+        .why
+        .as_ref()
+        .is_some_and(|why| *why == format!("node {} is down", endpoint.node))
 }
 
 /// Lists the backends by slot, with the tasks that have no endpoint.

@@ -1,7 +1,7 @@
 //! A service in the overview.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     net::{Ipv4Addr, Ipv6Addr},
 };
 
@@ -112,8 +112,17 @@ fn problem(view: &ServiceView, backends: &[Backend]) -> Option<String> {
         let rollout = view.service.rollout.as_ref()?;
         (rollout.is_open() && !rollout.is_moving() && !rollout.message.is_empty()).then(|| rollout.message.clone())
     };
+    // A dead node cannot withdraw its endpoints. Once the service is complete again, only the node has a problem.
+    let is_complete = view.ready as usize >= Service::wanted_backends(view);
+    let replaced = view
+        .backends
+        .iter()
+        .filter(|e| is_complete && backend::is_on_dead_node(e));
+    let dead_nodes: BTreeSet<NodeId> = replaced.map(|e| e.node).collect();
     let out = |state| {
-        let mut all = backends.iter().filter(|backend| backend.state == state);
+        let mut all = backends
+            .iter()
+            .filter(|backend| backend.state == state && !dead_nodes.contains(&backend.node));
         let first = all.next()?;
         let text = format!("{} is out: {}", first.name, first.why.as_ref()?);
         Some(match all.count() {

@@ -112,3 +112,27 @@ fn ingress_nodes_and_backends_each_add_up_to_the_service() {
         [(1, 12.0), (1, 14.0), (1, 16.0), (1, 18.0), (1, 20.0), (5, 30.0)]
     );
 }
+
+#[test]
+fn a_dead_node_is_a_problem_of_a_service_until_its_tasks_are_replaced() {
+    let mut view = web(vec![endpoint("web.1", Ready, Some("node @2 is down"))]);
+    assert!(Service::new(&view, &[], &Traffic::default()).problem.is_some());
+    view.backends.push(BackendView {
+        node: NodeId(3),
+        ..endpoint("web.1", Ready, None)
+    });
+    view.ready = 1;
+    assert_eq!(Service::new(&view, &[], &Traffic::default()).problem, None);
+}
+
+#[test]
+fn bytes_come_from_the_balancers_or_from_the_tasks() {
+    for (balanced, at_task, shown) in [(0, 900, 900.0), (10, 900, 900.0), (400, 900, 400.0), (400, 0, 400.0)] {
+        let mut now = reading(2);
+        let rows = &mut now.nodes.get_mut(&NodeId(2)).unwrap().rows;
+        rows[0].counts.bytes_out = balanced;
+        (rows[1].key.ingress, rows[1].counts.bytes_out) = (None, at_task);
+        let traffic = Traffic::between(Some(&reading(1)), &now, &[]);
+        assert_eq!(Service::new(&web(Vec::new()), &[], &traffic).rates.bytes_out, shown);
+    }
+}

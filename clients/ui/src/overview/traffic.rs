@@ -7,6 +7,10 @@ use model::{
     api::{FlowCounts, FlowKey, Flows, NodeView},
 };
 
+/// A service shows its tasks' bytes if they are this many times the balanced ones. A proxy's tasks have about twice
+/// the balanced bytes, and sampling adds noise.
+const DIRECT_FACTOR: f64 = 4.0;
+
 /// Counts per second.
 pub type Rates = FlowCounts<f64>;
 
@@ -27,6 +31,7 @@ impl Traffic {
         for (key, rates) in before.into_iter().flat_map(|before| now.rates_since(before)) {
             by_service.entry(key.service.clone()).or_default().push((key, rates));
         }
+        by_service.values_mut().for_each(|shares| count_bytes_once(shares));
         Traffic {
             measured: before.is_some(),
             sampling: now.nodes.values().map(|node| node.sampling).max().unwrap_or(0),
@@ -48,6 +53,19 @@ impl Traffic {
 
     pub(super) fn total(&self) -> Rates {
         sum(self.by_service.values().flatten())
+    }
+}
+
+/// Balancers miss the traffic to a task's own address, as from Traefik. Its interfaces count that, but also the
+/// balanced traffic and the task's own requests. Keeps the bytes of one of the two sources.
+fn count_bytes_once(shares: &mut [Share]) {
+    let bytes = |at_tasks: bool| {
+        let rates = sum(shares.iter().filter(|(key, _)| key.ingress.is_none() == at_tasks));
+        rates.bytes_in + rates.bytes_out
+    };
+    let at_tasks = bytes(true) > DIRECT_FACTOR * bytes(false);
+    for (_, rates) in shares.iter_mut().filter(|(key, _)| key.ingress.is_none() != at_tasks) {
+        (rates.bytes_in, rates.bytes_out) = (0.0, 0.0);
     }
 }
 

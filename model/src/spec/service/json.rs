@@ -218,6 +218,13 @@ json! {
         /// Addresses in 169.254.0.0/16 that the tasks may reach, 16 at most. Default: none.
         #[since(0, 4)]
         pub allow_link_local: BTreeSet<std::net::Ipv4Addr>,
+        /// A backend that leaves keeps serving its own address for so many ms, up to 10 min, before netd waits for its
+        /// connections. For proxies that poll the list of tasks. Default: 0.
+        #[since(0, 4)]
+        pub drain_delay_ms: u64,
+        /// Whether netd serves the metrics of all nodes to the tasks, at 127.0.0.11:9377.
+        #[since(0, 4)]
+        pub read_metrics: bool,
     }
 }
 

@@ -21,6 +21,8 @@ type Rows = BTreeMap<FlowKey, FlowCounts<u64>>;
 /// However many clients poll, they occupy one thread.
 static TURN: Mutex<()> = Mutex::const_new(());
 
+/// Rows without an ingress node have the bytes of the backend's interfaces, which overlap with those of other rows.
+///
 /// Fails as a whole: a row that is missing once would later look like a burst of traffic.
 pub(crate) async fn read(c: Arc<ClusterMember>) -> Result<NodeFlows, ApiError> {
     let turn = TURN.lock().await;

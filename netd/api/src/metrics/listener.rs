@@ -21,7 +21,10 @@ const RETRY: Duration = Duration::from_secs(1);
 
 pub(super) async fn serve(d: &ApiState, router: Router) {
     let Some(address) = d.config.metrics.listen else { return };
-    let listener = bind(d, address).await;
+    accept(bind(d, address).await, address, router).await;
+}
+
+pub(super) async fn accept(listener: TcpListener, address: SocketAddr, router: Router) {
     let slots = Arc::new(Semaphore::new(CONNECTIONS));
     while let Ok(slot) = slots.clone().acquire_owned().await {
         let stream = match listener.accept().await {

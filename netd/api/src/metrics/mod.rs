@@ -3,6 +3,7 @@
 mod convergence;
 mod exposition;
 mod families;
+mod in_tasks;
 mod listener;
 mod traffic;
 
@@ -34,10 +35,12 @@ async fn follow_membership(d: &ApiState) {
     let mut membership = d.cluster_changes();
     loop {
         let member = membership.borrow_and_update().clone();
+        d.set_problem(in_tasks::PROBLEM, None);
         let follow = async {
             if let Some(c) = member {
                 TrafficTotals::of(&c).update(&c).await;
-                ConvergenceTimes::of(&c).follow(&c).await;
+                let times = ConvergenceTimes::of(&c);
+                tokio::join!(times.follow(&c), in_tasks::serve(d, &c));
             }
             pending::<()>().await;
         };

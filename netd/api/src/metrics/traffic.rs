@@ -25,7 +25,15 @@ pub(super) struct TrafficTotals(Arc<Mutex<Ledger>>);
 struct Ledger {
     last: Option<BTreeMap<FlowKey, FlowCounts<u64>>>,
     /// `None` holds the drops of no known service.
-    totals: BTreeMap<Option<Name>, FlowCounts<u64>>,
+    totals: BTreeMap<Option<Name>, Totals>,
+}
+
+#[derive(Default)]
+struct Totals {
+    flows: FlowCounts<u64>,
+    /// Bytes that the interfaces of this node's backends have received.
+    task_bytes_in: u64,
+    task_bytes_out: u64,
 }
 
 impl Ledger {
@@ -33,8 +41,13 @@ impl Ledger {
     fn record(&mut self, rows: Vec<FlowRow>) {
         if let Some(last) = &mut self.last {
             for row in &rows {
-                let increase = row.counts.since(&last.remove(&row.key).unwrap_or_default());
-                *self.totals.entry(row.key.service.clone()).or_default() += &increase;
+                let mut increase = row.counts.since(&last.remove(&row.key).unwrap_or_default());
+                let totals = self.totals.entry(row.key.service.clone()).or_default();
+                if row.key.ingress.is_none() {
+                    totals.task_bytes_in += std::mem::take(&mut increase.bytes_in);
+                    totals.task_bytes_out += std::mem::take(&mut increase.bytes_out);
+                }
+                totals.flows += &increase;
             }
         }
         self.last = Some(rows.into_iter().map(|row| (row.key, row.counts)).collect());
@@ -71,7 +84,7 @@ impl TrafficTotals {
     }
 }
 
-fn write_totals(out: &mut Exposition, totals: &BTreeMap<Option<Name>, FlowCounts<u64>>) {
+fn write_totals(out: &mut Exposition, totals: &BTreeMap<Option<Name>, Totals>) {
     let services = || {
         totals
             .iter()
@@ -79,23 +92,31 @@ fn write_totals(out: &mut Exposition, totals: &BTreeMap<Option<Name>, FlowCounts
     };
     out.counter("netd_service_connections_total", "Connections that this node balanced.");
     for (service, counts) in services() {
-        out.sample(&[service], counts.connections);
+        out.sample(&[service], counts.flows.connections);
     }
     out.counter("netd_service_bytes_total", "Bytes from clients (in) and to them (out).");
     for (service, counts) in services() {
-        out.sample(&[service, ("direction", "in")], counts.bytes_in);
-        out.sample(&[service, ("direction", "out")], counts.bytes_out);
+        out.sample(&[service, ("direction", "in")], counts.flows.bytes_in);
+        out.sample(&[service, ("direction", "out")], counts.flows.bytes_out);
     }
     out.counter(
         "netd_service_retransmissions_total",
         "Clients' repeated SYNs, and TCP segments that local backends sent again.",
     );
     for (service, counts) in services() {
-        out.sample(&[service], counts.retransmissions);
+        out.sample(&[service], counts.flows.retransmissions);
+    }
+    out.counter(
+        "netd_task_bytes_total",
+        "All bytes that local backends received (in) and sent (out).",
+    );
+    for (service, counts) in services() {
+        out.sample(&[service, ("direction", "in")], counts.task_bytes_in);
+        out.sample(&[service, ("direction", "out")], counts.task_bytes_out);
     }
     out.counter("netd_drops_total", "Dropped or refused packets.");
     for (name, counts) in totals {
-        for (reason, n) in &counts.drops {
+        for (reason, n) in &counts.flows.drops {
             out.sample(
                 &[("reason", reason), ("service", name.as_ref().map_or("", Name::as_str))],
                 n,

@@ -134,7 +134,8 @@ impl Transfer {
         let services = Group::around(&intent, self.open.volumes.clone(), self.open.from).slots;
         let grace = services
             .keys()
-            .filter_map(|name| Some(intent.services.get(name)?.spec.stop_grace_ms))
+            .filter_map(|name| intent.services.get(name))
+            .map(|service| service.spec.fields.drain_delay_ms + service.spec.stop_grace_ms)
             .max();
         let (stopping, began) = (STOPPING + Duration::from_millis(grace.unwrap_or(0)), Instant::now());
         loop {

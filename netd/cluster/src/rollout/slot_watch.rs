@@ -170,7 +170,12 @@ impl SlotWatch {
 pub(super) fn patience(service: &Service) -> Duration {
     let spec = &service.spec;
     let start = spec.health.as_ref().map_or(0, |h| h.start_period_ms);
-    let given = [spec.drain_timeout_ms, spec.stop_grace_ms, start];
+    let given = [
+        spec.fields.drain_delay_ms,
+        spec.drain_timeout_ms,
+        spec.stop_grace_ms,
+        start,
+    ];
     READY_WITHIN + given.into_iter().map(Duration::from_millis).sum::<Duration>()
 }
 

@@ -12,6 +12,7 @@ use crate::volumes::MAX_SLOTS;
 
 /// Most entries of each field.
 const MAX_ENTRIES: usize = 256;
+const MAX_DRAIN_DELAY_MS: u64 = 600_000;
 
 pub(super) fn check(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
     let fields = &spec.fields;
@@ -45,6 +46,7 @@ pub(super) fn check(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
     model::link_local::check(&fields.allow_link_local)
         .map_err(|why| CommandRefusal::invalid(why, "name single addresses in 169.254.0.0/16"))?;
     binds(spec)?;
+    endpoint_options(spec)?;
     single_writer(spec)?;
     tmpfs_owners(spec)?;
     driver_options(spec)?;
@@ -62,6 +64,25 @@ pub(super) fn check(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
                 format!("{what} needs an image"),
                 "leave it out, or give the service an image",
             ));
+        }
+    }
+    Ok(())
+}
+
+/// Checks the options that act on a task's endpoint.
+fn endpoint_options(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
+    let fields = &spec.fields;
+    if fields.drain_delay_ms > MAX_DRAIN_DELAY_MS {
+        let message = format!("drain-delay takes up to 10m, not {} ms", fields.drain_delay_ms);
+        return Err(CommandRefusal::invalid(message, "--drain-delay 20s"));
+    }
+    for (option, used) in [
+        ("drain-delay", fields.drain_delay_ms > 0),
+        ("read-metrics", fields.read_metrics),
+    ] {
+        if used && (spec.run().host_network || fields.joins.network.is_some()) {
+            let message = format!("{option} does not work in the network namespace of the host or of another service");
+            return Err(CommandRefusal::invalid(message, "leave one of them out"));
         }
     }
     Ok(())

@@ -1,10 +1,10 @@
-//! Labels for volumes, slow starts and shared namespaces, which Swarm's API has no fields for.
+//! Labels for volumes, slow starts, drains, metrics and shared namespaces, which Swarm's API has no fields for.
 
 use std::collections::BTreeSet;
 
 use model::{
     Name, ServiceSpec,
-    spec::{MountKind, ServiceFields, VolumePolicy},
+    spec::{MountKind, VolumePolicy},
     units,
 };
 
@@ -39,7 +39,7 @@ pub(super) fn follow_labels(spec: &mut ServiceSpec, stored: Option<&ServiceSpec>
                 spec.fields.allow_link_local = model::link_local::parse(unquoted(text.trim()))
                     .map_err(|why| Error::invalid_argument(format!("label {key}: {why}")))?;
             }
-            set(&mut spec.fields, &key, unquoted(text.trim()))
+            set(spec, &key, unquoted(text.trim()))
                 .map_err(|form| Error::invalid_argument(format!("label {key}: \"{text:.80}\" is not {form}")))?;
         }
     }
@@ -47,7 +47,8 @@ pub(super) fn follow_labels(spec: &mut ServiceSpec, stored: Option<&ServiceSpec>
 }
 
 /// The empty text restores the default. An error names the form that the label takes.
-fn set(fields: &mut ServiceFields, key: &str, text: &str) -> Result<(), &'static str> {
+fn set(spec: &mut ServiceSpec, key: &str, text: &str) -> Result<(), &'static str> {
+    let fields = &mut spec.fields;
     match (key, text.to_ascii_lowercase().as_str()) {
         ("netd.volumes", "") => fields.volumes = None,
         ("netd.volumes", "move") => fields.volumes = Some(VolumePolicy::Move),
@@ -57,9 +58,12 @@ fn set(fields: &mut ServiceFields, key: &str, text: &str) -> Result<(), &'static
         ("netd.stop-when-cut-off", time) => {
             fields.stop_when_cut_off_ms = Some(units::parse_time(time).ok_or("a time such as 30s, or never")?)
         }
-        ("netd.slow-start", "true" | "yes" | "on" | "1") => fields.slow_start = true,
-        ("netd.slow-start", "false" | "no" | "off" | "0" | "") => fields.slow_start = false,
-        ("netd.slow-start", _) => return Err("true or false"),
+        ("netd.slow-start", text) => fields.slow_start = switch(text)?,
+        ("netd.read-metrics", text) => fields.read_metrics = switch(text)?,
+        ("netd.drain-delay", "") => fields.drain_delay_ms = 0,
+        ("netd.drain-delay", text) => fields.drain_delay_ms = time(text)?,
+        ("netd.drain-timeout", "") => spec.drain_timeout_ms = ServiceSpec::default().drain_timeout_ms,
+        ("netd.drain-timeout", text) => spec.drain_timeout_ms = time(text)?,
         ("netd.network", "") => fields.joins.network = None,
         ("netd.network", text) => fields.joins.network = Some(partner(text)?.ok_or("service:NAME")?),
         // Their other values are host access.
@@ -76,6 +80,18 @@ fn set(fields: &mut ServiceFields, key: &str, text: &str) -> Result<(), &'static
         },
     }
     Ok(())
+}
+
+fn switch(text: &str) -> Result<bool, &'static str> {
+    match text {
+        "true" | "yes" | "on" | "1" => Ok(true),
+        "false" | "no" | "off" | "0" | "" => Ok(false),
+        _ => Err("true or false"),
+    }
+}
+
+fn time(text: &str) -> Result<u64, &'static str> {
+    units::parse_time(text).ok_or("a time such as 20s")
 }
 
 fn subnets(text: &str) -> Result<BTreeSet<ipnet::IpNet>> {
@@ -148,6 +164,9 @@ mod tests {
             "volumes",
             "stop-when-cut-off",
             "slow-start",
+            "read-metrics",
+            "drain-delay",
+            "drain-timeout",
             "network",
             "pid",
             "tmpfs-owner./a",

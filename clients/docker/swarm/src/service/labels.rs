@@ -29,6 +29,8 @@ pub(super) fn misspelt(key: &str) -> Option<String> {
     let known = [
         "netd.allow-from",
         "netd.allow-link-local",
+        "netd.drain-delay",
+        "netd.drain-timeout",
         "netd.publish.address",
         "netd.stop-when-cut-off",
         "netd.volumes",

@@ -39,6 +39,9 @@ pub(super) struct PolicyFlags {
     /// Let a task take any time to pass its first health check.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     slow_start: Option<bool>,
+    /// Let the tasks read the metrics of all nodes, at 127.0.0.11:9377.
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    read_metrics: Option<bool>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -91,5 +94,6 @@ impl PolicyFlags {
             .stop_when_cut_off
             .map_or(fields.stop_when_cut_off_ms, |time| time.0);
         fields.slow_start = self.slow_start.unwrap_or(fields.slow_start);
+        fields.read_metrics = self.read_metrics.unwrap_or(fields.read_metrics);
     }
 }

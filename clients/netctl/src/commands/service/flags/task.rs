@@ -63,6 +63,9 @@ pub(super) struct TaskFlags {
     /// How long established connections may continue before a task is stopped; default: 10s.
     #[arg(long, value_parser = duration, value_name = "TIME", help_heading = LIFECYCLE)]
     drain_timeout: Option<Duration>,
+    /// How long a task that leaves keeps serving proxies that poll for its address; up to 10m; default: 0s.
+    #[arg(long, value_parser = duration, value_name = "TIME", help_heading = LIFECYCLE)]
+    drain_delay: Option<Duration>,
 }
 
 /// Restart conditions, named as in Docker Swarm.
@@ -128,6 +131,7 @@ impl TaskFlags {
         spec.restart.window_ms = self.restart_window.map_or(spec.restart.window_ms, ms);
         spec.stop_grace_ms = self.stop_grace.map_or(spec.stop_grace_ms, ms);
         spec.drain_timeout_ms = self.drain_timeout.map_or(spec.drain_timeout_ms, ms);
+        spec.fields.drain_delay_ms = self.drain_delay.map_or(spec.fields.drain_delay_ms, ms);
         Ok(())
     }
 }
