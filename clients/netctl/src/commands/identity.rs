@@ -289,7 +289,7 @@ pub(crate) fn token_and_address(token: String, addr: Option<String>) -> (String,
 }
 
 /// Reads a line from standard input without echo. Command-line arguments would be visible to other users.
-fn secret(prompt: &str, hint: &str) -> Result<String, ApiError> {
+pub(crate) fn secret(prompt: &str, hint: &str) -> Result<String, ApiError> {
     let failed = |e: io::Error| ApiError::new(Code::Invalid, format!("cannot read the input: {e}"), hint);
     let stdin = io::stdin();
     let hidden = stdin

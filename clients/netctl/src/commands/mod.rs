@@ -22,6 +22,7 @@ mod managers;
 mod names;
 mod network;
 mod node;
+mod node_add;
 mod recovery;
 pub(crate) mod service;
 mod settings;

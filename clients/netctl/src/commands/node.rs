@@ -9,7 +9,7 @@ use model::{
 
 use crate::{
     Run,
-    commands::{availability, encryption, managers, service::tasks_table},
+    commands::{availability, encryption, managers, node_add, service::tasks_table},
     context::{Context, ListArgs},
     output::{Cell, Column, Table, Tone, cell, column, maybe, wide},
     words::{health_cell, role_word},
@@ -23,6 +23,11 @@ pub(crate) enum Verb {
         after_help = "Examples:\n  netctl node ls\n  netctl node ls --filter health=down -q"
     )]
     Ls(ListArgs),
+    /// Install netd on hosts over ssh, set up their Docker, and join them to this cluster.
+    #[command(
+        after_help = "Examples:\n  netctl node add --manager root@n2 root@n3\n  netctl node add me@198.51.100.4:2222 --dry-run\n  netctl node add pi@n5 --package netd_0.4.0-1_arm64.deb\n\nIt restarts no Docker. After a failure, repeat it."
+    )]
+    Add(node_add::AddArgs),
     /// Show the details of a node as JSON, with the verdict on it and its evidence.
     #[command(after_help = "Examples:\n  netctl node inspect n2\n  netctl node inspect n2 --from n3")]
     Inspect {
@@ -99,6 +104,7 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
             let nodes: Vec<NodeView> = cx.client.get("/v1/nodes").await?;
             cx.out.table(&table(&nodes), &list.filter)
         }
+        Verb::Add(args) => node_add::run(cx, args).await,
         Verb::Update(args) => availability::update(cx, args).await,
         Verb::Label(args) => availability::label(cx, args).await,
         Verb::Drain(args) => availability::drain(cx, args).await,

@@ -11,6 +11,7 @@ mod manual;
 /// Packages with user-facing messages. Those below `netd` count too.
 const SOURCES: &[&str] = &[
     "clients/netctl",
+    "clients/provision",
     "clients/runner",
     "netd",
     "model",

@@ -1,0 +1,110 @@
+//! `netctl node add`: the terminal's side of `netd-provision`.
+
+use std::{
+    io::{IsTerminal, stdin},
+    time::Duration,
+};
+
+use model::{ApiError, Code};
+use netd_provision::{Options, Outcome, Plan, User};
+use serde_json::json;
+
+use crate::{
+    Run,
+    commands::identity::secret,
+    context::{Context, duration},
+    output::{Format, stderr, stdout},
+    words::role_word,
+};
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct AddArgs {
+    #[command(flatten)]
+    options: Options,
+    /// Only show the plan.
+    #[arg(long)]
+    dry_run: bool,
+    /// How long to wait for each node to join, and then to become ready.
+    #[arg(long, default_value = "60s", value_parser = duration, value_name = "TIME")]
+    timeout: Duration,
+}
+
+pub(crate) async fn run(cx: &Context, args: AddArgs) -> Run {
+    let mut terminal = Terminal {
+        is_quiet: cx.out.format == Format::Name,
+        piped_password: None,
+    };
+    let mut run = netd_provision::Run::prepare(&cx.client, &args.options, &mut terminal).await?;
+    match cx.out.format {
+        Format::Table | Format::Wide => stdout(&run.plan().to_string())?,
+        _ if args.dry_run || run.refusal().is_some() => stderr(&run.plan().to_string()),
+        _ => {}
+    }
+    let outcome = match args.dry_run {
+        true => Outcome {
+            errors: Vec::from_iter(run.refusal()),
+            ..Outcome::default()
+        },
+        false => run.apply(args.timeout, &mut terminal).await,
+    };
+    report(cx, run.plan(), &outcome)?;
+    let Some(first) = outcome.errors.first() else {
+        return Ok(());
+    };
+    let messages = Vec::from_iter(outcome.errors.iter().map(|e| e.message.as_str()));
+    let mut hints = Vec::from_iter(outcome.errors.iter().map(|e| e.hint.as_str()));
+    hints.dedup();
+    if run.refusal().is_none() {
+        hints.push("remove the cause and repeat the command, which continues where it stopped");
+    }
+    Err(ApiError::new(first.code, messages.join("\nerror: "), hints.join("\n")))
+}
+
+fn report(cx: &Context, plan: &Plan, outcome: &Outcome) -> Run {
+    for warning in &outcome.warnings {
+        stderr(&format!("warning: {warning}\n"));
+    }
+    if cx.out.format == Format::Json {
+        return cx.out.one("", &json!({"plan": plan, "outcome": outcome}));
+    }
+    outcome.ready.iter().try_for_each(|node| {
+        let sentence = format!(
+            "{} ({}) is a {}, and ready",
+            node.id,
+            node.hostname,
+            role_word(node.role)
+        );
+        cx.out.done(&sentence, &node.id.to_string(), node)
+    })
+}
+
+struct Terminal {
+    is_quiet: bool,
+    /// Standard input can be read only once, so its password serves all hosts.
+    piped_password: Option<String>,
+}
+
+impl User for Terminal {
+    fn progress(&mut self, line: &str) {
+        if !self.is_quiet {
+            stderr(&format!("{line}\n"));
+        }
+    }
+
+    fn sudo_password(&mut self, host: &str, is_retry: bool) -> Result<String, ApiError> {
+        let hint = "type the password at a terminal, pass it on standard input, or log in as root";
+        let refusal = |message| ApiError::new(Code::Forbidden, message, hint);
+        let again = if is_retry { "that was wrong; " } else { "" };
+        let prompt = format!("{again}password for sudo on {host}: ");
+        let read = || secret(&prompt, hint).map_err(|_| refusal("sudo needs a password"));
+        match &self.piped_password {
+            _ if stdin().is_terminal() => read(),
+            _ if is_retry => Err(refusal("sudo refuses the password")),
+            Some(password) => Ok(password.clone()),
+            None => {
+                self.progress(&format!("{host}: read sudo's password from standard input ..."));
+                Ok(self.piped_password.insert(read()?).clone())
+            }
+        }
+    }
+}

@@ -1,0 +1,118 @@
+//! Executes the steps of a plan.
+
+use std::time::Duration;
+
+use model::{
+    ApiError, Code, NodeId,
+    api::{RoleAnswer, RoleChange},
+    intent::Role,
+};
+use netd_client::Client;
+
+use crate::{
+    cluster,
+    host::Host,
+    options::Options,
+    own_files,
+    package::{Format, Package},
+    plan::{HostPlan, Step},
+    release::Release,
+    shell::Shell,
+    user::User,
+};
+
+const START: &str = "systemctl enable --quiet --now netd netd-run || { journalctl -u netd -n 8 -o cat; exit 1; }";
+/// `setup-docker` also succeeds if the engine does not answer, and has then tried nothing.
+const SET_UP_DOCKER: &str = r#"said=$("$1/netd-run" setup-docker); echo "$said"
+case $said in *"does not answer"*) exit 1 ;; esac"#;
+/// `echo` is part of the shell, so the token is no program's argument.
+const JOIN: &str = r#"bin=$1 token=$2; shift 2; echo "$token" | "$bin/netctl" cluster join - "$@""#;
+
+pub(crate) struct Applier<'a> {
+    pub(crate) client: &'a Client,
+    pub(crate) release: Release,
+    pub(crate) timeout: Duration,
+}
+
+impl Applier<'_> {
+    /// Stops at the first step that fails. Returns the host's id as a node.
+    pub(crate) async fn apply(
+        &self,
+        plan: &HostPlan,
+        shell: &mut Shell,
+        user: &mut dyn User,
+    ) -> Result<Option<NodeId>, ApiError> {
+        let mut node = plan.node;
+        for step in &plan.steps {
+            user.progress(&format!("{}: {step} ...", plan.host));
+            let done = match step {
+                Step::Install { package, prefix } => self.install(shell, package.as_ref(), prefix).await,
+                Step::Start => shell.run(START, &[]).await.map(drop),
+                Step::SetUpDocker { bin } => shell.run(SET_UP_DOCKER, &[bin]).await.map(drop),
+                Step::Join { bin, manager, flags } => {
+                    self.join(shell, bin, *manager, flags).await.map(|id| node = Some(id))
+                }
+                Step::Promote(id) => self.promote(*id).await,
+            };
+            done.map_err(|e| ApiError::new(e.code, format!("{}: cannot {step}: {}", plan.host, e.message), e.hint))?;
+        }
+        Ok(node)
+    }
+
+    async fn install(&self, shell: &mut Shell, package: Option<&Package>, prefix: &str) -> Result<(), ApiError> {
+        if let Some(package) = package {
+            let (file, size) = package.open()?;
+            shell.upload(tokio::fs::File::from_std(file), size).await?;
+        } else {
+            let unreadable = |e| ApiError::new(Code::Invalid, format!("cannot read {e}"), "use --package");
+            let archive = own_files::pack().map_err(unreadable)?;
+            shell.upload(&archive[..], archive.len() as u64).await?;
+        }
+        let format = package.map_or(Format::Tarball, |package| package.format);
+        let arguments = [format.extension(), prefix, &self.release.to_string()];
+        shell
+            .run(include_str!("scripts/install.sh"), &arguments)
+            .await
+            .map(drop)
+    }
+
+    async fn join(&self, shell: &mut Shell, bin: &str, manager: bool, flags: &[String]) -> Result<NodeId, ApiError> {
+        let invitation = cluster::token(self.client, manager).await?;
+        let timeout = format!("--timeout={}ms", self.timeout.as_millis());
+        let mut arguments = vec![bin, &invitation.token, &invitation.addr, &timeout];
+        arguments.extend(flags.iter().map(String::as_str));
+        shell.run(JOIN, &arguments).await.map_err(with_own_flags)?;
+        let id = Host::observe(shell).await?.status.and_then(|status| status.me);
+        id.ok_or_else(|| {
+            ApiError::new(
+                Code::Unavailable,
+                "its netd names no cluster",
+                "run `netctl status` there",
+            )
+        })
+    }
+
+    async fn promote(&self, id: NodeId) -> Result<(), ApiError> {
+        let change = RoleChange {
+            role: Role::Manager,
+            force: false,
+        };
+        let path = format!("/v1/nodes/{}/role", id.in_path());
+        self.client.post::<RoleAnswer>(&path, &change).await.map(drop)
+    }
+}
+
+/// Turns the flags that the host suggests for its `cluster join` into hints for the command that the user typed.
+fn with_own_flags(error: ApiError) -> ApiError {
+    let known = Options::default().join_values().map(|(flag, _)| flag);
+    let (mut message, mut hints) = (Vec::new(), Vec::new());
+    for line in error.message.lines() {
+        let suggestion = line.split_once(" cluster join - ").map_or("", |(_, rest)| rest);
+        let words = Vec::from_iter(suggestion.split(' '));
+        let flags = words.windows(2).filter(|pair| known.contains(&pair[0]));
+        let flags = Vec::from_iter(flags.map(|pair| pair.join(" ")));
+        message.extend(flags.is_empty().then_some(line));
+        hints.extend(flags);
+    }
+    ApiError::new(error.code, message.join("\n"), hints.join("\n"))
+}

@@ -1,0 +1,64 @@
+//! A host as the user names it.
+
+use std::{fmt, net::Ipv6Addr, str::FromStr};
+
+use netd_client::{Ssh, Target};
+
+/// `[USER@]HOST[:PORT]`, with the characters that `--socket ssh://` allows.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Destination(pub(crate) Ssh);
+
+impl Destination {
+    pub(crate) fn ssh_arguments(&self) -> Vec<String> {
+        let user = self.0.user.iter().flat_map(|user| ["-l".into(), user.clone()]);
+        let port = self.0.port.iter().flat_map(|port| ["-p".into(), port.to_string()]);
+        user.chain(port).chain([self.0.host.clone()]).collect()
+    }
+}
+
+impl FromStr for Destination {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let text = text.strip_prefix("ssh://").unwrap_or(text);
+        let (user, host) = text.split_at(text.rfind('@').map_or(0, |at| at + 1));
+        let url = match host.parse::<Ipv6Addr>() {
+            Ok(_) => format!("ssh://{user}[{host}]"),
+            Err(_) => format!("ssh://{text}"),
+        };
+        match url.parse() {
+            Ok(Target::Ssh(ssh)) if ssh.path.is_none() => Ok(Destination(ssh)),
+            _ => Err("use [USER@]HOST[:PORT], such as root@n2 or me@[2001:db8::2]:2222, or an alias of ~/.ssh/config"),
+        }
+    }
+}
+
+impl fmt::Display for Destination {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(Target::Ssh(self.0.clone()).to_string().trim_start_matches("ssh://"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_destination_is_never_an_option_or_a_command() {
+        for (text, arguments) in [
+            ("n2", Some("n2")),
+            ("ssh://me@n2:2222", Some("-l me -p 2222 n2")),
+            ("me@2001:db8::2", Some("-l me 2001:db8::2")),
+            ("[2001:db8::2]:22", Some("-p 22 2001:db8::2")),
+            ("", None),
+            ("-v", None),
+            ("me@-v", None),
+            ("n2;id", None),
+            ("n2:0", None),
+            ("n2/path", None),
+        ] {
+            let parsed = text.parse().ok().map(|to: Destination| to.ssh_arguments().join(" "));
+            assert_eq!(parsed.as_deref(), arguments, "{text}");
+        }
+    }
+}

@@ -1,0 +1,23 @@
+//! `netctl node add`: observes hosts over ssh, plans, installs netd, joins, and checks the result.
+//!
+//! It stores no progress, so a repeated run plans only the steps that are still missing.
+#![allow(clippy::disallowed_methods, reason = "the I/O shell may read the clock")]
+
+mod apply;
+mod cluster;
+mod destination;
+mod host;
+mod options;
+mod own_files;
+mod package;
+mod plan;
+mod release;
+mod run;
+mod shell;
+mod user;
+mod verify;
+
+pub use options::Options;
+pub use plan::{HostPlan, Plan, Step};
+pub use run::{Outcome, Run};
+pub use user::User;

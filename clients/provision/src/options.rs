@@ -1,0 +1,75 @@
+//! The user's choices.
+
+use std::net::{IpAddr, SocketAddr};
+
+use model::{ApiError, Code};
+
+use crate::{destination::Destination, package::Package};
+
+#[derive(Debug, Default, clap::Args)]
+pub struct Options {
+    /// Hosts to log in to with ssh. A user other than root needs sudo.
+    #[arg(required = true, value_name = "[USER@]HOST[:PORT]")]
+    pub(crate) hosts: Vec<Destination>,
+    /// Make the hosts managers.
+    #[arg(long)]
+    pub(crate) manager: bool,
+    /// Install this .deb, .rpm or tarball on the hosts that it fits; may be repeated; default: this host's own files.
+    #[arg(long = "package", value_name = "FILE")]
+    pub(crate) packages: Vec<Package>,
+    /// Leave Docker alone, and accept hosts without it.
+    #[arg(long)]
+    pub(crate) no_docker: bool,
+    /// Option for ssh -o, such as IdentityFile=key or StrictHostKeyChecking=accept-new; may be repeated.
+    #[arg(long = "ssh-option", value_name = "KEY=VALUE")]
+    pub(crate) ssh_options: Vec<String>,
+    /// Address or interface at which other nodes reach a new one; default: the one that routes to the manager.
+    #[arg(long, value_name = "ADDR|DEVICE[:PORT]")]
+    pub(crate) advertise_addr: Option<String>,
+    /// Address at which a new node receives VXLAN traffic; default: the advertised address.
+    #[arg(long, value_name = "ADDR|DEVICE")]
+    pub(crate) data_path_addr: Option<String>,
+    /// Listen address for manager RPC; default: all addresses, with this manager's port.
+    #[arg(long, value_name = "ADDR|DEVICE[:PORT]")]
+    pub(crate) listen_addr: Option<String>,
+    /// TCP and UDP port of gossip; default: this manager's.
+    #[arg(long, value_name = "PORT")]
+    pub(crate) gossip_port: Option<u16>,
+    /// Join as workers without open ports. The cluster must be encrypted.
+    #[arg(long, conflicts_with = "manager")]
+    pub(crate) behind_nat: bool,
+}
+
+impl Options {
+    /// The flags with a value that `netctl cluster join` gets unchanged.
+    pub(crate) fn join_values(&self) -> [(&'static str, Option<String>); 4] {
+        [
+            ("--advertise-addr", self.advertise_addr.clone()),
+            ("--data-path-addr", self.data_path_addr.clone()),
+            ("--listen-addr", self.listen_addr.clone()),
+            ("--gossip-port", self.gossip_port.map(|port| port.to_string())),
+        ]
+    }
+
+    pub(crate) fn join_flags(&self) -> Vec<String> {
+        let values = self.join_values().into_iter();
+        let values = values.filter_map(|(flag, value)| Some(format!("{flag}={}", value?)));
+        values.chain(self.behind_nat.then(|| "--behind-nat".into())).collect()
+    }
+
+    /// Refuses one address for several hosts, and packages that cannot be read.
+    pub(crate) fn check(&self) -> Result<(), ApiError> {
+        for (flag, value) in self.join_values() {
+            let value = value.unwrap_or_default();
+            let address = value.parse().or_else(|_| value.parse().map(|at: SocketAddr| at.ip()));
+            if self.hosts.len() > 1 && address.is_ok_and(|ip: IpAddr| !ip.is_unspecified()) {
+                return Err(ApiError::new(
+                    Code::Invalid,
+                    format!("{flag} {value} fits only one of the {} hosts", self.hosts.len()),
+                    "name a device, such as eth1, or add the hosts one by one",
+                ));
+            }
+        }
+        self.packages.iter().try_for_each(|package| package.open().map(drop))
+    }
+}

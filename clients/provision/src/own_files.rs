@@ -1,0 +1,153 @@
+//! Packs this host's installation in the layout of the tarball.
+
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+    time::SystemTime,
+};
+
+use tar::{Builder, EntryType, Header};
+
+const REQUIRED_PROGRAMS: [&str; 4] = ["netd", "netctl", "netd-run", "netd-runc"];
+const OPTIONAL_PROGRAMS: [&str; 3] = ["netd-cni", "netd-docker-api", "netd-docker-driver"];
+const PLUGIN_LINKS: [&str; 2] = ["lib/cni/netd-cni", "lib/netavark/netd"];
+
+macro_rules! from_dist {
+    ($($from:literal => $to:literal,)*) => {
+        &[$(($to, include_str!(concat!("../../../dist/", $from)))),*]
+    };
+}
+
+/// Built in, since the .deb and the .rpm have other units and no `setup`, and Cargo installs none of these.
+const BUILT_IN: &[(&str, &str)] = from_dist! {
+    "setup" => "lib/netd/setup",
+    "hooks" => "lib/netd/hooks",
+    "config.toml" => "share/netd/config.toml",
+    "modules.conf" => "lib/modules-load.d/netd.conf",
+    "sysctl.conf" => "lib/sysctl.d/60-netd.conf",
+    "sysusers.conf" => "lib/sysusers.d/netd.conf",
+    "network-manager.conf" => "lib/NetworkManager/conf.d/60-netd.conf",
+    "firewalld/services/netd.xml" => "lib/firewalld/services/netd.xml",
+    "firewalld/zones/netd.xml" => "lib/firewalld/zones/netd.xml",
+    "systemd/netd.service" => "lib/systemd/system/netd.service",
+    "systemd/netd-docker-api.service" => "lib/systemd/system/netd-docker-api.service",
+    "systemd/netd-docker-api.socket" => "lib/systemd/system/netd-docker-api.socket",
+    "systemd/netd-docker-driver.service" => "lib/systemd/system/netd-docker-driver.service",
+    "systemd/netd-run.service" => "lib/systemd/system/netd-run.service",
+    "systemd/netd-shutdown.service" => "lib/systemd/system/netd-shutdown.service",
+    "systemd/netd-tasks.service" => "lib/systemd/system/netd-tasks.service",
+    "systemd/netd-ui.service" => "lib/systemd/system/netd-ui.service",
+};
+
+/// Folders below the prefix in which netd has entries beside those of other programs.
+const SHARED_FOLDERS: [&str; 8] = [
+    "share",
+    "share/doc",
+    "share/man/man1",
+    "share/man/man8",
+    "share/bash-completion/completions",
+    "share/fish/vendor_completions.d",
+    "share/zsh/site-functions",
+    "share/zsh/vendor-completions",
+];
+
+/// The folder of this program.
+pub(crate) fn program_folder() -> PathBuf {
+    std::env::current_exe().unwrap_or_default().with_file_name("")
+}
+
+/// A program that a node needs and this host lacks, as on a laptop with netctl alone.
+pub(crate) fn missing_program() -> Option<PathBuf> {
+    let programs = REQUIRED_PROGRAMS.map(|name| program_folder().join(name));
+    programs.into_iter().find(|path| !path.is_file())
+}
+
+/// Returns a tar archive. It has nothing of this node's settings or state.
+pub(crate) fn pack() -> io::Result<Vec<u8>> {
+    let (bin, mut archive) = (program_folder(), Archive(Builder::new(Vec::new())));
+    let optional = OPTIONAL_PROGRAMS.into_iter().filter(|name| bin.join(name).is_file());
+    for name in optional.chain(REQUIRED_PROGRAMS) {
+        archive.copy(&bin.join(name), &Path::new("bin").join(name))?;
+    }
+    if bin.join("netd-cni").is_file() {
+        for link in PLUGIN_LINKS {
+            archive.link(link, "../../bin/netd-cni")?;
+        }
+    }
+    for (path, text) in BUILT_IN {
+        archive.add(Path::new(path), text.as_bytes())?;
+    }
+    for folder in SHARED_FOLDERS {
+        let to = PathBuf::from(folder.replace("zsh/vendor-completions", "zsh/site-functions"));
+        // Minimal systems install no manuals.
+        let entries = fs::read_dir(bin.join("..").join(folder)).into_iter().flatten();
+        for entry in entries.flatten().filter(|e| is_ours(&e.file_name().to_string_lossy())) {
+            archive.copy(&entry.path(), &to.join(entry.file_name()))?;
+        }
+    }
+    archive.0.into_inner()
+}
+
+fn is_ours(name: &str) -> bool {
+    matches!(name.split(['.', '-']).next(), Some("netd" | "netctl" | "_netctl"))
+}
+
+struct Archive(Builder<Vec<u8>>);
+
+impl Archive {
+    fn copy(&mut self, from: &Path, to: &Path) -> io::Result<()> {
+        let named = |e: io::Error| io::Error::new(e.kind(), format!("{}: {e}", from.display()));
+        if from.is_dir() {
+            for entry in fs::read_dir(from).map_err(named)? {
+                let name = entry?.file_name();
+                self.copy(&from.join(&name), &to.join(name))?;
+            }
+        } else if !BUILT_IN.iter().any(|(path, _)| to == Path::new(path)) {
+            self.add(to, &fs::read(from).map_err(named)?)?;
+        }
+        Ok(())
+    }
+
+    fn add(&mut self, path: &Path, content: &[u8]) -> io::Result<()> {
+        let is_program = path.starts_with("bin") || path.starts_with("lib/netd");
+        let mode = if is_program { 0o755 } else { 0o644 };
+        let mut header = header(EntryType::Regular, mode, content.len());
+        self.0.append_data(&mut header, Path::new("netd").join(path), content)
+    }
+
+    fn link(&mut self, path: &str, target: &str) -> io::Result<()> {
+        let mut header = header(EntryType::Symlink, 0o777, 0);
+        self.0.append_link(&mut header, Path::new("netd").join(path), target)
+    }
+}
+
+fn header(kind: EntryType, mode: u32, size: usize) -> Header {
+    let mut header = Header::new_gnu();
+    header.set_entry_type(kind);
+    header.set_mode(mode);
+    header.set_size(size as u64);
+    header.set_uid(0);
+    header.set_gid(0);
+    header.set_mtime(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs());
+    header
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_unit_is_built_in() {
+        for unit in fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../../dist/systemd")).unwrap() {
+            let name = unit.unwrap().file_name();
+            let is_built_in = BUILT_IN.iter().any(|(path, _)| Path::new(path).ends_with(&name));
+            assert!(is_built_in, "add {name:?} to BUILT_IN");
+        }
+    }
+
+    #[test]
+    fn files_of_other_programs_stay_here() {
+        assert!(["netd", "netctl-node-add.1.gz", "_netctl"].into_iter().all(is_ours));
+        assert!(!["netdata", "netdevice.7.gz", "inetd"].into_iter().any(is_ours));
+    }
+}

@@ -1,0 +1,227 @@
+//! Decides the steps for each host, without input or output.
+
+mod ports;
+mod source;
+mod step;
+#[cfg(test)]
+mod tests;
+
+use std::fmt;
+
+use model::{NodeId, intent::Role};
+use serde::Serialize;
+
+pub(crate) use self::source::OwnFiles;
+pub use self::step::Step;
+use crate::{
+    cluster::{Cluster, Node},
+    host::{Docker, Host},
+    options::Options,
+    release::Release,
+};
+
+/// RHEL 9 has the features of 5.15 under this number.
+const OLDEST_KERNEL: Release = Release(5, 14, 0);
+
+#[derive(Debug, Default, PartialEq, Eq, Serialize)]
+pub struct Plan {
+    pub hosts: Vec<HostPlan>,
+    pub notes: Vec<String>,
+}
+
+#[derive(Debug, Default, PartialEq, Eq, Serialize)]
+pub struct HostPlan {
+    pub host: String,
+    /// Its id, if it is a member already.
+    pub node: Option<NodeId>,
+    pub steps: Vec<Step>,
+    pub notes: Vec<String>,
+    /// The reason why it cannot be added, with a hint.
+    pub blocked: Option<String>,
+}
+
+/// A host as the user named it, with its state or the reason why that is unknown.
+pub(crate) type Observed = (String, Result<Host, String>);
+
+pub(crate) struct Planner<'a> {
+    pub(crate) cluster: &'a Cluster,
+    pub(crate) options: &'a Options,
+    pub(crate) own_files: &'a OwnFiles,
+}
+
+impl Planner<'_> {
+    /// The plan has the hosts in the given order.
+    pub(crate) fn plan(&self, hosts: &[Observed]) -> Plan {
+        let mut plan = Plan::default();
+        for (index, (name, host)) in hosts.iter().enumerate() {
+            let host = host.as_ref().map_err(String::clone);
+            let planned = host.and_then(|host| match self.membership(host)? {
+                Some(node) => Ok(self.for_member(host, node)),
+                None => self.for_newcomer(host, &hosts[..index]),
+            });
+            let mut planned = planned.unwrap_or_else(|why| HostPlan {
+                blocked: Some(why),
+                ..HostPlan::default()
+            });
+            planned.host.clone_from(name);
+            plan.hosts.push(planned);
+        }
+        for given in &self.options.packages {
+            let mut steps = plan.hosts.iter().flat_map(|host| &host.steps);
+            if !steps.any(|step| matches!(step, Step::Install { package: Some(used), .. } if used == given)) {
+                plan.notes.push(format!("no host gets {}", given.path.display()));
+            }
+        }
+        plan
+    }
+
+    fn membership(&self, host: &Host) -> Result<Option<&Node>, String> {
+        let Some((id, cluster)) = host.status.as_ref().and_then(|s| Some((s.me?, &s.cluster))) else {
+            // Starting that netd would bring back the tasks of an unknown cluster.
+            return match host.has_identity && host.status.is_none() {
+                true => Err("/var/lib/netd belongs to a cluster, and netd does not answer; \
+                     hint: start or unlock netd there, or delete that folder to give the membership up"
+                    .into()),
+                false => Ok(None),
+            };
+        };
+        if *cluster != self.cluster.id {
+            return Err(format!(
+                "it is in another cluster, {cluster}; hint: run `netctl cluster leave` there"
+            ));
+        }
+        let node = self.cluster.nodes.iter().find(|node| node.id == id);
+        node.map(Some)
+            .ok_or_else(|| format!("it was removed as node {id}; hint: run `netctl cluster leave --force` there"))
+    }
+
+    fn for_member(&self, host: &Host, node: &Node) -> HostPlan {
+        let mut plan = HostPlan {
+            node: Some(node.id),
+            ..HostPlan::default()
+        };
+        plan.steps
+            .extend(missing_docker_setup(host).filter(|_| !self.options.no_docker));
+        if self.options.manager && node.role != Role::Manager {
+            plan.steps.push(Step::Promote(node.id));
+        }
+        plan.notes.extend(self.other_release_note(host));
+        let flags = self.options.join_flags().join(" ");
+        if !flags.is_empty() {
+            plan.notes
+                .push(format!("it is a member already, so {flags} changes nothing"));
+        }
+        plan
+    }
+
+    fn for_newcomer(&self, host: &Host, earlier: &[Observed]) -> Result<HostPlan, String> {
+        let (cluster, options) = (self.cluster, self.options);
+        check_system(host)?;
+        self.check_name(&host.name, earlier)?;
+        // An installed netd may have other ports in its settings, and checks them when it joins.
+        if host.netd.is_none() {
+            ports::check_free(host, cluster, options)?;
+        }
+        let mut plan = HostPlan::default();
+        let bin = self.provide_netd(host, &mut plan)?;
+        match host.docker {
+            _ if options.no_docker => {}
+            Docker::Absent if cluster.has_docker => {
+                return Err("Docker does not run there, so it could start no container; \
+                     hint: install and start Docker there, or use --no-docker"
+                    .into());
+            }
+            Docker::Absent => plan
+                .notes
+                .push("Docker does not run there, so its tasks must be processes".into()),
+            // A setup that failed leaves its link too. The step tries the runtime.
+            Docker::Plain | Docker::SetUp => plan.steps.push(Step::SetUpDocker { bin: bin.clone() }),
+        }
+        plan.steps.push(Step::Join {
+            bin,
+            manager: options.manager,
+            flags: [options.join_flags(), ports::inherited_flags(cluster, options)].concat(),
+        });
+        plan.notes
+            .extend(host.is_in_swarm.then(|| "it stays in its swarm too".into()));
+        plan.notes.extend(ports::firewall_note(host, cluster, options));
+        Ok(plan)
+    }
+
+    /// Adds the steps after which netd runs, and returns the folder of the programs.
+    fn provide_netd(&self, host: &Host, plan: &mut HostPlan) -> Result<String, String> {
+        let release = self.cluster.release;
+        if let Some(netd) = host.netd.as_ref().filter(|netd| netd.release >= Some(release)) {
+            if netd.has_idle_units {
+                plan.steps.push(Step::Start);
+            } else if host.status.is_none() {
+                return Err(format!(
+                    "netd in {} does not answer; hint: run `netctl doctor` there",
+                    netd.bin
+                ));
+            }
+            plan.notes.extend(self.other_release_note(host));
+            return Ok(netd.bin.clone());
+        }
+        let (package, prefix) = source::choose(host, release, &self.options.packages, self.own_files)?;
+        let bin = format!("{prefix}/bin");
+        plan.steps.extend([Step::Install { package, prefix }, Step::Start]);
+        let old = host.netd.as_ref().and_then(|netd| netd.release);
+        plan.notes
+            .extend(old.map(|old| format!("this replaces its netd {old}")));
+        Ok(bin)
+    }
+
+    fn other_release_note(&self, host: &Host) -> Option<String> {
+        let (theirs, ours) = (host.netd.as_ref()?.release?, self.cluster.release);
+        (theirs != ours).then(|| format!("it keeps netd {theirs}, while the manager runs {ours}"))
+    }
+
+    /// Commands, constraints and volumes find a node by its name.
+    fn check_name(&self, name: &str, earlier: &[Observed]) -> Result<(), String> {
+        let rename = "rename the host with hostnamectl";
+        if let Some(Node { id, .. }) = self.cluster.nodes.iter().find(|node| node.name == name) {
+            return Err(format!(
+                "node {id} is named {name} too; hint: {rename}, or run `netctl node rm {id}` if that node is gone"
+            ));
+        }
+        match earlier
+            .iter()
+            .find(|(_, host)| host.as_ref().is_ok_and(|host| host.name == name))
+        {
+            Some((other, _)) => Err(format!(
+                "{other} is named {name} too; hint: list each host once, or {rename}"
+            )),
+            None => Ok(()),
+        }
+    }
+}
+
+/// The step for a member whose Docker lacks netd's runtime.
+pub(crate) fn missing_docker_setup(host: &Host) -> Option<Step> {
+    let bin = host.netd.as_ref()?.bin.clone();
+    (host.docker == Docker::Plain).then_some(Step::SetUpDocker { bin })
+}
+
+fn check_system(host: &Host) -> Result<(), String> {
+    let Host { system, kernel, .. } = host;
+    match system != "Linux" || Release::parse(kernel).is_some_and(|kernel| kernel < OLDEST_KERNEL) {
+        true => Err(format!("it runs {system} {kernel}; hint: use Linux 5.15 or newer")),
+        false => Ok(()),
+    }
+}
+
+impl fmt::Display for Plan {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for host in &self.hosts {
+            writeln!(f, "Plan for {}:", host.host)?;
+            match &host.blocked {
+                Some(why) => writeln!(f, "  blocked: {why}")?,
+                None if host.steps.is_empty() => writeln!(f, "  nothing to do")?,
+                None => host.steps.iter().try_for_each(|step| writeln!(f, "  {step}"))?,
+            }
+            host.notes.iter().try_for_each(|note| writeln!(f, "  note: {note}"))?;
+        }
+        self.notes.iter().try_for_each(|note| writeln!(f, "note: {note}"))
+    }
+}

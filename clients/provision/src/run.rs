@@ -1,0 +1,194 @@
+//! One run of the command: the logins, the plan, and its outcome.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use model::{
+    ApiError, Code, NodeId,
+    api::{Finding, MemberView},
+    hint::inline,
+};
+use netd_client::{Client, Target};
+use serde::Serialize;
+
+use crate::{
+    apply::Applier,
+    cluster::Cluster,
+    destination::Destination,
+    host::{Docker, Host},
+    options::Options,
+    own_files,
+    plan::{HostPlan, OwnFiles, Plan, Planner, missing_docker_setup},
+    release::Release,
+    shell::Shell,
+    user::User,
+    verify,
+};
+
+/// A plan, with the open connections to its hosts.
+pub struct Run<'a> {
+    client: &'a Client,
+    release: Release,
+    plan: Plan,
+    /// By the host's position in the plan.
+    shells: BTreeMap<usize, Shell>,
+}
+
+#[derive(Debug, Default, Serialize)]
+pub struct Outcome {
+    /// The nodes that are ready, and against which no check has failed.
+    pub ready: Vec<MemberView>,
+    pub warnings: Vec<String>,
+    pub errors: Vec<ApiError>,
+}
+
+impl<'a> Run<'a> {
+    /// Observes and plans, and changes nothing. Logs in to one host at a time, since ssh and sudo may ask questions.
+    pub async fn prepare(client: &'a Client, options: &Options, user: &mut dyn User) -> Result<Run<'a>, ApiError> {
+        let mut cluster = Cluster::observe(client).await?;
+        options.check()?;
+        let (mut hosts, mut shells) = (Vec::new(), BTreeMap::new());
+        for to in &options.hosts {
+            user.progress(&format!("{to}: log in ..."));
+            let observed = observe_as_root(to, options, user).await.map(|(shell, host)| {
+                shells.insert(hosts.len(), shell);
+                host
+            });
+            hosts.push((to.to_string(), observed.map_err(|e| inline(&e.message, &e.hint))));
+        }
+        let manager = plan_for_manager(client.target(), &mut cluster, options, user).await;
+        let planner = Planner {
+            cluster: &cluster,
+            options,
+            own_files: &OwnFiles {
+                release: Release::parse(env!("CARGO_PKG_VERSION")),
+                arch: std::env::consts::ARCH,
+                missing_program: own_files::missing_program(),
+            },
+        };
+        let mut plan = planner.plan(&hosts);
+        match manager {
+            Ok(None) => {}
+            Ok(Some((shell, host))) => {
+                shells.insert(plan.hosts.len(), shell);
+                plan.hosts.push(host);
+            }
+            Err(e) => plan.notes.push(format!(
+                "Docker on {} stays as it is: {}; hint: run `netd-run setup-docker` there as root",
+                cluster.manager_name, e.message
+            )),
+        }
+        Ok(Run {
+            client,
+            release: cluster.release,
+            plan,
+            shells,
+        })
+    }
+
+    pub fn plan(&self) -> &Plan {
+        &self.plan
+    }
+
+    /// An error that names the blocked hosts, if there are any.
+    pub fn refusal(&self) -> Option<ApiError> {
+        let blocked = self.plan.hosts.iter().filter(|host| host.blocked.is_some());
+        let names = Vec::from_iter(blocked.map(|host| host.host.as_str())).join(", ");
+        let message = format!("cannot add {names}, so no host was changed");
+        let hint = "follow the hints in the plan, or name only the other hosts";
+        (!names.is_empty()).then(|| ApiError::new(Code::Conflict, message, hint))
+    }
+
+    /// Applies the plan, unless a host is blocked. A host that fails does not stop the others.
+    pub async fn apply(&mut self, timeout: Duration, user: &mut dyn User) -> Outcome {
+        let mut outcome = Outcome::default();
+        if let Some(refusal) = self.refusal() {
+            outcome.errors.push(refusal);
+            return outcome;
+        }
+        let applier = Applier {
+            client: self.client,
+            release: self.release,
+            timeout,
+        };
+        let mut nodes = Vec::new();
+        for (index, mut shell) in std::mem::take(&mut self.shells) {
+            match applier.apply(&self.plan.hosts[index], &mut shell, user).await {
+                Ok(node) => nodes.extend(node),
+                Err(e) => outcome.errors.push(e),
+            }
+        }
+        if !nodes.is_empty() {
+            user.progress("check the nodes ...");
+            outcome.verify(self.client, &nodes, timeout).await;
+        }
+        outcome
+    }
+}
+
+impl Outcome {
+    async fn verify(&mut self, client: &Client, nodes: &[NodeId], timeout: Duration) {
+        for id in nodes {
+            match verify::ready(client, *id, timeout).await {
+                Ok(member) => self.ready.push(member),
+                Err(e) => self.errors.push(e),
+            }
+        }
+        match verify::complaints(client, nodes).await {
+            Ok(findings) => findings.iter().for_each(|finding| self.record(finding)),
+            Err(e) => {
+                self.ready.clear();
+                let message = format!("the nodes have joined, but cannot be checked: {}", e.message);
+                self.errors.push(ApiError::new(e.code, message, "netctl doctor"));
+            }
+        }
+    }
+
+    fn record(&mut self, finding: &Finding) {
+        let text = format!("on {}: {}", finding.node, inline(&finding.reason, &finding.fix));
+        let text = text.replace(char::is_control, " ");
+        if verify::is_failure(finding) {
+            self.ready.retain(|member| Some(member.id) != finding.node_id);
+            let message = format!("joined, but the check `{}` fails {text}", finding.check);
+            self.errors
+                .push(ApiError::new(Code::Degraded, message, "netctl doctor"));
+        } else {
+            self.warnings.push(text);
+        }
+    }
+}
+
+async fn observe_as_root(to: &Destination, options: &Options, user: &mut dyn User) -> Result<(Shell, Host), ApiError> {
+    let mut shell = Shell::over_ssh(to, &options.ssh_options).await?;
+    shell.become_root(user).await?;
+    let host = Host::observe(&mut shell).await?;
+    Ok((shell, host))
+}
+
+/// Plans the Docker setup of the manager's own host, which nobody has added with this command.
+async fn plan_for_manager(
+    target: &Target,
+    cluster: &mut Cluster,
+    options: &Options,
+    user: &mut dyn User,
+) -> Result<Option<(Shell, HostPlan)>, ApiError> {
+    let mut shell = match target {
+        _ if options.no_docker => return Ok(None),
+        Target::Ssh(ssh) if ssh.path.is_none() => Shell::over_ssh(&Destination(ssh.clone()), &[]).await?,
+        local if *local == Target::default() => Shell::local(&cluster.manager_name).await?,
+        // Another socket may lead to another host.
+        _ => return Ok(None),
+    };
+    let host = Host::observe(&mut shell).await?;
+    // In a new cluster the runner may not have described its engine yet.
+    cluster.has_docker |= host.docker != Docker::Absent;
+    let Some(step) = missing_docker_setup(&host) else {
+        return Ok(None);
+    };
+    shell.become_root(user).await?;
+    let plan = HostPlan {
+        host: shell.name.clone(),
+        steps: vec![step],
+        ..HostPlan::default()
+    };
+    Ok(Some((shell, plan)))
+}

@@ -1,0 +1,12 @@
+//! The person who runs the command.
+
+use model::ApiError;
+
+/// The calling program's terminal.
+pub trait User {
+    /// Shows a line of progress.
+    fn progress(&mut self, line: &str);
+
+    /// Asks for sudo's password on `host`. `is_retry` means that sudo has refused the previous one.
+    fn sudo_password(&mut self, host: &str, is_retry: bool) -> Result<String, ApiError>;
+}
