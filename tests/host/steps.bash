@@ -111,6 +111,12 @@ install_netd() {
     "$1" 'apt-get install -qq -y ./netd.deb >/dev/null'
 }
 
+# `netctl node add` with the arguments $2 fails on n1, and prints the pattern $1.
+add_fails() {
+    refused n1 "netctl node add $2" 2>&1 | tee said
+    grep -q "$1" said
+}
+
 # Each run examines all nodes and gives them 20 s, which a busy emulated CPU can miss.
 doctor_passes() {
     wait_for n1 'netctl doctor'

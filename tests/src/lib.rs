@@ -15,6 +15,7 @@ mod networks;
 mod nodes;
 mod services;
 pub mod sites;
+pub mod ssh;
 mod story;
 pub mod swarm;
 mod trace;

@@ -39,6 +39,7 @@ mod docker_half_alive;
 mod docker_import;
 mod docker_lab;
 mod docker_networks;
+mod docker_node_add;
 mod docker_overlays;
 mod docker_ports;
 mod docker_recordings;

@@ -1,5 +1,5 @@
 //! Two emulated hosts as users have them: Debian's kernel, systemd, cgroup v2 and Docker. One form adds AppArmor
-//! and ufw, the other SELinux, firewalld and NetworkManager.
+//! and ufw, another SELinux, firewalld and NetworkManager. In the third, one guest installs the other.
 //!
 //! The steps are the numbered scripts in `tests/host`. They run on the lab's client, and reach the guests by ssh.
 
@@ -69,6 +69,22 @@ fn netd_serves_beside_selinux_firewalld_and_network_manager() {
         kernel_options: "security=selinux",
     };
     in_lab("selinux", 0, |lab| {
+        start_resolver(lab)?;
+        boot_guests(lab, &form)?;
+        run_steps(lab, &form)
+    });
+}
+
+#[test]
+#[ignore = "lane host"]
+fn node_add_installs_a_host_over_ssh() {
+    let form = Form {
+        name: "ssh",
+        steps: "ssh",
+        memory_mib: ["2048", "2048"],
+        kernel_options: "",
+    };
+    in_lab("ssh", 0, |lab| {
         start_resolver(lab)?;
         boot_guests(lab, &form)?;
         run_steps(lab, &form)

@@ -174,6 +174,12 @@ const TCPDUMP: Package = Package {
     purpose: "seeing a reply's way",
 };
 
+pub const SSH: Package = Package {
+    name: "openssh-client",
+    program: "ssh",
+    purpose: "commands on the guests, and netctl node add",
+};
+
 pub const PATCHELF: &[Package] = &[Package {
     name: "patchelf",
     program: "patchelf",
@@ -239,11 +245,7 @@ pub const HOST: &[Package] = &[
         program: "mke2fs",
         purpose: "the guests' disk",
     },
-    Package {
-        name: "openssh-client",
-        program: "ssh",
-        purpose: "commands on the guests",
-    },
+    SSH,
 ];
 
 /// Packages for a lab.

@@ -8,7 +8,7 @@ use anyhow::Context;
 use lab::Tool;
 
 use crate::engines;
-use crate::packages::Apt;
+use crate::packages::{self, Apt};
 use crate::process::output;
 
 /// Fetches the tools that the cache lacks. Returns a line for each that cannot be had.
@@ -66,6 +66,13 @@ fn unpack(tool: Tool, scratch: &Path) -> anyhow::Result<PathBuf> {
             let folder = tool.path().with_extension("packages");
             engines::ensure_newest_podman(&folder)?;
             std::os::unix::fs::symlink(folder.join("bin"), &root)?;
+            Ok(root)
+        }
+        Tool::Sshd => {
+            packages::ensure(&[packages::SSH])?;
+            let mut names = Apt::default().missing_for(&["openssh-server"])?;
+            names.push("openssh-server".into());
+            Apt::default().unpack(&Vec::from_iter(names.iter().map(String::as_str)), &root)?;
             Ok(root)
         }
         Tool::Traefik => from_conda_forge("traefik", "3", &root),

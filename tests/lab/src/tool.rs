@@ -15,17 +15,20 @@ pub enum Tool {
     Podman,
     Prometheus,
     Promtool,
+    /// The unpacked package of OpenSSH's server. Installing it would start one on this machine.
+    Sshd,
     Traefik,
 }
 
 impl Tool {
-    pub const ALL: [Tool; 7] = [
+    pub const ALL: [Tool; 8] = [
         Tool::Compose,
         Tool::DockerPy,
         Tool::Nomad,
         Tool::Podman,
         Tool::Prometheus,
         Tool::Promtool,
+        Tool::Sshd,
         Tool::Traefik,
     ];
 
@@ -37,6 +40,7 @@ impl Tool {
             Tool::Podman => "podman",
             Tool::Prometheus => "prometheus",
             Tool::Promtool => "promtool",
+            Tool::Sshd => "sshd",
             Tool::Traefik => "traefik",
         }
     }

@@ -165,6 +165,31 @@ fn the_deb_replaces_the_tarball() {
     });
 }
 
+#[test]
+#[ignore = "lane operations"]
+fn the_rpm_replaces_the_files_of_node_add() {
+    on_debian("copied", 1, |lab| {
+        let script = include_str!("../../../clients/provision/src/scripts/install.sh");
+        let release = env!("CARGO_PKG_VERSION");
+        let copy = format!(
+            "(upload=$(echo /packages/netd-*-linux.tar.gz); set -- tar.gz /opt/netd {release}\n{script})
+            systemctl enable --now netd netd-run"
+        );
+        let n1 = serve_after(lab, &copy)?;
+        // Debian's systemd and tar are not in rpm's database.
+        let replace = format!(
+            r#"rpm() {{ command rpm --nodeps "$@"; }}
+            upload=/var/tmp/netd; cp /packages/netd-*.rpm $upload; set -- rpm /usr {release}
+            {script}"#
+        );
+        without_loss(lab, "replace", &replace)?;
+        let runs_from_package = "
+            test ! -e /opt/netd -a -e /etc/systemd/system/multi-user.target.wants/netd-run.service
+            test $(readlink /proc/$(systemctl show --value -p MainPID netd)/exe) = /usr/bin/netd";
+        sh(n1, runs_from_package).map(drop)
+    });
+}
+
 /// The lines of docs/install.md that install and upgrade.
 fn install_tarball(prefix: &str) -> String {
     format!(

@@ -18,8 +18,10 @@ pub(super) const PACKAGE_DIR: &str = "NETD_PACKAGE_DIR";
 pub(super) fn run(filter: Option<&str>, report: &Report) -> anyhow::Result<()> {
     let form = match filter {
         None => "apparmor",
-        Some(form @ ("apparmor" | "selinux")) => form,
-        Some(other) => bail!("the lane host has no form `{other}`; try: apparmor, which is the default, or selinux"),
+        Some(form @ ("apparmor" | "selinux" | "ssh")) => form,
+        Some(other) => {
+            bail!("the lane host has no form `{other}`; try: apparmor, which is the default, selinux or ssh")
+        }
     };
     ensure!(cfg!(target_arch = "x86_64"), "the lane's guests are for x86-64 alone");
     let inputs = build::target_dir()?.join("tmp/host").join(form);
@@ -31,7 +33,8 @@ pub(super) fn run(filter: Option<&str>, report: &Report) -> anyhow::Result<()> {
     })?;
     let image = report.prepare("image", || {
         let script = build::root().join("tests/host/make-image");
-        output(Command::new(script).arg(form).stderr(Stdio::inherit()))
+        let system = if form == "ssh" { "apparmor" } else { form };
+        output(Command::new(script).arg(system).stderr(Stdio::inherit()))
     })?;
     std::os::unix::fs::symlink(image.trim(), inputs.join("image"))?;
     report.prepare("package", || copy_packages(&inputs))?;
