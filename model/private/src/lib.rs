@@ -10,6 +10,8 @@ pub mod format;
 pub mod https;
 pub mod link_local;
 pub mod pushed_image;
+pub mod row;
 pub mod verdict;
 
 pub use released_model::*;
+pub use row::{EndpointRow, Row, RowBody};

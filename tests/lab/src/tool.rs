@@ -18,11 +18,13 @@ pub enum Tool {
     Podman,
     Prometheus,
     Promtool,
+    /// The unpacked package of OpenSSH's server. Installing it would start one on this machine.
+    Sshd,
     Traefik,
 }
 
 impl Tool {
-    pub const ALL: [Tool; 9] = [
+    pub const ALL: [Tool; 10] = [
         Tool::Caddy,
         Tool::Pebble,
         Tool::Compose,
@@ -31,6 +33,7 @@ impl Tool {
         Tool::Podman,
         Tool::Prometheus,
         Tool::Promtool,
+        Tool::Sshd,
         Tool::Traefik,
     ];
 
@@ -44,6 +47,7 @@ impl Tool {
             Tool::Podman => "podman",
             Tool::Prometheus => "prometheus",
             Tool::Promtool => "promtool",
+            Tool::Sshd => "sshd",
             Tool::Traefik => "traefik",
         }
     }

@@ -221,6 +221,13 @@ json! {
         /// Public names in lower case that the cluster's proxy serves with HTTPS. The label `netd.https` adds to them.
         #[since(0, 4)]
         pub https: BTreeMap<String, spec::HttpsRoute>,
+        /// A backend that leaves keeps serving its own address for so many ms, up to 10 min, before netd waits for its
+        /// connections. For proxies that poll the list of tasks. Default: 0.
+        #[since(0, 4)]
+        pub drain_delay_ms: u64,
+        /// Whether netd serves the metrics of all nodes to the tasks, at 127.0.0.11:9377.
+        #[since(0, 4)]
+        pub read_metrics: bool,
     }
 }
 
