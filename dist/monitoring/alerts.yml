@@ -117,3 +117,21 @@ groups:
         annotations:
           summary: "More than 5 % of DNS queries on {{ $labels.instance }} fail"
           description: "Try: netctl doctor"
+
+      - alert: NetdHttpsOrderFailed
+        expr: max by (name) (max_over_time(netd_https_order_failed[3m])) == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The CA gives no certificate for {{ $labels.name }}"
+          description: "Try: netctl https ls"
+
+      # In the last sixth of its life, and for 14 days at most.
+      - alert: NetdHttpsCertificateExpires
+        expr: min by (name) (netd_https_expiry_timestamp_seconds - time()
+          < clamp_max((netd_https_expiry_timestamp_seconds - netd_https_issue_timestamp_seconds) / 6, 14 * 86400))
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "The certificate of {{ $labels.name }} expires in {{ $value | humanizeDuration }}"
+          description: "Try: netctl https ls"

@@ -36,6 +36,8 @@ mod docker_failures;
 mod docker_fields;
 mod docker_first_cluster;
 mod docker_half_alive;
+mod docker_https;
+mod docker_images;
 mod docker_import;
 mod docker_lab;
 mod docker_networks;

@@ -44,6 +44,8 @@ pub enum Name {
     Cni,
     /// The move of a large volume and of many small files, beside tar through a pipe.
     Volumes,
+    /// Requests a second through `netd-proxy`, beside the same Caddy configured by hand.
+    Https,
     /// The CPU time of a node with 100 and 1,000 quiet tasks, and of Traefik's poll of 2,000 services.
     Idle,
     /// A real worker on each data path among 4,700 simulated nodes with 100,000 endpoints.
@@ -197,6 +199,10 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
     if args.name == Name::Volumes {
         packages::ensure(packages::PIPE)?;
     }
+    if args.name == Name::Https {
+        packages::ensure(packages::HTTPS)?;
+        crate::tools::ensure(lab::Tool::Caddy)?;
+    }
     let (programs, examples) = needs(args);
     let tools: &[&str] = if args.name == Name::Scale {
         &["bench", "crowd"]
@@ -232,7 +238,7 @@ fn needs(args: &Args) -> (&'static [&'static str], &'static [&'static str]) {
         Name::Cni => (&["netd", "netctl", "netd-run", "netd-cni"], &[]),
         Name::Mesh | Name::Ipvs if args.baseline => (build::LAB, &[]),
         Name::Ipvs if !args.extra.loads && !args.extra.restart => (build::WITHOUT_DOCKER, &["ipvs_load", "passes"]),
-        Name::Containers | Name::Swarm | Name::Faults | Name::Idle => (build::ALL, &[]),
+        Name::Containers | Name::Swarm | Name::Faults | Name::Idle | Name::Https => (build::ALL, &[]),
         _ => (build::WITHOUT_DOCKER, &[]),
     }
 }

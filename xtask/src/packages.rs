@@ -258,6 +258,16 @@ pub const POSTGRESQL: Package = Package {
     program: "/usr/bin/pg_createcluster",
     purpose: "a real database whose rows must survive",
 };
+/// Extra packages for `bench https`.
+pub const HTTPS: &[Package] = &[
+    OPENSSL,
+    CURL,
+    Package {
+        name: "wrk",
+        program: "wrk",
+        purpose: "a load of HTTPS requests",
+    },
+];
 /// Extra packages for `bench volumes`.
 pub const PIPE: &[Package] = &[BUSYBOX];
 /// Packages for the demo.

@@ -13,6 +13,7 @@ mod flows;
 mod gossip;
 mod growth;
 mod guest;
+mod https;
 mod idle;
 mod instructions;
 mod ipvs;
@@ -146,6 +147,7 @@ fn run(args: &Args) -> anyhow::Result<()> {
         Name::Containers => containers::run(&programs, effort)?,
         Name::Swarm => swarm::run(&programs, effort)?,
         Name::Faults => faults::run(&programs)?,
+        Name::Https => https::run(&programs, effort)?,
         Name::Cni => cni::run(&programs, effort)?,
         Name::Volumes => volumes::run(&programs, effort)?,
         Name::Idle => idle::run(&programs, effort, args.extra.poll)?,

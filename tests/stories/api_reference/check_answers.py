@@ -23,6 +23,8 @@ REFUSED_ONLY.add(("POST", "/v1/tasks/{id}/exec"))
 REFUSED_ONLY.add(("POST", "/v1/nodes/{id}/stream"))
 # This one needs Docker. The story `docker_compose` has it.
 REFUSED_ONLY.add(("POST", "/v1/volumes/declared"))
+# These need Docker too. The stories `docker_images` and `docker_https` have them.
+REFUSED_ONLY |= {("POST", "/v1/images/upload"), ("POST", "/v1/https/{name}/retry")}
 answered = set()
 
 
@@ -167,7 +169,7 @@ def read_everything():
             nodes/@1 nodes/n1/tasks networks services services/web/tasks tasks endpoints endpoints/web.1
             watch?resource=assignments&runner=mine watch?resource=nodes watch?resource=endpoints
             flows flows/local?service=web metrics encryption cluster/encryption cluster/upgrade volumes volumes/local
-            datapath cluster/bypassed-rules
+            datapath cluster/bypassed-rules images images/local https https/proxy
             watch/task-history watch/jobs watch/secrets watch/configs?revisions=true
             watch/services watch/networks watch/nodes watch/tasks watch/endpoints watch/events""".split():
         call(f"GET /v1/{path}")
@@ -189,6 +191,10 @@ def move_volume():
     call("POST /v1/volumes/rows/use", {"node": "n1"})
     call("POST /v1/volumes/rows/remove", {"node": "n2"})
     call("POST /v1/volumes/declared", {"image": "web"}, status=503)
+    image = f"netd.invalid/web:{64 * '0'}"
+    call("POST /v1/images/upload", {"name": image, "platform": "linux/amd64"}, status=400)
+    call("POST /v1/images/copies", {"name": image, "uploaded": True})
+    call("POST /v1/https/shop.test/retry", status=404)
     call("DELETE /v1/services/db")
 
 

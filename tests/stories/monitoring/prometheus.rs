@@ -128,8 +128,8 @@ fn selectors_match(server: &Host, query: &str) -> anyhow::Result<()> {
         if rest[end..].starts_with('{') {
             end = rest.find('}').context("an open brace")? + 1;
         }
-        // A healthy cluster has no finding.
-        if &rest[..end] != "netd_node_finding" {
+        // A healthy cluster has no finding, and this one has no public name.
+        if &rest[..end] != "netd_node_finding" && !rest.starts_with("netd_https_") {
             has_result(server, &rest[..end])?;
         }
     }

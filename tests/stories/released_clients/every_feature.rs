@@ -114,9 +114,15 @@ fn add_services(host: &Host) -> anyhow::Result<()> {
     // From an older client, these flags with an image ask for Swarm's behaviour. Its update must not switch to that.
     let native = json!({
         "runner": "mine", "run": {"image": "web"}, "ports_optional": true, "monitor_overlaps": true,
-        "behaviour": "netd", "allow_link_local": ["169.254.77.7"], "drain_delay_ms": 1, "read_metrics": true,
+        "behaviour": "netd", "https": {"shop.test": {"port": 80}}, "allow_link_local": ["169.254.77.7"], "drain_delay_ms": 1, "read_metrics": true,
     });
+    // No node may run the proxy, so nothing is ordered.
+    host.netctl(
+        "cluster update acme-email=me@shop.test acme-directory=https://ca.test/ https-constraints=node.labels.edge==1",
+    )?
+    .ok()?;
     put(host, "/v1/services/native", native)?;
+    lab::eventually("the proxy", LIMIT, || service(host, "netd-proxy").map(|_| true))?;
     let specs = SERVICES.iter().map(|name| Ok(service(host, name)?["spec"].take()));
     ensure_all_fields::<ServiceFields>(&specs.collect::<anyhow::Result<Vec<_>>>()?)
 }

@@ -23,7 +23,7 @@ const MAIN: &[&str] = &[
     "stored_formats",
 ];
 /// These measure short times, load containers, or start 50 nodes, so they run alone.
-const ALONE: &[&str] = &["node_failures", "mesh", "page", "docker_under_load"];
+const ALONE: &[&str] = &["node_failures", "mesh", "page", "docker_under_load", "docker_https"];
 /// These make hundreds of connections per second for minutes, so they start first and run one at a time.
 const LOADED: &[&str] = &["rolling_updates", "global_services"];
 /// The tests of these stories share files that they make once, so they share a process.

@@ -12,6 +12,7 @@ mod encryption;
 mod exec;
 mod gossip;
 mod host_files;
+mod https_and_images;
 mod neighbours;
 mod node_state;
 mod programs;
@@ -148,6 +149,11 @@ pub fn all() -> Vec<FuzzTarget> {
             name: "devices",
             seeds: devices::seeds,
             open: devices::open,
+        },
+        FuzzTarget {
+            name: "https-and-images",
+            seeds: https_and_images::seeds,
+            open: https_and_images::open,
         },
         FuzzTarget {
             name: "compose-project",

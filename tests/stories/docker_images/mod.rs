@@ -1,0 +1,177 @@
+//! Images without a registry.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use lab::{Engine, Host, Lab, eventually};
+use model::api::TaskState;
+use serde_json::json;
+use tests::containers::{form_docker_cluster, in_task};
+
+const SOON: Duration = Duration::from_secs(120);
+
+/// Builds `shop:1` with `$1` bytes that stay, and a file that says `$2`.
+const BUILD: &str = r#"
+mkdir -p /run/shop; cd /run/shop
+[ -e ballast ] || head -c $1 /dev/urandom >ballast
+echo $2 >version
+printf '%s\n' 'FROM lab:1' 'COPY ballast /' 'COPY version /' 'CMD ["sleep", "86400"]' >Dockerfile
+docker build -q -t shop:1 .
+"#;
+const CREATE: &str = "service create web --mode global --init --image shop:1";
+
+fn ok(host: &Host, line: &str) -> Result<String> {
+    let said = host.netctl(line)?.ok()?.all();
+    println!("$ netctl {line}\n{said}");
+    Ok(said)
+}
+
+fn all_run(manager: &Host, count: usize, version: &str) -> Result<()> {
+    eventually(&format!("{count} tasks of {version}"), SOON, || {
+        let tasks = Vec::from_iter(tests::tasks_of(manager, "web")?.into_iter().filter(|task| task.desired));
+        ensure!(tasks.len() == count, "{tasks:?}");
+        for task in tasks {
+            ensure!(
+                in_task(manager, task.id.as_str(), "cat /version")? == version,
+                "{task:?}"
+            );
+        }
+        Ok(true)
+    })
+    .map(drop)
+}
+
+fn status_says(host: &Host, text: &str) -> Result<()> {
+    eventually(text, SOON, || {
+        let problems = tests::status(host)?.problems;
+        ensure!(problems.iter().any(|problem| problem.contains(text)), "{problems:?}");
+        Ok(true)
+    })
+    .map(drop)
+}
+
+fn received_bytes(host: &Host) -> Result<u64> {
+    let links: serde_json::Value = host.sh("ip -j -s link show eth0")?.json()?;
+    links[0]["stats64"]["rx"]["bytes"].as_u64().context("no counter")
+}
+
+fn pushed_tags(host: &Host) -> Result<BTreeSet<String>> {
+    let tags = host
+        .docker("images --format {{.Repository}}:{{.Tag}} netd.invalid/*")?
+        .ok()?
+        .stdout;
+    Ok(tags.lines().map(str::to_owned).collect())
+}
+
+#[test]
+fn a_rebuilt_tag_is_a_problem_until_it_is_pushed() {
+    tests::in_lab("images-tag", 2, |lab| {
+        form_docker_cluster(lab, false)?;
+        let n1 = lab.host("n1")?;
+        for node in lab.nodes() {
+            node.script(BUILD, &["1", node.name()])?;
+        }
+        ensure!(ok(n1, CREATE)?.contains("--push"));
+        status_says(n1, "web: its tasks run 2 different images named shop:1")?;
+        ok(n1, "service update web --push")?;
+        all_run(n1, 2, "n1")?;
+        tests::no_problems(n1, SOON)
+    });
+}
+
+/// Each node has another engine or store. The client is a laptop.
+fn mixed_cluster(lab: &Lab) -> Result<()> {
+    for (node, engine) in lab.nodes().iter().zip([Engine::V28, Engine::V20, Engine::V28]) {
+        node.install_docker(engine)?;
+    }
+    lab.host("n1")?
+        .configure_docker(json!({"storage-driver": "overlayfs", "features": {"containerd-snapshotter": true}}))?;
+    form_docker_cluster(lab, false)?;
+    lab.client()?.start_docker()?;
+    tests::ssh::allow_ssh(lab.client()?, &lab.nodes()[..1])
+}
+
+#[test]
+#[ignore = "lane docker"]
+fn the_real_sshd_carries_only_changed_layers_from_a_laptop_to_each_store() {
+    tests::in_lab("images-layers", 3, |lab| {
+        mixed_cluster(lab)?;
+        let (laptop, n1, n3) = (lab.client()?, lab.host("n1")?, lab.host("n3")?);
+        n3.netctl("cluster leave")?.ok()?;
+        laptop.script(BUILD, &["100M", "one"])?;
+        let memory = || anyhow::Ok(lab::resident(n1.netd_pid()?)? + lab::resident(n1.runner_pid()?)?);
+        let before = memory()?;
+        ok(laptop, &format!("--socket ssh://root@n1 {CREATE} --push"))?;
+        ensure!(memory()? < before + (50 << 20));
+        n3.join(n1, &n1.join_token()?)?.ok()?;
+        all_run(n1, 3, "one")?;
+        ensure!(tests::tasks_of(n1, "web")?.iter().all(|task| task.restarts == 0));
+
+        laptop.script(BUILD, &["100M", "two"])?;
+        let before: Vec<u64> = lab.nodes().iter().map(received_bytes).collect::<Result<_>>()?;
+        ok(laptop, "--socket ssh://root@n1 service update web --push -d")?;
+        for (node, before) in lab.nodes().iter().zip(before) {
+            eventually("the second image", SOON, || {
+                Ok(pushed_tags(node)?.iter().filter(|tag| tag.contains("shop")).count() == 2)
+            })?;
+            let bytes = received_bytes(node)? - before;
+            println!("{} received {bytes} bytes of any kind", node.name());
+            ensure!(bytes < 1_000_000);
+        }
+        all_run(n1, 3, "two")?;
+
+        // Only engine 20 keeps the first version, on a confined worker.
+        for node in [n1, n3] {
+            node.docker("system prune -af")?.ok()?;
+        }
+        ok(n1, "service rollback web")?;
+        all_run(n1, 3, "one")?;
+        ok(n1, "image ls").map(drop)
+    });
+}
+
+#[test]
+#[ignore = "lane docker"]
+fn a_faulty_or_lost_image_stops_no_task_and_an_unused_one_goes() {
+    tests::in_lab("images-faults", 1, |lab| {
+        form_docker_cluster(lab, false)?;
+        let n1 = lab.host("n1")?;
+        let architecture = n1.docker("version --format {{.Server.Arch}}")?.stdout;
+        for (fault, answer) in [
+            ("cut", "broke off"),
+            ("layer", "Docker cannot"),
+            ("config", "another image"),
+            ("none", "{\"ok\":{}}"),
+        ] {
+            ensure!(pushed_tags(n1)?.is_empty(), "before {fault}");
+            let said = n1
+                .run(&["python3", "-c", include_str!("forged.py"), fault, architecture.trim()])?
+                .all();
+            ensure!(said.contains(answer), "{fault}: {said}");
+        }
+
+        n1.script(BUILD, &["1", "one"])?;
+        ok(n1, "service create web --init --build=/run/shop")?;
+        n1.script(BUILD, &["1", "two"])?;
+        let name = n1.netctl("image push shop:1 -q")?.ok()?.stdout;
+        n1.docker(&format!("rmi {}", name.trim()))?.ok()?;
+        ok(n1, &format!("service update web -d --image {}", name.trim()))?;
+        status_says(n1, "push it again")?;
+        ensure!(
+            tests::tasks_of(n1, "web")?
+                .iter()
+                .all(|task| task.state == TaskState::Running)
+        );
+        ok(n1, "image push shop:1")?;
+        all_run(n1, 1, "two")?;
+
+        n1.kill_runner()?;
+        let _runner = n1.spawn("runner", &["netd-run", "--keep-images", "2s", "--log-dir", "/run/logs"])?;
+        eventually("the unused image to go", SOON, || {
+            Ok(!pushed_tags(n1)?.iter().any(|tag| tag.contains("forged")))
+        })?;
+        ensure!(pushed_tags(n1)?.len() == 2, "a rollback needs its image");
+        Ok(())
+    });
+}
