@@ -18,6 +18,10 @@ use model::{
 
 /// Transfers at a time. All pass through the leader.
 const MAX_TRANSFERS: usize = 2;
+/// An older transfer does not count, so that a slow or stolen node cannot hold up the others.
+const SLOW: Duration = Duration::from_secs(120);
+/// With those.
+const MAX_SLOW_TRANSFERS: usize = 16;
 const MAX_QUESTIONS: usize = 16;
 /// A prune is noticed so late, unless a task waits.
 const RECHECK: Duration = Duration::from_secs(30);
@@ -58,6 +62,12 @@ struct Answer {
     images: Result<NodeImages, String>,
 }
 
+struct Transfer {
+    image: String,
+    bytes: u64,
+    began: Duration,
+}
+
 struct Failure {
     count: u32,
     retry_at: Duration,
@@ -72,8 +82,8 @@ pub struct Copies {
     demands: BTreeMap<String, (Demand, Duration)>,
     answers: BTreeMap<NodeId, Answer>,
     asking: BTreeMap<NodeId, Duration>,
-    /// By receiver: the image, and the bytes so far.
-    transfers: BTreeMap<NodeId, (String, u64)>,
+    /// By receiver.
+    transfers: BTreeMap<NodeId, Transfer>,
     /// When each node's last transfer ended. Older answers do not tell what it lacks.
     received: BTreeMap<NodeId, Duration>,
     failures: BTreeMap<(String, NodeId), Failure>,
@@ -114,12 +124,12 @@ impl Copies {
     }
 
     pub fn count_bytes(&mut self, to: NodeId, bytes: u64) {
-        self.transfers.entry(to).and_modify(|(_, sent)| *sent += bytes);
+        self.transfers.entry(to).and_modify(|transfer| transfer.bytes += bytes);
     }
 
     /// A success counts as a failure until the node lists the image, so a node that lies causes no endless copying.
     pub fn copied(&mut self, now: Duration, to: NodeId, result: Result<(), String>) {
-        let Some((image, _)) = self.transfers.remove(&to) else {
+        let Some(Transfer { image, .. }) = self.transfers.remove(&to) else {
             return;
         };
         self.received.insert(to, now);
@@ -147,6 +157,10 @@ impl Copies {
 
     pub fn holds(&self, image: &str, node: NodeId) -> bool {
         matches!(self.answer(image, node), Some(Ok(images)) if images.pushed.contains_key(image))
+    }
+
+    pub fn lacks(&self, image: &str, node: NodeId) -> bool {
+        matches!(self.answer(image, node), Some(Ok(_))) && !self.holds(image, node)
     }
 
     /// The most trusted first.
@@ -215,7 +229,7 @@ impl Copies {
 
     fn questions(&mut self, now: Duration) -> Vec<Step> {
         let mut due = BTreeSet::new();
-        for (image, (demand, _)) in &self.demands {
+        for (image, (demand, since)) in &self.demands {
             let holders = self.holders(image);
             let nodes = if holders.is_empty() {
                 self.by_trust(|_| true)
@@ -224,7 +238,7 @@ impl Copies {
             };
             let is_old = |node: &NodeId| {
                 self.answers.get(node).is_some_and(|answer| {
-                    let is_urgent = answer.images.is_err() || self.members[node].waits;
+                    let is_urgent = (answer.images.is_err() && now < *since + RECHECK) || self.members[node].waits;
                     now >= answer.asked + if is_urgent { SOON } else { RECHECK }
                 })
             };
@@ -252,8 +266,7 @@ impl Copies {
             let holders = self.holders(image);
             for to in self.targets(image, demand, &holders) {
                 let failure = self.failures.get(&(image.clone(), to));
-                let lacks =
-                    matches!(self.answer(image, to), Some(Ok(_))) && !self.holds(image, to) && !self.is_outdated(to);
+                let lacks = self.lacks(image, to) && !self.is_outdated(to);
                 if lacks && !holders.is_empty() && failure.is_none_or(|failure| failure.retry_at <= now) {
                     // The source may be at fault, so each try takes the next.
                     let tries = failure.map_or(0, |failure| failure.count as usize);
@@ -269,9 +282,22 @@ impl Copies {
         wanted.sort();
         let mut steps = Vec::new();
         for (_, image, from, to) in wanted {
+            let recent = self
+                .transfers
+                .values()
+                .filter(|transfer| now < transfer.began + SLOW)
+                .count();
             // One at a time for a node, since the next image may share its layers.
-            if self.transfers.len() < MAX_TRANSFERS && !self.transfers.contains_key(&to) {
-                self.transfers.insert(to, (image.clone(), 0));
+            if recent < MAX_TRANSFERS && self.transfers.len() < MAX_SLOW_TRANSFERS && !self.transfers.contains_key(&to)
+            {
+                self.transfers.insert(
+                    to,
+                    Transfer {
+                        image: image.clone(),
+                        bytes: 0,
+                        began: now,
+                    },
+                );
                 steps.push(Step::Copy { image, from, to });
             }
         }
@@ -298,7 +324,7 @@ impl Copies {
 
     /// All transfers, since one image may wait for another.
     pub fn progress(&self) -> Vec<String> {
-        let line = |(to, (image, bytes)): (&NodeId, &(String, u64))| {
+        let line = |(to, Transfer { image, bytes, .. }): (&NodeId, &Transfer)| {
             Some(format!(
                 "copying {} to {}: {} MB",
                 short(image),

@@ -111,7 +111,7 @@ impl RowPublisher<'_> {
             service: e.service.clone(),
             slot: e.slot,
             state: e.state(&intent),
-            listening: EndpointRow::list(&e.listening, &e.published(&intent)),
+            listening: EndpointRow::list(&e.listening, &e.awaited(&intent)),
             ipv4_only: e.ipv4_only && v6.is_some(),
             extras: self.row_extras(e),
         })

@@ -247,14 +247,14 @@ pub(crate) async fn remove(
 
 /// The proxy leaves a network by an update, once no route needs it. `docker stack rm` does not wait for that.
 async fn wait_for_proxy(c: &ClusterMember, name: &Name) {
-    let is_left = |intent: &std::sync::Arc<Intent>| {
+    let is_left = |intent: &Intent| {
         let users = intent.services.iter().filter(|(_, s)| s.networks().any(|n| n == name));
         name.as_str() == PROXY
             || netd_https::proxy::find(intent).is_none()
             || !users.map(|(user, _)| user.as_str()).eq([PROXY])
     };
-    // Afterwards the log refuses, and names the proxy.
-    let _ = tokio::time::timeout(LEAVING, c.intent_changes().wait_for(is_left)).await;
+    // The watch's own value may lack the removal of the service. After the timeout the log refuses, and names the proxy.
+    let _ = tokio::time::timeout(LEAVING, c.intent_changes().wait_for(|_| is_left(&c.intent()))).await;
 }
 
 /// Waits for the tasks of removed services to leave a network, and refuses if other endpoints stay on it. Returns whether

@@ -150,6 +150,7 @@ fn on_socket() -> Vec<Route> {
 
         route("GET /v1/https", Reports, Read, https::list, "Public names and their certificates"),
         route("GET /v1/https/proxy", Reports, Read, https::proxy, "The revision that the proxy has loaded"),
+        route("POST /v1/https/rotate", Leader, Administer, https::rotate, "Replace all keys that netd has made"),
         route("POST /v1/https/{name}/retry", Leader, Operate, https::retry, "Repeat a failed order sooner"),
 
         route("GET /v1/secrets", Leader, Read, files::list::<Secrets>, "List secrets"),

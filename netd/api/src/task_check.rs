@@ -72,7 +72,9 @@ pub(crate) async fn before_update(
         spec.run_mut().image = Some(pinned);
     }
     // The former image's platforms say nothing about this one.
-    let stale = spec.run().image != had.run().image && spec.fields.platforms == had.fields.platforms;
+    let stale = spec.run().image != had.run().image
+        && spec.fields.platforms == had.fields.platforms
+        && model::pushed_image::of_spec(spec).is_none();
     if wants_platforms && (stale || !resolved.platforms.is_empty()) {
         spec.fields.platforms = resolved.platforms;
     }

@@ -11,6 +11,7 @@ pub struct Bundle {
     pub tar: Vec<u8>,
     /// Of the intent that it is made from.
     pub revision: u64,
+    thumbprint: Option<String>,
     /// The routes whose services the task reaches.
     reached: BTreeMap<String, Route>,
 }
@@ -29,8 +30,13 @@ impl Bundle {
         Ok(Bundle {
             tar: tar.map_err(|e| ApiError::internal("packing the files of the proxy", e))?,
             revision: intent.revision,
+            thumbprint: routes.account.as_ref().map(|key| key.thumbprint.clone()),
             reached,
         })
+    }
+
+    pub fn answers_challenges(&self, routes: &Routes) -> bool {
+        self.thumbprint.as_ref() == routes.account.as_ref().map(|key| &key.thumbprint)
     }
 
     pub fn serves(&self, name: &str, route: &Route) -> bool {

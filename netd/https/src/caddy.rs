@@ -1,11 +1,13 @@
 //! Caddy's configuration. It holds no certificate, so a renewal leaves it unchanged.
 
+use std::collections::BTreeSet;
+
 use model::{Intent, Name, intent::Service};
 use serde_json::{Value, json};
 
 use crate::{
     Route, Routes,
-    proxy::{FOLDER, HTTP_PORT, HTTPS_PORT},
+    proxy::{FOLDER, HTTP_PORT, HTTPS_PORT, running_specs},
 };
 
 /// Caddy fetches a certificate from itself for each handshake. Only the task itself reaches this address.
@@ -72,19 +74,25 @@ fn plain_routes(routes: &Routes) -> Vec<Value> {
     challenge.into_iter().chain([redirect]).collect()
 }
 
-/// The route's service, and a network that it shares with the task.
-pub(crate) fn way<'a>(intent: &'a Intent, route: &Route, networks: &[Name]) -> Option<(&'a Service, &'a Name)> {
+/// The route's service, and a network that it shares with the task. While it moves to another network, both.
+pub(crate) fn way<'a>(
+    intent: &'a Intent,
+    route: &Route,
+    networks: &[Name],
+) -> Option<(&'a Service, BTreeSet<&'a Name>)> {
     let service = intent.services.get(&route.service)?;
-    let mut own = service.spec.networks.iter().chain(service.networks());
-    Some((service, own.find(|name| networks.contains(name))?))
+    let shared = BTreeSet::from_iter(
+        running_specs(service).filter_map(|spec| spec.networks.iter().find(|name| networks.contains(name))),
+    );
+    (!shared.is_empty()).then_some((service, shared))
 }
 
 fn site(intent: &Intent, name: &str, route: &Route, networks: &[Name]) -> Vec<Value> {
     let to = |handler| json!({"match": [{"host": [name]}], "handle": [handler]});
-    let Some((service, network)) = way(intent, route, networks) else {
+    let Some((service, shared)) = way(intent, route, networks) else {
         return vec![to(status(503))];
     };
-    let mut served = to(reverse_proxy(route, service, network));
+    let mut served = to(reverse_proxy(route, service, &shared));
     let allowed = &service.spec.traffic.allow_from;
     if allowed.is_empty() {
         return vec![served];
@@ -93,23 +101,18 @@ fn site(intent: &Intent, name: &str, route: &Route, networks: &[Name]) -> Vec<Va
     vec![served, to(status(403))]
 }
 
-fn reverse_proxy(route: &Route, service: &Service, network: &Name) -> Value {
+fn reverse_proxy(route: &Route, service: &Service, networks: &BTreeSet<&Name>) -> Value {
     let port = route.spec.port;
-    let (dial, keep_alive) = match service.vips.get(network) {
+    let dial = |network: &Name| match service.vips.get(network) {
         // Caddy cannot limit a connection's age, but keeps a pool for each spelling of an address. The zone changes
         // every second and means nothing for IPv4. So a draining task gets no request a second later.
-        Some(vip) => (
-            format!("[::ffff:{}%{{time.now.unix}}]:{port}", vip.v4),
-            json!({"idle_timeout": "1s", "max_idle_conns_per_host": 256}),
-        ),
-        None => (
-            format!("{}.{network}.:{port}", route.service),
-            json!({"enabled": false}),
-        ),
+        Some(vip) => format!("[::ffff:{}%{{time.now.unix}}]:{port}", vip.v4),
+        None => format!("{}.{network}.:{port}", route.service),
     };
+    let keep_alive = json!({"enabled": !service.vips.is_empty(), "idle_timeout": "1s", "max_idle_conns_per_host": 256});
     json!({
         "handler": "reverse_proxy",
-        "upstreams": [{"dial": dial}],
+        "upstreams": Value::from_iter(networks.iter().map(|network| json!({"dial": dial(network)}))),
         "transport": {"protocol": "http", "dial_timeout": "500ms", "keep_alive": keep_alive},
         "load_balancing": {
             // Long enough for the only task of a service to stop and start.

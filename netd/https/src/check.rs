@@ -52,11 +52,16 @@ pub fn service(intent: &Intent, name: &Name, spec: &ServiceSpec) -> Result<(), A
     }
     for (host, route) in new_routes(intent, name, spec) {
         check_route(intent, host, route)?;
-        if let Some((other, _)) = all
+        if let Some((other, holder)) = all
             .iter()
             .find(|(other, spec)| *other != name && spec.fields.https.contains_key(host))
         {
-            let hint = format!("netctl service unpublish {other} https://{host}");
+            let hint = match model::https::labelled(holder) {
+                Ok(labelled) if labelled.contains_key(host) => {
+                    format!("first take it out of the label netd.https of {other}")
+                }
+                _ => format!("netctl service unpublish {other} https://{host}"),
+            };
             return Err(ApiError::new(
                 Code::Conflict,
                 format!("https://{host} leads to the service {other}"),

@@ -7,31 +7,40 @@ use crate::Certificate;
 
 /// The pause after a first failure. It grows fourfold, so an hour has four attempts; Let's Encrypt allows five.
 const FIRST_PAUSE: u64 = 60;
+/// Let's Encrypt forgives a failure every 12 minutes.
+const SUSTAINED_PAUSE: u64 = 15 * 60;
 const LONGEST_PAUSE: u64 = 6 * 3600;
 /// So many leaders in a row may take up one attempt without a pause.
 const MAX_LEADERS: u32 = 4;
 
-/// The settings that choose the CA.
+/// The settings that choose the CA, and the account there.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Authority {
     pub directory: String,
     pub email: String,
     /// PEM; `None`: the host's.
     pub roots: Option<String>,
+    /// Of the account's key.
+    pub thumbprint: String,
 }
 
 impl Authority {
     /// `None` until the user has accepted the CA's terms, by setting `acme-email`.
-    pub fn of(fields: &ClusterFields) -> Option<Authority> {
+    pub fn of(fields: &ClusterFields, thumbprint: &str) -> Option<Authority> {
         Some(Authority {
             email: fields.acme_email.clone()?,
             directory: fields.acme_directory.as_deref().unwrap_or(DEFAULT_DIRECTORY).to_owned(),
             roots: fields.acme_ca.clone(),
+            thumbprint: thumbprint.to_owned(),
         })
     }
 
+    fn account(&self) -> String {
+        format!("{} {}", self.directory, self.thumbprint)
+    }
+
     fn checksum(&self) -> [u8; 8] {
-        let all = [&self.directory, &self.email, self.roots.as_deref().unwrap_or_default()].join("\n");
+        let all = [&self.account(), &self.email, self.roots.as_deref().unwrap_or_default()].join("\n");
         let digest = ring::digest::digest(&ring::digest::SHA256, all.as_bytes());
         digest.as_ref().first_chunk().copied().unwrap_or_default()
     }
@@ -61,7 +70,7 @@ pub struct OrderFailure {
 pub struct OrderRecord {
     /// The chain and its key.
     pub(crate) pem: Option<String>,
-    /// The directory that `pem` is from.
+    /// The directory and the account that `pem` is from.
     issuer: String,
     pub order: Option<OpenOrder>,
     /// Of the last attempt's [`Authority`].
@@ -97,7 +106,7 @@ impl OrderRecord {
     /// New settings may have mended the cause of a failure, so they end the pause.
     pub(crate) fn due_at(&self, authority: &Authority, certificate: Option<&Certificate>) -> u64 {
         let needed_at = certificate
-            .filter(|_| self.issuer == authority.directory)
+            .filter(|_| self.issuer == authority.account())
             .map_or(0, Certificate::renewal_at);
         let allowed_at = if self.settings != authority.checksum() {
             0
@@ -142,7 +151,7 @@ impl OrderRecord {
             Ok(certificate) => {
                 // With a wrong clock, the new certificate may seem due at once.
                 self.next_at = now + (certificate.life() / 3).max(5);
-                (self.pem, self.issuer) = (Some(certificate.pem), authority.directory.clone());
+                (self.pem, self.issuer) = (Some(certificate.pem), authority.account());
                 (self.order, self.attempts) = (None, 0);
             }
             Err(failure) => {
@@ -156,9 +165,12 @@ impl OrderRecord {
 
     /// Shortens netd's pause after a failure to the least one, at the user's request.
     pub fn hurry(&mut self) {
-        if self.attempts > 0 {
-            self.next_at = self.next_at.min(self.began_at + FIRST_PAUSE);
-        }
+        let pause = match self.attempts {
+            0 => return,
+            1..=3 => FIRST_PAUSE,
+            _ => SUSTAINED_PAUSE,
+        };
+        self.next_at = self.next_at.min(self.began_at + pause);
     }
 
     /// When the record of a name without a route is of no more use.

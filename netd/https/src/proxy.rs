@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 
 use model::{
-    ApiError, Intent, Name, ServiceSpec,
+    ApiError, Intent, Name, NodeId, ServiceSpec,
+    api::EngineDescription,
     https::{DEFAULT_CONSTRAINT, DEFAULT_IMAGE, PROXY},
-    intent::Service,
+    intent::{ObjectKey, Role, Service},
 };
 use serde_json::json;
 
@@ -38,7 +39,8 @@ pub fn find(intent: &Intent) -> Option<&Service> {
 /// Unpacks the bundle, and calls `caddy VERB`. A handshake never reads half a file, since `mv` renames.
 pub fn command(verb: &str) -> Vec<String> {
     let script = format!(
-        "cd {FOLDER}; mkdir .$$; tar -xf {BUNDLE} -C .$$; mv -f .$$/* .; rmdir .$$; exec caddy {verb} --config {CONFIG}"
+        "cd {FOLDER}; mkdir .$$; tar -xf {BUNDLE} -C .$$; for old in *; do [ -e \".$$/$old\" ] || rm -f $old; done; \
+         mv -f .$$/* .; rmdir .$$; exec caddy {verb} --config {CONFIG}"
     );
     vec!["sh".into(), "-ec".into(), script]
 }
@@ -87,10 +89,37 @@ pub fn wanted(intent: &Intent) -> Result<ServiceSpec, ApiError> {
     spec.placement.constraints = settings
         .https_constraints
         .clone()
-        .unwrap_or_else(|| vec![DEFAULT_CONSTRAINT.into()]);
-    spec.networks = networks(intent, intent.services.values().map(|service| &service.spec));
+        .unwrap_or_else(|| default_constraints(intent));
+    spec.networks = networks(intent, intent.services.values().flat_map(running_specs));
     spec.networks.truncate(MAX_NETWORKS);
     Ok(spec)
+}
+
+/// A task on a manager without Docker would never start, and so hold up each update.
+fn default_constraints(intent: &Intent) -> Vec<String> {
+    let managers = intent
+        .nodes
+        .iter()
+        .filter(|(_, node)| node.role == Role::Manager)
+        .map(|(id, _)| *id);
+    let has_docker = |id: &NodeId| {
+        intent
+            .record(&ObjectKey::Node(*id))
+            .annotations
+            .contains_key(EngineDescription::ANNOTATION)
+    };
+    let (with, without): (Vec<_>, Vec<_>) = managers.partition(has_docker);
+    let excluded = without
+        .iter()
+        .filter(|_| !with.is_empty())
+        .map(|id| format!("node.id!={id}"));
+    [DEFAULT_CONSTRAINT.to_owned()].into_iter().chain(excluded).collect()
+}
+
+/// The specifications that its tasks run, the newest first.
+pub(crate) fn running_specs(service: &Service) -> impl Iterator<Item = &ServiceSpec> {
+    let pending = service.rollout.iter().flat_map(|rollout| &rollout.pending);
+    [&service.spec].into_iter().chain(pending.map(|pending| &*pending.spec))
 }
 
 pub fn first_spec() -> Result<ServiceSpec, ApiError> {

@@ -83,10 +83,15 @@ impl Routes {
                 }
             }
         }
+        let account = secrets.of_managers(AccountKey::SECRET).and_then(AccountKey::from_pkcs8);
+        let authority = Authority::of(
+            &intent.fields.cluster,
+            account.as_ref().map_or("", |key| &key.thumbprint),
+        );
         Routes {
             by_name,
-            authority: Authority::of(&intent.fields.cluster),
-            account: secrets.of_managers(AccountKey::SECRET).and_then(AccountKey::from_pkcs8),
+            authority,
+            account,
         }
     }
 

@@ -24,6 +24,7 @@ fn authority(directory: &str) -> Authority {
         directory: directory.into(),
         email: "me@a.test".into(),
         roots: None,
+        thumbprint: String::new(),
     }
 }
 
@@ -125,6 +126,7 @@ fn neither_failures_nor_elections_nor_users_make_a_storm() {
             record.hurry();
         });
         assert_eq!(hurried[..3], [0, pause, 2 * pause]);
+        assert!(hurried.len() <= 100);
     }
 }
 
@@ -190,4 +192,24 @@ fn the_proxy_keeps_its_networks_until_it_can_join_no_more() {
             other => panic!("{other:?}"),
         }
     }
+}
+
+#[test]
+fn the_proxy_avoids_a_manager_without_docker() {
+    let mut intent = Intent::default();
+    let manager =
+        serde_json::json!({"hostname": "n", "role": "manager", "availability": "active", "key": [], "down": false});
+    for id in [1, 2] {
+        intent
+            .nodes
+            .insert(model::NodeId(id), serde_json::from_value(manager.clone()).unwrap());
+    }
+    let record = intent
+        .records
+        .or_default(model::intent::ObjectKey::Node(model::NodeId(1)).to_string());
+    record.annotations.insert("netd.engine".into(), "{}".into());
+    assert_eq!(
+        proxy::wanted(&intent).unwrap().placement.constraints,
+        ["node.role==manager", "node.id!=@2"]
+    );
 }

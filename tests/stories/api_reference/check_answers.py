@@ -194,6 +194,7 @@ def move_volume():
     image = f"netd.invalid/web:{64 * '0'}"
     call("POST /v1/images/upload", {"name": image, "platform": "linux/amd64"}, status=400)
     call("POST /v1/images/copies", {"name": image, "uploaded": True})
+    call("POST /v1/https/rotate")
     call("POST /v1/https/shop.test/retry", status=404)
     call("DELETE /v1/services/db")
 

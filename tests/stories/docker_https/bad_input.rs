@@ -94,6 +94,9 @@ fn a_stack_comes_and_goes(lab: &Lab, n1: &Host, pebble: &Pebble) -> Result<()> {
     );
     ok(n1, "service update side_blog --allow-from 192.0.2.0/24")?;
     eventually("the allow list", SOON, || answers("403"))?;
+    std::fs::write(&file, STACK.replace("  blog:", "  renamed:"))?;
+    ok(n1, &format!("{deploy} --prune"))?;
+    answers("root:x")?;
     ok(n1, "stack rm side").map(drop)
 }
 
@@ -176,6 +179,11 @@ fn the_real_caddy_serves_a_site_whatever_goes_wrong_with_others() {
         requests_arrive_as_they_were_sent(lab, &pebble.root)?;
         own_certificates(lab, n1)?;
         a_stack_comes_and_goes(lab, n1, &pebble)?;
+        let before = view(n1, "shop.test")?.issued_at;
+        ok(n1, "https rotate")?;
+        eventually("a new certificate", SOON, || {
+            view(n1, "shop.test").map(|now| now.served && now.issued_at > before)
+        })?;
         failed_orders(lab, n1, &pebble)?;
         expect_answer(lab, &pebble.root, "https://shop.test", "web")?;
 

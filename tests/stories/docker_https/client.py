@@ -10,6 +10,7 @@ import time
 
 CONTEXT = ssl.create_default_context(cafile=sys.argv[1])
 stop = threading.Event()
+# The seconds that each successful request took.
 done: list[float] = []
 failed: list[tuple[float, str]] = []
 serials: set[str] = set()
@@ -32,7 +33,7 @@ def post(kept: http.client.HTTPSConnection | None = None) -> None:
         answer = connection.getresponse()
         if (answer.status, answer.read()) != (200, b"order"):
             raise OSError(f"status {answer.status}")
-        done.append(began)
+        done.append(time.monotonic() - began)
     except (OSError, http.client.HTTPException) as error:
         failed.append((began, repr(error)))
 
@@ -68,11 +69,12 @@ def websocket() -> None:
     stop.wait()
     sock.sendall(b"\x81\x81\0\0\0\0x")
     assert sock.recv(4096) == b"\x81\x01x"
-    done.append(time.monotonic())
+    done.append(0)
 
 
 signal.signal(signal.SIGTERM, lambda *_: threading.Thread(target=stop.set).start())
 {"load": load, "keep-alive": keep_alive, "websocket": websocket}[sys.argv[2]]()
 outage = max(failed)[0] - min(failed)[0] if failed else 0
 errors = sorted({error for _, error in failed})
-print(json.dumps({"done": len(done), "failed": len(failed), "outage": outage, "serials": len(serials), "errors": errors}))
+counts = {"done": len(done), "failed": len(failed), "serials": len(serials)}
+print(json.dumps({**counts, "outage": outage, "slowest": max(done, default=0), "errors": errors}))

@@ -107,8 +107,10 @@ fn the_real_caddy_gets_one_certificate_through_an_election_and_keeps_it_through_
             let tasks = tests::tasks_of(n1, "web")?;
             Ok(tasks.iter().all(|task| !task.desired || task.hostname != "n3"))
         })?;
-        ensure!(finish("the death of the address's holder", load)?["outage"].as_f64() < Some(5.0));
-        ensure!(view(n1, "shop.test")?.served && pebble.counts() == [1, 1]);
+        let report = finish("the death of the address's holder", load)?;
+        ensure!(report["outage"].as_f64() < Some(5.0) && report["slowest"].as_f64() < Some(5.0));
+        ensure!(view(n1, "shop.test")?.served, "{}", n1.netctl("status")?.all());
+        ensure!(pebble.counts() == [1, 1], "{:?}", pebble.counts());
 
         // This task began before the certificate existed, and no leader is left to send it.
         n2.power_cut()?;

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use model::{
-    ApiError, Code,
-    api::{HttpsView, ServiceView},
+    ApiError, Code, ServiceSpec,
+    api::{ChangeAnswer, Done, HttpsView, ServiceView},
     hint,
     https::PROXY,
 };
@@ -27,9 +27,22 @@ pub(crate) enum Verb {
     /// List the names, their services and their certificates.
     #[command(visible_alias = "list", after_help = "Example:\n  netctl https ls")]
     Ls(ListArgs),
+    /// Replace the key of the account at the CA, and order all certificates anew, after a leak or a revocation.
+    #[command(after_help = "Example:\n  netctl https rotate")]
+    Rotate,
 }
 
-pub(crate) async fn run(cx: &Context, Verb::Ls(args): Verb) -> Run {
+pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
+    match verb {
+        Verb::Ls(args) => list(cx, &args).await,
+        Verb::Rotate => {
+            let changed: ChangeAnswer = cx.client.post("/v1/https/rotate", &Done {}).await?;
+            cx.out.done(&changed.message, "", &changed)
+        }
+    }
+}
+
+async fn list(cx: &Context, args: &ListArgs) -> Run {
     let views: Vec<HttpsView> = cx.client.get("/v1/https").await?;
     cx.out.table(&table(&views), &args.filter)?;
     for (view, problem) in views.iter().filter_map(|view| Some((view, view.problem.as_ref()?))) {
@@ -83,18 +96,36 @@ pub(super) fn sentence(view: &HttpsView) -> String {
     )
 }
 
-/// Waits until the proxy serves a name. `retried` is its state after a request to repeat a failed order.
-pub(super) async fn served(
+/// Has a failed order repeated soon, since the user may have mended its cause.
+pub(super) async fn retry(cx: &Context, name: &str) -> Result<HttpsView, ApiError> {
+    cx.client.post(&format!("/v1/https/{name}/retry"), &Done {}).await
+}
+
+/// Waits for the names in the labels of these services.
+pub(super) async fn labels_served<'a>(
     cx: &Context,
     args: &WaitArgs,
-    name: &str,
-    retried: Option<&HttpsView>,
-) -> Result<HttpsView, ApiError> {
+    specs: impl Iterator<Item = &'a ServiceSpec>,
+) -> Run {
+    let mut states = Vec::new();
+    for spec in specs {
+        for name in model::https::labelled(spec)?.keys() {
+            states.push(retry(cx, name).await?);
+        }
+    }
+    for state in states {
+        stderr(&format!("{}\n", sentence(&served(cx, args, &state).await?)));
+    }
+    Ok(())
+}
+
+/// Waits until the proxy serves a name. `retried` is the answer of [`retry`].
+pub(super) async fn served(cx: &Context, args: &WaitArgs, retried: &HttpsView) -> Result<HttpsView, ApiError> {
+    let name = retried.name.as_str();
     let (mut poller, mut progress, mut last) = (Poller::new(args.timeout), Progress::new(cx.out), String::new());
     let awaited = retried
-        .filter(|view| view.order_failed)
-        .and_then(|view| view.next_order_at)
-        .filter(|at| *at <= now_ms() / 1000 + LEAST_PAUSE);
+        .next_order_at
+        .filter(|at| retried.order_failed && *at <= now_ms() / 1000 + LEAST_PAUSE);
     loop {
         let views = cx.client.get::<Vec<HttpsView>>("/v1/https").await;
         let mut patience = args.timeout;

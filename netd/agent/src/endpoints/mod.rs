@@ -504,7 +504,7 @@ impl Endpoint {
     }
 
     /// The targets of its service's published ports, and of its routes of HTTPS.
-    fn awaited(&self, intent: &Intent) -> BTreeSet<(Proto, u16)> {
+    pub(crate) fn awaited(&self, intent: &Intent) -> BTreeSet<(Proto, u16)> {
         let service = self.service.as_ref().and_then(|s| intent.services.get(s));
         let mut ports = self.published(intent);
         ports.extend(service.into_iter().flat_map(cluster::view::routed_ports));

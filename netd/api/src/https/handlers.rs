@@ -1,14 +1,15 @@
 //! `/v1/https`, and the checks of a service's routes.
 
 use axum::extract::{Path, State};
+use cluster::state::{Command, Secret};
 use model::{
     ApiError, Code, Name, Release, ServiceSpec,
-    api::{HttpsView, ProxyView},
+    api::{ChangeAnswer, HttpsView, ProxyView},
     https::{PROXY, follow_labels, parse_name},
 };
-use netd_https::{OrderRecord, check, proxy};
+use netd_https::{OrderRecord, acme::AccountKey, check, proxy};
 use netd_lifecycle::ClusterMember;
-use netd_manager::Manager;
+use netd_manager::{Condition, Manager};
 
 use super::{
     keeper, orders,
@@ -17,6 +18,7 @@ use super::{
 use crate::{
     ApiState,
     answer::{Answer, Fail},
+    change::commit,
 };
 
 pub(crate) async fn list(State(d): State<ApiState>) -> Result<Answer<Vec<HttpsView>>, Fail> {
@@ -43,6 +45,21 @@ pub(crate) async fn retry(State(d): State<ApiState>, Path(name): Path<String>) -
             "netctl https ls",
         )
     })
+}
+
+/// A certificate belongs to its account, so the leader then orders each anew.
+pub(crate) async fn rotate(State(d): State<ApiState>) -> Result<Answer<ChangeAnswer>, Fail> {
+    let prepare = async {
+        Ok(Command::SetSecrets(
+            [(AccountKey::SECRET.to_owned(), Some(Secret(AccountKey::generate()?)))].into(),
+        ))
+    };
+    let revision = commit(&*d.cluster()?, &Condition::None, prepare).await?.revision;
+    Ok(Answer(ChangeAnswer {
+        revision,
+        message: "the account has a new key, and all ordered certificates are due; follow them with: netctl https ls"
+            .into(),
+    }))
 }
 
 /// On the leader.

@@ -107,7 +107,7 @@ fn trouble(state: &Proxy, intent: &Intent) -> Option<String> {
             .as_ref()
             .filter(|rollout| rollout.is_open() && !rollout.is_moving())?;
         Some(format!(
-            "the update of {PROXY} is paused: {}; try: netctl service restart {PROXY}",
+            "the update of {PROXY} is paused: {}; hint: mend that, or change https-constraints; then run netctl service restart {PROXY}",
             paused.message
         ))
     };
@@ -212,7 +212,7 @@ impl Keeper {
         Ok(self.bundles[networks].clone())
     }
 
-    /// Returns whether the proxy answers challenges. Each of its tasks does from its start.
+    /// Returns whether the proxy answers challenges.
     fn start_loads(&mut self, c: &Arc<ClusterMember>, m: &Manager) -> bool {
         let (board, tasks) = (Board::<Proxy>::of(c), proxy_tasks::ready(c, m, &self.intent));
         let mut state = board.lock();
@@ -237,7 +237,17 @@ impl Keeper {
             }
         }
         // A task that the leader cannot reach must not stop the renewals of the others.
-        state.tasks.values().any(|loaded| loaded.bundle.is_some())
+        let answers = |loaded: &Loaded| {
+            loaded
+                .bundle
+                .as_ref()
+                .is_some_and(|bundle| bundle.answers_challenges(&self.routes))
+        };
+        state.tasks.values().any(answers)
+            && state
+                .tasks
+                .values()
+                .all(|loaded| answers(loaded) || loaded.failures > 0)
     }
 
     fn start_orders(&mut self, m: &Arc<Manager>) {

@@ -35,30 +35,41 @@ pub(super) fn ready(c: &ClusterMember, m: &Manager, intent: &Intent) -> Vec<Prox
     let Some(service) = proxy::find(intent) else {
         return Vec::new();
     };
-    let facts = c.facts();
-    let placed = m.tasks(&proxy::name(), &facts).into_iter().filter(|task| task.desired);
-    let serving = placed.filter(|task| {
-        let row = facts
-            .rows
-            .get(&task.node)
-            .and_then(|rows| rows.get(&RowKey::Endpoint(task.id.clone())));
-        cluster::view::is_reached(&facts, task.node)
-            && row.is_some_and(|row| matches!(&row.body, RowBody::Endpoint(e) if e.state == EndpointState::Ready))
-    });
-    serving
-        .map(|task| {
-            let (spec, generation) = service.template(task.slot);
-            let networks =
-                (task.state == TaskState::Running && task.generation == generation).then(|| spec.networks.clone());
-            ProxyTask {
-                node: task.node,
-                hostname: task.hostname,
-                id: task.id,
-                pid: task.pid,
-                networks,
+    let (facts, reports, mut tasks) = (c.facts(), m.dispatcher.snapshot(), Vec::new());
+    let placed = intent
+        .placements
+        .get(&proxy::name())
+        .into_iter()
+        .flat_map(|placed| placed.iter());
+    for (&node, slots) in placed.filter(|(node, _)| cluster::view::is_reached(&facts, **node)) {
+        for slot in slots.iter() {
+            let id = EndpointId::task(&proxy::name(), slot);
+            let row = facts
+                .rows
+                .get(&node)
+                .and_then(|rows| rows.get(&RowKey::Endpoint(id.clone())));
+            if !row.is_some_and(|row| matches!(&row.body, RowBody::Endpoint(e) if e.state == EndpointState::Ready)) {
+                continue;
             }
-        })
-        .collect()
+            let ((spec, generation), status) = (
+                service.template(slot),
+                reports.get(&node).and_then(|received| received.report.tasks.get(&id)),
+            );
+            let current = status.filter(|status| status.state == TaskState::Running && status.generation == generation);
+            tasks.push(ProxyTask {
+                node,
+                hostname: intent
+                    .nodes
+                    .get(&node)
+                    .map(|node| node.hostname.clone())
+                    .unwrap_or_default(),
+                id,
+                pid: current.and_then(|status| status.pid),
+                networks: current.map(|_| spec.networks.clone()),
+            });
+        }
+    }
+    tasks
 }
 
 /// Caddy ignores a configuration that it has already, and keeps the old one if it refuses the new.

@@ -38,7 +38,7 @@ const ROUNDS_APART: (Duration, Duration) = (Duration::from_millis(100), Duration
 /// How long an image is copied after its push, if no service names it.
 const AFTER_PUSH: Duration = Duration::from_secs(120);
 const MAX_PUSHES: usize = 256;
-/// A node that only seems to be at work must not hold one of the two transfers for ever.
+/// A node that only seems to be at work must not hold its streams for ever.
 const LONGEST_COPY: Duration = Duration::from_secs(2 * 3600);
 
 struct Push {
@@ -133,7 +133,7 @@ async fn copy_all(d: &ApiState, c: &Arc<ClusterMember>, m: &Manager) {
                 BTreeMap::new()
             };
             let steps = images.copies.plan(began.elapsed(), members, demands);
-            let gates = gates(&intent, &images.copies);
+            let gates = gates(&intent, &images.copies, &m.image_gates.borrow());
             m.image_gates
                 .send_if_modified(|old| std::mem::replace(old, gates.clone()) != gates);
             (steps, has_work)
@@ -204,7 +204,7 @@ fn members(c: &ClusterMember, m: &Manager, intent: &Intent) -> BTreeMap<NodeId, 
         .collect()
 }
 
-fn gates(intent: &Intent, copies: &Copies) -> ImageGates {
+fn gates(intent: &Intent, copies: &Copies, before: &ImageGates) -> ImageGates {
     let updated = intent
         .services
         .iter()
@@ -215,9 +215,17 @@ fn gates(intent: &Intent, copies: &Copies) -> ImageGates {
                 pushed_image::of_spec(&service.spec)?,
                 intent.placements.get(name)?.keys().copied(),
             );
+            let of = (service.changed, image.to_owned());
+            // A gate that closes restarts the update's monitoring, so a mere doubt does not close it.
+            let former = before.get(name).filter(|gate| gate.of == of);
+            let still_holds =
+                |node| former.is_some_and(|gate| gate.holders.contains(&node)) && !copies.lacks(image, node);
             let gate = ImageGate {
-                of: (service.changed, image.to_owned()),
-                holders: nodes.clone().filter(|node| copies.holds(image, *node)).collect(),
+                of,
+                holders: nodes
+                    .clone()
+                    .filter(|node| copies.holds(image, *node) || still_holds(*node))
+                    .collect(),
                 failing: nodes
                     .clone()
                     .filter(|node| copies.obstacle(image, *node).is_some())

@@ -57,6 +57,10 @@ impl Hook {
             "netd.stop-when-cut-off": service["Labels"]["netd.stop-when-cut-off"],
             "netd.privileged": (self.keys["privileged"] == true).then_some("true"),
         });
+        let mut placement = json!({"Constraints": task["Placement"]["Constraints"]});
+        if self.image.is_none() && task["Placement"]["Platforms"].is_array() {
+            placement["Platforms"] = task["Placement"]["Platforms"].clone();
+        }
         json!({
             "Name": self.name,
             "Labels": omit_empty(&[], labels),
@@ -64,7 +68,7 @@ impl Hook {
             "TaskTemplate": {
                 "ContainerSpec": self.container(&task["ContainerSpec"]),
                 "Networks": Value::from_iter(networks.map(|network| json!({"Target": network["Target"]}))),
-                "Placement": {"Constraints": task["Placement"]["Constraints"]},
+                "Placement": placement,
                 "RestartPolicy": {"Condition": "none"},
             },
         })

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use model::{
     ApiError, Code, Name, Proto, ServiceSpec,
-    api::{ChangeAnswer, Done, HttpsView, ServiceView},
+    api::{ChangeAnswer, ServiceView},
     https::{self as label, PROXY},
     spec::HttpsRoute,
 };
@@ -124,7 +124,7 @@ pub(super) async fn publish(
             view.name
         ));
     }
-    let state: HttpsView = cx.client.post(&format!("/v1/https/{name}/retry"), &Done {}).await?;
+    let state = https::retry(cx, &name).await?;
     if wait.detach {
         return cx.out.done(
             &format!(
@@ -135,7 +135,7 @@ pub(super) async fn publish(
             &state,
         );
     }
-    let state = https::served(cx, wait, &name, Some(&state)).await?;
+    let state = https::served(cx, wait, &state).await?;
     cx.out.done(&https::sentence(&state), view.name.as_str(), &state)
 }
 

@@ -163,8 +163,27 @@ pub(crate) struct Rollback {
 }
 
 pub(super) async fn rollback(cx: &Context, args: Rollback) -> Run {
+    let before = cx
+        .client
+        .get::<ServiceView>(&format!("/v1/services/{}", args.name))
+        .await;
     let path = format!("/v1/services/{}/rollback", args.name);
     let done: ChangeAnswer = cx.client.post(&path, &serde_json::json!({})).await?;
+    if let Ok(ServiceView { service, .. }) = before
+        && let Some(previous) = service.previous
+    {
+        for name in service
+            .spec
+            .fields
+            .https
+            .keys()
+            .filter(|name| !previous.fields.https.contains_key(*name))
+        {
+            stderr(&format!(
+                "note: the last change added https://{name}, so this rollback removes it\n"
+            ));
+        }
+    }
     let sentence = format!("service {} rolled back", args.name);
     settle(cx, &args.wait, &args.name, &done, &sentence, RolloutTarget::Rollback).await
 }

@@ -186,12 +186,7 @@ async fn deploy(cx: &Context, args: &Deploy, stack: &str, cluster: &Inventory, p
         );
     }
     let (healthy, wanted) = settle(cx, args, plan, &services, report.revision).await?;
-    for name in services.iter().flat_map(|info| info.service.spec.fields.https.keys()) {
-        stderr(&format!(
-            "{}\n",
-            https::sentence(&https::served(cx, &args.wait, name, None).await?)
-        ));
-    }
+    https::labels_served(cx, &args.wait, services.iter().map(|info| &info.service.spec)).await?;
     report.print(cx, &format!("deployed ({healthy}/{wanted} healthy)"))
 }
 

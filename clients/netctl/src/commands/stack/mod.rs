@@ -15,6 +15,7 @@ mod list;
 mod older_release;
 mod plan;
 mod pre_start;
+mod public_names;
 mod pushed_images;
 mod remove;
 mod report;

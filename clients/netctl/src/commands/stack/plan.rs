@@ -15,6 +15,7 @@ use serde_json::Value;
 use super::{
     ended::Ended,
     inventory::{Inventory, stack_of},
+    public_names,
     report::about,
 };
 use crate::{Run, context::Context, output::stderr};
@@ -185,17 +186,28 @@ impl<'a> Planner<'a> {
             pruned: Vec::new(),
             services: self.services().await?,
         };
-        let mut ports = Vec::new();
+        let (mut ports, mut specs) = (Vec::new(), Vec::new());
         for info in &self.cluster.services {
             if plan.services.iter().any(|planned| planned.name == info.name) {
                 continue;
             }
             match prune && stack_of(&info.service.spec.labels) == Some(self.stack) {
                 true => plan.pruned.push(info),
-                false => ports.extend(info.service.published().places().map(|port| (&info.name, port))),
+                false => {
+                    ports.extend(info.service.published().places().map(|port| (&info.name, port)));
+                    specs.push((&info.name, &info.service.spec));
+                }
             }
         }
         check_ports(&plan.services, ports)?;
+        specs.extend(plan.services.iter().map(|planned| (&planned.name, &planned.spec)));
+        if plan
+            .services
+            .iter()
+            .any(|planned| !planned.spec.fields.https.is_empty())
+        {
+            public_names::check(&specs)?;
+        }
         order_by_ports(&mut plan.services)?;
         Ok(plan)
     }
@@ -258,10 +270,11 @@ impl<'a> Planner<'a> {
     async fn services(&self) -> Result<Vec<PlannedService<'a>>, ApiError> {
         let mut services: Vec<PlannedService> = Vec::new();
         for body in &self.requests.services {
-            let (name, spec) = service::dry_run(self.netd, body)
+            let (name, mut spec) = service::dry_run(self.netd, body)
                 .await
                 .map_err(about("service", name_in(body)))?;
             let stored = self.cluster.service(&name);
+            public_names::read(&mut spec, stored).map_err(about("service", &name))?;
             if stored.is_some_and(|info| stack_of(&info.service.spec.labels) != Some(self.stack)) {
                 return Err(self.taken("service", &name));
             }
@@ -348,6 +361,7 @@ impl<'a> Planner<'a> {
             .retain(|network, _| spec.networks.contains(network));
         spec.publish.retain(|port| !self.is_held(&PortRange::of(port), name));
         spec.fields.port_ranges.retain(|range| !self.is_held(range, name));
+        public_names::leave_out_moving(name, &mut spec, &self.cluster.services);
         let run = spec.run_mut();
         for (kind, references, own) in [
             (FileKind::Secret, &mut run.secrets, &self.requests.secrets),
@@ -376,7 +390,7 @@ fn order_by_ports(services: &mut [PlannedService]) -> Run {
         let is_free = |planned: &PlannedService| !rest.iter().any(|other| planned.comes_after(other));
         let Some(next) = rest.iter().position(is_free) else {
             let names = Vec::from_iter(rest.iter().map(|planned| planned.name.as_str())).join(", ");
-            let message = format!("the services {names} wait for each other's published ports");
+            let message = format!("the services {names} wait for each other's published ports or public names");
             return Err(ApiError::new(
                 Code::Conflict,
                 message,
@@ -389,7 +403,10 @@ fn order_by_ports(services: &mut [PlannedService]) -> Run {
 }
 
 fn takes_port_of(taker: &PlannedService, holder: &PlannedService) -> bool {
-    let takes = |info: &ServiceInfo| PortList::of(&taker.spec).places().any(|port| holds(info, &port));
+    let takes = |info: &ServiceInfo| {
+        PortList::of(&taker.spec).places().any(|port| holds(info, &port))
+            || public_names::waits_for(&taker.spec, &info.service.spec)
+    };
     taker.name != holder.name && holder.stored.is_some_and(takes)
 }
 
