@@ -101,7 +101,7 @@ pub(super) fn plan(
         stand_ins::advance(memory, slots, at_once, is_due)
     } else {
         let surge = surge(memory, service, rules, slots, at_once);
-        let batch = is_due.then(|| next_batch(slots, rules, memory.no_room, at_once));
+        let batch = is_due.then(|| next_batch(slots, service.spec.mode, rules, memory.no_room, at_once));
         (batch.unwrap_or_default(), surge)
     };
     if !batch.is_empty() || surge != rollout.surge {
@@ -116,16 +116,17 @@ pub(super) fn plan(
 }
 
 /// The slots to update now. Those that are not serving go first, since replacing them costs nothing.
-fn next_batch(slots: &[SlotStatus], rules: &RollingUpdate, no_room: bool, at_once: usize) -> Vec<u32> {
+fn next_batch(slots: &[SlotStatus], mode: Mode, rules: &RollingUpdate, no_room: bool, at_once: usize) -> Vec<u32> {
     let main = || slots.iter().filter(|s| !s.surge);
     // Only updated surge slots help, and not those that have failed for good.
     let helps = slots.iter().any(|s| s.surge && !s.pending && (s.ready || !s.failed));
     let tried = no_room || slots.iter().any(|s| s.surge && !s.pending);
     let start_first = rules.order == Order::StartFirst && (helps || !tried);
     if start_first && !helps {
-        // All others wait for the surge slots first.
-        let ended = main().filter(|s| s.pending && s.ended && s.alive);
-        return ended.map(|s| s.slot).take(at_once).collect();
+        // All others wait for the surge slots first. An abandoned one of a node stays until the slots serve again.
+        let is_bridged = mode == Mode::Global && slots.iter().any(|s| s.surge && s.ready);
+        let idle = main().filter(|s| s.pending && s.alive && (s.ended || (is_bridged && !s.ready)));
+        return idle.map(|s| s.slot).take(at_once).collect();
     }
     // Keep the desired number of tasks ready, minus tolerated failures.
     let needed = main().filter(|s| !s.failed).count();
@@ -182,7 +183,9 @@ fn surge(
         return out;
     }
     let wanted = at_once.min(open.len());
-    if new >= wanted {
+    // A node has one number for its surge slot. A request while an abandoned rollout holds it would look like no room.
+    let awaits_numbers = service.spec.mode == Mode::Global && slots.iter().any(|s| s.surge && s.pending);
+    if new >= wanted || awaits_numbers {
         memory.asked = false;
         return out;
     }

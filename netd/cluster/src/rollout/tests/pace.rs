@@ -149,3 +149,27 @@ fn overlapping_monitoring_delays_the_end_but_no_batch() {
         assert_eq!((w.running("b"), rollout(&w).state), (replaced, RolloutState::Updating));
     }
 }
+
+#[test]
+fn a_global_service_starts_first_whenever_a_second_update_comes() {
+    for parallelism in [0, 1] {
+        for pause_ms in (0..3000).step_by(100) {
+            let global = |command| ServiceSpec {
+                mode: model::spec::Mode::Global,
+                ..with(command, 0, rules(parallelism, Order::StartFirst, FailureAction::Pause))
+            };
+            let mut w = World::new(3, global("v1"));
+            w.run(5_000);
+            (w.least, w.fewest) = (3, 3);
+            w.replace(global("v2"));
+            w.run(pause_ms);
+            w.replace(global("v3"));
+            w.finish(60_000);
+            assert_eq!(
+                (w.fewest, w.running("v3")),
+                (3, 3),
+                "{parallelism} at once, after {pause_ms} ms"
+            );
+        }
+    }
+}
