@@ -250,7 +250,14 @@ impl State {
         });
         for used in uses {
             self.inherit_copy(index, &used.volume, node);
-            self.edit_volume(index, &used.volume, |record| assign(record, &used, node));
+            let intent = self.intent();
+            self.edit_volume(index, &used.volume, |record| {
+                assign(record, &used, node);
+                // The operator has confirmed that this host's copy is the one that it had under its former id.
+                record.copies.retain(|id, copy| {
+                    intent.nodes.contains_key(id) || copy.hostname != hostname || !copy.users.is_empty()
+                });
+            });
         }
         // A slot may be on another node although its record has not changed yet.
         self.place_all(index, services);

@@ -88,11 +88,22 @@ pub fn left_behind(intent: &Intent, name: &Name, service: &Service) -> Option<St
             });
             let hosts = Vec::from_iter(left.map(|(node, copy)| hostname(intent, node, copy)));
             if !hosts.is_empty() {
-                notices.push((slot, source, hosts));
+                notices.push((slot, at, source, hosts));
             }
         }
     }
-    let (slot, volume, hosts) = notices.first()?;
+    let (slot, at, volume, hosts) = notices.first()?;
+    // `volume rm` would aim at the copy in use.
+    if let Some(host) = intent
+        .nodes
+        .get(at)
+        .map(|node| node.hostname.as_str())
+        .filter(|host| hosts[..] == [*host])
+    {
+        return Some(format!(
+            "{host} has become a new node, and netd cannot tell whether {name}.{slot} has found its former data in {volume}; if it has: netctl volume use {volume} {host}"
+        ));
+    }
     // Only the operator knows which of several copies counts.
     let (host, hosts) = (if let [only] = hosts[..] { only } else { "NODE" }, hosts.join(" and "));
     let more = match notices.len() {
