@@ -33,7 +33,7 @@ pub(crate) struct Pushed {
 impl Pushed {
     pub(crate) fn sentence(&self, local: &str) -> String {
         format!(
-            "image {local} is on {} ({} sent)",
+            "image {local} is on {} ({} uploaded)",
             self.nodes.join(", "),
             size(self.sent)
         )

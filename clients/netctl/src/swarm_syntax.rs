@@ -83,8 +83,6 @@ const NEAR: &[(&str, &str, &str)] = &[
     ),
 ];
 
-const NO_FILES: &str = "netctl manages no images: each node pulls those that its tasks need";
-
 /// Unsupported commands, each with a reason and advice.
 const ABSENT: &[(&str, &str, &str)] = &[
     (
@@ -92,9 +90,21 @@ const ABSENT: &[(&str, &str, &str)] = &[
         "netctl runs services, not single containers",
         "netctl service create NAME -- COMMAND",
     ),
-    ("image", NO_FILES, "netctl service create NAME --image IMAGE"),
-    ("pull", NO_FILES, "netctl service create NAME --image IMAGE"),
-    ("build", NO_FILES, "netctl service create NAME --image IMAGE"),
+    (
+        "image rm",
+        "each node removes the pushed images that no service needs",
+        "netctl image ls",
+    ),
+    (
+        "pull",
+        "each node pulls the images that its tasks need",
+        "netctl service create NAME --image IMAGE",
+    ),
+    (
+        "build",
+        "netctl builds an image for a service",
+        "netctl service create NAME --build .",
+    ),
 ];
 
 /// The translation of a flag of `docker service create | update` or `docker swarm`.

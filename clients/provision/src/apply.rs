@@ -21,7 +21,8 @@ use crate::{
     user::User,
 };
 
-const START: &str = "systemctl enable --quiet --now netd netd-run || { journalctl -u netd -n 8 -o cat; exit 1; }";
+const START: &str =
+    "if ! systemctl enable --quiet --now netd netd-run; then journalctl -u netd -n 8 -o cat; exit 1; fi";
 /// `setup-docker` also succeeds if the engine does not answer, and has then tried nothing.
 const SET_UP_DOCKER: &str = r#"said=$("$1/netd-run" setup-docker); echo "$said"
 case $said in *"does not answer"*) exit 1 ;; esac"#;

@@ -31,6 +31,8 @@ pub fn parse_name(text: &str) -> Result<String, ApiError> {
     };
     let (why, hint) = if !name.is_ascii() {
         ("has letters outside of ASCII", "write it in Punycode, as xn--...")
+    } else if name.contains(',') {
+        ("holds several names", "publish one at a time")
     } else if name.contains("://") {
         (
             "has another scheme than https",

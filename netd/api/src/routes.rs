@@ -304,6 +304,8 @@ mod tests {
                 "/v1/cluster/encryption",
                 "/v1/nodes/{id}/tasks",
                 "/v1/volumes/register",
+                "/v1/https",
+                "/v1/https/proxy",
                 "/v1/services/{name}/tasks",
                 "/v1/services/{name}/logs",
                 "/v1/tasks",
@@ -312,6 +314,7 @@ mod tests {
                 task_files::PATH,
                 worker_access::PATH,
                 feed::TASK_CHANGES,
+                "/internal/problems",
                 STUCK,
                 TROUBLE
             ]

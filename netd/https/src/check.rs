@@ -71,6 +71,12 @@ pub fn service(intent: &Intent, name: &Name, spec: &ServiceSpec) -> Result<(), A
             .about("service", other));
         }
     }
+    if spec.job.is_some() {
+        return invalid(
+            format!("{name} is a job, whose tasks end"),
+            "give the name to a lasting service",
+        );
+    }
     let has_overlay = spec.networks.is_empty() || !proxy::ways_to(intent, spec).is_empty();
     if spec.run().host_network || spec.fields.joins.network.is_some() || !has_overlay {
         return invalid(

@@ -15,6 +15,13 @@ services:
     init: true
     command: [httpd, -f, -p, "81", -h, /etc]
     deploy: {labels: {netd.https: Blog.test=81}}
+  wiki:
+    image: lab:1
+    init: true
+    command: [httpd, -f, -p, "81", -h, /etc]
+    networks: [second]
+    deploy: {labels: {netd.https: wiki.test=81}}
+networks: {second: {}}
 "#;
 
 fn refused(host: &Host, line: &str, causes: &[&str]) -> Result<()> {
@@ -158,7 +165,7 @@ fn the_real_caddy_serves_a_site_whatever_goes_wrong_with_others() {
         set_names(
             client,
             &format!(
-                "{} shop.test blog.test a.own.test\n{} closed.test",
+                "{} shop.test blog.test wiki.test a.own.test\n{} closed.test",
                 n1.v4(),
                 client.v4()
             ),
@@ -176,6 +183,11 @@ fn the_real_caddy_serves_a_site_whatever_goes_wrong_with_others() {
             &["not a DNS name"],
         )?;
         ok(n1, "service publish https://shop.test")?;
+        refused(
+            n1,
+            "cluster update https-constraints=node.labels.edge==true",
+            &["no node meets"],
+        )?;
         requests_arrive_as_they_were_sent(lab, &pebble.root)?;
         own_certificates(lab, n1)?;
         a_stack_comes_and_goes(lab, n1, &pebble)?;

@@ -226,6 +226,7 @@ async fn make(
         let revision = answers.iter().map(|a| a.revision).max().unwrap_or(0);
         let mut progress = Progress::new(cx.out);
         wait::everywhere(cx, args, revision, &mut progress).await?;
+        super::https::warn_without_proxy(cx, &mut progress).await;
         if drains {
             empty(cx, nodes, args, &mut progress).await?;
             address::wait_for_handover(cx, nodes, args).await?;

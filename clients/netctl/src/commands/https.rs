@@ -195,3 +195,16 @@ async fn pending(cx: &Context, view: &HttpsView) -> String {
         _ => format!("{PROXY} is starting"),
     }
 }
+
+/// For changes of nodes, which may take the proxy's last place.
+pub(super) async fn warn_without_proxy(cx: &Context, progress: &mut Progress) {
+    let path = format!("/v1/services/{}", model::https::PROXY);
+    if cx
+        .client
+        .get::<model::api::ServiceView>(&path)
+        .await
+        .is_ok_and(|proxy| proxy.wanted == 0)
+    {
+        progress.note("warning: no node may run the proxy now, so no site is served; try: netctl cluster update https-constraints=EXPR");
+    }
+}

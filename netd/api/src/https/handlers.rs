@@ -115,3 +115,28 @@ fn check_certificates(m: &Manager, name: &Name, spec: &ServiceSpec) -> Result<()
     let stored = Stored::read(m);
     check::certificates(&stored.intent, &stored, name, spec, now())
 }
+
+/// Refuses a value of `https-constraints` that would stop every task of the proxy.
+pub(crate) fn check_constraints(intent: &model::Intent, wanted: &model::fields::ClusterFields) -> Result<(), ApiError> {
+    let is_changed =
+        wanted.https_constraints != intent.fields.cluster.https_constraints && proxy::find(intent).is_some();
+    let Some(texts) = wanted.https_constraints.as_ref().filter(|_| is_changed) else {
+        return Ok(());
+    };
+    // The intent lacks the labels of engines.
+    let known = texts.iter().filter(|text| !text.trim().starts_with("engine."));
+    let rules = Vec::from_iter(known.filter_map(|text| cluster::placement::constraint::Constraint::parse(text).ok()));
+    let mut nodes = intent
+        .nodes
+        .iter()
+        .filter(|(_, node)| node.availability != model::intent::Availability::Drain);
+    if nodes.any(|(id, node)| rules.iter().all(|rule| rule.holds(*id, node, None, true))) {
+        return Ok(());
+    }
+    let message = format!("no node meets {}, so no site would be served", texts.join(" and "));
+    Err(ApiError::new(
+        Code::Conflict,
+        message,
+        "first label or activate the nodes for the proxy",
+    ))
+}

@@ -103,11 +103,15 @@ fn trouble(state: &Proxy, intent: &Intent) -> Option<String> {
                 "no active node may run {PROXY}; try: netctl cluster update https-constraints=EXPR"
             ));
         }
+        // A changed setting is about to resume it.
+        if proxy::wanted(intent).is_ok_and(|wanted| proxy::find(intent).is_some_and(|had| had.spec != wanted)) {
+            return None;
+        }
         let paused = rollout
             .as_ref()
             .filter(|rollout| rollout.is_open() && !rollout.is_moving())?;
         Some(format!(
-            "the update of {PROXY} is paused: {}; hint: mend that, or change https-constraints; then run netctl service restart {PROXY}",
+            "the update of {PROXY} is paused: {}; hint: read the logs of {PROXY} and mend the cause, or change https-constraints; then run netctl service restart {PROXY}",
             paused.message
         ))
     };

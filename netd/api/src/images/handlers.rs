@@ -93,6 +93,13 @@ pub(crate) async fn upload(
 ) -> Result<Switched<ImageTransfer>, Fail> {
     let c = d.cluster()?;
     check_name(&c.intent(), &push.name)?;
+    if c.intent().is_confined(c.me) {
+        return Err(Fail::new(
+            Code::Forbidden,
+            "this worker has the access read, so it may not push images",
+            "push through a manager",
+        ));
+    }
     caller.request_id = caller.request_id.map(|id| format!("{id:.512}"));
     let (request, mut first_error) = (
         RunnerRequest::ReceiveImage {

@@ -232,11 +232,16 @@ impl State {
             .filter(|(_, s)| s.vips.contains_key(name) || s.networks().any(|n| n == name))
             .map(|(n, _)| n.to_string())
             .collect();
-        if let Some(one) = users.first().cloned() {
+        if !users.is_empty() {
+            // The proxy leaves by itself, and removing it would interrupt every site.
+            let hint = match users.iter().find(|user| *user != model::https::PROXY) {
+                Some(one) => format!("netctl service rm {one}"),
+                None => "repeat this when the proxy has left it\nnetctl service ps netd-proxy".to_owned(),
+            };
             return Err(CommandRefusal::conflict(
                 Cause::new("in_use", "network", name),
                 format!("the network {name} is used by: {}", listed(users)),
-                format!("netctl service rm {one}"),
+                hint,
             ));
         }
         let now = self.now_ms;

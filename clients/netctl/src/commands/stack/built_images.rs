@@ -1,8 +1,13 @@
 //! Refuses a service with `build` unless the nodes can pull its image.
 
-use model::{ApiError, Code};
+use model::{ApiError, Code, pushed_image};
+use netd_compose::Conversion;
 
-use super::compose::Loaded;
+use super::{
+    compose::Loaded,
+    inventory::Inventory,
+    plan::{image_in, name_in},
+};
 use crate::{Run, local_image};
 
 /// Without `ask_registry`, the user vouches that the nodes have each named image.
@@ -31,4 +36,33 @@ pub(super) async fn check(loaded: &Loaded, ask_registry: bool) -> Run {
     hint.push_str(&format!("{compose} build {keys} && {compose} push {keys}"));
     hint.push_str("\nor deploy with --build, which needs no registry");
     Err(ApiError::new(Code::Invalid, faults.join("\n"), hint))
+}
+
+/// Refuses to replace a pushed image by one that no node can pull. The user has probably forgotten a flag.
+pub(super) async fn check_replacements(cluster: &Inventory, wanted: &Conversion) -> Run {
+    for info in cluster
+        .services
+        .iter()
+        .filter(|info| pushed_image::of_spec(&info.service.spec).is_some())
+    {
+        let body = wanted
+            .requests
+            .services
+            .iter()
+            .find(|body| name_in(body).eq_ignore_ascii_case(info.name.as_str()));
+        if let Some(image) = body.map(image_in).filter(|image| pushed_image::digest(image).is_none())
+            && let Some(why) = local_image::why_not_in_registry(image).await?
+        {
+            let message = format!(
+                "{} runs a pushed image, and the nodes cannot pull {image} in its place: {why}",
+                info.name
+            );
+            return Err(ApiError::new(
+                Code::Invalid,
+                message,
+                "deploy with --build or --push; if each node has the image, with --resolve-image never",
+            ));
+        }
+    }
+    Ok(())
 }

@@ -97,6 +97,9 @@ pub(super) fn with_optional_value(flag: Arg) -> Arg {
 pub(super) async fn run(cx: &Context, args: &Deploy) -> Run {
     let (stack, mut wanted) = read(cx, args).await?;
     let (netd, cluster) = (&cx.client, &Inventory::read(&cx.client).await?);
+    if !args.images.are_given() && args.resolve_image != Resolve::Never {
+        built_images::check_replacements(cluster, &wanted).await?;
+    }
     let mut notes = std::mem::take(&mut wanted.notes);
     if args.spec == Some(Spec::Compose) {
         if !has_register(cx).await? {
