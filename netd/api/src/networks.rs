@@ -248,7 +248,11 @@ pub(crate) async fn remove(
 /// The proxy leaves a network by an update, once no route needs it. `docker stack rm` does not wait for that.
 async fn wait_for_proxy(c: &ClusterMember, name: &Name) {
     let is_left = |intent: &Intent| {
-        let users = intent.services.iter().filter(|(_, s)| s.networks().any(|n| n == name));
+        // A VIP stays until the update has ended.
+        let users = intent
+            .services
+            .iter()
+            .filter(|(_, s)| s.vips.contains_key(name) || s.networks().any(|n| n == name));
         name.as_str() == PROXY
             || netd_https::proxy::find(intent).is_none()
             || !users.map(|(user, _)| user.as_str()).eq([PROXY])

@@ -92,11 +92,12 @@ fn a_stack_comes_and_goes(lab: &Lab, n1: &Host, pebble: &Pebble) -> Result<()> {
     docker(n1, &deploy)?.ok()?;
     let answers = |wanted| expect_answer(lab, &pebble.root, "-i https://blog.test/passwd", wanted).map(|()| true);
     eventually("the blog", SOON, || answers("root:x"))?;
+    eventually("the wiki", SOON, || Ok(view(n1, "wiki.test")?.served))?;
     docker(n1, "stack rm side")?.ok()?;
     ok(n1, &deploy)?;
     answers("root:x")?;
     ensure!(
-        pebble.counts() == before.map(|count| count + 1),
+        pebble.counts() == before.map(|count| count + 2),
         "a certificate outlives its route"
     );
     ok(n1, "service update side_blog --allow-from 192.0.2.0/24")?;

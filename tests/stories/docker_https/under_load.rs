@@ -109,7 +109,12 @@ fn the_real_caddy_gets_one_certificate_through_an_election_and_keeps_it_through_
         })?;
         let report = finish("the death of the address's holder", load)?;
         ensure!(report["outage"].as_f64() < Some(5.0) && report["slowest"].as_f64() < Some(5.0));
-        ensure!(view(n1, "shop.test")?.served, "{}", n1.netctl("status")?.all());
+        // If n3 has led, its successor must first ask the proxy.
+        eventually(
+            "the name to count as served",
+            SOON,
+            || Ok(view(n1, "shop.test")?.served),
+        )?;
         ensure!(pebble.counts() == [1, 1], "{:?}", pebble.counts());
 
         // This task began before the certificate existed, and no leader is left to send it.
