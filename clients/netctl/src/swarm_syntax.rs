@@ -91,11 +91,6 @@ const ABSENT: &[(&str, &str, &str)] = &[
         "netctl service create NAME -- COMMAND",
     ),
     (
-        "image rm",
-        "each node removes the pushed images that no service needs",
-        "netctl image ls",
-    ),
-    (
         "pull",
         "each node pulls the images that its tasks need",
         "netctl service create NAME --image IMAGE",
@@ -103,7 +98,7 @@ const ABSENT: &[(&str, &str, &str)] = &[
     (
         "build",
         "netctl builds an image for a service",
-        "netctl service create NAME --build .",
+        "netctl service create NAME --build DIR",
     ),
 ];
 

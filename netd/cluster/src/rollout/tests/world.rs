@@ -422,7 +422,10 @@ impl World {
         let surge = self.service().rollout.map(|r| r.surge).unwrap_or_default();
         assert!(surge.iter().all(|s| placed.contains(&s)));
         let main = placed.len() as u32 - surge.len();
-        let replicas = self.service().spec.replicas;
+        let replicas = match self.service().spec.mode {
+            model::spec::Mode::Global => self.intent().nodes.len() as u32,
+            model::spec::Mode::Replicated => self.service().spec.replicas,
+        };
         assert!(main == replicas || (main < replicas && self.service().problem.is_some()));
         let slots: BTreeSet<u32> = self
             .tasks
