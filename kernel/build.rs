@@ -4,7 +4,7 @@
 use std::{fmt::Write as _, fs, path::Path, process::exit};
 
 const LOCK: &str = "ebpf/objects.lock";
-const PROGRAMS: [&str; 4] = ["datapath", "ipvs", "names", "sockets"];
+const PROGRAMS: [&str; 6] = ["datapath", "ipvs", "names", "packet", "policy", "sockets"];
 
 fn main() {
     let here = std::env::var("CARGO_MANIFEST_DIR").expect("cargo sets CARGO_MANIFEST_DIR");

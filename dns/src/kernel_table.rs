@@ -136,7 +136,15 @@ impl KernelTable {
     }
 
     fn find(&self, vni: Vni, name: &QName) -> LookupResult<'_> {
-        find(&self.names, &View { networks: vec![vni] }, name, rtype::A)
+        find(
+            &self.names,
+            &View {
+                is_shut_in: false,
+                networks: vec![vni],
+            },
+            name,
+            rtype::A,
+        )
     }
 }
 

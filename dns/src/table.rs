@@ -18,6 +18,8 @@ use crate::name_buffer::NameBuffer;
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct View {
     pub networks: Vec<Vni>,
+    /// Foreign names do not exist, as on an internal network.
+    pub is_shut_in: bool,
 }
 
 /// Addresses of a name, each family ascending, without duplicates.
@@ -496,10 +498,10 @@ impl NameTable {
         self.subnets.iter().any(|subnet| subnet.contains(&ip))
     }
 
-    /// Whether external names are forwarded: true unless the view has only internal networks.
+    /// Whether external names are forwarded: true unless the view is shut in or has only internal networks.
     pub(crate) fn forwards(&self, view: &View) -> bool {
         let mut networks = view.networks.iter().filter_map(|vni| self.by_vni.get(vni));
-        view.networks.is_empty() || networks.any(|n| !n.internal)
+        !view.is_shut_in && (view.networks.is_empty() || networks.any(|n| !n.internal))
     }
 
     /// Whether every network of a view is in the table.

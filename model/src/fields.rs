@@ -23,7 +23,7 @@ use crate::{
     floating::AddressSpec,
     ledger::Ledger,
     register::{Recovery, Register},
-    spec::{Ipam, VolumePolicy},
+    spec::{Ipam, PolicyMode, VolumePolicy},
 };
 
 field_set! {
@@ -90,6 +90,9 @@ field_set! {
         /// The setting `https-constraints`.
         #[since(0, 4)]
         pub https_constraints: Option<Vec<String>>,
+        /// The rules of `netctl policy allow`, each as `FROM TO[:PORTS]`.
+        #[since(0, 4)]
+        pub policy_rules: std::collections::BTreeSet<String>,
     }
 }
 
@@ -119,6 +122,12 @@ field_set! {
         /// See [`crate::NetworkSpec::encrypted`].
         #[since(0, 3)]
         pub encrypted: bool,
+        /// Whether connections to its endpoints need a rule. Default: `off`.
+        #[since(0, 4)]
+        pub policy_in: Option<PolicyMode>,
+        /// Whether its endpoints' own connections need a rule. Default: `off`.
+        #[since(0, 4)]
+        pub policy_out: Option<PolicyMode>,
     }
 }
 

@@ -294,6 +294,7 @@ impl Load {
                     state: EndpointState::Ready,
                     listening: vec![(Proto::Tcp, 80)],
                     ipv4_only: false,
+                    awaits_ack: false,
                     extras: Default::default(),
                 };
                 let key = RowKey::Endpoint(Self::endpoint(service, backend)?);

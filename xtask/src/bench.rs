@@ -46,6 +46,8 @@ pub enum Name {
     Volumes,
     /// Requests a second through `netd-proxy`, beside the same Caddy configured by hand.
     Https,
+    /// How soon a new rule of policy holds on three nodes.
+    Policy,
     /// The CPU time of a node with 100 and 1,000 quiet tasks, and of Traefik's poll of 2,000 services.
     Idle,
     /// A real worker on each data path among 4,700 simulated nodes with 100,000 endpoints.
@@ -156,6 +158,9 @@ pub struct Extra {
     /// mesh --lane: also print the instructions of each kernel function under these loads.
     #[arg(long, requires = "lane", value_delimiter = ',', value_parser = ["short", "requests", "bulk"])]
     pub profile: Vec<String>,
+    /// mesh --lane: afterwards enforce policy at the server with so many rules, and compare with no policy.
+    #[arg(long, requires = "lane", value_delimiter = ',', value_name = "COUNT")]
+    pub rules: Vec<u16>,
     /// services: measure only the cost of one more service among 100 and among 4,000.
     #[arg(long)]
     pub create: bool,

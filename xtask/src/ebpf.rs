@@ -25,7 +25,7 @@ struct Program {
     has_global_functions: bool,
 }
 
-const PROGRAMS: [Program; 4] = [
+const PROGRAMS: [Program; 5] = [
     Program {
         folder: "datapath",
         package: "netd-bpf",
@@ -40,6 +40,11 @@ const PROGRAMS: [Program; 4] = [
         folder: "names",
         package: "netd-bpf-names",
         has_global_functions: false,
+    },
+    Program {
+        folder: "policy",
+        package: "netd-bpf-policy",
+        has_global_functions: true,
     },
     Program {
         folder: "sockets",
@@ -276,7 +281,11 @@ fn lock(root: &Path, objects: &Objects) -> anyhow::Result<String> {
     let mut files = BTreeMap::new();
     let programs = PROGRAMS.map(|program| format!("ebpf/prog/{}", program.folder));
     let mut manifests = vec!["ebpf/prog/Cargo.toml".to_owned(), "ebpf/prog/Cargo.lock".to_owned()];
-    for package in programs.iter().map(String::as_str).chain(["ebpf/abi"]) {
+    for package in programs
+        .iter()
+        .map(String::as_str)
+        .chain(["ebpf/abi", "ebpf/prog/packet"])
+    {
         collect(root, &Path::new(package).join("src"), &mut files)?;
         manifests.push(format!("{package}/Cargo.toml"));
     }

@@ -5,6 +5,7 @@ import { byId, h, patch } from "./dom.js";
 import { readings, signIn } from "./feed.js";
 import { age, sentence } from "./format.js";
 import { httpsSection } from "./https.js";
+import { policySection } from "./policy.js";
 import { handleKey } from "./keyboard.js";
 import { networkSection } from "./networks.js";
 import { footnotes, matching, serviceTable } from "./services.js";
@@ -55,6 +56,7 @@ function render() {
   patch(byId("services"), serviceTable(services, view));
   patch(byId("footnotes"), footnotes(overview));
   patch(byId("https"), httpsSection(overview));
+  patch(byId("policy"), policySection(overview));
   patch(byId("networks"), networkSection(overview));
 }
 

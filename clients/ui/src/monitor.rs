@@ -9,7 +9,7 @@ use model::{
 };
 use netd_client::{Client, Target};
 
-use crate::overview::{Address, Overview, Service, Traffic};
+use crate::overview::{Address, Overview, Service, Talk, Traffic};
 
 /// Readings in a service's history. `page/marks.js` has the same number.
 const HISTORY: usize = 30;
@@ -40,7 +40,7 @@ impl Monitor {
     /// The cluster now, with the rates since the last call. Fails only if netd gives no status of a cluster.
     pub async fn read(&mut self) -> Result<Overview, ApiError> {
         let before = self.before.take();
-        let (state, flows) = tokio::join!(self.state(), self.flows());
+        let (state, flows, policy) = tokio::join!(self.state(), self.flows(), self.client.get("/v1/policy"));
         let (status, tasks) = state?;
         let traffic = match &flows {
             Ok(now) => Traffic::between(before.as_ref(), now, &status.nodes),
@@ -59,6 +59,7 @@ impl Monitor {
         {
             overview.https = self.client.get("/v1/https").await.unwrap_or_default();
         }
+        overview.policy = policy.ok().as_ref().and_then(Talk::new);
         self.add_history(&mut overview);
         Ok(overview)
     }

@@ -30,6 +30,7 @@ pub(super) fn vni(n: u32) -> Vni {
 
 pub(super) fn view(networks: &[u32]) -> View {
     View {
+        is_shut_in: false,
         networks: networks.iter().copied().map(vni).collect(),
     }
 }
@@ -122,6 +123,7 @@ pub(super) fn endpoint(net: u32, service: &str, slot: Option<u32>, host: u8, sta
         state,
         listening: vec![],
         ipv4_only: false,
+        awaits_ack: false,
         extras: Default::default(),
     }
 }

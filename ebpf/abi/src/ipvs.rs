@@ -49,6 +49,19 @@ pub mod mark {
     pub const LEAD_BACK: u32 = 0x6f00_0000;
 }
 
+/// A flow as its task sees it.
+#[repr(C)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+pub struct FlowKey {
+    pub task: [u32; 4],
+    /// The other end, also if the task has opened the flow.
+    pub client: [u32; 4],
+    pub task_port: u16,
+    pub client_port: u16,
+    /// IP protocol number. The upper 24 bits hold the ingress node in the map `rewritten`, and the guard's tag in policy's maps.
+    pub protocol: u32,
+}
+
 /// A port of a local task to which a published port leads.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]

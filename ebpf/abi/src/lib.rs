@@ -1,6 +1,6 @@
 //! Types shared between the kernel programs (`ebpf/prog`) and user space.
 //!
-//! [`ipvs`] and [`names`] belong to the programs of those names. The rest belongs to the eBPF data path.
+//! [`ipvs`], [`names`] and [`policy`] belong to the programs of those names. The rest belongs to the eBPF data path.
 //!
 //! All are `repr(C)`, without implicit padding, `bool` or `Option`. Addresses, ports and MACs are in network byte order
 //! ("as on the wire"), in whichever integer type is fastest. Everything else is in host byte order.
@@ -16,6 +16,7 @@ pub mod ipvs;
 pub mod migration;
 pub mod names;
 pub mod options;
+pub mod policy;
 pub mod port_ranges;
 pub mod sockets;
 pub mod underlay;

@@ -69,7 +69,7 @@ pub(super) enum AttachKind {
 /// Attachments by hook and ifindex.
 pub(super) type Devices = BTreeMap<(Hook, u32), AttachKind>;
 
-fn pin(dir: &Path, hook: Hook, ifindex: u32, kind: AttachKind) -> PathBuf {
+pub(super) fn pin(dir: &Path, hook: Hook, ifindex: u32, kind: AttachKind) -> PathBuf {
     let word = match kind {
         AttachKind::Link => "link",
         AttachKind::Filter => "filter",

@@ -20,6 +20,10 @@ pub struct SyncCount {
 }
 
 impl SyncCount {
+    pub fn writes(&self) -> u64 {
+        (self.added + self.changed + self.removed) as u64
+    }
+
     pub fn is_empty(&self) -> bool {
         *self == SyncCount::default()
     }

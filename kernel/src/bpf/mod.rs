@@ -21,6 +21,7 @@ mod mirrored_map;
 pub mod names;
 mod object;
 mod pinned_program;
+pub mod policy;
 pub mod probe;
 pub mod socket_events;
 mod sys;

@@ -1,4 +1,4 @@
-//! Loads an object with one program and fixed maps, or adopts its pins.
+//! Loads an object with fixed maps, or adopts its pins.
 //!
 //! The names of the pins carry versions. So a new program adopts the maps, and no netd opens foreign layouts.
 
@@ -10,7 +10,9 @@ use std::{
 
 use aya::{EbpfLoader, programs::SchedClassifier};
 
-use super::{BpfError, bpffs, object, sys};
+use super::{BpfError, bpffs, clock, object, sys};
+
+const OTHER_PIN: &str = "prog_other";
 
 pub(super) struct PinnedProgram {
     pub(super) object: &'static [u8],
@@ -25,16 +27,36 @@ pub(super) struct PinnedProgram {
 impl PinnedProgram {
     /// Returns the program. `fill` writes the maps before a program is loaded.
     pub(super) fn open(&self, dir: &Path, fill: impl FnOnce() -> Result<(), BpfError>) -> Result<OwnedFd, BpfError> {
+        self.open_with(dir, None, fill)
+    }
+
+    /// Returns the program, and another one of its object.
+    pub(super) fn open_pair(&self, dir: &Path, other: &'static str) -> Result<[OwnedFd; 2], BpfError> {
+        Ok([
+            self.open_with(dir, Some(other), || Ok(()))?,
+            open_pin(&dir.join(OTHER_PIN))?,
+        ])
+    }
+
+    fn open_with(
+        &self,
+        dir: &Path,
+        other: Option<&'static str>,
+        fill: impl FnOnce() -> Result<(), BpfError>,
+    ) -> Result<OwnedFd, BpfError> {
         bpffs::ensure(dir)?;
         let pin = dir.join(format!("prog_{}", self.hash));
         let maps = Vec::from_iter(self.maps.iter().map(|map| self.map_pin(dir, map)));
-        if !pin.exists() || !maps.iter().all(|map| map.exists()) {
+        if !pin.exists() || (other.is_some() && !dir.join(OTHER_PIN).exists()) || !maps.iter().all(|map| map.exists()) {
             // A running program keeps its maps without their pins, until its filters are replaced.
             unpin_except(dir, &maps)?;
             let mut loaded = self.create_maps(dir)?;
             fill()?;
+            if let Some(other) = other {
+                Self::load_program(&mut loaded, other, &dir.join(OTHER_PIN))?;
+            }
             // Comes last, so that the next start completes an interrupted load.
-            self.load_program(&mut loaded, &pin)?;
+            Self::load_program(&mut loaded, self.program, &pin)?;
         }
         open_pin(&pin)
     }
@@ -52,15 +74,15 @@ impl PinnedProgram {
         for map in self.maps {
             loader.map_pin_path(map, self.map_pin(dir, map));
         }
-        object::create_maps(loader, self.object, dir)
+        object::create_maps(loader, &clock::adapt(self.object).map_err(object::text)?, dir)
     }
 
-    fn load_program(&self, loaded: &mut aya::Ebpf, pin: &Path) -> Result<(), BpfError> {
-        let program = loaded.program_mut(self.program);
-        let program = program.ok_or_else(|| BpfError::Object(format!("it has no program {}", self.program)))?;
+    fn load_program(loaded: &mut aya::Ebpf, name: &'static str, pin: &Path) -> Result<(), BpfError> {
+        let program = loaded.program_mut(name);
+        let program = program.ok_or_else(|| BpfError::Object(format!("it has no program {name}")))?;
         let program: &mut SchedClassifier = program.try_into().map_err(object::text)?;
         object::undisturbed(|| program.load()).map_err(|e| BpfError::Program {
-            program: self.program,
+            program: name,
             reason: object::tail(&model::error::chain(&e)),
         })?;
         sys::pin(program.fd().map_err(object::text)?.as_fd(), pin).map_err(|e| bpffs::path("pin a program at", pin, e))

@@ -56,6 +56,14 @@ plain!(
     ebpf_abi::Addr,
     ebpf_abi::Mac,
     ebpf_abi::ipvs::ShortcutTask,
+    ebpf_abi::ipvs::FlowKey,
+    ebpf_abi::policy::EdgeCounts,
+    ebpf_abi::policy::EdgeKey,
+    ebpf_abi::policy::Flow,
+    ebpf_abi::policy::Guard,
+    ebpf_abi::policy::Range,
+    ebpf_abi::policy::RangeKey,
+    ebpf_abi::policy::RuleKey,
     ebpf_abi::NodeCfg,
     ebpf_abi::SvcKey,
     ebpf_abi::SvcVal,
@@ -272,6 +280,7 @@ pub(super) fn program_id(fd: BorrowedFd<'_>) -> io::Result<u32> {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct LinkInfo {
+    pub(super) id: u32,
     /// Program that it runs.
     pub(super) program: u32,
     /// Device; 0: it is gone.
@@ -280,8 +289,8 @@ pub(super) struct LinkInfo {
 
 /// Reads `struct bpf_link_info` of a tcx link.
 pub(super) fn link_info(fd: BorrowedFd<'_>) -> io::Result<LinkInfo> {
-    let [_kind, _id, program, _pad, ifindex, _attach] = info::<6>(fd)?;
-    Ok(LinkInfo { program, ifindex })
+    let [_kind, id, program, _pad, ifindex, _attach] = info::<6>(fd)?;
+    Ok(LinkInfo { id, program, ifindex })
 }
 
 #[repr(C)]

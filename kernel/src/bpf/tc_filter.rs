@@ -64,6 +64,8 @@ const HOME: FilterPosition = FilterPosition {
     priority: 0x6e64,
     handle: 1,
 };
+/// The priority of the policy program, which must run before the data path.
+pub(super) const POLICY: u16 = 0x6b36;
 /// Handles of netd's filter at other positions. There are two, so that the new filter exists before the old one goes.
 const MOVED: [u16; 2] = [0x6e64, 0x6e65];
 
@@ -115,7 +117,9 @@ impl FilterOrder {
 pub(super) fn order(ifindex: u32) -> io::Result<FilterOrder> {
     let found = dump(RTM_GETTFILTER, ifindex, INGRESS)?;
     // The dump has an extra entry with handle 0 for each priority.
-    let filters = found.iter().filter(|t| t.handle != 0);
+    let filters = found
+        .iter()
+        .filter(|t| t.handle != 0 && t.info >> 16 != u32::from(POLICY));
     Ok(FilterOrder::of(filters.map(|t| FilterPosition {
         priority: (t.info >> 16) as u16,
         handle: u16::try_from(t.handle).unwrap_or(0),

@@ -22,7 +22,7 @@ pub(crate) use set_mac::MacEditor;
 /// The probe of the kernel sets it, before the first filter.
 pub(crate) static MAC_EDITOR: OnceLock<MacEditor> = OnceLock::new();
 
-pub(crate) use program::{EgressProgram, set_classic_program, set_egress_program};
+pub(crate) use program::{FilterProgram, set_classic_program, set_egress_program, set_ingress_program};
 
 /// Name of the flow program, in its object and in its filters.
 pub(crate) const FLOW_PROGRAM: &str = "netd_flows";

@@ -144,6 +144,36 @@ pub fn connections(ports: &BTreeSet<(Proto, u16)>) -> Result<usize, SockDiagErro
     Ok(from_outside.count() + associations(ports))
 }
 
+/// A connected socket of TCP or UDP.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Connection {
+    pub(crate) proto: Proto,
+    pub(crate) near: SocketAddr,
+    pub(crate) far: SocketAddr,
+    /// Its port has a listener.
+    pub(crate) is_accepted: bool,
+}
+
+/// Those of the calling thread's namespace that may still carry data.
+pub(crate) fn open_connections() -> Result<Vec<Connection>, SockDiagError> {
+    const FIN_WAIT2: u32 = 1 << 5;
+    let listening = BTreeSet::from_iter(sockets(LISTEN, UNCONNECTED)?.iter().map(|l| (l.proto, l.at.port())));
+    let all = [
+        list(Proto::Tcp, UNDER_WAY | LIVING | FIN_WAIT2)?,
+        list(Proto::Udp, ESTABLISHED)?,
+    ]
+    .into_iter()
+    .flatten();
+    Ok(all
+        .map(|(Listener { proto, at, .. }, far)| Connection {
+            proto,
+            near: at,
+            far,
+            is_accepted: listening.contains(&(proto, at.port())),
+        })
+        .collect())
+}
+
 fn associations(ports: &BTreeSet<(Proto, u16)>) -> usize {
     let all = sctp::associations();
     let within = |a: &sctp::Association| all.iter().any(|b| (b.port, b.far) == (a.far, a.port));

@@ -10,8 +10,9 @@ use serde::{Deserialize, Serialize};
 
 pub use released_model::row::*;
 
-/// A tag after those of [`EndpointExtras`]. Older nodes skip it.
+/// Tags after those of [`EndpointExtras`]. Older nodes skip them.
 const IPV4_ONLY: u16 = 5;
+const AWAITS_ACK: u16 = 6;
 
 /// A fact. `version` increases with each change that the owner makes to any of its rows, also across restarts. For one
 /// owner and key, the higher version wins.
@@ -50,10 +51,13 @@ impl From<RowBody> for PackedBody {
     fn from(body: RowBody) -> PackedBody {
         match body {
             RowBody::Node(row) => PackedBody::Node(row),
-            RowBody::Endpoint(row) if row.extras.is_empty() && !row.ipv4_only => PackedBody::Endpoint(row),
+            RowBody::Endpoint(row) if row.extras.is_empty() && !row.ipv4_only && !row.awaits_ack => {
+                PackedBody::Endpoint(row)
+            }
             RowBody::Endpoint(row) => {
                 let mut fields = row.extras.encode();
                 fields.extend(row.ipv4_only.then(|| (IPV4_ONLY, Vec::new())));
+                fields.extend(row.awaits_ack.then(|| (AWAITS_ACK, Vec::new())));
                 PackedBody::ExtendedEndpoint(row, fields)
             }
             RowBody::Tombstone => PackedBody::Tombstone,
@@ -73,6 +77,7 @@ impl TryFrom<PackedBody> for RowBody {
             PackedBody::ExtendedEndpoint(row, fields) => RowBody::Endpoint(EndpointRow {
                 extras: EndpointExtras::decode(&fields)?,
                 ipv4_only: fields.iter().any(|(tag, _)| *tag == IPV4_ONLY),
+                awaits_ack: fields.iter().any(|(tag, _)| *tag == AWAITS_ACK),
                 ..row
             }),
         })
@@ -99,6 +104,9 @@ pub struct EndpointRow {
     /// It has an IPv6 address and listeners, but none of them accepts IPv6. Encoded by [`RowBody`].
     #[serde(skip)]
     pub ipv4_only: bool,
+    /// Its task starts once all nodes have acknowledged this row. Encoded by [`RowBody`].
+    #[serde(skip)]
+    pub awaits_ack: bool,
 }
 
 impl EndpointRow {

@@ -36,6 +36,7 @@ pub(crate) fn check_aliases(
         state: EndpointState::Ready,
         listening: Vec::new(),
         ipv4_only: false,
+        awaits_ack: false,
         extras: EndpointExtras {
             aliases: aliases.clone(),
             ..EndpointExtras::default()

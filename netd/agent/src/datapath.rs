@@ -56,6 +56,8 @@ pub struct Reconciled {
     pub endpoints: BTreeMap<EndpointId, String>,
     /// Host-side interface index of each fully attached endpoint.
     pub attached: BTreeMap<EndpointId, u32>,
+    /// The endpoints that policy lets reach nothing outside.
+    pub shut_in: BTreeSet<EndpointId>,
     /// Overlay MTU, in bytes.
     pub mtu: u16,
     /// Addresses of this host.

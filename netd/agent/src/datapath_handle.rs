@@ -97,7 +97,7 @@ impl DatapathHandle {
     }
 }
 
-/// Watches [`Reconciled::attached`] alone. Most passes leave it as it is.
+/// Watches [`Reconciled::attached`] and [`Reconciled::shut_in`] alone. Most passes leave them as they are.
 pub(crate) struct AttachmentChanges {
     status: watch::Receiver<Arc<Reconciled>>,
     seen: Arc<Reconciled>,
@@ -113,7 +113,7 @@ impl AttachmentChanges {
     pub(crate) async fn changed(&mut self) -> Result<(), watch::error::RecvError> {
         let now = self
             .status
-            .wait_for(|now| now.attached != self.seen.attached)
+            .wait_for(|now| now.attached != self.seen.attached || now.shut_in != self.seen.shut_in)
             .await?
             .clone();
         self.seen = now;

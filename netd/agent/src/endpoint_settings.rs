@@ -98,7 +98,7 @@ impl Agent {
         let differs = self.endpoints.require_primary(id)?.dns != servers;
         let view = self.change_endpoint(id, |e| e.dns = servers.to_vec())?;
         if differs {
-            self.names.sync_namespaces(&self.endpoints).await;
+            self.names.sync_namespaces(&self.endpoints, &self.datapath).await;
         }
         Ok(view)
     }

@@ -78,12 +78,13 @@ impl NameService {
     }
 
     /// Makes the server serve exactly the namespaces of this node's endpoints.
-    pub(crate) async fn sync_namespaces(&self, endpoints: &LocalEndpoints) {
+    pub(crate) async fn sync_namespaces(&self, endpoints: &LocalEndpoints, datapath: &DatapathHandle) {
         // Until the first table, no endpoint may count as attached, and the kernel would lose its names.
         let _ = self.has_table.subscribe().wait_for(|has| *has).await;
         // Keep an older snapshot from being applied after a newer one.
         let _turn = self.sync_lock.lock().await;
-        let wanted = name_table::served_namespaces(endpoints.table().all(), self.address);
+        let status = datapath.status();
+        let wanted = name_table::served_namespaces(endpoints.table().all(), &status.shut_in, self.address);
         // Failures appear in the status of the endpoint and of the node.
         let _ = self.server.sync(wanted).await;
     }
@@ -93,7 +94,7 @@ impl NameService {
         let mut attachments = datapath.attachment_changes();
         let mut endpoint_changes = endpoints.changes();
         loop {
-            self.sync_namespaces(endpoints).await;
+            self.sync_namespaces(endpoints, datapath).await;
             let failed = !self.server.problems().borrow().is_empty();
             // Checks that each path still leads to the same namespace, and that its sockets are served.
             let resync = check_interval(endpoints.table().all().len());

@@ -1,6 +1,10 @@
 //! Builds this node's DNS name table from the view.
 
-use std::{collections::BTreeMap, net::Ipv4Addr, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::Ipv4Addr,
+    sync::Arc,
+};
 
 use cluster::{
     rows::Facts,
@@ -128,15 +132,16 @@ pub fn build(intent: &Intent, facts: &Facts) -> dns::NameTable {
 /// The namespaces to serve, each with the networks of its endpoints, starting with the first interface's.
 pub fn served_namespaces(
     endpoints: &BTreeMap<EndpointId, Endpoint>,
+    shut_in: &BTreeSet<EndpointId>,
     address: Ipv4Addr,
 ) -> BTreeMap<EndpointNs, dns::View> {
     // A runtime waits for a new attachment, so its sockets open while the reconciler makes its interface.
     let is_coming = |e: &Endpoint| e.attachment.is_some() && !e.ended && e.problem.is_none();
-    let mut sorted: Vec<&Endpoint> = endpoints.values().filter(|e| e.attached || is_coming(e)).collect();
+    let mut sorted: Vec<_> = endpoints.iter().filter(|(_, e)| e.attached || is_coming(e)).collect();
     // A task may choose the names of its interfaces, and its first endpoint has its settings.
-    sorted.sort_by_key(|e| (e.slot.is_none() || e.primary.is_some(), e.interface.len(), &e.interface));
+    sorted.sort_by_key(|(_, e)| (e.slot.is_none() || e.primary.is_some(), e.interface.len(), &e.interface));
     let mut out = BTreeMap::new();
-    for e in sorted {
+    for (id, e) in sorted {
         let namespace = EndpointNs {
             path: e.netns.clone(),
             address: if e.docker { ADDRESS } else { address },
@@ -144,7 +149,14 @@ pub fn served_namespaces(
             docker: e.docker,
             host_stands_in: !e.follows_swarm,
         };
-        let (_, view) = out.entry(&e.netns).or_insert((namespace, dns::View::default()));
+        let (_, view) = out.entry(&e.netns).or_insert((
+            namespace,
+            dns::View {
+                networks: Vec::new(),
+                is_shut_in: true,
+            },
+        ));
+        view.is_shut_in &= shut_in.contains(id);
         // Under Swarm, a service without a network resolves no other.
         if !(e.follows_swarm && e.primary.is_none() && e.network.as_str() == "default") {
             view.networks.push(e.vni);

@@ -113,6 +113,7 @@ impl RowPublisher<'_> {
             state: e.state(&intent),
             listening: EndpointRow::list(&e.listening, &e.awaited(&intent)),
             ipv4_only: e.ipv4_only && v6.is_some(),
+            awaits_ack: e.awaits_ack,
             extras: self.row_extras(e),
         })
     }

@@ -66,6 +66,7 @@ fn writes_a_difference(path: &str, body: &[u8]) -> bool {
         || path.starts_with("/v1/addresses/")
         || path.ends_with("/rekey")
         || path.ends_with("/subnets")
+        || path.contains("/policy")
 }
 
 /// Most settings enter the log as they are, and need no extra round trip to the other managers.

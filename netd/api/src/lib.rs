@@ -50,6 +50,7 @@ mod page;
 mod parameters;
 mod passed_headers;
 mod placement;
+mod policy;
 mod ports;
 mod recovery;
 mod relay;

@@ -120,6 +120,11 @@ pub(crate) async fn one(State(d): State<ApiState>, path: Path<String>) -> Result
 /// Checks a new network against the hosts' addresses and routes.
 pub(crate) async fn creation(c: &ClusterMember, name: &Name, mut spec: NetworkSpec) -> Result<Command, Fail> {
     let mut fields = NetworkFields::default();
+    let modes = policy::labels::of_network(&spec.labels)?;
+    // A repeated request must not undo a later change of the modes.
+    if !c.intent().networks.contains_key(name) || c.intent().fields.is_removed(name) {
+        (fields.policy_in, fields.policy_out) = (modes.policy_in, modes.policy_out);
+    }
     fields.docker_network = spec.docker_network.take();
     fields.encrypted = std::mem::take(&mut spec.encrypted);
     if fields.encrypted {

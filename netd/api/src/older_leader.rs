@@ -28,6 +28,12 @@ pub(crate) fn check(c: &ClusterMember, req: &Repeatable) -> Result<(), ApiError>
     if req.path == "/v1/cluster/upgrade" {
         upgrade::finish(&intent, &facts, c.me)?;
     }
+    if req.path == "/v1/policy/rules"
+        || (req.path.starts_with("/v1/networks/") && req.path.split('/').nth(4) == Some("policy"))
+        || has_policy_label(req)
+    {
+        upgrade::require(&intent, policy::modes::RELEASE, "policy")?;
+    }
     if req.path.starts_with("/v1/services/") {
         let body: Value = serde_json::from_slice(&req.body).unwrap_or_default();
         let spec = body.get("spec").unwrap_or(&body);
@@ -38,4 +44,14 @@ pub(crate) fn check(c: &ClusterMember, req: &Repeatable) -> Result<(), ApiError>
         }
     }
     Ok(())
+}
+
+/// Release 0.3 would store it, and enforce nothing.
+fn has_policy_label(req: &Repeatable) -> bool {
+    use policy::labels::{FROM, IN, OUT, TO};
+    let body: Value = serde_json::from_slice(&req.body).unwrap_or_default();
+    let spec = body.get("spec").unwrap_or(&body);
+    [IN, OUT, FROM, TO]
+        .iter()
+        .any(|key| spec["labels"][key].is_string() || spec["run"]["container_labels"][key].is_string())
 }

@@ -304,6 +304,7 @@ mod tests {
                 state: EndpointState::Ready,
                 listening: ports.iter().map(|p| (Proto::Tcp, *p)).collect(),
                 ipv4_only: false,
+                awaits_ack: false,
                 extras: Default::default(),
             }),
         };

@@ -28,7 +28,7 @@ use crate::{
         Access,
         AnsweredBy::{self, AnyManager, Here, Leader, Reports, View},
     },
-    metrics, networks, node_access, nodes, openapi, placement, ports, recovery,
+    metrics, networks, node_access, nodes, openapi, placement, policy, ports, recovery,
     route::{Route, route},
     service_update, services, settings,
     signature::Signature,
@@ -57,7 +57,7 @@ const FEATURES: &[&str] = &[
     "fixed-addresses", "small-subnets",
     "encryption", "behind-nat",
     "upgrade", "behaviour", "volumes", "volume-moves", "cut-off", "recovery", "verdicts", "log-level", "datapath",
-    "drain-delay", "read-metrics", "task-bytes", "https", "images",
+    "drain-delay", "read-metrics", "task-bytes", "https", "images", "policy",
 ];
 
 #[rustfmt::skip]
@@ -131,6 +131,14 @@ fn on_socket() -> Vec<Route> {
         route("GET /v1/networks/{name}", View, Read, networks::one, "One network"),
         route("DELETE /v1/networks/{name}", Leader, Operate, networks::remove, "Remove a network"),
         route("POST /v1/networks/{name}/subnets", Leader, Operate, subnets::add, "Add subnets"),
+        route("POST /v1/networks/{name}/policy", Leader, Operate, policy::changes::network, "Set modes of policy"),
+        route("GET /v1/policy", Here, Read, policy::views::all, "Rules, modes and the traffic of all nodes"),
+        route("POST /v1/policy/check", Here, Read, policy::views::check, "Whether a connection would pass"),
+        route("GET /v1/policy/local", Here, Read, policy::views::local, "The traffic of this node").on_any_node(),
+        route("POST /v1/policy/reset", Here, Operate, policy::views::reset, "Forget the counted traffic"),
+        route("POST /v1/policy/reset/local", Here, Operate, policy::views::reset_here, "The same on this node")
+            .on_any_node(),
+        route("POST /v1/policy/rules", Leader, Operate, policy::changes::rules, "Add and remove rules"),
         route("GET /v1/volumes", Here, Read, search::list, "Volumes of all nodes"),
         route("GET /v1/volumes/local", Here, Read, search::list_here, "Volumes of this node").on_any_node(),
         route("POST /v1/volumes/search", Here, Operate, search::search, "Find volumes and paths on all nodes"),

@@ -137,6 +137,7 @@ async fn command(
     query: CheckQuery,
 ) -> Result<Command, Fail> {
     let c = &d.cluster()?;
+    policy::admission::admit(&c.intent(), name, &mut spec)?;
     crate::https::handlers::admit(&*c.manager()?, name, &mut spec).await?;
     task_check::before_update(c, name, &mut spec, &had.spec, query).await?;
     spec.fields.behaviour = cluster::behaviour::to_store(&spec, Some(&had.spec), model::format::of(&c.intent()));

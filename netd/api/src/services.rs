@@ -199,6 +199,7 @@ pub(crate) async fn create(
             .services
             .get(&name)
             .map(|had| had.spec.clone());
+        policy::admission::admit(&c.intent(), &name, &mut spec)?;
         https::admit(&m, &name, &mut spec).await?;
         task_check::before_create(&c, &name, &mut spec, had.as_ref(), query).await?;
         spec.fields.behaviour = cluster::behaviour::to_store(&spec, had.as_ref(), model::format::of(&c.intent()));

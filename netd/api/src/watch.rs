@@ -237,6 +237,7 @@ mod tests {
                 state: EndpointState::Ready,
                 listening: Vec::new(),
                 ipv4_only: false,
+                awaits_ack: false,
                 extras: Default::default(),
             });
             let row = Row {

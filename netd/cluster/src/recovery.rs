@@ -170,6 +170,21 @@ fn lost_changes(held: &Intent, restored: &Intent, backup: u64) -> Vec<String> {
     if held.fields.cluster.addresses != restored.fields.cluster.addresses {
         lost.push("the cluster's addresses were changed after the backup, and are as before".to_owned());
     }
+    if held.fields.cluster.policy_rules != restored.fields.cluster.policy_rules {
+        lost.push("the rules of policy were changed after the backup, and are as before".to_owned());
+    }
+    for name in held
+        .networks
+        .keys()
+        .filter(|name| restored.networks.contains_key(*name))
+    {
+        let [now, before] = [held, restored].map(|intent| intent.fields.network(name));
+        if (now.policy_in, now.policy_out) != (before.policy_in, before.policy_out) {
+            lost.push(format!(
+                "the policy of network {name} was changed after the backup, and has its earlier modes"
+            ));
+        }
+    }
     for (id, node) in held.nodes.iter() {
         let host = &node.hostname;
         let settings = |node: &model::intent::Node| (node.availability, node.labels.clone(), node.max_tasks);

@@ -158,6 +158,7 @@ impl ChangingView {
             state,
             listening: Vec::from_iter((bits & 4 != 0).then_some((Proto::Tcp, 8080 + u16::from(bits & 8)))),
             ipv4_only: false,
+            awaits_ack: false,
             extras: Default::default(),
         };
         if bits & 16 != 0 {

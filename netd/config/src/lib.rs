@@ -251,6 +251,11 @@ impl Config {
         self.beside_bpffs_dir("-ipvs")
     }
 
+    /// Folder of the policy program's pins.
+    pub fn policy_pin_dir(&self) -> PathBuf {
+        self.beside_bpffs_dir("-policy")
+    }
+
     /// The namespace of WireGuard. In `netns_dir` an endpoint could ask for its name.
     pub fn tunnel_namespace(&self) -> PathBuf {
         self.node.run_dir.join("tunnel")

@@ -89,8 +89,9 @@ impl LockedManager {
                 let _ = reconciled.wait_for(|s| s.writes.runs > 0).await;
                 loop {
                     let views = {
+                        let status = reconciled.borrow().clone();
                         let endpoints = endpoints.lock().unwrap_or_else(|e| e.into_inner());
-                        name_table::served_namespaces(endpoints.all(), address)
+                        name_table::served_namespaces(endpoints.all(), &status.shut_in, address)
                     };
                     // `sync` logs its own failures.
                     let _ = dns_server.sync(views).await;

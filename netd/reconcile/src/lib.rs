@@ -12,6 +12,7 @@ mod ebpf;
 mod encryption;
 mod error;
 mod foreign_chains;
+mod guards;
 mod ipvs;
 mod kernel_events;
 mod map_growth;

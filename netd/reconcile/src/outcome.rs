@@ -38,6 +38,8 @@ pub struct PassOutcome {
     pub endpoints: BTreeMap<EndpointId, String>,
     /// Host-side interface index of each fully attached endpoint.
     pub attached: BTreeMap<EndpointId, u32>,
+    /// The endpoints that policy lets reach nothing outside.
+    pub shut_in: BTreeSet<EndpointId>,
     /// Overlay MTU, in bytes.
     pub mtu: u16,
     /// Addresses of this host, when they could be read.
@@ -59,7 +61,7 @@ impl PassOutcome {
             .map(|(_, problem)| problem)
     }
 
-    fn add_problem(&mut self, problem: String, is_of_object: bool) {
+    pub(crate) fn add_problem(&mut self, problem: String, is_of_object: bool) {
         self.of_objects.extend(is_of_object.then_some(self.problems.len()));
         self.problems.push(problem);
     }

@@ -28,6 +28,7 @@ use crate::{
     encryption::Encryption,
     error::KernelError,
     foreign_chains::ForeignChains,
+    guards::Guards,
     ipvs::Ipvs,
     map_growth::MapGrowth,
     outcome::PassOutcome,
@@ -49,6 +50,7 @@ pub struct KernelHandles {
     chosen: ChosenDatapath,
     datapath: DatapathHandles,
     encryption: Encryption,
+    guards: Guards,
     foreign_chains: ForeignChains,
     address_grace: AddressGrace,
     unused_networks: UnusedNetworks,
@@ -112,6 +114,7 @@ impl KernelHandles {
         };
         Ok(KernelHandles {
             rtnl: Rtnl::open()?,
+            guards: Guards::new(config, chosen.datapath, only_add),
             reserved_ports: ReservedPorts::open(state),
             task_reserved_ports: TaskReservedPorts::open(state),
             published_ports: PublishedPortNumbers::default(),
@@ -244,6 +247,7 @@ impl KernelHandles {
             DatapathHandles::Ebpf(e) => e.unload()?,
             DatapathHandles::Ipvs(i) => i.unload()?,
         }
+        self.guards.unload()?;
         self.foreign_chains.remove_rules()?;
         self.sysctl_restore.restore_unwanted(&BTreeMap::new())?;
         self.encryption.remove()?;
@@ -258,7 +262,7 @@ impl KernelHandles {
             DatapathHandles::Ebpf(e) => e.follow_backends(intent, facts, &mut outcome),
             DatapathHandles::Ipvs(i) => i.follow_backends(intent, facts, &mut outcome),
         };
-        is_done.then_some(outcome.writes)
+        is_done.then_some(outcome.writes + self.guards.follow_rows(facts)?)
     }
 
     /// Runs one pass. Calls `publish_addresses` with this host's addresses before writing anything, so that subscribers
@@ -423,6 +427,7 @@ impl KernelHandles {
             DatapathHandles::Ebpf(e) => e.pass(&mut pass, outcome),
             DatapathHandles::Ipvs(i) => i.pass(&mut pass, outcome),
         };
+        self.guards.pass(intent, facts, endpoints, outcome);
         // Reserve ports before the task is reported as attached and its command starts.
         let mut tasks: BTreeMap<&Path, BTreeSet<u32>> = BTreeMap::new();
         for (id, e) in endpoints {

@@ -466,6 +466,7 @@ impl PassLoop {
             bypassed: outcome.bypassed,
             endpoints: outcome.endpoints,
             attached: outcome.attached,
+            shut_in: outcome.shut_in,
             mtu: outcome.mtu,
             addresses: outcome.addresses.unwrap_or(before.addresses.clone()),
             floating: outcome.floating,

@@ -335,6 +335,7 @@ impl<'a, N: Nodes> Coordinator<'a, N> {
             }
             _ => {}
         }
+        crate::rules::explain(self.view, &seen, &mut hops);
         hops
     }
 }

@@ -14,6 +14,7 @@ mod mtu;
 mod node;
 pub mod packet;
 mod plan;
+mod rules;
 mod source;
 mod step;
 

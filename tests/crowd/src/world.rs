@@ -188,6 +188,7 @@ fn add_endpoints(
                 state: EndpointState::Ready,
                 listening: vec![(Proto::Tcp, 80)],
                 ipv4_only: false,
+                awaits_ack: false,
                 extras: Default::default(),
             };
             let key = RowKey::Endpoint(EndpointId::task(service, slot));

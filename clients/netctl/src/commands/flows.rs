@@ -35,6 +35,8 @@ const DROPS: &[Column] = &[
     optional("INGRESS"),
     column("REASON"),
     column("DROPS"),
+    optional("FROM"),
+    optional("PORT"),
 ];
 
 #[derive(Debug, Args)]
@@ -78,6 +80,29 @@ fn interval(text: &str) -> Result<Duration, String> {
 
 type Rows<N> = BTreeMap<FlowKey, FlowCounts<N>>;
 
+/// Packets that policy has denied, by destination, client, port and reason.
+type Denials<N> = BTreeMap<[String; 4], N>;
+
+async fn denials(cx: &Context, args: &FlowArgs) -> Result<Denials<u64>, ApiError> {
+    let mut all = Denials::new();
+    let edges = if args.drops {
+        super::policy::edges(cx).await?
+    } else {
+        Vec::new()
+    };
+    for edge in edges.iter().filter(|edge| {
+        args.service
+            .as_ref()
+            .is_none_or(|name| [&*edge.from, &edge.to].contains(&name.as_str()))
+    }) {
+        for (reason, packets) in edge.denials() {
+            *all.entry([&edge.to, &edge.from, &edge.ports, reason].map(str::to_owned))
+                .or_default() += packets;
+        }
+    }
+    Ok(all)
+}
+
 pub(crate) async fn run(cx: &Context, args: FlowArgs) -> Run {
     let query = args.service.as_ref().map(|name| format!("?service={name}"));
     let path = format!("/v1/flows{}", query.unwrap_or_default());
@@ -88,10 +113,11 @@ pub(crate) async fn run(cx: &Context, args: FlowArgs) -> Run {
     }
     let all = first.nodes.values().flat_map(|node| &node.rows);
     let rows = args.group(all.map(|row| (&row.key, &row.counts)));
-    output::stdout(&args.render(cx.out, &first, &rows, |n| scaled(n as f64))?)
+    output::stdout(&args.render(cx.out, &first, &rows, &denials(cx, &args).await?, |n| scaled(n as f64))?)
 }
 
 async fn follow(cx: &Context, args: &FlowArgs, path: &str, mut before: Flows) -> Run {
+    let mut denied = (denials(cx, args).await?, tokio::time::Instant::now());
     let mut ticks = tokio::time::interval(args.interval);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     ticks.tick().await;
@@ -108,7 +134,15 @@ async fn follow(cx: &Context, args: &FlowArgs, path: &str, mut before: Flows) ->
         };
         note_changes(&before, &now);
         let rows = args.group(now.rates_since(&before).iter());
-        let mut text = args.render(cx.out, &now, &rows, scaled)?;
+        let mut rates = Denials::new();
+        if let Ok(totals) = denials(cx, args).await {
+            for (key, packets) in &totals {
+                let increase = packets.saturating_sub(denied.0.get(key).copied().unwrap_or(0));
+                rates.extend((increase > 0).then(|| (key.clone(), increase as f64 / denied.1.elapsed().as_secs_f64())));
+            }
+            denied = (totals, tokio::time::Instant::now());
+        }
+        let mut text = args.render(cx.out, &now, &rows, &rates, scaled)?;
         if matches!(cx.out.format, Format::Table | Format::Wide) {
             text = format!("{}, per second\n{text}\n", timestamps::rfc3339(timestamps::now_ms()));
         }
@@ -154,7 +188,14 @@ impl FlowArgs {
         out
     }
 
-    fn render<N>(&self, out: Output, flows: &Flows, rows: &Rows<N>, show: fn(N) -> String) -> Result<String, ApiError>
+    fn render<N>(
+        &self,
+        out: Output,
+        flows: &Flows,
+        rows: &Rows<N>,
+        denials: &Denials<N>,
+        show: fn(N) -> String,
+    ) -> Result<String, ApiError>
     where
         N: Copy + Serialize + std::iter::Sum,
     {
@@ -163,8 +204,13 @@ impl FlowArgs {
                 .iter()
                 .map(|(key, counts)| json!({ "key": key, "counts": counts }))
                 .collect();
-            return output::line(&json!({ "at_ms": timestamps::now_ms(), "rows": rows, "gaps": flows.gaps }));
+            let mut line = json!({ "at_ms": timestamps::now_ms(), "rows": rows, "gaps": flows.gaps });
+            if !denials.is_empty() {
+                line["denials"] = denials.iter().map(|([to, from, port, reason], n)| json!({"from": from, "to": to, "port": port, "reason": reason, "drops": n})).collect();
+            }
+            return output::line(&line);
         }
+        let none = || maybe(None::<&str>);
         let mut table = Table::new(if self.drops { DROPS } else { TRAFFIC });
         for (key, c) in rows {
             let mut add = |figures: &[Cell]| {
@@ -174,11 +220,27 @@ impl FlowArgs {
             if self.drops {
                 c.drops
                     .iter()
-                    .for_each(|(reason, n)| add(&[cell(reason), cell(show(*n))]));
+                    .for_each(|(reason, n)| add(&[cell(reason), cell(show(*n)), none(), none()]));
             } else {
                 let drops = c.drops.values().copied().sum();
                 add(&[c.connections, c.bytes_in, c.bytes_out, c.retransmissions, drops].map(|n| cell(show(n))));
             }
+        }
+        for ([to, from, port, reason], n) in denials {
+            table.row(
+                to,
+                vec![
+                    cell(to),
+                    none(),
+                    none(),
+                    none(),
+                    cell(reason),
+                    cell(show(*n)),
+                    cell(from),
+                    cell(port),
+                ],
+                &(),
+            );
         }
         table.render(out, &[])
     }

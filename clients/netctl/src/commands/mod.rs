@@ -25,6 +25,7 @@ mod names;
 mod network;
 mod node;
 mod node_add;
+mod policy;
 mod recovery;
 pub(crate) mod service;
 mod settings;
@@ -92,6 +93,9 @@ pub(crate) enum Noun {
     /// Show the public names that `service publish https://NAME` has made, with their certificates.
     #[command(subcommand)]
     Https(https::Verb),
+    /// Say who may talk to whom.
+    #[command(subcommand)]
+    Policy(policy::Verb),
     /// Attach network namespaces on this node to networks.
     #[command(subcommand)]
     Endpoint(endpoint::Verb),
@@ -161,6 +165,7 @@ pub(crate) async fn run(cli: Cli) -> Result<ExitCode, ApiError> {
         Noun::Address(verb) => address::run(&context, verb).await,
         Noun::Image(verb) => image::run(&context, verb).await,
         Noun::Https(verb) => https::run(&context, verb).await,
+        Noun::Policy(verb) => policy::run(&context, verb).await,
         Noun::Volume(verb) => volume::run(&context, verb).await,
         Noun::Endpoint(verb) => endpoint::run(&context, verb).await,
         Noun::Service(verb) => service::run(&context, verb).await,

@@ -4,8 +4,8 @@ use clap::{Args, Subcommand};
 use ipnet::{IpNet, Ipv6Net};
 use model::{
     ApiError, Code, Name, NetworkSpec, Vni,
-    api::{AddSubnets, ChangeAnswer, NetworkView},
-    spec::Ipam,
+    api::{AddSubnets, ChangeAnswer, NetworkView, PolicyModes},
+    spec::{Ipam, PolicyMode},
 };
 
 use super::service::Pair;
@@ -33,14 +33,18 @@ pub(crate) enum Verb {
         /// Name.
         name: Name,
     },
-    /// Give a network more addresses. Its tasks keep running.
-    #[command(after_help = "Example:\n  netctl network update app --subnet-add 10.78.0.0/24")]
+    /// Give a network more addresses, or set its policy. Its tasks keep running.
+    #[command(
+        after_help = "Examples:\n  netctl network update app --subnet-add 10.78.0.0/24\n  netctl network update app --policy-in audit"
+    )]
     Update {
         /// Name.
         name: Name,
         /// IPv4 subnet to add, down to /29; may be repeated. It stays until the network is removed.
-        #[arg(long, required = true, value_name = "CIDR", value_delimiter = ',', value_parser = subnet)]
+        #[arg(long, required_unless_present_any = ["policy_in", "policy_out"], value_name = "CIDR", value_delimiter = ',', value_parser = subnet)]
         subnet_add: Vec<IpNet>,
+        #[command(flatten)]
+        modes: ModeArgs,
         #[command(flatten)]
         wait: WaitArgs,
     },
@@ -92,7 +96,19 @@ pub(crate) struct Create {
     #[arg(long, value_name = "NAME=VALUE")]
     label: Vec<Pair>,
     #[command(flatten)]
+    modes: ModeArgs,
+    #[command(flatten)]
     wait: WaitArgs,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct ModeArgs {
+    /// Whether connections to its tasks need a rule of netctl policy: off, audit or enforce.
+    #[arg(long, value_name = "MODE")]
+    policy_in: Option<PolicyMode>,
+    /// The same for its tasks' own connections.
+    #[arg(long, value_name = "MODE")]
+    policy_out: Option<PolicyMode>,
 }
 
 fn subnet(text: &str) -> Result<IpNet, String> {
@@ -122,12 +138,12 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
                 &super::encryption::with_requirement(cx, &view).await,
             )
         }
-        Verb::Update { name, subnet_add, wait } => {
-            let path = format!("/v1/networks/{name}/subnets");
-            let changed: ChangeAnswer = cx.client.post(&path, &AddSubnets { subnets: subnet_add }).await?;
-            settle(cx, &wait, &changed).await?;
-            cx.out.done(&changed.message, name.as_str(), &changed)
-        }
+        Verb::Update {
+            name,
+            subnet_add,
+            modes,
+            wait,
+        } => update(cx, &name, subnet_add, &modes, &wait).await,
         Verb::Rm { name, wait } => {
             let path = format!("/v1/networks/{name}");
             let changed: ChangeAnswer = cx.client.with_header("if-match", "*").delete(&path).await?;
@@ -137,9 +153,37 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
     }
 }
 
+async fn update(cx: &Context, name: &Name, subnets: Vec<IpNet>, modes: &ModeArgs, wait: &WaitArgs) -> Run {
+    if !subnets.is_empty() {
+        let changed: ChangeAnswer = cx
+            .client
+            .post(&format!("/v1/networks/{name}/subnets"), &AddSubnets { subnets })
+            .await?;
+        settle(cx, wait, &changed).await?;
+        cx.out.done(&changed.message, name.as_str(), &changed)?;
+    }
+    let modes = PolicyModes {
+        policy_in: modes.policy_in,
+        policy_out: modes.policy_out,
+    };
+    if modes == PolicyModes::default() {
+        return Ok(());
+    }
+    let changed: ChangeAnswer = cx.client.post(&format!("/v1/networks/{name}/policy"), &modes).await?;
+    settle(cx, wait, &changed).await?;
+    if !wait.detach {
+        super::policy::warn(cx, name).await;
+    }
+    cx.out.done(&changed.message, name.as_str(), &changed)
+}
+
 async fn create(cx: &Context, args: Create) -> Run {
     let path = format!("/v1/networks/{}", args.name);
     let spec = spec(&args)?;
+    if args.modes.policy_in.or(args.modes.policy_out).is_some() {
+        // Release 0.3 would store the labels, and enforce nothing.
+        cx.client.get::<model::api::NodePolicy>("/v1/policy/local").await?;
+    }
     let changed: ChangeAnswer = cx.client.with_header("if-none-match", "*").put(&path, &spec).await?;
     settle(cx, &args.wait, &changed).await?;
     if args.encrypted && !args.wait.detach {
@@ -183,6 +227,12 @@ fn spec(args: &Create) -> Result<NetworkSpec, ApiError> {
             .collect(),
         ..NetworkSpec::default()
     };
+    for (key, mode) in [
+        (policy::labels::IN, args.modes.policy_in),
+        (policy::labels::OUT, args.modes.policy_out),
+    ] {
+        spec.labels.extend(mode.map(|mode| (key.to_owned(), mode.to_string())));
+    }
     for subnet in &args.subnet {
         spec.add_subnet(*subnet);
     }

@@ -106,6 +106,9 @@ pub(crate) async fn run(cx: &Context, args: TraceArgs) -> Run {
 }
 
 fn kind(hop: &Hop) -> String {
+    if hop.evidence == [model::api::POLICY_EVIDENCE] {
+        return "policy".to_owned();
+    }
     format!("{:?}", hop.kind).to_lowercase()
 }
 
@@ -142,7 +145,8 @@ fn table(trace: &Trace) -> Table {
 }
 
 fn failure(hop: &Hop) -> ApiError {
-    let lines = [std::slice::from_ref(&hop.detail), &hop.evidence].concat();
+    let mut lines = [std::slice::from_ref(&hop.detail), &hop.evidence].concat();
+    lines.retain(|line| line != model::api::POLICY_EVIDENCE);
     ApiError::new(Code::Degraded, lines.join("\n  "), hop.hint.clone().unwrap_or_default())
 }
 

@@ -5,6 +5,7 @@ mod backend;
 mod network;
 mod node;
 mod service;
+mod talk;
 mod traffic;
 
 #[cfg(test)]
@@ -18,6 +19,7 @@ use model::{
 };
 use serde::Serialize;
 
+pub use self::talk::Talk;
 pub use address::Address;
 pub use backend::{Backend, BackendState};
 pub use network::Network;
@@ -49,6 +51,8 @@ pub struct Overview {
     pub nodes: Vec<Node>,
     pub addresses: Vec<Address>,
     pub https: Vec<model::api::HttpsView>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub policy: Option<Talk>,
     pub networks: Vec<Network>,
     pub services: Vec<Service>,
 }
@@ -78,6 +82,7 @@ impl Overview {
             nodes,
             addresses: Vec::new(),
             https: Vec::new(),
+            policy: None,
             networks: status.networks.iter().filter_map(Network::new).collect(),
             services: status.services.iter().map(service).collect(),
         }

@@ -5,11 +5,9 @@ use ebpf_abi::{
     ipvs::{TargetKey, TargetRangeKey},
     port_ranges::PortBlock,
 };
+use packet::{FIN, RST, SYN, TCP};
 
-use crate::{
-    maps::{DATAGRAMS, Flow, FlowKey, NEW_KEY, REWRITTEN, STREAMS, TARGET_RANGES, TARGETS, TRANSIENT, copied},
-    packet::{FIN, RST, SYN, TCP},
-};
+use crate::maps::{DATAGRAMS, Flow, FlowKey, NEW_KEY, REWRITTEN, STREAMS, TARGET_RANGES, TARGETS, TRANSIENT, copied};
 
 /// Stands for this node as the ingress node. Node ids start at 1.
 pub(crate) const HERE: u32 = 0;

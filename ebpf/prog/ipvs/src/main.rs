@@ -8,17 +8,16 @@
 
 mod flows;
 mod maps;
-mod packet;
 mod rewrite;
 mod shortcut;
 
 use aya_ebpf::{macros::classifier, programs::TcContext};
 use ebpf_abi::ipvs::{ShortcutTask, mark, role};
+use packet::{Content, DROP, Headers, NEXT, PASS, Packet};
 
 use crate::{
     flows::{Admission, HERE, WayBack},
     maps::{FlowKey, FragmentKey},
-    packet::{Content, DROP, Headers, NEXT, PASS, Packet},
 };
 
 #[classifier]

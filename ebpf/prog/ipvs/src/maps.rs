@@ -10,17 +10,7 @@ use ebpf_abi::{
     ipvs::{CRC_FACTORS, MAX_SHORTCUTS, MAX_TARGETS, ShortcutTask, TargetKey},
 };
 
-/// A flow as its task sees it.
-#[repr(C)]
-#[derive(Clone, Copy, Default)]
-pub(crate) struct FlowKey {
-    pub(crate) task: [u32; 4],
-    pub(crate) client: [u32; 4],
-    pub(crate) task_port: u16,
-    pub(crate) client_port: u16,
-    /// IP protocol number. In [`REWRITTEN`], the upper 24 bits hold the ingress node.
-    pub(crate) protocol: u32,
-}
+pub(crate) use ebpf_abi::ipvs::FlowKey;
 
 #[repr(C)]
 #[derive(Clone, Copy)]

@@ -4,11 +4,9 @@ use aya_ebpf::{
     bindings::{BPF_F_MARK_MANGLED_0, BPF_F_RECOMPUTE_CSUM},
     helpers::generated::bpf_l4_csum_replace,
 };
+use packet::{Headers, Packet, SCTP, UDP};
 
-use crate::{
-    maps::FACTORS,
-    packet::{Headers, Packet, SCTP, UDP},
-};
+use crate::maps::FACTORS;
 
 /// CRC32c, reflected: bit 31 of a word is x^0.
 const POLYNOMIAL: u32 = 0x82f6_3b78;

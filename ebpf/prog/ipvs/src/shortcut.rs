@@ -3,11 +3,11 @@
 //! It takes a packet only if those would lead it to the same place. Every other packet goes on to them, unchanged.
 
 use ebpf_abi::ipvs::{ShortcutTask, role};
+use packet::{Content, DROP, Headers, NEXT, PASS, Packet};
 
 use crate::{
     flows::{self, HERE},
     maps::{self, FlowKey},
-    packet::{Content, DROP, Headers, NEXT, PASS, Packet},
 };
 
 /// If a member has brought the packet from outside for a task of this tunnel's network, copies that task and returns

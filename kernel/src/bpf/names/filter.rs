@@ -15,7 +15,7 @@ use crate::{
     netns::{Netns, NetnsError, visit},
     rtnl::{
         Rtnl, RtnlError,
-        tc::{self, EgressProgram},
+        tc::{self, FilterProgram},
     },
     sysctl::{self, SysctlError},
 };
@@ -54,7 +54,7 @@ pub(super) fn attach(netns: &Netns, program: BorrowedFd<'_>, class: u32) -> Resu
             Some("clsact") => {}
             Some(_) => return Err(AttachError::IngressQdisc),
         }
-        if rtnl.egress_program(LOOPBACK, PRIORITY)? != Some(EgressProgram { id, class }) {
+        if rtnl.egress_program(LOOPBACK, PRIORITY)? != Some(FilterProgram { id, class }) {
             requests.push(tc::set_egress_program(
                 LOOPBACK,
                 PRIORITY,

@@ -21,7 +21,7 @@ const BPF_ID: u16 = 11;
 const DIRECT_ACTION: u32 = 1;
 
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct EgressProgram {
+pub(crate) struct FilterProgram {
     pub(crate) id: u32,
     pub(crate) class: u32,
 }
@@ -29,6 +29,16 @@ pub(crate) struct EgressProgram {
 /// Creates or atomically replaces a filter for IPv4. The program reads `class` as `tc_classid`.
 pub(crate) fn set_egress_program(index: u32, priority: u16, program: RawFd, name: &str, class: u32) -> Request {
     set(header(index, 1, EGRESS, info(priority, ETH_P_IP)), program, name, class)
+}
+
+/// The same at the ingress, for all protocols.
+pub(crate) fn set_ingress_program(index: u32, priority: u16, program: RawFd, name: &str, class: u32) -> Request {
+    set(
+        header(index, 1, INGRESS, info(priority, ETH_P_ALL)),
+        program,
+        name,
+        class,
+    )
 }
 
 /// The id and the class of a filter whose program returns the verdict.
@@ -85,14 +95,31 @@ impl Rtnl {
         Ok(found.and_then(|q| Attrs(q.body.get(TCMSG..)?).string(TCA_KIND)))
     }
 
-    pub(crate) fn egress_program(&mut self, index: u32, priority: u16) -> Result<Option<EgressProgram>, RtnlError> {
-        Ok(self.tc(RTM_GETTFILTER, index, EGRESS)?.iter().find_map(|filter| {
+    pub(crate) fn egress_program(&mut self, index: u32, priority: u16) -> Result<Option<FilterProgram>, RtnlError> {
+        self.program_at(index, EGRESS, info(priority, ETH_P_IP))
+    }
+
+    pub(crate) fn ingress_program(&mut self, index: u32, priority: u16) -> Result<Option<FilterProgram>, RtnlError> {
+        self.program_at(index, INGRESS, info(priority, ETH_P_ALL))
+    }
+
+    /// The priority of the filter that runs first at a device's ingress.
+    pub(crate) fn first_ingress_priority(&mut self, index: u32) -> Result<Option<u16>, RtnlError> {
+        let filters = self.tc(RTM_GETTFILTER, index, INGRESS)?;
+        Ok(filters
+            .iter()
+            .filter_map(|filter| Some((word(&filter.body, 16)? >> 16) as u16))
+            .min())
+    }
+
+    fn program_at(&mut self, index: u32, parent: u32, position: u32) -> Result<Option<FilterProgram>, RtnlError> {
+        Ok(self.tc(RTM_GETTFILTER, index, parent)?.iter().find_map(|filter| {
             let attributes = Attrs(filter.body.get(TCMSG..)?);
-            if word(&filter.body, 16)? != info(priority, ETH_P_IP) || attributes.string(TCA_KIND)? != "bpf" {
+            if word(&filter.body, 16)? != position || attributes.string(TCA_KIND)? != "bpf" {
                 return None;
             }
             let options = Attrs(attributes.get(TCA_OPTIONS)?);
-            Some(EgressProgram {
+            Some(FilterProgram {
                 id: options.u32(BPF_ID)?,
                 class: options.u32(BPF_CLASSID)?,
             })

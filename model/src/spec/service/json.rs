@@ -228,6 +228,13 @@ json! {
         /// Whether netd serves the metrics of all nodes to the tasks, at 127.0.0.11:9377.
         #[since(0, 4)]
         pub read_metrics: bool,
+        /// Whether connections to the tasks need a rule. Default: the label `netd.policy.in`, or else each network's mode.
+        #[since(0, 4)]
+        pub policy_in: Option<spec::PolicyMode>,
+        /// Whether the tasks' own connections need a rule. Default: the label `netd.policy.out`, or else the strictest
+        /// mode of their networks.
+        #[since(0, 4)]
+        pub policy_out: Option<spec::PolicyMode>,
     }
 }
 

@@ -48,6 +48,7 @@ impl Agent {
         };
         self.attach_with(id.clone(), endpoint, Some(&req)).await?;
         self.rows().publish_now(&id);
+        self.announce(&id).await;
         self.attachment(&id)
     }
 

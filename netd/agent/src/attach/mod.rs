@@ -1,6 +1,7 @@
 //! Attaches and detaches endpoints of this node.
 
 mod address;
+mod announcement;
 mod attachments;
 mod host_ports;
 mod orphans;
@@ -58,7 +59,9 @@ impl Agent {
 
     /// Attaches a namespace to its networks, and returns once the kernel is programmed. Idempotent, and all-or-nothing.
     pub async fn attach(&self, id: EndpointId, req: EndpointCreate) -> Result<EndpointView, ApiError> {
-        self.attach_with(id, req, None).await
+        let view = self.attach_with(id.clone(), req, None).await?;
+        self.announce(&id).await;
+        Ok(view)
     }
 
     async fn attach_with(
@@ -166,6 +169,7 @@ impl Agent {
                     origin: TaskOrigin::now(&self.intent(), req.service.as_ref(), req.slot),
                     listening: Default::default(),
                     ipv4_only: false,
+                    awaits_ack: false,
                     served: false,
                     loopback: Default::default(),
                     names: Default::default(),
@@ -341,7 +345,7 @@ impl Agent {
             let view = self.wait_until_attached(&part.id).await?;
             first.get_or_insert(view);
         }
-        self.names.sync_namespaces(&self.endpoints).await;
+        self.names.sync_namespaces(&self.endpoints, &self.datapath).await;
         if let Some(view) = first.as_mut().filter(|v| v.problem.is_none()) {
             view.problem = self.names.namespace_problem(Path::new(&view.netns));
         }
@@ -398,7 +402,7 @@ impl Agent {
 
     async fn remove_namespace(&self, path: PathBuf) {
         // Close the DNS sockets first: they would keep the namespace alive.
-        self.names.sync_namespaces(&self.endpoints).await;
+        self.names.sync_namespaces(&self.endpoints, &self.datapath).await;
         let done = tokio::task::spawn_blocking(move || netns::remove(&path)).await;
         if let Ok(removed) = done {
             netd_config::failures::note("remove the namespace of an endpoint", "", &removed);

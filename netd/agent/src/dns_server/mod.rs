@@ -355,6 +355,7 @@ fn merge_target(
             },
         )),
         Some(target) => {
+            target.view.is_shut_in &= view.is_shut_in;
             let seen = &mut target.view.networks;
             for vni in view.networks {
                 if !seen.contains(&vni) {

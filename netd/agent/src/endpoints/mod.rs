@@ -111,6 +111,9 @@ pub struct Endpoint {
     /// Whether it has listeners, and none of them accepts IPv6.
     #[serde(skip)]
     pub ipv4_only: bool,
+    /// See [`model::EndpointRow::awaits_ack`].
+    #[serde(skip)]
+    pub awaits_ack: bool,
     /// The endpoint was ready and has had a listener ever since, so publishing another port does not make it unready.
     /// Restored from its last row after a restart.
     #[serde(skip)]

@@ -34,6 +34,7 @@ pub(super) fn endpoint(vni: Vni, offset: u32) -> Endpoint {
         origin: None,
         listening: BTreeSet::new(),
         ipv4_only: false,
+        awaits_ack: false,
         served: false,
         loopback: Default::default(),
         names: Default::default(),
@@ -235,6 +236,7 @@ fn a_port_waits_for_its_own_listener_and_everything_else_goes_on() {
             state,
             listening: Vec::new(),
             ipv4_only: false,
+            awaits_ack: false,
             extras: Default::default(),
         };
         Row {

@@ -2,6 +2,7 @@
 
 mod certificates;
 mod convergence;
+mod denials;
 mod exposition;
 mod families;
 mod in_tasks;
@@ -21,6 +22,7 @@ pub(crate) async fn scrape(State(d): State<ApiState>) -> Exposition {
     if let Some(c) = d.cluster_now() {
         families::member(&mut out, &c);
         certificates::write(&mut out, &c);
+        denials::write(&mut out, &c).await;
         ConvergenceTimes::of(&c).write(&mut out);
         TrafficTotals::of(&c).write(&mut out, &c).await;
     }

@@ -55,6 +55,7 @@ impl Scene {
             state: EndpointState::Draining,
             listening: Vec::new(),
             ipv4_only: false,
+            awaits_ack: false,
             extras: Default::default(),
         });
         let row = Row {

@@ -2,7 +2,7 @@
 
 use model::{
     EndpointId, Intent, Name, NodeId, RowKey, ServiceSpec,
-    api::{PORT_IN_USE, TaskState, TaskStatus},
+    api::{CANNOT_ENFORCE, PORT_IN_USE, TaskState, TaskStatus},
     spec::{Mode, MountKind},
     verdict::Condition,
 };
@@ -13,7 +13,7 @@ use crate::{job, rows::Facts, volumes};
 pub fn is_rejected(intent: &Intent, node: NodeId, task: &EndpointId, status: &TaskStatus, past: &[TaskStatus]) -> bool {
     let is_refused = match status.state {
         TaskState::Rejected => status.restarts > 0,
-        TaskState::Preparing => status.message.contains(PORT_IN_USE),
+        TaskState::Preparing => status.message.contains(PORT_IN_USE) || status.message.contains(CANNOT_ENFORCE),
         _ => false,
     };
     let Some((name, slot)) = task.slot().filter(|_| is_refused) else {

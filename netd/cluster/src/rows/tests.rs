@@ -84,6 +84,7 @@ pub(crate) fn endpoint() -> EndpointRow {
         state: EndpointState::Ready,
         listening: vec![(Proto::Tcp, 8080)],
         ipv4_only: false,
+        awaits_ack: false,
         extras: Default::default(),
     }
 }

@@ -72,6 +72,7 @@ impl World {
                 state: EndpointState::Ready,
                 listening: vec![(Proto::Tcp, 80)],
                 ipv4_only: false,
+                awaits_ack: false,
                 extras: Default::default(),
             });
             let key = RowKey::Endpoint(EndpointId::task(service, slot));

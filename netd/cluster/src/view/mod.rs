@@ -65,6 +65,18 @@ pub fn endpoints_at<'a>(
     })
 }
 
+/// The service of the endpoint that has an address.
+pub fn service_at<'a>(intent: &'a Intent, facts: &'a Facts, address: IpAddr) -> Option<&'a Name> {
+    let network = intent.networks.get(inside(intent, address)?.0)?;
+    let offset = network.offset_of(address)?;
+    let mut there = endpoints_of(facts, intent.address_holder(network.vni, offset)?);
+    there
+        .find(|e| e.row.v4 == Some(network.v4(offset)))?
+        .row
+        .service
+        .as_ref()
+}
+
 /// A node's own row.
 pub fn node_row(facts: &Facts, node: NodeId) -> Option<&NodeRow> {
     match &facts.rows.get(&node)?.get(&RowKey::Node)?.body {
@@ -225,11 +237,13 @@ pub fn backends(intent: &Intent, facts: &Facts, wanted: impl Fn(&Name) -> bool) 
     out
 }
 
-/// Updates the versions to acknowledge once `now` is applied: the highest of each owner that has a draining endpoint.
+/// Updates the versions to acknowledge once `now` is applied: the highest of each owner whose endpoint drains or awaits that.
 pub fn follow_held(held: &mut BTreeMap<NodeId, u64>, before: &Facts, now: &Facts) {
     for (owner, _, rows) in before.rows.diff(&now.rows) {
         let mut rows = rows.into_iter().flat_map(|rows| rows.values());
-        match rows.any(|row| matches!(&row.body, RowBody::Endpoint(e) if e.state == EndpointState::Draining)) {
+        match rows
+            .any(|row| matches!(&row.body, RowBody::Endpoint(e) if e.state == EndpointState::Draining || e.awaits_ack))
+        {
             true => held.insert(*owner, now.newest(*owner)),
             false => held.remove(owner),
         };

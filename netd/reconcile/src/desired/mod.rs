@@ -5,6 +5,7 @@ mod changes;
 pub(crate) mod encryption;
 mod network;
 mod packet_rules;
+pub(crate) mod peers;
 pub(crate) mod port_mappings;
 mod underlay;
 

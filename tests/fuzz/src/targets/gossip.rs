@@ -96,6 +96,7 @@ fn sample_rows() -> Vec<Row> {
         state: EndpointState::Ready,
         listening: vec![(model::Proto::Tcp, 80), (model::Proto::Udp, 53)],
         ipv4_only: false,
+        awaits_ack: false,
         extras: Default::default(),
     };
     let mut extended = endpoint.clone();

@@ -19,6 +19,7 @@ mod programs;
 mod raft;
 mod raft_log;
 mod rpc;
+mod rules;
 mod stack_file;
 mod state;
 mod template;
@@ -154,6 +155,11 @@ pub fn all() -> Vec<FuzzTarget> {
             name: "https-and-images",
             seeds: https_and_images::seeds,
             open: https_and_images::open,
+        },
+        FuzzTarget {
+            name: "policy",
+            seeds: rules::seeds,
+            open: rules::open,
         },
         FuzzTarget {
             name: "compose-project",

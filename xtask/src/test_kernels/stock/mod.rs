@@ -65,11 +65,12 @@ const KERNEL: [(&str, &str, &str); 5] = [
     ("wireguard", "wireguard::", " --include-ignored"),
 ];
 /// The default stories, run on each data path.
-const SMOKE: [&str; 3] = ["mesh", "dns", "walks"];
+const SMOKE: [&str; 4] = ["mesh", "dns", "policy", "walks"];
 /// Stories that need both data paths.
-const BOTH: [&str; 2] = ["datapath_switch", "two_datapaths"];
+const BOTH: [&str; 3] = ["datapath_switch", "policy_mixed", "two_datapaths"];
 /// For each eBPF object, a test of `kernel` that loads all of its programs.
-const LOADS: [&str; 4] = [
+const LOADS: [&str; 5] = [
+    "kernel::bpf::policy::tests::odd_packets_leave_no_closed_task",
     "kernel::bpf::socket_events::tests::the_verifier_takes_the_programs",
     "kernel::bpf::tests::programs::the_verifier_has_room_to_spare",
     "kernel::bpf::names::tests::lifecycle::without_a_listener_the_table_answers_and_other_names_wait_for_netd",

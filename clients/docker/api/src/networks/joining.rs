@@ -23,6 +23,18 @@ use crate::{
 
 pub(crate) async fn create_container(api: &Api, mut request: Request) -> Answer {
     let mut body = request.json().await?;
+    let labels = field(&body, "Labels").as_object();
+    if let Some(key) = ["netd.policy.in", "netd.policy.out", "netd.allow.from", "netd.allow.to"]
+        .into_iter()
+        .find(|key| labels.is_some_and(|labels| labels.contains_key(*key)))
+    {
+        return Err(Error::new(
+            400,
+            format!(
+                "the label {key} would not protect a container without a service; try: netctl stack deploy --spec compose"
+            ),
+        ));
+    }
     socket_mounts::redirect(&mut body, &api.socket);
     if let Some(Value::String(mode)) = field_mut(&mut body, &["HostConfig", "NetworkMode"])
         && let Some(info) = prepare(api, mode).await?

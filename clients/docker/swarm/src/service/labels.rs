@@ -37,7 +37,7 @@ pub(super) fn misspelt(key: &str) -> Option<String> {
     ];
     let meant = known
         .into_iter()
-        .find(|known| *known != key && letters(known) == letters(key))?;
+        .find(|known| *known != key && key != "netd.allow.from" && letters(known) == letters(key))?;
     Some(format!("the label {key} has no effect; write {meant}"))
 }
 

@@ -23,6 +23,14 @@ pub(super) fn of_change(before: &ServiceSpec, after: &ServiceSpec) -> Vec<String
     if after.traffic.allow_from.is_empty() && !before.traffic.allow_from.is_empty() {
         notes.push("without an allow list, every client reaches the published ports".to_owned());
     }
+    let is_open = |spec: &ServiceSpec| {
+        policy::modes::of_service(spec).policy_in == Some(model::spec::PolicyMode::Enforce)
+            && spec.traffic.allow_from.is_empty()
+            && !model::spec::PortList::of(spec).is_empty()
+    };
+    if is_open(after) && !is_open(before) {
+        notes.push("policy leaves published ports open to every client and task; --allow-from limits them".to_owned());
+    }
     notes
 }
 

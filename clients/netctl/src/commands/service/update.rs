@@ -172,6 +172,9 @@ pub(super) async fn rollback(cx: &Context, args: Rollback) -> Run {
     if let Ok(ServiceView { service, .. }) = before
         && let Some(previous) = service.previous
     {
+        if policy::modes::of_service(&previous) != policy::modes::of_service(&service.spec) {
+            stderr("note: the last change set a mode of policy, so this rollback undoes that\n");
+        }
         for name in service
             .spec
             .fields

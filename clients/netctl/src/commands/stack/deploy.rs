@@ -181,6 +181,15 @@ async fn deploy(cx: &Context, args: &Deploy, stack: &str, cluster: &Inventory, p
             return Err(error);
         }
     };
+    for (name, modes) in &plan.modes {
+        let changed: model::api::ChangeAnswer = cx
+            .client
+            .post(&format!("/v1/networks/{name}/policy"), modes)
+            .await
+            .map_err(about("network", name))?;
+        report.revision = report.revision.max(changed.revision);
+        report.add("network", name.to_string(), "updated", &[]);
+    }
     crate::commands::datapath::warn(cx, &Vec::from_iter(services.iter().map(|info| info.name.clone()))).await;
     if args.wait.detach {
         return report.print(

@@ -84,6 +84,10 @@ pub(super) async fn show(cx: &Context, planner: &Planner<'_>, plan: &Plan<'_>, n
         changes.extend(hooks.map(|hook| Change::new("job", name_in(&hook.job(planned.body)), "run")));
         changes.push(change);
     }
+    changes.extend(plan.modes.iter().map(|(name, _)| Change {
+        fields: vec!["policy".to_owned()],
+        ..Change::new("network", name, "updated")
+    }));
     let lines = String::from_iter(changes.iter().map(Change::line));
     let answer = json!({"stack": planner.stack, "objects": changes, "notes": notes});
     cx.out

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use model::{
     ApiError, Code, Name, PortRange, ServiceSpec,
-    api::{FileKind, PlacementView, Preview, ServiceInfo},
+    api::{FileKind, PlacementView, PolicyModes, PolicyView, Preview, ServiceInfo},
     spec::{Mount, PortList},
 };
 use netd_client::Client;
@@ -26,6 +26,8 @@ pub(super) struct Plan<'a> {
     pub(super) files: Vec<(FileKind, &'a Value)>,
     pub(super) pruned: Vec<&'a ServiceInfo>,
     pub(super) services: Vec<PlannedService<'a>>,
+    /// Stricter modes of existing networks. They come after the services, whose labels have the rules.
+    pub(super) modes: Vec<(Name, PolicyModes)>,
 }
 
 pub(super) struct PlannedService<'a> {
@@ -185,6 +187,7 @@ impl<'a> Planner<'a> {
             files: self.files().await?,
             pruned: Vec::new(),
             services: self.services().await?,
+            modes: self.changed_modes().await?,
         };
         let (mut ports, mut specs) = (Vec::new(), Vec::new());
         for info in &self.cluster.services {
@@ -244,6 +247,41 @@ impl<'a> Planner<'a> {
             }
         }
         Ok(missing)
+    }
+
+    async fn changed_modes(&self) -> Result<Vec<(Name, PolicyModes)>, ApiError> {
+        let mut changed = Vec::new();
+        for body in &self.requests.networks {
+            let network::Creation { name, spec, .. } =
+                network::from_docker(body).map_err(about("network", name_in(body)))?;
+            let mut wanted = policy::labels::of_network(&spec.labels).map_err(about("network", &name))?;
+            if wanted == PolicyModes::default() || self.cluster.network(&name).is_none() {
+                continue;
+            }
+            let had = self
+                .netd
+                .get::<PolicyView>("/v1/policy")
+                .await?
+                .networks
+                .remove(&name)
+                .unwrap_or_default();
+            for (way, wanted, had) in [
+                ("in", &mut wanted.policy_in, had.policy_in),
+                ("out", &mut wanted.policy_out, had.policy_out),
+            ] {
+                let had = had.unwrap_or(model::spec::PolicyMode::Off);
+                // The file may be older than an operator's command.
+                if wanted.take_if(|mode| *mode <= had).is_some_and(|mode| mode < had) {
+                    stderr(&format!(
+                        "note: network {name} keeps policy-{way} {had}, since a deployment opens no network\n"
+                    ));
+                }
+            }
+            if wanted != PolicyModes::default() {
+                changed.push((name, wanted));
+            }
+        }
+        Ok(changed)
     }
 
     fn taken(&self, kind: &str, name: &Name) -> ApiError {

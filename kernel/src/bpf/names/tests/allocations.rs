@@ -36,7 +36,10 @@ fn a_batch_of_queries_allocates_nothing() {
     let table = table([("shop", service(2, &[0]))], &[row]);
     let mut prepared = dns::PreparedNames::new(1);
     prepared.apply(&table.changes_since(&KernelTable::default()));
-    let view = View { networks: vec![vni(0)] };
+    let view = View {
+        is_shut_in: false,
+        networks: vec![vni(0)],
+    };
     // Name, type, and the number of answers unless netd forwards the query.
     let cases = [
         ("shop", 1, Some(1)),

@@ -137,6 +137,7 @@ fn the_kernel_and_user_space_give_the_same_answers() {
             program.attach(netns, &view).unwrap();
 
             let view = View {
+                is_shut_in: false,
                 networks: view.networks,
             };
             for _ in 0..QUERIES {

@@ -103,6 +103,7 @@ const SECRET: u32 = 4097;
 
 fn view(networks: &[u32]) -> View {
     View {
+        is_shut_in: false,
         networks: networks.iter().map(|n| Vni::try_from(*n).unwrap()).collect(),
     }
 }
@@ -149,6 +150,7 @@ fn table(endpoints: u8) -> Arc<NameTable> {
             state: EndpointState::Ready,
             listening: vec![],
             ipv4_only: false,
+            awaits_ack: false,
             extras: Default::default(),
         })
         .collect();

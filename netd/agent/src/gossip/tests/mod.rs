@@ -180,6 +180,7 @@ fn endpoint(block: u32, state: EndpointState) -> RowBody {
         state,
         listening: Vec::new(),
         ipv4_only: false,
+        awaits_ack: false,
         extras: Default::default(),
     })
 }

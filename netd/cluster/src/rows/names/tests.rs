@@ -61,6 +61,7 @@ fn a_confined_worker_names_its_own_tasks_and_plain_containers() {
             state: EndpointState::Ready,
             listening: Vec::new(),
             ipv4_only: false,
+            awaits_ack: false,
             extras: EndpointExtras {
                 aliases: [names(allowed), names(refused)].concat().try_into().unwrap(),
                 ..EndpointExtras::default()

@@ -40,6 +40,7 @@ fn an_endpoint_of_ours_is_in_the_maps_before_its_row_is() {
         origin: None,
         listening: Default::default(),
         ipv4_only: false,
+        awaits_ack: false,
         served: false,
         loopback: Default::default(),
         names: Default::default(),
@@ -188,6 +189,7 @@ fn a_port_without_a_listener_is_reported_and_holds_up_nothing_else() {
         state,
         listening: on.iter().map(|port| (Proto::Tcp, *port)).collect(),
         ipv4_only: false,
+        awaits_ack: false,
         extras: Default::default(),
     };
     let ports = |state, on: &[u16]| served(&intent, &row(state, on)).map(Vec::from_iter);
@@ -289,6 +291,7 @@ fn a_task_elsewhere_is_asked_where_it_listens_until_it_is_replaced() {
             state: EndpointState::Ready,
             listening: on.iter().map(|port| (Proto::Tcp, *port)).collect(),
             ipv4_only: false,
+            awaits_ack: false,
             extras: Default::default(),
         };
         target_there(&service, &row, &port)

@@ -56,6 +56,7 @@ fn endpoint(id: &str, of: &str, state: EndpointState) -> (RowKey, Shared<Row>) {
         state,
         listening: Vec::new(),
         ipv4_only: false,
+        awaits_ack: false,
         extras: Default::default(),
     };
     row(2, RowKey::Endpoint(id.parse().unwrap()), RowBody::Endpoint(body))
@@ -252,6 +253,7 @@ fn the_health_of_an_own_endpoint_changes_its_service_and_no_object() {
         origin: None,
         listening: BTreeSet::new(),
         ipv4_only: false,
+        awaits_ack: false,
         served: false,
         loopback: Default::default(),
         names: Default::default(),

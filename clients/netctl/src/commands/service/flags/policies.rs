@@ -3,7 +3,7 @@
 use clap::{Args, ValueEnum};
 use model::{
     ServiceSpec,
-    spec::{Behaviour, Order, RestartBackoff, RestartScope, Unplaced, VolumePolicy},
+    spec::{Behaviour, Order, PolicyMode, RestartBackoff, RestartScope, Unplaced, VolumePolicy},
 };
 
 use super::task::LIFECYCLE;
@@ -42,6 +42,12 @@ pub(super) struct PolicyFlags {
     /// Let the tasks read the metrics of all nodes, at 127.0.0.11:9377.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     read_metrics: Option<bool>,
+    /// Whether connections to the tasks need a rule of netctl policy; default: as on each network.
+    #[arg(long, value_name = "MODE", ignore_case = true, help_heading = "Policy")]
+    policy_in: Option<ModeArg>,
+    /// Whether the tasks' own connections need one; default: the strictest mode of their networks.
+    #[arg(long, value_name = "MODE", ignore_case = true, help_heading = "Policy")]
+    policy_out: Option<ModeArg>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -79,6 +85,7 @@ values!(ScopeArg for RestartScope: Node, Slot);
 values!(BackoffArg for RestartBackoff: Double, Constant);
 values!(OrderArg for Order: StopFirst, StartFirst);
 values!(UnplacedArg for Unplaced: Keep, Stop);
+values!(ModeArg for PolicyMode: Off, Audit, Enforce);
 values!(VolumesArg for VolumePolicy: Move, Stay);
 
 impl PolicyFlags {
@@ -93,6 +100,8 @@ impl PolicyFlags {
         fields.stop_when_cut_off_ms = self
             .stop_when_cut_off
             .map_or(fields.stop_when_cut_off_ms, |time| time.0);
+        fields.policy_in = self.policy_in.map_or(fields.policy_in, Into::into);
+        fields.policy_out = self.policy_out.map_or(fields.policy_out, Into::into);
         fields.slow_start = self.slow_start.unwrap_or(fields.slow_start);
         fields.read_metrics = self.read_metrics.unwrap_or(fields.read_metrics);
     }

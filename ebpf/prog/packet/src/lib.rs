@@ -1,32 +1,32 @@
 //! Access to the packet. Common headers are read in place, all else through the kernel's copy functions.
 
+#![no_std]
+
 use aya_ebpf::{
     bindings::__sk_buff,
     helpers::generated::{
         bpf_redirect, bpf_redirect_peer, bpf_skb_change_type, bpf_skb_load_bytes, bpf_skb_store_bytes,
     },
 };
-use ebpf_abi::Mac;
-
-use crate::maps::FlowKey;
+use ebpf_abi::{Mac, ipvs::FlowKey};
 
 /// `TC_ACT_UNSPEC`: on to the next filter.
-pub(crate) const NEXT: i32 = -1;
+pub const NEXT: i32 = -1;
 /// `TC_ACT_OK`.
-pub(crate) const PASS: i32 = 0;
+pub const PASS: i32 = 0;
 /// `TC_ACT_SHOT`.
-pub(crate) const DROP: i32 = 2;
+pub const DROP: i32 = 2;
 
 const PACKET_HOST: u32 = 0;
 const PACKET_OTHERHOST: u32 = 3;
 /// A value of `tc_index`, ASCII "nt". Unlike a mark, it stays when the packet enters another namespace.
 const STAMP: u32 = 0x6e74;
 
-pub(crate) const TCP: u8 = 6;
-pub(crate) const UDP: u8 = 17;
-pub(crate) const SCTP: u8 = 132;
-const ICMP: u8 = 1;
-const ICMPV6: u8 = 58;
+pub const TCP: u8 = 6;
+pub const UDP: u8 = 17;
+pub const SCTP: u8 = 132;
+pub const ICMP: u8 = 1;
+pub const ICMPV6: u8 = 58;
 /// Extension headers of IPv6.
 const HOP_BY_HOP: u8 = 0;
 const ROUTING: u8 = 43;
@@ -34,17 +34,18 @@ const FRAGMENT: u8 = 44;
 const DESTINATION: u8 = 60;
 const MAX_EXTENSIONS: u32 = 4;
 
-pub(crate) const FIN: u8 = 1;
-pub(crate) const SYN: u8 = 2;
-pub(crate) const RST: u8 = 4;
+pub const FIN: u8 = 1;
+pub const SYN: u8 = 2;
+pub const RST: u8 = 4;
+pub const ACK: u8 = 16;
 
-const ETHERNET: u32 = 14;
-const ETH_P_IP: u32 = 0x0800u16.to_be() as u32;
-const ETH_P_IPV6: u32 = 0x86ddu16.to_be() as u32;
+pub const ETHERNET: u32 = 14;
+pub const ETH_P_IP: u32 = 0x0800u16.to_be() as u32;
+pub const ETH_P_IPV6: u32 = 0x86ddu16.to_be() as u32;
 const MAPPED: u32 = 0xffffu32.to_be();
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Content {
+pub enum Content {
     /// TCP, UDP or SCTP, with its header.
     Ports,
     /// An ICMP error that quotes such a packet.
@@ -55,20 +56,20 @@ pub(crate) enum Content {
 
 /// For an ICMP error, the fields describe the quoted packet.
 #[derive(Default)]
-pub(crate) struct Headers {
-    pub(crate) source: [u32; 4],
-    pub(crate) destination: [u32; 4],
-    pub(crate) ports: [u16; 2],
+pub struct Headers {
+    pub source: [u32; 4],
+    pub destination: [u32; 4],
+    pub ports: [u16; 2],
     /// Offsets in the frame: the transport header, the end of the packet, and an error's ICMP header or 0.
-    pub(crate) transport: u32,
-    pub(crate) end: u32,
-    pub(crate) icmp: u32,
-    pub(crate) fragment_id: u32,
-    pub(crate) protocol: u8,
-    pub(crate) tcp_flags: u8,
-    pub(crate) is_fragment: bool,
+    pub transport: u32,
+    pub end: u32,
+    pub icmp: u32,
+    pub fragment_id: u32,
+    pub protocol: u8,
+    pub tcp_flags: u8,
+    pub is_fragment: bool,
     is_later_fragment: bool,
-    pub(crate) quotes_own_sender: bool,
+    pub quotes_own_sender: bool,
 }
 
 impl Headers {
@@ -85,14 +86,14 @@ impl Headers {
     }
 
     #[inline(always)]
-    pub(crate) fn key_to_task(&self, key: &mut FlowKey) {
+    pub fn key_to_task(&self, key: &mut FlowKey) {
         (key.client, key.task) = (self.source, self.destination);
         [key.client_port, key.task_port] = self.ports;
         key.protocol = self.protocol.into();
     }
 
     #[inline(always)]
-    pub(crate) fn key_from_task(&self, key: &mut FlowKey) {
+    pub fn key_from_task(&self, key: &mut FlowKey) {
         (key.task, key.client) = (self.source, self.destination);
         [key.task_port, key.client_port] = self.ports;
         key.protocol = self.protocol.into();
@@ -158,36 +159,36 @@ struct Extension {
 }
 
 #[derive(Clone, Copy)]
-pub(crate) struct Packet(pub(crate) *mut __sk_buff);
+pub struct Packet(pub *mut __sk_buff);
 
 impl Packet {
     #[inline(always)]
-    pub(crate) fn mark(self) -> u32 {
+    pub fn mark(self) -> u32 {
         // SAFETY: the context is valid for the whole run.
         unsafe { (*self.0).mark }
     }
 
     #[inline(always)]
-    pub(crate) fn set_mark(self, mark: u32) {
+    pub fn set_mark(self, mark: u32) {
         // SAFETY: as above.
         unsafe { (*self.0).mark = mark }
     }
 
     #[inline(always)]
-    pub(crate) fn stamp(self) {
+    pub fn stamp(self) {
         // SAFETY: as above.
         unsafe { (*self.0).tc_index = STAMP }
     }
 
     #[inline(always)]
-    pub(crate) fn is_stamped(self) -> bool {
+    pub fn is_stamped(self) -> bool {
         // SAFETY: as above.
         unsafe { (*self.0).tc_index == STAMP }
     }
 
     /// Lets the sandbox route a frame that went to another MAC than its veth's.
     #[inline(always)]
-    pub(crate) fn accept(self) {
+    pub fn accept(self) {
         // SAFETY: as above.
         unsafe {
             if (*self.0).pkt_type == PACKET_OTHERHOST {
@@ -198,27 +199,34 @@ impl Packet {
 
     /// The class id of the filter that runs this program (`cls_bpf_classify`, net/sched/cls_bpf.c).
     #[inline(always)]
-    pub(crate) fn class_id(self) -> u32 {
+    pub fn class_id(self) -> u32 {
         // SAFETY: as above.
         unsafe { (*self.0).tc_classid }
     }
 
     #[inline(always)]
-    pub(crate) fn ifindex(self) -> u32 {
+    pub fn ifindex(self) -> u32 {
         // SAFETY: as above.
         unsafe { (*self.0).ifindex }
     }
 
+    /// As on the wire.
+    #[inline(always)]
+    pub fn ethertype(self) -> u32 {
+        // SAFETY: as above.
+        unsafe { (*self.0).protocol }
+    }
+
     /// Whether `address` is of the packet's family. An IPv6 header may hold an IPv4-mapped one.
     #[inline(always)]
-    pub(crate) fn is_of_family(self, address: &[u32; 4]) -> bool {
+    pub fn is_of_family(self, address: &[u32; 4]) -> bool {
         // SAFETY: as above.
         address[0] != 0 || unsafe { (*self.0).protocol } == ETH_P_IP
     }
 
     /// The destination and the source.
     #[inline(always)]
-    pub(crate) fn macs(self) -> Option<[Mac; 2]> {
+    pub fn macs(self) -> Option<[Mac; 2]> {
         let Some(macs) = self.in_place::<[u16; 6]>(0) else {
             return self.read(0);
         };
@@ -226,26 +234,26 @@ impl Packet {
     }
 
     #[inline(always)]
-    pub(crate) fn set_macs(self, destination: Mac, source: Mac) -> Option<()> {
+    pub fn set_macs(self, destination: Mac, source: Mac) -> Option<()> {
         self.write(0, &[destination, source], 0)
     }
 
     /// The verdict that sends the packet out of a device.
     #[inline(always)]
-    pub(crate) fn redirect(self, ifindex: u32) -> i32 {
+    pub fn redirect(self, ifindex: u32) -> i32 {
         // SAFETY: the call takes no pointer.
         unsafe { bpf_redirect(ifindex, 0) as i32 }
     }
 
     /// The verdict that delivers the packet at the other end of a veth, without a queue.
     #[inline(always)]
-    pub(crate) fn redirect_to_peer(self, ifindex: u32) -> i32 {
+    pub fn redirect_to_peer(self, ifindex: u32) -> i32 {
         // SAFETY: as above.
         unsafe { bpf_redirect_peer(ifindex, 0) as i32 }
     }
 
     #[inline(always)]
-    pub(crate) fn parse(self, headers: &mut Headers) -> Content {
+    pub fn parse(self, headers: &mut Headers) -> Content {
         if self.parse_in_place(headers).is_some() {
             return Content::Ports;
         }
@@ -371,21 +379,21 @@ impl Packet {
     }
 
     #[inline(always)]
-    pub(crate) fn read<T: Default>(self, offset: u32) -> Option<T> {
+    pub fn read<T: Default>(self, offset: u32) -> Option<T> {
         let mut value = T::default();
         self.read_into(offset, &mut value)?;
         Some(value)
     }
 
     #[inline(always)]
-    fn read_into<T>(self, offset: u32, to: &mut T) -> Option<()> {
+    pub fn read_into<T>(self, offset: u32, to: &mut T) -> Option<()> {
         // SAFETY: callers pass integers, or structures of them without padding.
         let result = unsafe { bpf_skb_load_bytes(self.0.cast(), offset, (to as *mut T).cast(), size_of::<T>() as u32) };
         (result == 0).then_some(())
     }
 
     #[inline(always)]
-    pub(crate) fn write<T>(self, offset: u32, from: &T, flags: u32) -> Option<()> {
+    pub fn write<T>(self, offset: u32, from: &T, flags: u32) -> Option<()> {
         let (from, len) = ((from as *const T).cast(), size_of::<T>() as u32);
         // SAFETY: as above.
         (unsafe { bpf_skb_store_bytes(self.0, offset, from, len, flags.into()) } == 0).then_some(())

@@ -1,0 +1,167 @@
+//! `netctl policy ...`
+
+mod learn;
+mod list;
+
+use clap::{Args, Subcommand};
+use model::{
+    ApiError, Code,
+    api::{ChangeAnswer, Done, PolicyAnswer, PolicyChange, PolicyEdge, PolicyQuestion, PolicyView},
+};
+
+use crate::{
+    Run,
+    context::{Context, ListArgs, WaitArgs},
+    output::{Format, stderr},
+    progress::Progress,
+    wait,
+};
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Verb {
+    /// Add a rule. It closes nothing: only the mode enforce does.
+    #[command(
+        after_help = "Examples:\n  netctl policy allow web db:5432\n  netctl policy allow proxy label:tier=web:8080\n  netctl policy allow web 203.0.113.0/24:53/udp"
+    )]
+    Allow(RuleArgs),
+    /// List the rules with their hits, and the modes.
+    #[command(visible_alias = "list", after_help = "Example:\n  netctl policy ls")]
+    Ls(ListArgs),
+    /// Remove a rule. The connections that need it stop.
+    #[command(visible_alias = "remove", after_help = "Example:\n  netctl policy rm web db:5432")]
+    Rm(RuleArgs),
+    /// Say whether a connection would pass, without sending anything.
+    #[command(after_help = "Example:\n  netctl policy check web db:5432")]
+    Check {
+        /// A service, an address, nodes or outside.
+        from: String,
+        /// The same, with the port on which it listens.
+        #[arg(value_name = "TO:PORT[/udp]")]
+        to: String,
+    },
+    /// Print the rules that the counted traffic lacks.
+    #[command(after_help = "Examples:\n  netctl policy learn --network shop\n  netctl policy learn --labels")]
+    Learn(learn::LearnArgs),
+    /// Forget the counted traffic and the hits. Rules and modes stay.
+    #[command(after_help = "Example:\n  netctl policy reset")]
+    Reset,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct RuleArgs {
+    /// A service, label:KEY=VALUE, stack:NAME, network:NAME, nodes, outside, or a range of addresses.
+    from: String,
+    /// The same, with the ports on which it listens: db:5432, dns:53/udp, web:80,8000-8100; default: all traffic.
+    #[arg(value_name = "TO[:PORTS][/udp]")]
+    to: String,
+    #[command(flatten)]
+    wait: WaitArgs,
+}
+
+pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
+    match verb {
+        Verb::Allow(args) => change(cx, &args, true).await,
+        Verb::Rm(args) => change(cx, &args, false).await,
+        Verb::Ls(args) => list::show(cx, &view(cx).await?, &args),
+        Verb::Check { from, to } => check(cx, &PolicyQuestion { from, to }).await,
+        Verb::Learn(args) => learn::run(cx, view(cx).await?, &args).await,
+        Verb::Reset => {
+            let done: Done = cx.client.post("/v1/policy/reset", &Done {}).await?;
+            cx.out.done("the nodes count anew", "", &done)
+        }
+    }
+}
+
+async fn view(cx: &Context) -> Result<PolicyView, ApiError> {
+    cx.client.get("/v1/policy").await
+}
+
+async fn change(cx: &Context, args: &RuleArgs, adds: bool) -> Run {
+    let rules = policy::admission::parse(&[format!("{} {}", args.from, args.to)])?;
+    let rules = Vec::from_iter(rules.iter().map(ToString::to_string));
+    let mut change = PolicyChange::default();
+    if adds {
+        change.add.clone_from(&rules)
+    } else {
+        change.remove.clone_from(&rules)
+    }
+    let changed: ChangeAnswer = cx.client.post("/v1/policy/rules", &change).await?;
+    if !args.wait.detach {
+        wait::everywhere(cx, &args.wait, changed.revision, &mut Progress::new(cx.out)).await?;
+        let view = view(cx).await?;
+        if let Some(gap) = view.gaps.iter().find(|gap| gap.contains(model::api::CANNOT_ENFORCE)) {
+            return Err(wait::not_converged(
+                format!("the change is stored, but may not hold on {gap}"),
+                "netctl status",
+            ));
+        }
+        for rule in view.rules.iter().filter(|rule| rules.contains(&rule.rule)) {
+            match &rule.problem {
+                _ if !adds => stderr(&format!(
+                    "warning: the {} still has the rule {}\n",
+                    rule.origin, rule.rule
+                )),
+                Some(problem) => stderr(&format!("warning: {problem}\n")),
+                None => {}
+            }
+        }
+    }
+    let lines = Vec::from_iter(
+        rules
+            .iter()
+            .map(|rule| format!("rule {rule} is {}", if adds { "set" } else { "removed" })),
+    );
+    cx.out.done(&lines.join("\n"), &rules.join("\n"), &changed)
+}
+
+fn allow_command(rule: &str) -> String {
+    let (from, to) = rule.split_once(' ').unwrap_or_default();
+    format!("netctl policy allow {from} {to}")
+}
+
+async fn check(cx: &Context, question: &PolicyQuestion) -> Run {
+    let answer: PolicyAnswer = cx.client.post("/v1/policy/check", question).await?;
+    if answer.passes || cx.out.format == Format::Json {
+        cx.out.done(&answer.why, "", &answer)?;
+    }
+    if answer.passes {
+        return Ok(());
+    }
+    let hint = answer
+        .missing
+        .as_deref()
+        .map_or("netctl network ls".to_owned(), allow_command);
+    Err(ApiError::new(Code::Degraded, format!("denied: {}", answer.why), hint))
+}
+
+/// After a change of a mode: says what now fails, and what stays open.
+pub(super) async fn warn(cx: &Context, network: &model::Name) {
+    let Ok(view) = view(cx).await else { return };
+    let broken = Vec::from_iter(
+        view.edges
+            .iter()
+            .filter(|edge| edge.blocked && edge.networks.contains(network) && edge.connections() > 0)
+            .filter_map(|edge| edge.missing.as_deref()),
+    );
+    if let Some(first) = broken.first() {
+        let more = if broken.len() > 1 {
+            format!(" and {} more", broken.len() - 1)
+        } else {
+            String::new()
+        };
+        stderr(&format!(
+            "warning: the audit has seen traffic that is denied now: {first}{more}; try: netctl policy learn\n"
+        ));
+    }
+    for warning in view.warnings.iter().chain(&view.gaps) {
+        stderr(&format!("warning: {warning}\n"));
+    }
+}
+
+/// Release 0.3 lacks the route, and denies nothing.
+pub(super) async fn edges(cx: &Context) -> Result<Vec<PolicyEdge>, ApiError> {
+    match view(cx).await {
+        Err(e) if matches!(e.code, Code::NotFound | Code::Unsupported) => Ok(Vec::new()),
+        answer => Ok(answer?.edges),
+    }
+}

@@ -1,0 +1,183 @@
+//! Layouts and numbers that the policy program shares with user space (docs/design/policy.md).
+//!
+//! Identities, classes, ranges and rules are hashes of their names, so a restarted netd finds its own numbers. Times are
+//! in ticks of 2^30 ns.
+
+use crate::port_ranges::PortBlock;
+
+/// Part of the names of the maps' pins. Raise it when a map's layout or size changes.
+pub const ABI: u32 = 1;
+
+pub const MAX_GUARDS: usize = 16_384;
+pub const MAX_PEERS: usize = 262_144;
+pub const MAX_RANGES: usize = 65_536;
+pub const MAX_RULE_ENTRIES: usize = 262_144;
+pub const MAX_STREAMS: usize = 262_144;
+/// Entries of `hits`, and of `misses`.
+pub const MAX_EDGES: usize = 16_384;
+/// A flow other than TCP ends after this long without a packet.
+pub const DATAGRAM_IDLE: u32 = 560;
+
+/// Directions, as the task sees them.
+pub const IN: u8 = 0;
+pub const OUT: u8 = 1;
+
+/// Modes. A guard with two times [`OFF`] only notes new connections.
+pub const OFF: u8 = 0;
+pub const AUDIT: u8 = 1;
+pub const ENFORCE: u8 = 2;
+
+/// Added to a service's identity for its virtual addresses. Identities are even.
+pub const VIP: u64 = 1;
+/// The identity of this node's own addresses, and of the source of a task's calls to itself.
+pub const HERE: u64 = 2;
+/// The identity of the other nodes.
+pub const NODES: u64 = 4;
+/// The zone of all addresses in no network.
+pub const OUTSIDE: u64 = 6;
+/// Stands for every peer that is not on the endpoint's network.
+pub const FOREIGN: u64 = 8;
+
+/// As a rule: ends the search without allowing the flow.
+pub const NO_RULE: u64 = 0;
+/// As a rule: the target of a published port.
+pub const PUBLISHED: u64 = 1;
+/// As a rule: allowed without one, and not counted.
+pub const ALWAYS: u64 = 2;
+
+/// Cells of the map `state`.
+pub mod state {
+    /// Raising it has each flow judged again.
+    pub const GENERATION: u32 = 0;
+    /// When the counting of misses began.
+    pub const COUNTING_SINCE: u32 = 1;
+    /// Misses for which their map had no room.
+    pub const LOST_MISSES: u32 = 2;
+    /// When `streams` last had no room, or 0.
+    pub const FULL_AT: u32 = 3;
+    /// The number of guards so far.
+    pub const GUARDS_MADE: u32 = 4;
+    pub const CELLS: usize = 5;
+}
+
+/// The class id of the filter that runs a guard in one direction.
+pub const fn class_id(cell: u32, direction: u8) -> u32 {
+    cell << 1 | direction as u32
+}
+
+/// A local endpoint with a mode. Its cell in `guards` is never 0.
+#[repr(C)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Guard {
+    /// Finds the endpoint's cell again after a restart.
+    pub endpoint: u64,
+    pub identity: u64,
+    /// Shared by the endpoints that match the same rules.
+    pub class: u64,
+    /// Its network.
+    pub zone: u64,
+    /// The upper 24 bits of `protocol` in its flows' keys. So the next holder of its address inherits no flow.
+    pub tag: u32,
+    pub inward: u8,
+    pub outward: u8,
+    pub padding: u16,
+}
+
+impl Guard {
+    #[inline(always)]
+    pub const fn mode(&self, direction: u8) -> u8 {
+        if direction == IN { self.inward } else { self.outward }
+    }
+}
+
+/// Key of LPM trie `ranges`.
+#[repr(C)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+pub struct RangeKey {
+    pub prefix_len: u32,
+    pub address: [u32; 4],
+}
+
+#[repr(C)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Range {
+    /// 0 if no rule covers it.
+    pub id: u64,
+    /// Its network, or [`OUTSIDE`].
+    pub zone: u64,
+}
+
+/// Key of LPM trie `rules`.
+#[repr(C)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+pub struct RuleKey {
+    pub prefix_len: u32,
+    pub data: [u32; 5],
+}
+
+impl RuleKey {
+    /// `peer` is an identity, a range, a zone or [`FOREIGN`].
+    #[inline(always)]
+    pub const fn new(class: u64, direction: u8, peer: u64, block: PortBlock) -> Self {
+        let last = block.word | u32::from_ne_bytes([direction, 0, 0, 0]);
+        RuleKey {
+            prefix_len: 160 - block.free_bits,
+            data: [
+                class as u32,
+                (class >> 32) as u32,
+                peer as u32,
+                (peer >> 32) as u32,
+                last,
+            ],
+        }
+    }
+}
+
+/// The flags are a byte each, since the two directions may run on two CPUs.
+#[repr(C)]
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Flow {
+    /// The last generation that let it pass.
+    pub generation: u32,
+    pub last_seen: u32,
+    /// That of its first packet.
+    pub direction: u8,
+    /// Its beginning was not seen, so `direction` may be wrong.
+    pub guessed: u8,
+    pub answered: u8,
+    /// It has been copied out of `transient`.
+    pub promoted: u8,
+    pub task_closed: u8,
+    pub peer_closed: u8,
+    pub padding: u16,
+}
+
+/// Key of `hits` and `misses`. A hit has no address, protocol or port.
+#[repr(C)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+pub struct EdgeKey {
+    pub identity: u64,
+    pub zone: u64,
+    /// An identity, or a zone for a peer without one.
+    pub peer: u64,
+    pub rule: u64,
+    /// Of a peer without an identity.
+    pub address: [u32; 4],
+    /// The destination port, as on the wire.
+    pub port: u16,
+    pub protocol: u8,
+    pub direction: u8,
+    pub padding: u32,
+}
+
+#[repr(C)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct EdgeCounts {
+    /// Flows.
+    pub passed: u64,
+    /// Packets.
+    pub denied: u64,
+    pub last_seen: u64,
+}
+
+const _: () = assert!(size_of::<Guard>() == 40 && size_of::<Flow>() == 16 && size_of::<EdgeKey>() == 56);

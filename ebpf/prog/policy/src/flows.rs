@@ -1,0 +1,215 @@
+//! Remembers who has opened each flow, so that answers need no rule.
+
+use ebpf_abi::{
+    ipvs::FlowKey,
+    policy::{DATAGRAM_IDLE, ENFORCE, Flow, Guard, OFF, OUT, state},
+};
+use packet::{ACK, FIN, RST, SYN, TCP};
+
+use crate::{
+    maps::{Current, DATAGRAMS, STATE, STREAMS, TRANSIENT, current, entry, generation, now},
+    rules::{Count, admits, has_rule},
+};
+
+/// The error of a full map.
+const E2BIG: i32 = -7;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Verdict {
+    Pass = 0,
+    Drop = 1,
+    /// The task is told.
+    Refuse,
+}
+
+/// A packet's place in its flow.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Position {
+    First = 0,
+    Later = 1,
+    /// Its protocol does not say.
+    Any,
+}
+
+#[inline(always)]
+pub(crate) fn is_known(key: &FlowKey) -> bool {
+    established(key).is_some() || TRANSIENT.get_ptr(key).is_some()
+}
+
+#[inline(always)]
+fn is_stream(key: &FlowKey) -> bool {
+    key.protocol as u8 == TCP
+}
+
+#[inline(always)]
+fn established(key: &FlowKey) -> Option<&'static mut Flow> {
+    entry(if is_stream(key) {
+        STREAMS.get_ptr_mut(key)
+    } else {
+        DATAGRAMS.get_ptr_mut(key)
+    })
+}
+
+#[inline(always)]
+fn forget_established(key: &FlowKey) {
+    let _ = if is_stream(key) {
+        STREAMS.remove(key)
+    } else {
+        DATAGRAMS.remove(key)
+    };
+}
+
+/// For the current packet.
+#[inline(always)]
+pub(crate) fn judge(direction: u8, position: Position) -> Verdict {
+    match judge_packet(direction.into(), position as u32) {
+        0 => Verdict::Pass,
+        1 => Verdict::Drop,
+        _ => Verdict::Refuse,
+    }
+}
+
+/// A global function, so that the verifier follows it only once.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn judge_packet(direction: u32, position: u32) -> u32 {
+    let position = match position {
+        0 => Position::First,
+        1 => Position::Later,
+        _ => Position::Any,
+    };
+    let Some(Current { guard, key, headers }) = current() else {
+        return Verdict::Drop as u32;
+    };
+    follow(guard, key, direction as u8, position, headers.tcp_flags) as u32
+}
+
+#[inline(always)]
+fn follow(guard: &Guard, key: &FlowKey, direction: u8, position: Position, tcp_flags: u8) -> Verdict {
+    let lasting = established(key);
+    let is_established = lasting.is_some();
+    let now = now();
+    // An entry never lets a second connection begin.
+    let known = if position == Position::First {
+        None
+    } else {
+        lasting.or_else(|| entry(TRANSIENT.get_ptr_mut(key)))
+    };
+    let Some(flow) = known.filter(|flow| is_stream(key) || now <= flow.last_seen.wrapping_add(DATAGRAM_IDLE)) else {
+        let verdict = open(guard, key, direction, position, tcp_flags);
+        if is_established && verdict == Verdict::Pass {
+            forget_established(key);
+        }
+        return verdict;
+    };
+    let generation = generation();
+    if flow.generation != generation {
+        // A denied entry stays, or the other end's next packet would open the flow anew.
+        if !admits(
+            guard,
+            flow.direction,
+            if flow.guessed == 0 {
+                Count::KnownFlow
+            } else {
+                Count::Nothing
+            },
+        ) {
+            // In a flow that is older than the mode, the server may have sent the first datagram.
+            if position != Position::Any || direction == flow.direction || !has_rule(direction, Count::Nothing) {
+                return if flow.direction == OUT {
+                    Verdict::Refuse
+                } else {
+                    Verdict::Drop
+                };
+            }
+            flow.direction = direction;
+        }
+        flow.generation = generation;
+    }
+    if flow.last_seen != now {
+        flow.last_seen = now;
+    }
+    if !is_established {
+        return promote(guard, key, flow, direction, tcp_flags);
+    }
+    if tcp_flags & (FIN | RST) != 0 {
+        close(key, flow, direction, tcp_flags);
+    }
+    Verdict::Pass
+}
+
+/// For a packet without an entry.
+#[inline(always)]
+fn open(guard: &Guard, key: &FlowKey, direction: u8, position: Position, tcp_flags: u8) -> Verdict {
+    // netd is about to enter the older flows from the task's sockets, which know their directions.
+    if guard.inward == OFF && guard.outward == OFF && position != Position::First {
+        return Verdict::Pass;
+    }
+    let mut flow = Flow {
+        generation: generation(),
+        last_seen: now(),
+        direction,
+        ..Flow::default()
+    };
+    if position == Position::Later {
+        flow.guessed = 1;
+        if has_rule(direction ^ 1, Count::Nothing) {
+            flow.direction = direction ^ 1;
+        } else if !admits(guard, direction, Count::Nothing) {
+            return Verdict::Drop;
+        }
+        if tcp_flags & RST != 0 {
+            return Verdict::Pass;
+        }
+    } else if !admits(guard, direction, Count::NewFlow) {
+        return Verdict::Refuse;
+    }
+    let _ = TRANSIENT.insert(key, flow, 0);
+    Verdict::Pass
+}
+
+/// A flow is established when its opener goes on after an answer. The transient entry stays for its last packets.
+#[inline(always)]
+fn promote(guard: &Guard, key: &FlowKey, flow: &mut Flow, direction: u8, tcp_flags: u8) -> Verdict {
+    if direction != flow.direction {
+        flow.answered = 1;
+        return Verdict::Pass;
+    }
+    if flow.answered == 0 {
+        return Verdict::Pass;
+    }
+    if !is_stream(key) {
+        let _ = DATAGRAMS.insert(key, &*flow, 0);
+    } else if flow.promoted == 0 && tcp_flags & (SYN | RST | ACK) == ACK {
+        match STREAMS.insert(key, &*flow, 0) {
+            Ok(()) => flow.promoted = 1,
+            Err(E2BIG) => {
+                if let Some(at) = entry(STATE.get_ptr_mut(state::FULL_AT)) {
+                    *at = flow.last_seen.into();
+                }
+                if guard.mode(direction) == ENFORCE {
+                    return Verdict::Refuse;
+                }
+            }
+            // Its next packet tries again.
+            Err(_) => {}
+        }
+    }
+    Verdict::Pass
+}
+
+#[inline(always)]
+fn close(key: &FlowKey, flow: &mut Flow, direction: u8, tcp_flags: u8) {
+    if direction == OUT {
+        flow.task_closed = 1;
+    } else {
+        flow.peer_closed = 1;
+    }
+    if tcp_flags & RST != 0 || flow.task_closed & flow.peer_closed != 0 {
+        if TRANSIENT.get_ptr(key).is_none() {
+            flow.promoted = 1;
+            let _ = TRANSIENT.insert(key, &*flow, 0);
+        }
+        let _ = STREAMS.remove(key);
+    }
+}

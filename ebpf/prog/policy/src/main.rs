@@ -1,0 +1,176 @@
+//! Judges each packet as its task sees it: outgoing ones before any translation, incoming ones after it.
+//!
+//! It runs only at endpoints with a mode, and knows nothing of the data paths. See docs/design/policy.md.
+
+#![no_std]
+#![no_main]
+#![feature(core_intrinsics)]
+#![allow(internal_features, reason = "the only atomic addition on this target")]
+#![allow(unreachable_pub, reason = "the macro makes entry points of its own")]
+
+mod flows;
+mod maps;
+mod refusal;
+mod rules;
+
+use aya_ebpf::{macros::classifier, programs::TcContext};
+use ebpf_abi::{
+    ipvs::FlowKey,
+    policy::{ENFORCE, Guard, IN, OUT},
+};
+use packet::{
+    ACK, Content, DROP, ETH_P_IP, ETH_P_IPV6, ETHERNET, Headers, ICMP, ICMPV6, NEXT, Packet, RST, SCTP, SYN, TCP,
+};
+
+use crate::{
+    flows::{Position, Verdict},
+    maps::{Current, DEVICES, FRAGMENTS, GUARDS, current, entry, now},
+};
+
+const ETH_P_ARP: u32 = 0x0806u16.to_be() as u32;
+const SCTP_INIT: u8 = 1;
+/// The bytes of a transport header that decide a packet's position.
+const DECIDING_BYTES: u32 = 16;
+
+/// As a filter, whose class id names the guard and the direction.
+#[classifier]
+pub fn netd_policy(ctx: TcContext) -> i32 {
+    let packet = Packet(ctx.skb.skb);
+    let class = packet.class_id();
+    run(packet, class >> 1, class as u8 & 1)
+}
+
+/// As a tcx link at the host's end of a veth, which has no class id.
+#[classifier]
+pub fn netd_policy_out(ctx: TcContext) -> i32 {
+    let packet = Packet(ctx.skb.skb);
+    entry(DEVICES.get_ptr_mut(packet.ifindex())).map_or(NEXT, |cell| run(packet, *cell, OUT))
+}
+
+#[inline(always)]
+fn run(packet: Packet, cell: u32, direction: u8) -> i32 {
+    let (Some(found), Some(Current { guard, key, headers })) = (GUARDS.get(cell), current()) else {
+        return NEXT;
+    };
+    (*guard, *headers) = (*found, Headers::default());
+    let content = parse(packet, headers);
+    // An error quotes a packet of the other direction.
+    if (direction == IN) == (content == Content::Error) {
+        headers.key_from_task(key);
+    } else {
+        headers.key_to_task(key);
+    }
+    key.protocol |= guard.tag;
+    // A first fragment may end before its flags, with padding in their place.
+    let is_whole = !headers.is_fragment || headers.transport + DECIDING_BYTES <= headers.end;
+    let position = match content {
+        Content::Ports if is_whole => position(packet, headers),
+        // An error opens nothing, and the task discards a fragment unless the first one has passed.
+        Content::Error | Content::LaterFragment if direction == IN => return NEXT,
+        Content::Error if is_for_quoted_sender(packet, headers) && flows::is_known(key) => return NEXT,
+        Content::LaterFragment if has_first_fragment(key, guard, headers) => return NEXT,
+        Content::Other if packet.ethertype() == ETH_P_ARP || is_of_link(headers) => return NEXT,
+        // Of a truncated error, `headers` has the quoted addresses.
+        Content::Other if headers.icmp == 0 && matches!(packet.ethertype(), ETH_P_IP | ETH_P_IPV6) => {
+            without_ports(packet, headers, key, direction)
+        }
+        _ => return if guard.mode(direction) == ENFORCE { DROP } else { NEXT },
+    };
+    let is_reset = headers.tcp_flags & RST != 0;
+    match flows::judge(direction, position) {
+        Verdict::Pass => {
+            if headers.is_fragment && direction == OUT {
+                make_fragment_key(key, guard, headers);
+                let _ = FRAGMENTS.insert(&*key, now(), 0);
+            }
+            NEXT
+        }
+        // This program's own refusals come that way.
+        _ if is_reset && direction == IN => NEXT,
+        Verdict::Refuse if direction == OUT && !is_reset && refusal::make(packet, headers) => {
+            packet.redirect(packet.ifindex())
+        }
+        _ => DROP,
+    }
+}
+
+#[inline(never)]
+fn parse(packet: Packet, headers: &mut Headers) -> Content {
+    packet.parse(headers)
+}
+
+#[inline(always)]
+fn position(packet: Packet, headers: &Headers) -> Position {
+    match headers.protocol {
+        TCP if headers.tcp_flags & (SYN | ACK) == SYN => Position::First,
+        SCTP if packet.read(headers.transport + 12) == Some(SCTP_INIT) => Position::First,
+        TCP | SCTP => Position::Later,
+        _ => Position::Any,
+    }
+}
+
+/// An echo's id stands in for its sender's port. ICMP has one number in both families.
+#[inline(always)]
+fn without_ports(packet: Packet, headers: &Headers, key: &mut FlowKey, direction: u8) -> Position {
+    (key.task_port, key.client_port) = (0, 0);
+    if !matches!(headers.protocol, ICMP | ICMPV6) {
+        return Position::Any;
+    }
+    key.protocol = key.protocol & !0xff | u32::from(ICMP);
+    let [kind, _, id]: [u16; 3] = packet.read(headers.transport).unwrap_or_default();
+    let is_request = match u16::from_be(kind) >> 8 {
+        8 | 128 => true,
+        0 | 129 => false,
+        _ => return Position::First,
+    };
+    if is_request == (direction == OUT) {
+        key.task_port = id;
+    } else {
+        key.client_port = id;
+    }
+    if is_request { Position::First } else { Position::Later }
+}
+
+/// Neighbour discovery and the like, which no node forwards.
+#[inline(always)]
+fn is_of_link(headers: &Headers) -> bool {
+    let is_local = |address: &[u32; 4]| matches!(u32::from_be(address[0]), 0xfe80_0000 | 0xff02_0000);
+    headers.protocol == ICMPV6 && headers.icmp == 0 && (is_local(&headers.source) || is_local(&headers.destination))
+}
+
+/// Otherwise a task could carry data to any host in errors about an allowed flow.
+#[inline(always)]
+fn is_for_quoted_sender(packet: Packet, headers: &Headers) -> bool {
+    let [a, b, c, d] = headers.source;
+    if packet.ethertype() == ETH_P_IP {
+        return packet.read(ETHERNET + 16) == Some(d);
+    }
+    packet
+        .read(ETHERNET + 24)
+        .is_some_and(|to: [u32; 4]| (to[0] ^ a) | (to[1] ^ b) | (to[2] ^ c) | (to[3] ^ d) == 0)
+}
+
+#[inline(always)]
+fn make_fragment_key(key: &mut FlowKey, guard: &Guard, headers: &Headers) {
+    (key.task_port, key.client_port, key.protocol) = (
+        headers.fragment_id as u16,
+        (headers.fragment_id >> 16) as u16,
+        guard.tag,
+    );
+}
+
+#[inline(always)]
+fn has_first_fragment(key: &mut FlowKey, guard: &Guard, headers: &Headers) -> bool {
+    make_fragment_key(key, guard, headers);
+    entry(FRAGMENTS.get_ptr_mut(&*key)).is_some_and(|at| now().wrapping_sub(*at) <= 2)
+}
+
+#[panic_handler]
+fn panic(_: &core::panic::PanicInfo) -> ! {
+    // Never reached: the verifier would refuse the loop.
+    loop {}
+}
+
+#[unsafe(no_mangle)]
+#[unsafe(link_section = "license")]
+static LICENSE: [u8; 13] = *b"Dual MIT/GPL\0";

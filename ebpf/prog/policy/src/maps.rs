@@ -1,0 +1,103 @@
+//! The maps. All networks of a node share them, since their addresses never overlap.
+
+use core::intrinsics::{AtomicOrdering, atomic_xadd};
+
+use aya_ebpf::{
+    bindings::BPF_F_NO_PREALLOC,
+    btf_maps::{Array, HashMap, LpmTrie, LruHashMap, PerCpuArray},
+    helpers::generated::bpf_ktime_get_coarse_ns,
+    macros::btf_map,
+};
+use ebpf_abi::{
+    ipvs::FlowKey,
+    policy::{
+        EdgeCounts, EdgeKey, Flow, Guard, MAX_EDGES, MAX_GUARDS, MAX_PEERS, MAX_RANGES, MAX_RULE_ENTRIES, MAX_STREAMS,
+        Range, state,
+    },
+};
+
+const SPARSE: usize = BPF_F_NO_PREALLOC as usize;
+
+/// The packet at hand. Before Linux 5.12, a global function takes no pointer. The verifier also follows no values in a map,
+/// so the parser's many ways end in few states.
+#[repr(C)]
+pub(crate) struct Current {
+    pub(crate) guard: Guard,
+    pub(crate) key: FlowKey,
+    pub(crate) headers: packet::Headers,
+}
+
+#[btf_map(name = "current")]
+static CURRENT: PerCpuArray<Current, 1> = PerCpuArray::new();
+
+#[btf_map(name = "state")]
+pub(crate) static STATE: Array<u64, { state::CELLS }> = Array::new();
+
+#[btf_map(name = "guards")]
+pub(crate) static GUARDS: Array<Guard, MAX_GUARDS> = Array::new();
+
+/// The cell in `guards`, by the ifindex of a veth in the host.
+#[btf_map(name = "devices")]
+pub(crate) static DEVICES: HashMap<u32, u32, MAX_GUARDS, SPARSE> = HashMap::new();
+
+/// Identities by address.
+#[btf_map(name = "peers")]
+pub(crate) static PEERS: HashMap<[u32; 4], u64, MAX_PEERS, SPARSE> = HashMap::new();
+
+#[btf_map(name = "ranges")]
+pub(crate) static RANGES: LpmTrie<[u32; 4], Range, MAX_RANGES, SPARSE> = LpmTrie::new();
+
+/// A value is a `u64`, which lies unaligned behind such a key.
+#[btf_map(name = "rules")]
+pub(crate) static RULES: LpmTrie<[u32; 5], [u32; 2], MAX_RULE_ENTRIES, SPARSE> = LpmTrie::new();
+
+/// Flows that are not established, or closed. So a flood evicts no established one.
+#[btf_map(name = "transient")]
+pub(crate) static TRANSIENT: LruHashMap<FlowKey, Flow, 32_768> = LruHashMap::new();
+
+/// Established TCP connections. None is ever evicted.
+#[btf_map(name = "streams")]
+pub(crate) static STREAMS: HashMap<FlowKey, Flow, MAX_STREAMS, SPARSE> = HashMap::new();
+
+/// Established flows of other protocols.
+#[btf_map(name = "datagrams")]
+pub(crate) static DATAGRAMS: LruHashMap<FlowKey, Flow, 32_768> = LruHashMap::new();
+
+/// When a task's first fragment passed. The key has its id in place of the ports.
+#[btf_map(name = "fragments")]
+pub(crate) static FRAGMENTS: LruHashMap<FlowKey, u32, 4096> = LruHashMap::new();
+
+#[btf_map(name = "hits")]
+pub(crate) static HITS: LruHashMap<EdgeKey, EdgeCounts, MAX_EDGES> = LruHashMap::new();
+
+/// It evicts nothing, so that netd can tell whether it is complete.
+#[btf_map(name = "misses")]
+pub(crate) static MISSES: HashMap<EdgeKey, EdgeCounts, MAX_EDGES, SPARSE> = HashMap::new();
+
+#[inline(always)]
+pub(crate) fn entry<T>(found: Option<*mut T>) -> Option<&'static mut T> {
+    // SAFETY: the memory of a map's value stays valid for this run.
+    found.map(|value| unsafe { &mut *value })
+}
+
+#[inline(always)]
+pub(crate) fn increment(sum: &mut u64) {
+    // SAFETY: a reference is writable. The target has no `AtomicU64::fetch_add`.
+    unsafe { atomic_xadd::<u64, u64, { AtomicOrdering::Relaxed }>(sum, 1) };
+}
+
+#[inline(always)]
+pub(crate) fn generation() -> u32 {
+    STATE.get(state::GENERATION).map_or(0, |value| *value as u32)
+}
+
+#[inline(always)]
+pub(crate) fn now() -> u32 {
+    // SAFETY: the call takes no argument.
+    (unsafe { bpf_ktime_get_coarse_ns() } >> 30) as u32
+}
+
+#[inline(always)]
+pub(crate) fn current() -> Option<&'static mut Current> {
+    entry(CURRENT.get_ptr_mut(0))
+}

@@ -1,0 +1,139 @@
+//! Finds the rule for a flow, and counts the result.
+
+use aya_ebpf::{bindings::BPF_NOEXIST, btf_maps::lpm_trie::Key};
+use ebpf_abi::{
+    ipvs::FlowKey,
+    policy::{ALWAYS, ENFORCE, EdgeCounts, EdgeKey, FOREIGN, Guard, IN, NO_RULE, OFF, RuleKey, VIP, state},
+    port_ranges::PortBlock,
+};
+
+use crate::maps::{Current, HITS, MISSES, PEERS, RANGES, RULES, STATE, current, entry, increment, now};
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Count {
+    NewFlow = 0,
+    /// Only if its edge has no counter yet, or if the packet is denied.
+    KnownFlow = 1,
+    Nothing,
+}
+
+/// Whether the current flow may pass, if it was opened in `direction`.
+#[inline(always)]
+pub(crate) fn admits(guard: &Guard, direction: u8, count: Count) -> bool {
+    let mode = guard.mode(direction);
+    mode == OFF || has_rule(direction, count) || mode != ENFORCE
+}
+
+#[inline(always)]
+pub(crate) fn has_rule(direction: u8, count: Count) -> bool {
+    look_up_rule(direction.into(), count as u32) != 0
+}
+
+/// A global function, so that the verifier follows it only once.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn look_up_rule(direction: u32, count: u32) -> u32 {
+    let Some(Current { guard, key, .. }) = current() else {
+        return 0;
+    };
+    let (direction, count) = (
+        direction as u8,
+        match count {
+            0 => Count::NewFlow,
+            1 => Count::KnownFlow,
+            _ => Count::Nothing,
+        },
+    );
+    let mut edge = EdgeKey {
+        identity: guard.identity,
+        zone: guard.zone,
+        port: if direction == IN {
+            key.task_port
+        } else {
+            key.client_port
+        },
+        protocol: key.protocol as u8,
+        direction,
+        ..EdgeKey::default()
+    };
+    edge.rule = search(guard, key, &mut edge).unwrap_or(NO_RULE);
+    // The last packets for a task that has gone lack no rule.
+    let is_leftover = count == Count::KnownFlow && edge.peer == guard.zone;
+    if count != Count::Nothing && !is_leftover && edge.rule != ALWAYS {
+        record(&mut edge, count, guard.mode(direction) == ENFORCE);
+    }
+    u32::from(edge.rule != NO_RULE)
+}
+
+/// Tries the peer's identity, its range and its zone. Writes the peer into `edge`.
+#[inline(always)]
+fn search(guard: &Guard, key: &FlowKey, edge: &mut EdgeKey) -> Option<u64> {
+    if let Some(identity) = entry(PEERS.get_ptr_mut(&key.client)) {
+        edge.peer = *identity;
+        if edge.peer & VIP != 0
+            && let Some(rule) = find(guard, edge, edge.peer)
+        {
+            return Some(rule);
+        }
+        if let Some(rule) = find(guard, edge, edge.peer & !VIP) {
+            return Some(rule);
+        }
+    }
+    let range = RANGES.get(&Key::new(128, key.client))?;
+    if edge.peer == 0 {
+        (edge.peer, edge.address) = (range.zone, key.client);
+    }
+    if range.zone != guard.zone
+        && let Some(rule) = find(guard, edge, FOREIGN)
+    {
+        return Some(rule);
+    }
+    if range.id != 0
+        && let Some(rule) = find(guard, edge, range.id)
+    {
+        return Some(rule);
+    }
+    find(guard, edge, range.zone)
+}
+
+#[inline(always)]
+fn find(guard: &Guard, edge: &EdgeKey, peer: u64) -> Option<u64> {
+    let key = RuleKey::new(
+        guard.class,
+        edge.direction,
+        peer,
+        PortBlock::single(edge.protocol, edge.port),
+    );
+    RULES
+        .get(&Key::new(key.prefix_len, key.data))
+        .map(|[low, high]| u64::from(*high) << 32 | u64::from(*low))
+}
+
+#[inline(always)]
+fn record(edge: &mut EdgeKey, count: Count, enforces: bool) {
+    let is_miss = edge.rule == NO_RULE;
+    let found = if is_miss {
+        MISSES.get_ptr_mut(&*edge).or_else(|| {
+            let _ = MISSES.insert(&*edge, EdgeCounts::default(), BPF_NOEXIST.into());
+            MISSES.get_ptr_mut(&*edge)
+        })
+    } else {
+        (edge.address, edge.port, edge.protocol) = ([0; 4], 0, 0);
+        HITS.get_ptr_mut(&*edge).or_else(|| {
+            let _ = HITS.insert(&*edge, EdgeCounts::default(), BPF_NOEXIST.into());
+            HITS.get_ptr_mut(&*edge)
+        })
+    };
+    let Some(counts) = entry(found) else {
+        if is_miss && let Some(lost) = entry(STATE.get_ptr_mut(state::LOST_MISSES)) {
+            increment(lost);
+        }
+        return;
+    };
+    counts.last_seen = now().into();
+    if is_miss && enforces {
+        increment(&mut counts.denied);
+    } else if count == Count::NewFlow || counts.passed == 0 {
+        increment(&mut counts.passed);
+    }
+}

@@ -1,0 +1,55 @@
+//! Reads and resets what the policy program has counted. Any thread may do that.
+
+use std::{os::fd::AsFd as _, path::Path};
+
+use ebpf_abi::policy::{EdgeCounts, EdgeKey, state};
+
+use super::pins::{PINNED, failed, raise_generation, read_state, write_state};
+use crate::bpf::{batch, clock, error::BpfError};
+
+/// Times are in the program's ticks.
+#[derive(Debug)]
+pub struct Counters {
+    pub edges: Vec<(EdgeKey, EdgeCounts)>,
+    pub lost_misses: u64,
+    pub since: u64,
+    pub now: u64,
+}
+
+impl Counters {
+    /// `None` if the program is not loaded.
+    pub fn read(dir: &Path) -> Result<Option<Counters>, BpfError> {
+        if !PINNED.map_pin(dir, "state").exists() {
+            return Ok(None);
+        }
+        let mut edges = Vec::new();
+        for map in ["hits", "misses"] {
+            batch::read_all(PINNED.map(dir, map)?.as_fd(), |key, counts| edges.push((key, counts)))
+                .map_err(failed(map, "read"))?;
+        }
+        Ok(Some(Counters {
+            edges,
+            lost_misses: read_state(dir, state::LOST_MISSES)?,
+            since: read_state(dir, state::COUNTING_SINCE)?,
+            now: clock::now().into(),
+        }))
+    }
+
+    /// Open connections count again with their next packet.
+    pub fn reset(dir: &Path) -> Result<(), BpfError> {
+        if !PINNED.map_pin(dir, "state").exists() {
+            return Ok(());
+        }
+        for map in ["hits", "misses"] {
+            batch::purge(&PINNED.map(dir, map)?, map, |_: &EdgeKey, _: &EdgeCounts| true)?;
+        }
+        write_state(dir, state::LOST_MISSES, 0)?;
+        // The reconciler notices a reset by this value.
+        write_state(
+            dir,
+            state::COUNTING_SINCE,
+            u64::from(clock::now()).max(read_state(dir, state::COUNTING_SINCE)? + 1),
+        )?;
+        raise_generation(dir).map(drop)
+    }
+}

@@ -1,0 +1,55 @@
+//! The object of the policy program, and access to its pinned maps.
+
+use std::{io, os::fd::AsFd as _, path::Path};
+
+use ebpf_abi::policy::state;
+
+use crate::bpf::{error::BpfError, pinned_program::PinnedProgram, sys};
+
+pub(super) static PINNED: PinnedProgram = PinnedProgram {
+    object: aya::include_bytes_aligned!("../../../../ebpf/policy.bpf.o"),
+    hash: env!("NETD_POLICY_OBJECT"),
+    program: "netd_policy",
+    maps: &[
+        "state",
+        "guards",
+        "devices",
+        "peers",
+        "ranges",
+        "rules",
+        "transient",
+        "streams",
+        "datagrams",
+        "fragments",
+        "hits",
+        "misses",
+    ],
+    abi: ebpf_abi::policy::ABI,
+};
+
+/// The program for tcx links.
+pub(super) const LINKED: &str = "netd_policy_out";
+
+pub(super) fn failed(map: &'static str, what: &'static str) -> impl Fn(io::Error) -> BpfError {
+    move |source| BpfError::Map { map, what, source }
+}
+
+pub(super) fn read_state(dir: &Path, cell: u32) -> Result<u64, BpfError> {
+    Ok(sys::lookup(PINNED.map(dir, "state")?.as_fd(), &cell)
+        .map_err(failed("state", "read"))?
+        .unwrap_or_default())
+}
+
+pub(super) fn write_state(dir: &Path, cell: u32, value: u64) -> Result<(), BpfError> {
+    sys::update(PINNED.map(dir, "state")?.as_fd(), &cell, &value).map_err(failed("state", "write"))
+}
+
+/// Has each flow judged again at its next packet. Returns the new generation.
+pub(super) fn raise_generation(dir: &Path) -> Result<u64, BpfError> {
+    // The reconciler and the API both raise it.
+    static TURN: std::sync::Mutex<()> = std::sync::Mutex::new(());
+    let _turn = TURN.lock();
+    let next = read_state(dir, state::GENERATION)? + 1;
+    write_state(dir, state::GENERATION, next)?;
+    Ok(next)
+}

@@ -1,0 +1,176 @@
+//! The policy program on crafted packets. The story `policy` has real sockets.
+
+use std::os::fd::AsFd as _;
+
+use ebpf_abi::{
+    ipvs::FlowKey,
+    policy::{ENFORCE, Flow, MAX_STREAMS, OUT, OUTSIDE},
+    port_ranges::PortBlock,
+};
+use nix::{
+    mount::{MsFlags, mount},
+    sched::{CloneFlags, unshare},
+};
+
+use super::{pins::LINKED, *};
+use crate::{
+    bpf::{
+        batch, sys,
+        test_run::{self, PacketOrigin},
+    },
+    netns::run_in_new,
+};
+
+const PINS: &str = "/sys/fs/bpf/policy";
+const NEXT: i32 = -1;
+const DROP: i32 = 2;
+/// `TC_ACT_REDIRECT`: the refusal is on its way back.
+const REFUSED: i32 = 7;
+const SYN: u8 = 2;
+const ACK: u8 = 16;
+
+/// The loopback stands for a task that may reach port 80 outside.
+fn guarded(test: impl FnOnce(PolicyProgram) + Send) {
+    run_in_new(|| {
+        unshare(CloneFlags::CLONE_NEWNS).unwrap();
+        let none: Option<&str> = None;
+        mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none).unwrap();
+        mount(Some("bpf"), "/sys/fs/bpf", Some("bpf"), MsFlags::empty(), none).unwrap();
+        let mut program = PolicyProgram::open(PINS.as_ref(), PINS.as_ref()).unwrap_or_else(|e| panic!("{e}"));
+        program
+            .guards
+            .upsert(
+                1,
+                Guard {
+                    outward: ENFORCE,
+                    ..Guard::default()
+                },
+            )
+            .unwrap();
+        sys::update(map("devices").as_fd(), &1u32, &1u32).unwrap();
+        program
+            .ranges
+            .upsert(RangeKey::default(), Range { id: 0, zone: OUTSIDE })
+            .unwrap();
+        program
+            .rules
+            .upsert(RuleKey::new(0, OUT, OUTSIDE, PortBlock::single(6, 80u16.to_be())), 100)
+            .unwrap();
+        test(program);
+    })
+    .unwrap();
+}
+
+fn map(name: &str) -> std::os::fd::OwnedFd {
+    PINNED.map(PINS.as_ref(), name).unwrap()
+}
+
+fn segment(from: u8, to: u8, flags: u8) -> Vec<u8> {
+    let ip = [0x45, 0, 0, 40, 0, 1, 0, 0, 64, 6, 0, 0, 10, 1, 0, 2, 192, 0, 2, 1];
+    [
+        &[2; 12][..],
+        &[8, 0],
+        &ip,
+        &[0, from, 0, to],
+        &[0; 8],
+        &[0x50, flags],
+        &[0; 6],
+    ]
+    .concat()
+}
+
+fn send(frame: &[u8]) -> i32 {
+    let [_, program] = PINNED.open_pair(PINS.as_ref(), LINKED).unwrap();
+    test_run::run(
+        program.as_fd(),
+        frame,
+        PacketOrigin {
+            ifindex: 1,
+            gso_size: 0,
+        },
+        1,
+    )
+    .unwrap()
+    .0
+}
+
+#[test]
+fn odd_packets_leave_no_closed_task() {
+    guarded(|_| {
+        let changed = |mut frame: Vec<u8>, bytes: &[(usize, u8)]| {
+            bytes.iter().for_each(|(at, byte)| frame[*at] = *byte);
+            frame
+        };
+        for (what, frame, verdict) in [
+            ("an allowed port", segment(1, 80, SYN), NEXT),
+            ("another port", segment(1, 81, SYN), REFUSED),
+            ("the middle of an unknown stream", segment(80, 81, ACK), DROP),
+            ("a later fragment alone", changed(segment(1, 80, ACK), &[(21, 9)]), DROP),
+            (
+                "a fragment that ends before its flags",
+                changed(segment(1, 80, ACK), &[(17, 28), (20, 0x20)]),
+                DROP,
+            ),
+            ("a first fragment", changed(segment(1, 80, ACK), &[(20, 0x20)]), NEXT),
+            ("its second one", changed(segment(1, 80, ACK), &[(21, 9)]), NEXT),
+            (
+                "a truncated error",
+                [
+                    &changed(segment(1, 80, SYN), &[(23, 1), (34, 3)])[..42],
+                    &segment(1, 80, SYN)[14..34],
+                ]
+                .concat(),
+                DROP,
+            ),
+            ("a VLAN tag", changed(segment(1, 80, SYN), &[(12, 0x81)]), DROP),
+            ("another protocol", changed(segment(1, 80, SYN), &[(23, 47)]), REFUSED),
+        ] {
+            assert_eq!(send(&frame), verdict, "{what}");
+        }
+    });
+}
+
+#[test]
+fn a_full_map_refuses_new_connections_and_keeps_the_established() {
+    guarded(|program| {
+        let connect = |port| {
+            assert_eq!(send(&segment(port, 80, SYN)), NEXT);
+            let transient = map("transient");
+            batch::read_all(transient.as_fd(), |key: FlowKey, flow: Flow| {
+                sys::update(transient.as_fd(), &key, &Flow { answered: 1, ..flow }).unwrap()
+            })
+            .unwrap();
+            send(&segment(port, 80, ACK))
+        };
+        assert_eq!(connect(1), NEXT);
+        let ended = Vec::from_iter((1..MAX_STREAMS as u32).map(|n| FlowKey {
+            task: [n; 4],
+            protocol: 1 << 8,
+            ..FlowKey::default()
+        }));
+        batch::update_all(map("streams").as_fd(), &ended, &vec![Flow::default(); ended.len()])
+            .1
+            .unwrap();
+        assert!(!program.has_full_streams().unwrap());
+        assert_eq!([connect(2), send(&segment(1, 80, ACK))], [REFUSED, NEXT]);
+        assert!(program.has_full_streams().unwrap());
+        program.sweep(|_| None).unwrap();
+        assert_eq!(connect(3), NEXT);
+    });
+}
+
+#[test]
+fn the_verifier_has_little_to_do() {
+    guarded(|_| {
+        for program in PINNED.open_pair(PINS.as_ref(), LINKED).unwrap() {
+            let info = std::fs::read_to_string(format!("/proc/self/fdinfo/{}", sys::raw(program.as_fd()))).unwrap();
+            // Linux before 5.16 does not tell.
+            let count = info
+                .lines()
+                .find_map(|line| line.strip_prefix("verified_insns:"))
+                .unwrap_or("0");
+            println!("{count} instructions");
+            assert!(count.trim().parse::<u32>().unwrap() < 100_000);
+        }
+    });
+}

@@ -1,0 +1,83 @@
+//! What policy needs of this node's endpoints. Pure.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    path::Path,
+    sync::Arc,
+};
+
+use cluster::{rows::Facts, view};
+use model::{EndpointId, Intent, Name, spec::PolicyMode};
+use netd_agent::endpoints::Endpoint;
+use policy::{
+    Port, RuleSet, identity,
+    lower::Local,
+    modes::{self, Modes},
+};
+
+/// Another holder of the id has another number.
+pub(super) fn number(id: &EndpointId, e: &Endpoint) -> u64 {
+    identity::of(format_args!("{id} {} {} {}", e.vni, e.offset, e.netns.display()))
+}
+
+/// The tasks of a removed service keep their modes and their rights until they have stopped.
+pub(super) fn with_stopping_services(before: &Intent, now: &Arc<Intent>, facts: &Facts) -> Arc<Intent> {
+    let mut intent = now.clone();
+    for (name, was, is) in before.services.diff(&now.services) {
+        if let (Some(was), None) = (was, is)
+            && view::endpoints(now, facts)
+                .any(|e| e.row.service.as_ref() == Some(name) && view::forwards(facts, e.node))
+        {
+            let mut stopping = was.clone();
+            stopping.vips.clear();
+            Arc::make_mut(&mut intent).services.insert(name.clone(), stopping);
+        }
+    }
+    intent
+}
+
+/// The endpoints with a mode, by their [`number`].
+pub(super) fn locals(intent: &Intent, endpoints: &BTreeMap<EndpointId, Endpoint>) -> BTreeMap<u64, Local> {
+    let mut beside = BTreeMap::<&Path, Vec<&Name>>::new();
+    for e in endpoints
+        .values()
+        .filter(|e| modes::is_on(&modes::of_network(intent, &e.network)))
+    {
+        beside.entry(&e.netns).or_default().push(&e.network);
+    }
+    let local = |(id, e): (&EndpointId, &Endpoint)| {
+        let modes = modes::of_endpoint(
+            intent,
+            e.service.as_ref(),
+            &e.network,
+            beside.get(&*e.netns).map_or(&[], Vec::as_slice),
+        );
+        let network = intent
+            .networks
+            .get(&e.network)
+            .filter(|network| modes != Modes::OFF && network.vni == e.vni)?;
+        let local = Local {
+            service: e.service.clone(),
+            network: e.network.clone(),
+            v4: network.v4(e.offset),
+            v6: network.v6(e.offset).map(IpAddr::V6),
+            modes,
+            mapped: e
+                .mapped_ports()
+                .map(|(_, port)| Port::new(port.proto, port.target))
+                .collect(),
+        };
+        Some((number(id, e), local))
+    };
+    endpoints.iter().filter_map(local).collect()
+}
+
+/// The endpoints that may reach nothing outside. Their queries for foreign names would be a way out.
+pub(super) fn shut_in(intent: &Intent, locals: &BTreeMap<u64, Local>) -> BTreeSet<u64> {
+    let rules = std::cell::LazyCell::new(|| RuleSet::new(intent));
+    let closed = locals
+        .iter()
+        .filter(|(_, local)| local.modes.outward == PolicyMode::Enforce && !rules.leads_outside(&local.party()));
+    closed.map(|(number, _)| *number).collect()
+}

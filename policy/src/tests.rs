@@ -1,0 +1,314 @@
+//! The text of rules, and the agreement of the kernel's tables with the verdicts.
+
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, Ipv4Addr},
+};
+
+use ebpf_abi::{
+    policy::{FOREIGN, Guard, IN, NO_RULE, NODES, OUT, RuleKey},
+    port_ranges::PortBlock,
+};
+use model::{
+    Intent, Name, ServiceSpec,
+    api::PolicyChange,
+    intent::{Network, Service},
+    spec::PolicyMode,
+};
+use proptest::{collection::vec, prelude::*, sample::select};
+
+use crate::{
+    Party, Port, Rule, RuleSet, admission, identity, labels,
+    lower::{self, Local, Tables},
+    modes::{self, Modes},
+};
+
+fn name(text: &str) -> Name {
+    text.parse().unwrap()
+}
+
+fn labelled(labels: &[(&str, &str)]) -> ServiceSpec {
+    ServiceSpec {
+        networks: vec![name("app")],
+        labels: labels
+            .iter()
+            .map(|(key, value)| (key.to_string(), value.to_string()))
+            .collect(),
+        ..ServiceSpec::default()
+    }
+}
+
+fn add(intent: &mut Intent, service: &str, labels: &[(&str, &str)]) {
+    intent.services.insert(
+        name(service),
+        Service {
+            spec: labelled(labels),
+            ..Service::default()
+        },
+    );
+}
+
+const SHOP: (&str, &str) = ("com.docker.stack.namespace", "Shop");
+
+fn cluster() -> Intent {
+    let mut intent = Intent::default();
+    intent.fields.cluster.format = Some(modes::RELEASE);
+    let network = Network {
+        vni: 4100.try_into().unwrap(),
+        subnet: "10.1.0.0/24".parse().unwrap(),
+        subnet6: None,
+        further_subnets: Vec::new(),
+        internal: false,
+        mtu: None,
+    };
+    intent.networks.insert(name("app"), network);
+    add(&mut intent, "web", &[("tier", "front")]);
+    add(&mut intent, "db", &[]);
+    add(&mut intent, "shop_db", &[SHOP, ("tier", "front")]);
+    intent
+}
+
+#[test]
+fn rules_are_read_as_people_write_them() {
+    for (text, stored) in [
+        (" Web\t'DB:5432/TCP'\r\n", "web db:5432"),
+        ("web db:53,60-62/udp", "web db:53/udp; web db:60-62/udp"),
+        ("label:a/b=C label:tier=web:8080", "label:a/b=C label:tier=web:8080"),
+        ("web [2001:db8::1]:443", "web 2001:db8::1/128:443"),
+        ("web 2001:db8::/32:443", "web 2001:db8::/32:443"),
+        ("10.0.0.1/32 Stack:Shop/icmp", "10.0.0.1 stack:shop/icmp"),
+        ("service:nodes nodes:80", "service:nodes nodes:80"),
+        ("network:app outside/udp", "network:app outside/udp"),
+    ] {
+        let rules = Rule::parse(text).unwrap();
+        assert_eq!(Vec::from_iter(rules.iter().map(Rule::to_string)).join("; "), stored);
+        assert_eq!(
+            Vec::from_iter(stored.split("; ").flat_map(|text| Rule::parse(text).unwrap())),
+            rules
+        );
+    }
+    for (text, cause) in [
+        ("web", "two words"),
+        ("web:80 db", "only the destination"),
+        ("web db:0", "from 1"),
+        ("web db:", "from 1"),
+        ("web db:9-8", "from 1"),
+        ("web db:http", "from 1"),
+        ("web db:1/icmp", "no ports"),
+        ("web 10.0.0.1/8:80", "host bits"),
+        ("web 169.254.7.7", "allow-link-local"),
+        ("web example.com:443", "not a service"),
+        ("web label:tier", "not a service"),
+        ("web label:a=b:99999", "from 1"),
+    ] {
+        let why = Rule::parse(text).unwrap_err();
+        assert!(why.contains(cause), "{text}: {why}");
+    }
+}
+
+#[test]
+fn a_label_names_the_stacks_own_service_first() {
+    let mut intent = cluster();
+    add(
+        &mut intent,
+        "shop_api",
+        &[
+            SHOP,
+            (labels::TO, "\"db:5432, 5433\r\n 192.0.2.0/24\""),
+            (labels::FROM, "web:80,gone"),
+        ],
+    );
+    let set = RuleSet::new(&intent);
+    let rules = Vec::from_iter(set.rules.iter().map(|(rule, _)| rule.to_string()));
+    assert_eq!(
+        rules,
+        [
+            "gone shop_api",
+            "shop_api shop_db:5432",
+            "shop_api shop_db:5433",
+            "shop_api 192.0.2.0/24",
+            "web shop_api:80"
+        ]
+    );
+    assert!(
+        set.rules
+            .iter()
+            .filter_map(|(rule, _)| set.problem(rule))
+            .eq(["gone matches no service"])
+    );
+}
+
+#[test]
+fn bad_labels_and_too_many_rules_are_refused() {
+    let mut intent = cluster();
+    let admit = |intent: &Intent, label| admission::admit(intent, &name("new"), &mut labelled(&[label]));
+    for label in [
+        (labels::IN, ""),
+        (labels::IN, "on"),
+        ("netd.policy-in", "enforce"),
+        ("Netd.Allow.From", "web"),
+        (labels::TO, "db:x"),
+    ] {
+        assert!(admit(&intent, label).is_err(), "{label:?}");
+    }
+    let rules = |count| PolicyChange {
+        add: (1..=count).map(|port| format!("web db:{port}")).collect(),
+        remove: Vec::new(),
+    };
+    assert_eq!(admission::change_rules(&intent, &rules(10_000)).unwrap().len(), 10_000);
+    assert_eq!(
+        admission::change_rules(&intent, &rules(20_000)).unwrap_err().reason,
+        "exhausted"
+    );
+    admit(&intent, (labels::IN, "'Enforce' ")).unwrap();
+    intent.fields.cluster.format = None;
+    assert_eq!(
+        admit(&intent, (labels::IN, "enforce")).unwrap_err().reason,
+        "upgrade_unfinished"
+    );
+}
+
+#[test]
+fn a_service_overrides_its_network_and_the_strictest_way_out_counts() {
+    let mut intent = cluster();
+    intent.fields.networks.or_default(name("app")).policy_in = Some(PolicyMode::Enforce);
+    intent.fields.networks.or_default(name("other")).policy_out = Some(PolicyMode::Enforce);
+    add(&mut intent, "open", &[(labels::IN, "off")]);
+    let of = |service, beside: &[&Name]| {
+        let modes = modes::of_endpoint(&intent, Some(&name(service)), &name("app"), beside);
+        format!("{} {}", modes.inward, modes.outward)
+    };
+    assert_eq!(
+        [of("web", &[]), of("open", &[]), of("open", &[&name("other")])],
+        ["enforce off", "off off", "off enforce"]
+    );
+}
+
+fn has_prefix(key: &[u32], prefix: &[u32], length: u32) -> bool {
+    let bit = |words: &[u32], at: u32| u32::from_be(words[at as usize / 32]) >> (31 - at % 32) & 1;
+    (0..length).all(|at| bit(key, at) == bit(prefix, at))
+}
+
+/// Searches like the kernel's program. The keys are sorted by the length of their prefixes.
+fn allows(
+    tables: &Tables,
+    guard: &Guard,
+    direction: u8,
+    (address, identity): (IpAddr, Option<u64>),
+    port: Port,
+) -> bool {
+    let (_, range) = tables
+        .ranges
+        .iter()
+        .rfind(|(key, _)| has_prefix(&identity::words(address).w, &key.address, key.prefix_len))
+        .unwrap();
+    let peers = [
+        identity,
+        (range.zone != guard.zone).then_some(FOREIGN),
+        Some(range.id),
+        Some(range.zone),
+    ];
+    let found = peers.into_iter().flatten().find_map(|peer| {
+        let wanted = RuleKey::new(
+            guard.class,
+            direction,
+            peer,
+            PortBlock::single(port.protocol, port.number.to_be()),
+        );
+        tables
+            .rules
+            .iter()
+            .rfind(|(key, _)| has_prefix(&wanted.data, &key.data, key.prefix_len))
+    });
+    found.is_some_and(|(_, rule)| *rule != NO_RULE)
+}
+
+const ENDS: &[&str] = &[
+    "web",
+    "db",
+    "label:tier=front",
+    "stack:shop",
+    "network:app",
+    "nodes",
+    "outside",
+    "0.0.0.0/0",
+    "::/0",
+    "10.0.0.0/8",
+    "10.1.0.2/31",
+    "10.1.0.4",
+    "10.9.0.0/16",
+];
+const PORTS: &[&str] = &["", ":80", ":79-81", ":81/udp", "/udp", "/icmp"];
+
+proptest! {
+    #[test]
+    fn the_tables_allow_what_the_verdicts_allow(rules in vec((select(ENDS), select(ENDS), select(PORTS)), 0..8)) {
+        compare(rules.iter().map(|(from, to, ports)| format!("{from} {to}{ports}")).collect());
+    }
+}
+
+fn compare(add: Vec<String>) {
+    let mut intent = cluster();
+    intent.fields.cluster.policy_rules = admission::change_rules(
+        &intent,
+        &PolicyChange {
+            add,
+            remove: Vec::new(),
+        },
+    )
+    .unwrap();
+    let modes = Modes {
+        inward: PolicyMode::Enforce,
+        outward: PolicyMode::Enforce,
+    };
+    let locals = BTreeMap::from_iter((1u8..).zip([Some("web"), Some("db"), Some("shop_db"), None]).map(
+        |(host, service)| {
+            (
+                host.into(),
+                Local {
+                    service: service.map(name),
+                    network: name("app"),
+                    v4: Ipv4Addr::new(10, 1, 0, host),
+                    v6: None,
+                    modes,
+                    mapped: Vec::new(),
+                },
+            )
+        },
+    ));
+    let mut peers = Vec::from_iter(locals.values().map(|local| {
+        (
+            local.party(),
+            Some(identity::of_endpoint(local.service.as_ref(), local.v4)),
+        )
+    }));
+    for (address, is_node) in [
+        ("10.9.0.1", true),
+        ("10.9.0.2", false),
+        ("10.8.0.1", false),
+        ("2001:db8::1", false),
+        ("10.1.0.9", false),
+    ] {
+        peers.push((
+            Party {
+                is_node,
+                ..Party::at(&intent, address.parse().unwrap(), None)
+            },
+            is_node.then_some(NODES),
+        ));
+    }
+    let (set, tables) = (RuleSet::new(&intent), lower::tables(&intent, &locals));
+    for (local, guard) in locals.values().map(Local::party).zip(tables.guards.values()) {
+        for (peer, identity) in &peers {
+            for port in [(6, 80), (6, 82), (17, 81), (1, 0)].map(|(protocol, number)| Port { protocol, number }) {
+                for (direction, from, to) in [(IN, peer, &local), (OUT, &local, peer)] {
+                    assert_eq!(
+                        allows(&tables, guard, direction, (peer.addresses[0], *identity), port),
+                        set.judge(from, to, port).permit.is_some(),
+                        "{from:?} {to:?} {port:?} {direction}"
+                    );
+                }
+            }
+        }
+    }
+}
