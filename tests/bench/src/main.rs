@@ -21,6 +21,7 @@ mod joins;
 mod maps;
 mod mesh;
 mod placement;
+mod policy;
 mod process;
 mod raft;
 mod scale;
@@ -148,6 +149,7 @@ fn run(args: &Args) -> anyhow::Result<()> {
         Name::Swarm => swarm::run(&programs, effort)?,
         Name::Faults => faults::run(&programs)?,
         Name::Https => https::run(&programs, effort)?,
+        Name::Policy => policy::run(&programs, effort)?,
         Name::Cni => cni::run(&programs, effort)?,
         Name::Volumes => volumes::run(&programs, effort)?,
         Name::Idle => idle::run(&programs, effort, args.extra.poll)?,

@@ -194,6 +194,13 @@ def move_volume():
     image = f"netd.invalid/web:{64 * '0'}"
     call("POST /v1/images/upload", {"name": image, "platform": "linux/amd64"}, status=400)
     call("POST /v1/images/copies", {"name": image, "uploaded": True})
+    call("POST /v1/policy/rules", {"add": ["web db:5432"]})
+    call("POST /v1/networks/default/policy", {"policy_in": "audit"})
+    call("POST /v1/policy/check", {"from": "db", "to": "db:5432"})
+    for end in ["", "/local"]:
+        call(f"GET /v1/policy{end}")
+        call(f"POST /v1/policy/reset{end}")
+    call("POST /v1/networks/default/policy", {"policy_in": "off"})
     call("POST /v1/https/rotate")
     call("POST /v1/https/shop.test/retry", status=404)
     call("DELETE /v1/services/db")

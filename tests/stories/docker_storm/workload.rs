@@ -106,6 +106,7 @@ fn server_spec(name: &str, server: &Server) -> Result<Value> {
         "publish": [{"published": port, "target": 80, "proto": "tcp"}],
         "update": {"order": order, "parallelism": 2, "monitor_ms": 500, "failure_action": "continue"},
         "drain_timeout_ms": 1000,
+        "labels": {"netd.policy.in": "enforce", "netd.allow.from": if name == "web" { "asker" } else { "asker:80, cache" }},
     }))
 }
 
@@ -134,7 +135,8 @@ fn rotate_ca(storm: &Storm) -> Result<()> {
 pub(super) fn start_askers(storm: &Storm) -> Result<()> {
     let folder = shared_folder(storm.lab);
     fs::create_dir(&folder)?;
-    let script = "while :; do $0 tally --to web:80 --udp --rate 5 --duration 5 >>$1; done";
+    // Policy closes the UDP of db to the askers, on the network whose addresses pass from task to task.
+    let script = "while :; do $0 tally --to db:80 --udp --rate 2 --duration 4 >>$1.forbidden & $0 tally --to web:80 --udp --rate 5 --duration 5 >>$1; wait; done";
     let command = json!(["sh", "-c", script, storm.manager().tool(), folder.join(ASKER)]);
     let spec = json!({"mode": "global", "networks": ["app", "small"], "command": command});
     storm.write("PUT", &format!("/v1/services/{ASKER}"), &spec)
@@ -151,6 +153,19 @@ pub(super) fn ask(storm: &Storm, seconds: u64) -> Result<()> {
     }
     storm.wait_for_second(seconds)?;
     let outside: Vec<Tally> = clients.iter_mut().map(|c| c.report(PATIENCE)).collect::<Result<_>>()?;
+    let forbidden = Vec::from_iter(
+        fs::read_to_string(file.with_extension("forbidden"))?
+            .lines()
+            .flat_map(serde_json::from_str::<Tally>),
+    );
+    ensure!(
+        !forbidden.is_empty() && forbidden.iter().all(|tally| tally.ok() == 0),
+        "a forbidden connection has succeeded: {forbidden:?}"
+    );
+    storm.count(
+        "check: a forbidden connection has failed",
+        forbidden.iter().map(|tally| tally.tried).sum(),
+    );
     let inside = Vec::from_iter(
         fs::read_to_string(file)?
             .lines()

@@ -129,7 +129,8 @@ fn selectors_match(server: &Host, query: &str) -> anyhow::Result<()> {
             end = rest.find('}').context("an open brace")? + 1;
         }
         // A healthy cluster has no finding, and this one has no public name.
-        if &rest[..end] != "netd_node_finding" && !rest.starts_with("netd_https_") {
+        if &rest[..end] != "netd_node_finding" && !rest.starts_with("netd_https_") && !rest.starts_with("netd_policy_")
+        {
             has_result(server, &rest[..end])?;
         }
     }

@@ -101,6 +101,10 @@ fn add_networks(host: &Host) -> anyhow::Result<()> {
         put(host, &format!("/v1/networks/{name}"), spec.clone())?;
         used.push(spec);
     }
+    host.netctl("network update vlan -d --policy-in audit --policy-out audit")?
+        .ok()?;
+    host.netctl("policy allow -d web db:5432")?.ok()?;
+    used.push(json!({"policy_in": "audit", "policy_out": "audit"}));
     ensure_all_fields::<NetworkFields>(&used)
 }
 
@@ -115,6 +119,7 @@ fn add_services(host: &Host) -> anyhow::Result<()> {
     let native = json!({
         "runner": "mine", "run": {"image": "web"}, "ports_optional": true, "monitor_overlaps": true,
         "behaviour": "netd", "https": {"shop.test": {"port": 80}}, "allow_link_local": ["169.254.77.7"], "drain_delay_ms": 1, "read_metrics": true,
+        "policy_in": "audit", "policy_out": "audit",
     });
     // No node may run the proxy, so nothing is ordered.
     host.netctl(

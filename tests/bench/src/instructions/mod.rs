@@ -55,8 +55,12 @@ pub(super) fn inside(programs: &Path, effort: Effort, extra: &Extra) -> anyhow::
         for &contender in &extra.contenders {
             all.push(ui::during(&format!("{}{}", prefix(tunnel), name(contender)), || {
                 let side = set_up(programs, contender, tunnel)?;
-                count(&side, contender, tunnel, effort, &extra.profile)
-                    .inspect_err(|_| eprintln!("{}", side.lab.tail(20)))
+                let plain = count(&side, contender, tunnel, effort, &extra.profile)
+                    .inspect_err(|_| eprintln!("{}", side.lab.tail(20)))?;
+                for &rules in extra.rules.iter().filter(|_| is_netd(contender)) {
+                    figures.extend(with_policy(&side, &plain, tunnel, effort, rules)?);
+                }
+                Ok(plain)
             })?);
         }
         figures.extend(all.iter().flat_map(|own| compare(own, &all, tunnel)));
@@ -157,6 +161,34 @@ fn count(
         loads,
         at_rest,
     })
+}
+
+/// The costs with `enforce` in both directions and so many rules for the server, against those without policy.
+fn with_policy(side: &Side, plain: &Counts, tunnel: Tunnel, effort: Effort, rules: u16) -> anyhow::Result<Vec<Figure>> {
+    let n1 = side.lab.host("n1")?;
+    let ports = Vec::from_iter((1..=rules).map(|port| port.to_string())).join(",");
+    n1.netctl(&format!("policy allow -d web web:{ports}"))?.ok()?;
+    n1.netctl("network update bench --policy-in enforce --policy-out enforce")?
+        .ok()?;
+    let guarded = count(side, plain.contender, tunnel, effort, &[])?;
+    let view: model::api::PolicyView =
+        serde_json::from_str(&tests::managers::http(&n1.socket(), "GET", "/v1/policy", None, "")?.1)?;
+    ensure!(
+        view.rules.len() == usize::from(rules) && view.edges.iter().any(|edge| edge.passed_in > 0),
+        "policy has judged nothing, or --rules does not ascend"
+    );
+    let mut figures = Vec::new();
+    for (at, (load, unit)) in LOADS.into_iter().enumerate() {
+        let rounds = Vec::from_iter(guarded.loads[at].iter().copied().zip(plain.loads[at].iter().copied()));
+        figures.extend(Figure::of_costs(
+            "mesh",
+            format!("{}_{}{load}_{rules}_rules", name(plain.contender), prefix(tunnel)),
+            "no policy",
+            unit,
+            &rounds,
+        ));
+    }
+    Ok(figures)
 }
 
 /// TCP sizes its window and its bursts by round-trip times, which here follow the scheduler. A stream's cost would

@@ -109,6 +109,21 @@ story({
     await shows(service(page, "cache"), /4\/4/);
   },
 
+  async "policy draws who talks to whom"(page) {
+    netctl("policy allow web api:80");
+    netctl("policy allow api db:80");
+    netctl("network update app --policy-in audit");
+    netctl("service update db --policy-in enforce");
+    for (const pair of ["web api", "api db", "api cache"]) netctl(`trace ${pair}:80`);
+    assert.throws(() => netctl("trace web db:80"));
+    const section = page.locator("#policy");
+    await shows(section, /web.*db on 80: denied.*api.*cache on 80: passes without a rule/s);
+    await section.scrollIntoViewIfNeeded();
+    await audit(page, "policy");
+    netctl("service update db --policy-in default");
+    netctl("network update app --policy-in off");
+  },
+
   async "markup in a runner's message stays text"(page) {
     api("PUT", "/v1/services/odd", { runner: "mine", replicas: 1, placement: { constraints: ["node.hostname==n2"] } });
     await opener(page, "odd").click();
