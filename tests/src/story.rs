@@ -30,9 +30,9 @@ pub fn in_lab_with(name: &str, options: Options, story: impl FnOnce(&Lab) -> any
     });
     let told = made.and_then(|lab| story(&lab).map_err(|error| error.context(lab.tail(60))));
     if let Err(error) = told {
-        // The chain's first entry is the logs; the reason belongs at the end, where a person looks.
+        // The chain's first entry is the logs. The reason stands at both ends, since long output gets cut.
         let reasons: Vec<String> = error.chain().map(ToString::to_string).collect();
-        panic!("\n{}", reasons.join("\n"));
+        panic!("{}\n{}", error.root_cause(), reasons.join("\n"));
     }
 }
 

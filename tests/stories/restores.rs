@@ -35,7 +35,7 @@ fn restore(host: &Host, backup: &str) -> Result<String> {
 }
 
 fn serves(lab: &Lab, through: &Host) -> Result<()> {
-    let words = format!("--to {} -n 5", through.at(80));
+    let words = format!("--to {} -n 5", through.at(90));
     eventually("web to answer", LIMIT, || {
         all_answered(lab.client()?, None, &words).map(|_| true)
     })
@@ -73,7 +73,7 @@ fn survivors_keep_their_addresses_and_their_encryption() {
         // So n2 gets its block of addresses only after the backup.
         n1.netctl("cluster update node-grace=1h daemon-grace=1h")?.ok()?;
         start_web(n1, "app", 0)?;
-        n1.netctl("service publish web 80")?.ok()?;
+        n1.netctl("service publish web 90:80")?.ok()?;
         n2.pause_netd()?;
         n1.netctl("service scale web=2 --detach")?.ok()?;
         let backup = back_up(n1)?;
@@ -121,7 +121,7 @@ fn every_feature_is_restored_on_surviving_hosts_and_on_a_new_one() {
         n1.start_netd()?;
         n1.init_cluster_with("--set node-grace=1s")?;
         every_feature::fill(n1, n2)?;
-        n1.netctl("service publish web 80")?.ok()?;
+        n1.netctl("service publish web 90:80")?.ok()?;
         let specs = |host: &Host| -> Result<Vec<Value>> {
             every_feature::SERVICES
                 .iter()

@@ -23,12 +23,10 @@ mod tests {
     fn this_very_process_is_seen() {
         let me = std::process::id();
         let before = super::cpu_seconds(me).unwrap();
-        // 50 ms of work are five ticks.
         let begun = std::time::Instant::now();
-        while begun.elapsed() < std::time::Duration::from_millis(50) {
-            std::hint::spin_loop();
+        while super::cpu_seconds(me).unwrap() <= before {
+            assert!(begun.elapsed().as_secs() < 30, "no tick was counted");
         }
-        assert!(super::cpu_seconds(me).unwrap() > before);
         assert!(super::cpu_seconds(u32::MAX).is_err());
     }
 }
