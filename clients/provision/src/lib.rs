@@ -6,6 +6,7 @@
 mod apply;
 mod cluster;
 mod destination;
+pub mod fuzz;
 mod host;
 mod options;
 mod own_files;

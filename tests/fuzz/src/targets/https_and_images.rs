@@ -17,6 +17,7 @@ pub(super) fn open(bytes: &[u8]) {
     }
     assert!(text.starts_with(pushed_image::short(&text)));
     let _ = netd_https::Certificate::parse(bytes, "a.test");
+    let _ = netd_https::OrderRecord::decode(bytes);
     let _ = netd_images::Config::parse(bytes.to_vec());
 }
 

@@ -162,6 +162,11 @@ pub fn all() -> Vec<FuzzTarget> {
             open: rules::open,
         },
         FuzzTarget {
+            name: "new-hosts",
+            seeds: netd_provision::fuzz::seeds,
+            open: netd_provision::fuzz::read,
+        },
+        FuzzTarget {
             name: "compose-project",
             seeds: stack_file::project_seeds,
             open: stack_file::open_project,

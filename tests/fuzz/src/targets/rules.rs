@@ -9,6 +9,7 @@ pub(super) fn open(bytes: &[u8]) {
         // The log stores this text.
         assert_eq!(Rule::parse(&rule.to_string()), Ok(vec![rule]));
     }
+    let _ = (text.parse::<model::spec::PolicyMode>(), model::link_local::parse(&text));
     let spec = ServiceSpec {
         labels: [(labels::FROM.to_owned(), text.to_string())].into(),
         ..ServiceSpec::default()
@@ -22,6 +23,8 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
         "label:a=b [2001:db8::/32]:443",
         "10.0.0.0/8 stack:shop/icmp",
         "nodes label:a=b:1",
+        "enforce",
+        "169.254.77.7, 169.254.77.8",
         "service:nodes network:app",
     ]
     .map(Vec::from)
