@@ -239,3 +239,13 @@ pub struct NodesUpdate {
     /// Health of each node, as the node that answers sees it.
     pub nodes: BTreeMap<NodeId, NodeHealth>,
 }
+
+/// `GET /v1/status/summary`: the status at a size that a person reads.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct StatusSummary {
+    /// In a cluster of more than 1,000 backends, a service lists none if all its tasks serve all their ports.
+    pub status: Status,
+    /// The number of backends that are left out. `GET /v1/services` has them, in pages.
+    pub omitted_backends: u64,
+}

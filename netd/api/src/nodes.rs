@@ -15,7 +15,7 @@ use cluster::{
 };
 use model::{
     ApiError, Code, Intent, NodeId,
-    api::{ChangeAnswer, NodeChange, NodeHealth, NodeView, RoleAnswer, RoleChange},
+    api::{ChangeAnswer, Convergence, NodeChange, NodeHealth, NodeView, RoleAnswer, RoleChange},
     intent::{ObjectKey, Role},
     row::RowBody,
     spec::Resources,
@@ -40,21 +40,29 @@ use crate::{
 
 /// Lists every node. Fills in manager-only fields if a manager answers.
 pub(crate) async fn views(c: &ClusterMember) -> Vec<NodeView> {
-    let sources = Sources::of(c);
-    let ids = sources.intent.nodes.keys().copied().collect();
-    views_of(c, sources, ids).await
+    views_with(c, progress(c, 0).await)
 }
 
-async fn views_of(c: &ClusterMember, sources: Sources, ids: Vec<NodeId>) -> Vec<NodeView> {
+pub(crate) fn views_with(c: &ClusterMember, progress: Option<Convergence>) -> Vec<NodeView> {
+    let sources = Sources::of(c);
+    let ids = sources.intent.nodes.keys().copied().collect();
+    views_of(c, sources, ids, progress)
+}
+
+fn views_of(c: &ClusterMember, sources: Sources, ids: Vec<NodeId>, progress: Option<Convergence>) -> Vec<NodeView> {
     let Sources { intent, facts, .. } = sources;
-    let progress = progress(c, 0).await;
+    let reported: BTreeMap<_, _> = progress
+        .iter()
+        .flat_map(|p| &p.nodes)
+        .map(|node| (node.id, node))
+        .collect();
     let leader = c.leader();
     let loads = loads(&intent);
     ids.iter()
         .filter_map(|id| intent.nodes.get_key_value(id))
         .map(|(id, n)| {
             let row = cluster::view::node_row(&facts, *id);
-            let told = progress.as_ref().and_then(|p| p.nodes.iter().find(|p| p.id == *id));
+            let told = reported.get(id);
             let load = loads.get(id).copied().unwrap_or_default();
             let all = n.machine.capacity;
             // The last report of a node that hangs, or has no manager, lacks just that.
@@ -154,7 +162,7 @@ pub(crate) async fn list(State(d): State<ApiState>, Query(q): Query<ListQuery>) 
             .map(|(id, _)| (id.0, *id)),
     );
     let ids = page.into_iter().map(|(_, id)| id).collect();
-    let items = views_of(&c, sources, ids).await;
+    let items = views_of(&c, sources, ids, progress(&c, 0).await);
     Ok(Page { items, next, position })
 }
 
@@ -321,7 +329,7 @@ pub(crate) fn warning(voters: usize) -> Option<String> {
 }
 
 /// How far every node has come with a revision; `None` without a leader.
-pub(crate) async fn progress(c: &ClusterMember, revision: u64) -> Option<model::api::Convergence> {
+pub(crate) async fn progress(c: &ClusterMember, revision: u64) -> Option<Convergence> {
     let query = format!("/v1/convergence?revision={revision}");
     from_leader(c, &query, |m| m.progress(revision, &c.intent(), &c.facts(), c.me))
         .await

@@ -57,7 +57,7 @@ const FEATURES: &[&str] = &[
     "fixed-addresses", "small-subnets",
     "encryption", "behind-nat",
     "upgrade", "behaviour", "volumes", "volume-moves", "cut-off", "recovery", "verdicts", "log-level", "datapath",
-    "drain-delay", "read-metrics", "task-bytes", "https", "images", "policy",
+    "drain-delay", "read-metrics", "task-bytes", "https", "images", "policy", "status-summary",
 ];
 
 #[rustfmt::skip]
@@ -68,6 +68,7 @@ fn on_socket() -> Vec<Route> {
         route("GET /v1/healthz", Here, Read, status::healthz, "Whether netd is alive"),
         route("GET /v1/readyz", Here, Read, status::readyz, "Whether its first plan is applied"),
         route("GET /v1/status", Here, Read, status::status, "Everything that this node knows").on_any_node(),
+        route("GET /v1/status/summary", Here, Read, status::summary, "The same without a large cluster's healthy backends"),
         route("GET /v1/convergence", Reports, Read, status::convergence, "The nodes that have a revision"),
         route("GET /v1/metrics", Here, Read, metrics::scrape, "This node's metrics, for Prometheus").on_any_node(),
         route("GET /v1/flows", Here, Read, flows::all, "Traffic counters of all nodes"),

@@ -4,7 +4,7 @@ use axum::extract::State;
 use cluster::{floating, upgrade};
 use model::{
     Code,
-    api::{Convergence, Liveness, Status},
+    api::{Convergence, Liveness, ServiceView, Status, StatusSummary},
 };
 use netd_lifecycle::{ClusterMember, Daemon};
 
@@ -16,6 +16,9 @@ use crate::{
     services,
     stream_query::ConvergenceQuery,
 };
+
+/// A summary lists all backends up to this number.
+const FEW_BACKENDS: usize = 1000;
 
 pub(crate) async fn healthz() -> Answer<Liveness> {
     Answer(Liveness {
@@ -108,7 +111,7 @@ pub(crate) async fn status(State(d): State<ApiState>) -> Result<Answer<Status>, 
         applied: reconciled.applied,
         leader: c.leader(),
         converged,
-        nodes: nodes::views(&c).await,
+        nodes: nodes::views_with(&c, progress),
         networks: networks::views(&c),
         services: services::views(&c).await,
         taken: c.to_manager.intent_transfers(),
@@ -118,6 +121,26 @@ pub(crate) async fn status(State(d): State<ApiState>) -> Result<Answer<Status>, 
         encryption: c.encryption(),
         problems,
     }))
+}
+
+pub(crate) async fn summary(daemon: State<ApiState>) -> Result<Answer<StatusSummary>, Fail> {
+    let Answer(mut status) = status(daemon).await?;
+    let mut omitted_backends = 0;
+    if status.services.iter().map(|view| view.backends.len()).sum::<usize>() > FEW_BACKENDS {
+        for view in status.services.iter_mut().filter(|view| is_whole(view)) {
+            omitted_backends += std::mem::take(&mut view.backends).len() as u64;
+        }
+    }
+    Ok(Answer(StatusSummary {
+        status,
+        omitted_backends,
+    }))
+}
+
+fn is_whole(view: &ServiceView) -> bool {
+    view.service.spec.job.is_none()
+        && view.ready == view.wanted
+        && view.backends.iter().all(|b| b.in_use && b.silent.is_empty())
 }
 
 /// The problems that concern this node alone.

@@ -56,7 +56,7 @@ pub(crate) enum Ca {
     Show,
     /// Replace the CA without downtime: nodes trust both CAs, renew their certificates, then drop the old CA.
     #[command(
-        after_help = "Example:\n  netctl cluster ca rotate\n  netctl cluster ca rotate --ca-cert root.pem     its key is an external signer's (external-ca)\n\nTokens change with it. A node that is away meanwhile comes back by itself; if it was away for two changes:\n  netctl cluster renew TOKEN ADDR, on that node."
+        after_help = "Example:\n  netctl cluster ca rotate\n  netctl cluster ca rotate --ca-cert root.pem     its key is an external signer's (external-ca)\n\nTokens change with it. A node that is away meanwhile comes back by itself; if it was away for five changes:\n  netctl cluster renew TOKEN ADDR, on that node."
     )]
     Rotate {
         /// Certificate of the new CA; by default the managers generate a CA.

@@ -55,7 +55,7 @@ pub(crate) enum Verb {
     /// Set or remove labels of a node; tasks whose constraints no longer match move away.
     #[command(after_help = "Examples:\n  netctl node label n2 zone=a disk=ssd\n  netctl node label n2 zone-")]
     Label(availability::Labels),
-    /// Move all tasks off nodes; each task stops once its replacement is ready.
+    /// Move all tasks off nodes.
     #[command(after_help = "Examples:\n  netctl node drain n2\n  netctl node drain n2 --move-volumes")]
     Drain(availability::Drain),
     /// Stop placing new tasks on nodes; running tasks stay.

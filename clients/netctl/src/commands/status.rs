@@ -8,7 +8,7 @@ use std::{
 use clap::Args;
 use model::{
     ApiError, Code,
-    api::{AddressView, BackendView, NodeHealth, NodeView, ServiceView, Status},
+    api::{AddressView, BackendView, NodeHealth, NodeView, ServiceView, Status, StatusSummary},
 };
 use tokio::time::sleep;
 
@@ -66,20 +66,52 @@ pub(crate) async fn run(cx: &Context, args: StatusArgs) -> Run {
 /// The parts of the screen that [`Status`] lacks.
 #[derive(Default)]
 struct Extras {
+    omitted_backends: u64,
     addresses: Vec<AddressView>,
     https: Vec<model::api::HttpsView>,
     upgrade: Option<String>,
     bypassed: Vec<model::api::BypassedRules>,
 }
 
+async fn fetch_summary(cx: &Context) -> Result<StatusSummary, ApiError> {
+    let whole = async {
+        Ok(StatusSummary {
+            status: cx.client.get("/v1/status").await?,
+            omitted_backends: 0,
+        })
+    };
+    if matches!(cx.out.format, Format::Json) {
+        return whole.await;
+    }
+    let mut summary: StatusSummary = match cx.client.get("/v1/status/summary").await {
+        // A netd before 0.4.
+        Err(e) if e.code == Code::NotFound => return whole.await,
+        answer => answer?,
+    };
+    if matches!(cx.out.format, Format::Wide) && summary.omitted_backends > 0 {
+        summary.status.services = cx.client.list("/v1/services").await?.items;
+        summary.omitted_backends = 0;
+    }
+    Ok(summary)
+}
+
+/// Whether the summary has left its backends out, since all serve.
+fn is_summarised(s: &ServiceView) -> bool {
+    s.backends.is_empty() && s.ready > 0 && s.ready == s.wanted
+}
+
 async fn fetch(cx: &Context) -> Result<(Status, Extras), ApiError> {
-    let status = cx.client.get("/v1/status").await;
-    let status: Status = status.map_err(|e| names::with_frozen_table(e, cx.client.target()))?;
+    let summary = fetch_summary(cx).await;
+    let StatusSummary {
+        status,
+        omitted_backends,
+    } = summary.map_err(|e| names::with_frozen_table(e, cx.client.target()))?;
     let has_names = status
         .services
         .iter()
         .any(|view| !view.service.spec.fields.https.is_empty());
     let extras = Extras {
+        omitted_backends,
         addresses: address::list(cx).await?,
         https: match status.converged {
             Some(_) if has_names => cx.client.get("/v1/https").await.unwrap_or_default(),
@@ -100,7 +132,7 @@ fn is_degraded(s: &Status) -> bool {
     let dead = |n: &NodeView| matches!(n.health, NodeHealth::Down | NodeHealth::DaemonDown);
     let short = |s: &ServiceView| {
         let v = wait::service_progress(s, &[]);
-        !v.job && v.ready < v.wanted
+        !v.job && v.ready < v.wanted && !is_summarised(s)
     };
     s.nodes.iter().any(dead) || s.services.iter().any(short) || !trouble(s).is_empty()
 }
@@ -121,7 +153,7 @@ fn screen(s: &Status, extras: &Extras, out: Output) -> Result<String, ApiError> 
     let mut text = String::new();
     if s.me.is_none() {
         text.push_str("this node is in no cluster\ntry: netctl cluster init\ntry: netctl cluster join TOKEN ADDR\n");
-        problems(&mut text, s, out);
+        problems(&mut text, s, extras, out);
         return Ok(text);
     }
     text.push_str(&format!("cluster {}\n", s.cluster));
@@ -144,6 +176,12 @@ fn screen(s: &Status, extras: &Extras, out: Output) -> Result<String, ApiError> 
     }
     if !s.services.is_empty() {
         section(&mut text, "services", &services(&s.services), out)?;
+    }
+    if extras.omitted_backends > 0 {
+        text.push_str(&format!(
+            "  {} healthy backends are not shown; try: netctl status -o wide\n",
+            extras.omitted_backends
+        ));
     }
     text.push_str(&format!(
         "\nkernel writes  {} in the last of {} reconciles, {} in all\n",
@@ -173,7 +211,7 @@ fn screen(s: &Status, extras: &Extras, out: Output) -> Result<String, ApiError> 
     {
         text.push_str(&format!("\nwarning: {}\n", paint(&warning, Tone::Warn, out.color)));
     }
-    problems(&mut text, s, out);
+    problems(&mut text, s, extras, out);
     Ok(text)
 }
 
@@ -249,8 +287,9 @@ fn counters(s: &Status, drops: bool) -> String {
     texts.join(", ")
 }
 
-fn problems(text: &mut String, s: &Status, out: Output) {
-    let backends = s.services.iter().map(|service| service.backends.len()).sum();
+fn problems(text: &mut String, s: &Status, extras: &Extras, out: Output) {
+    let backends =
+        s.services.iter().map(|service| service.backends.len()).sum::<usize>() + extras.omitted_backends as usize;
     for finding in netd_doctor::size::examine(s.nodes.len(), backends) {
         text.push_str(&format!(
             "\nwarning: {}\n",
@@ -299,7 +338,10 @@ fn services(services: &[ServiceView]) -> Table {
         let ports = s.service.published().texts();
         let head = vec![
             cell(&s.name),
-            service::health_cell(s),
+            match is_summarised(s) {
+                true => Cell::toned(format!("{}/{}", s.ready, s.wanted), Tone::Good),
+                false => service::health_cell(s),
+            },
             cell(service::vips(&s.service).join(",")),
             cell(ports.join(",")),
             cell(""),

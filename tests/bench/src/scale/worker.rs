@@ -55,7 +55,7 @@ pub(super) fn measure(
     ui::during("100 changes a second", || worker.churn(effort))?;
     worker.memory("")?;
     ui::during("netd is killed and started", || worker.restart(&mut backends))?;
-    ui::during("status", || worker.problems())?;
+    ui::during("status", || worker.time_status().and_then(|()| worker.problems()))?;
     host.kill_netd()?;
     Ok(worker.figures)
 }
@@ -204,6 +204,18 @@ impl Worker<'_> {
         self.note("restart_s", "s", &[took.as_secs_f64()]);
         self.note("restart_cpu_s", "CPU s", &[self.cpu()?]);
         self.change(backends, 0, true).map(drop)
+    }
+
+    fn time_status(&mut self) -> anyhow::Result<()> {
+        let mut times = Vec::new();
+        for _ in 0..3 {
+            let began = Instant::now();
+            let output = self.host.netctl("status")?;
+            ensure!(output.stdout.contains("kernel writes"), "no status: {}", output.stderr);
+            times.push(began.elapsed().as_secs_f64());
+        }
+        self.note("status_s", "s", &times);
+        Ok(())
     }
 
     /// A full table of the kernel is one of them.
