@@ -31,7 +31,7 @@ pub use objects::{
     PeerIn, Range, Route, RouteKey, RouteKind, Rule, Sandbox, Stray, Sysctl, Tunnel, WantedNamespace, WantedObjects,
     ranges,
 };
-pub use plan::{Conflict, OverlayPlan, plan, plan_growth};
+pub use plan::{ChangedEndpoints, Conflict, EndpointPart, OverlayPlan, plan, plan_growth};
 pub use protection::{Protection, TunnelKind, VpnState, inner_address};
 pub use step::{LinkUpdate, OverlayStep, device_of};
 pub use tc_filter::{

@@ -373,6 +373,34 @@ impl ObservedObjects {
         }
     }
 
+    pub fn space_mut(&mut self, ns: &Ns) -> Option<&mut ObservedNamespace> {
+        match ns {
+            Ns::Host => Some(&mut self.host),
+            Ns::Sandbox(path) => match self.sandboxes.get_mut(path)? {
+                ObservedSandbox::Ours(space) => Some(space),
+                ObservedSandbox::Absent | ObservedSandbox::Foreign => None,
+            },
+            Ns::Task(path) => self.tasks.get_mut(path)?.as_mut(),
+        }
+    }
+
+    /// Only the devices of the host and of the sandboxes.
+    pub fn into_devices(self) -> ObservedObjects {
+        let devices = |space: ObservedNamespace| ObservedNamespace {
+            links: space.links,
+            ..ObservedNamespace::default()
+        };
+        let sandboxes = self.sandboxes.into_iter().map(|(path, sandbox)| match sandbox {
+            ObservedSandbox::Ours(space) => (path, ObservedSandbox::Ours(devices(space))),
+            other => (path, other),
+        });
+        ObservedObjects {
+            host: devices(self.host),
+            sandboxes: sandboxes.collect(),
+            ..ObservedObjects::default()
+        }
+    }
+
     /// Index of a device of the host's namespace.
     pub fn host_index(&self, name: &str) -> Option<u32> {
         self.host.links.get(name).map(|l| l.index)

@@ -6,7 +6,7 @@ use anyhow::{Context, ensure};
 use lab::{Host, eventually};
 use model::api::EndpointView;
 use tests::managers::SETTLED;
-use tests::{address_kept, all_answered, by_ipvs, create_web, in_cluster, running, status, vip_of};
+use tests::{address_kept, all_answered, by_ipvs, create_web, in_cluster, reboot, running, status, vip_of};
 
 #[test]
 fn workers_go_on_without_managers() {
@@ -133,26 +133,4 @@ fn held(host: &Host) -> anyhow::Result<BTreeSet<String>> {
         .chain(pins.split_whitespace())
         .map(str::to_owned)
         .collect())
-}
-
-/// Simulates a reboot: kills all processes and clears the kernel's state and /run.
-fn reboot(host: &Host) -> anyhow::Result<()> {
-    host.power_cut()?;
-    for line in [
-        "rm -rf /sys/fs/bpf/netd",
-        "ip link del nx0",
-        "nft delete table inet netd",
-        "find /run/netd/netns /run/netns -type f -exec umount {} ;",
-        "rm -rf /run/netd /run/netns",
-    ] {
-        // Not all of it is there on every host.
-        host.sh(line)?;
-    }
-    for tool in ["iptables-legacy", "ip6tables-legacy"].iter().filter(|_| by_ipvs()) {
-        for table in ["raw", "mangle", "nat", "filter"] {
-            host.sh(&format!("{tool} -t {table} -F"))?.ok()?;
-            host.sh(&format!("{tool} -t {table} -X"))?.ok()?;
-        }
-    }
-    host.heal()
 }

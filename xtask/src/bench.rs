@@ -50,6 +50,8 @@ pub enum Name {
     Policy,
     /// The CPU time of a node with 100 and 1,000 quiet tasks, and of Traefik's poll of 2,000 services.
     Idle,
+    /// The CPU time of a new task beside 50 and beside 1,000 others; a reboot with 500.
+    Dense,
     /// A real worker on each data path among 4,700 simulated nodes with 100,000 endpoints.
     Scale,
 }

@@ -150,6 +150,12 @@ impl FlowProgram {
             .sum())
     }
 
+    /// Replaces some tasks of the shortcut. Returns the number of writes.
+    pub fn replace_shortcuts(&mut self, before: &Shortcuts, after: &Shortcuts) -> Result<u64, BpfError> {
+        self.refresh()?;
+        self.tasks.replace(&before.tasks, &after.tasks)
+    }
+
     /// For a view that may be old: keeps the entries that it confirms, and leaves other packets to the filters.
     pub fn confirm_shortcuts(&mut self, mut wanted: Shortcuts) -> Result<usize, BpfError> {
         let (tasks, members) = (self.tasks.get_all(), self.members.get_all());

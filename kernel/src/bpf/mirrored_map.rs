@@ -131,6 +131,18 @@ impl<K: Plain + Ord + Default, V: Plain + Eq + Default> MirroredMap<K, V> {
         self.sync(&all)
     }
 
+    /// Replaces the entries `before` by those `after`, and leaves all others. Returns the number of writes.
+    pub fn replace(&mut self, before: &BTreeMap<K, V>, after: &BTreeMap<K, V>) -> Result<u64, BpfError> {
+        let mut writes = 0;
+        for (key, value) in after.iter().filter(|(key, value)| before.get(key) != Some(value)) {
+            writes += u64::from(self.upsert(*key, *value)?);
+        }
+        for key in before.keys().filter(|key| !after.contains_key(key)) {
+            writes += u64::from(self.remove(key)?);
+        }
+        Ok(writes)
+    }
+
     /// Returns false if the entry already had this value.
     pub fn upsert(&mut self, key: K, value: V) -> Result<bool, BpfError> {
         if self.stale {

@@ -73,7 +73,7 @@ impl NamespaceCache {
     /// Whether a round would find anything else than the last did. Costs two system calls for each namespace.
     pub fn has_changes(&mut self) -> bool {
         self.host.take_if(|host| host.take());
-        self.sandboxes.retain(|path, sandbox| sandbox.is_unchanged(path));
+        self.note_sandbox_events();
         self.tasks.retain(|path, task| task.subscription.is_unchanged(path));
         let differs = |(key, value): (&String, &String)| sysctl::read(key).ok().flatten().as_ref() != Some(value);
         self.host.is_none()
@@ -106,6 +106,14 @@ impl NamespaceCache {
         self.skip_sandbox_events();
         self.tasks
             .retain(|path, task| wanted.tasks.get(path) == Some(&task.wanted) && task.subscription.is_unchanged(path));
+    }
+
+    pub(super) fn note_sandbox_events(&mut self) {
+        self.sandboxes.retain(|path, sandbox| sandbox.is_unchanged(path));
+    }
+
+    pub(super) fn forget_task(&mut self, path: &Path) {
+        self.tasks.remove(path);
     }
 
     pub(super) fn skip_sandbox_events(&self) {

@@ -9,6 +9,7 @@
 mod apply;
 mod cache;
 mod carrier;
+mod endpoints;
 mod host_reading;
 mod observe;
 mod read_namespace;
@@ -23,7 +24,12 @@ use std::{
 
 use overlay::{Abilities, DesiredOverlay, ObservedObjects, OverlayPlan, OverlayStep, WantedObjects};
 
-pub use self::{apply::apply, cache::NamespaceCache, observe::observe};
+pub use self::{
+    apply::apply,
+    cache::NamespaceCache,
+    endpoints::{EndpointRound, reconcile_endpoints},
+    observe::observe,
+};
 use crate::modules::Lack;
 use crate::{
     firewall::FirewallError,
@@ -231,7 +237,8 @@ pub fn reconcile_cached(
 
 /// Applies a plan that rests on the last round with this cache. Returns `false` if another round is needed.
 pub fn apply_unread(plan: &OverlayPlan, cache: &mut NamespaceCache) -> bool {
-    let is_applied = !cache.has_changes() && apply(plan).failed.is_empty();
+    cache.note_sandbox_events();
+    let is_applied = apply(plan).failed.is_empty();
     if is_applied {
         cache.skip_sandbox_events();
     }

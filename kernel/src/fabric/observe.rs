@@ -87,7 +87,7 @@ pub(super) fn observe_with(
     Ok(Survey { observed, unreadable })
 }
 
-fn task(
+pub(super) fn task(
     path: &Path,
     wanted: &WantedNamespace,
     cache: Option<&mut NamespaceCache>,

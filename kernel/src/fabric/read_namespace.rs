@@ -31,7 +31,7 @@ pub(super) fn sysctls(
     Ok(out)
 }
 
-fn seen_link(l: &Link) -> ObservedLink {
+pub(super) fn seen_link(l: &Link) -> ObservedLink {
     let vxlan = l.vxlan.filter(|v| v.external && !v.learning);
     let tunnel = l.vxlan.filter(|v| !v.external && l.lower_elsewhere);
     let trusts_senders = tunnel.is_some_and(|v| !v.learning);

@@ -7,7 +7,7 @@ use std::{
 
 use netlink_packet_route::{
     RouteNetlinkMessage as Message,
-    route::{RouteAttribute, RouteMessage},
+    route::{RouteAddress, RouteAttribute, RouteMessage},
 };
 use netlink_sys::protocols::NETLINK_ROUTE;
 use nix::{
@@ -121,11 +121,20 @@ fn route_event(route: &RouteMessage) -> Event {
     Event::Route { index }
 }
 
+fn is_ipv6_multicast(route: &RouteMessage) -> bool {
+    route
+        .attributes
+        .iter()
+        .any(|attribute| matches!(attribute, RouteAttribute::Destination(RouteAddress::Inet6(to)) if to.is_multicast()))
+}
+
 fn event(answer: &Answer) -> Option<Event> {
     match decode::message(answer)? {
         Message::NewLink(l) => Some(Event::Link(decode::link(l))),
         Message::DelLink(l) => Some(Event::LinkGone(decode::link(l))),
         Message::NewAddress(a) | Message::DelAddress(a) => Some(Event::Address { index: a.header.index }),
+        // Each device gets one when it comes up.
+        Message::NewRoute(r) if is_ipv6_multicast(&r) => None,
         Message::NewRoute(r) if u8::from(r.header.protocol) != PROTOCOL => Some(route_event(&r)),
         Message::NewRule(r) => (decode::rule(r)?.protocol != PROTOCOL).then_some(Event::Route { index: None }),
         Message::DelRoute(r) => Some(route_event(&r)),

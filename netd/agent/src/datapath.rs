@@ -9,7 +9,7 @@ use std::{
 
 use cluster::{encryption::EncryptionReport, rows::Facts};
 use model::{
-    ApiError, EndpointId, Intent, NodeId, Shared, Vni,
+    ApiError, EndpointId, Intent, Map, NodeId, Shared, Vni,
     api::{DatapathLocation, KernelWrites},
     row::Datapath,
 };
@@ -55,7 +55,7 @@ pub struct Reconciled {
     /// Problems by endpoint.
     pub endpoints: BTreeMap<EndpointId, String>,
     /// Host-side interface index of each fully attached endpoint.
-    pub attached: BTreeMap<EndpointId, u32>,
+    pub attached: Map<EndpointId, u32>,
     /// The endpoints that policy lets reach nothing outside.
     pub shut_in: BTreeSet<EndpointId>,
     /// Overlay MTU, in bytes.

@@ -1,23 +1,28 @@
 //! Keeps the DNS server's table and sockets equal to the view and this node's endpoints.
 
 use std::{
+    collections::BTreeSet,
     net::Ipv4Addr,
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
 };
 
+use model::EndpointId;
 use netd_config::Config;
-use tokio::sync::watch;
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep_until},
+};
 
 use crate::{
     datapath::check_interval,
     datapath_handle::DatapathHandle,
     dns_server::DnsServer,
-    endpoints::LocalEndpoints,
+    endpoints::{EndpointSnapshot, LocalEndpoints, Scope},
     local_view::LocalView,
     long_work,
-    name_table::{self, NameTableUpdater},
+    name_table::{self, NameTableUpdater, dns_settings},
     row_publisher::RowPublisher,
 };
 
@@ -30,8 +35,8 @@ const MANY_NODES: usize = 64;
 pub struct NameService {
     /// The server's address inside tasks' namespaces.
     address: Ipv4Addr,
-    /// Serialises updates of the server's namespaces.
-    sync_lock: tokio::sync::Mutex<()>,
+    /// The endpoints that the server has, and those of them that are shut in. Its lock serialises updates.
+    synced: tokio::sync::Mutex<Option<(EndpointSnapshot, BTreeSet<EndpointId>)>>,
     server: DnsServer,
     table: watch::Sender<Arc<dns::NameTable>>,
     /// The table is empty until the first reconciler pass has ended.
@@ -43,7 +48,7 @@ impl NameService {
         let table = watch::Sender::default();
         NameService {
             address: config.dns.address,
-            sync_lock: tokio::sync::Mutex::new(()),
+            synced: tokio::sync::Mutex::default(),
             server: DnsServer::start(table.subscribe(), config),
             table,
             has_table: watch::Sender::new(false),
@@ -82,24 +87,43 @@ impl NameService {
         // Until the first table, no endpoint may count as attached, and the kernel would lose its names.
         let _ = self.has_table.subscribe().wait_for(|has| *has).await;
         // Keep an older snapshot from being applied after a newer one.
-        let _turn = self.sync_lock.lock().await;
+        let mut synced = self.synced.lock().await;
         let status = datapath.status();
-        let wanted = name_table::served_namespaces(endpoints.table().all(), &status.shut_in, self.address);
+        let now = EndpointSnapshot {
+            endpoints: endpoints.table().all().clone(),
+            devices: status.attached.clone(),
+        };
+        // After a cancellation, the next call visits all.
+        let last = synced.take().filter(|(last, shut_in)| {
+            let is_rewired = |id| last.devices.get(id) != now.devices.get(id);
+            shut_in.symmetric_difference(&status.shut_in).all(is_rewired)
+        });
+        let scope = last.map_or(Scope::All, |(last, _)| {
+            now.changed_since(&last, |a, b| dns_settings(a) != dns_settings(b))
+        });
+        let wanted = |scope| name_table::served_namespaces(&now.endpoints, scope, &status.shut_in, self.address);
         // Failures appear in the status of the endpoint and of the node.
-        let _ = self.server.sync(wanted).await;
+        if !scope.is_empty() && self.server.sync_within(&scope, wanted(&scope)).await.is_none() {
+            self.server.sync(wanted(&Scope::All)).await;
+        }
+        *synced = Some((now, status.shut_in.clone()));
     }
 
     /// Syncs the namespaces whenever endpoints change, and periodically.
     pub(crate) async fn keep_namespaces(&self, endpoints: &LocalEndpoints, datapath: &DatapathHandle) {
         let mut attachments = datapath.attachment_changes();
         let mut endpoint_changes = endpoints.changes();
+        let mut checked = Instant::now();
         loop {
             self.sync_namespaces(endpoints, datapath).await;
             let failed = !self.server.problems().borrow().is_empty();
             // Checks that each path still leads to the same namespace, and that its sockets are served.
             let resync = check_interval(endpoints.table().all().len());
             let r = tokio::select! {
-                () = tokio::time::sleep(if failed { RETRY } else { resync }) => continue,
+                () = sleep_until(checked + if failed { RETRY } else { resync }) => {
+                    (*self.synced.lock().await, checked) = (None, Instant::now());
+                    continue;
+                }
                 r = attachments.changed() => r,
                 r = endpoint_changes.changed() => r,
             };

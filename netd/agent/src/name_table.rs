@@ -10,11 +10,11 @@ use cluster::{
     rows::Facts,
     view::{self, EndpointFact, EndpointIndex, endpoints, endpoints_at, is_usable},
 };
-use model::{EndpointId, EndpointRow, Intent, NodeId};
+use model::{EndpointId, EndpointRow, Intent, Map, NodeId};
 
 use crate::{
     dns_server::{ADDRESS, EndpointNs},
-    endpoints::Endpoint,
+    endpoints::{Endpoint, Scope},
 };
 
 /// The name table and its inputs, so that an update touches only the changed services.
@@ -129,15 +129,35 @@ pub fn build(intent: &Intent, facts: &Facts) -> dns::NameTable {
     table
 }
 
+/// All that [`served_namespaces`] reads of an endpoint, except its path.
+pub(crate) fn dns_settings(e: &Endpoint) -> impl PartialEq {
+    let state = (e.attached, e.attachment.is_some(), e.ended, e.problem.is_none());
+    (
+        state,
+        e.slot,
+        &e.primary,
+        &e.interface,
+        &e.network,
+        e.vni,
+        e.docker,
+        &e.dns,
+        e.follows_swarm,
+    )
+}
+
 /// The namespaces to serve, each with the networks of its endpoints, starting with the first interface's.
 pub fn served_namespaces(
-    endpoints: &BTreeMap<EndpointId, Endpoint>,
+    endpoints: &Map<EndpointId, Endpoint>,
+    scope: &Scope,
     shut_in: &BTreeSet<EndpointId>,
     address: Ipv4Addr,
 ) -> BTreeMap<EndpointNs, dns::View> {
     // A runtime waits for a new attachment, so its sockets open while the reconciler makes its interface.
     let is_coming = |e: &Endpoint| e.attachment.is_some() && !e.ended && e.problem.is_none();
-    let mut sorted: Vec<_> = endpoints.iter().filter(|(_, e)| e.attached || is_coming(e)).collect();
+    let mut sorted: Vec<_> = scope
+        .select(endpoints)
+        .filter(|(_, e)| e.attached || is_coming(e))
+        .collect();
     // A task may choose the names of its interfaces, and its first endpoint has its settings.
     sorted.sort_by_key(|(_, e)| (e.slot.is_none() || e.primary.is_some(), e.interface.len(), &e.interface));
     let mut out = BTreeMap::new();

@@ -9,6 +9,9 @@ use crate::{Agent, hardware};
 /// Delay before a report, to coalesce a burst of changes.
 const REPORT_DELAY: Duration = Duration::from_millis(5);
 
+/// A report lists every task. The least time between two grows by this much with each of the first 1,000.
+const PAUSE_PER_TASK: Duration = Duration::from_micros(500);
+
 /// Sends a report whenever one of its inputs changes. Every part of the agent contributes to it.
 pub(crate) async fn send_reports(agent: &Agent) {
     let mut reconciled = agent.datapath.status_changes();
@@ -30,6 +33,7 @@ pub(crate) async fn send_reports(agent: &Agent) {
         let pass = reconciled.borrow_and_update().clone();
         let placed = intent.borrow_and_update().clone();
         let (current, past) = agent.tasks.report(&mut tasks, &placed, now);
+        let interval = netd_rpc::report_interval(&placed).max(PAUSE_PER_TASK * current.len().min(1000) as u32);
         let mut problems = pass.problems.clone();
         problems.extend(agent.tasks.missing_runners(&placed, current.keys().cloned()));
         problems.extend(runners.problems());
@@ -75,7 +79,7 @@ pub(crate) async fn send_reports(agent: &Agent) {
         if r.is_err() {
             return;
         }
-        let pause = netd_rpc::report_interval(&placed).saturating_sub(now.elapsed());
+        let pause = interval.saturating_sub(now.elapsed());
         tokio::time::sleep(pause.max(REPORT_DELAY)).await;
     }
 }

@@ -1,8 +1,13 @@
 //! Keeps this node's gossip rows in step with its endpoints and their listening ports.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
-use model::{EndpointId, EndpointRow, NodeRow, RowBody, RowKey, row::EndpointExtras};
+use cluster::view::{changed_services, each_difference};
+use model::{EndpointId, EndpointRow, Intent, Map, NodeRow, Row, RowBody, RowKey, Shared, row::EndpointExtras};
 use netd_rpc::NodeAddresses;
 use tokio::{
     sync::watch,
@@ -76,8 +81,9 @@ impl RowPublisher<'_> {
         }
         let group = {
             let mut table = self.endpoints.table();
-            table.update_served(&self.view.intent());
-            table.group(id)
+            let group = table.group(id);
+            table.update_served(&self.view.intent(), group.keys());
+            group
         };
         for id in group.keys() {
             self.publish_row(id);
@@ -145,18 +151,17 @@ impl RowPublisher<'_> {
         let mut endpoints = self.endpoints.changes();
         let mut attachments = self.datapath.attachment_changes();
         let mut listeners = ListenerWatch::new();
+        let (mut last, mut resync_at) = (None, Instant::now());
         loop {
             // Mark the inputs as seen first, so that a change during the reading triggers another round.
             let now = intent.borrow_and_update().clone();
             endpoints.mark_unchanged();
             let mut facts = self.view.node_facts_changes();
-            self.endpoints.table().apply_intent(&now);
-            let status = self.datapath.status();
-            listeners.follow(&self.endpoints.table(), &status.attached);
-            listeners.read_due(self.endpoints, &now).await;
-            self.endpoints.table().update_served(&now);
-            self.publish_all();
-            let mut check_at = Instant::now() + RESYNC;
+            if resync_at <= Instant::now() {
+                (last, resync_at) = (None, Instant::now() + RESYNC);
+            }
+            last = Some(self.publish_changed(last, &now, &mut listeners).await);
+            let mut check_at = resync_at;
             let woken = loop {
                 tokio::select! {
                     () = listeners.wait() => if listeners.read_due(self.endpoints, &now).await { break Ok(()) },
@@ -173,22 +178,94 @@ impl RowPublisher<'_> {
         }
     }
 
+    /// Publishes the rows that may differ from those of `last`, or all. Returns the inputs of this round.
+    async fn publish_changed(
+        &self,
+        last: Option<RowInputs>,
+        intent: &Arc<Intent>,
+        listeners: &mut ListenerWatch,
+    ) -> RowInputs {
+        let own_rows = self.view.facts().rows.get(&self.view.me()).cloned().unwrap_or_default();
+        let mut now = RowInputs {
+            intent: intent.clone(),
+            own_rows,
+            endpoints: self.endpoints.table().all().clone(),
+        };
+        let mut due = last
+            .and_then(|last| now.changed_since(&last))
+            .unwrap_or_else(|| self.all_ids());
+        self.endpoints.table().apply_intent(intent, &due);
+        let status = self.datapath.status();
+        listeners.follow(&self.endpoints.table(), &status.attached);
+        listeners.read_due(self.endpoints, intent).await;
+        {
+            let mut table = self.endpoints.table();
+            due.extend(now.endpoints.diff(table.all()).map(|(id, ..)| id.clone()));
+            table.update_served(intent, &due);
+            now.endpoints = table.all().clone();
+        }
+        self.publish(&due);
+        now
+    }
+
     /// Publishes all rows from the newest intent, and makes the local facts include them at once.
     pub(crate) fn publish_all_now(&self) {
-        self.endpoints.table().apply_intent(&self.view.intent());
-        self.publish_all();
+        let ids = self.all_ids();
+        self.endpoints.table().apply_intent(&self.view.intent(), &ids);
+        self.publish(&ids);
         self.gossip.flush_facts();
     }
 
-    fn publish_all(&self) {
-        let ids: BTreeSet<EndpointId> = self.endpoints.table().all().keys().cloned().collect();
-        for id in &ids {
+    /// Those of the table, and those that have a row.
+    fn all_ids(&self) -> BTreeSet<EndpointId> {
+        let mut ids: BTreeSet<EndpointId> = self.endpoints.table().all().keys().cloned().collect();
+        ids.extend(self.gossip.own_keys().iter().filter_map(endpoint_of));
+        ids
+    }
+
+    /// Also withdraws the rows of those that have gone.
+    fn publish(&self, ids: &BTreeSet<EndpointId>) {
+        for id in ids {
             self.publish_row(id);
-        }
-        for key in self.gossip.own_keys() {
-            if matches!(&key, RowKey::Endpoint(id) if !ids.contains(id)) {
-                self.gossip.remove(key);
+            let table = self.endpoints.table();
+            if table.get(id).is_none() {
+                self.gossip.remove(RowKey::Endpoint(id.clone()));
             }
         }
+    }
+}
+
+struct RowInputs {
+    intent: Arc<Intent>,
+    own_rows: Arc<BTreeMap<RowKey, Shared<Row>>>,
+    endpoints: Map<EndpointId, Endpoint>,
+}
+
+impl RowInputs {
+    /// The endpoints whose rows may be outdated. `None` stands for all.
+    fn changed_since(&self, last: &RowInputs) -> Option<BTreeSet<EndpointId>> {
+        if self.intent.networks != last.intent.networks {
+            return None;
+        }
+        let mut ids = BTreeSet::from_iter(last.endpoints.diff(&self.endpoints).map(|(id, ..)| id.clone()));
+        if !Arc::ptr_eq(&last.own_rows, &self.own_rows) {
+            each_difference(&last.own_rows, &self.own_rows, |key, _, _| ids.extend(endpoint_of(key)));
+        }
+        let services = changed_services(&last.intent, &self.intent);
+        if !services.is_empty() {
+            let of_them = self
+                .endpoints
+                .iter()
+                .filter(|(_, e)| e.service.as_ref().is_some_and(|name| services.contains(name)));
+            ids.extend(of_them.map(|(id, _)| id.clone()));
+        }
+        Some(ids)
+    }
+}
+
+fn endpoint_of(key: &RowKey) -> Option<EndpointId> {
+    match key {
+        RowKey::Endpoint(id) => Some(id.clone()),
+        _ => None,
     }
 }

@@ -14,14 +14,14 @@ use crate::{
     answer::{Answer, Fail, segment},
     body::Body,
     labels,
-    page::{FROM_SNAPSHOT, ListQuery, Page, range_after},
+    page::{FROM_SNAPSHOT, ListQuery, Page},
     parameters::Query,
 };
 
 pub(crate) async fn list(State(d): State<ApiState>, Query(q): Query<ListQuery>) -> Result<Page<EndpointView>, Fail> {
     let c = d.cluster()?;
     let (intent, table) = (c.intent(), c.endpoints());
-    let rest = table.all().range(range_after(q.after::<EndpointId>()?));
+    let rest = table.all().after(q.after::<EndpointId>()?);
     let (page, next) = q.take(rest.filter(|(_, e)| q.label.matches(labels::of_service(&intent, e.service.as_ref()))));
     let items = page.into_iter().map(|(id, e)| c.endpoint_view(id, e)).collect();
     // The watch also has the other nodes' endpoints.

@@ -91,7 +91,12 @@ impl LockedManager {
                     let views = {
                         let status = reconciled.borrow().clone();
                         let endpoints = endpoints.lock().unwrap_or_else(|e| e.into_inner());
-                        name_table::served_namespaces(endpoints.all(), &status.shut_in, address)
+                        name_table::served_namespaces(
+                            endpoints.all(),
+                            &netd_agent::endpoints::Scope::All,
+                            &status.shut_in,
+                            address,
+                        )
                     };
                     // `sync` logs its own failures.
                     let _ = dns_server.sync(views).await;

@@ -6,7 +6,6 @@ mod incremental;
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::{Path, PathBuf},
-    sync::Arc,
 };
 
 use kernel::{
@@ -28,6 +27,7 @@ use crate::{
     conntrack::Conntrack,
     desired::{self, MeshFollower, ViewInputs},
     error::KernelError,
+    held_overlay::HeldOverlay,
     outcome::{PassOutcome, failed_steps},
     pass_inputs::PassInputs,
     rule_locations,
@@ -65,7 +65,7 @@ struct Balanced {
 /// A pass without problems, after which the kernel matched the view.
 struct CleanPass {
     view: ViewInputs,
-    desired: Arc<DesiredOverlay>,
+    overlay: HeldOverlay,
     /// Networks whose sandbox exists.
     sandboxes_present: BTreeSet<Vni>,
 }
@@ -225,21 +225,21 @@ impl Ipvs {
             Extent::All
         };
         // After any failure below, the next pass is a full one.
-        let last = self.last_clean.take().filter(|_| extent == Extent::All);
+        let mut last = self.last_clean.take().filter(|_| extent == Extent::All);
         let resync = std::mem::replace(&mut self.resync_due, false);
         let balanced = self.balanced.take();
         let mut now = pass.view();
-        let followed = last
-            .as_ref()
-            .filter(|_| !resync)
-            .and_then(|last| Some((last, self.follow_overlay(last, &now, pass, outcome)?)));
-        let (desired, sandboxes_present) = match followed {
-            Some((last, desired)) => {
-                outcome.attached.clone_from(&last.view.host.ifindex);
-                (desired, last.sandboxes_present.clone())
-            }
+        let followed = last.as_mut().filter(|_| !resync).and_then(|last| {
+            Some((
+                self.follow_overlay(last, &now, pass, outcome)?,
+                last.sandboxes_present.clone(),
+            ))
+        });
+        let (overlay, sandboxes_present) = match followed {
+            Some(followed) => followed,
             None => self.apply_objects(pass, extent, outcome)?,
         };
+        let desired = &overlay.desired;
         outcome.mtu = desired.node.as_ref().map_or(0, |n| n.mtu);
         now.host.ifindex.clone_from(&outcome.attached);
         pass.host.ifindex.clone_from(&outcome.attached);
@@ -247,13 +247,12 @@ impl Ipvs {
             last.filter(|last| last.sandboxes_present == sandboxes_present && self.is_cached(&sandboxes_present));
         let followed = last
             .zip(balanced)
-            .and_then(|(last, balanced)| self.follow_services(balanced, &now, &last.desired, &desired, outcome));
+            .and_then(|(last, balanced)| self.follow_services(balanced, &now, &last.overlay.desired, desired, outcome));
         let balanced = match followed {
             Some(balanced) => balanced,
             None => {
                 let mesh = MeshFollower::new(now.clone());
-                let outline =
-                    self.apply_balancing(pass, mesh.whole(), &desired, &sandboxes_present, extent, outcome)?;
+                let outline = self.apply_balancing(pass, mesh.whole(), desired, &sandboxes_present, extent, outcome)?;
                 Balanced { mesh, outline }
             }
         };
@@ -261,7 +260,7 @@ impl Ipvs {
             self.balanced = Some(balanced);
             self.last_clean = Some(CleanPass {
                 view: now,
-                desired,
+                overlay,
                 sandboxes_present,
             });
         }
@@ -275,7 +274,7 @@ impl Ipvs {
         pass: &mut PassInputs<'_>,
         extent: Extent,
         outcome: &mut PassOutcome,
-    ) -> Result<(Arc<DesiredOverlay>, BTreeSet<Vni>), KernelError> {
+    ) -> Result<(HeldOverlay, BTreeSet<Vni>), KernelError> {
         let desired = desired::desired_overlay(pass.intent, pass.facts, &pass.host, pass.endpoints);
         if extent == Extent::All {
             self.close_stale_sandboxes(&desired);
@@ -311,7 +310,7 @@ impl Ipvs {
         }
         let sandboxes_present = desired.networks.keys().copied().filter(|vni| space(*vni).is_some());
         let sandboxes_present = sandboxes_present.collect();
-        Ok((Arc::new(desired), sandboxes_present))
+        Ok((HeldOverlay::new(desired, round.survey.observed), sandboxes_present))
     }
 
     /// Gives vacant sandboxes the check of tasks' sources before their first veth exists. Returns the number of writes.

@@ -10,21 +10,26 @@ use std::{
     time::{Duration, Instant},
 };
 
-use kernel::rtnl::{Event, Events, RtnlError};
+use kernel::rtnl::{Events, RtnlError};
+use netd_agent::datapath::Reconciled;
+use tokio::sync::watch;
 
-use crate::wake::{RESYNC_INTERVAL, ResyncHandle, Wake};
+use crate::{
+    veth_events::VethEvents,
+    wake::{RESYNC_INTERVAL, ResyncHandle, Wake},
+};
 
-/// Delay of the resync after an event of a task's veth. Nearly all of these are echoes of netd's own writes.
+/// Delay of the resync after an event of a task's veth. If netd has removed it, its pass ends meanwhile.
 const ECHO_DELAY: Duration = Duration::from_millis(200);
 
 /// Wakes the reconciler when somebody touches links, addresses or routes of the host. The thread ends at the first
 /// event after the reconciler's end.
-pub(crate) fn watch_rtnetlink(resync: ResyncHandle) -> std::io::Result<()> {
+pub(crate) fn watch_rtnetlink(resync: ResyncHandle, status: watch::Receiver<Arc<Reconciled>>) -> std::io::Result<()> {
     let mut events = Events::open().map_err(std::io::Error::other)?;
     std::thread::Builder::new()
         .name("kernel-events".into())
         .spawn(move || {
-            if let Err(e) = follow_rtnetlink(&mut events, &resync) {
+            if let Err(e) = follow_rtnetlink(&mut events, &resync, &status) {
                 tracing::warn!(
                     "kernel events cannot be read: {e}; changes are found within {} s",
                     RESYNC_INTERVAL.as_secs()
@@ -34,8 +39,13 @@ pub(crate) fn watch_rtnetlink(resync: ResyncHandle) -> std::io::Result<()> {
     Ok(())
 }
 
-fn follow_rtnetlink(events: &mut Events, resync: &ResyncHandle) -> Result<(), RtnlError> {
-    let mut veths = BTreeSet::new();
+fn follow_rtnetlink(
+    events: &mut Events,
+    resync: &ResyncHandle,
+    status: &watch::Receiver<Arc<Reconciled>>,
+) -> Result<(), RtnlError> {
+    let mut veths = VethEvents::default();
+    let mut disturbed = BTreeSet::new();
     let mut due: Option<Instant> = None;
     loop {
         let seen = match due {
@@ -43,33 +53,19 @@ fn follow_rtnetlink(events: &mut Events, resync: &ResyncHandle) -> Result<(), Rt
             None => events.next()?,
         };
         let now = Instant::now();
-        for event in &seen {
-            due = if is_of_task_veth(event, &mut veths) {
-                due.or(Some(now + ECHO_DELAY))
-            } else {
-                Some(now)
-            };
+        let mut resyncs = false;
+        if due.take_if(|due| *due <= now).is_some() {
+            resyncs = status.borrow().attached.values().any(|index| disturbed.contains(index));
         }
-        if due.take_if(|due| *due <= now).is_some() && !resync.request() {
+        for event in &seen {
+            resyncs |= !veths.note(event);
+        }
+        if due.is_none() && veths.has_disturbed() {
+            (disturbed, due) = (veths.take_disturbed(), Some(now + ECHO_DELAY));
+        }
+        if (resyncs && !resync.request()) || status.has_changed().is_err() {
             return Ok(());
         }
-    }
-}
-
-/// `veths` collects the indices of these devices.
-fn is_of_task_veth(event: &Event, veths: &mut BTreeSet<u32>) -> bool {
-    match event {
-        Event::Link(link) if overlay::names::is_task_veth(&link.name) => {
-            veths.insert(link.index);
-            true
-        }
-        Event::LinkGone(link) => veths.remove(&link.index),
-        Event::Route { index: Some(index) } => veths.contains(index),
-        Event::Lost => {
-            veths.clear();
-            false
-        }
-        _ => false,
     }
 }
 

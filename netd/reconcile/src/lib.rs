@@ -13,6 +13,7 @@ mod encryption;
 mod error;
 mod foreign_chains;
 mod guards;
+mod held_overlay;
 mod ipvs;
 mod kernel_events;
 mod map_growth;
@@ -26,6 +27,7 @@ mod reserved_ports;
 mod rule_locations;
 mod sysctl_restore;
 mod unused_networks;
+mod veth_events;
 mod wake;
 
 use std::{
@@ -75,7 +77,7 @@ impl Reconciler {
             wake: wake.clone(),
             requested: Arc::new(AtomicBool::new(true)),
         };
-        watch_rtnetlink(resync.clone())?;
+        watch_rtnetlink(resync.clone(), status.clone())?;
         watch_ipsec_policies(resync.clone())?;
         // A data path that caches its rules polls them for changes itself.
         watch_nftables(

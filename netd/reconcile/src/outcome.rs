@@ -8,7 +8,7 @@ use std::{
 
 use kernel::fabric::Round;
 use mesh::MeshProblem;
-use model::{EndpointId, error::chain};
+use model::{EndpointId, Map, error::chain};
 use netd_agent::{
     datapath::{EncryptionStatus, RuleLocations},
     endpoints::Endpoint,
@@ -37,7 +37,7 @@ pub struct PassOutcome {
     /// Problems by endpoint.
     pub endpoints: BTreeMap<EndpointId, String>,
     /// Host-side interface index of each fully attached endpoint.
-    pub attached: BTreeMap<EndpointId, u32>,
+    pub attached: Map<EndpointId, u32>,
     /// The endpoints that policy lets reach nothing outside.
     pub shut_in: BTreeSet<EndpointId>,
     /// Overlay MTU, in bytes.
@@ -74,7 +74,7 @@ impl PassOutcome {
     }
 
     /// Records the result of reconciling the objects.
-    pub(crate) fn record_round(&mut self, round: &Round, endpoints: &BTreeMap<EndpointId, Endpoint>) {
+    pub(crate) fn record_round(&mut self, round: &Round, endpoints: &Map<EndpointId, Endpoint>) {
         self.writes += round.report.done as u64;
         for step in &round.plan.steps {
             tracing::debug!("overlay: {step}");

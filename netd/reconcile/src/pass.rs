@@ -3,7 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
-    path::{Path, PathBuf},
+    path::PathBuf,
     sync::{Arc, atomic::AtomicBool},
     time::Instant,
 };
@@ -11,11 +11,11 @@ use std::{
 use cluster::{port_set::PortSet, rows::Facts, view};
 use kernel::{fabric::NamespaceCache, firewall::foreign_chains::RequiredTraffic, rtnl::Rtnl};
 use mesh::ipvs::Family;
-use model::{EndpointId, Intent, encryption::EncryptionPhase, error::chain, row::Datapath};
+use model::{EndpointId, Intent, Map, encryption::EncryptionPhase, error::chain, row::Datapath};
 use netd_agent::{
     datapath::{ChosenDatapath, DatapathInputs},
     datapath_choice::{self, DatapathLeftovers, DatapathSupport, LastDatapath},
-    endpoints::{Endpoint, Endpoints},
+    endpoints::{Endpoint, Endpoints, Scope},
     host,
 };
 use netd_config::Config;
@@ -242,7 +242,7 @@ impl KernelHandles {
         self.rtnl.remove_floating_addresses(|_| true)?;
         self.reserved_ports.sync(&PortSet::default())?;
         self.task_reserved_ports
-            .sync(&PortSet::default(), &BTreeMap::new(), &mut Vec::new());
+            .sync(&PortSet::default(), &Scope::All, &BTreeMap::new(), &mut Vec::new());
         match &mut self.datapath {
             DatapathHandles::Ebpf(e) => e.unload()?,
             DatapathHandles::Ipvs(i) => i.unload()?,
@@ -272,7 +272,7 @@ impl KernelHandles {
         inputs: &DatapathInputs,
         intent: &Arc<Intent>,
         facts: &Arc<Facts>,
-        endpoints: &BTreeMap<EndpointId, Endpoint>,
+        endpoints: &Map<EndpointId, Endpoint>,
         publish_addresses: &dyn Fn(&BTreeSet<IpAddr>),
     ) -> PassOutcome {
         let mut outcome = PassOutcome::default();
@@ -298,7 +298,7 @@ impl KernelHandles {
         inputs: &DatapathInputs,
         intent: &Arc<Intent>,
         facts: &Arc<Facts>,
-        endpoints: &BTreeMap<EndpointId, Endpoint>,
+        endpoints: &Map<EndpointId, Endpoint>,
         publish_addresses: &dyn Fn(&BTreeSet<IpAddr>),
         outcome: &mut PassOutcome,
     ) -> Result<(), KernelError> {
@@ -379,7 +379,7 @@ impl KernelHandles {
             addresses,
             local_routes: observed_host.local_routes.clone(),
             devices: observed_host.devices.clone(),
-            ifindex: BTreeMap::new(),
+            ifindex: Map::new(),
             unused_networks: self
                 .unused_networks
                 .update(intent, endpoints.values().map(|e| e.vni), Instant::now()),
@@ -429,13 +429,9 @@ impl KernelHandles {
         };
         self.guards.pass(intent, facts, endpoints, outcome);
         // Reserve ports before the task is reported as attached and its command starts.
-        let mut tasks: BTreeMap<&Path, BTreeSet<u32>> = BTreeMap::new();
-        for (id, e) in endpoints {
-            let devices = tasks.entry(&e.netns).or_default();
-            devices.extend(outcome.attached.get(id));
-        }
-        let problems = &mut outcome.problems;
-        outcome.writes += self.task_reserved_ports.sync(published, &tasks, problems);
+        outcome.writes +=
+            self.task_reserved_ports
+                .follow(published, endpoints, &outcome.attached, &mut outcome.problems);
         let in_shared_chains = match &self.datapath {
             DatapathHandles::Ebpf(_) => false,
             DatapathHandles::Ipvs(i) => i.uses_shared_chains(),

@@ -1,10 +1,10 @@
 //! The inputs of a pass, for both data paths.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::sync::Arc;
 
 use cluster::rows::Facts;
 use kernel::fabric::{self, Extent, NamespaceCache, Round};
-use model::{EndpointId, Intent};
+use model::{EndpointId, Intent, Map};
 use netd_agent::{datapath::DatapathInputs, endpoints::Endpoint, host::Host};
 use overlay::WantedObjects;
 
@@ -19,7 +19,7 @@ pub(crate) struct PassInputs<'a> {
     pub(crate) inputs: &'a DatapathInputs,
     pub(crate) intent: &'a Arc<Intent>,
     pub(crate) facts: &'a Arc<Facts>,
-    pub(crate) endpoints: &'a BTreeMap<EndpointId, Endpoint>,
+    pub(crate) endpoints: &'a Map<EndpointId, Endpoint>,
     pub(crate) observed_host: Host,
     pub(crate) sysctl_restore: &'a mut SysctlRestore,
     pub(crate) namespaces: &'a mut NamespaceCache,
@@ -41,6 +41,7 @@ impl PassInputs<'_> {
         };
         self.sysctl_restore.record_originals(&wanted.host.sysctls)?;
         let round = fabric::reconcile_cached(wanted, self.namespaces, extent)?;
+        outcome.attached.clear();
         outcome.record_round(&round, self.endpoints);
         if extent == Extent::All {
             outcome.writes += self.sysctl_restore.restore_unwanted(&round.wanted.host.sysctls)?;
@@ -53,7 +54,7 @@ impl PassInputs<'_> {
             intent: self.intent.clone(),
             facts: self.facts.clone(),
             host: self.host.clone().into(),
-            endpoints: self.endpoints.clone().into(),
+            endpoints: self.endpoints.clone(),
         }
     }
 }

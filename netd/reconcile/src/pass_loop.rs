@@ -12,7 +12,7 @@ use std::{
 };
 
 use cluster::{rows::Facts, view};
-use model::{EndpointId, Intent, Shared, api::KernelWrites};
+use model::{EndpointId, Intent, Map, Shared, api::KernelWrites};
 use netd_agent::{
     datapath::{DatapathInputs, Reconciled, check_interval},
     endpoints::Endpoint,
@@ -20,6 +20,7 @@ use netd_agent::{
 use tokio::sync::watch;
 
 use crate::{
+    outcome::PassOutcome,
     pass::KernelHandles,
     problem_names,
     wake::{RESYNC_INTERVAL, Wake},
@@ -65,7 +66,11 @@ pub(crate) struct PassLoop {
     polled_at: Instant,
     /// The facts of the last pass, and this node's endpoints in it.
     facts: Arc<Facts>,
-    endpoints: BTreeMap<EndpointId, Endpoint>,
+    endpoints: Map<EndpointId, Endpoint>,
+    /// Those whose process has ended.
+    ended: BTreeSet<EndpointId>,
+    /// The endpoints that agreed with the last status.
+    marked: Map<EndpointId, Endpoint>,
     /// Something other than the view has asked for the next pass.
     needs_whole_pass: bool,
 }
@@ -139,7 +144,9 @@ impl PassLoop {
             caches_read_at: Instant::now(),
             polled_at: Instant::now(),
             facts: Arc::default(),
-            endpoints: BTreeMap::new(),
+            endpoints: Map::new(),
+            ended: BTreeSet::new(),
+            marked: Map::new(),
             needs_whole_pass: true,
         }
     }
@@ -366,21 +373,52 @@ impl PassLoop {
         true
     }
 
+    /// Tells the table which endpoints are attached, and their problems.
+    fn mark_endpoints(&mut self, before: &Reconciled, outcome: &PassOutcome) {
+        let Ok(mut table) = self.inputs.endpoints.lock() else {
+            return;
+        };
+        let changed = self.marked.diff(&self.endpoints).map(|(id, ..)| id);
+        let moved = before.attached.diff(&outcome.attached).map(|(id, ..)| id);
+        let due = changed
+            .chain(moved)
+            .chain(before.endpoints.keys())
+            .chain(outcome.endpoints.keys());
+        let mut marked = self.endpoints.clone();
+        for (id, e) in due.filter_map(|id| self.endpoints.get_key_value(id)) {
+            let (attached, problem) = (outcome.attached.contains_key(id), outcome.endpoints.get(id));
+            if e.attached != attached || e.problem.as_ref() != problem {
+                table.update_volatile(id, |e| (e.attached, e.problem) = (attached, problem.cloned()));
+                // A successor with its id may equal the unmarked endpoint.
+                marked.remove(id);
+            }
+        }
+        self.marked = marked;
+    }
+
     fn pass(&mut self) -> PassEnd {
         self.needs_whole_pass = false;
         self.choose_resync();
         let began = Instant::now();
         let intent = self.inputs.intent.borrow().clone();
         let facts = self.inputs.facts.borrow().clone();
-        let endpoints = self
+        let mut endpoints = self
             .inputs
             .endpoints
             .lock()
             .map(|e| e.all().clone())
             .unwrap_or_default();
+        for (id, _, now) in self.endpoints.diff(&endpoints) {
+            match now.is_some_and(|e| e.ended) {
+                true => self.ended.insert(id.clone()),
+                false => self.ended.remove(id),
+            };
+        }
         self.endpoints.clone_from(&endpoints);
         // The namespace path of an ended process may lead to another process by now.
-        let (ended, endpoints): (BTreeMap<_, _>, BTreeMap<_, _>) = endpoints.into_iter().partition(|(_, e)| e.ended);
+        for id in &self.ended {
+            endpoints.remove(id);
+        }
         let before = self.status.borrow().clone();
         if intent.revision == 0 {
             // An unknown intent must not be treated as an empty one.
@@ -432,22 +470,11 @@ impl PassLoop {
             tracing::warn!("not applied: {p}");
         }
         outcome.problems.append(&mut outcome.warnings);
-        for id in ended.keys() {
+        for id in &self.ended {
             let why = format!("its process has ended; try: netctl endpoint rm {id}");
             outcome.endpoints.insert(id.clone(), why);
         }
-        if let Ok(mut table) = self.inputs.endpoints.lock() {
-            for (id, e) in endpoints.iter().chain(&ended) {
-                let attached = outcome.attached.contains_key(id);
-                let problem = outcome.endpoints.get(id).cloned();
-                if e.attached != attached || e.problem != problem {
-                    table.update_volatile(id, |e| {
-                        e.attached = attached;
-                        e.problem = problem;
-                    });
-                }
-            }
-        }
+        self.mark_endpoints(&before, &outcome);
         let mut held = before.held.clone();
         view::follow_held(&mut held, &self.facts, &facts);
         self.facts = facts;

@@ -1,14 +1,12 @@
 //! Adds service names to problem messages, since the mesh core knows services only by number.
 
-use std::collections::BTreeMap;
-
-use model::{EndpointId, Intent, Name};
+use model::{EndpointId, Intent, Map, Name};
 use netd_agent::endpoints::Endpoint;
 
 use crate::desired::port_mappings::service_index;
 
 /// Names the endpoint where the service stands for its port mappings.
-pub(crate) fn name_endpoints(endpoints: &BTreeMap<EndpointId, Endpoint>, text: &mut String) {
+pub(crate) fn name_endpoints(endpoints: &Map<EndpointId, Endpoint>, text: &mut String) {
     for (id, index) in endpoints.iter().filter_map(|(id, e)| Some((id, service_index(e)?))) {
         *text = text.replace(&format!("service #{index}"), &format!("endpoint {id}"));
     }

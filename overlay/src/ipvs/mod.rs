@@ -27,7 +27,7 @@ use std::{
 use ipnet::IpNet;
 use model::{EndpointId, Mac, Vni};
 
-pub use self::shortcut::{Shortcuts, shortcuts};
+pub use self::shortcut::{Shortcuts, shortcuts, shortcuts_of_part};
 use crate::{
     desired::{DesiredOverlay, OverlayEndpoint, OverlayNetwork, OverlayNode},
     ebpf::{self, Abilities, IPV6_MIN_MTU, MAIN, set},

@@ -30,6 +30,16 @@ pub struct Shortcuts {
 
 /// The entries for the devices in `observed`. `folder` holds the sandboxes.
 pub fn shortcuts(desired: &DesiredOverlay, observed: &ObservedObjects, folder: &Path) -> Shortcuts {
+    shortcuts_of_part(desired, desired, observed, folder)
+}
+
+/// Like [`shortcuts`], for the endpoints and members of `part` alone.
+pub fn shortcuts_of_part(
+    desired: &DesiredOverlay,
+    part: &DesiredOverlay,
+    observed: &ObservedObjects,
+    folder: &Path,
+) -> Shortcuts {
     let Some(node) = &desired.node else {
         return Shortcuts::default();
     };
@@ -38,7 +48,7 @@ pub fn shortcuts(desired: &DesiredOverlay, observed: &ObservedObjects, folder: &
         _ => None,
     };
     let networks = distinct_networks(desired);
-    let tasks = desired.endpoints.iter().flat_map(|(id, ep)| {
+    let tasks = part.endpoints.iter().flat_map(|(id, ep)| {
         let network = networks.get(&ep.vni);
         let veth = index(ep.vni, names::veth(id));
         // The program knows the network by this index.
@@ -57,7 +67,7 @@ pub fn shortcuts(desired: &DesiredOverlay, observed: &ObservedObjects, folder: &
             Some((addr(address), task))
         })
     });
-    let members = desired.remotes.iter();
+    let members = part.remotes.iter();
     let members = members.map(|(id, remote)| (id.0 as u32 % MAX_SHORTCUTS as u32, ebpf_abi::mac(remote.mac.0)));
     Shortcuts {
         tasks: tasks.take(MAX_SHORTCUTS).collect(),

@@ -1,7 +1,7 @@
 //! Plans new members, blocks and VIPs of the routed overlay without a reading of the kernel. In a large cluster, each
 //! sandbox holds tens of thousands of entries.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::OverlayPlan;
 use crate::{
@@ -32,6 +32,10 @@ pub fn plan_growth(
 /// Leaves out the members and VIPs that `other` has too. No entry depends on two of them.
 fn differing_part(one: &DesiredOverlay, other: &DesiredOverlay) -> DesiredOverlay {
     let mut part = one.clone();
+    // One endpoint of each network shows whether the objects of endpoints change.
+    let mut networks = BTreeSet::new();
+    part.endpoints
+        .retain(|_, endpoint| networks.insert((endpoint.vni, endpoint.via_host)));
     part.remotes.retain(|id, remote| other.remotes.get(id) != Some(remote));
     for (vni, network) in &mut part.networks {
         network

@@ -1,5 +1,6 @@
 //! Diffs wanted against observed objects and orders the resulting steps.
 
+mod endpoints;
 mod growth;
 mod links;
 mod namespace;
@@ -15,6 +16,7 @@ use crate::{
     step::{OverlayStep, device_of},
 };
 
+pub use endpoints::{ChangedEndpoints, EndpointPart};
 pub use growth::plan_growth;
 
 /// A foreign object that has the name of a wanted one. netd leaves it alone.

@@ -21,8 +21,8 @@ impl Planner<'_> {
             Ns::Task(_) => (Stage::Tasks, Stage::Tasks),
         };
         let named = |set: &BTreeSet<(Ns, String)>| {
-            set.iter()
-                .filter(|(n, _)| n == ns)
+            set.range((ns.clone(), String::new())..)
+                .take_while(|(n, _)| n == ns)
                 .map(|(_, l)| l.clone())
                 .collect::<BTreeSet<String>>()
         };

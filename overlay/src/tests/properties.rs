@@ -359,3 +359,79 @@ proptest! {
         prop_assert_eq!(plan(&want(&now), &k.seen).steps, vec![]);
     }
 }
+
+/// What the shell reads for a part.
+fn read_part(k: &Kernel, part: &EndpointPart) -> ObservedObjects {
+    let mut seen = k.seen.clone().into_devices();
+    seen.sandboxes
+        .retain(|path, _| part.veths.contains_key(&Ns::Sandbox(path.clone())));
+    for ns in part.veths.keys().chain([&Ns::Host]) {
+        let is_read = |name: &String| part.veths.get(ns).is_some_and(|names| names.contains(name));
+        seen.space_mut(ns).unwrap().links.retain(|name, _| is_read(name));
+    }
+    seen.tasks = k.seen.tasks.clone();
+    seen.tasks.retain(|path, _| part.wanted.tasks.contains_key(path));
+    seen
+}
+
+/// Returns whether the change could be planned as a part.
+fn part_equals_whole(
+    mut before: DesiredOverlay,
+    other: &DesiredOverlay,
+    toggled: &[&str],
+    routed: bool,
+    ended: usize,
+) -> bool {
+    let want = |d: &DesiredOverlay| {
+        wish(
+            d,
+            routed,
+            Abilities {
+                ipv6: true,
+                force_forwarding: false,
+            },
+        )
+    };
+    let had = want(&before);
+    before.endpoints.retain(|id, _| !had.refused.contains_key(id));
+    let mut k = Kernel::new(&TASKS);
+    k.observe_sandboxes(&had);
+    k.run(&plan(&had, &k.seen)).unwrap();
+    TASKS.get(ended).into_iter().for_each(|task| k.end(task));
+
+    let toggle = |id: EndpointId| match before.endpoints.contains_key(&id) {
+        true => Some((id, None)),
+        false => other.endpoints.get(&id).map(|new| (id, Some(new.clone()))),
+    };
+    let changed: ChangedEndpoints = toggled.iter().filter_map(|name| toggle(id(name))).collect();
+    let Some(part) = EndpointPart::new(&before, &changed, want) else {
+        return false;
+    };
+    let Some(partial) = part.plan(&read_part(&k, &part)) else {
+        return false;
+    };
+    let mut now = before.clone();
+    now.apply(&changed);
+    assert_eq!(partial.steps, plan(&want(&now), &k.seen).steps);
+
+    let (mut routes, gone) = (rows(&before, &k.seen).routes, rows(&part.before, &k.seen).routes);
+    k.run(&partial).unwrap();
+    routes.retain(|key, _| !gone.contains_key(key));
+    routes.extend(rows(&part.after, &k.seen).routes);
+    assert_eq!(routes, rows(&now, &k.seen).routes);
+    !partial.is_empty()
+}
+
+#[test]
+fn the_plan_for_changed_endpoints_is_that_of_the_whole_node() {
+    for routed in [false, true] {
+        let toggled = prop::sample::subsequence(vec!["web.1", "web.2", "db.1", "x"], 1..3);
+        let planned = std::cell::Cell::new(0);
+        proptest!(ProptestConfig { cases: 1500, failure_persistence: None, ..ProptestConfig::default() }, |(
+            before in view(), other in view(), toggled in toggled, ended in 0usize..12,
+        )| {
+            planned.set(planned.get() + u32::from(part_equals_whole(before, &other, &toggled, routed, ended)));
+        });
+        assert!(planned.get() > 25, "only {planned:?} changes were planned as a part");
+    }
+}

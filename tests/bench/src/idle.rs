@@ -34,7 +34,7 @@ pub(super) fn run(programs: &Path, effort: Effort, only_poll: bool) -> anyhow::R
     Ok(figures)
 }
 
-fn node(programs: &Path) -> anyhow::Result<Lab> {
+pub(super) fn node(programs: &Path) -> anyhow::Result<Lab> {
     let lab = Lab::new("bench-idle", Options::new(1, 0, programs))?;
     lab.host("n1")?.enter_cgroup()?;
     lab.form_cluster()?;

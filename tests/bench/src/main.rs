@@ -5,6 +5,7 @@
 mod cni;
 mod containers;
 mod delivery;
+mod dense;
 mod direct;
 mod dns;
 mod faults;
@@ -152,6 +153,7 @@ fn run(args: &Args) -> anyhow::Result<()> {
         Name::Policy => policy::run(&programs, effort)?,
         Name::Cni => cni::run(&programs, effort)?,
         Name::Volumes => volumes::run(&programs, effort)?,
+        Name::Dense => dense::run(&programs, effort)?,
         Name::Idle => idle::run(&programs, effort, args.extra.poll)?,
         Name::Scale => scale::run(&programs, effort, args)?,
         Name::Socket => watches::run(&programs, effort)?,

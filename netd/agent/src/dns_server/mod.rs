@@ -26,7 +26,10 @@ use std::{
     io,
     net::{IpAddr, Ipv4Addr},
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 
 use docker::DockerResolver;
@@ -48,6 +51,8 @@ use tokio::{
     sync::{Mutex, watch},
     task::JoinSet,
 };
+
+use crate::endpoints::Scope;
 
 pub use resolv_conf::ResolvConf;
 
@@ -120,6 +125,8 @@ type Listeners = BTreeMap<(NetnsId, Ipv4Addr), (Listener, Namespace)>;
 pub struct DnsServer {
     context: Arc<Context>,
     serving: Mutex<Listeners>,
+    /// Whether several paths lead to one of the namespaces. It changes under the lock of `serving`.
+    has_second_paths: AtomicBool,
     kernel: Option<KernelNamesDriver>,
     host_listener: watch::Sender<HostListener>,
     tasks: Mutex<JoinSet<()>>,
@@ -156,6 +163,7 @@ impl DnsServer {
         DnsServer {
             context: Arc::new(context),
             serving: Mutex::default(),
+            has_second_paths: AtomicBool::new(false),
             kernel: None,
             host_listener: watch::Sender::default(),
             tasks: Mutex::new(tasks),
@@ -172,11 +180,21 @@ impl DnsServer {
             .into_iter()
             .map(|(endpoint_ns, view)| (endpoint_ns.into(), view))
             .collect();
-        let mut problems = Vec::new();
+        self.sync_within(&Scope::All, wanted).await.unwrap_or_default()
+    }
+
+    /// Like [`Self::sync`], and leaves the namespaces outside `scope` alone. Returns `None`, and changes nothing, if a path
+    /// outside may lead to one of them.
+    pub(crate) async fn sync_within(
+        &self,
+        scope: &Scope,
+        wanted: BTreeMap<EndpointNs, View>,
+    ) -> Option<Vec<(PathBuf, DnsProblem)>> {
+        let (paths, mut problems) = (wanted.len(), Vec::new());
         let mut serving = self.serving.lock().await;
 
         let Some(found) = blocking(move || open_namespaces(wanted)).await else {
-            return vec![(PathBuf::new(), DnsProblem::Stopping)];
+            return Some(vec![(PathBuf::new(), DnsProblem::Stopping)]);
         };
         let mut targets: BTreeMap<(NetnsId, Ipv4Addr), ServedNamespace> = BTreeMap::new();
         for (endpoint_ns, view, netns) in found {
@@ -186,10 +204,16 @@ impl DnsServer {
             }
         }
 
+        let is_outside = |key| serving.get(key).is_some_and(|(_, known)| !scope.contains(&known.path));
+        if *scope != Scope::All && (self.has_second_paths.load(Ordering::Relaxed) || targets.keys().any(is_outside)) {
+            return None;
+        }
+        self.has_second_paths
+            .store(targets.len() + problems.len() < paths, Ordering::Relaxed);
         let fits = |s: &Listener, t: &ServedNamespace| s.forwards_to(&t.wanted.servers, t.wanted.docker);
         let gone: Vec<_> = serving
-            .extract_if(.., |key, (s, _)| {
-                !targets.get(key).is_some_and(|t| fits(s, t)) || s.is_dead()
+            .extract_if(.., |key, (s, known)| {
+                scope.contains(&known.path) && (!targets.get(key).is_some_and(|t| fits(s, t)) || s.is_dead())
             })
             .collect();
         for (_, (old, _)) in gone {
@@ -197,6 +221,7 @@ impl DnsServer {
         }
         let due: Vec<_> = serving
             .values_mut()
+            .take_while(|_| *scope == Scope::All)
             .filter_map(|(s, _)| s.diversion_to_check())
             .collect();
         if !due.is_empty() {
@@ -205,6 +230,7 @@ impl DnsServer {
         for (key, target) in targets {
             if let Some((s, namespace)) = serving.get_mut(&key) {
                 namespace.view.networks.clone_from(&target.view.networks);
+                namespace.path = target.wanted.path;
                 s.set_view(target.view);
                 continue;
             }
@@ -220,8 +246,8 @@ impl DnsServer {
             None => networks_of(namespaces.values()),
         });
         self.context.stats.set_namespaces(serving.len());
-        self.publish_problems(&problems);
-        problems
+        self.publish_problems(scope, &problems);
+        Some(problems)
     }
 
     async fn listen(&self, target: ServedNamespace) -> Result<(Listener, Namespace), DnsProblem> {
@@ -278,13 +304,15 @@ impl DnsServer {
         self.kernel.as_ref()?.with(f).await
     }
 
-    fn publish_problems(&self, problems: &[(PathBuf, DnsProblem)]) {
+    fn publish_problems(&self, scope: &Scope, problems: &[(PathBuf, DnsProblem)]) {
         // A missing namespace is reported as the endpoint's problem, not as a DNS problem.
         let gone = |e: &DnsProblem| {
             matches!(e, DnsProblem::Stopping) || matches!(e, DnsProblem::Namespace(e) if e.is_absent())
         };
         let reported = problems.iter().filter(|(_, e)| !gone(e));
-        let now: BTreeMap<PathBuf, String> = reported.map(|(path, e)| (path.clone(), e.to_string())).collect();
+        let mut now = self.problems.borrow().clone();
+        scope.retain(&mut now, |_| false);
+        now.extend(reported.map(|(path, e)| (path.clone(), e.to_string())));
         self.problems.send_if_modified(|old| {
             for (path, why) in now.iter().filter(|(path, why)| old.get(*path) != Some(*why)) {
                 tracing::warn!(netns = %path.display(), "cannot serve DNS: {why}");

@@ -8,6 +8,7 @@ mod local_endpoints;
 mod process;
 mod reservations;
 mod single_addresses;
+mod snapshot;
 mod task_names;
 #[cfg(test)]
 mod tests;
@@ -24,7 +25,7 @@ use cluster::addresses::{AddressSpace, Returned};
 pub use cluster::rows::{endpoint_mac, node_mac};
 use extras_log::{ExtrasChange, ExtrasLog};
 use model::{
-    EndpointId, EndpointState, Intent, Name, NodeId, PortSpec, Proto, Row, RowBody, RowKey, Vni,
+    EndpointId, EndpointState, Intent, Map, Name, NodeId, PortSpec, Proto, Row, RowBody, RowKey, Vni,
     api::{PortMapping, TaskState, TaskStatus},
     intent::{PublishedPort, Service},
     row::{Aliases, EndpointExtras},
@@ -35,6 +36,7 @@ pub(crate) use local_endpoints::{LocalEndpoints, not_found};
 pub use process::EndpointProcess;
 pub(crate) use reservations::RESERVATION;
 pub(crate) use single_addresses::return_addresses;
+pub use snapshot::{EndpointSnapshot, Scope};
 pub(crate) use unused_blocks::release_unused_blocks;
 
 /// How long a released address stays unused (docs/design/contracts.md, "Addresses").
@@ -157,7 +159,7 @@ pub enum NoAddress {
 /// The table on disk.
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct EndpointsFile {
-    endpoints: BTreeMap<EndpointId, Endpoint>,
+    endpoints: Map<EndpointId, Endpoint>,
     /// Quarantined addresses: network, offset, and end time in seconds since 1970.
     #[serde(rename = "resting")]
     quarantined: Vec<(Vni, u32, u64)>,
@@ -206,12 +208,22 @@ impl Endpoints {
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => EndpointsFile::default(),
             Err(e) => return Err(e),
         };
-        for e in stored.endpoints.values_mut() {
-            e.ended = e.process.as_ref().is_some_and(EndpointProcess::has_ended);
+        for (id, e) in &stored.endpoints.clone() {
+            if e.process.as_ref().is_some_and(EndpointProcess::has_ended) {
+                stored.endpoints.insert(
+                    id.clone(),
+                    Endpoint {
+                        ended: true,
+                        ..e.clone()
+                    },
+                );
+            }
         }
         let (extras_log, changes) = ExtrasLog::open(state_dir, stored.epoch)?;
         for (id, extras) in changes.into_iter().flatten() {
-            stored.endpoints.entry(id).and_modify(|e| e.extras = extras);
+            if let Some(e) = stored.endpoints.get_mut(&id) {
+                e.extras = extras;
+            }
         }
         Ok(Endpoints {
             file,
@@ -221,7 +233,7 @@ impl Endpoints {
         })
     }
 
-    pub fn all(&self) -> &BTreeMap<EndpointId, Endpoint> {
+    pub fn all(&self) -> &Map<EndpointId, Endpoint> {
         &self.stored.endpoints
     }
 
@@ -237,8 +249,9 @@ impl Endpoints {
     }
 
     /// Applies a newer intent. Ports published without replacing a task become part of its origin.
-    pub fn apply_intent(&mut self, intent: &Intent) {
-        for e in self.stored.endpoints.values_mut() {
+    pub fn apply_intent<'a>(&mut self, intent: &Intent, ids: impl IntoIterator<Item = &'a EndpointId>) {
+        for id in ids {
+            let Some(e) = self.get(id) else { continue };
             let now = TaskOrigin::now(intent, e.service.as_ref(), e.slot);
             let same = |now: &TaskOrigin| {
                 e.origin
@@ -248,16 +261,22 @@ impl Endpoints {
             if let Some(mut now) = now.filter(same) {
                 // A new health check applies only once the runner knows it.
                 now.has_health_check &= e.origin.as_ref().is_none_or(|origin| origin.has_health_check);
-                e.origin = Some(now);
+                if e.origin.as_ref() != Some(&now) {
+                    self.update_volatile(id, |e| e.origin = Some(now));
+                }
             }
         }
     }
 
     /// Updates `served` after [`Endpoint::listening`] was refreshed.
-    pub fn update_served(&mut self, intent: &Intent) {
-        for e in self.stored.endpoints.values_mut() {
+    pub fn update_served<'a>(&mut self, intent: &Intent, ids: impl IntoIterator<Item = &'a EndpointId>) {
+        for id in ids {
+            let Some(e) = self.get(id) else { continue };
             let ended = e.listening.is_empty() || e.running == Some(false);
-            e.served = !ended && (e.served || e.state(intent) == EndpointState::Ready);
+            let served = !ended && (e.served || e.state(intent) == EndpointState::Ready);
+            if e.served != served {
+                self.update_volatile(id, |e| e.served = served);
+            }
         }
     }
 
@@ -349,7 +368,7 @@ impl Endpoints {
     pub fn record_status(&mut self, intent: &Intent, id: &EndpointId, status: &TaskStatus) -> std::io::Result<bool> {
         let (running, healthy) = (status.state == TaskState::Running, status.health);
         let task = id.slot();
-        let of_task = |(key, e): &(&EndpointId, &mut Endpoint)| {
+        let of_task = |(key, e): &(&EndpointId, &Endpoint)| {
             let placement = e.service.as_ref().zip(e.slot);
             *key == id
                 || e.primary.as_ref() == Some(id)
@@ -359,7 +378,10 @@ impl Endpoints {
         };
         let mut changed = false;
         let mut must_save = false;
-        for (_, e) in self.stored.endpoints.iter_mut().filter(of_task) {
+        for (key, _) in self.all().clone().iter().filter(of_task) {
+            let Some(e) = self.stored.endpoints.get_mut(key) else {
+                continue;
+            };
             changed |= (e.running, e.healthy) != (Some(running), healthy);
             must_save |= e.healthy != healthy;
             (e.running, e.healthy) = (Some(running), healthy);
@@ -379,11 +401,12 @@ impl Endpoints {
     /// Gives the endpoints of a task the names that its runner's report implies. Returns whether they changed.
     pub fn record_names(&mut self, intent: &Intent, me: NodeId, id: &EndpointId, status: &TaskStatus) -> bool {
         let mut changed = false;
-        let all = self.stored.endpoints.iter_mut();
-        for (_, e) in all.filter(|(key, e)| *key == id || e.primary.as_ref() == Some(id)) {
-            let names = task_names::of_report(intent, me, e, status);
-            changed |= e.names != names;
-            e.names = names;
+        for (key, e) in self.group(id) {
+            let names = task_names::of_report(intent, me, &e, status);
+            if e.names != names {
+                self.update_volatile(&key, |e| e.names = names);
+                changed = true;
+            }
         }
         changed
     }
@@ -432,7 +455,7 @@ impl Endpoints {
     fn save(&mut self) -> std::io::Result<()> {
         self.extras_log.reset(None);
         self.stored.epoch = Some(rand::random());
-        let bytes = serde_json::to_vec_pretty(&self.stored).map_err(std::io::Error::other)?;
+        let bytes = serde_json::to_vec(&self.stored).map_err(std::io::Error::other)?;
         netd_config::write_atomic(&self.file, &bytes, 0o600)?;
         self.extras_log.reset(self.stored.epoch);
         Ok(())

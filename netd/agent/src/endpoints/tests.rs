@@ -168,12 +168,12 @@ fn a_task_is_ready_on_the_ports_that_it_was_made_for() {
     };
     t.put([(id.clone(), task)].into()).unwrap();
     let ready = |t: &Endpoints, i: &Intent| t.get(&id).map(|e| !e.lacks_listener(i));
-    t.apply_intent(&intent);
+    t.apply_intent(&intent, t.all().clone().keys());
     assert_eq!(ready(&t, &intent), Some(true));
     if let Some(s) = intent.services.get_mut(&web) {
         s.rollout = None;
     }
-    t.apply_intent(&intent);
+    t.apply_intent(&intent, t.all().clone().keys());
     assert_eq!(ready(&t, &intent), Some(true), "its endpoint ends with it");
     t.update_volatile(&id, |e| e.origin = None);
     assert_eq!(ready(&t, &intent), Some(false));
@@ -207,7 +207,7 @@ fn a_port_waits_for_its_own_listener_and_everything_else_goes_on() {
     t.put([(id.clone(), task)].into()).unwrap();
     let poll = |t: &mut Endpoints, intent: &Intent, on: &[(Proto, u16)]| {
         t.update_volatile(&id, |e| e.listening = on.iter().copied().collect());
-        t.update_served(intent);
+        t.update_served(intent, t.all().clone().keys());
         t.get(&id).unwrap().state(intent)
     };
     use EndpointState::{Ready, Starting};
@@ -255,7 +255,7 @@ fn a_port_waits_for_its_own_listener_and_everything_else_goes_on() {
     // A restarted process must become ready again.
     t.record_status(&intent, &id, &TaskStatus::of(TaskState::Failed))
         .unwrap();
-    t.update_served(&intent);
+    t.update_served(&intent, t.all().clone().keys());
     t.record_status(&intent, &id, &TaskStatus::of(TaskState::Running))
         .unwrap();
     assert_eq!(poll(&mut t, &intent, &[(Tcp, 9000)]), Starting);
@@ -349,7 +349,7 @@ fn a_new_health_check_takes_no_running_task_out_before_it_has_judged_it() {
         health,
         ..TaskStatus::of(TaskState::Running)
     };
-    t.apply_intent(&intent);
+    t.apply_intent(&intent, t.all().clone().keys());
     t.record_status(&intent, &id, &says(1, None)).unwrap();
     assert_eq!(state(&t, &intent), Some(EndpointState::Ready));
 
@@ -369,14 +369,14 @@ fn a_new_health_check_takes_no_running_task_out_before_it_has_judged_it() {
             message: String::new(),
         });
         intent.services.insert(web.clone(), service.clone());
-        t.apply_intent(&intent);
+        t.apply_intent(&intent, t.all().clone().keys());
         assert_eq!(state(&t, &intent), Some(EndpointState::Ready), "{generation}");
     }
     // The runner has started checking, and netd restarts meanwhile.
     t.record_status(&intent, &id, &says(1, Some(true))).unwrap();
     let mut again = Endpoints::open(&dir).unwrap();
     again.update_volatile(&id, |e| e.attached = true);
-    again.apply_intent(&intent);
+    again.apply_intent(&intent, again.all().clone().keys());
     assert_eq!(state(&again, &intent), Some(EndpointState::Ready));
     // It has passed, so the check counts from now on.
     t.record_status(&intent, &id, &says(2, Some(true))).unwrap();

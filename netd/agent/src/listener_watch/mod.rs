@@ -14,7 +14,7 @@ use kernel::{
     bpf::socket_events::{NetnsCookie, SocketEvents},
     sockdiag::ListeningPorts,
 };
-use model::{EndpointId, Intent, Proto, error::chain};
+use model::{EndpointId, Intent, Map, Proto, error::chain};
 use schedule::{Findings, Schedule};
 use tokio::{
     io::{Interest, unix::AsyncFd},
@@ -22,7 +22,7 @@ use tokio::{
     time::{Instant, sleep, sleep_until},
 };
 
-use crate::endpoints::{Endpoints, LocalEndpoints, listening_ports::read_namespace};
+use crate::endpoints::{EndpointSnapshot, Endpoints, LocalEndpoints, listening_ports::read_namespace};
 
 /// Wait after an event. It gathers a burst, and lets a close take effect.
 const GATHER: Duration = Duration::from_millis(5);
@@ -59,6 +59,7 @@ pub(crate) struct ListenerWatch {
     namespaces: BTreeMap<PathBuf, Namespace>,
     /// The cookies in the kernel's map.
     armed: BTreeSet<NetnsCookie>,
+    followed: EndpointSnapshot,
 }
 
 impl ListenerWatch {
@@ -68,13 +69,25 @@ impl ListenerWatch {
             source: EventSource::Unloaded,
             namespaces: BTreeMap::new(),
             armed: BTreeSet::new(),
+            followed: EndpointSnapshot::default(),
         }
     }
 
     /// Watches exactly the namespaces of the table. Those with a changed endpoint become due.
-    pub(crate) fn follow(&mut self, table: &Endpoints, devices: &BTreeMap<EndpointId, u32>) {
+    pub(crate) fn follow(&mut self, table: &Endpoints, devices: &Map<EndpointId, u32>) {
+        let now = EndpointSnapshot {
+            endpoints: table.all().clone(),
+            devices: devices.clone(),
+        };
+        let scope = now.changed_since(&self.followed, |a, b| {
+            (a.ended, a.running, a.healthy) != (b.ended, b.running, b.healthy)
+        });
+        self.followed = now;
+        if scope.is_empty() {
+            return;
+        }
         let mut wanted: BTreeMap<&Path, Vec<Member>> = BTreeMap::new();
-        for (id, e) in table.all().iter().filter(|(_, e)| !e.ended) {
+        for (id, e) in scope.select(table.all()).filter(|(_, e)| !e.ended) {
             wanted.entry(&e.netns).or_default().push(Member {
                 id: id.clone(),
                 device: devices.get(id).copied(),
@@ -82,7 +95,11 @@ impl ListenerWatch {
                 healthy: e.healthy,
             });
         }
-        self.namespaces.retain(|path, _| wanted.contains_key(path.as_path()));
+        let watched = self.namespaces.len();
+        scope.retain(&mut self.namespaces, |path| wanted.contains_key(path));
+        if self.namespaces.len() < watched || self.armed.len() > watched {
+            self.forget_unused_cookies();
+        }
         for (path, members) in wanted {
             let namespace = self.namespaces.entry(path.to_owned()).or_default();
             if namespace.members != members {
@@ -90,7 +107,6 @@ impl ListenerWatch {
                 namespace.schedule.handle_endpoint_change(self.started.elapsed());
             }
         }
-        self.forget_unused_cookies();
         if matches!(self.source, EventSource::Unloaded) && !self.namespaces.is_empty() {
             self.source = EventSource::Loading(spawn_blocking(open_events));
         }
@@ -144,6 +160,9 @@ impl ListenerWatch {
         let mut by_cookie: BTreeMap<NetnsCookie, Vec<Proto>> = BTreeMap::new();
         for (cookie, proto) in self.source.events().into_iter().flat_map(|events| events.take()) {
             by_cookie.entry(cookie).or_default().push(proto);
+        }
+        if by_cookie.is_empty() {
+            return;
         }
         // Several paths may lead to one namespace.
         for namespace in self.namespaces.values_mut() {

@@ -35,6 +35,8 @@ use crate::{
 /// The pause after a write of the history is so many times its duration, up to the limit. A crash loses what waits.
 const HISTORY_PAUSE_FACTOR: u32 = 4;
 const HISTORY_PAUSE_LIMIT: Duration = Duration::from_secs(1);
+/// The file lists every running task, so the pause is at least this long for each.
+const HISTORY_PAUSE_PER_TASK: Duration = Duration::from_millis(1);
 /// Most bytes in the texts of a run, which every report repeats.
 const MAX_RUN_TEXT: usize = 1024;
 
@@ -82,6 +84,7 @@ impl TaskTracker {
         while changes.changed().await.is_ok() {
             let began = Instant::now();
             let history = changes.borrow_and_update().history();
+            let for_size = HISTORY_PAUSE_PER_TASK * history.running.len() as u32;
             if history != saved {
                 // Not in another thread, whose write could follow the wipe of a node that leaves.
                 let written = tokio::task::block_in_place(|| history.save(state_dir));
@@ -93,7 +96,12 @@ impl TaskTracker {
                     tokio::time::sleep(HISTORY_PAUSE_LIMIT).await;
                 }
             }
-            tokio::time::sleep((began.elapsed() * HISTORY_PAUSE_FACTOR).min(HISTORY_PAUSE_LIMIT)).await;
+            tokio::time::sleep(
+                (began.elapsed() * HISTORY_PAUSE_FACTOR)
+                    .max(for_size)
+                    .min(HISTORY_PAUSE_LIMIT),
+            )
+            .await;
         }
     }
 

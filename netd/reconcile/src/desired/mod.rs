@@ -14,9 +14,10 @@ use std::{
     net::IpAddr,
 };
 
-use model::{EndpointId, NodeId, Vni, row::Datapath};
+use model::{EndpointId, Map, NodeId, Vni, row::Datapath};
 
 pub(crate) use changes::{MeshFollower, ViewInputs};
+pub(crate) use network::desired_endpoint;
 pub(crate) use packet_rules::{host_rules, sandbox_rules};
 pub(crate) use underlay::{ambiguous_addresses, unreachable_nodes};
 
@@ -53,7 +54,7 @@ pub struct HostFacts {
     /// Destinations of `local` routes, with their devices. `addresses` has the single ones too.
     pub local_routes: BTreeMap<ipnet::IpNet, String>,
     /// Host-side interface index of each attached endpoint.
-    pub ifindex: BTreeMap<EndpointId, u32>,
+    pub ifindex: Map<EndpointId, u32>,
     /// On these networks, only services with published ports get backends.
     pub unused_networks: BTreeSet<Vni>,
 }

@@ -10,7 +10,7 @@ use cluster::{
     view::{node_row, some_translate_early},
 };
 use ipnet::IpNet;
-use model::{EndpointId, Intent, Name, NodeId, Vni};
+use model::{EndpointId, Intent, Map, Name, NodeId, Vni};
 use netd_agent::endpoints::{Endpoint, endpoint_mac, node_mac};
 
 use super::{HostFacts, underlay};
@@ -37,7 +37,7 @@ pub fn desired_overlay(
     intent: &Intent,
     facts: &Facts,
     host: &HostFacts,
-    endpoints: &BTreeMap<EndpointId, Endpoint>,
+    endpoints: &Map<EndpointId, Endpoint>,
 ) -> overlay::DesiredOverlay {
     let mut blocks: BTreeMap<NodeId, BTreeSet<(Vni, IpNet)>> = BTreeMap::new();
     let mut vips: BTreeMap<&Name, BTreeSet<IpAddr>> = BTreeMap::new();
@@ -100,28 +100,9 @@ pub fn desired_overlay(
             },
         ))
     });
-    let addressed = endpoints.iter().filter(|(_, e)| !e.has_lost_address(intent, host.me));
-    let local = addressed.filter_map(|(id, e)| {
-        let network = intent.network_by_vni(e.vni)?.1;
-        let service = e.service.as_ref().and_then(|name| intent.services.get(name));
-        let wanted = overlay::OverlayEndpoint {
-            vni: e.vni,
-            netns: e.netns.clone(),
-            interface: e.interface.clone(),
-            mac: endpoint_mac(network, e.offset),
-            v4: Some(network.v4(e.offset)),
-            v6: network.v6(e.offset),
-            extra: BTreeSet::new(),
-            backend: e.service.is_some() || e.mapped_ports().next().is_some(),
-            shared: e.docker || e.attachment.is_some(),
-            via_host: e.follows_swarm && !e.docker && underlay::holds_ipv4(host),
-            open_link_local: service
-                .filter(|_| !network.internal)
-                .map(|service| service.spec.fields.allow_link_local.clone())
-                .unwrap_or_default(),
-        };
-        Some((id.clone(), wanted))
-    });
+    let local = endpoints
+        .iter()
+        .filter_map(|(id, e)| Some((id.clone(), desired_endpoint(intent, host, e)?)));
     overlay::DesiredOverlay {
         node: Some(overlay::OverlayNode {
             vtep: host.vtep,
@@ -144,4 +125,27 @@ pub fn desired_overlay(
         remotes: remotes.collect(),
         protection: host.protection.clone(),
     }
+}
+
+/// `None` for an endpoint that has lost its address or its network.
+pub(crate) fn desired_endpoint(intent: &Intent, host: &HostFacts, e: &Endpoint) -> Option<overlay::OverlayEndpoint> {
+    let network = intent.network_by_vni(e.vni)?.1;
+    let service = e.service.as_ref().and_then(|name| intent.services.get(name));
+    let wanted = overlay::OverlayEndpoint {
+        vni: e.vni,
+        netns: e.netns.clone(),
+        interface: e.interface.clone(),
+        mac: endpoint_mac(network, e.offset),
+        v4: Some(network.v4(e.offset)),
+        v6: network.v6(e.offset),
+        extra: BTreeSet::new(),
+        backend: e.service.is_some() || e.mapped_ports().next().is_some(),
+        shared: e.docker || e.attachment.is_some(),
+        via_host: e.follows_swarm && !e.docker && underlay::holds_ipv4(host),
+        open_link_local: service
+            .filter(|_| !network.internal)
+            .map(|service| service.spec.fields.allow_link_local.clone())
+            .unwrap_or_default(),
+    };
+    (!e.has_lost_address(intent, host.me)).then_some(wanted)
 }

@@ -146,7 +146,7 @@ mod tests {
             protection: Default::default(),
             addresses: Default::default(),
             devices: [("eth0".to_owned(), uplink)].into(),
-            ifindex: BTreeMap::new(),
+            ifindex: Default::default(),
         }
     }
 

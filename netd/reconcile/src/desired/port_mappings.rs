@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mesh::{Backend, BackendId, BackendLocation, BackendState, MeshPort, MeshService, ipvs::VIP_MARKS};
-use model::{EndpointId, Intent, api::PortMapping};
+use model::{EndpointId, Intent, Map, api::PortMapping};
 use netd_agent::endpoints::{Endpoint, attachment::answers_on, endpoint_mac};
 
 use super::HostFacts;
@@ -23,7 +23,7 @@ pub(super) fn add_services(
     services: &mut BTreeMap<u32, MeshService>,
     intent: &Intent,
     host: &HostFacts,
-    own: &BTreeMap<EndpointId, Endpoint>,
+    own: &Map<EndpointId, Endpoint>,
 ) {
     let mut mapped = Vec::from_iter(own.iter().filter_map(|(id, e)| {
         Some((

@@ -103,8 +103,6 @@ pub(super) fn holds_ipv4(host: &HostFacts) -> bool {
 mod tests {
     use cluster::testing::members;
 
-    use std::collections::BTreeMap;
-
     use model::row::Datapath;
 
     use super::*;
@@ -126,7 +124,7 @@ mod tests {
             protection: Default::default(),
             addresses: Default::default(),
             devices: [("eth0".to_owned(), eth0.iter().map(|a| a.parse().unwrap()).collect())].into(),
-            ifindex: BTreeMap::new(),
+            ifindex: Default::default(),
         }
     }
 
@@ -134,7 +132,7 @@ mod tests {
     fn nodes_of_one_family_reach_each_other_and_the_others_are_named() {
         let (intent, facts) = members(&["fd18::1", "fd18::2", "198.18.0.3"]);
         let remotes = |host: &HostFacts| {
-            let desired = crate::desired::network::desired_overlay(&intent, &facts, host, &BTreeMap::new());
+            let desired = crate::desired::network::desired_overlay(&intent, &facts, host, &Default::default());
             let at = |(id, r): (&NodeId, &overlay::RemoteNode)| (id.0, r.vtep.to_string());
             desired.remotes.iter().map(at).collect::<Vec<_>>()
         };
@@ -160,7 +158,7 @@ mod tests {
         let (intent, facts) = members(&["198.18.0.1", "198.18.0.2", "198.18.0.2", "0.0.0.2", "198.18.0.5"]);
         let mut host = host_facts("198.18.0.1", Datapath::Ebpf, &[]);
         host.protection.ambiguous = ambiguous_addresses(&intent, &facts);
-        let desired = crate::desired::network::desired_overlay(&intent, &facts, &host, &BTreeMap::new());
+        let desired = crate::desired::network::desired_overlay(&intent, &facts, &host, &Default::default());
         let names = Vec::from_iter(desired.remotes.values().map(|remote| remote.vtep.to_string()));
         assert_eq!(names, ["0.0.0.2", "0.0.0.3", "0.0.0.4", "198.18.0.5"]);
     }
@@ -192,7 +190,7 @@ mod tests {
                 underlay_mtu,
                 ..host_facts(vtep, Datapath::Ipvs, &[])
             };
-            let desired = crate::desired::network::desired_overlay(&intent, &facts, &host, &BTreeMap::new());
+            let desired = crate::desired::network::desired_overlay(&intent, &facts, &host, &Default::default());
             desired.node.unwrap().mtu
         };
         assert_eq!((mtu("198.18.0.1", 1500), mtu("fd18::1", 1500)), (1450, 1430));

@@ -19,11 +19,12 @@ use kernel::{
 };
 use model::{Intent, api::DatapathLocation};
 use netd_agent::datapath::RuleLocations;
-use objects::{apply_objects, sync_vip_routes};
+use objects::{apply_objects, follow_objects};
 
 use crate::{
     desired::ViewInputs,
     error::KernelError,
+    held_overlay::HeldOverlay,
     map_growth::MapGrowth,
     network_timeouts::NetworkTimeouts,
     outcome::{PassOutcome, failed_steps},
@@ -52,7 +53,8 @@ pub(crate) struct Ebpf {
 /// A pass without problems, after which the kernel matched the view.
 struct CleanPass {
     view: ViewInputs,
-    mtu: u16,
+    /// Its VIPs may be older than the view.
+    overlay: HeldOverlay,
     /// Warnings about the objects.
     warnings: Vec<String>,
 }
@@ -181,19 +183,14 @@ impl Ebpf {
         if !only_add {
             outcome.writes += u64::from(!dp.balancing.timeouts.sync(&timeouts)?.is_empty());
         }
-        let unchanged = last.as_ref().filter(|last| {
-            pass.host.direct_tunnel = last.view.host.direct_tunnel;
-            !resync && pass.view().has_same_topology(&last.view)
-        });
-        let warnings = match unchanged {
-            Some(last) => {
-                outcome.mtu = last.mtu;
-                outcome.attached.clone_from(&last.view.host.ifindex);
-                outcome.writes += sync_vip_routes(dp, &last.view.intent, pass.intent)?;
-                last.warnings.clone()
-            }
+        let followed = last
+            .filter(|_| !resync)
+            .and_then(|last| follow_objects(dp, &mut self.growth, &self.netns_dir, last, pass, outcome));
+        let (overlay, warnings) = match followed {
+            Some(followed) => followed,
             None => apply_objects(dp, &mut self.growth, &self.netns_dir, pass, only_add, outcome)?,
         };
+        outcome.mtu = overlay.desired.node.as_ref().map_or(0, |n| n.mtu);
         outcome.warnings.extend_from_slice(&warnings);
         pass.host.ifindex.clone_from(&outcome.attached);
         let now = pass.view();
@@ -218,7 +215,7 @@ impl Ebpf {
         if outcome.problems.is_empty() && outcome.endpoints.is_empty() {
             self.last_clean = Some(CleanPass {
                 view: now,
-                mtu: outcome.mtu,
+                overlay,
                 warnings,
             });
         }

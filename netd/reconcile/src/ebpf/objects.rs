@@ -10,12 +10,16 @@ use kernel::{
 use model::{Intent, error::chain, intent::Service};
 use netd_agent::host::{self, Host};
 
-use crate::{desired, error::KernelError, map_growth::MapGrowth, outcome::PassOutcome, pass_inputs::PassInputs};
+use super::CleanPass;
+use crate::{
+    desired, error::KernelError, held_overlay::HeldOverlay, map_growth::MapGrowth, outcome::PassOutcome,
+    pass_inputs::PassInputs,
+};
 
 /// Index of the loopback in every namespace (LOOPBACK_IFINDEX of linux/net_namespace.h).
 const LO: u32 = 1;
 
-/// Applies network objects, local endpoints and remote routes. Returns warnings for the operator.
+/// Applies network objects, local endpoints and remote routes. Also returns warnings for the operator.
 pub(super) fn apply_objects(
     dp: &mut DataPath,
     growth: &mut MapGrowth,
@@ -23,7 +27,7 @@ pub(super) fn apply_objects(
     pass: &mut PassInputs<'_>,
     only_add: bool,
     outcome: &mut PassOutcome,
-) -> Result<Vec<String>, KernelError> {
+) -> Result<(HeldOverlay, Vec<String>), KernelError> {
     let mut warnings = Vec::new();
     // If in doubt, send every packet through the host's stack, so that IPsec policies apply.
     let has_ipsec = kernel::xfrm::has_policies().unwrap_or_else(|e| {
@@ -39,21 +43,7 @@ pub(super) fn apply_objects(
     let kind = OverlayKind::Programs { folder: netns_dir };
     let round = pass.apply_objects(kind.want(&desired), outcome)?;
     let observed = &round.survey.observed;
-    let mut rows = overlay::rows(&desired, observed);
-    growth.grow_for_routes(dp, rows.routes.len(), outcome);
-    let l3_devices = pass.observed_host.l3_devices.iter().map(|index| (*index, 1)).collect();
-    outcome.writes += write_count(dp.l3_devices.sync(&l3_devices)?);
-    if let Some(config) = rows.config.as_mut().filter(|_| !l3_devices.is_empty()) {
-        config.flags |= CFG_L3_DEVICES;
-    }
-    if let Some(config) = rows.config {
-        outcome.writes += u64::from(dp.set_config(NodeCfg {
-            object: dp.config().object,
-            flags: config.flags | u32::from(pass.inputs.config.metrics.sampling) << SAMPLING_SHIFT,
-            ..config
-        })?);
-    }
-    outcome.writes += write_overlay_rows(dp, &rows, only_add)?;
+    let rows = write_maps(dp, growth, &desired, observed, pass, outcome)?;
     if rows.config.is_some() {
         outcome.writes += attach_programs(
             dp,
@@ -81,11 +71,106 @@ pub(super) fn apply_objects(
             outcome.attached.insert(id.clone(), index);
         }
     }
-    Ok(warnings)
+    Ok((HeldOverlay::new(desired, round.survey.observed), warnings))
+}
+
+/// Like [`apply_objects`] after the clean pass `last`, but reads only the endpoints that come or go. Returns `None` if all
+/// objects must be read. That repeats a failed write, and reports it.
+pub(super) fn follow_objects(
+    dp: &mut DataPath,
+    growth: &mut MapGrowth,
+    netns_dir: &Path,
+    last: CleanPass,
+    pass: &mut PassInputs<'_>,
+    outcome: &mut PassOutcome,
+) -> Option<(HeldOverlay, Vec<String>)> {
+    let CleanPass {
+        view: last,
+        mut overlay,
+        warnings,
+    } = last;
+    pass.host.direct_tunnel = last.host.direct_tunnel;
+    let now = pass.view();
+    if !now.has_same_devices(&last) {
+        return None;
+    }
+    outcome.attached.clone_from(&last.host.ifindex);
+    // Members and blocks are only in the maps.
+    let whole = (!now.has_same_topology(&last))
+        .then(|| desired::desired_overlay(pass.intent, pass.facts, &pass.host, pass.endpoints));
+    let changed = overlay.changed_endpoints(&last, &now, whole.as_ref());
+    let [before, after] = match changed.is_empty() {
+        true => Default::default(),
+        false => overlay.follow(
+            &changed,
+            OverlayKind::Programs { folder: netns_dir },
+            pass,
+            outcome,
+            |held, part| overlay::rows(part, &held.devices),
+        )?,
+    };
+    if let Some(whole) = whole {
+        write_maps(dp, growth, &whole, &overlay.devices, pass, outcome).ok()?;
+        overlay.desired = whole.into();
+    } else {
+        outcome.writes += replace_endpoint_rows(dp, &before, &after).ok()?;
+        outcome.writes += sync_vip_routes(dp, &last.intent, pass.intent).ok()?;
+    }
+    for index in before
+        .ep_config
+        .keys()
+        .filter(|index| !after.ep_config.contains_key(index))
+    {
+        outcome.writes += u64::from(dp.detach(Hook::Endpoint, *index).ok()?);
+    }
+    for index in after.ep_config.keys() {
+        outcome.writes += u64::from(dp.attach(Hook::Endpoint, *index).ok()? != Attached::Kept);
+    }
+    Some((overlay, warnings))
+}
+
+/// Returns the number of writes.
+fn replace_endpoint_rows(
+    dp: &mut DataPath,
+    before: &overlay::OverlayRows,
+    after: &overlay::OverlayRows,
+) -> Result<u64, BpfError> {
+    Ok(dp.ep_config.replace(&before.ep_config, &after.ep_config)?
+        + dp.ep_extra.replace(&before.ep_extra, &after.ep_extra)?
+        + dp.ep_by_addr.replace(&before.ep_by_addr, &after.ep_by_addr)?
+        + dp.ep_by_mac.replace(&before.ep_by_mac, &after.ep_by_mac)?
+        + dp.routes.replace(&before.routes, &after.routes)?)
+}
+
+/// Writes all maps of the overlay, and returns their entries.
+fn write_maps(
+    dp: &mut DataPath,
+    growth: &mut MapGrowth,
+    desired: &overlay::DesiredOverlay,
+    observed: &overlay::ObservedObjects,
+    pass: &PassInputs<'_>,
+    outcome: &mut PassOutcome,
+) -> Result<overlay::OverlayRows, BpfError> {
+    let mut rows = overlay::rows(desired, observed);
+    growth.grow_for_routes(dp, rows.routes.len(), outcome);
+    let l3_devices = pass.observed_host.l3_devices.iter().map(|index| (*index, 1)).collect();
+    outcome.writes += write_count(dp.l3_devices.sync(&l3_devices)?);
+    if let Some(config) = rows.config.as_mut().filter(|_| !l3_devices.is_empty()) {
+        config.flags |= CFG_L3_DEVICES;
+    }
+    if let Some(config) = rows.config {
+        outcome.writes += u64::from(dp.set_config(NodeCfg {
+            object: dp.config().object,
+            flags: config.flags | u32::from(pass.inputs.config.metrics.sampling) << SAMPLING_SHIFT,
+            ..config
+        })?);
+    }
+    outcome.writes += write_overlay_rows(dp, &rows, pass.inputs.only_add)?;
+    Ok(rows)
 }
 
 /// Updates the VIP routes that differ between two intents. Returns the number of writes.
-pub(super) fn sync_vip_routes(dp: &mut DataPath, before: &Intent, now: &Intent) -> Result<u64, BpfError> {
+fn sync_vip_routes(dp: &mut DataPath, before: &Intent, now: &Intent) -> Result<u64, BpfError> {
     let routes = |intent: &Intent, service: Option<&Service>| -> BTreeMap<RouteKey, RouteVal> {
         let all = service.into_iter().flat_map(|s| &s.vips);
         let known = all.filter_map(|(net, vip)| Some((intent.networks.get(net)?.vni, vip)));
@@ -102,14 +187,7 @@ pub(super) fn sync_vip_routes(dp: &mut DataPath, before: &Intent, now: &Intent) 
         gone.extend(routes(before, was));
         new.extend(routes(now, is));
     }
-    let mut writes = 0;
-    for (key, value) in &new {
-        writes += u64::from(dp.routes.upsert(*key, *value)?);
-    }
-    for key in gone.keys().filter(|key| !new.contains_key(key)) {
-        writes += u64::from(dp.routes.remove(key)?);
-    }
-    Ok(writes)
+    dp.routes.replace(&gone, &new)
 }
 
 fn write_count(n: bpf::SyncCount) -> u64 {

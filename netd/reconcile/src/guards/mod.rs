@@ -15,7 +15,7 @@ use kernel::bpf::{
     self, BpfError,
     policy::{GuardError, PolicyProgram, Veth},
 };
-use model::{EndpointId, Intent, Name, api::CANNOT_ENFORCE, error::chain, row::Datapath};
+use model::{EndpointId, Intent, Map, Name, api::CANNOT_ENFORCE, error::chain, row::Datapath};
 use netd_agent::endpoints::Endpoint;
 use netd_config::Config;
 use policy::lower::{self, Local, ROOM_FOR_RULES, Tables};
@@ -83,7 +83,7 @@ impl Guards {
         &mut self,
         intent: &Arc<Intent>,
         facts: &Arc<Facts>,
-        endpoints: &BTreeMap<EndpointId, Endpoint>,
+        endpoints: &Map<EndpointId, Endpoint>,
         outcome: &mut PassOutcome,
     ) {
         self.plan(intent, facts, endpoints);
@@ -117,7 +117,7 @@ impl Guards {
         }
     }
 
-    fn plan(&mut self, intent: &Arc<Intent>, facts: &Arc<Facts>, endpoints: &BTreeMap<EndpointId, Endpoint>) {
+    fn plan(&mut self, intent: &Arc<Intent>, facts: &Arc<Facts>, endpoints: &Map<EndpointId, Endpoint>) {
         let intent = if self.locals.is_empty() {
             intent.clone()
         } else {

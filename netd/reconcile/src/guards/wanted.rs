@@ -8,7 +8,7 @@ use std::{
 };
 
 use cluster::{rows::Facts, view};
-use model::{EndpointId, Intent, Name, spec::PolicyMode};
+use model::{EndpointId, Intent, Map, Name, spec::PolicyMode};
 use netd_agent::endpoints::Endpoint;
 use policy::{
     Port, RuleSet, identity,
@@ -38,7 +38,10 @@ pub(super) fn with_stopping_services(before: &Intent, now: &Arc<Intent>, facts: 
 }
 
 /// The endpoints with a mode, by their [`number`].
-pub(super) fn locals(intent: &Intent, endpoints: &BTreeMap<EndpointId, Endpoint>) -> BTreeMap<u64, Local> {
+pub(super) fn locals(intent: &Intent, endpoints: &Map<EndpointId, Endpoint>) -> BTreeMap<u64, Local> {
+    if endpoints.len() > intent.services.len() && !modes::are_used(intent) {
+        return BTreeMap::new();
+    }
     let mut beside = BTreeMap::<&Path, Vec<&Name>>::new();
     for e in endpoints
         .values()

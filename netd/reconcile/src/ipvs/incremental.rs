@@ -1,4 +1,4 @@
-//! The short ways of a pass, for changes of services, members and blocks.
+//! The short ways of a pass, for changes of endpoints, services, members and blocks.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -6,37 +6,72 @@ use cluster::rows::Facts;
 use kernel::fabric::{self, Extent};
 use mesh::ipvs::{IpvsTable, Lowered, lower};
 use model::{Intent, Vni};
-use overlay::DesiredOverlay;
+use overlay::{ChangedEndpoints, DesiredOverlay};
 
 use super::{Balanced, CleanPass, Ipvs, SandboxHandles};
 use crate::{
     desired::{self, HostFacts, ViewInputs},
     error::KernelError,
+    held_overlay::HeldOverlay,
     outcome::PassOutcome,
     pass_inputs::PassInputs,
 };
 
 impl Ipvs {
     /// Returns the overlay that the kernel holds afterwards, or `None` if its objects must be read.
+    ///
+    /// The overlay in `last` gets the changed endpoints too, which the rules do not depend on.
     pub(super) fn follow_overlay(
-        &self,
-        last: &CleanPass,
+        &mut self,
+        last: &mut CleanPass,
         now: &ViewInputs,
         pass: &mut PassInputs<'_>,
         outcome: &mut PassOutcome,
-    ) -> Option<Arc<DesiredOverlay>> {
-        if now.has_same_overlay(&last.view) {
-            return Some(last.desired.clone());
-        }
+    ) -> Option<HeldOverlay> {
         if !now.has_same_devices(&last.view) {
             return None;
         }
-        let desired = desired::desired_overlay(pass.intent, pass.facts, &pass.host, pass.endpoints);
-        let plan = overlay::plan_growth(&last.desired, &desired, |part| self.overlay_kind().want(part))?;
-        fabric::apply_unread(&plan, pass.namespaces).then(|| {
+        outcome.attached.clone_from(&last.view.host.ifindex);
+        let whole = (!now.has_same_overlay(&last.view))
+            .then(|| desired::desired_overlay(pass.intent, pass.facts, &pass.host, pass.endpoints));
+        let changed = last.overlay.changed_endpoints(&last.view, now, whole.as_ref());
+        if !changed.is_empty() {
+            self.follow_endpoints(&mut last.overlay, &changed, pass, outcome)?;
+        }
+        let mut desired = last.overlay.desired.clone();
+        if let Some(whole) = whole {
+            let plan = overlay::plan_growth(&desired, &whole, |part| self.overlay_kind().want(part))?;
+            if !fabric::apply_unread(&plan, pass.namespaces) {
+                return None;
+            }
             outcome.writes += plan.steps.len() as u64;
-            Arc::new(desired)
+            desired = Arc::new(whole);
+        }
+        Some(HeldOverlay {
+            desired,
+            devices: std::mem::take(&mut last.overlay.devices),
         })
+    }
+
+    fn follow_endpoints(
+        &mut self,
+        held: &mut HeldOverlay,
+        changed: &ChangedEndpoints,
+        pass: &mut PassInputs<'_>,
+        outcome: &mut PassOutcome,
+    ) -> Option<()> {
+        let mut endpoints = changed
+            .iter()
+            .filter_map(|(id, now)| now.as_ref().or(held.desired.endpoints.get(id)));
+        // The host's rules name such an endpoint.
+        if endpoints.any(|endpoint| !endpoint.open_link_local.is_empty()) {
+            return None;
+        }
+        let [before, after] = held.follow(changed, self.overlay_kind(), pass, outcome, |held, part| {
+            overlay::ipvs::shortcuts_of_part(&held.desired, part, &held.devices, &self.netns_dir)
+        })?;
+        outcome.writes += self.flows.as_mut()?.replace_shortcuts(&before, &after).ok()?;
+        Some(())
     }
 
     /// Updates the senders that the host's installed rules admit. Returns the number of writes.
@@ -59,7 +94,7 @@ impl Ipvs {
             .last_clean
             .as_ref()
             .filter(|last| self.is_cached(&last.sandboxes_present));
-        if let Some((desired, balanced)) = last.map(|last| last.desired.clone()).zip(self.balanced.take()) {
+        if let Some((desired, balanced)) = last.map(|last| last.overlay.desired.clone()).zip(self.balanced.take()) {
             let now = balanced.mesh.view().with(intent, facts);
             self.balanced = self
                 .follow_services(balanced, &now, &desired, &desired, outcome)

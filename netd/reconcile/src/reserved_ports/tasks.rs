@@ -11,7 +11,8 @@ use kernel::{
     netns::{self, Netns},
     sysctl::{self, SysctlError},
 };
-use model::error::chain;
+use model::{EndpointId, Map, error::chain};
+use netd_agent::endpoints::{Endpoint, EndpointSnapshot, Scope};
 
 use super::{RESERVED_PORTS, ephemeral_range, format_ports, merge, parse_ports, reservable};
 use crate::error::KernelError;
@@ -24,6 +25,8 @@ pub(crate) struct TaskReservedPorts {
     ours: BTreeMap<PathBuf, PortSet>,
     /// Namespaces that were brought up to date since netd started.
     synced: BTreeMap<PathBuf, TaskNamespace>,
+    /// The inputs of the last [`Self::follow`], if that had no problem.
+    followed: Option<(PortSet, EndpointSnapshot)>,
 }
 
 #[derive(Debug)]
@@ -46,7 +49,36 @@ impl TaskReservedPorts {
             file,
             ours: text.lines().filter_map(line).collect(),
             synced: BTreeMap::new(),
+            followed: None,
         }
+    }
+
+    /// Like [`Self::sync`], for the namespaces that have changed since the last call.
+    pub(crate) fn follow(
+        &mut self,
+        published: &PortSet,
+        endpoints: &Map<EndpointId, Endpoint>,
+        attached: &Map<EndpointId, u32>,
+        problems: &mut Vec<String>,
+    ) -> u64 {
+        let now = EndpointSnapshot {
+            endpoints: endpoints.clone(),
+            devices: attached.clone(),
+        };
+        let last = self.followed.take().filter(|(ports, _)| ports == published);
+        let scope = last.map_or(Scope::All, |(_, last)| now.changed_since(&last, |_, _| false));
+        let mut tasks: BTreeMap<&Path, BTreeSet<u32>> = BTreeMap::new();
+        for (id, e) in scope.select(endpoints) {
+            tasks.entry(&e.netns).or_default().extend(attached.get(id));
+        }
+        let known = problems.len();
+        let writes = if scope.is_empty() {
+            0
+        } else {
+            self.sync(published, &scope, &tasks, problems)
+        };
+        self.followed = (problems.len() == known).then(|| (published.clone(), now));
+        writes
     }
 
     /// Reserves these ports in every task and keeps other entries. `tasks` maps each namespace to the host-side indices
@@ -54,12 +86,14 @@ impl TaskReservedPorts {
     pub(crate) fn sync(
         &mut self,
         published: &PortSet,
+        scope: &Scope,
         tasks: &BTreeMap<&Path, BTreeSet<u32>>,
         problems: &mut Vec<String>,
     ) -> u64 {
         let before = self.ours.clone();
-        let mut writes = self.release_detached(tasks, problems);
-        self.synced.retain(|path, _| tasks.contains_key(path.as_path()));
+        let stays = |path: &Path| !scope.contains(path) || tasks.contains_key(path);
+        let mut writes = self.release_detached(stays, problems);
+        scope.retain(&mut self.synced, stays);
         let published_in = |range: &Option<RangeInclusive<u16>>| -> PortSet {
             let within = |r: &RangeInclusive<u16>| reservable(published, r);
             range.as_ref().map(within).unwrap_or_default()
@@ -115,10 +149,10 @@ impl TaskReservedPorts {
     }
 
     /// Removes our entries from detached namespaces that still exist.
-    fn release_detached(&mut self, tasks: &BTreeMap<&Path, BTreeSet<u32>>, problems: &mut Vec<String>) -> u64 {
+    fn release_detached(&mut self, stays: impl Fn(&Path) -> bool, problems: &mut Vec<String>) -> u64 {
         let mut writes = 0;
         self.ours.retain(|path, ours| {
-            if tasks.contains_key(path.as_path()) {
+            if stays(path) {
                 return true;
             }
             let released = in_namespace(path, || {
@@ -179,7 +213,12 @@ mod tests {
         let sync = |reserve: &mut TaskReservedPorts, ports: &[u16], device: u32| {
             let mut problems = Vec::new();
             let tasks = BTreeMap::from([(path.as_path(), BTreeSet::from([device]))]);
-            let writes = reserve.sync(&ports.iter().map(|port| *port..=*port).collect(), &tasks, &mut problems);
+            let writes = reserve.sync(
+                &ports.iter().map(|port| *port..=*port).collect(),
+                &Scope::All,
+                &tasks,
+                &mut problems,
+            );
             assert_eq!(problems, Vec::<String>::new());
             (writes, list(&path))
         };
@@ -200,7 +239,7 @@ mod tests {
         assert_eq!(sync(&mut reserve, &[40_000], 9), (1, "40000".to_owned()));
         // One that is detached and lives on gets its list back.
         assert_eq!(
-            reserve.sync(&parse_ports("40000"), &BTreeMap::new(), &mut Vec::new()),
+            reserve.sync(&parse_ports("40000"), &Scope::All, &BTreeMap::new(), &mut Vec::new()),
             1
         );
         assert_eq!(list(&path), "");

@@ -208,9 +208,29 @@ fn round(side: &Side, tunnel: Tunnel, load: &'static str) -> anyhow::Result<(f64
     // A stream must run to its end: cut off, it has paid for megabytes that are still in queues.
     let kib = match tunnel {
         Tunnel::Plain => 64 << 10,
-        Tunnel::Encrypted => 6 << 10,
+        // Long enough for the daemons' periodic work to weigh the same in each round.
+        Tunnel::Encrypted => 24 << 10,
     };
-    Ok((download(side, kib << 10)?.as_secs_f64(), f64::from(kib)))
+    let before = packets_of_server(side)?;
+    let took = download(side, kib << 10)?;
+    let after = packets_of_server(side)?;
+    eprintln!(
+        "    the server's node sent {} packets, and received {}",
+        after.0 - before.0,
+        after.1 - before.1
+    );
+    Ok((took.as_secs_f64(), f64::from(kib)))
+}
+
+/// Sent and received. Retransmissions and the rate of acknowledgements explain most differences between streams.
+fn packets_of_server(side: &Side) -> anyhow::Result<(u64, u64)> {
+    let links: serde_json::Value = side.lab.host("n2")?.sh("ip -j -s link show eth0")?.json()?;
+    let packets = |way: &str| {
+        links[0]["stats64"][way]["packets"]
+            .as_u64()
+            .context("eth0 has no counters")
+    };
+    Ok((packets("tx")?, packets("rx")?))
 }
 
 fn download(side: &Side, bytes: u32) -> anyhow::Result<Duration> {

@@ -14,7 +14,7 @@ use cluster::{
 };
 use mesh::{Backend, BackendId, BackendLocation, BackendState, MeshPort};
 use model::{
-    EndpointId, EndpointState, Intent, Name, NodeId, Proto, PublishAddress, PublishMode,
+    EndpointId, EndpointState, Intent, Map, Name, NodeId, Proto, PublishAddress, PublishMode,
     intent::{BLOCK, Network, PublishedPort, Service, Vip},
     row::listens,
     spec::{Lb, Locality},
@@ -29,7 +29,7 @@ pub fn desired_mesh(
     intent: &Intent,
     facts: &Facts,
     host: &HostFacts,
-    own: &BTreeMap<EndpointId, Endpoint>,
+    own: &Map<EndpointId, Endpoint>,
 ) -> mesh::DesiredMesh {
     let inputs = MeshInputs {
         intent,
@@ -45,7 +45,7 @@ pub(super) struct MeshInputs<'a> {
     pub intent: &'a Intent,
     pub facts: &'a Facts,
     pub host: &'a HostFacts,
-    pub own: &'a BTreeMap<EndpointId, Endpoint>,
+    pub own: &'a Map<EndpointId, Endpoint>,
 }
 
 /// A service before the rules that compare its backends with each other. So single backends can still be replaced.
@@ -99,7 +99,12 @@ impl<'a> MeshInputs<'a> {
             None => endpoints(intent, facts).for_each(|e| self.add_row(&mut drafts, e)),
             Some(only) => endpoints_at(intent, facts, &only.rows).for_each(|e| self.add_row(&mut drafts, e)),
         }
-        self.own.iter().for_each(|(id, e)| self.add_own(&mut drafts, id, e));
+        let is_selected =
+            |e: &Endpoint| only.is_none_or(|only| e.service.as_ref().is_some_and(|name| only.services.contains(name)));
+        self.own
+            .iter()
+            .filter(|(_, e)| is_selected(e))
+            .for_each(|(id, e)| self.add_own(&mut drafts, id, e));
         drafts
     }
 

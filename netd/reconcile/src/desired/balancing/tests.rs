@@ -57,7 +57,7 @@ fn an_endpoint_of_ours_is_in_the_maps_before_its_row_is() {
         cancelled_drains: 0,
         attachment: None,
     };
-    let own = BTreeMap::from([(id.clone(), endpoint)]);
+    let own = model::Map::from_iter([(id.clone(), endpoint)]);
     let mut host = HostFacts {
         me: NodeId(1),
         datapath: model::row::Datapath::Ebpf,
@@ -74,7 +74,7 @@ fn an_endpoint_of_ours_is_in_the_maps_before_its_row_is() {
         protection: Default::default(),
         addresses: Default::default(),
         devices: Default::default(),
-        ifindex: BTreeMap::new(),
+        ifindex: Default::default(),
     };
     let wanted = desired_mesh(&intent, &Facts::default(), &host, &own);
     assert!(wanted.services[&7].backends.is_empty(), "no interface yet");
@@ -103,7 +103,7 @@ fn where_ports_lead_at_a_task_that_a_change_has_not_reached() {
         protection: Default::default(),
         addresses: Default::default(),
         devices: Default::default(),
-        ifindex: BTreeMap::new(),
+        ifindex: Default::default(),
     };
     let mut service = Service {
         generation: 2,

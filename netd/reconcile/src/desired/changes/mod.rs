@@ -4,16 +4,13 @@ mod follower;
 #[cfg(test)]
 mod tests;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::{collections::BTreeSet, sync::Arc};
 
 use cluster::{
     rows::Facts,
-    view::{changed_node_rows, changed_services, each_difference, service_of},
+    view::{changed_node_rows, changed_services, service_of},
 };
-use model::{EndpointId, Intent, Name, RowKey, Shared};
+use model::{EndpointId, Intent, Map, Name, RowKey, Shared};
 use netd_agent::endpoints::Endpoint;
 
 use super::{HostFacts, balancing::MeshInputs};
@@ -26,7 +23,7 @@ pub(crate) struct ViewInputs {
     pub facts: Arc<Facts>,
     pub host: Shared<HostFacts>,
     /// Endpoints of this node.
-    pub endpoints: Shared<BTreeMap<EndpointId, Endpoint>>,
+    pub endpoints: Map<EndpointId, Endpoint>,
 }
 
 impl ViewInputs {
@@ -48,7 +45,7 @@ impl ViewInputs {
         }
     }
 
-    /// Whether `desired_overlay` would certainly return the same as for `before`. Interface indices do not affect it.
+    /// Whether `desired_overlay` would certainly return the same as for `before`, except for the endpoints that differ.
     pub(crate) fn has_same_overlay(&self, before: &ViewInputs) -> bool {
         let mut services = before.intent.services.diff(&self.intent.services);
         self.has_same_topology(before) && services.all(|(_, was, is)| was.map(|s| &s.vips) == is.map(|s| &s.vips))
@@ -64,11 +61,9 @@ impl ViewInputs {
             && changed_node_rows(&before.facts, &self.facts).next().is_none()
     }
 
-    /// Whether the host, the networks and the interfaces of this node's endpoints are unchanged.
+    /// Whether the host, the networks and what services allow their endpoints are unchanged.
     pub(crate) fn has_same_devices(&self, before: &ViewInputs) -> bool {
-        self.has_same_host(before)
-            && same_attachments(&before.endpoints, &self.endpoints)
-            && self.opens_same_link_local(before)
+        self.has_same_host(before) && self.opens_same_link_local(before)
     }
 
     fn opens_same_link_local(&self, before: &ViewInputs) -> bool {
@@ -81,7 +76,7 @@ impl ViewInputs {
     /// Whether host and networks are unchanged.
     fn has_same_host(&self, before: &ViewInputs) -> bool {
         let stripped = |host: &HostFacts| HostFacts {
-            ifindex: BTreeMap::new(),
+            ifindex: Map::new(),
             ..host.clone()
         };
         (self.host.same(&before.host) || stripped(&self.host) == stripped(&before.host))
@@ -91,12 +86,10 @@ impl ViewInputs {
     /// The services that differ in the log, or in this node's endpoints.
     fn services_changed(&self, before: &ViewInputs) -> BTreeSet<Name> {
         let mut out = changed_services(&before.intent, &self.intent);
-        if self.endpoints != before.endpoints {
-            each_difference(&before.endpoints, &self.endpoints, |_, a, b| {
-                out.extend([a, b].into_iter().flatten().filter_map(|e| e.service.clone()));
-            });
+        for (_, a, b) in before.endpoints.diff(&self.endpoints) {
+            out.extend([a, b].into_iter().flatten().filter_map(|e| e.service.clone()));
         }
-        each_difference(&before.host.ifindex, &self.host.ifindex, |id, _, _| {
+        for (id, ..) in before.host.ifindex.diff(&self.host.ifindex) {
             let own = [before, self]
                 .into_iter()
                 .filter_map(|b| b.endpoints.get(id)?.service.clone());
@@ -104,7 +97,7 @@ impl ViewInputs {
             let rows = self.facts.rows.get(&self.host.me);
             let row = rows.and_then(|rows| rows.get(&RowKey::Endpoint(id.clone())));
             out.extend(row.and_then(|row| service_of(row)).cloned());
-        });
+        }
         out
     }
 
@@ -122,28 +115,4 @@ impl ViewInputs {
             })
         })
     }
-}
-
-/// Whether the endpoints differ at most in their readiness and their share of traffic, which only the mesh reads.
-fn same_attachments(a: &BTreeMap<EndpointId, Endpoint>, b: &BTreeMap<EndpointId, Endpoint>) -> bool {
-    let stripped = |e: &Endpoint| Endpoint {
-        extras: Default::default(),
-        draining: false,
-        cancelled_drains: 0,
-        healthy: None,
-        running: None,
-        origin: None,
-        listening: BTreeSet::new(),
-        ipv4_only: false,
-        awaits_ack: false,
-        served: false,
-        attached: false,
-        loopback: Default::default(),
-        names: Default::default(),
-        ..e.clone()
-    };
-    a.keys().eq(b.keys())
-        && a.values()
-            .zip(b.values())
-            .all(|(a, b)| a == b || stripped(a) == stripped(b))
 }

@@ -1,4 +1,4 @@
-use std::net::Ipv4Addr;
+use std::{collections::BTreeMap, net::Ipv4Addr};
 
 use cluster::testing::ChangingView;
 use model::{
@@ -115,9 +115,9 @@ fn view() -> ViewInputs {
             protection: Default::default(),
             addresses: BTreeSet::new(),
             devices: BTreeMap::new(),
-            ifindex: BTreeMap::new(),
+            ifindex: Default::default(),
         }),
-        endpoints: Shared::default(),
+        endpoints: model::Map::default(),
     }
 }
 
@@ -273,11 +273,17 @@ fn the_health_of_an_own_endpoint_changes_its_service_and_no_object() {
     let overlay = |v: &ViewInputs| crate::desired::desired_overlay(&v.intent, &v.facts, &v.host, &v.endpoints);
     let now =
         with(|e| (e.extras.healthy, e.healthy, e.running, e.draining) = (Some(false), Some(true), Some(true), true));
-    assert!(now.has_same_overlay(&before) && overlay(&now) == overlay(&before));
+    let held = crate::held_overlay::HeldOverlay::new(overlay(&before), Default::default());
+    let changed = |now: &ViewInputs| {
+        let changed = held.changed_endpoints(&before, now, None);
+        assert_eq!(changed, held.changed_endpoints(&before, now, Some(&overlay(now))));
+        changed.len()
+    };
+    assert_eq!(changed(&now), 0);
     assert_eq!(now.services_changed(&before), [name("web")].into());
-    assert!(!with(|e| e.offset += 1).has_same_overlay(&before));
-    assert!(!with(|e| e.netns.push("other")).has_same_overlay(&before));
-    assert!(!view().has_same_overlay(&before));
+    assert_eq!(changed(&with(|e| e.offset += 1)), 1);
+    assert_eq!(changed(&with(|e| e.netns.push("other"))), 1);
+    assert_eq!(changed(&view()), 1);
 }
 
 #[test]

@@ -1,0 +1,27 @@
+//! The reboot of a host in the lab.
+
+use lab::Host;
+
+use crate::story::by_ipvs;
+
+/// Simulates a reboot: kills all processes and clears the kernel's state and /run.
+pub fn reboot(host: &Host) -> anyhow::Result<()> {
+    host.power_cut()?;
+    for line in [
+        "rm -rf /sys/fs/bpf/netd",
+        "ip link del nx0",
+        "nft delete table inet netd",
+        "find /run/netd/netns /run/netns -type f -exec umount {} ;",
+        "rm -rf /run/netd /run/netns",
+    ] {
+        // Not all of it is there on every host.
+        host.sh(line)?;
+    }
+    for tool in ["iptables-legacy", "ip6tables-legacy"].iter().filter(|_| by_ipvs()) {
+        for table in ["raw", "mangle", "nat", "filter"] {
+            host.sh(&format!("{tool} -t {table} -F"))?.ok()?;
+            host.sh(&format!("{tool} -t {table} -X"))?.ok()?;
+        }
+    }
+    host.heal()
+}
