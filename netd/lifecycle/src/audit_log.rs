@@ -123,8 +123,18 @@ impl AuditWriter {
             // Each batch opens its files anew, so that other programs may move or delete them.
             let mut open = BTreeMap::new();
             let is_busy = batch.len() > 1;
-            for (file, line, _) in &mut batch {
-                self.write(*file, open.entry(*file).or_default(), line);
+            for lines in batch.chunk_by(|a, b| a.0 == b.0) {
+                let (file, size) = (
+                    lines[0].0,
+                    lines.iter().map(|(_, line, _)| line.len() as u64 + 1).sum::<u64>(),
+                );
+                let open = open.entry(file).or_default();
+                self.write(file, open, &lines[..1]);
+                // A file rotates between lines.
+                let all_fit = open.as_ref().is_some_and(|(_, used)| used + size <= self.max_size);
+                for lines in lines[1..].chunks(if all_fit { lines.len() } else { 1 }) {
+                    self.write(file, open, lines);
+                }
             }
             for (_, _, done) in batch.drain(..) {
                 let _ = done.send(());
@@ -135,20 +145,21 @@ impl AuditWriter {
         }
     }
 
-    fn write(&self, file: AuditFile, open: &mut Option<(File, u64)>, line: &mut String) {
+    fn write(&self, file: AuditFile, open: &mut Option<(File, u64)>, lines: &[QueuedLine]) {
+        let mut text: String = lines.iter().flat_map(|(_, line, _)| [line, "\n"]).collect();
         let lost = self.losses.lock().remove(&file).map_or(0, |(count, _)| count);
         if lost > 0 {
-            *line = line.replacen('{', &format!("{{\"lost_before\":{lost},"), 1);
+            text = text.replacen('{', &format!("{{\"lost_before\":{lost},"), 1);
         }
-        line.push('\n');
+
         let path = self.dir.join(file.name());
-        match self.append_line(&path, open.take(), line) {
+        match self.append_line(&path, open.take(), &text) {
             Ok(still_open) => *open = Some(still_open),
             Err(e) => {
                 if lost == 0 {
                     tracing::warn!("cannot write the audit log {}: {e}", path.display());
                 }
-                self.losses.add(file, lost + 1, e.to_string());
+                self.losses.add(file, lost + lines.len() as u64, e.to_string());
             }
         }
     }

@@ -1,6 +1,8 @@
 //! The UDP ports of netd's tunnels, which no service may share.
 
-use model::{ApiError, Code, Intent, PortRange, Proto, PublishAddress, PublishMode, encryption::EncryptionPhase};
+use model::{
+    ApiError, Code, Intent, PortRange, Proto, PublishAddress, PublishMode, encryption::EncryptionPhase, settings::Key,
+};
 
 use super::{Command, State};
 
@@ -23,10 +25,12 @@ pub fn own_ports(intent: &Intent) -> Vec<(&'static str, PortRange)> {
     ports
 }
 
+/// Trying a command copies the state, which takes longer than a write.
 fn may_change_ports(command: &Command) -> bool {
     match command {
         Command::IfMatch { command, .. } | Command::Annotated { command, .. } => may_change_ports(command),
-        Command::UpdateSettings(_) | Command::SetFields { .. } => true,
+        Command::UpdateSettings(changes) => changes.iter().any(|change| change.key == Key::DataPathPort),
+        Command::SetFields { .. } => true,
         _ => false,
     }
 }
