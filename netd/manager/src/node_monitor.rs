@@ -249,12 +249,15 @@ async fn names(m: &Manager, intent: &Intent, facts: &Facts) -> Result<(), ApiErr
 
 /// Records in the log which nodes may have tasks.
 async fn mark_nodes(m: &Manager, intent: &Intent, actions: Vec<MonitorAction>) -> Result<(), ApiError> {
+    let decided = Instant::now();
     for action in actions {
         match action {
             MonitorAction::LogHealth { node, health } => tracing::info!(%node, ?health, "a node's health changed"),
             MonitorAction::LogMissingRunner { node } => {
                 tracing::warn!(%node, "the node gets no tasks: neither netd-run nor another runner runs there");
             }
+            // The node may have returned while others were marked. The next round decides anew.
+            MonitorAction::SetDown { .. } if decided.elapsed() > OVERSEE => {}
             MonitorAction::SetDown { node, down } => {
                 if down {
                     jobs::record_lost(m, intent, node).await?;
