@@ -143,7 +143,7 @@ pub struct Extra {
     /// ipvs: measure only new connections, requests and bulk.
     #[arg(long, conflicts_with_all = ["baseline", "programming", "restart"])]
     pub loads: bool,
-    /// mesh: count the instructions of the published port on another kernel, with both data paths and with encryption.
+    /// mesh, raft, scale: count instructions on another kernel. Give scale a small cluster.
     #[arg(long, conflicts_with = "baseline")]
     pub lane: Option<Lane>,
     /// mesh --lane: the paths to measure.
@@ -172,7 +172,7 @@ pub struct Extra {
     /// raft, joins: build this git revision, and measure it in turns with today's programs.
     #[arg(long, value_name = "REV")]
     pub old_release: Option<String>,
-    /// ipvs, mesh --lane: this is the guest.
+    /// ipvs, --lane: this is the guest.
     #[arg(long, hide = true)]
     pub inside: bool,
 }
@@ -190,8 +190,8 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
         "only the benches raft and joins take --old-release"
     );
     ensure!(
-        args.extra.lane.is_none() || args.name == Name::Mesh,
-        "only the bench mesh takes --lane"
+        args.extra.lane.is_none() || matches!(args.name, Name::Mesh | Name::Raft | Name::Scale),
+        "only the benches mesh, raft and scale take --lane"
     );
     packages::ensure(packages::LAB)?;
     if matches!(args.name, Name::Ipvs | Name::Scale) {

@@ -121,7 +121,8 @@ fn run(args: &Args) -> anyhow::Result<()> {
     };
     let figures = match args.name {
         Name::Mesh if args.extra.inside => instructions::inside(&programs, effort, &args.extra)?,
-        Name::Mesh if args.extra.lane.is_some() => instructions::run(&this, &args.extra)?,
+        _ if args.extra.lane.is_some() && !args.extra.inside => instructions::run(&this, args)?,
+        Name::Raft if args.extra.inside => raft::count(&programs, effort)?,
         Name::Mesh => {
             let cpu = pin()?;
             eprintln!(

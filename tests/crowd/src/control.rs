@@ -9,7 +9,7 @@ use tokio::net::{TcpListener, TcpStream};
 
 use crate::node::{Entry, GOSSIP_PORT, Node, RETRY};
 use crate::world::World;
-use crate::{changes, comparison, session, swim};
+use crate::{changes, comparison, probes, session, swim};
 
 pub(crate) async fn serve(listener: TcpListener, entry: &Entry, nodes: Vec<Node>) -> anyhow::Result<()> {
     let (first, _) = listener.accept().await?;
@@ -24,6 +24,7 @@ pub(crate) async fn serve(listener: TcpListener, entry: &Entry, nodes: Vec<Node>
     tokio::select! {
         ended = swim::answer_datagrams(world) => ended,
         ended = swim::probe_real_nodes(world) => ended,
+        ended = probes::ask_real_nodes(world) => ended,
         ended = comparison::accept(world) => ended,
         ended = comparison::dial_real_nodes(world, SocketAddr::new(entry.manager.ip(), GOSSIP_PORT)) => ended,
         ended = obey(world, first, &listener) => ended,

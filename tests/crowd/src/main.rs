@@ -9,6 +9,7 @@ mod changes;
 mod comparison;
 mod control;
 mod node;
+mod probes;
 mod session;
 mod swim;
 mod world;

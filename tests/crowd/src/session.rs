@@ -74,7 +74,7 @@ fn revision_of_delta(frame: &[u8]) -> Option<u64> {
 
 fn answer(query: &NodeQuery) -> NodeAnswer {
     match query {
-        NodeQuery::PortFree(_) => NodeAnswer::Free,
+        NodeQuery::PortFree(_) | NodeQuery::RangeFree { .. } => NodeAnswer::Free,
         _ => NodeAnswer::NotHere,
     }
 }

@@ -1,7 +1,7 @@
 //! Answers datagrams, and probes each real node as often as all its peers together would.
 
 use anyhow::Context;
-use cluster::gossip::{ROWS_TAG, SWIM_TAG};
+use cluster::gossip::{PROBE_TAG, ROWS_TAG, SWIM_TAG};
 use cluster::membership::{Codec, Liveness, Member, MemberState, PROBE_PERIOD};
 use cluster::seal::MAX_PACKET;
 use foca::{Codec as _, Header, Message};
@@ -15,6 +15,7 @@ pub(crate) async fn answer_datagrams(world: &World) -> anyhow::Result<()> {
         let len = world.udp.recv(&mut packet).await?;
         let handled = match world.keys.open(&packet[..len])?.split_first() {
             Some((&SWIM_TAG, message)) => answer(world, message).await,
+            Some((&PROBE_TAG, message)) => crate::probes::answer(world, message).await,
             Some((&ROWS_TAG, rows)) => world.state().merge(rows),
             _ => Ok(()),
         };

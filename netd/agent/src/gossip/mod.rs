@@ -58,6 +58,7 @@ use crate::long_work;
 
 pub(crate) use judging::Arrivals;
 pub(crate) use probes::TunnelEnd;
+pub use probes::{Probe, ProbeMessage, Reply};
 pub use streams::IncomingStream;
 
 /// How long leaving may take.

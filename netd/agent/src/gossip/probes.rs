@@ -36,36 +36,36 @@ const FAREWELLS: usize = 3;
 
 /// Sent with postcard, so the order of variants and fields must stay.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) enum ProbeMessage {
+pub enum ProbeMessage {
     Probe(Probe),
     Reply(Nonce, Reply),
     Stopping(NodeId),
 }
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub(super) struct Probe {
-    pub(super) from: NodeId,
-    pub(super) to: NodeId,
+pub struct Probe {
+    pub from: NodeId,
+    pub to: NodeId,
     /// All members have gossip's key, but only `to` learns this number. So no other can answer for it.
-    pub(super) nonce: Nonce,
+    pub nonce: Nonce,
     /// Asks for a small datagram to the sender's tunnel port, and for one as large as a packet of this MTU.
-    pub(super) mtu: Option<u16>,
-    pub(super) has_news: bool,
+    pub mtu: Option<u16>,
+    pub has_news: bool,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Reply {
-    pub(super) has_sent: bool,
-    pub(super) hears: Carriage,
-    pub(super) vitals: Vitals,
+pub struct Reply {
+    pub has_sent: bool,
+    pub hears: Carriage,
+    pub vitals: Vitals,
 }
 
 impl ProbeMessage {
-    pub(super) fn encode(&self) -> Vec<u8> {
+    pub fn encode(&self) -> Vec<u8> {
         postcard::to_allocvec(self).unwrap_or_default()
     }
 
-    pub(super) fn decode(bytes: &[u8]) -> Option<ProbeMessage> {
+    pub fn decode(bytes: &[u8]) -> Option<ProbeMessage> {
         postcard::from_bytes(bytes).ok()
     }
 }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, anyhow, ensure};
 
 /// Instructions in a second of work.
-pub(super) const PER_SECOND: f64 = 1e9;
+pub(crate) const PER_SECOND: f64 = 1e9;
 
 /// How often [`ensure_busy`] reads the idle time.
 const SAMPLE: Duration = Duration::from_millis(2);
@@ -23,7 +23,7 @@ fn idle_time() -> anyhow::Result<Duration> {
 }
 
 /// Sleeps for `time`, and returns the instructions that the whole guest ran in each second of it.
-pub(super) fn at_rest(time: Duration) -> anyhow::Result<f64> {
+pub(crate) fn rate_during(time: Duration) -> anyhow::Result<f64> {
     let (start, before) = (Instant::now(), idle_time()?);
     thread::sleep(time);
     let idle = idle_time()?.saturating_sub(before);

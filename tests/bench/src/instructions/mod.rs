@@ -3,7 +3,7 @@
 //! The count covers the whole guest: client, switch, both nodes with their daemons, and server. It does not drift, so
 //! the contenders take no turns. Each has the guest to itself, and pays for nobody else's daemons or hooks.
 
-mod clock;
+pub(super) mod clock;
 mod profile;
 
 use std::path::Path;
@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use lab::{Lab, Options, traffic::Transfer};
-use xtask::bench::{Contender, Extra, Tunnel};
+use xtask::bench::{Args, Contender, Extra, Name, Tunnel};
 use xtask::{packages, test_kernels, ui};
 
 use super::figure::{Figure, median};
@@ -39,9 +39,12 @@ struct Counts {
     at_rest: Option<f64>,
 }
 
-pub(super) fn run(bench: &Path, extra: &Extra) -> anyhow::Result<Vec<Figure>> {
+pub(super) fn run(bench: &Path, args: &Args) -> anyhow::Result<Vec<Figure>> {
     packages::ensure(packages::INSTRUCTIONS)?;
-    if !extra.profile.is_empty() {
+    if args.name == Name::Raft {
+        packages::ensure(packages::ETCD)?;
+    }
+    if !args.extra.profile.is_empty() || args.name == Name::Raft {
         packages::ensure(packages::PROFILE)?;
     }
     guest::rerun(bench, test_kernels::run_counting_instructions)
@@ -140,7 +143,7 @@ fn count(
     profiled: &[String],
 ) -> anyhow::Result<Counts> {
     fix_tcp_sizes(side)?;
-    let at_rest = is_netd(contender).then(|| clock::at_rest(REST)).transpose()?;
+    let at_rest = is_netd(contender).then(|| clock::rate_during(REST)).transpose()?;
     let mut loads = Vec::new();
     for (load, unit) in LOADS {
         // This round is also the warm-up.
@@ -212,7 +215,9 @@ fn round(side: &Side, tunnel: Tunnel, load: &'static str) -> anyhow::Result<(f64
         Tunnel::Encrypted => 24 << 10,
     };
     let before = packets_of_server(side)?;
+    set_preemption(tunnel == Tunnel::Plain)?;
     let took = download(side, kib << 10)?;
+    set_preemption(true)?;
     let after = packets_of_server(side)?;
     eprintln!(
         "    the server's node sent {} packets, and received {}",
@@ -220,6 +225,22 @@ fn round(side: &Side, tunnel: Tunnel, load: &'static str) -> anyhow::Result<(f64
         after.1 - before.1
     );
     Ok((took.as_secs_f64(), f64::from(kib)))
+}
+
+/// WireGuard works in threads. If each that wakes may interrupt another, chance decides the size of their batches, and
+/// the number of acknowledgements varies by a factor of four.
+fn set_preemption(on_wakeup: bool) -> anyhow::Result<()> {
+    let script = "d=/sys/kernel/debug; [ -d $d/sched ] || mount -t debugfs none $d; echo $0 >$d/sched/features";
+    let feature = if on_wakeup {
+        "WAKEUP_PREEMPTION"
+    } else {
+        "NO_WAKEUP_PREEMPTION"
+    };
+    let status = std::process::Command::new("sh")
+        .args(["-ec", script, feature])
+        .status()?;
+    ensure!(status.success(), "the guest's scheduler did not take {feature}");
+    Ok(())
 }
 
 /// Sent and received. Retransmissions and the rate of acknowledgements explain most differences between streams.

@@ -3,6 +3,7 @@
 //! Real daemons on hosts of a lab, logs in real directories of one disk, clients on connections that stay open, spread
 //! over the three servers. netd is asked in HTTP and JSON on its socket, etcd in its own gRPC.
 
+mod counted;
 mod etcd;
 pub(super) mod netd;
 
@@ -18,6 +19,8 @@ use tokio::runtime::Runtime;
 use super::figure::Figure;
 use super::{Effort, OldRelease};
 use xtask::ui;
+
+pub(super) use counted::count;
 
 /// A cluster under test.
 trait Cluster {

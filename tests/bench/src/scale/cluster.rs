@@ -87,7 +87,8 @@ fn start_managers(lab: &Lab, leader: &Host, managers: &[Host]) -> anyhow::Result
         crowd::add_route(lab, manager)?;
         manager.start_netd()?;
         if position == 0 {
-            leader.init_cluster()?;
+            // Simulated nodes begin to gossip only when all have joined and the services exist.
+            leader.init_cluster_with("--set node-grace=1h --set daemon-grace=1h")?;
         } else {
             let token = leader.netctl("cluster token manager -q")?.ok()?.stdout;
             manager.join(leader, token.trim())?.ok()?;

@@ -13,6 +13,7 @@ use xtask::bench::Args;
 use xtask::test_kernels::ipvs::{Wire, run_wired};
 
 use crate::figure::Figure;
+use crate::instructions::clock::PER_SECOND;
 use crate::{Effort, guest};
 
 /// Hands the join token to the guest.
@@ -35,7 +36,7 @@ pub(super) fn run(programs: &Path, effort: Effort, args: &Args) -> anyhow::Resul
 
 fn measure(lab: &Lab, programs: &Path, effort: Effort, args: &Args) -> anyhow::Result<Vec<Figure>> {
     let (managers, [ebpf, ipvs]) = lab.nodes().split_last_chunk().context("the lab has no workers")?;
-    if args.extra.inside {
+    if args.extra.inside && args.extra.lane.is_none() {
         take_guests_card(ipvs)?;
         return worker::measure(lab, ipvs, "ipvs", &std::env::var(TOKEN)?, effort);
     }
@@ -51,7 +52,22 @@ fn measure(lab: &Lab, programs: &Path, effort: Effort, args: &Args) -> anyhow::R
             Err(_) => measure_in_guest(ipvs, programs, &token)?,
         });
     }
+    if args.extra.lane.is_some() {
+        figures = figures.iter().filter_map(instructions_of_change).collect();
+    }
     Ok(figures)
+}
+
+/// In the counting guest, CPU time is a number of instructions, and other times mean nothing.
+fn instructions_of_change(figure: &Figure) -> Option<Figure> {
+    let datapath = figure.metric.strip_suffix("_churn_cpu_pct")?;
+    let each = figure.value / 100.0 * PER_SECOND / f64::from(worker::CHANGES_PER_SECOND);
+    Some(Figure::own(
+        "scale",
+        format!("{datapath}_churn"),
+        "instructions/change",
+        &[each],
+    ))
 }
 
 /// User-Mode Linux takes the place of `host` on the lab's switch.

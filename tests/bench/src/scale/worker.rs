@@ -14,7 +14,7 @@ use crate::figure::Figure;
 use crate::process::cpu_seconds;
 use crate::{Effort, maps, mib};
 
-const CHANGES_PER_SECOND: u32 = 100;
+pub(super) const CHANGES_PER_SECOND: u32 = 100;
 /// Endpoints whose changes are timed.
 const SAMPLES: usize = 25;
 const ATTACH_ATTEMPTS: u32 = 8;
