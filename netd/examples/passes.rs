@@ -136,7 +136,7 @@ impl Load {
                     writes,
                     ..PassOutcome::default()
                 },
-                None => kernel.pass(&inputs, &intent, facts, &BTreeMap::new(), &|_| {}),
+                None => kernel.pass(&inputs, &intent, facts, &Default::default(), &|_| {}),
             };
             let took = begun.elapsed();
             ensure!(

@@ -5,7 +5,9 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use lab::{Host, eventually};
 use model::Proto;
-use tests::{by_ipvs, create_app_network, in_lab, inspect_service, tunnel};
+use tests::{
+    all_answered, by_ipvs, create_app_network, in_cluster, in_lab, inspect_service, start_web, status, tunnel,
+};
 
 /// Far below the intervals of the resyncs, which would hide a lost event.
 const NOTICED: Duration = Duration::from_secs(15);
@@ -77,6 +79,48 @@ fn events_replace_the_polls_of_listeners_and_objects() {
         }
         listeners_are_followed(n1)?;
         objects_are_repaired(n1)
+    });
+}
+
+#[test]
+fn endpoints_come_and_go_alone_and_leave_nothing_for_a_resync() {
+    in_cluster("alone", 1, |lab| {
+        let n1 = lab.host("n1")?;
+        create_app_network(n1)?;
+        start_web(n1, "app", 1)?;
+        n1.netctl("service publish web 80")?.ok()?;
+        n1.netctl("node log-level n1 info,netd_reconcile::held_overlay=debug")?
+            .ok()?;
+        // The seventeenth needs another block.
+        for tasks in [18, 6] {
+            n1.netctl(&format!("service scale web={tasks}"))?.ok()?;
+            eventually("the other endpoints to go", NOTICED * 4, || {
+                Ok(inspect_service(n1, "web")?.backends.len() == tasks)
+            })?;
+            all_answered(lab.client()?, None, &format!("--to {} -n 60", n1.at(80)))?;
+        }
+        let log = n1.netd_log()?;
+        let alone = |step: &str| {
+            log.lines()
+                .filter(|line| line.contains("for endpoints alone") && line.contains(step))
+                .count()
+        };
+        // A periodic resync may take some with it.
+        ensure!(
+            alone("create veth") > 8 && alone("delete link") > 6,
+            "{} came and {} went alone",
+            alone("create veth"),
+            alone("delete link")
+        );
+        let runs = status(n1)?.writes.runs;
+        eventually("a pass after the last row", NOTICED * 4, || {
+            Ok(status(n1)?.writes.runs > runs)
+        })?;
+        n1.kill_netd()?;
+        n1.start_netd()?;
+        let writes = status(n1)?.writes;
+        ensure!(writes.runs > 0 && writes.total == 0, "{writes:?}");
+        Ok(())
     });
 }
 

@@ -11,7 +11,7 @@ use crate::{
         ebpf_table::{self, TableState},
     },
     rtnl::Rtnl,
-    sysctl,
+    sysctl::Sysctls,
 };
 
 #[derive(Default)]
@@ -30,10 +30,11 @@ impl HostReading {
         passed_over: impl Fn(&str) -> bool,
     ) -> Result<ObservedNamespace, ObserveError> {
         self.sysctls.retain(|key, _| wanted.sysctls.contains_key(key));
+        let mut sysctls = Sysctls::default();
         for key in wanted.sysctls.keys() {
             if !self.sysctls.contains_key(key) && !overlay::device_of(key).is_some_and(&passed_over) {
                 self.sysctls
-                    .extend(sysctl::read(key)?.map(|value| (key.clone(), value)));
+                    .extend(sysctls.read(key)?.map(|value| (key.clone(), value)));
             }
         }
         let objects = match self.objects.take() {

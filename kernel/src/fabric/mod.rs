@@ -17,9 +17,9 @@ mod sandbox;
 pub(crate) mod tc_probe;
 
 use std::{
-    collections::BTreeSet,
     io,
     path::{Path, PathBuf},
+    sync::OnceLock,
 };
 
 use overlay::{Abilities, DesiredOverlay, ObservedObjects, OverlayPlan, OverlayStep, WantedObjects};
@@ -133,11 +133,21 @@ impl Round {
 
 /// The kernel features that affect the wanted objects.
 pub fn abilities() -> Abilities {
-    let has = |key| sysctl::read(key).is_ok_and(|v| v.is_some());
-    Abilities {
-        ipv6: has("net/ipv6/conf/all/forwarding"),
-        force_forwarding: has("net/ipv6/conf/all/force_forwarding"),
+    // IPv6 may be a module that comes later, but it never goes.
+    static WITH_IPV6: OnceLock<Abilities> = OnceLock::new();
+    if let Some(known) = WITH_IPV6.get() {
+        return *known;
     }
+    let [ipv6, forced] =
+        ["forwarding", "force_forwarding"].map(|key| sysctl::read(&format!("net/ipv6/conf/all/{key}")));
+    let found = Abilities {
+        ipv6: matches!(ipv6, Ok(Some(_))),
+        force_forwarding: matches!(forced, Ok(Some(_))),
+    };
+    if found.ipv6 && forced.is_ok() {
+        WITH_IPV6.get_or_init(|| found);
+    }
+    found
 }
 
 /// The features that this kernel lacks for the routed overlay. Probing loads modules if the host allows that.
@@ -211,19 +221,9 @@ pub fn complete(desired: &DesiredOverlay) -> Result<Round, ObserveError> {
     round(overlay::want(desired, abilities()), None, Extent::Additions)
 }
 
-/// Like [`reconcile`], but touches only the task namespaces in `only`, so attaching an endpoint costs the same however
-/// many exist. `desired` must still be complete.
-pub fn reconcile_tasks(desired: &DesiredOverlay, only: &BTreeSet<PathBuf>) -> Result<Round, ObserveError> {
-    round(overlay::want(desired, abilities()), Some(only), Extent::All)
-}
-
-/// The general form of [`reconcile`], [`complete`] and [`reconcile_tasks`], for the result of [`OverlayKind::want`].
-pub fn reconcile_wanted(
-    wanted: WantedObjects,
-    only: Option<&BTreeSet<PathBuf>>,
-    extent: Extent,
-) -> Result<Round, ObserveError> {
-    round(wanted, only, extent)
+/// The general form of [`reconcile`] and [`complete`], for the result of [`OverlayKind::want`].
+pub fn reconcile_wanted(wanted: WantedObjects, extent: Extent) -> Result<Round, ObserveError> {
+    round(wanted, None, extent)
 }
 
 /// Like [`reconcile_wanted`], but enters only the tasks that have changed since the last round with this cache.
@@ -232,7 +232,7 @@ pub fn reconcile_cached(
     cache: &mut NamespaceCache,
     extent: Extent,
 ) -> Result<Round, ObserveError> {
-    round_with(wanted, None, Some(cache), extent)
+    round(wanted, Some(cache), extent)
 }
 
 /// Applies a plan that rests on the last round with this cache. Returns `false` if another round is needed.
@@ -253,17 +253,8 @@ pub enum Extent {
     Additions,
 }
 
-fn round(wanted: WantedObjects, only: Option<&BTreeSet<PathBuf>>, extent: Extent) -> Result<Round, ObserveError> {
-    round_with(wanted, only, None, extent)
-}
-
-fn round_with(
-    wanted: WantedObjects,
-    only: Option<&BTreeSet<PathBuf>>,
-    mut cache: Option<&mut NamespaceCache>,
-    extent: Extent,
-) -> Result<Round, ObserveError> {
-    let survey = observe::observe_with(&wanted, only, cache.as_deref_mut())?;
+fn round(wanted: WantedObjects, mut cache: Option<&mut NamespaceCache>, extent: Extent) -> Result<Round, ObserveError> {
+    let survey = observe::observe_with(&wanted, cache.as_deref_mut())?;
     let plan = overlay::plan(&wanted, &survey.observed);
     let plan = match extent {
         Extent::All => plan,
@@ -281,7 +272,7 @@ fn round_with(
     if let Some(cache) = &mut cache {
         cache.invalidate(&plan);
     }
-    let survey = observe::observe_with(&wanted, only, cache)?;
+    let survey = observe::observe_with(&wanted, cache)?;
     Ok(Round {
         wanted,
         plan,

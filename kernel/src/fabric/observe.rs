@@ -1,9 +1,6 @@
 //! Reads the kernel's state into the types of `overlay`.
 
-use std::{
-    collections::BTreeSet,
-    path::{Path, PathBuf},
-};
+use std::path::Path;
 
 use overlay::{LinkKind, Ns, ObservedNamespace, ObservedObjects, WantedNamespace, WantedObjects};
 
@@ -20,26 +17,21 @@ use crate::{
     rtnl::Rtnl,
 };
 
-/// Reads the host's (the calling thread's) namespace, the sandboxes, and the task namespaces in `wanted`. `only`
-/// restricts the tasks.
-pub fn observe(wanted: &WantedObjects, only: Option<&BTreeSet<PathBuf>>) -> Result<Survey, ObserveError> {
-    observe_with(wanted, only, None)
+/// Reads the host's (the calling thread's) namespace, the sandboxes, and the task namespaces in `wanted`.
+pub fn observe(wanted: &WantedObjects) -> Result<Survey, ObserveError> {
+    observe_with(wanted, None)
 }
 
 pub(super) fn observe_with(
     wanted: &WantedObjects,
-    only: Option<&BTreeSet<PathBuf>>,
     mut cache: Option<&mut NamespaceCache>,
 ) -> Result<Survey, ObserveError> {
     if let Some(cache) = &mut cache {
         cache.begin_reading(wanted);
     }
-    let sandboxes = sandbox::observe(wanted, only)?;
-    // The plan leaves the devices of other tasks alone, so their settings (most of the work) are not read.
+    let sandboxes = sandbox::observe(wanted)?;
+    // The plan leaves the devices of unreadable sandboxes alone, so their settings are not read.
     let passed_over = |device: &str| match wanted.host.links.get(device).map(|l| &l.kind) {
-        Some(LinkKind::Veth {
-            far: Ns::Task(task), ..
-        }) => only.is_some_and(|o| !o.contains(task)),
         Some(LinkKind::Veth {
             far: Ns::Sandbox(path), ..
         }) => !sandboxes.sandboxes.contains_key(path),
@@ -69,11 +61,7 @@ pub(super) fn observe_with(
         }
     }
     let mut unreadable = sandboxes.unreadable;
-    for (path, wanted) in wanted
-        .tasks
-        .iter()
-        .filter(|(path, _)| only.is_none_or(|o| o.contains(*path)))
-    {
+    for (path, wanted) in &wanted.tasks {
         match task(path, wanted, cache.as_deref_mut()) {
             Ok(seen) => {
                 observed.tasks.insert(path.clone(), Some(seen));
@@ -98,10 +86,8 @@ pub(super) fn task(
     let netns = Netns::open(path)?;
     netns::visit(&netns, || {
         let subscribed = cache.and_then(|cache| Some((cache, Subscription::open(&netns)?)));
-        let seen = ObservedNamespace {
-            sysctls: sysctls(wanted, |_| false)?,
-            ..space(&mut Rtnl::open()?)?
-        };
+        let mut seen = space(&mut Rtnl::open()?)?;
+        seen.sysctls = sysctls(wanted, |device| !seen.links.contains_key(device))?;
         if let Some((cache, subscription)) = subscribed {
             let (wanted, seen) = (wanted.clone(), seen.clone());
             cache.store_task(

@@ -10,7 +10,7 @@ use overlay::{
 
 use crate::{
     rtnl::{self, Link, PROTOCOL, Rtnl, RtnlError, tc::ObservedFilter},
-    sysctl::{self, SysctlError},
+    sysctl::{SysctlError, Sysctls},
 };
 
 /// Reads the current values of the wanted sysctls in the calling thread's namespace.
@@ -18,13 +18,13 @@ pub(super) fn sysctls(
     wanted: &WantedNamespace,
     passed_over: impl Fn(&str) -> bool,
 ) -> Result<BTreeMap<String, String>, SysctlError> {
-    let mut out = BTreeMap::new();
+    let (mut out, mut sysctls) = (BTreeMap::new(), Sysctls::default());
     for key in wanted
         .sysctls
         .keys()
         .filter(|k| !overlay::device_of(k).is_some_and(&passed_over))
     {
-        if let Some(value) = sysctl::read(key)? {
+        if let Some(value) = sysctls.read(key)? {
             out.insert(key.clone(), value);
         }
     }

@@ -37,32 +37,23 @@ pub(super) struct ObservedSandboxes {
     pub(super) unreadable: Vec<(PathBuf, StepError)>,
 }
 
-/// Reads the wanted sandboxes and netd's leftover ones. With `only`, reads just the sandboxes of those tasks.
-pub(super) fn observe(
-    wanted: &WantedObjects,
-    only: Option<&BTreeSet<PathBuf>>,
-) -> Result<ObservedSandboxes, ObserveError> {
+/// Reads the wanted sandboxes and netd's leftover ones.
+pub(super) fn observe(wanted: &WantedObjects) -> Result<ObservedSandboxes, ObserveError> {
     let mut out = ObservedSandboxes {
         sandboxes: BTreeMap::new(),
         strays: BTreeSet::new(),
         unreadable: Vec::new(),
     };
     let host = Netns::current()?;
-    let with_one_of =
-        |space: &WantedNamespace, tasks: &BTreeSet<PathBuf>| tasks_of(space).any(|task| tasks.contains(task));
     for (path, sandbox) in &wanted.sandboxes {
-        if only.is_none_or(|tasks| with_one_of(&sandbox.space, tasks)) {
-            let seen = one(path, &sandbox.alias, Some(&sandbox.space), wanted, &host);
-            out.note(path, seen);
-        }
+        let seen = one(path, &sandbox.alias, Some(&sandbox.space), wanted, &host);
+        out.note(path, seen);
     }
-    if only.is_none() {
-        for (path, alias) in left(wanted)? {
-            match one(&path, &alias, None, wanted, &host) {
-                // Not netd's, so leave it.
-                Ok(ObservedSandbox::Foreign | ObservedSandbox::Absent) => {}
-                other => out.note(&path, other),
-            }
+    for (path, alias) in left(wanted)? {
+        match one(&path, &alias, None, wanted, &host) {
+            // Not netd's, so leave it.
+            Ok(ObservedSandbox::Foreign | ObservedSandbox::Absent) => {}
+            other => out.note(&path, other),
         }
     }
     out.strays = strays(wanted, &out.sandboxes)?;

@@ -268,7 +268,7 @@ fn killed_after_any_step_the_next_round_completes_it() {
     ]);
     let steps = {
         let wanted = overlay::want(&d, abilities());
-        let survey = netns::run_in(&w.node, || observe(&wanted, None).unwrap()).unwrap();
+        let survey = netns::run_in(&w.node, || observe(&wanted).unwrap()).unwrap();
         overlay::plan(&wanted, &survey.observed).steps
     };
     // Interrupt the plan at every third step, then reconcile to the full state and back to nothing.
@@ -507,6 +507,25 @@ fn what_is_attached_can_send_at_once() {
     }
 }
 
+/// Adds and removes the endpoints that differ, without a whole round.
+fn change_endpoints(
+    host: &Netns,
+    before: &DesiredOverlay,
+    now: &DesiredOverlay,
+    want: impl Fn(&DesiredOverlay) -> WantedObjects,
+) -> EndpointRound {
+    let ids = before.endpoints.keys().chain(now.endpoints.keys());
+    let changed = ids
+        .filter(|id| before.endpoints.get(*id) != now.endpoints.get(*id))
+        .map(|id| (id.clone(), now.endpoints.get(id).cloned()));
+    let part = overlay::EndpointPart::new(before, &changed.collect(), want).unwrap();
+    let round = netns::run_in(host, || reconcile_endpoints(&part, &mut NamespaceCache::default()))
+        .unwrap()
+        .unwrap();
+    assert!(round.veths.is_some(), "{:?}", round.report);
+    round
+}
+
 /// Not a benchmark: a guard against a cost that grows with what is there already.
 #[test]
 fn attaching_stays_quick() {
@@ -523,18 +542,19 @@ fn attaching_stays_quick() {
     w.settle(&w.with(&ids[..39]));
     let batch = start.elapsed();
     let start = Instant::now();
-    let last = [w.path(&names[39])].into();
-    let round = netns::run_in(&w.node, || reconcile_tasks(&w.with(&ids), &last).unwrap()).unwrap();
+    let round = change_endpoints(&w.node, &w.with(&ids[..39]), &w.with(&ids), |d| {
+        overlay::want(d, abilities())
+    });
     let single = start.elapsed();
-    assert!(round.is_clean() && round.report.done > 10, "{:?}", round.report);
+    assert!(round.report.done > 10, "{:?}", round.report);
     assert!(
         round.plan.steps.iter().all(|s| !s.to_string().contains("t38")),
         "{:#?}",
         texts(&round.plan)
     );
-    assert_eq!(overlay::rows(&w.with(&ids), &round.survey.observed).ep_config.len(), 40);
+    assert_eq!(overlay::rows(&w.with(&ids), &round.veths.unwrap()).ep_config.len(), 1);
     let start = Instant::now();
-    w.settle(&w.with(&ids));
+    assert_eq!(w.settle(&w.with(&ids)).plan.steps, []);
     let idle = start.elapsed();
     let out = || {
         let start = Instant::now();

@@ -1,6 +1,17 @@
 //! Reads and writes sysctls. Keys below `net/` resolve in the calling thread's network namespace on each open.
 
-use std::{fs, io, path::PathBuf};
+use std::{
+    collections::{BTreeMap, btree_map::Entry},
+    fs::File,
+    io::{self, Write},
+    os::unix::fs::FileExt,
+    path::Path,
+};
+
+use nix::{
+    fcntl::{OFlag, openat},
+    sys::stat::Mode,
+};
 
 /// A setting that could not be read or written.
 #[derive(Debug, thiserror::Error)]
@@ -22,11 +33,11 @@ pub enum SysctlError {
 }
 
 /// Keys are written with slashes, because names of devices may hold dots.
-fn path(key: &str) -> Result<PathBuf, SysctlError> {
+fn check(key: &str) -> Result<(), SysctlError> {
     if key.is_empty() || key.split('/').any(|part| matches!(part, "" | "." | "..")) {
         return Err(SysctlError::Key(key.to_owned()));
     }
-    Ok(PathBuf::from("/proc/sys").join(key))
+    Ok(())
 }
 
 fn failed(doing: &'static str, key: &str, source: io::Error) -> SysctlError {
@@ -39,22 +50,67 @@ fn failed(doing: &'static str, key: &str, source: io::Error) -> SysctlError {
 
 /// The value without its newline, or `None` if the kernel lacks the key.
 pub fn read(key: &str) -> Result<Option<String>, SysctlError> {
-    match fs::read_to_string(path(key)?).map_err(|e| failed("read", key, e)) {
-        Ok(text) => Ok(Some(text.trim_end().to_owned())),
-        Err(SysctlError::Absent { .. }) => Ok(None),
-        Err(e) => Err(e),
-    }
+    Sysctls::default().read(key)
 }
 
 /// Writes the value only if it differs. Returns whether it did.
 pub fn set(key: &str, value: &str) -> Result<bool, SysctlError> {
-    let path = path(key)?;
-    let now = fs::read_to_string(&path).map_err(|e| failed("read", key, e))?;
-    if now.trim_end() == value {
-        return Ok(false);
+    Sysctls::default().set(key, value)
+}
+
+/// Several sysctls of the calling thread's namespace.
+///
+/// It keeps folders such as `net/ipv4` open. All namespaces share one chain of the kernel's cache of names, so finding
+/// such a folder takes longer with each task.
+#[derive(Default)]
+pub(crate) struct Sysctls {
+    folders: BTreeMap<String, File>,
+}
+
+impl Sysctls {
+    pub(crate) fn read(&mut self, key: &str) -> Result<Option<String>, SysctlError> {
+        check(key)?;
+        match self
+            .open(key, OFlag::O_RDONLY)
+            .and_then(read_at_once)
+            .map_err(|e| failed("read", key, e))
+        {
+            Ok(text) => Ok(Some(text.trim_end().to_owned())),
+            Err(SysctlError::Absent { .. }) => Ok(None),
+            Err(e) => Err(e),
+        }
     }
-    fs::write(&path, value).map_err(|e| failed("write", key, e))?;
-    Ok(true)
+
+    pub(crate) fn set(&mut self, key: &str, value: &str) -> Result<bool, SysctlError> {
+        if self.read(key)?.as_deref() == Some(value) {
+            return Ok(false);
+        }
+        let written = self
+            .open(key, OFlag::O_WRONLY)
+            .and_then(|mut file| file.write_all(value.as_bytes()));
+        written.map(|()| true).map_err(|e| failed("write", key, e))
+    }
+
+    fn open(&mut self, key: &str, access: OFlag) -> io::Result<File> {
+        let (folder, rest) = key.split_at(key.match_indices('/').take(2).last().map_or(0, |(at, _)| at + 1));
+        let folder = match self.folders.entry(folder.to_owned()) {
+            Entry::Occupied(open) => open.into_mut(),
+            Entry::Vacant(free) => free.insert(File::open(Path::new("/proc/sys").join(folder))?),
+        };
+        Ok(openat(&*folder, rest, access | OFlag::O_CLOEXEC, Mode::empty())?.into())
+    }
+}
+
+/// The kernel cuts a value off at the buffer's end, and gives a second read nothing.
+fn read_at_once(file: File) -> io::Result<String> {
+    let mut buffer = vec![0; 256];
+    loop {
+        let length = file.read_at(&mut buffer, 0)?;
+        if length < buffer.len() {
+            return Ok(String::from_utf8_lossy(&buffer[..length]).into_owned());
+        }
+        buffer.resize(buffer.len() * 4, 0);
+    }
 }
 
 #[cfg(test)]
@@ -87,5 +143,17 @@ mod tests {
             set("net/ipv4/conf/no-such/forwarding", "1"),
             Err(SysctlError::Absent { .. })
         ));
+    }
+
+    #[test]
+    fn a_long_value_is_read_whole() {
+        let folder = Folder::new("sysctl-long");
+        let ns = netns::create(&folder.path().join("a")).unwrap();
+        let key = "net/ipv4/ip_local_reserved_ports";
+        for count in [7, 43, 600, 5000] {
+            let ports = Vec::from_iter((0..count).map(|n| (40_000 + 2 * n).to_string())).join(",");
+            let read_back = netns::run_in(&ns, || set(key, &ports).and_then(|_| read(key)).unwrap()).unwrap();
+            assert!(read_back == Some(ports), "{count} ports");
+        }
     }
 }

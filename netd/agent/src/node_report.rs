@@ -1,10 +1,13 @@
 //! Reports the kernel's progress, this node's problems and the states of its tasks to the managers.
 
-use std::time::{Duration, Instant};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use netd_rpc::message::NodeReport;
 
-use crate::{Agent, hardware};
+use crate::{Agent, datapath::Reconciled, hardware};
 
 /// Delay before a report, to coalesce a burst of changes.
 const REPORT_DELAY: Duration = Duration::from_millis(5);
@@ -33,7 +36,7 @@ pub(crate) async fn send_reports(agent: &Agent) {
         let pass = reconciled.borrow_and_update().clone();
         let placed = intent.borrow_and_update().clone();
         let (current, past) = agent.tasks.report(&mut tasks, &placed, now);
-        let interval = netd_rpc::report_interval(&placed).max(PAUSE_PER_TASK * current.len().min(1000) as u32);
+        let next_list = now + PAUSE_PER_TASK * current.len().min(1000) as u32;
         let mut problems = pass.problems.clone();
         problems.extend(agent.tasks.missing_runners(&placed, current.keys().cloned()));
         problems.extend(runners.problems());
@@ -79,7 +82,12 @@ pub(crate) async fn send_reports(agent: &Agent) {
         if r.is_err() {
             return;
         }
-        let pause = interval.saturating_sub(now.elapsed());
+        let pause = netd_rpc::report_interval(&placed).saturating_sub(now.elapsed());
         tokio::time::sleep(pause.max(REPORT_DELAY)).await;
+        // Other nodes and commands wait for these.
+        let acknowledges = |next: &Arc<Reconciled>| next.applied != pass.applied || next.held != pass.held;
+        if Instant::now() < next_list {
+            let _ = tokio::time::timeout_at(next_list.into(), reconciled.wait_for(acknowledges)).await;
+        }
     }
 }

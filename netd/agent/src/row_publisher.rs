@@ -201,6 +201,7 @@ impl RowPublisher<'_> {
         {
             let mut table = self.endpoints.table();
             due.extend(now.endpoints.diff(table.all()).map(|(id, ..)| id.clone()));
+            table.apply_intent(intent, &due);
             table.update_served(intent, &due);
             now.endpoints = table.all().clone();
         }

@@ -41,11 +41,14 @@ impl HeldOverlay {
             each_difference(&self.desired.endpoints, &whole.endpoints, |id, _, is| {
                 _ = changed.insert(id.clone(), is.cloned())
             });
-            return changed;
         }
-        for (id, _, endpoint) in last.endpoints.diff(&now.endpoints) {
+        for (id, was, endpoint) in last.endpoints.diff(&now.endpoints) {
             let wanted = endpoint.and_then(|e| desired::desired_endpoint(&now.intent, &now.host, e));
-            if wanted.as_ref() != self.desired.endpoints.get(id) {
+            // A successor with the same id and address has another namespace.
+            let is_successor = was.zip(endpoint).is_some_and(|(was, is)| {
+                (was.attached && !is.attached) || was.chosen_at != is.chosen_at || was.process != is.process
+            });
+            if is_successor || wanted.as_ref() != self.desired.endpoints.get(id) {
                 changed.insert(id.clone(), wanted);
             }
         }

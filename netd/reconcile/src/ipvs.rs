@@ -118,7 +118,7 @@ impl Ipvs {
             classifiers: true,
             program: None,
         };
-        let round = fabric::reconcile_wanted(overlay_kind.want(&DesiredOverlay::default()), None, Extent::All)?;
+        let round = fabric::reconcile_wanted(overlay_kind.want(&DesiredOverlay::default()), Extent::All)?;
         ipvs_flows::remove(pin_dir)?;
         Ok(failed_steps(&round))
     }
@@ -200,7 +200,7 @@ impl Ipvs {
         // Remove published ports first, while their targets still exist.
         self.host.firewall.remove()?;
         let wanted = self.overlay_kind().want(&DesiredOverlay::default());
-        let round = fabric::reconcile_wanted(wanted, None, Extent::All)?;
+        let round = fabric::reconcile_wanted(wanted, Extent::All)?;
         for failure in failed_steps(&round) {
             tracing::warn!("{failure}");
         }
@@ -275,6 +275,7 @@ impl Ipvs {
         extent: Extent,
         outcome: &mut PassOutcome,
     ) -> Result<(HeldOverlay, BTreeSet<Vni>), KernelError> {
+        outcome.attached.clear();
         let desired = desired::desired_overlay(pass.intent, pass.facts, &pass.host, pass.endpoints);
         if extent == Extent::All {
             self.close_stale_sandboxes(&desired);

@@ -55,7 +55,8 @@ fn follow_rtnetlink(
         let now = Instant::now();
         let mut resyncs = false;
         if due.take_if(|due| *due <= now).is_some() {
-            resyncs = status.borrow().attached.values().any(|index| disturbed.contains(index));
+            resyncs = disturbed.iter().any(|index| veths.exists(*index))
+                || status.borrow().attached.values().any(|index| disturbed.contains(index));
         }
         for event in &seen {
             resyncs |= !veths.note(event);

@@ -42,6 +42,8 @@ use crate::{
 pub struct KernelHandles {
     rtnl: Rtnl,
     reserved_ports: ReservedPorts,
+    /// The published ports of its last sync, until the next check of the kernel.
+    reserved_for: Option<PortSet>,
     task_reserved_ports: TaskReservedPorts,
     published_ports: PublishedPortNumbers,
     sysctl_restore: SysctlRestore,
@@ -116,6 +118,7 @@ impl KernelHandles {
             rtnl: Rtnl::open()?,
             guards: Guards::new(config, chosen.datapath, only_add),
             reserved_ports: ReservedPorts::open(state),
+            reserved_for: None,
             task_reserved_ports: TaskReservedPorts::open(state),
             published_ports: PublishedPortNumbers::default(),
             sysctl_restore: SysctlRestore::open(state),
@@ -172,6 +175,7 @@ impl KernelHandles {
     pub fn request_resync(&mut self) {
         self.namespaces.forget_host();
         self.cached_host = None;
+        self.reserved_for = None;
         self.encryption.request_resync();
         match &mut self.datapath {
             DatapathHandles::Ebpf(e) => e.request_resync(),
@@ -181,7 +185,8 @@ impl KernelHandles {
 
     /// Requests a resync if anything has changed in the kernel since the last one.
     pub(crate) fn resync_if_changed(&mut self) {
-        // WireGuard raises no events.
+        // Sysctls and WireGuard raise no events.
+        self.reserved_for = None;
         self.encryption.request_resync();
         if self.namespaces.has_changes() || matches!(&self.datapath, DatapathHandles::Ebpf(e) if e.has_broken_link()) {
             self.request_resync();
@@ -399,9 +404,12 @@ impl KernelHandles {
         let published = &self.published_ports.update(&intent.services).union(&mapped);
         let reserved = if inputs.only_add {
             self.reserved_ports.sync(&published.union(&self.reserved_ports.owned()))
+        } else if self.reserved_for.as_ref() == Some(published) {
+            Ok(0)
         } else {
             self.reserved_ports.sync(published)
         };
+        self.reserved_for = reserved.is_ok().then(|| published.clone());
         match reserved {
             Ok(n) => outcome.writes += n,
             Err(e) => outcome.problems.push(chain(&e)),

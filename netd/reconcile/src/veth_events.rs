@@ -6,9 +6,15 @@ use kernel::rtnl::{Event, Link};
 
 #[derive(Default)]
 pub(crate) struct VethEvents {
-    /// The last known state, by index. `None` while netd still sets the device up.
-    known: BTreeMap<u32, Option<Link>>,
+    /// The last known state, by index.
+    known: BTreeMap<u32, Veth>,
     disturbed: BTreeSet<u32>,
+}
+
+struct Veth {
+    link: Link,
+    /// netd has not brought both ends up yet.
+    is_new: bool,
 }
 
 impl VethEvents {
@@ -28,14 +34,25 @@ impl VethEvents {
     }
 
     fn note_link(&mut self, link: &Link) {
-        let is_new = match self.known.get(&link.index) {
-            Some(Some(last)) if settings(last) == settings(link) => return,
-            Some(last) => last.is_none(),
+        let is_echo = match self.known.get(&link.index) {
+            Some(last) if last.is_new => (last.link.mtu, last.link.mac) == (link.mtu, link.mac),
+            Some(last) if settings(&last.link) == settings(link) => return,
+            Some(_) => false,
             None => !link.up && link.alias.is_none(),
         };
-        self.disturbed.extend((!is_new).then_some(link.index));
-        let is_set_up = !is_new || (link.up && link.carrier);
-        self.known.insert(link.index, is_set_up.then(|| link.clone()));
+        self.disturbed.extend((!is_echo).then_some(link.index));
+        let is_new = is_echo && !(link.up && link.carrier);
+        self.known.insert(
+            link.index,
+            Veth {
+                link: link.clone(),
+                is_new,
+            },
+        );
+    }
+
+    pub(crate) fn exists(&self, index: u32) -> bool {
+        self.known.contains_key(&index)
     }
 
     pub(crate) fn has_disturbed(&self) -> bool {
@@ -58,4 +75,65 @@ fn settings(link: &Link) -> impl PartialEq {
         &link.name,
         &link.alias,
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_setup_of_a_veth_disturbs_nothing() {
+        let made = Link {
+            index: 7,
+            name: "nv0123456789".into(),
+            mtu: 1450,
+            ..Link::default()
+        };
+        let marked = Link {
+            alias: Some("netd:ep:a".into()),
+            ..made.clone()
+        };
+        let up = Link {
+            up: true,
+            carrier: true,
+            ..marked.clone()
+        };
+        let setup = [made, marked.clone(), up.clone()].map(Event::Link);
+        for (seen, next, disturbs) in [
+            (
+                3,
+                Event::Link(Link {
+                    running: true,
+                    ..up.clone()
+                }),
+                false,
+            ),
+            (
+                3,
+                Event::Link(Link {
+                    carrier: false,
+                    ..up.clone()
+                }),
+                true,
+            ),
+            (3, Event::Link(marked.clone()), true),
+            (3, Event::LinkGone(up.clone()), true),
+            (3, Event::Route { index: Some(7) }, true),
+            (
+                2,
+                Event::Link(Link {
+                    mtu: 1000,
+                    ..marked.clone()
+                }),
+                true,
+            ),
+            // After a restart of netd.
+            (0, Event::Link(marked), true),
+        ] {
+            let mut veths = VethEvents::default();
+            assert!(setup[..seen].iter().chain([&next]).all(|event| veths.note(event)));
+            assert_eq!(veths.has_disturbed(), disturbs, "{next:?} after {seen}");
+        }
+        assert!(!VethEvents::default().note(&Event::Route { index: Some(7) }));
+    }
 }

@@ -374,6 +374,10 @@ fn read_part(k: &Kernel, part: &EndpointPart) -> ObservedObjects {
     seen
 }
 
+fn texts(map: impl IntoIterator<Item = impl std::fmt::Debug>) -> Vec<String> {
+    map.into_iter().map(|entry| format!("{entry:?}")).collect()
+}
+
 /// Returns whether the change could be planned as a part.
 fn part_equals_whole(
     mut before: DesiredOverlay,
@@ -414,11 +418,27 @@ fn part_equals_whole(
     now.apply(&changed);
     assert_eq!(partial.steps, plan(&want(&now), &k.seen).steps);
 
-    let (mut routes, gone) = (rows(&before, &k.seen).routes, rows(&part.before, &k.seen).routes);
+    // Each entry of the maps, as text.
+    let entries = |part: &DesiredOverlay, k: &Kernel| -> BTreeSet<String> {
+        let (maps, shortcuts) = (
+            rows(part, &k.seen),
+            ipvs::shortcuts_of_part(&now, part, &k.seen, Path::new(FOLDER)),
+        );
+        [
+            texts(maps.routes),
+            texts(maps.ep_config),
+            texts(maps.ep_extra),
+            texts(maps.ep_by_addr),
+            texts(maps.ep_by_mac),
+            texts(shortcuts.tasks),
+        ]
+        .into_iter()
+        .flatten()
+        .collect()
+    };
+    let kept = &entries(&before, &k) - &entries(&part.before, &k);
     k.run(&partial).unwrap();
-    routes.retain(|key, _| !gone.contains_key(key));
-    routes.extend(rows(&part.after, &k.seen).routes);
-    assert_eq!(routes, rows(&now, &k.seen).routes);
+    assert_eq!(&kept | &entries(&part.after, &k), entries(&now, &k));
     !partial.is_empty()
 }
 

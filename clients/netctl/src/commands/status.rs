@@ -442,6 +442,13 @@ mod tests {
         assert!(degraded(&|s| s.nodes[2].problems.push("the disk is full".into())));
         assert!(degraded(&|s| s.problems.push("no manager is reached".into())));
         assert!(degraded(&|s| s.services[1].backends[0].in_use = false));
+        for ready in [1, 2] {
+            let summarise = |s: &mut Status| {
+                let web = &mut s.services[1];
+                (web.backends, web.ready, web.wanted) = (Vec::new(), ready, 2);
+            };
+            assert_eq!(degraded(&summarise), ready < 2);
+        }
         assert!(degraded(&|s| s.services[0].service.problem = Some("no node".into())));
     }
 

@@ -18,7 +18,7 @@ use crate::{
     netlink::{Refusal, Request},
     netns::{self, Netns},
     rtnl::{Rtnl, request},
-    sysctl,
+    sysctl::Sysctls,
 };
 
 pub(super) type StepOutcome = Vec<Result<(), StepError>>;
@@ -28,6 +28,7 @@ pub(super) fn in_namespace(group: &[OverlayStep], broken: &mut Broken) -> StepOu
         Ok(rtnl) => {
             let mut hand = NamespaceWorker {
                 socket: StepSocket::new(rtnl),
+                sysctls: Sysctls::default(),
                 pending: Vec::new(),
                 requests: Vec::new(),
                 results: Vec::new(),
@@ -65,6 +66,7 @@ pub(super) fn in_namespace(group: &[OverlayStep], broken: &mut Broken) -> StepOu
 /// Works on the steps of one namespace.
 struct NamespaceWorker {
     socket: StepSocket,
+    sysctls: Sysctls,
     /// Steps whose requests wait to be sent: index, and number of requests.
     pending: Vec<(usize, usize)>,
     requests: Vec<Request>,
@@ -91,7 +93,9 @@ impl NamespaceWorker {
         }
         gro::disable_before(step);
         let result = match step {
-            OverlayStep::SetSysctl { key, value, .. } => sysctl::set(key, value).map(|_| None).map_err(StepError::from),
+            OverlayStep::SetSysctl { key, value, .. } => {
+                self.sysctls.set(key, value).map(|_| None).map_err(StepError::from)
+            }
             OverlayStep::SetFilter(filter) => ebpf_table::set(filter).map(|_| None).map_err(StepError::from),
             OverlayStep::RemoveFilter => ebpf_table::remove().map(|_| None).map_err(StepError::from),
             OverlayStep::CreateVeth {

@@ -167,20 +167,17 @@ fn a_second_look_finds_nothing_to_do_and_an_endpoint_that_comes_costs_its_own_al
     let again = c.settle(1, &d);
     assert_eq!((again.plan.steps.len(), again.report.done), (0, 0));
     // On two networks, each in its own sandbox.
-    let d = c.desired(1, &[("a", 4096, 5), ("t", 4096, 6), ("t", 4097, 7)]);
-    let only = [c.folder.path().join("t")].into();
-    let wanted = c.wanted(1, &d);
-    let round = netns::run_in(&c.hosts[&1], || {
-        reconcile_wanted(wanted, Some(&only), Extent::All).unwrap()
-    })
-    .unwrap();
-    assert!(round.is_clean(), "{:#?}", (&round.report, &round.plan.conflicts));
-    let steps = texts(&round.plan);
-    assert!(
-        steps.len() > 20 && !steps.iter().any(|s| s.contains("/a]")),
-        "{steps:#?}"
-    );
-    c.settle(1, &d);
+    let all = [("a", 4096, 5), ("a", 4097, 9), ("t", 4096, 6), ("t", 4097, 7)];
+    c.settle(1, &c.desired(1, &all[..2]));
+    for (before, now) in [(2, 3), (3, 4), (4, 3), (3, 2), (2, 4)] {
+        let [before, now] = [before, now].map(|count| c.desired(1, &all[..count]));
+        let steps = texts(&change_endpoints(&c.hosts[&1], &before, &now, |d| c.wanted(1, d)).plan);
+        assert!(
+            !steps.is_empty() && !steps.iter().any(|s| s.contains("/a]")),
+            "{steps:#?}"
+        );
+        assert_eq!(c.settle(1, &now).plan.steps, []);
+    }
     let task = Netns::open(&c.folder.path().join("t")).unwrap();
     assert!(ping(&task, "10.77.16.5").is_some() && ping(&task, "198.18.0.1").is_some());
     // It changes its network: the same interface, in another sandbox.
@@ -206,7 +203,7 @@ fn killed_after_any_step_the_next_round_completes_it() {
     d.networks.remove(&vni(4097));
     let wanted = c.wanted(1, &d);
     let steps = {
-        let survey = netns::run_in(&c.hosts[&1], || observe(&wanted, None).unwrap()).unwrap();
+        let survey = netns::run_in(&c.hosts[&1], || observe(&wanted).unwrap()).unwrap();
         overlay::plan(&wanted, &survey.observed).steps
     };
     for k in 1..steps.len() {
@@ -219,7 +216,7 @@ fn killed_after_any_step_the_next_round_completes_it() {
         c.settle(1, &d);
         // The same during teardown.
         let nothing = c.wanted(1, &DesiredOverlay::default());
-        let seen = netns::run_in(&c.hosts[&1], || observe(&nothing, None).unwrap()).unwrap();
+        let seen = netns::run_in(&c.hosts[&1], || observe(&nothing).unwrap()).unwrap();
         let mut out = overlay::plan(&nothing, &seen.observed);
         out.steps.truncate(k % (out.steps.len() + 1));
         let report = netns::run_in(&c.hosts[&1], || apply(&out)).unwrap();

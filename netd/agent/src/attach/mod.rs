@@ -396,7 +396,10 @@ impl Agent {
                 .keys()
                 .all(|id| !s.attached.contains_key(id) && !s.endpoints.contains_key(id))
         });
-        let _ = tokio::time::timeout(KERNEL_TIMEOUT, gone).await;
+        if tokio::time::timeout(KERNEL_TIMEOUT, gone).await.is_err() {
+            // The next pass may see a successor in its place.
+            self.datapath.resync();
+        }
         Ok(())
     }
 

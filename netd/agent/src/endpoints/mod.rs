@@ -2,6 +2,7 @@
 //! as long as a block has room.
 
 pub mod attachment;
+mod encoding;
 mod extras_log;
 pub mod listening_ports;
 mod local_endpoints;
@@ -159,6 +160,8 @@ pub enum NoAddress {
 /// The table on disk.
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct EndpointsFile {
+    /// [`encoding::Encoding`] writes them.
+    #[serde(skip_serializing)]
     endpoints: Map<EndpointId, Endpoint>,
     /// Quarantined addresses: network, offset, and end time in seconds since 1970.
     #[serde(rename = "resting")]
@@ -183,6 +186,7 @@ pub struct Endpoints {
     file: PathBuf,
     stored: EndpointsFile,
     extras_log: ExtrasLog,
+    encoding: encoding::Encoding,
     /// Why the last return of single addresses has failed.
     return_failure: Option<String>,
 }
@@ -229,6 +233,7 @@ impl Endpoints {
             file,
             stored,
             extras_log,
+            encoding: Default::default(),
             return_failure: None,
         })
     }
@@ -455,7 +460,7 @@ impl Endpoints {
     fn save(&mut self) -> std::io::Result<()> {
         self.extras_log.reset(None);
         self.stored.epoch = Some(rand::random());
-        let bytes = serde_json::to_vec(&self.stored).map_err(std::io::Error::other)?;
+        let bytes = self.encoding.encode(&self.stored).map_err(std::io::Error::other)?;
         netd_config::write_atomic(&self.file, &bytes, 0o600)?;
         self.extras_log.reset(self.stored.epoch);
         Ok(())

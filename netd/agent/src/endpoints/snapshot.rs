@@ -59,7 +59,7 @@ impl Scope {
     pub fn contains(&self, path: &Path) -> bool {
         match self {
             Scope::All => true,
-            Scope::Only(paths) => paths.iter().any(|one| one == path),
+            Scope::Only(paths) => paths.iter().any(|one| last_byte(one) == last_byte(path) && one == path),
         }
     }
 
@@ -83,4 +83,9 @@ impl Scope {
             .take_while(|_| !self.is_empty())
             .filter(|(_, e)| self.contains(&e.netns))
     }
+}
+
+/// Tells most files apart, faster than their components do.
+fn last_byte(file: &Path) -> Option<&u8> {
+    file.as_os_str().as_encoded_bytes().last()
 }

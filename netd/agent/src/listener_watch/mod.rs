@@ -101,6 +101,11 @@ impl ListenerWatch {
             self.forget_unused_cookies();
         }
         for (path, members) in wanted {
+            // The reconciler is about to attach them, which brings another visit.
+            let is_coming = |m: &Member| m.device.is_none() && table.get(&m.id).is_some_and(|e| e.owns_netns);
+            if members.iter().all(is_coming) && !self.namespaces.contains_key(path) {
+                continue;
+            }
             let namespace = self.namespaces.entry(path.to_owned()).or_default();
             if namespace.members != members {
                 namespace.members = members;

@@ -34,7 +34,16 @@ impl GossipNode {
             }
             let old = self.facts.rows.get(&owner);
             let is_regranted = self.regranted.remove(&owner);
-            let has_passed = |row: &Shared<Row>| !is_regranted && old.and_then(|old| old.get(&row.key)) == Some(row);
+            // Both are sorted by key.
+            let mut passed = old
+                .filter(|_| !is_regranted)
+                .into_iter()
+                .flat_map(|old| old.values())
+                .peekable();
+            let mut has_passed = |row: &Shared<Row>| {
+                while passed.next_if(|old| !old.same(row) && old.key < row.key).is_some() {}
+                passed.next_if(|old| *old == row).is_some()
+            };
             let all = self.table.rows_of(owner).map(SignedRow::shared);
             let new: BTreeMap<RowKey, Shared<Row>> = all
                 .filter_map(|r| {

@@ -28,6 +28,7 @@ pub(super) fn apply_objects(
     only_add: bool,
     outcome: &mut PassOutcome,
 ) -> Result<(HeldOverlay, Vec<String>), KernelError> {
+    outcome.attached.clear();
     let mut warnings = Vec::new();
     // If in doubt, send every packet through the host's stack, so that IPsec policies apply.
     let has_ipsec = kernel::xfrm::has_policies().unwrap_or_else(|e| {

@@ -222,10 +222,7 @@ impl Cluster {
         netns::run_in(&self.hosts[&host], || shape.want(d)).unwrap()
     }
     pub(super) fn round(&self, host: u8, wanted: WantedObjects) -> Round {
-        netns::run_in(&self.hosts[&host], || {
-            reconcile_wanted(wanted, None, Extent::All).unwrap()
-        })
-        .unwrap()
+        netns::run_in(&self.hosts[&host], || reconcile_wanted(wanted, Extent::All).unwrap()).unwrap()
     }
     pub(super) fn settle_wanted(&self, host: u8, wanted: WantedObjects) -> Round {
         settled(self.round(host, wanted))

@@ -232,3 +232,28 @@ fn port_53_is_left_to_the_task() {
         inside(&task, connect).await.unwrap();
     });
 }
+
+#[test]
+fn a_sync_of_one_namespace_leaves_the_others_and_notices_a_second_path() {
+    let lab = Lab::new();
+    let (kept, other) = (lab.netns("kept"), lab.netns("other"));
+    lab.host(|| async {
+        let (server, _tables) = server(lab.file("resolv.conf", ""));
+        let (EndpointNs { path, .. }, view) = wanted(&[(&other, &[SECRET])]).pop_first().unwrap();
+        let sync = async |path: &PathBuf, view: Option<&View>| {
+            let wanted = view.map(|view| (EndpointNs::new(path), view.clone()));
+            server
+                .sync_within(&Scope::Only(vec![path.clone()]), wanted.into_iter().collect())
+                .await
+        };
+        server.sync(wanted(&[(&kept, &[APP])])).await;
+        assert!(sync(&path, Some(&view)).await.unwrap().is_empty());
+        assert_eq!(udp(&other, "web.").await, "NXDomain");
+        let second = path.with_file_name("second");
+        std::os::unix::fs::symlink(&path, &second).unwrap();
+        assert!(sync(&second, Some(&view)).await.is_none());
+        sync(&path, None).await.unwrap();
+        assert_eq!(server.stats().namespaces, 1);
+        assert_eq!(udp(&kept, "web.").await, "10.77.0.2");
+    });
+}
