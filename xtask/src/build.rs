@@ -28,7 +28,7 @@ pub const ALL: &[&str] = &[
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Profile {
-    /// Unoptimised, with debug assertions.
+    /// Unoptimised, with checks for overflow.
     Debug,
     Release,
     /// The fastest code, for packages and benchmarks.
