@@ -68,6 +68,19 @@ const NAMED_FACTS: &[Asked] = &[
     ("cluster upgrade -o json", &["/format"]),
     ("service inspect shop_web -o json", &["/spec/behaviour"]),
     ("service inspect store -o json", &["/spec"]),
+    ("service inspect site -o json", &["/spec"]),
+];
+/// Since format 4: routes, each with texts of its answer.
+const NAMED_ANSWERS: &[(&str, &[&str])] = &[
+    ("/v1/volumes/register", &[r#""services":["store"]"#]),
+    (
+        "/v1/cluster",
+        &["me@shop.test", "https://ca.test/", "proxy:7", "node.labels.edge"],
+    ),
+    (
+        "/v1/policy",
+        &["db:5432", r#""shop_net":{"policy_in":"audit","policy_out":"enforce"}"#],
+    ),
 ];
 const NODE_FIELDS: &[Asked] = &[
     ("node inspect n2 -o json", &["/access"]),
@@ -84,6 +97,7 @@ const NODE: &[Asked] = &[
 ];
 /// The folder that a release writes into.
 const WRITE: &str = "NETD_WRITE_FORMAT";
+const RECOVERY: &str = "/v1/cluster/recovery";
 const KEY: &[u8] = b"of no worth: it seals a test's backup";
 
 fn formats() -> anyhow::Result<Vec<PathBuf>> {
@@ -142,7 +156,7 @@ fn has_named_facts(format: &Path) -> bool {
 
 fn same_answers(host: &Host, format: &Path, asked: &[&[Asked]]) -> anyhow::Result<()> {
     let mut then: Value = serde_json::from_slice(&fs::read(format.join("told.json"))?)?;
-    let recovery: Value = serde_json::from_str(&http(&host.socket(), "GET", "/v1/cluster/recovery", None, "")?.1)?;
+    let recovery: Value = serde_json::from_str(&http(&host.socket(), "GET", RECOVERY, None, "")?.1)?;
     if recovery["at_ms"] != 0
         && let Some(meta) = then["cluster inspect -o json"]["/meta"].as_object_mut()
     {
@@ -166,8 +180,21 @@ fn same_answers(host: &Host, format: &Path, asked: &[&[Asked]]) -> anyhow::Resul
 fn as_written(host: &Host, format: &Path, asked: &[&[Asked]]) -> anyhow::Result<()> {
     same_answers(host, format, asked)?;
     if has_named_facts(format) {
-        let register = tests::managers::fresh(host, "/v1/volumes/register")?;
-        ensure!(register.contains(r#""services":["store"]"#), "{register}");
+        for (path, texts) in NAMED_ANSWERS {
+            let answer = tests::managers::fresh(host, path)?;
+            ensure!(
+                texts.iter().all(|text| answer.contains(text)),
+                "{path} lacks one of {texts:?}: {answer}"
+            );
+        }
+        let cluster: model::api::ClusterView = host.netctl("cluster inspect -o json")?.json()?;
+        ensure!(
+            cluster
+                .table
+                .iter()
+                .any(|row| row.key == "acme-ca" && row.value != row.default),
+            "acme-ca is lost"
+        );
     }
     if !format.ends_with("1") {
         eventually(
@@ -296,6 +323,29 @@ pub(crate) fn set_data_fields(host: &Host) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Sets the fields of HTTPS and of policy. No node may run the proxy, so nothing is ordered.
+fn set_access_fields(host: &Host) -> anyhow::Result<()> {
+    let settings = json!({"set": {
+        "acme-email": "me@shop.test", "acme-directory": "https://ca.test/", "https-image": "proxy:7",
+        "acme-ca": told(host, "cluster inspect -o json", "/root")?, "https-constraints": "node.labels.edge==1",
+    }});
+    let service = json!({
+        "networks": ["app"], "replicas": 0, "runner": "mine", "run": {"image": "web"}, "https": {"shop.test": {"port": 80}},
+        "allow_link_local": ["169.254.77.7"], "drain_delay_ms": 1, "read_metrics": true,
+        "policy_in": "enforce", "policy_out": "audit",
+    });
+    for (method, path, body) in [
+        ("POST", "/v1/cluster/update", settings),
+        ("PUT", "/v1/services/site", service),
+    ] {
+        let (status, answer) = http(&host.socket(), method, path, None, &body.to_string())?;
+        ensure!(status == 200, "{answer}");
+    }
+    host.netctl("network update shop_net -d --policy-in audit --policy-out enforce")?
+        .ok()?;
+    host.netctl("policy allow -d web db:5432")?.ok().map(drop)
+}
+
 /// Writes to the log until a new snapshot holds all of it.
 fn force_snapshot(host: &Host) -> anyhow::Result<()> {
     let files = || {
@@ -340,10 +390,7 @@ fn what_an_older_release_wrote_opens_whole() {
     for format in formats().unwrap() {
         in_lab("formats", 1, |lab| {
             let n1 = lab.host("n1")?;
-            tar("-xzf", &format.join("state.tar.gz"), n1.folder())?;
-            // The log's path differs for each lab, unlike on a real host.
-            let log = n1.folder().join("state/raft");
-            fs::write(n1.folder().join("state/log-dir"), log.as_os_str().as_encoded_bytes())?;
+            unpack_state(n1, &format.join("state.tar.gz"))?;
             n1.make_netns("own")?;
             if has_fields(&format) {
                 provide_wireguard(n1)?;
@@ -362,6 +409,30 @@ fn what_an_older_release_wrote_opens_whole() {
             let upgrade: Value = n1.netctl("cluster upgrade -o json")?.json()?;
             ensure!(upgrade["finished"] == has_named_facts(&format), "{upgrade}");
             Ok(())
+        });
+    }
+}
+
+fn unpack_state(host: &Host, archive: &Path) -> anyhow::Result<()> {
+    tar("-xzf", archive, host.folder())?;
+    // The log's path differs for each lab, unlike on a real host.
+    let log = host.folder().join("state/raft");
+    fs::write(host.folder().join("state/log-dir"), log.as_os_str().as_encoded_bytes())?;
+    Ok(())
+}
+
+#[test]
+fn the_state_of_a_restored_cluster_opens_whole() {
+    for format in formats().unwrap().iter().filter(|format| has_named_facts(format)) {
+        in_lab("formats-restored", 1, |lab| {
+            let n1 = lab.host("n1")?;
+            unpack_state(n1, &format.join("restored.tar.gz"))?;
+            provide_wireguard(n1)?;
+            n1.start_netd()?;
+            let then: Value = serde_json::from_slice(&fs::read(format.join("told.json"))?)?;
+            let now: Value = serde_json::from_str(&tests::managers::fresh(n1, RECOVERY)?)?;
+            ensure!(holds(&now, &then[RECOVERY]), "{now} is not {}", then[RECOVERY]);
+            same_answers(n1, format, &[CLUSTER])
         });
     }
 }
@@ -421,7 +492,7 @@ fn write() {
             "network create app --subnet 10.77.0.0/16 --ipv6",
             "network create back --internal",
             "node label n1 zone=a",
-            "service create web --network app --network back --replicas 2 --publish 80 --publish 53/udp --env A=1 \
+            "service create web --network app --network back --replicas 2 --publish 90:80 --publish 53/udp --env A=1 \
              --label team=one --detach -- sleep 1000000",
             "service create db --network back --global --constraint node.labels.zone==a --detach -- sleep 1000000",
             "cluster update node-grace=20s",
@@ -436,6 +507,7 @@ fn write() {
         set_fields(n1)?;
         set_network_fields(n1, lab.host("n2")?)?;
         set_data_fields(n1)?;
+        set_access_fields(n1)?;
         force_snapshot(n1)?;
         eventually("the last view on disk", Duration::from_secs(60), || {
             let has_job = |file| fs::read_to_string(n1.folder().join(file)).is_ok_and(|view| view.contains("ran_on"));
@@ -466,6 +538,13 @@ fn write() {
         n1.stop_netd()?;
         tar("-czf", &folder.join("state.tar.gz"), n1.folder())?;
         fs::copy(&backup, folder.join("backup.netd"))?;
+        // Only a restored cluster has the fields of a recovery, and of a node that it has not met.
+        lab.host("n2")?.power_cut()?;
+        fs::remove_dir_all(n1.folder().join("state"))?;
+        restore(n1, &backup)?;
+        said[RECOVERY] = serde_json::from_str(&tests::managers::fresh(n1, RECOVERY)?)?;
+        n1.stop_netd()?;
+        tar("-czf", &folder.join("restored.tar.gz"), n1.folder())?;
         fs::write(folder.join("told.json"), serde_json::to_string_pretty(&said)? + "\n")?;
         Ok(())
     });
