@@ -78,7 +78,15 @@ fn events_replace_the_polls_of_listeners_and_objects() {
             .ok()?;
         }
         listeners_are_followed(n1)?;
-        objects_are_repaired(n1)
+        objects_are_repaired(n1)?;
+        n1.sh("ip netns del t10")?.ok()?;
+        eventually("its own node to report the lost namespace", NOTICED * 4, || {
+            Ok(status(n1)?
+                .problems
+                .iter()
+                .any(|problem| problem.starts_with("endpoint t10")))
+        })
+        .map(drop)
     });
 }
 

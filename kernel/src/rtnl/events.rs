@@ -78,13 +78,22 @@ impl Events {
 
     /// Returns the queued events without blocking, for readers that poll the descriptor.
     pub fn ready(&mut self) -> Result<Vec<Event>, RtnlError> {
-        self.take(MsgFlags::MSG_DONTWAIT)
+        let mut events = Vec::new();
+        // A message may be no event.
+        while events.is_empty() && self.is_readable() {
+            events = self.take(MsgFlags::MSG_DONTWAIT)?;
+        }
+        Ok(events)
+    }
+
+    fn is_readable(&self) -> bool {
+        poll(&mut [PollFd::new(self.as_fd(), PollFlags::POLLIN)], PollTimeout::ZERO) == Ok(1)
     }
 
     /// Empties the queue without blocking. Returns whether anything has changed.
     pub fn discard_queued(&mut self) -> Result<bool, RtnlError> {
         let mut changed = false;
-        while poll(&mut [PollFd::new(self.as_fd(), PollFlags::POLLIN)], PollTimeout::ZERO) == Ok(1) {
+        while self.is_readable() {
             changed |= !self.ready()?.is_empty();
         }
         Ok(changed)

@@ -69,6 +69,14 @@ pub struct Reconciled {
     pub encryption: Option<Shared<EncryptionStatus>>,
 }
 
+impl Reconciled {
+    /// Those of the node, and those of its endpoints.
+    pub fn all_problems(&self) -> Vec<String> {
+        let of_endpoints = self.endpoints.iter().map(|(id, why)| format!("endpoint {id}: {why}"));
+        self.problems.iter().cloned().chain(of_endpoints).collect()
+    }
+}
+
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct EncryptionStatus {
     pub report: EncryptionReport,

@@ -13,6 +13,7 @@ pub mod datapath;
 pub mod datapath_choice;
 pub mod datapath_handle;
 pub mod dispatcher_client;
+mod dns_address;
 pub mod dns_server;
 mod drain;
 pub mod encryption;

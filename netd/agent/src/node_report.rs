@@ -37,12 +37,12 @@ pub(crate) async fn send_reports(agent: &Agent) {
         let placed = intent.borrow_and_update().clone();
         let (current, past) = agent.tasks.report(&mut tasks, &placed, now);
         let next_list = now + PAUSE_PER_TASK * current.len().min(1000) as u32;
-        let mut problems = pass.problems.clone();
+        let mut problems = pass.all_problems();
         problems.extend(agent.tasks.missing_runners(&placed, current.keys().cloned()));
         problems.extend(runners.problems());
         problems.extend(addresses.borrow().problem.clone());
         problems.extend(agent.tasks.disk_problem());
-        problems.extend(pass.endpoints.iter().map(|(id, why)| format!("endpoint {id}: {why}")));
+
         problems.extend(agent.endpoints().address_problems(&placed, agent.me));
         problems.extend(sweep_problem.borrow_and_update().clone());
         problems.extend(save_problem.borrow_and_update().clone());

@@ -145,7 +145,7 @@ fn is_whole(view: &ServiceView) -> bool {
 
 /// The problems that concern this node alone.
 pub(crate) fn local_problems(d: &Daemon, c: &ClusterMember) -> Vec<String> {
-    let mut problems = c.reconciled().problems.clone();
+    let mut problems = c.reconciled().all_problems();
     problems.extend(c.addresses().problem);
     problems.extend(c.observed_problems());
     problems.extend(c.encryption_switch_problem());

@@ -111,6 +111,7 @@ def run_service():
     call("POST /v1/publish", {"service": "web", "port": port})
     call("PUT /v1/endpoints/web.1", {"network": "app", "service": "web", "slot": 1})
     call("PUT /v1/runners/netd-run/status", {"problems": []})
+    assert call("GET /v1/status/summary")["omitted_backends"] == 0
     call("PUT /v1/engine", {"version": "28.5.2"})
     call("PUT /v1/tasks/web.1/status", {"state": "running", "log": __file__})
     call("PUT /v1/endpoints/web.1/health", {"healthy": True})

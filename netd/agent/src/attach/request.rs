@@ -77,7 +77,7 @@ pub(crate) fn check_membership(
             return Err(ApiError::new(
                 Code::Conflict,
                 format!("service {name} is not on network {on} but on {}", others.join(", ")),
-                format!("--network {}", others.first().cloned().unwrap_or_default()),
+                format!("name only its networks: --network {}", others.join(" --network ")),
             )
             .because("wrong_network")
             .about("service", name));

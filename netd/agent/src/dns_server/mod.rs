@@ -54,15 +54,13 @@ use tokio::{
 
 use crate::endpoints::Scope;
 
+pub use crate::dns_address::ADDRESS;
 pub use resolv_conf::ResolvConf;
 
 /// Reads a resolv.conf(5).
 pub fn read_resolv_conf(file: &Path) -> Arc<ResolvConf> {
     resolvers::Resolvers::new(file.to_owned()).get(std::time::Instant::now())
 }
-
-/// The DNS server's address inside a task's namespace.
-pub const ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 
 /// A namespace to be served.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

@@ -14,7 +14,7 @@ use kernel::{
 use model::EndpointId;
 
 use super::Endpoints;
-use crate::dns_server::ADDRESS;
+use crate::dns_address::ADDRESS;
 
 /// Stores each namespace's listening ports in its endpoints. Those of an unreadable namespace keep their last ports.
 pub async fn refresh(endpoints: &Mutex<Endpoints>) {

@@ -18,6 +18,8 @@ use model::{Map, Name, intent::Service};
 pub(crate) use tasks::TaskReservedPorts;
 
 const RESERVED_PORTS: &str = "net/ipv4/ip_local_reserved_ports";
+/// Follows the saved ports. Releases before 0.4 skip it as an entry that is no port.
+const BOOT: &str = ",boot=";
 const EPHEMERAL_RANGE: &str = "net/ipv4/ip_local_port_range";
 
 /// The set of published port numbers, updated incrementally.
@@ -65,16 +67,18 @@ impl PublishedPortNumbers {
 #[derive(Debug)]
 pub(crate) struct ReservedPorts {
     file: PathBuf,
+    boot: String,
     ours: PortSet,
 }
 
 impl ReservedPorts {
     pub(crate) fn open(state_dir: &Path) -> ReservedPorts {
         let file = state_dir.join("reserved-ports");
+        let boot = kernel::netns::boot_id().unwrap_or_default();
         let ours = std::fs::read_to_string(&file)
-            .map(|t| parse_ports(&t))
+            .map(|t| saved_ports(&t, &boot))
             .unwrap_or_default();
-        ReservedPorts { file, ours }
+        ReservedPorts { file, ours, boot }
     }
 
     /// The ports that netd has reserved.
@@ -95,7 +99,8 @@ impl ReservedPorts {
         let (list, ours) = merge(&now, &self.ours, &wanted);
         if ours != self.ours {
             // Record our entries before writing the sysctl, so that a crash in between never removes the operator's.
-            if let Err(e) = netd_config::write_atomic(&self.file, format_ports(&ours).as_bytes(), 0o600) {
+            let text = format_ports(&ours) + BOOT + &self.boot;
+            if let Err(e) = netd_config::write_atomic(&self.file, text.as_bytes(), 0o600) {
                 tracing::warn!("{}: {e}", self.file.display());
             }
             self.ours = ours;
@@ -105,6 +110,14 @@ impl ReservedPorts {
         } else {
             Ok(u64::from(sysctl::set(RESERVED_PORTS, &format_ports(&list))?))
         }
+    }
+}
+
+/// After a reboot the kernel has only the operator's entries.
+fn saved_ports(text: &str, boot: &str) -> PortSet {
+    match text.split_once(BOOT) {
+        Some((_, then)) if then != boot => PortSet::default(),
+        _ => parse_ports(text),
     }
 }
 
@@ -187,5 +200,12 @@ mod tests {
         let (list, ours) = merge(&list, &ours, &set(""));
         assert_eq!(format_ports(&list), "40000-40002\n");
         assert!(ours.is_empty());
+    }
+
+    #[test]
+    fn saved_ports_are_ours_until_a_reboot() {
+        for (text, ours) in [("7,9\n", "7,9"), ("7,9\n,boot=1-2", "7,9"), ("7,9\n,boot=3-4", "")] {
+            assert_eq!(saved_ports(text, "1-2"), parse_ports(ours), "{text}");
+        }
     }
 }
