@@ -24,10 +24,6 @@ use super::{ProposeError, StoreError};
 /// Maximum inputs that share one disk write.
 pub(super) const BATCH: usize = 512;
 
-/// While so many proposals await a majority, a new one waits for others to share its write and its messages.
-const BUSY: usize = 4;
-const GATHER: Duration = Duration::from_millis(1);
-
 pub(super) type ReplyTo<T> = oneshot::Sender<Result<T, ProposeError>>;
 /// Sends messages to other managers. Must not block.
 pub type RaftSender = Box<dyn FnMut(Message) + Send>;
@@ -163,9 +159,6 @@ impl<D: Disk> StoreThread<D> {
                 Err(RecvTimeoutError::Disconnected) => return Ok(()),
                 first => first.ok(),
             };
-            if matches!(first, Some(StoreRequest::Propose { .. })) && self.proposals.len() >= BUSY {
-                std::thread::sleep(GATHER);
-            }
             for ask in first.into_iter().chain(asks.try_iter()).take(BATCH) {
                 match ask {
                     StoreRequest::Stop => return Ok(()),
