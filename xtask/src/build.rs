@@ -28,7 +28,7 @@ pub const ALL: &[&str] = &[
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Profile {
-    /// Unoptimised, with checks for overflow.
+    /// Unoptimised, with debug assertions.
     Debug,
     Release,
     /// The fastest code, for packages and benchmarks.
