@@ -12,8 +12,9 @@ use crate::{Agent, datapath::Reconciled, hardware};
 /// Delay before a report, to coalesce a burst of changes.
 const REPORT_DELAY: Duration = Duration::from_millis(5);
 
-/// A report lists every task. The least time between two grows by this much with each of the first 1,000.
+/// A report lists every task. The least time between two grows by this much with each, up to [`MAX_PAUSE`].
 const PAUSE_PER_TASK: Duration = Duration::from_micros(500);
+const MAX_PAUSE: Duration = Duration::from_millis(500);
 
 /// Sends a report whenever one of its inputs changes. Every part of the agent contributes to it.
 pub(crate) async fn send_reports(agent: &Agent) {
@@ -36,13 +37,12 @@ pub(crate) async fn send_reports(agent: &Agent) {
         let pass = reconciled.borrow_and_update().clone();
         let placed = intent.borrow_and_update().clone();
         let (current, past) = agent.tasks.report(&mut tasks, &placed, now);
-        let next_list = now + PAUSE_PER_TASK * current.len().min(1000) as u32;
+        let next_list = now + MAX_PAUSE.min(PAUSE_PER_TASK * current.len() as u32);
         let mut problems = pass.all_problems();
         problems.extend(agent.tasks.missing_runners(&placed, current.keys().cloned()));
         problems.extend(runners.problems());
         problems.extend(addresses.borrow().problem.clone());
         problems.extend(agent.tasks.disk_problem());
-
         problems.extend(agent.endpoints().address_problems(&placed, agent.me));
         problems.extend(sweep_problem.borrow_and_update().clone());
         problems.extend(save_problem.borrow_and_update().clone());

@@ -151,7 +151,6 @@ impl AuditWriter {
         if lost > 0 {
             text = text.replacen('{', &format!("{{\"lost_before\":{lost},"), 1);
         }
-
         let path = self.dir.join(file.name());
         match self.append_line(&path, open.take(), &text) {
             Ok(still_open) => *open = Some(still_open),

@@ -41,7 +41,6 @@ impl PassInputs<'_> {
         };
         self.sysctl_restore.record_originals(&wanted.host.sysctls)?;
         let round = fabric::reconcile_cached(wanted, self.namespaces, extent)?;
-
         outcome.record_round(&round, self.endpoints);
         if extent == Extent::All {
             outcome.writes += self.sysctl_restore.restore_unwanted(&round.wanted.host.sysctls)?;

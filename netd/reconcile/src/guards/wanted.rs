@@ -39,6 +39,7 @@ pub(super) fn with_stopping_services(before: &Intent, now: &Arc<Intent>, facts: 
 
 /// The endpoints with a mode, by their [`number`].
 pub(super) fn locals(intent: &Intent, endpoints: &Map<EndpointId, Endpoint>) -> BTreeMap<u64, Local> {
+    // Either list can show that nothing has a mode, so the shorter one is read.
     if endpoints.len() > intent.services.len() && !modes::are_used(intent) {
         return BTreeMap::new();
     }

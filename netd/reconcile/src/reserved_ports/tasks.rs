@@ -81,8 +81,8 @@ impl TaskReservedPorts {
         writes
     }
 
-    /// Reserves these ports in every task and keeps other entries. `tasks` maps each namespace to the host-side indices
-    /// of its veths. Enters only namespaces that need a change. Returns the number of writes.
+    /// Reserves these ports in every task of `scope` and keeps other entries. `tasks` maps each of its namespaces to the
+    /// host-side indices of the veths. Enters only namespaces that need a change. Returns the number of writes.
     pub(crate) fn sync(
         &mut self,
         published: &PortSet,
