@@ -125,16 +125,23 @@ pub(crate) async fn status(State(d): State<ApiState>) -> Result<Answer<Status>, 
 
 pub(crate) async fn summary(daemon: State<ApiState>) -> Result<Answer<StatusSummary>, Fail> {
     let Answer(mut status) = status(daemon).await?;
-    let mut omitted_backends = 0;
-    if status.services.iter().map(|view| view.backends.len()).sum::<usize>() > FEW_BACKENDS {
-        for view in status.services.iter_mut().filter(|view| is_whole(view)) {
-            omitted_backends += std::mem::take(&mut view.backends).len() as u64;
-        }
-    }
+    let omitted_backends = omit_backends(&mut status.services);
     Ok(Answer(StatusSummary {
         status,
         omitted_backends,
     }))
+}
+
+/// Removes the backends of whole services, if the cluster has many. Returns how many it removed.
+fn omit_backends(services: &mut [ServiceView]) -> u64 {
+    if services.iter().map(|view| view.backends.len()).sum::<usize>() <= FEW_BACKENDS {
+        return 0;
+    }
+    let mut omitted = 0;
+    for view in services.iter_mut().filter(|view| is_whole(view)) {
+        omitted += std::mem::take(&mut view.backends).len() as u64;
+    }
+    omitted
 }
 
 fn is_whole(view: &ServiceView) -> bool {
@@ -184,4 +191,39 @@ fn ca_waits(v: &model::api::CustodyView) -> Option<String> {
         "the change of the CA has waited for {} for {since} s ({phase}): netctl cluster ca show",
         who.join(", ")
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn serving(count: usize) -> ServiceView {
+        let backend = json!({
+            "endpoint": "web.1", "node": 1, "hostname": "n1", "vni": 4097,
+            "state": "ready", "in_use": true, "listening": [],
+        });
+        let view = json!({
+            "name": "web", "index": 1, "spec": {}, "vips": {}, "ports": {}, "generation": 1,
+            "wanted": count, "ready": count, "backends": vec![backend; count],
+        });
+        serde_json::from_value(view).unwrap()
+    }
+
+    #[test]
+    fn a_summary_omits_backends_only_past_a_thousand() {
+        assert_eq!(omit_backends(&mut [serving(999), serving(1)]), 0);
+        assert_eq!(omit_backends(&mut [serving(999), serving(2)]), 1001);
+    }
+
+    #[test]
+    fn a_summary_keeps_the_backends_of_a_service_in_trouble() {
+        let mut services = [serving(1000), serving(2), serving(2), serving(2)];
+        services[1].wanted = 3;
+        services[2].backends[0].in_use = false;
+        services[3].backends[1].silent.insert((model::Proto::Tcp, 80));
+        assert_eq!(omit_backends(&mut services), 1000);
+        assert_eq!(services.map(|view| view.backends.len()), [0, 2, 2, 2]);
+    }
 }
