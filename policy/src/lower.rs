@@ -80,6 +80,10 @@ struct Lowering<'a> {
 }
 
 pub fn tables(intent: &Intent, locals: &BTreeMap<u64, Local>) -> Tables {
+    // A node that has lost its last guard must equal one that never had any.
+    if locals.is_empty() {
+        return Tables::default();
+    }
     let set = &RuleSet::new(intent);
     let mut lowering = Lowering {
         set,

@@ -312,3 +312,9 @@ fn compare(add: Vec<String>) {
         }
     }
 }
+
+#[test]
+fn a_node_without_guards_needs_no_entries() {
+    let tables = lower::tables(&Intent::default(), &BTreeMap::new());
+    assert_eq!((tables.ranges.len(), tables.rules.len()), (0, 0));
+}
