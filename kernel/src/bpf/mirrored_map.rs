@@ -169,6 +169,9 @@ impl<K: Plain + Ord + Default, V: Plain + Eq + Default> MirroredMap<K, V> {
 
     fn put(&mut self, keys: &[K], values: &[V], what: &'static str) -> Result<(), BpfError> {
         let (done, outcome) = batch::update_all(self.fd.as_fd(), keys, values);
+        if done > 0 {
+            tracing::debug!(map = self.name, entries = done, "written");
+        }
         self.mirror
             .extend(keys.iter().copied().zip(values.iter().copied()).take(done));
         self.stale = outcome.is_err();
@@ -176,6 +179,9 @@ impl<K: Plain + Ord + Default, V: Plain + Eq + Default> MirroredMap<K, V> {
     }
 
     fn take(&mut self, keys: &[K]) -> Result<(), BpfError> {
+        if !keys.is_empty() {
+            tracing::debug!(map = self.name, entries = keys.len(), "deleting");
+        }
         let (done, outcome) = if self.array {
             let zeros = vec![V::default(); keys.len()];
             batch::update_all(self.fd.as_fd(), keys, &zeros)

@@ -228,8 +228,9 @@ pub(super) fn restart_writes_nothing(storm: &Storm, host: &Host) -> Result<()> {
     })?;
     ensure!(
         writes.runs > 0 && writes.total == 0,
-        "a new netd changed the kernel of {}: {writes:?}",
-        host.name()
+        "a new netd changed the kernel of {}: {writes:?}\n{}",
+        host.name(),
+        host.netd_log()?
     );
     storm.count("check: a new netd finds nothing to change in the kernel", 1);
     Ok(())

@@ -15,7 +15,7 @@ mod workload;
 use std::thread;
 
 use anyhow::{Context, Result, ensure};
-use lab::{Host, Lab, Options};
+use lab::{DaemonOptions, Host, Lab, Options};
 use model::api::CustodyView;
 use serde_json::{Value, json};
 use tests::containers::form_docker_cluster;
@@ -39,6 +39,10 @@ fn the_cluster_keeps_its_promises() {
     let options = Options {
         nodes: NODES as u8,
         clients: 2,
+        daemon: DaemonOptions {
+            level: Some("info,netd_reconcile=debug,kernel::bpf=debug".into()),
+            ..DaemonOptions::default()
+        },
         ..Options::default()
     };
     in_lab_with("storm", options, |lab| {
