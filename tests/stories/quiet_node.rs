@@ -81,10 +81,7 @@ fn events_replace_the_polls_of_listeners_and_objects() {
         objects_are_repaired(n1)?;
         n1.sh("ip netns del t10")?.ok()?;
         eventually("its own node to report the lost namespace", NOTICED * 4, || {
-            Ok(status(n1)?
-                .problems
-                .iter()
-                .any(|problem| problem.starts_with("endpoint t10")))
+            is_reported(n1, "t10")
         })
         .map(drop)
     });
@@ -97,6 +94,14 @@ fn endpoints_come_and_go_alone_and_leave_nothing_for_a_resync() {
         create_app_network(n1)?;
         start_web(n1, "app", 1)?;
         n1.netctl("service publish web 80")?.ok()?;
+        // It must not make the others costly.
+        let netns = n1.make_netns("lost")?;
+        n1.netctl(&format!("endpoint add lost --netns {netns} --network app"))?
+            .ok()?;
+        n1.sh("ip netns del lost")?.ok()?;
+        eventually("the lost namespace to be reported", NOTICED * 4, || {
+            is_reported(n1, "lost")
+        })?;
         n1.netctl("node log-level n1 info,netd_reconcile::held_overlay=debug")?
             .ok()?;
         // The seventeenth needs another block.
@@ -120,16 +125,51 @@ fn endpoints_come_and_go_alone_and_leave_nothing_for_a_resync() {
             alone("create veth"),
             alone("delete link")
         );
+        ensure!(is_reported(n1, "lost")?, "status has forgotten the lost namespace");
         let runs = status(n1)?.writes.runs;
         eventually("a pass after the last row", NOTICED * 4, || {
             Ok(status(n1)?.writes.runs > runs)
         })?;
-        n1.kill_netd()?;
-        n1.start_netd()?;
-        let writes = status(n1)?.writes;
-        ensure!(writes.runs > 0 && writes.total == 0, "{writes:?}");
-        Ok(())
+        restart_writes_nothing(n1)
     });
+}
+
+#[test]
+fn a_new_member_leaves_nothing_for_a_resync() {
+    in_lab("member", 2, |lab| {
+        let (n1, n2) = (lab.host("n1")?, lab.host("n2")?);
+        n1.start_netd()?;
+        n2.start_netd()?;
+        n1.init_cluster()?;
+        create_app_network(n1)?;
+        let netns = n1.make_netns("t")?;
+        n1.netctl(&format!("endpoint add t --netns {netns} --network app"))?
+            .ok()?;
+        // The next resync is as far off as it can be.
+        restart_writes_nothing(n1)?;
+        n2.join(n1, &n1.join_token()?)?.ok()?;
+        eventually("n1 to write the member's entries", NOTICED, || {
+            Ok(status(n1)?.writes.total > 0)
+        })?;
+        n1.sees_ready(2, NOTICED)?;
+        restart_writes_nothing(n1)
+    });
+}
+
+fn restart_writes_nothing(host: &Host) -> Result<()> {
+    host.stop_netd()?;
+    host.start_netd()?;
+    let writes = status(host)?.writes;
+    ensure!(writes.runs > 0 && writes.total == 0, "{writes:?}");
+    Ok(())
+}
+
+fn is_reported(host: &Host, endpoint: &str) -> Result<bool> {
+    let subject = format!("endpoint {endpoint}");
+    Ok(status(host)?
+        .problems
+        .iter()
+        .any(|problem| problem.starts_with(&subject)))
 }
 
 fn listeners_are_followed(host: &Host) -> Result<()> {

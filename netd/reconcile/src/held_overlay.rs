@@ -1,9 +1,13 @@
 //! The overlay that the kernel holds after a pass without problems. It follows the endpoints that come and go.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use cluster::view::each_difference;
-use kernel::fabric::{self, OverlayKind};
+use kernel::{
+    fabric::{self, OverlayKind},
+    netns::Netns,
+};
+use model::EndpointId;
 use overlay::{ChangedEndpoints, DesiredOverlay, EndpointPart, ObservedObjects, names};
 
 use crate::{
@@ -19,13 +23,16 @@ pub(crate) struct HeldOverlay {
     pub(crate) desired: Arc<DesiredOverlay>,
     /// The devices of the host and of the sandboxes.
     pub(crate) devices: ObservedObjects,
+    /// The endpoints whose namespace is gone.
+    pub(crate) gone: BTreeSet<EndpointId>,
 }
 
 impl HeldOverlay {
-    pub(crate) fn new(desired: DesiredOverlay, observed: ObservedObjects) -> HeldOverlay {
+    pub(crate) fn new(desired: DesiredOverlay, observed: ObservedObjects, gone: BTreeSet<EndpointId>) -> HeldOverlay {
         HeldOverlay {
             desired: Arc::new(desired),
             devices: observed.into_devices(),
+            gone,
         }
     }
 
@@ -53,6 +60,18 @@ impl HeldOverlay {
             }
         }
         changed
+    }
+
+    /// Reports the endpoints without a namespace again. Returns `None` if one has changed, or has a namespace again.
+    pub(crate) fn confirm_gone(&self, changed: &ChangedEndpoints, outcome: &mut PassOutcome) -> Option<()> {
+        for id in &self.gone {
+            let netns = &self.desired.endpoints.get(id)?.netns;
+            if changed.contains_key(id) || !Netns::open(netns).is_err_and(|e| e.is_absent()) {
+                return None;
+            }
+            outcome.record_gone(id, netns);
+        }
+        Some(())
     }
 
     /// Writes the objects of these endpoints, and updates `outcome.attached`. Returns the map entries of their part before

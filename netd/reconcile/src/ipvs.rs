@@ -256,7 +256,7 @@ impl Ipvs {
                 Balanced { mesh, outline }
             }
         };
-        if extent == Extent::All && outcome.problems.is_empty() && outcome.endpoints.is_empty() {
+        if extent == Extent::All && outcome.is_clean() {
             self.balanced = Some(balanced);
             self.last_clean = Some(CleanPass {
                 view: now,
@@ -311,7 +311,10 @@ impl Ipvs {
         }
         let sandboxes_present = desired.networks.keys().copied().filter(|vni| space(*vni).is_some());
         let sandboxes_present = sandboxes_present.collect();
-        Ok((HeldOverlay::new(desired, round.survey.observed), sandboxes_present))
+        Ok((
+            HeldOverlay::new(desired, round.survey.observed, outcome.gone.clone()),
+            sandboxes_present,
+        ))
     }
 
     /// Gives vacant sandboxes the check of tasks' sources before their first veth exists. Returns the number of writes.

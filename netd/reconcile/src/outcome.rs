@@ -3,6 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
+    path::Path,
     time::Duration,
 };
 
@@ -36,6 +37,8 @@ pub struct PassOutcome {
     pub bypassed: Vec<model::api::PortGuard>,
     /// Problems by endpoint.
     pub endpoints: BTreeMap<EndpointId, String>,
+    /// Those of them whose namespace is gone.
+    pub gone: BTreeSet<EndpointId>,
     /// Host-side interface index of each fully attached endpoint.
     pub attached: Map<EndpointId, u32>,
     /// The endpoints that policy lets reach nothing outside.
@@ -59,6 +62,20 @@ impl PassOutcome {
         let mut all = self.problems.iter().enumerate();
         all.find(|(at, _)| !self.of_objects.contains(at))
             .map(|(_, problem)| problem)
+    }
+
+    /// Whether the next pass may build on this one. An endpoint without a namespace leaves nothing to retry.
+    pub(crate) fn is_clean(&self) -> bool {
+        self.problems.is_empty() && self.endpoints.keys().all(|id| self.gone.contains(id))
+    }
+
+    pub(crate) fn record_gone(&mut self, id: &EndpointId, netns: &Path) {
+        let why = format!(
+            "its namespace {} is gone; try: netctl endpoint rm {id}",
+            netns.display()
+        );
+        self.endpoints.insert(id.clone(), why);
+        self.gone.insert(id.clone());
     }
 
     pub(crate) fn add_problem(&mut self, problem: String, is_of_object: bool) {
@@ -92,11 +109,7 @@ impl PassOutcome {
         self.endpoints.extend(round.wanted.refused.clone());
         for (id, e) in endpoints {
             if round.plan.gone.contains(&e.netns) {
-                let why = format!(
-                    "its namespace {} is gone; try: netctl endpoint rm {id}",
-                    e.netns.display()
-                );
-                self.endpoints.insert(id.clone(), why);
+                self.record_gone(id, &e.netns);
             }
         }
     }

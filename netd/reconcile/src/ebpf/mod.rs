@@ -212,7 +212,7 @@ impl Ebpf {
             dp.sweep_flow_counters()?;
         }
         self.growth.grow_for_traffic(dp, outcome);
-        if outcome.problems.is_empty() && outcome.endpoints.is_empty() {
+        if outcome.is_clean() {
             self.last_clean = Some(CleanPass {
                 view: now,
                 overlay,

@@ -72,7 +72,10 @@ pub(super) fn apply_objects(
             outcome.attached.insert(id.clone(), index);
         }
     }
-    Ok((HeldOverlay::new(desired, round.survey.observed), warnings))
+    Ok((
+        HeldOverlay::new(desired, round.survey.observed, outcome.gone.clone()),
+        warnings,
+    ))
 }
 
 /// Like [`apply_objects`] after the clean pass `last`, but reads only the endpoints that come or go. Returns `None` if all
@@ -100,6 +103,7 @@ pub(super) fn follow_objects(
     let whole = (!now.has_same_topology(&last))
         .then(|| desired::desired_overlay(pass.intent, pass.facts, &pass.host, pass.endpoints));
     let changed = overlay.changed_endpoints(&last, &now, whole.as_ref());
+    overlay.confirm_gone(&changed, outcome)?;
     let [before, after] = match changed.is_empty() {
         true => Default::default(),
         false => overlay.follow(

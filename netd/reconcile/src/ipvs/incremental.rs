@@ -35,6 +35,7 @@ impl Ipvs {
         let whole = (!now.has_same_overlay(&last.view))
             .then(|| desired::desired_overlay(pass.intent, pass.facts, &pass.host, pass.endpoints));
         let changed = last.overlay.changed_endpoints(&last.view, now, whole.as_ref());
+        last.overlay.confirm_gone(&changed, outcome)?;
         if !changed.is_empty() {
             self.follow_endpoints(&mut last.overlay, &changed, pass, outcome)?;
         }
@@ -45,11 +46,16 @@ impl Ipvs {
                 return None;
             }
             outcome.writes += plan.steps.len() as u64;
+            if let Some(flows) = &mut self.flows {
+                let shortcuts = overlay::ipvs::shortcuts(&whole, &last.overlay.devices, &self.netns_dir);
+                outcome.writes += flows.set_shortcuts(&shortcuts).ok()? as u64;
+            }
             desired = Arc::new(whole);
         }
         Some(HeldOverlay {
             desired,
             devices: std::mem::take(&mut last.overlay.devices),
+            gone: std::mem::take(&mut last.overlay.gone),
         })
     }
 
