@@ -1,6 +1,6 @@
 //! Open connections while modes, rules and netd itself change.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use lab::{Process, traffic::HeldConnections};
 
 use super::scene::{Client, LIMIT, PEER, Scene};
@@ -83,4 +83,33 @@ pub(super) fn the_verdicts_outlive_netd(scene: &Scene<'_>) -> Result<()> {
         verdicts()
     })?;
     scene.netctl("service update cron --policy-out default").map(drop)
+}
+
+#[test]
+fn the_tasks_of_a_removed_service_stay_guarded_over_a_restart() {
+    tests::in_cluster("policy-removed", 1, |lab| {
+        let n1 = lab.host("n1")?;
+        tests::create_app_network(n1)?;
+        let line = format!(
+            "netctl service create db --network app --policy-in enforce --stop-grace-period 5m -- sh -c 'trap \"\" TERM; exec /usr/bin/python3 -S {PEER} serve'"
+        );
+        n1.script(&line, &[])?;
+        let backends = tests::inspect_service(n1, "db")?.backends;
+        let address = backends
+            .first()
+            .and_then(|backend| backend.v4)
+            .context("db has no address")?;
+        let probe = |result| [("tcp", address.to_string(), 80, result)];
+        n1.netctl("service create web --network app --replicas 0 --label netd.allow.to=db:80")?
+            .ok()?;
+        let (web, stranger) = (Client::attach(n1, "web")?, Client::attach(n1, "plain")?);
+        lab::eventually("db to listen", LIMIT, || web.expect(&probe("passes")).map(|()| true))?;
+        let (status, answer) = tests::managers::http(&n1.socket(), "DELETE", "/v1/services/db", None, "")?;
+        ensure!(status == 200, "{answer}");
+        stranger.expect(&probe("dropped"))?;
+        n1.stop_netd()?;
+        n1.start_netd()?;
+        stranger.expect(&probe("dropped"))?;
+        web.expect(&probe("passes"))
+    });
 }

@@ -1,5 +1,6 @@
 //! Reconciles the policy program, after either data path. A node without a mode loads nothing.
 
+mod stopping;
 mod wanted;
 
 use std::{
@@ -19,6 +20,7 @@ use model::{EndpointId, Intent, Map, Name, api::CANNOT_ENFORCE, error::chain, ro
 use netd_agent::endpoints::Endpoint;
 use netd_config::Config;
 use policy::lower::{self, Local, ROOM_FOR_RULES, Tables};
+use stopping::StoppingServices;
 
 use crate::{desired::peers, outcome::PassOutcome};
 
@@ -39,6 +41,7 @@ pub(crate) struct Guards {
     refusal: Option<String>,
     counting_since: Option<u64>,
     watched: Option<BTreeSet<String>>,
+    stopping: StoppingServices,
     /// The inputs of the last pass, and what follows from them.
     intent: Arc<Intent>,
     facts: Arc<Facts>,
@@ -63,6 +66,7 @@ impl Guards {
             refusal: None,
             counting_since: None,
             watched: None,
+            stopping: StoppingServices::open(config),
             intent: Arc::default(),
             facts: Arc::default(),
             locals: BTreeMap::new(),
@@ -87,6 +91,7 @@ impl Guards {
         outcome: &mut PassOutcome,
     ) {
         self.plan(intent, facts, endpoints);
+        outcome.warnings.extend(self.stopping.save().err());
         if self.locals.is_empty() && !self.pins.is_dir() {
             self.program = None;
             return;
@@ -118,11 +123,10 @@ impl Guards {
     }
 
     fn plan(&mut self, intent: &Arc<Intent>, facts: &Arc<Facts>, endpoints: &Map<EndpointId, Endpoint>) {
-        let intent = if self.locals.is_empty() {
-            intent.clone()
-        } else {
-            wanted::with_stopping_services(&self.intent, intent, facts)
-        };
+        if !self.locals.is_empty() {
+            self.stopping.add_removed(&self.intent, intent);
+        }
+        let intent = self.stopping.complete(intent, facts);
         let locals = wanted::locals(&intent, endpoints);
         let has_same_rules = |a: &Intent, b: &Intent| {
             a.services == b.services && a.networks == b.networks && a.fields.cluster == b.fields.cluster
@@ -301,6 +305,10 @@ impl Guards {
     pub(crate) fn follow_rows(&mut self, facts: &Arc<Facts>) -> Option<u64> {
         if self.locals.is_empty() {
             return Some(0);
+        }
+        // Their rules go with their last row.
+        if !self.stopping.is_empty() {
+            return None;
         }
         let (networks, mut writes) = (self.networks(), 0);
         let program = self.program.as_mut().filter(|_| !self.only_add)?;

@@ -4,10 +4,8 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
     path::Path,
-    sync::Arc,
 };
 
-use cluster::{rows::Facts, view};
 use model::{EndpointId, Intent, Map, Name, spec::PolicyMode};
 use netd_agent::endpoints::Endpoint;
 use policy::{
@@ -19,22 +17,6 @@ use policy::{
 /// Another holder of the id has another number.
 pub(super) fn number(id: &EndpointId, e: &Endpoint) -> u64 {
     identity::of(format_args!("{id} {} {} {}", e.vni, e.offset, e.netns.display()))
-}
-
-/// The tasks of a removed service keep their modes and their rights until they have stopped.
-pub(super) fn with_stopping_services(before: &Intent, now: &Arc<Intent>, facts: &Facts) -> Arc<Intent> {
-    let mut intent = now.clone();
-    for (name, was, is) in before.services.diff(&now.services) {
-        if let (Some(was), None) = (was, is)
-            && view::endpoints(now, facts)
-                .any(|e| e.row.service.as_ref() == Some(name) && view::forwards(facts, e.node))
-        {
-            let mut stopping = was.clone();
-            stopping.vips.clear();
-            Arc::make_mut(&mut intent).services.insert(name.clone(), stopping);
-        }
-    }
-    intent
 }
 
 /// The endpoints with a mode, by their [`number`].
