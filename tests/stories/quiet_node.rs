@@ -105,7 +105,7 @@ fn endpoints_come_and_go_alone_and_leave_nothing_for_a_resync() {
         n1.netctl("node log-level n1 info,netd_reconcile::held_overlay=debug")?
             .ok()?;
         // The seventeenth needs another block.
-        for tasks in [18, 6] {
+        for tasks in [6, 12, 18, 14, 10, 6] {
             n1.netctl(&format!("service scale web={tasks}"))?.ok()?;
             eventually("the other endpoints to go", NOTICED * 4, || {
                 Ok(inspect_service(n1, "web")?.backends.len() == tasks)
@@ -118,17 +118,19 @@ fn endpoints_come_and_go_alone_and_leave_nothing_for_a_resync() {
                 .filter(|line| line.contains("for endpoints alone") && line.contains(step))
                 .count()
         };
-        // A periodic resync may take some with it.
+        // A periodic resync may take a whole step with it.
         ensure!(
-            alone("create veth") > 8 && alone("delete link") > 6,
+            alone("create veth") >= 4 && alone("delete link") >= 4,
             "{} came and {} went alone",
             alone("create veth"),
             alone("delete link")
         );
         ensure!(is_reported(n1, "lost")?, "status has forgotten the lost namespace");
-        let runs = status(n1)?.writes.runs;
-        eventually("a pass after the last row", NOTICED * 4, || {
-            Ok(status(n1)?.writes.runs > runs)
+        // Waiting for a periodic resync instead would let that repair any leftovers.
+        eventually("a second without a write", NOTICED, || {
+            let before = status(n1)?.writes.total;
+            std::thread::sleep(Duration::from_secs(1));
+            Ok(status(n1)?.writes.total == before && n1.sh("ls /run/netd/netns")?.stdout.matches("web.").count() == 6)
         })?;
         restart_writes_nothing(n1)
     });
@@ -153,6 +155,28 @@ fn a_new_member_leaves_nothing_for_a_resync() {
         })?;
         n1.sees_ready(2, NOTICED)?;
         restart_writes_nothing(n1)
+    });
+}
+
+#[test]
+fn a_task_that_widens_its_ephemeral_range_gets_the_published_ports_reserved() {
+    in_cluster("widened", 1, |lab| {
+        let n1 = lab.host("n1")?;
+        create_app_network(n1)?;
+        n1.netctl("service create web --network app --replicas 0 --publish 8080:80")?
+            .ok()?;
+        let task = n1.attach("t", "app", None)?;
+        let in_task = |script: &str| {
+            n1.run(&["nsenter", &format!("--net={}", task.netns), "sh", "-c", script])?
+                .ok()
+        };
+        in_task("echo 1024 65535 >/proc/sys/net/ipv4/ip_local_port_range")?;
+        eventually("port 8080 to be reserved", NOTICED * 4, || {
+            Ok(in_task("cat /proc/sys/net/ipv4/ip_local_reserved_ports")?
+                .stdout
+                .contains("8080"))
+        })
+        .map(drop)
     });
 }
 

@@ -37,6 +37,8 @@ pub struct NamespaceCache {
     host_sysctls: BTreeMap<String, String>,
     /// The numbers of wanted sandboxes and tasks. One without a subscription counts as changed.
     wanted: (usize, usize),
+    /// The wanted tasks that had no namespace.
+    absent: Vec<PathBuf>,
 }
 
 pub(super) struct CachedTask {
@@ -75,9 +77,11 @@ impl NamespaceCache {
         self.host.take_if(|host| host.take());
         self.note_sandbox_events();
         self.tasks.retain(|path, task| task.subscription.is_unchanged(path));
+        self.absent
+            .retain(|path| Netns::open(path).is_err_and(|e| e.is_absent()));
         let differs = |(key, value): (&String, &String)| sysctl::read(key).ok().flatten().as_ref() != Some(value);
         self.host.is_none()
-            || self.wanted != (self.sandboxes.len(), self.tasks.len())
+            || self.wanted != (self.sandboxes.len(), self.tasks.len() + self.absent.len())
             || self.host_sysctls.iter().any(differs)
     }
 
@@ -89,6 +93,7 @@ impl NamespaceCache {
     /// Precedes a reading of the host and all sandboxes. Drops the tasks that must be read too.
     pub(super) fn begin_reading(&mut self, wanted: &WantedObjects) {
         self.wanted = (wanted.sandboxes.len(), wanted.tasks.len());
+        self.absent.clear();
         if self.host.as_ref().is_none_or(Changes::take) {
             self.host_reading.note_event();
         }
@@ -110,6 +115,10 @@ impl NamespaceCache {
 
     pub(super) fn note_sandbox_events(&mut self) {
         self.sandboxes.retain(|path, sandbox| sandbox.is_unchanged(path));
+    }
+
+    pub(super) fn note_absent_task(&mut self, path: &Path) {
+        self.absent.push(path.to_owned());
     }
 
     pub(super) fn forget_task(&mut self, path: &Path) {

@@ -68,6 +68,9 @@ pub(super) fn observe_with(
             }
             Err(StepError::Netns(e)) if e.is_absent() => {
                 observed.tasks.insert(path.clone(), None);
+                if let Some(cache) = &mut cache {
+                    cache.note_absent_task(path);
+                }
             }
             Err(e) => unreadable.push((path.clone(), e)),
         }

@@ -196,6 +196,7 @@ impl KernelHandles {
     /// Requests a resync that also enters the tasks that have raised no event.
     pub(crate) fn request_full_resync(&mut self) {
         self.namespaces = NamespaceCache::default();
+        self.task_reserved_ports.request_resync();
         self.request_resync();
     }
 

@@ -53,6 +53,12 @@ impl TaskReservedPorts {
         }
     }
 
+    /// Makes the next call enter every task, which may have changed its range of ephemeral ports.
+    pub(crate) fn request_resync(&mut self) {
+        self.synced.clear();
+        self.followed = None;
+    }
+
     /// Like [`Self::sync`], for the namespaces that have changed since the last call.
     pub(crate) fn follow(
         &mut self,

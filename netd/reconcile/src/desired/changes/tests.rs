@@ -273,7 +273,7 @@ fn the_health_of_an_own_endpoint_changes_its_service_and_no_object() {
     let overlay = |v: &ViewInputs| crate::desired::desired_overlay(&v.intent, &v.facts, &v.host, &v.endpoints);
     let now =
         with(|e| (e.extras.healthy, e.healthy, e.running, e.draining) = (Some(false), Some(true), Some(true), true));
-    let held = crate::held_overlay::HeldOverlay::new(overlay(&before), Default::default());
+    let held = crate::held_overlay::HeldOverlay::new(overlay(&before), Default::default(), Default::default());
     let changed = |now: &ViewInputs| {
         let changed = held.changed_endpoints(&before, now, None);
         assert_eq!(changed, held.changed_endpoints(&before, now, Some(&overlay(now))));
