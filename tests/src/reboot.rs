@@ -2,8 +2,6 @@
 
 use lab::Host;
 
-use crate::story::by_ipvs;
-
 /// Simulates a reboot: kills all processes and clears the kernel's state and /run.
 pub fn reboot(host: &Host) -> anyhow::Result<()> {
     host.power_cut()?;
@@ -17,7 +15,8 @@ pub fn reboot(host: &Host) -> anyhow::Result<()> {
         // Not all of it is there on every host.
         host.sh(line)?;
     }
-    for tool in ["iptables-legacy", "ip6tables-legacy"].iter().filter(|_| by_ipvs()) {
+    let has_ipvs = host.data_path()? == "ipvs";
+    for tool in ["iptables-legacy", "ip6tables-legacy"].iter().filter(|_| has_ipvs) {
         for table in ["raw", "mangle", "nat", "filter"] {
             host.sh(&format!("{tool} -t {table} -F"))?.ok()?;
             host.sh(&format!("{tool} -t {table} -X"))?.ok()?;

@@ -117,7 +117,7 @@ pub struct Scale {
     /// scale: real managers.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=5))]
     pub managers: u8,
-    /// scale: a real worker for each of these, one after the other.
+    /// dense, scale: a real node for each of these, one after the other.
     #[arg(long, value_delimiter = ',', default_value = "ebpf,ipvs", value_parser = ["ebpf", "ipvs"])]
     pub datapaths: Vec<String>,
 }
@@ -143,7 +143,7 @@ pub struct Extra {
     /// ipvs: measure only new connections, requests and bulk.
     #[arg(long, conflicts_with_all = ["baseline", "programming", "restart"])]
     pub loads: bool,
-    /// mesh, raft, scale: count instructions on another kernel. Give scale a small cluster.
+    /// mesh, raft, dense, scale: count instructions on another kernel. Give scale a small cluster.
     #[arg(long, conflicts_with = "baseline")]
     pub lane: Option<Lane>,
     /// mesh --lane: the paths to measure.
@@ -190,8 +190,8 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
         "only the benches raft and joins take --old-release"
     );
     ensure!(
-        args.extra.lane.is_none() || matches!(args.name, Name::Mesh | Name::Raft | Name::Scale),
-        "only the benches mesh, raft and scale take --lane"
+        args.extra.lane.is_none() || matches!(args.name, Name::Mesh | Name::Raft | Name::Dense | Name::Scale),
+        "only the benches mesh, raft, dense and scale take --lane"
     );
     packages::ensure(packages::LAB)?;
     if matches!(args.name, Name::Ipvs | Name::Scale) {

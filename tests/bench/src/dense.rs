@@ -6,13 +6,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 use hyper::Method;
-use lab::{Host, Lab};
+use lab::{Host, Lab, Options};
 use serde_json::Value;
+use xtask::bench::Args;
 use xtask::ui;
 
 use super::Effort;
 use super::figure::Figure;
-use super::idle::node;
+use super::idle::form_lone_node;
 use super::process::cpu_seconds;
 use super::socket::Socket;
 
@@ -25,10 +26,33 @@ const SETTLE: Duration = Duration::from_millis(1200);
 const POLL: Duration = Duration::from_millis(200);
 const LIMIT: Duration = Duration::from_secs(900);
 
-pub(super) fn run(programs: &Path, effort: Effort) -> anyhow::Result<Vec<Figure>> {
+pub(super) fn run(programs: &Path, effort: Effort, args: &Args) -> anyhow::Result<Vec<Figure>> {
     let programs = std::env::var_os("NETD_BIN_DIR").map_or(programs.to_owned(), PathBuf::from);
+    let is_counted = args.extra.lane.is_some();
+    let mut figures = Vec::new();
+    for datapath in &args.scale.datapaths {
+        if datapath == "ipvs" && kernel::ipvs::Ipvs::open().is_err() {
+            eprintln!("this kernel has no IPVS; try: cargo xtask bench dense --lane kernel61 --datapaths ipvs --quick");
+            continue;
+        }
+        let lab = Lab::new("bench-dense", Options::new(1, 0, &programs))?;
+        lab.host("n1")?.use_data_path(datapath)?;
+        form_lone_node(&lab)?;
+        for mut figure in fill(&lab, effort, is_counted).inspect_err(|_| eprintln!("{}", lab.tail(15)))? {
+            figure.metric = format!("{datapath}_{}", figure.metric).into();
+            if is_counted {
+                // An instruction takes a nanosecond there.
+                figure.unit = "million instructions".into();
+            }
+            figures.push(figure);
+        }
+    }
+    Ok(figures)
+}
+
+/// A guest that counts instructions leaves out the reboot, since its seconds mean nothing.
+fn fill(lab: &Lab, effort: Effort, is_counted: bool) -> anyhow::Result<Vec<Figure>> {
     let (rebooted, most) = if effort.quick { (200, 200) } else { (500, 1000) };
-    let lab: Lab = node(&programs)?;
     let n1 = lab.host("n1")?;
     create(n1, "probe", 8000, 0)?;
     let (mut figures, mut filling) = (Vec::new(), 0.0);
@@ -44,7 +68,7 @@ pub(super) fn run(programs: &Path, effort: Effort) -> anyhow::Result<Vec<Figure>
                 more_tasks(n1, tasks, effort)
             })?);
         }
-        if tasks == rebooted {
+        if tasks == rebooted && !is_counted {
             let seconds = ui::during("a reboot", || reboot(n1, services))?;
             figures.push(Figure::own("dense", format!("reboot_with_{tasks}"), "s", &[seconds]));
         }
@@ -130,5 +154,18 @@ fn reboot(host: &Host, services: usize) -> anyhow::Result<f64> {
     (1..=services).try_for_each(|n| wait_for(host, &format!("s{n}"), BATCH))?;
     // The first answers may have come from the saved view.
     (1..=services).try_for_each(|n| wait_for(host, &format!("s{n}"), BATCH))?;
-    Ok(began.elapsed().as_secs_f64())
+    let seconds = began.elapsed().as_secs_f64();
+    // No request is repeated, so a backend that is in use too early fails the run.
+    for port in (1..=services).rev().map(|n| 8000 + n as u16) {
+        let seen = tests::all_answered(
+            host,
+            None,
+            &format!("--to {} -n {} --rate 5000", host.at(port), BATCH * 20),
+        )?;
+        ensure!(
+            seen.answered.len() == BATCH,
+            "not all tasks answer at port {port}: {seen}"
+        );
+    }
+    Ok(seconds)
 }

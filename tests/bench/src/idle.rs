@@ -34,14 +34,17 @@ pub(super) fn run(programs: &Path, effort: Effort, only_poll: bool) -> anyhow::R
     Ok(figures)
 }
 
-pub(super) fn node(programs: &Path) -> anyhow::Result<Lab> {
+fn node(programs: &Path) -> anyhow::Result<Lab> {
     let lab = Lab::new("bench-idle", Options::new(1, 0, programs))?;
-    lab.host("n1")?.enter_cgroup()?;
-    lab.form_cluster()?;
-    lab.host("n1")?
-        .netctl("network create wide --subnet 10.192.0.0/14")?
-        .ok()?;
+    form_lone_node(&lab)?;
     Ok(lab)
+}
+
+pub(super) fn form_lone_node(lab: &Lab) -> anyhow::Result<()> {
+    let n1 = lab.host("n1")?;
+    n1.enter_cgroup()?;
+    lab.form_cluster()?;
+    n1.netctl("network create wide --subnet 10.192.0.0/14")?.ok().map(drop)
 }
 
 fn quiet_tasks(lab: &Lab, effort: Effort) -> anyhow::Result<Vec<Figure>> {

@@ -154,7 +154,7 @@ fn run(args: &Args) -> anyhow::Result<()> {
         Name::Policy => policy::run(&programs, effort)?,
         Name::Cni => cni::run(&programs, effort)?,
         Name::Volumes => volumes::run(&programs, effort)?,
-        Name::Dense => dense::run(&programs, effort)?,
+        Name::Dense => dense::run(&programs, effort, args)?,
         Name::Idle => idle::run(&programs, effort, args.extra.poll)?,
         Name::Scale => scale::run(&programs, effort, args)?,
         Name::Socket => watches::run(&programs, effort)?,

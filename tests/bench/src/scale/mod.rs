@@ -60,8 +60,8 @@ fn measure(lab: &Lab, programs: &Path, effort: Effort, args: &Args) -> anyhow::R
 
 /// In the counting guest, CPU time is a number of instructions, and other times mean nothing.
 fn instructions_of_change(figure: &Figure) -> Option<Figure> {
-    let datapath = figure.metric.strip_suffix("_churn_cpu_pct")?;
-    let each = figure.value / 100.0 * PER_SECOND / f64::from(worker::CHANGES_PER_SECOND);
+    let datapath = figure.metric.strip_suffix("_churn_change_cpu_ms")?;
+    let each = figure.value / 1000.0 * PER_SECOND;
     Some(Figure::own(
         "scale",
         format!("{datapath}_churn"),

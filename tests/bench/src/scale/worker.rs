@@ -14,7 +14,7 @@ use crate::figure::Figure;
 use crate::process::cpu_seconds;
 use crate::{Effort, maps, mib};
 
-pub(super) const CHANGES_PER_SECOND: u32 = 100;
+const CHANGES_PER_SECOND: u32 = 100;
 /// Endpoints whose changes are timed.
 const SAMPLES: usize = 25;
 const ATTACH_ATTEMPTS: u32 = 8;
@@ -175,7 +175,15 @@ impl Worker<'_> {
             .ask(&format!("churn {CHANGES_PER_SECOND} {}", effort.idle().as_secs()))?;
         let share = (self.cpu()? - before) / began.elapsed().as_secs_f64();
         self.note("churn_cpu_pct", "% of a core", &[share * 100.0]);
-        self.wait_for_all_backends().map(drop)
+        // A worker that falls behind pays afterwards.
+        self.wait_for_all_backends()?;
+        let changes = f64::from(CHANGES_PER_SECOND) * effort.idle().as_secs_f64();
+        self.note(
+            "churn_change_cpu_ms",
+            "CPU ms",
+            &[(self.cpu()? - before) * 1000.0 / changes],
+        );
+        Ok(())
     }
 
     /// IPVS has no count of its own memory, so the growth of the kernel's stands for it.

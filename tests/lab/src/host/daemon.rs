@@ -284,7 +284,8 @@ impl Host {
         Ok(())
     }
 
-    fn data_path(&self) -> anyhow::Result<String> {
+    /// The mode in its configuration.
+    pub fn data_path(&self) -> anyhow::Result<String> {
         let own = self.data_path.lock();
         let own = own.map_err(|_| anyhow::anyhow!("another step of this lab panicked"))?;
         let said = own.clone().or_else(|| std::env::var(DATAPATH).ok());
