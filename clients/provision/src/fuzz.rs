@@ -1,15 +1,26 @@
-//! The fuzz target for destinations, versions, and what a host says about itself.
+//! The fuzz target for destinations, versions, names of packages, and what a host says about itself.
 
-use crate::{destination::Destination, host::Host, release::Release};
+use crate::{destination::Destination, host::Host, package::Package, release::Release};
 
 pub fn read(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
-    let _ = (text.parse::<Destination>(), Host::parse(&text), Release::parse(&text));
+    let _ = (
+        text.parse::<Destination>(),
+        Host::parse(&text),
+        Release::parse(&text),
+        text.parse::<Package>(),
+    );
 }
 
 pub fn seeds() -> Vec<Vec<u8>> {
     let host = "name=n2\nformat=deb\ntcp=0949\ndocker=set-up\nbin=/usr/bin\nversion=0.4.0\n";
-    ["ssh://admin@[2001:db8::1]:2222", "root@n2.test", "0.4.0-1", host]
-        .map(Vec::from)
-        .into()
+    [
+        "ssh://admin@[2001:db8::1]:2222",
+        "root@n2.test",
+        "0.4.0-1",
+        "dist/netd_0.4.0-1_arm64.deb",
+        host,
+    ]
+    .map(Vec::from)
+    .into()
 }

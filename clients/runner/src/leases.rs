@@ -43,7 +43,7 @@ impl LeaseFile {
     }
 }
 
-fn ages(json: &[u8], uptime: &str) -> io::Result<BTreeMap<EndpointId, Duration>> {
+pub(crate) fn ages(json: &[u8], uptime: &str) -> io::Result<BTreeMap<EndpointId, Duration>> {
     let Leases(confirmed) = serde_json::from_slice(json)?;
     let seconds = uptime
         .split(' ')

@@ -1,6 +1,10 @@
 //! Feeds one input to the parsers of parameters, and of requests and answers that other nodes relay.
 
-use crate::{feed::position::Position, labels::Selector, relay_wire, stream_query};
+use axum::http::{HeaderMap, header::USER_AGENT};
+use model::{Release, ServiceSpec};
+use serde_json::Value;
+
+use crate::{feed::position::Position, labels::Selector, older_client, relay_wire, stream_query};
 
 pub fn open(text: &str) {
     let _ = text.parse::<Position>();
@@ -8,4 +12,10 @@ pub fn open(text: &str) {
     relay_wire::decode_request(text);
     relay_wire::decode_answer(text);
     stream_query::request(text);
+    if let Ok(agent) = text.parse() {
+        older_client::mark(&mut HeaderMap::from_iter([(USER_AGENT, agent)]));
+    }
+    if let Ok([had, mut sent]) = serde_json::from_str::<[Value; 2]>(text) {
+        older_client::keep_unseen::<ServiceSpec>(Release(0, 1), &had, &mut sent);
+    }
 }

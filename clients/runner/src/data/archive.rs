@@ -134,12 +134,12 @@ pub(super) async fn unpack(folder: &Path, frames: &mut (impl AsyncBufRead + Unpi
     Ok(tokio::try_join!(feed, outcome(tar))?.0)
 }
 
-enum Frame {
+pub(crate) enum Frame {
     Bytes(usize),
     End(RunnerAnswer<String>),
 }
 
-async fn read_frame(frames: &mut (impl AsyncBufRead + Unpin), buffer: &mut [u8]) -> anyhow::Result<Frame> {
+pub(crate) async fn read_frame(frames: &mut (impl AsyncBufRead + Unpin), buffer: &mut [u8]) -> anyhow::Result<Frame> {
     let length = frames.read_u32().await?;
     if length == END {
         let mut line = Vec::new();

@@ -2,7 +2,7 @@
 //!
 //! A part that cannot be read fails the whole answer, since a missing entry means that the data is not here.
 
-mod archive;
+pub(crate) mod archive;
 mod arrival;
 mod digest;
 mod disk;

@@ -15,7 +15,10 @@ use model::{
     Intent, NodeId,
     row::{Row, RowBody, RowKey},
 };
+use netd_witness::wire::Answer;
 use ring::signature::{Ed25519KeyPair, KeyPair};
+
+use super::probes::{Probe, ProbeMessage, Reply};
 
 fn key_pair(n: u8) -> Option<Ed25519KeyPair> {
     Ed25519KeyPair::from_seed_unchecked(&[n; 32]).ok()
@@ -86,8 +89,8 @@ pub fn packets(mut bytes: &[u8]) {
     while let Some((len, rest)) = bytes.split_first_chunk::<2>() {
         let (piece, rest) = rest.split_at(usize::from(u16::from_be_bytes(*len)).min(rest.len()));
         let _ = core.handle(now, GossipEvent::Datagram(piece));
-        let _ = super::probes::ProbeMessage::decode(piece);
-        let _ = netd_witness::wire::Answer::decode(piece);
+        let _ = ProbeMessage::decode(piece);
+        let _ = Answer::decode(piece);
         run_tick(&mut core, &mut now);
         bytes = rest;
     }
@@ -116,7 +119,33 @@ pub fn packet_seeds() -> Vec<Vec<u8>> {
     let all: Vec<Vec<u8>> = announcement_packets().iter().map(framed).collect();
     let mut out = vec![all.concat()];
     out.extend(all);
+    out.extend(verdict_packets().iter().map(framed));
     out
+}
+
+fn verdict_packets() -> [Vec<u8>; 3] {
+    let nonce = [7; 8];
+    let probe = Probe {
+        from: NodeId(2),
+        to: NodeId(1),
+        nonce,
+        mtu: Some(1450),
+        has_news: true,
+    };
+    let reply = Reply {
+        has_sent: true,
+        hears: Default::default(),
+        vitals: Default::default(),
+    };
+    let answer = Answer {
+        ended: vec![1, 2],
+        ..Answer::default()
+    };
+    [
+        ProbeMessage::Probe(probe).encode(),
+        ProbeMessage::Reply(nonce, reply).encode(),
+        answer.encode(nonce),
+    ]
 }
 
 /// Handles a TCP message at any step of the conversation.

@@ -1,5 +1,6 @@
 //! Fuzz targets for the socket API: JSON bodies and values in text form.
 
+use cluster::settings::SettingsChange;
 use model::{
     ClusterSettings, Intent, NetworkSpec, PortSpec, ServiceSpec,
     api::{
@@ -17,7 +18,7 @@ fn read<T: DeserializeOwned>(octets: &[u8]) -> Option<T> {
     serde_json::from_slice(octets).ok()
 }
 
-/// Every type that a body can be.
+/// Bodies of requests, and the changes of the intent that nodes get.
 pub(super) fn open(octets: &[u8]) {
     let _ = read::<ClusterInit>(octets);
     let _ = read::<ClusterJoin>(octets);
@@ -40,6 +41,18 @@ pub(super) fn open(octets: &[u8]) {
     let _ = read::<TaskStatus>(octets);
     let _ = read::<NetworkSpec>(octets);
     let _ = read::<ServiceSpec>(octets);
+    let _ = read::<model::api::DataSearch>(octets);
+    let _ = read::<model::api::MoveVolume>(octets);
+    let _ = read::<model::api::UseVolume>(octets);
+    let _ = read::<model::api::RemoveVolume>(octets);
+    let _ = read::<model::api::SlotHomes>(octets);
+    let _ = read::<model::api::ImagePush>(octets);
+    let _ = read::<model::api::ImageQuestion>(octets);
+    let _ = read::<model::api::PolicyModes>(octets);
+    let _ = read::<model::api::PolicyChange>(octets);
+    let _ = read::<model::api::PolicyQuestion>(octets);
+    let _ = read::<model::api::LogLevel>(octets);
+    let _ = read::<model::api::RunnerStatus>(octets);
     if let Some(update) = read::<ClusterUpdate>(octets) {
         let mut settings = ClusterSettings::default();
         for (key, value) in &update.set {
@@ -79,6 +92,8 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
         r#"{"data":"c2VjcmV0","labels":{"a":"b"},"template":true}"#,
         r#"{"files":[{"path":"/a","uid":0,"gid":0,"mode":292,"data":"YQ=="}],"registry_auth":"e30="}"#,
         r#"{"replicas":4294967295}"#,
+        r#"{"policy_in":"enforce","policy_out":"audit"}"#,
+        r#"{"volumes":["data"],"paths":["/srv"]}"#,
         r#"{"service":"web","port":{"published":80,"target":8080,"proto":"tcp"}}"#,
         r#"{"network":"app","netns":"/run/netns/a","interface":"eth0","service":"web"}"#,
         r#"{"state":"running","pid":12,"message":"x"}"#,
@@ -113,6 +128,11 @@ pub(super) fn open_text(octets: &[u8]) {
     let _ = cluster::placement::constraint::Constraint::parse(&text);
     let _ = netd_swarm::time::parse(&text).map(netd_swarm::time::format_nanos);
     let _ = model::settings::parse_time(&text).map(model::settings::show_time);
+    if let Some((key, value)) = text.split_once('=') {
+        let intent = Intent::default();
+        let change = SettingsChange::parse([(key.to_owned(), value.to_owned())].into(), &intent.fields.cluster);
+        let _ = change.map(|change| (change.show(), change.command(&intent)));
+    }
     if let Some((key, value)) = text.split_once('=')
         && let Ok(change) = model::settings::Change::parse(key, value)
     {
@@ -135,6 +155,10 @@ pub(super) fn text_seeds() -> Vec<Vec<u8>> {
         "[fd00::1]:80-82:90-92",
         "node,label:zone",
         "0.3.0",
+        "netd-client/0.3.0",
+        r#"[{"policy_in":"audit","publish":[{"target":80}],"run":{"image":"a"}},{"publish":[{"target":80}],"run":{}}]"#,
+        "acme-email=me@example.com",
+        "volumes=stay",
         "1.5GiB",
         "node.labels.zone!=/^a.*/",
         "2001-09-09T03:46:40.5+02:00",

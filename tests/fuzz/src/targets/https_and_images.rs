@@ -2,6 +2,8 @@
 
 use model::{ServiceSpec, https, pushed_image};
 
+use super::sure;
+
 pub(super) fn open(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
     let spec = ServiceSpec {
@@ -28,5 +30,22 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
         r#"{"os":"linux","architecture":"amd64","rootfs":{"diff_ids":["sha256:00"]}}"#,
         "-----BEGIN CERTIFICATE-----\nMAA=\n-----END CERTIFICATE-----\n-----BEGIN PRIVATE KEY-----\nMAA=\n-----END PRIVATE KEY-----",
     ];
-    examples.map(Vec::from).into()
+    let mut seeds = Vec::from(examples.map(Vec::from));
+    seeds.push(own_certificate().into_bytes());
+    seeds.push(
+        serde_json::json!({"pem": own_certificate(), "attempts": 3, "next_at": 9, "failure": "refused"})
+            .to_string()
+            .into_bytes(),
+    );
+    seeds
+}
+
+/// The key is fixed and Ed25519 signs without chance, so a seed of the fuzzer repeats its run.
+fn own_certificate() -> String {
+    const PKCS8_HEADER: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
+    let key = sure(rcgen::KeyPair::try_from([PKCS8_HEADER, &[7; 32]].concat()));
+    let certificate = sure(sure(rcgen::CertificateParams::new(["a.test".to_owned()])).self_signed(&key));
+    let pem = certificate.pem() + &key.serialize_pem();
+    sure(netd_https::Certificate::parse(pem.as_bytes(), "a.test"));
+    pem
 }

@@ -13,6 +13,7 @@ mod exec;
 mod gossip;
 mod host_files;
 mod https_and_images;
+mod image_transfer;
 mod neighbours;
 mod node_state;
 mod programs;
@@ -155,6 +156,11 @@ pub fn all() -> Vec<FuzzTarget> {
             name: "https-and-images",
             seeds: https_and_images::seeds,
             open: https_and_images::open,
+        },
+        FuzzTarget {
+            name: "image-transfer",
+            seeds: image_transfer::seeds,
+            open: image_transfer::open,
         },
         FuzzTarget {
             name: "policy",

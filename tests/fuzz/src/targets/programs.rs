@@ -39,6 +39,7 @@ pub(super) fn runner_seeds() -> Vec<Vec<u8>> {
         "dockremap:100000:65536\n999:1:2\n",
         "dockerd\0--dns\x00192.0.2.1\0--dns-search=a.example\0",
         "SIGQUIT",
+        r#"{"db.1":10000,"db.2":99000}"#,
         "host:5000/a:1@sha256:ff failed to resolve: host:5000/a@sha256:ff: not found",
         r#"a.example/b {"serveraddress":"https://a.example/v1/"}"#,
         "\x02\0\0\0\0\0\0\x212024-02-29T12:00:00.000000001Z a\n",
@@ -47,5 +48,10 @@ pub(super) fn runner_seeds() -> Vec<Vec<u8>> {
         "7 (a) b) S 1 7 7 0 -1 0 0 0 0 0 0 0 0 0 20 0 1 0 99 0",
         "nameserver 127.0.0.11\nsearch a.example\noptions ndots:0 edns0\n",
     ];
-    examples.map(Vec::from).into()
+    let frames = [
+        b"\0\0\0\x03tar\0\0\0\0",
+        &model::api::archive_frame::END.to_be_bytes()[..],
+        b"{\"ok\":\"00\"}\n",
+    ];
+    examples.map(Vec::from).into_iter().chain([frames.concat()]).collect()
 }

@@ -127,6 +127,7 @@ fn commands() -> Vec<Command> {
     .chain(named_fields())
     .chain([further_subnet()])
     .chain(single_addresses(sure(Vni::try_from(Vni::FIRST))))
+    .chain(volumes_and_restores())
     .collect()
 }
 
@@ -250,6 +251,31 @@ fn further_subnet() -> Command {
         patch: ObjectPatch::Network(sure("named".parse()), sure(serde_json::from_str(patch))),
         command: None,
     }
+}
+
+fn volumes_and_restores() -> Vec<Command> {
+    let changes = [
+        r#"{"Used":{"node":1,"uses":[{"service":"named","slot":1,"volume":"v","writes":true}],"unbound":[]}}"#,
+        r#"{"Found":{"node":1,"volumes":["v","w"]}}"#,
+        r#"{"BeginMove":{"volume":"v","volumes":["v"],"from":1,"to":2}}"#,
+        r#"{"EndMove":{"volume":"v","began":50,"failure":null}}"#,
+        r#"{"CancelMove":{"volume":"v"}}"#,
+        r#"{"Homes":{"service":"named","slots":{"1":1}}}"#,
+        r#"{"Choose":{"volume":"v","node":1}}"#,
+        r#"{"Missing":{"node":1,"volumes":["w"],"seen":99}}"#,
+        r#"{"Forget":{"volume":"v","node":1}}"#,
+    ];
+    let mut all = Vec::from(changes.map(|json| Command::Volumes(sure(serde_json::from_str(json)))));
+    all.push(Command::LiftFence(sure(serde_json::from_str(
+        r#"{"service":"named","node":1,"revision":9}"#,
+    ))));
+    all.push(Command::Meet {
+        node: NodeId(1),
+        survivor: sure(serde_json::from_str(
+            r#"{"revision":99,"blocks":{"4097":[1,2]},"lost":["web"]}"#,
+        )),
+    });
+    all
 }
 
 fn envelope(n: usize, command: Command) -> Envelope {
