@@ -131,7 +131,8 @@ fn bad_input_is_refused_and_ends_are_explained() {
             ("three", "-- sh -c 'printf last-words; exit 3'", "exit status 3"),
             (
                 "greedy",
-                "--limit-memory 16M -- sh -c 'sleep 1; a=a; while :; do a=$a$a; done'",
+                // Docker 20 does not report a kill whose event arrives after that of the container's end.
+                "--limit-memory 16M -- sh -c 'sleep 1; (a=a; while :; do a=$a$a; done); sleep 2; exit 137'",
                 "out of memory",
             ),
             ("unchecked", "--no-resolve-image -- nginx", "executable file not found"),

@@ -25,9 +25,14 @@ fn deploy(lab: &Lab, live_restore: bool) -> anyhow::Result<()> {
 fn import_release(lab: &Lab, release: &str) -> anyhow::Result<()> {
     let command = format!(r#"CMD ["lab-tool", "serve", "--one-thread", "--task", "{release}"]"#);
     let image = format!("web:{release}");
-    lab.nodes()
-        .iter()
-        .try_for_each(|node| node.import_image(&image, &[], &[&command]))
+    // The engines make different images of the same import, and netd would report that.
+    let (n1, archive) = (lab.host("n1")?, lab.folder().join("image.tar"));
+    n1.import_image(&image, &[], &[&command])?;
+    n1.docker(&format!("save -o {} {image}", archive.display()))?.ok()?;
+    for node in lab.nodes().iter().skip(1) {
+        node.docker(&format!("load -i {}", archive.display()))?.ok()?;
+    }
+    Ok(())
 }
 
 /// Waits until `count` tasks are ready, no other container exists, and no node has a problem.

@@ -25,7 +25,7 @@ cat >start <<END
 test -e /data/PG_VERSION || { $home/bin/initdb -D /data && echo 'host all all all trust' >>/data/pg_hba.conf; }
 exec $home/bin/postgres -D /data -h '*' -k /tmp -c jit=off
 END
-tar -c . | docker import -c 'USER app' -c 'STOPSIGNAL SIGINT' -c 'CMD ["/bin/sh", "/start"]' - $2
+tar -c . | docker import -c 'USER app' -c 'CMD ["/bin/sh", "/start"]' - $2
 docker push $2; rm -r $root
 "#;
 const PROJECT: &str = r#"
@@ -34,6 +34,7 @@ services:
   db:
     image: IMAGE
     restart: unless-stopped
+    stop_signal: SIGINT
     environment: {RELEASE: "${RELEASE:-1}"}
     ports: ["5432:5432"]
     volumes: ["data:/data"]
