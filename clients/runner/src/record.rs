@@ -27,6 +27,9 @@ const MAX: u64 = 4 << 20;
 /// How long to wait for another netd-run to release the lock.
 const LOCK: Duration = Duration::from_secs(2);
 
+/// The ending of an empty file that stands for a task between its first attach and its first record.
+const ATTACHING: &str = ".attaching";
+
 /// A task as it was last known.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct TaskRecord {
@@ -153,6 +156,30 @@ impl RecordStore {
         Ok(records)
     }
 
+    fn attach_note(&self, id: &EndpointId) -> PathBuf {
+        self.folder.join(format!("{id}{ATTACHING}"))
+    }
+
+    pub(crate) fn note_attach(&self, id: &EndpointId) {
+        if let Err(e) = fs::write(self.attach_note(id), "") {
+            tracing::warn!("{id}: cannot be recorded, a restart of netd-run may leave its endpoint behind: {e}");
+        }
+    }
+
+    /// Call it before the task starts, also if its record could not be saved.
+    pub(crate) fn end_attach(&self, id: &EndpointId) {
+        let _ = fs::remove_file(self.attach_note(id));
+    }
+
+    /// The tasks that may have an endpoint, but have never started.
+    pub(crate) fn interrupted_attaches(&self) -> Vec<EndpointId> {
+        let files = fs::read_dir(&self.folder).into_iter().flatten().flatten();
+        files
+            .filter_map(|file| file.file_name().to_str()?.strip_suffix(ATTACHING)?.parse().ok())
+            .filter(|id| !self.path(id).exists())
+            .collect()
+    }
+
     pub(crate) fn get(&self, id: &EndpointId) -> io::Result<TaskRecord> {
         read(&self.path(id))
     }
@@ -180,7 +207,12 @@ impl RecordStore {
     /// Deletes a task's record and files.
     pub(crate) fn forget(&self, id: &EndpointId) {
         let files = self.files(id);
-        let all = [self.path(id), files.resolv_conf, self.health_output(id)];
+        let all = [
+            self.path(id),
+            files.resolv_conf,
+            self.health_output(id),
+            self.attach_note(id),
+        ];
         for path in all.into_iter().chain(files.hosts) {
             if let Err(e) = fs::remove_file(&path)
                 && e.kind() != io::ErrorKind::NotFound

@@ -31,6 +31,9 @@ impl Supervisor {
         let (id, turn) = (id.clone(), slot.turn.clone());
         match action {
             TaskAction::Attach(mut body) => {
+                if slot.order.is_none() {
+                    self.store.note_attach(&id);
+                }
                 let engine = self.engine.clone();
                 let run = slot
                     .task
@@ -177,6 +180,7 @@ impl Supervisor {
         }
         // Save first, so that after a crash the next run searches for the process or container.
         self.save(&id, None);
+        self.store.end_attach(&id);
         self.prepare(id, order);
     }
 

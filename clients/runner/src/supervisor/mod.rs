@@ -113,6 +113,11 @@ impl Supervisor {
         for record in supervisor.store.load()? {
             supervisor.adopt(record);
         }
+        for id in supervisor.store.interrupted_attaches() {
+            supervisor
+                .slots
+                .insert(id.clone(), TaskSlot::new(Task::found_attaching(id)));
+        }
         supervisor.processes.sweep(supervisor.slots.keys());
         Ok(supervisor)
     }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use model::api::TaskState;
+use model::{EndpointId, api::TaskState};
 
 use super::{CheckRules, Leftover, Phase, ProcessEnd, Task, checks::Checks, policy::RestartPolicy};
 
@@ -48,6 +48,14 @@ impl Task {
             None => Phase::Pause { until: now + ASK },
         };
         task
+    }
+
+    /// A task whose first attach was interrupted. Its endpoint goes as soon as netd has said whether it is wanted.
+    pub(crate) fn found_attaching(id: EndpointId) -> Self {
+        Task {
+            attached: true,
+            ..Task::new(id)
+        }
     }
 
     /// The process ended while no netd-run watched it. That counts as a failure, since it may have been one.

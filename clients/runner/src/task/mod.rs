@@ -246,6 +246,7 @@ impl Task {
 
     fn wish_changed(&mut self, now: Duration, out: &mut Vec<TaskAction>) {
         match self.phase {
+            Phase::Void if self.attached => self.detach(out),
             Phase::Void => self.begin(now, out),
             _ if !self.stale() => {}
             Phase::Done => self.begin_again(now, out),
