@@ -50,6 +50,50 @@ fn orchestrators_run_tasks_and_steer_endpoints() {
     });
 }
 
+#[test]
+fn a_runner_that_is_killed_during_attaches_leaves_no_endpoint() {
+    tests::in_cluster("killed-attach", 1, |lab| {
+        let n1 = lab.host("n1")?;
+        create_app_network(n1)?;
+        let endpoints =
+            || Ok::<_, anyhow::Error>(ask(n1, "GET endpoints", "", 200)?.as_array().context("no list")?.len());
+        n1.netctl("service create web -d --network app --replicas 30 -- sleep 999")?
+            .ok()?;
+        eventually("the first endpoint", LIMIT, || Ok(endpoints()? > 0))?;
+        n1.kill_runner()?;
+        n1.netctl("service scale -d web=0")?.ok()?;
+        n1.start_runner()?;
+        eventually("all endpoints to go", LIMIT * 3, || Ok(endpoints()? == 0))?;
+        n1.netctl("service rm web --timeout 20s")?.ok().map(drop)
+    });
+}
+
+#[test]
+fn an_endpoint_has_one_namespace_and_that_has_one_path() {
+    tests::in_cluster("paths", 1, |lab| {
+        let n1 = lab.host("n1")?;
+        create_app_network(n1)?;
+        n1.netctl("network create other")?.ok()?;
+        let (first, second) = (n1.make_netns("first")?, n1.make_netns("second")?);
+        n1.sh(&format!("ln -s {first} /run/alias"))?.ok()?;
+        for (id, network, netns, status) in [
+            ("a", "app", &*first, 200),
+            ("a", "app", "/run/alias", 200),
+            ("a", "app", &second, 409),
+            ("b", "other", "/run/alias", 409),
+            ("b", "other", &first, 200),
+        ] {
+            ask(
+                n1,
+                &format!("PUT endpoints/{id}"),
+                &json!({"network": network, "netns": netns}).to_string(),
+                status,
+            )?;
+        }
+        Ok(())
+    });
+}
+
 /// Sends `METHOD PATH` and requires the status.
 fn ask(host: &Host, request: &str, body: &str, status: u16) -> anyhow::Result<Value> {
     let (method, path) = request.split_once(' ').context("no method")?;

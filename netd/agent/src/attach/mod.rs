@@ -134,6 +134,9 @@ impl Agent {
         };
         let offsets = wanted.iter().map(choose).collect::<Result<Vec<_>, _>>()?;
         let (path, owns_netns) = self.open_namespace(&req, &id).await?;
+        if task.is_none() && attachment.is_none() && !req.docker {
+            request::check_single_path(&path, self.endpoints().all())?;
+        }
         let added = async {
             let chosen = Vec::from_iter(wanted.iter().map(|w| match attachment {
                 Some(attachment) => Some(attachment.interface.clone()),

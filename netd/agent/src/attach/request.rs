@@ -1,8 +1,9 @@
 //! Validates a request to attach a namespace.
 
-use std::{collections::BTreeMap, net::IpAddr};
+use std::{collections::BTreeMap, net::IpAddr, path::Path};
 
-use model::{ApiError, Code, EndpointId, Intent, Name, NodeId, Vni, api::EndpointCreate, intent::Network};
+use kernel::netns::{Netns, NetnsId};
+use model::{ApiError, Code, EndpointId, Intent, Map, Name, NodeId, Vni, api::EndpointCreate, intent::Network};
 
 use crate::{
     confinement,
@@ -156,6 +157,29 @@ pub(super) fn identify_process(req: &EndpointCreate) -> Result<Option<EndpointPr
         .ok_or_else(|| ApiError::new(Code::NotFound, format!("no process {pid} runs"), "lsns -t net"))
 }
 
+fn namespace_at(path: &Path) -> Option<NetnsId> {
+    Netns::open(path).ok().map(|netns| netns.id())
+}
+
+/// The reconciler tells namespaces apart by their paths. Under two paths, endpoints would delete each other's addresses.
+pub(super) fn check_single_path(path: &Path, endpoints: &Map<EndpointId, Endpoint>) -> Result<(), ApiError> {
+    let namespace = namespace_at(path);
+    let has_other_path =
+        |e: &Endpoint| namespace.is_some() && !e.ended && e.netns != path && namespace_at(&e.netns) == namespace;
+    let Some((id, other)) = endpoints.iter().find(|(_, e)| has_other_path(e)) else {
+        return Ok(());
+    };
+    let message = format!(
+        "{} is the namespace of endpoint {id}, which has it under another path",
+        path.display()
+    );
+    Err(
+        ApiError::new(Code::Conflict, message, format!("--netns {}", other.netns.display()))
+            .because("exists")
+            .about("endpoint", id),
+    )
+}
+
 /// Accepts a request for the existing endpoint `e`, whose group is `known`, if it asks for the same.
 pub(super) fn check_repeated(
     (id, e): (&EndpointId, &Endpoint),
@@ -177,6 +201,11 @@ pub(super) fn check_repeated(
         && e.docker == req.docker
         && (req.address.is_none() || req.address == address)
         && e.owns_netns == (req.netns.is_none() && req.pid.is_none())
+        && (e.attachment.is_some()
+            || req
+                .netns
+                .as_ref()
+                .is_none_or(|path| namespace_at(Path::new(path)) == namespace_at(&e.netns)))
         && e.extras.ephemeral == req.ephemeral
         && e.process
             .as_ref()
