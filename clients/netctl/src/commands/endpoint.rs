@@ -144,8 +144,13 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
         Verb::Rm { id } => {
             // Deletion is idempotent for orchestrators, so check first: a person wants to know that the id is wrong.
             let path = format!("/v1/endpoints/{id}");
-            let _: serde::de::IgnoredAny = cx.client.get(&path).await?;
+            let endpoint: serde_json::Value = cx.client.get(&path).await?;
             let answer: serde_json::Value = cx.client.delete(&path).await?;
+            if let Some((service, _)) = id.slot().filter(|(service, _)| endpoint["service"] == service.as_str()) {
+                crate::output::stderr(&format!(
+                    "warning: if the task {id} still runs, it has no network now\ntry: netctl service update {service} --force\n"
+                ));
+            }
             cx.out.done(&format!("endpoint {id} is removed"), id.as_str(), &answer)
         }
     }

@@ -48,7 +48,9 @@ pub(crate) async fn run(cx: &Context, args: StatusArgs) -> Run {
     let mut last = String::new();
     loop {
         // Keep watching while the daemon restarts.
-        let text = match fetch(cx).await {
+        let fetched = fetch(cx).await;
+        let is_for_stderr = fetched.is_err() && matches!(cx.out.format, Format::Json | Format::Name);
+        let text = match fetched {
             Ok((status, extras)) => render(&status, &extras, cx.out)?,
             Err(e) if e.retryable => format!("{}\n", e.message),
             Err(e) => return Err(e),
@@ -56,7 +58,11 @@ pub(crate) async fn run(cx: &Context, args: StatusArgs) -> Run {
         if text != last {
             // Home, then clear to the end of the screen (ECMA-48 CUP, ED): without a flicker.
             let clear = if terminal { "\x1b[H\x1b[J" } else { "" };
-            output::stdout(&format!("{clear}{text}"))?;
+            if is_for_stderr {
+                output::stderr(&text);
+            } else {
+                output::stdout(&format!("{clear}{text}"))?;
+            }
             last = text;
         }
         sleep(LOOK).await;
