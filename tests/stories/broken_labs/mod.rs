@@ -243,7 +243,13 @@ fn forward_policy_drop(lab: &Lab) -> Result<()> {
     n1.netctl("service create open --publish 8099 --detach")?.ok()?;
     eventually("a warning of the rule that eBPF bypasses", doctor::SOON, || {
         let (_, findings) = doctor::run(n2, "--node n2")?;
-        doctor::has(&findings, "n2", DoctorVerdict::Warning, "no forwarding rule sees").map(|()| true)
+        doctor::has(
+            &findings,
+            "n2",
+            DoctorVerdict::Warning,
+            "every client reaches 8099/tcp on n2",
+        )
+        .map(|()| true)
     })?;
     n1.netctl("service rm open")?.ok()?;
     fault.mend()?;
