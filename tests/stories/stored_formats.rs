@@ -181,7 +181,9 @@ fn as_written(host: &Host, format: &Path, asked: &[&[Asked]]) -> anyhow::Result<
     same_answers(host, format, asked)?;
     if has_named_facts(format) {
         for (path, texts) in NAMED_ANSWERS {
-            let answer = tests::managers::fresh(host, path)?;
+            // The view of policy waits up to 5 s for the fixture's absent worker.
+            let (_, answer) =
+                tests::managers::http_within(Duration::from_secs(20), &host.socket(), "GET", path, None, "")?;
             ensure!(
                 texts.iter().all(|text| answer.contains(text)),
                 "{path} lacks one of {texts:?}: {answer}"
