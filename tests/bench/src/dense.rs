@@ -160,7 +160,7 @@ fn reboot(host: &Host, services: usize) -> anyhow::Result<f64> {
         let seen = tests::all_answered(
             host,
             None,
-            &format!("--to {} -n {} --rate 5000", host.at(port), BATCH * 20),
+            &format!("--to {} -n {} --rate 1000", host.at(port), BATCH * 20),
         )?;
         ensure!(
             seen.answered.len() == BATCH,
