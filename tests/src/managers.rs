@@ -118,7 +118,12 @@ fn exchange(
 /// Reads from any manager, with all earlier acknowledged writes included. Fails if the answer is marked as possibly
 /// stale.
 pub fn fresh(host: &Host, path: &str) -> anyhow::Result<String> {
-    let (head, body) = exchange(Duration::from_secs(5), &host.socket(), "GET", path, None, "")?;
+    fresh_within(Duration::from_secs(5), host, path)
+}
+
+/// Like [`fresh`], with a custom timeout.
+pub fn fresh_within(limit: Duration, host: &Host, path: &str) -> anyhow::Result<String> {
+    let (head, body) = exchange(limit, &host.socket(), "GET", path, None, "")?;
     let whole = head.starts_with("HTTP/1.1 200 ") && !head.contains(STALE_HEADER);
     ensure!(whole, "{}: {head} {body}", host.name());
     Ok(body)

@@ -105,7 +105,7 @@ fn endpoints_come_and_go_alone_and_leave_nothing_for_a_resync() {
         n1.netctl("node log-level n1 info,netd_reconcile::held_overlay=debug")?
             .ok()?;
         // The seventeenth needs another block.
-        for tasks in [6, 12, 18, 14, 10, 6] {
+        for tasks in [4, 7, 10, 13, 16, 18, 16, 14, 12, 10, 8, 6] {
             n1.netctl(&format!("service scale web={tasks}"))?.ok()?;
             eventually("the other endpoints to go", NOTICED * 4, || {
                 Ok(inspect_service(n1, "web")?.backends.len() == tasks)
@@ -120,7 +120,7 @@ fn endpoints_come_and_go_alone_and_leave_nothing_for_a_resync() {
         };
         // A periodic resync may take a whole step with it.
         ensure!(
-            alone("create veth") >= 4 && alone("delete link") >= 4,
+            alone("create veth") > 8 && alone("delete link") > 6,
             "{} came and {} went alone",
             alone("create veth"),
             alone("delete link")
@@ -132,7 +132,8 @@ fn endpoints_come_and_go_alone_and_leave_nothing_for_a_resync() {
             std::thread::sleep(Duration::from_secs(1));
             Ok(status(n1)?.writes.total == before && n1.sh("ls /run/netd/netns")?.stdout.matches("web.").count() == 6)
         })?;
-        restart_writes_nothing(n1)
+        n1.kill_netd()?;
+        start_writes_nothing(n1)
     });
 }
 
@@ -148,13 +149,15 @@ fn a_new_member_leaves_nothing_for_a_resync() {
         n1.netctl(&format!("endpoint add t --netns {netns} --network app"))?
             .ok()?;
         // The next resync is as far off as it can be.
-        restart_writes_nothing(n1)?;
+        n1.stop_netd()?;
+        start_writes_nothing(n1)?;
         n2.join(n1, &n1.join_token()?)?.ok()?;
         eventually("n1 to write the member's entries", NOTICED, || {
             Ok(status(n1)?.writes.total > 0)
         })?;
         n1.sees_ready(2, NOTICED)?;
-        restart_writes_nothing(n1)
+        n1.stop_netd()?;
+        start_writes_nothing(n1)
     });
 }
 
@@ -180,8 +183,7 @@ fn a_task_that_widens_its_ephemeral_range_gets_the_published_ports_reserved() {
     });
 }
 
-fn restart_writes_nothing(host: &Host) -> Result<()> {
-    host.stop_netd()?;
+fn start_writes_nothing(host: &Host) -> Result<()> {
     host.start_netd()?;
     let writes = status(host)?.writes;
     ensure!(writes.runs > 0 && writes.total == 0, "{writes:?}");

@@ -182,8 +182,7 @@ fn as_written(host: &Host, format: &Path, asked: &[&[Asked]]) -> anyhow::Result<
     if has_named_facts(format) {
         for (path, texts) in NAMED_ANSWERS {
             // The view of policy waits up to 5 s for the fixture's absent worker.
-            let (_, answer) =
-                tests::managers::http_within(Duration::from_secs(20), &host.socket(), "GET", path, None, "")?;
+            let answer = tests::managers::fresh_within(Duration::from_secs(20), host, path)?;
             ensure!(
                 texts.iter().all(|text| answer.contains(text)),
                 "{path} lacks one of {texts:?}: {answer}"
