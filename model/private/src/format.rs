@@ -3,16 +3,20 @@
 use released_model::{ApiError, Code, Intent, Release};
 
 /// The release of these programs, and the format of the clusters that they create.
-pub const CURRENT: Release = Release(0, 4);
+pub const CURRENT: Release = Release(0, 5);
 
-/// The oldest release that may run beside this one. It is also the format of a cluster that names none.
-pub const OLDEST: Release = Release(0, 3);
+/// The only older release that may run beside this one.
+pub const PREVIOUS: Release = Release(0, 4);
+
+/// The format of a cluster that names none. A cluster keeps it until an upgrade is finished for the first time, so it
+/// may be older than every node.
+pub const UNNAMED: Release = Release(0, 3);
 
 /// The command that raises the format to [`CURRENT`].
 pub const FINISH: &str = "netctl cluster upgrade --finish";
 
 pub fn of(intent: &Intent) -> Release {
-    intent.fields.cluster.format.unwrap_or(OLDEST)
+    intent.fields.cluster.format.unwrap_or(UNNAMED)
 }
 
 /// The refusal of `what`, which a cluster of this format cannot store.

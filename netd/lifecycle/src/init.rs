@@ -8,7 +8,7 @@ use model::{
     api::{ClusterInit, ClusterInitAnswer, worker_access},
     encryption::EncryptionPhase,
     fields::{ClusterFields, ObjectPatch, Patch},
-    format::{CURRENT, OLDEST},
+    format::{CURRENT, PREVIOUS, UNNAMED},
     intent::Role,
     settings::Change,
 };
@@ -31,11 +31,11 @@ fn initial_format(asked: Option<String>) -> Result<Option<Release>, ApiError> {
         return Ok(Some(CURRENT));
     };
     match Release::read(asked.trim()) {
-        Some(CURRENT) => Ok(Some(CURRENT)),
-        Some(OLDEST) => Ok(None),
+        Some(format @ (CURRENT | PREVIOUS)) => Ok(Some(format)),
+        Some(UNNAMED) => Ok(None),
         _ => {
-            let message = format!("format: \"{asked:.80}\" is not {OLDEST} or {CURRENT}");
-            Err(ApiError::new(Code::Invalid, message, format!("format={OLDEST}")))
+            let message = format!("format: \"{asked:.80}\" is not {UNNAMED}, {PREVIOUS} or {CURRENT}");
+            Err(ApiError::new(Code::Invalid, message, format!("format={PREVIOUS}")))
         }
     }
 }

@@ -4,7 +4,7 @@ use clap::Args;
 use model::{
     ApiError, Code,
     api::{ChangeAnswer, Done, UpgradeView},
-    format::{CURRENT, FINISH},
+    format::FINISH,
 };
 
 use crate::{Run, context::Context};
@@ -55,12 +55,12 @@ fn summary(view: &UpgradeView) -> String {
     format!("to {release} is not finished, so nodes can still return to {format}; {when}: {FINISH}")
 }
 
-/// For a route that this release has added.
+/// For a route that release 0.4 has added.
 pub(super) fn explain_older_netd(e: ApiError) -> ApiError {
     match e.code {
         Code::NotFound => ApiError::new(
             Code::Unsupported,
-            format!("the netd of this node is older than {CURRENT}"),
+            "the netd of this node is older than 0.4",
             "upgrade and restart netd on this node",
         ),
         _ => e,

@@ -10,7 +10,7 @@ use model::{
     ApiError, Code, Intent, NodeId, Release,
     api::{NodeHealth, UpgradeView},
     fields::{ClusterFields, ObjectPatch, Patch},
-    format::{self, CURRENT, FINISH, OLDEST},
+    format::{self, CURRENT, FINISH, PREVIOUS},
 };
 
 use crate::{
@@ -39,15 +39,20 @@ pub fn check_command(state: &State, facts: &Facts, command: &Command) -> Result<
     if is_first_of_its_release && let Some(refusal) = refused_nodes(&intent, facts).next() {
         return Err(refusal);
     }
-    match needed {
-        Some(needed) if !raises_format(command) => {
-            require(&intent, needed.release, &format!("the field {}", needed.field))
-        }
-        _ => Ok(()),
+
+    let Some(needed) = needed else {
+        return Ok(());
+    };
+    let format = format_set_by(command).unwrap_or(format::of(&intent));
+    if format < needed.release {
+        let what = format!("the field {}", needed.field);
+        return Err(format::unfinished(&what, needed.release, format));
     }
+    Ok(())
 }
 
-fn raises_format(command: &Command) -> bool {
+/// The format that `cluster init` or `cluster upgrade --finish` sets. The other fields of that command may need it.
+fn format_set_by(command: &Command) -> Option<Release> {
     let mut fields = ClusterFields::default();
     if let Command::SetFields {
         patch: ObjectPatch::Cluster(patch),
@@ -56,31 +61,29 @@ fn raises_format(command: &Command) -> bool {
     {
         patch.apply(&mut fields);
     }
-    fields.format == Some(CURRENT)
+    fields.format
 }
 
-/// Refuses a node that cannot read the cluster's format. A joining node of release 0.1 tells no version.
+/// Refuses a node that cannot read the cluster's format, or that is too old to run beside this release.
+///
+/// A joining node of release 0.1 sends no version.
 pub fn admit(intent: &Intent, hostname: &str, version: Option<&str>) -> Result<(), ApiError> {
     let version = version.unwrap_or("0.1");
     let release = Release::read(version);
-    let format = format::of(intent);
-    if release >= Some(format) {
+    let needed = format::of(intent).max(PREVIOUS);
+    if release >= Some(needed) {
         return Ok(());
     }
-    let message = format!("{hostname} runs netd {version:.40}, and this cluster needs {format} or newer");
-    let hint = if release < Some(OLDEST) {
-        let first = if release < Some(Release(0, 2)) {
-            "0.2, then "
-        } else {
-            ""
-        };
-        format!(
-            "upgrade netd on {hostname} to {first}{OLDEST}, then {CURRENT}; \
-             bring all older nodes to one release before the next, as docs/upgrades.md describes"
-        )
-    } else {
-        format!("upgrade netd on {hostname} to {format}")
-    };
+
+    let message = format!("{hostname} runs netd {version:.40}, and this cluster needs {needed} or newer");
+    let first_step = release.map_or(2, |Release(_, minor)| minor + 1);
+    let steps: Vec<String> = (first_step..=needed.1)
+        .map(|minor| Release(0, minor).to_string())
+        .collect();
+    let mut hint = format!("upgrade netd on {hostname} to {}", steps.join(", then "));
+    if steps.len() > 1 {
+        hint.push_str("; bring all older nodes to one release before the next, as docs/upgrades.md describes");
+    }
     Err(ApiError::new(Code::Unsupported, message, hint))
 }
 

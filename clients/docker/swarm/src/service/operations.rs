@@ -137,7 +137,7 @@ async fn write(
     let (mut spec, mut warnings) = specification(netd, name, &swarm, stored, options.lenient).await?;
     let of_networks = networks::prepare(netd, &spec, &networks).await?;
     // A cluster in an older format infers it.
-    if stored.is_none() && is_upgraded(netd).await? {
+    if stored.is_none() && has_format_4(netd).await? {
         spec.fields.behaviour = Some(model::spec::Behaviour::Swarm);
     }
     let run = spec.run_mut();
@@ -175,10 +175,10 @@ async fn write(
     })
 }
 
-/// Whether the cluster accepts the stored fields of this release.
-async fn is_upgraded(netd: &Client) -> Result<bool, ApiError> {
+/// Whether the cluster accepts the stored fields of release 0.4.
+async fn has_format_4(netd: &Client) -> Result<bool, ApiError> {
     match netd.get::<model::api::UpgradeView>("/v1/cluster/upgrade").await {
-        Ok(view) => Ok(model::Release::read(&view.format) >= Some(model::format::CURRENT)),
+        Ok(view) => Ok(model::Release::read(&view.format) >= Some(model::Release(0, 4))),
         Err(e) if e.code == Code::NotFound => Ok(false),
         Err(e) => Err(e),
     }
