@@ -11,13 +11,13 @@ use tests::{
 };
 
 /// The succession of both begins at n1, among two nodes and among three.
-const V4: &str = "198.18.0.84";
+pub(crate) const V4: &str = "198.18.0.84";
 const V6: &str = "fd18::6";
-const BOTH: [&str; 2] = ["198.18.0.84", "[fd18::6]"];
-const SOON: Duration = Duration::from_secs(30);
+pub(crate) const BOTH: [&str; 2] = ["198.18.0.84", "[fd18::6]"];
+pub(crate) const SOON: Duration = Duration::from_secs(30);
 
 /// The only task runs on n3, so that a death of n1 or n2 costs no backend.
-fn prepare(lab: &Lab) -> Result<()> {
+pub(crate) fn prepare(lab: &Lab) -> Result<()> {
     let n1 = lab.host("n1")?;
     create_app_network(n1)?;
     let flags = "--network app --constraint node.hostname==n3 -p 80 -p 80/udp";
@@ -32,13 +32,13 @@ fn prepare(lab: &Lab) -> Result<()> {
     held_by(n1, lab.nodes())
 }
 
-fn addresses_on(host: &Host) -> Result<usize> {
+pub(crate) fn addresses_on(host: &Host) -> Result<usize> {
     let all = host.sh("ip -o address show dev eth0")?.ok()?.stdout;
     Ok([V4, V6].iter().filter(|a| all.contains(&format!(" {a}/"))).count())
 }
 
 /// Waits until only `holder` among `nodes` has the addresses, and they all know that.
-fn held_by<'a>(holder: &Host, nodes: impl IntoIterator<Item = &'a Host>) -> Result<()> {
+pub(crate) fn held_by<'a>(holder: &Host, nodes: impl IntoIterator<Item = &'a Host>) -> Result<()> {
     for node in nodes {
         eventually(&format!("{} to accept {}", node.name(), holder.name()), SOON, || {
             let views: Vec<AddressView> = node.netctl("address ls -o json")?.json()?;
@@ -53,7 +53,7 @@ fn held_by<'a>(holder: &Host, nodes: impl IntoIterator<Item = &'a Host>) -> Resu
     Ok(())
 }
 
-fn lets_go(node: &Host) -> Result<()> {
+pub(crate) fn lets_go(node: &Host) -> Result<()> {
     eventually(&format!("{} to let go", node.name()), SOON, || {
         Ok(addresses_on(node)? == 0)
     })

@@ -99,6 +99,7 @@ mod slow_nodes;
 mod socket_access;
 mod stock_host;
 mod stolen_worker;
+mod stopped_holder;
 mod stored_formats;
 mod taken_ports;
 mod task_lifecycle;

@@ -6,10 +6,7 @@ use std::{collections::BTreeSet, io, net::IpAddr, time::Duration};
 
 use model::Mac;
 
-use super::{
-    neighbour_packet::{NeighbourMessage, NeighbourPacket},
-    neighbour_socket::NeighbourSocket,
-};
+use super::{neighbour_packet::NeighbourPacket, neighbour_socket::NeighbourSocket};
 
 const TRIES: usize = 2;
 const WAIT: Duration = Duration::from_millis(100);
@@ -23,6 +20,6 @@ pub fn other_holders(device: u32, mac: Mac, address: IpAddr) -> io::Result<BTree
     }
     let claims = socket
         .receive()
-        .filter(|(_, message)| *message == NeighbourMessage::Has(address));
+        .filter(|(_, message)| message.senders_address() == Some(address));
     Ok(claims.map(|(from, _)| from).filter(|from| *from != mac).collect())
 }

@@ -6,6 +6,7 @@ use model::Mac;
 
 /// The start of an ARP packet for IPv4 on Ethernet.
 pub(super) const ARP: [u8; 6] = [0, 1, 8, 0, 6, 4];
+const ARP_REPLY: [u8; 2] = [0, 2];
 pub(super) const ICMPV6: u8 = 58;
 /// The hop limit that proves a sender on the link.
 pub(super) const ON_LINK: u8 = 255;
@@ -20,6 +21,11 @@ const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NeighbourMessage {
     Has(IpAddr),
+    /// It has the address `own`, and asks who has `target`.
+    Asks {
+        own: IpAddr,
+        target: IpAddr,
+    },
     /// It tests whether the address is free.
     Probes(IpAddr),
 }
@@ -37,11 +43,22 @@ impl NeighbourMessage {
                 _ => return None,
             }
         };
+        let is_arp_reply = packet.starts_with(&ARP) && packet.get(6..8) == Some(&ARP_REPLY);
         Some(if sender.is_unspecified() {
             NeighbourMessage::Probes(target)
-        } else {
+        } else if is_arp_reply || sender == target {
             NeighbourMessage::Has(sender)
+        } else {
+            NeighbourMessage::Asks { own: sender, target }
         })
+    }
+
+    /// The address that the sender says it has.
+    pub fn senders_address(self) -> Option<IpAddr> {
+        match self {
+            NeighbourMessage::Has(own) | NeighbourMessage::Asks { own, .. } => Some(own),
+            NeighbourMessage::Probes(_) => None,
+        }
     }
 }
 

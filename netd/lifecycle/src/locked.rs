@@ -78,6 +78,7 @@ impl LockedManager {
         dns_server.serve_host(config).await;
         let reconciled = reconciler.status();
         let mut tasks = JoinSet::new();
+        tasks.spawn(netd_agent::floating::yield_while_locked());
         tasks.spawn({
             let dns_server = dns_server.clone();
             let address = config.dns.address;

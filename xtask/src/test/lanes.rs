@@ -41,6 +41,7 @@ pub(super) const PACKETS: LongLane = LongLane {
         "kernel_names",
         "map_sizes",
         "real_packets",
+        "stopped_holder",
         "walks",
     ],
     with_release: &[],

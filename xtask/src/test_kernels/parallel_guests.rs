@@ -32,6 +32,7 @@ impl Work {
             "false_verdicts",
             "real_packets",
             "slow_nodes",
+            "stopped_holder",
             "trace",
             "walks",
         ]

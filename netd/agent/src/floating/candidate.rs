@@ -1,10 +1,20 @@
 //! Performs the election of one address on this host's link.
 
-use std::{cell::RefCell, collections::BTreeSet, io, net::IpAddr, time::Duration};
+use std::{
+    cell::RefCell,
+    collections::BTreeSet,
+    io,
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
 
 use cluster::{
     DECISIONS,
-    floating::{self, Election, ElectionAction, HandicapWatch, Heard, LocalLink, Peers},
+    floating::{
+        self, Election, ElectionAction, HandicapWatch, Handicaps, Heard, LocalLink, OutdatedHolder, Peers, StandbyView,
+        StoppedHolderWatch,
+    },
     rows::Facts,
 };
 use kernel::{
@@ -13,7 +23,10 @@ use kernel::{
 };
 use model::{Intent, NodeId, error::chain, floating::AddressRow};
 
-use super::links::{Attachment, HostLinks};
+use super::{
+    links::{Attachment, HostLinks},
+    port_probe::PortProbe,
+};
 
 /// Machines that one round asks, once the usual one is silent.
 const WITNESSES: usize = 8;
@@ -26,8 +39,10 @@ pub(super) struct Round<'a> {
     pub(super) host: &'a HostLinks,
     pub(super) at: Attachment<'a>,
     pub(super) me: NodeId,
-    pub(super) intent: &'a Intent,
-    pub(super) facts: &'a Facts,
+    pub(super) intent: &'a Arc<Intent>,
+    pub(super) facts: &'a Arc<Facts>,
+    /// The members that SWIM does not suspect.
+    pub(super) answering: &'a BTreeSet<NodeId>,
     pub(super) peers: Peers,
     pub(super) serves: bool,
     pub(super) hands_over: bool,
@@ -43,6 +58,8 @@ pub(super) struct Candidate {
     socket: NeighbourSocket,
     election: Election,
     handicaps: HandicapWatch,
+    stopped_holder: StoppedHolderWatch,
+    probe: Option<PortProbe>,
     /// The last row, to log its changes.
     row: Option<AddressRow>,
     /// The neighbour that was heard last.
@@ -59,6 +76,8 @@ impl Candidate {
             socket: NeighbourSocket::open(device, address)?,
             election: Election::default(),
             handicaps: HandicapWatch::default(),
+            stopped_holder: StoppedHolderWatch::default(),
+            probe: None,
             row: None,
             has_taken: false,
             witness: None,
@@ -69,6 +88,10 @@ impl Candidate {
     /// Returns this node's row.
     pub(super) fn tick(&mut self, rtnl: &mut Rtnl, round: &Round<'_>) -> Result<AddressRow, RtnlError> {
         self.refusal.take_if(|(at, _)| round.now >= *at + RETRY);
+        let handicaps = self
+            .handicaps
+            .follow(round.now, round.me, self.address, round.intent, round.facts);
+        let outdated_holder = self.watch_stopped_holder(round, &handicaps);
         let local = LocalLink {
             mac: round.at.mac,
             own: round.at.own,
@@ -80,13 +103,15 @@ impl Candidate {
             serves: round.serves,
             hands_over: round.hands_over,
             fault: self.fault(round),
-            handicaps: self
-                .handicaps
-                .follow(round.now, round.me, self.address, round.intent, round.facts),
+            handicaps,
+            outdated_holder: outdated_holder.as_ref().map(|holder| holder.mac),
         };
         let heard = self.receive(round.host);
         let actions = self.election.tick(round.now, &local, &round.peers, &heard);
         self.has_taken = actions.contains(&ElectionAction::Take);
+        if let Some(OutdatedHolder { mac, reason }) = outdated_holder.filter(|_| self.has_taken) {
+            tracing::warn!(address = %self.address, "displacing the holder {mac}: its netd is down, and {reason}");
+        }
         for action in actions {
             self.perform(rtnl, round, action)?;
         }
@@ -96,6 +121,29 @@ impl Candidate {
             tracing::debug!(target: DECISIONS, obstacle = row.obstacle, hands_over = round.hands_over, peers = ?round.peers, "{:?}", row.state);
         }
         Ok(row)
+    }
+
+    fn watch_stopped_holder(&mut self, round: &Round<'_>, handicaps: &Handicaps) -> Option<OutdatedHolder> {
+        if let Some(probe) = &mut self.probe
+            && let Some(is_answered) = probe.poll()
+        {
+            self.stopped_holder.handle_probed(probe.port, is_answered);
+            self.probe = None;
+        }
+        if self.probe.is_none()
+            && round.peers.is_next_in_line()
+            && let Some(port) = self.stopped_holder.poll_probe()
+        {
+            self.probe = Some(PortProbe::start(SocketAddr::new(self.address, port)));
+        }
+
+        let view = StandbyView {
+            intent: round.intent,
+            facts: round.facts,
+            answering: round.answering,
+            handicaps,
+        };
+        self.stopped_holder.follow(round.now, self.address, &view)
     }
 
     fn fault(&self, round: &Round<'_>) -> Option<String> {
@@ -111,13 +159,17 @@ impl Candidate {
     fn receive(&mut self, host: &HostLinks) -> Vec<Heard> {
         let of_others = self.socket.receive().filter(|(from, _)| !host.is_own(*from));
         let heard = of_others.map(|(from, message)| match message {
-            NeighbourMessage::Has(address) if address == self.address => Heard::Holder(from),
+            _ if message.senders_address() == Some(self.address) => Heard::Holder(from),
             NeighbourMessage::Probes(address) if address == self.address => Heard::Claim(from),
-            NeighbourMessage::Has(address) => {
-                self.witness = Some(address);
+            NeighbourMessage::Probes(_) => Heard::Other,
+            NeighbourMessage::Asks { own, target } if target == self.address => {
+                self.witness = Some(own);
+                Heard::Query
+            }
+            NeighbourMessage::Has(own) | NeighbourMessage::Asks { own, .. } => {
+                self.witness = Some(own);
                 Heard::Other
             }
-            NeighbourMessage::Probes(_) => Heard::Other,
         });
         heard.collect()
     }

@@ -4,6 +4,7 @@ use std::{
     collections::{BTreeMap, BTreeSet, btree_map::Entry},
     error::Error,
     net::IpAddr,
+    sync::Arc,
     time::Instant,
 };
 
@@ -58,7 +59,7 @@ impl Keeper {
     /// `served` has the addresses that the data path knows. Blocking.
     pub(super) fn tick(
         &mut self,
-        intent: &Intent,
+        intent: &Arc<Intent>,
         view: &LocalView,
         gossip: &Gossip,
         served: &BTreeSet<IpAddr>,
@@ -84,6 +85,7 @@ impl Keeper {
                 me: view.me(),
                 intent,
                 facts: &facts,
+                answering: &answering,
                 peers: Peers::new(view.me(), address, intent, &facts, &answering, eligibility),
                 serves: served.contains(&address),
                 asked: &asked,

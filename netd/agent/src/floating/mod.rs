@@ -5,6 +5,8 @@
 mod candidate;
 mod keeper;
 mod links;
+mod locked;
+mod port_probe;
 
 use std::{error::Error, net::IpAddr, time::Duration};
 
@@ -19,6 +21,7 @@ use tokio::{
 use crate::{datapath_handle::DatapathHandle, gossip::Gossip, local_view::LocalView};
 use keeper::Keeper;
 pub(crate) use links::check_free;
+pub use locked::yield_while_locked;
 
 /// Longer than the election waits for a successor.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(8);

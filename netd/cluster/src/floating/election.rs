@@ -2,7 +2,7 @@
 //!
 //! Gossip says when to look, and the link decides. The holder's kernel answers there even without its netd.
 
-use std::{net::IpAddr, time::Duration};
+use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 
 use model::{
     Mac,
@@ -25,8 +25,6 @@ const QUERIES: u32 = 2;
 const CLAIMS: u32 = 3;
 /// Further queries of a node without a majority, so that one with a majority comes first.
 const MINORITY_QUERIES: u32 = 5;
-/// Standbys that ask the link. This bounds the broadcasts of a large cluster.
-const SEEKERS: u32 = 3;
 /// Pause of a standby after an answer.
 const RECHECK: Duration = Duration::from_millis(500);
 /// Interval of the holder's queries for a second holder. A rival that is silent for so long has gone.
@@ -56,6 +54,8 @@ pub enum Heard {
     Holder(Mac),
     /// The machine is about to take it.
     Claim(Mac),
+    /// A machine asks who has the address.
+    Query,
     /// It only shows that the link works.
     Other,
 }
@@ -74,6 +74,8 @@ pub struct LocalLink {
     /// Why the node cannot have the address, such as a missing carrier.
     pub fault: Option<String>,
     pub handicaps: Handicaps,
+    /// A holder without a netd that no longer serves the address. See [`super::StoppedHolderWatch`].
+    pub outdated_holder: Option<Mac>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -119,12 +121,15 @@ struct Tenure {
     /// Without a sign of a second holder, the query also waits for this time.
     next_turn: Duration,
     next_announcement: Duration,
+    last_announcement: Duration,
     announcements: u32,
     has_served: bool,
     /// When a second holder was heard first and last.
     rival: Option<(Duration, Duration)>,
     leaving_since: Option<Duration>,
     next_offer: Duration,
+    /// The nodes that have taken the address while this node's netd was away, according to their rows.
+    successors: BTreeSet<Mac>,
 }
 
 /// Needs no disk: after a restart the kernel tells whether this node holds the address.
@@ -135,10 +140,12 @@ pub struct Election {
     audit: Audit,
     link: LinkWatch,
     site: SiteCheck,
-    /// When a dead holder's MAC was heard first and last.
+    /// When a dead or displaced holder's MAC was heard first and last.
     dead_holder: Option<(Duration, Duration)>,
     /// Above 0 once this node has held the address or heard its holder, and so is on its link.
     term: u64,
+    /// This process has seen the device without the address. Otherwise a held address is from before a restart.
+    has_stood_by: bool,
     last_tick: Duration,
     actions: Vec<ElectionAction>,
 }
@@ -160,6 +167,7 @@ impl Election {
         if self.site.poll(now, self.term > 0 || local.holds, peers) {
             self.actions.push(ElectionAction::Query);
         }
+        self.announce_over_stopped_holder(peers, heard);
         let heard = &self.without_predecessors(now, local, peers, heard);
         if local.holds {
             self.search = None;
@@ -169,6 +177,7 @@ impl Election {
             }
         } else {
             self.tenure = None;
+            self.has_stood_by = true;
             self.stand_by(now, local, peers, heard);
         }
         let needs_link = self.tenure.is_some() || self.search.is_some() || self.link.is_silent();
@@ -178,22 +187,49 @@ impl Election {
         std::mem::take(&mut self.actions)
     }
 
-    /// Drops the answers of a holder that leaves or is dead. A frozen host's kernel still answers, as may a bridge for it.
-    /// Its other cards answer too, with MACs that no row names.
+    /// The kernel of a former holder without a netd answers every client's query too, and may be the faster one. So the
+    /// holder follows each query, and each packet of that kernel, with an announcement.
+    fn announce_over_stopped_holder(&mut self, peers: &Peers, heard: &[Heard]) {
+        let may_mislead_clients = |packet: &Heard| match packet {
+            Heard::Holder(mac) => peers.stopped_holders.contains(mac),
+            Heard::Query => !peers.stopped_holders.is_empty(),
+            Heard::Claim(_) | Heard::Other => false,
+        };
+        if let Some(tenure) = &mut self.tenure
+            && heard.iter().any(may_mislead_clients)
+        {
+            tenure.next_announcement = tenure.next_announcement.min(tenure.last_announcement + RECHECK);
+        }
+    }
+
+    /// Drops the answers of a holder that leaves, is dead, or is displaced because its netd has stopped.
+    ///
+    /// A frozen host's kernel still answers, as may a bridge for it. Its other cards answer too, with MACs that no row
+    /// names.
     fn without_predecessors(&mut self, now: Duration, local: &LocalLink, peers: &Peers, heard: &[Heard]) -> Vec<Heard> {
+        let is_displaced = |mac: &Mac| {
+            peers.stopped_holders.contains(mac)
+                && (local.holds || peers.superseded.contains(mac) || local.outdated_holder == Some(*mac))
+        };
+        let must_go = |mac: &Mac| is_displaced(mac) || (peers.has_majority && peers.dead_holders.contains(mac));
+
         self.dead_holder.take_if(|(_, last)| now > *last + DEAD_HOLDER);
-        if peers.has_majority
-            && heard
-                .iter()
-                .any(|packet| matches!(packet, Heard::Holder(mac) if peers.dead_holders.contains(mac)))
+        if heard
+            .iter()
+            .any(|packet| matches!(packet, Heard::Holder(mac) if must_go(mac)))
         {
             self.dead_holder.get_or_insert((now, now)).1 = now;
         }
         let outlives = self
             .dead_holder
             .is_some_and(|(first, _)| local.holds || now >= first + DEAD_HOLDER);
-        let is_predecessor = |mac| {
-            !peers.living.contains(mac) && (outlives || !(peers.leaving.is_empty() || peers.unheard.contains(mac)))
+
+        let is_predecessor = |mac: &Mac| {
+            if peers.living.contains(mac) {
+                return outlives && is_displaced(mac);
+            }
+            let may_be_leaving_holder = !peers.leaving.is_empty() && !peers.unheard.contains(mac);
+            outlives || may_be_leaving_holder
         };
         heard
             .iter()
@@ -256,9 +292,9 @@ impl Election {
     }
 
     fn stand_by(&mut self, now: Duration, local: &LocalLink, peers: &Peers, heard: &[Heard]) {
-        let may_take = peers.availability == Some(Availability::Active) && self.fault(local).is_none();
+        let may_take = peers.is_next_in_line() && self.fault(local).is_none();
         let may_be_elsewhere = self.term == 0 && peers.has_home && !peers.holders.is_empty();
-        if !may_take || may_be_elsewhere || peers.rank >= SEEKERS || self.believes_holder(now, peers, heard) {
+        if !may_take || may_be_elsewhere || self.believes_holder(now, peers, heard) {
             self.search = None;
             return;
         }
@@ -314,11 +350,23 @@ impl Election {
         }
         if self.tenure.is_none() {
             self.term = peers.highest_term.saturating_add(1);
+            if !self.has_stood_by && !peers.successors.is_empty() {
+                // An announcement would take the successor's clients away. First ask whether its row is true.
+                self.tenure = Some(Tenure {
+                    successors: peers.successors.clone(),
+                    next_announcement: now + RIVAL_CHECK,
+                    ..Tenure::default()
+                });
+            }
         }
         let tenure = self.tenure.get_or_insert_default();
         for packet in heard {
             match *packet {
                 Heard::Holder(_) if tenure.leaving_since.is_some() => return Err("a successor has it".to_owned()),
+                Heard::Holder(mac) if tenure.successors.contains(&mac) && tenure.announcements == 0 => {
+                    self.actions.push(ElectionAction::Announce(mac));
+                    return Err("another node has taken it while netd was down".to_owned());
+                }
                 // The predecessor serves until this node's data path is ready.
                 Heard::Holder(mac) if peers.leaving.contains(&mac) => {}
                 Heard::Holder(mac) => {
@@ -334,7 +382,7 @@ impl Election {
                 Heard::Claim(mac) if !peers.has_majority && peers.unheard.contains(&mac) => {
                     return Err("most nodes cannot reach this one".to_owned());
                 }
-                Heard::Claim(_) | Heard::Other => {}
+                Heard::Claim(_) | Heard::Query | Heard::Other => {}
             }
         }
         if tenure.rival.take_if(|(_, last)| now - *last > RIVAL_CHECK).is_some() {
@@ -366,7 +414,9 @@ impl Election {
         }
         tenure.has_served |= local.serves;
         // Only a predecessor that still serves is a reason to wait for the reconciler, whose pass may take seconds.
-        if (tenure.has_served || peers.leaving.is_empty()) && now >= tenure.next_announcement {
+        let predecessor_serves = !peers.leaving.is_empty() || !peers.stopped_holders.is_empty();
+        if (tenure.has_served || !predecessor_serves) && now >= tenure.next_announcement {
+            tenure.last_announcement = now;
             tenure.announcements = tenure.announcements.saturating_add(1);
             let is_new = tenure.announcements < FIRST_ANNOUNCEMENTS;
             tenure.next_announcement = if is_new {

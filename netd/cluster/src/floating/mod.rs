@@ -6,10 +6,12 @@
 mod check;
 mod election;
 mod eligibility;
+mod frozen_tables;
 mod handicaps;
 mod link_watch;
 mod peers;
 mod site;
+mod stopped_holder;
 #[cfg(test)]
 mod tests;
 mod turn;
@@ -18,6 +20,8 @@ mod view;
 pub use check::{add_command, remove_command};
 pub use election::{Election, ElectionAction, Heard, LocalLink, TICK};
 pub use eligibility::Eligibility;
+pub use frozen_tables::Outdated;
 pub use handicaps::{HandicapWatch, Handicaps};
 pub use peers::{Peers, rows};
+pub use stopped_holder::{OutdatedHolder, StandbyView, StoppedHolderWatch};
 pub use view::{holder, view, views};

@@ -14,6 +14,8 @@ use crate::{rows::Facts, view::node_row};
 
 /// The obstacle of a node at another site.
 pub(super) const ELSEWHERE: &str = "it is on another link with the same subnet: the holder does not answer there";
+/// Standbys that ask the link. This bounds the broadcasts of a large cluster.
+const SEEKERS: u32 = 3;
 
 /// The nodes on an address's link, dead ones too, in their order of succession.
 pub fn rows(facts: &Facts, address: IpAddr) -> Vec<(NodeId, &AddressRow)> {
@@ -31,6 +33,10 @@ pub fn rows(facts: &Facts, address: IpAddr) -> Vec<(NodeId, &AddressRow)> {
     let first = usize::from(last_byte) % found.len().max(1);
     found.rotate_left(first);
     found
+}
+
+pub(super) fn has_address(row: &AddressRow) -> bool {
+    matches!(row.state, AddressState::Holding | AddressState::Leaving)
 }
 
 /// The other nodes, as one node sees them.
@@ -60,6 +66,12 @@ pub struct Peers {
     pub(super) living: BTreeSet<Mac>,
     /// Nodes that had the address when they died.
     pub(super) dead_holders: BTreeSet<Mac>,
+    /// Nodes that had the address when their netd stopped. Their kernels still answer for it.
+    pub(super) stopped_holders: BTreeSet<Mac>,
+    /// Those of them from which another node has taken the address since.
+    pub(super) superseded: BTreeSet<Mac>,
+    /// Nodes that answer, and hold the address with a higher term than this node had before its netd restarted.
+    pub(super) successors: BTreeSet<Mac>,
     /// Nodes that answer, and have the address by their rows.
     pub(super) holders: BTreeSet<Mac>,
     /// Nodes within the constraints have seen the address on their link. One confined worker's word is not enough.
@@ -96,6 +108,8 @@ impl Peers {
         peers.own_term = own.map_or(0, |row| row.term);
         peers.was_elsewhere = own_obstacle == Some(ELSEWHERE);
         let own_handicaps = in_obstacle(own_obstacle).len();
+        let holding = all.iter().filter(|(_, row)| has_address(row));
+        let last_takeover = holding.map(|(_, row)| row.term).max().unwrap_or(0);
         let (mut precedes, mut at_home) = (true, 0);
         for (id, row) in all {
             peers.highest_term = peers.highest_term.max(row.term);
@@ -109,7 +123,11 @@ impl Peers {
                 at_home += 1;
                 peers.has_home |= at_home > 1 || !intent.is_confined(id);
             }
-            let has_it = matches!(row.state, AddressState::Holding | AddressState::Leaving);
+            let has_it = has_address(row);
+            if has_it && !answering.contains(&id) && facts.health.get(&id) == Some(&NodeHealth::DaemonDown) {
+                peers.stopped_holders.insert(row.mac);
+                peers.superseded.extend((row.term < last_takeover).then_some(row.mac));
+            }
             peers
                 .holders
                 .extend((has_it && answering.contains(&id)).then_some(row.mac));
@@ -122,6 +140,7 @@ impl Peers {
                 _ if !answering.contains(&id) => _ = peers.unheard.insert(row.mac),
                 AddressState::Holding => {
                     peers.is_held |= is_allowed;
+                    peers.successors.extend((row.term > peers.own_term).then_some(row.mac));
                     peers.trusts_holder |= is_allowed && !intent.is_confined(id);
                 }
                 AddressState::Leaving => _ = peers.leaving.insert(row.mac),
@@ -138,5 +157,10 @@ impl Peers {
             }
         }
         peers
+    }
+
+    /// Whether this node may take the address, and is among the first standbys.
+    pub fn is_next_in_line(&self) -> bool {
+        self.availability == Some(Availability::Active) && self.rank < SEEKERS
     }
 }

@@ -23,6 +23,8 @@ struct Host {
     no_link: bool,
     /// Its row stays as it is, while it answers in gossip.
     lies: bool,
+    watch: StoppedHolderWatch,
+    announcements: u32,
 }
 
 /// Three nodes and a router. Gossip and packets take one tick.
@@ -56,8 +58,12 @@ impl Link {
 
     /// The successive sets of holders during 12 s, such as `0 - 1`.
     fn run(&mut self) -> String {
+        self.run_for(120)
+    }
+
+    fn run_for(&mut self, ticks: u32) -> String {
         let mut seen = Vec::new();
-        for _ in 0..120 {
+        for _ in 0..ticks {
             let holders: String = (0..3).filter(|h| self.hosts[*h].holds).map(|h| h.to_string()).collect();
             seen.push(format!("{holders:-<1}"));
             self.now += TICK;
@@ -78,13 +84,22 @@ impl Link {
         for (at, host) in self.hosts.iter().enumerate() {
             if host.no_gossip || self.hosts[me].no_gossip {
                 self.facts.health.insert(id(at), NodeHealth::Down);
-            } else if !host.no_daemon {
+            } else if host.no_daemon {
+                self.facts.health.insert(id(at), NodeHealth::DaemonDown);
+            } else {
                 answering.insert(id(at));
             }
         }
         let eligibility = Eligibility::new(&self.intent, &self.spec);
         let peers = Peers::new(id(me), ADDRESS, &self.intent, &self.facts, &answering, &eligibility);
         let holds = self.hosts[me].holds;
+        let view = StandbyView {
+            intent: &Arc::new(self.intent.clone()),
+            facts: &Arc::new(self.facts.clone()),
+            answering: &answering,
+            handicaps: &Handicaps::default(),
+        };
+        let outdated_holder = self.hosts[me].watch.follow(self.now, ADDRESS, &view);
         let local = LocalLink {
             mac: mac(me),
             own: ADDRESS,
@@ -93,6 +108,7 @@ impl Link {
             hands_over: false,
             fault: None,
             handicaps: Handicaps::default(),
+            outdated_holder: outdated_holder.map(|holder| holder.mac),
         };
         for action in self.hosts[me].election.tick(self.now, &local, &peers, heard) {
             match action {
@@ -100,9 +116,12 @@ impl Link {
                 ElectionAction::Release { .. } => self.hosts[me].holds = false,
                 _ if self.hosts[me].no_link => {}
                 ElectionAction::AskNeighbours { .. } => self.hosts[me].inbox.push(Heard::Other),
-                ElectionAction::Query => self.broadcast(me, Heard::Other),
+                ElectionAction::Query => self.broadcast(me, Heard::Query),
                 ElectionAction::Claim => self.broadcast(me, Heard::Claim(mac(me))),
-                ElectionAction::Announce(_) => self.broadcast(me, Heard::Holder(mac(me))),
+                ElectionAction::Announce(holder) => {
+                    self.hosts[me].announcements += u32::from(holder == mac(me));
+                    self.broadcast(me, Heard::Holder(holder));
+                }
             }
         }
         let row = Row {
@@ -136,6 +155,19 @@ impl Link {
         }
     }
 
+    /// Stops the first holder's netd, and then publishes a port that its tables lack.
+    fn outdate_first_holder(&mut self) {
+        self.hosts[0].no_daemon = true;
+        self.intent.services = example_intent().services;
+    }
+
+    fn restart(&mut self, host: usize) {
+        self.hosts[host] = Host {
+            holds: self.hosts[host].holds,
+            ..Host::default()
+        };
+    }
+
     fn set(&mut self, hosts: &[usize], availability: Availability) {
         for host in hosts {
             self.intent.nodes.get_mut(&id(*host)).unwrap().availability = availability;
@@ -152,6 +184,7 @@ fn each_event_leads_to_these_holders() {
         ("with a standby", |l| l.kill(&[0, 1]), "- 2"),
         ("all others die", |l| l.kill(&[1, 2]), "0"),
         ("its netd dies", |l| l.hosts[0].no_daemon = true, "0"),
+        ("and its tables are outdated", Link::outdate_first_holder, "0 01"),
         ("its netd restarts", |l| l.hosts[0].election = Election::default(), "0"),
         ("another program deletes the address", |l| l.hosts[0].holds = false, "- 0"),
         ("it loses the link, not the cluster", |l| l.hosts[0].no_link = true, "0 - 1"),
@@ -182,6 +215,58 @@ fn each_event_leads_to_these_holders() {
 }
 
 #[test]
+fn a_displaced_holder_does_not_get_the_address_back() {
+    type Event = fn(&mut Link);
+    #[rustfmt::skip]
+    let table: [(&str, Event, &str); 6] = [
+        ("its netd returns", |l| l.restart(0), "01 1"),
+        ("the successor's netd restarts", |l| l.restart(1), "01"),
+        ("or stops too", |l| l.hosts[1].no_daemon = true, "01"),
+        ("the successor dies", |l| { l.kill(&[1]); l.restart(2) }, "0 02"),
+        ("or is drained", |l| l.set(&[1], Availability::Drain), "01 012 02"),
+        ("a locked netd drops it", |l| l.hosts[0].holds = false, "1"),
+    ];
+    for (case, event, expected) in table {
+        let mut link = Link::new();
+        link.run();
+        link.outdate_first_holder();
+        assert_eq!(link.run(), "0 01");
+        assert_eq!(holder(&link.facts, ADDRESS), Some(id(1)));
+
+        link.hosts[0].announcements = 0;
+        event(&mut link);
+        assert_eq!(link.run(), expected, "{case}");
+        assert_eq!(link.hosts[0].announcements, 0, "{case}");
+    }
+}
+
+#[test]
+fn the_successor_announces_every_second_while_the_stopped_kernel_answers() {
+    let mut link = Link::new();
+    link.run();
+    link.outdate_first_holder();
+    link.run();
+
+    for (still_answers, expected) in [(true, 11..=24), (false, 1..=3)] {
+        link.hosts[0].holds = still_answers;
+        link.hosts[1].announcements = 0;
+        link.run();
+        let announcements = link.hosts[1].announcements;
+        assert!(expected.contains(&announcements), "{announcements} in 12 s");
+    }
+}
+
+#[test]
+fn a_restart_moves_nothing_even_if_the_holder_misses_a_change() {
+    let mut link = Link::new();
+    link.run();
+    link.outdate_first_holder();
+    assert_eq!(link.run_for(50), "0");
+    link.restart(0);
+    assert_eq!(link.run(), "0");
+}
+
+#[test]
 fn the_successor_counts_before_the_death_is_confirmed() {
     let mut link = Link::new();
     link.run();
@@ -201,6 +286,7 @@ fn only_a_handover_delays_the_announcement_until_the_ports_are_served() {
         hands_over: false,
         fault: None,
         handicaps: Handicaps::default(),
+        outdated_holder: None,
     };
     for (leaving, announces) in [(BTreeSet::new(), true), ([mac(0)].into(), false)] {
         let peers = Peers {

@@ -7,7 +7,10 @@ use model::{
     api::{AddressNode, AddressState, AddressView, NodeHealth},
 };
 
-use super::{eligibility::Eligibility, peers::rows};
+use super::{
+    eligibility::Eligibility,
+    peers::{has_address, rows},
+};
 use crate::{rows::Facts, view::forwards};
 
 /// Nodes that a problem names.
@@ -16,7 +19,7 @@ const MAX_NAMED: usize = 3;
 /// The holder that a node with these facts accepts.
 pub fn holder(facts: &Facts, address: IpAddr) -> Option<NodeId> {
     let mut all = rows(facts, address);
-    all.retain(|(id, row)| forwards(facts, *id) && matches!(row.state, AddressState::Holding | AddressState::Leaving));
+    all.retain(|(id, row)| forwards(facts, *id) && has_address(row));
     all.iter().max_by_key(|(_, row)| row.term).map(|(id, _)| *id)
 }
 
@@ -33,6 +36,9 @@ pub fn view(intent: &Intent, facts: &Facts, address: IpAddr) -> Option<AddressVi
     let nodes = rows(facts, address).into_iter().filter_map(|(id, row)| {
         let excluded = match facts.health.get(&id) {
             Some(NodeHealth::Down) => Some("it is down"),
+            Some(NodeHealth::DaemonDown) if has_address(row) && holder != Some(id) => {
+                Some("its netd is down, and it lost the address when it could no longer serve it")
+            }
             Some(NodeHealth::DaemonDown) => Some("its netd is down"),
             _ => eligibility.obstacle(id),
         };

@@ -26,7 +26,7 @@ const INTERVAL: Duration = Duration::from_millis(900);
 /// The same while tasks answer knocks.
 const KNOCK_INTERVAL: Duration = Duration::from_secs(3);
 /// MySQL bans a client after 100 connections without a login.
-const NEVER_KNOCKED: u16 = 3306;
+pub(crate) const NEVER_KNOCKED: u16 = 3306;
 
 #[derive(Debug, Default)]
 pub(super) struct Inquiry {

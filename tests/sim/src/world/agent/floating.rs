@@ -66,16 +66,17 @@ impl World {
             serves: h.floating.holds,
             hands_over: false,
             fault: None,
+            outdated_holder: None,
         };
         let actions = h.floating.election.tick(now, &local, &peers, &heard);
         let row = h.floating.election.row(&local);
-        self.count_rivals(host)?;
+        self.count_rivals(host, &facts)?;
         for action in actions {
             if self.told {
                 eprintln!("{:>6} ms host {host} address: {action:?}", self.now / 1000);
             }
             match action {
-                ElectionAction::Query => self.broadcast(host, Heard::Other),
+                ElectionAction::Query => self.broadcast(host, Heard::Query),
                 ElectionAction::Claim => self.broadcast(host, Heard::Claim(local.mac)),
                 ElectionAction::Announce(_) => self.broadcast(host, Heard::Holder(local.mac)),
                 ElectionAction::AskNeighbours { .. } => {
@@ -113,8 +114,14 @@ impl World {
         }
     }
 
-    fn count_rivals(&mut self, host: usize) -> Check {
+    fn count_rivals(&mut self, host: usize, facts: &cluster::rows::Facts) -> Check {
+        let rows = floating::rows(facts, ADDRESS);
         for other in 0..self.hosts.len() {
+            // A holder whose daemon has stopped cannot let go. The other one announces over it.
+            let has_stopped_as_holder = self.hosts[other].agent.is_none()
+                && rows.iter().any(|(_, row)| {
+                    row.mac == mac(other, 0) && matches!(row.state, AddressState::Holding | AddressState::Leaving)
+                });
             let is_rival = self.share_link(host, other) && self.hosts[other].floating.holds;
             let own = &mut self.hosts[host].floating;
             if !is_rival {
@@ -123,7 +130,11 @@ impl World {
             }
             let (rounds, together) = own.rivals.entry(other).or_default();
             *rounds += 1;
-            *together = if own.holds { *together + 1 } else { 0 };
+            *together = if own.holds && !has_stopped_as_holder {
+                *together + 1
+            } else {
+                0
+            };
             if *together > ROUNDS_TO_YIELD {
                 return broken(22, format!("hosts {host} and {other} both keep {ADDRESS}"));
             }

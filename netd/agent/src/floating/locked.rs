@@ -1,0 +1,55 @@
+//! The floating addresses of a locked manager.
+//!
+//! Without its keys, a manager hears no gossip, and cannot tell whether its tables still lead to the backends. The
+//! standbys judge that. So it keeps each address until another machine announces it on the link.
+
+use std::error::Error;
+
+use cluster::floating::TICK;
+use kernel::{rtnl::Rtnl, underlay::NeighbourSocket};
+use model::error::chain;
+use tokio::{task::block_in_place, time::sleep};
+
+use super::{RETRY, links::HostLinks};
+
+/// Returns once this host has no floating address left.
+pub async fn yield_while_locked() {
+    let mut has_warned = false;
+    while let Err(why) = release_announced_addresses().await.map_err(|e| chain(&*e)) {
+        // The successor keeps announcing the address, as it does over a stopped netd.
+        if !std::mem::replace(&mut has_warned, true) {
+            tracing::warn!("cannot watch the cluster's addresses on this locked node: {why}");
+        }
+        sleep(RETRY).await;
+    }
+}
+
+async fn release_announced_addresses() -> Result<(), Box<dyn Error>> {
+    let mut rtnl = block_in_place(Rtnl::open)?;
+    let host = block_in_place(|| HostLinks::read(&mut rtnl))?;
+    let mut held = Vec::new();
+    for floating in &host.floating {
+        let address = floating.net.addr();
+        held.push((address, NeighbourSocket::open(floating.index, address)?));
+    }
+
+    while !held.is_empty() {
+        sleep(TICK).await;
+
+        let mut kept = Vec::new();
+        for (address, socket) in held {
+            let successor = socket
+                .receive()
+                .find(|(from, message)| message.senders_address() == Some(address) && !host.is_own(*from));
+            match successor {
+                Some((mac, _)) => {
+                    block_in_place(|| rtnl.remove_floating_addresses(|a| a.net.addr() == address))?;
+                    tracing::info!(%address, "released the cluster's address: this node is locked, and {mac} has taken it");
+                }
+                None => kept.push((address, socket)),
+            }
+        }
+        held = kept;
+    }
+    Ok(())
+}

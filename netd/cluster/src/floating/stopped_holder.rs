@@ -1,0 +1,150 @@
+//! A standby's watch over a holder whose netd is stopped or locked.
+//!
+//! The holder's kernel keeps serving the address, and a move would break its connections. So the standbys leave it alone
+//! until they have evidence that its clients fail: a change that [its tables](super::frozen_tables) lack, or connections
+//! of their own that get no answer.
+
+use std::{collections::BTreeSet, net::IpAddr, sync::Arc, time::Duration};
+
+use model::{Intent, Mac, NodeId, api::NodeHealth};
+
+use super::{
+    frozen_tables::{self, Outdated, View},
+    handicaps::{Handicaps, in_obstacle},
+    peers::rows,
+    view::holder,
+};
+use crate::rows::Facts;
+
+/// A netd that returns within this time has merely restarted, and brings its tables up to date by itself.
+const RESTART: Duration = Duration::from_secs(5);
+/// Interval of the comparisons, which read every endpoint of the cluster, and of the probes.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// A port counts as dead once so many more probes have failed than succeeded. Some succeed through a broken tunnel, if
+/// the holder has a task of its own.
+const FAILED_PROBES: u32 = 3;
+
+/// The inputs of [`StoppedHolderWatch::follow`].
+pub struct StandbyView<'a> {
+    pub intent: &'a Arc<Intent>,
+    pub facts: &'a Arc<Facts>,
+    /// The members that SWIM does not suspect, with this node.
+    pub answering: &'a BTreeSet<NodeId>,
+    /// This node's own.
+    pub handicaps: &'a Handicaps,
+}
+
+/// A stopped holder from which this node should take the address.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct OutdatedHolder {
+    pub mac: Mac,
+    pub reason: Outdated,
+}
+
+#[derive(Debug, Default)]
+pub struct StoppedHolderWatch {
+    /// The view when the holder last answered. If this node started later than that, its first view.
+    frozen: Option<(Arc<Intent>, Arc<Facts>)>,
+    /// `None` while the holder's netd runs, or is not yet known to be stopped.
+    stop: Option<Stop>,
+}
+
+#[derive(Debug)]
+struct Stop {
+    holder: NodeId,
+    next_check: Duration,
+    outdated: Option<Outdated>,
+    /// The probes stay with one port until it has answered as often as it has failed.
+    probed_port: u16,
+    is_port_done: bool,
+    failures: u32,
+    is_probe_due: bool,
+}
+
+impl StoppedHolderWatch {
+    /// Call this at every tick of the election.
+    pub fn follow(&mut self, now: Duration, address: IpAddr, view: &StandbyView<'_>) -> Option<OutdatedHolder> {
+        let Some(holder) = holder(view.facts, address).filter(|id| !view.answering.contains(id)) else {
+            self.frozen = Some((view.intent.clone(), view.facts.clone()));
+            self.stop = None;
+            return None;
+        };
+        let (frozen_intent, frozen_facts) = self
+            .frozen
+            .get_or_insert_with(|| (view.intent.clone(), view.facts.clone()));
+        if view.facts.health.get(&holder) != Some(&NodeHealth::DaemonDown) {
+            self.stop = None;
+            return None;
+        }
+
+        self.stop.take_if(|stop| stop.holder != holder);
+        let stop = self.stop.get_or_insert_with(|| Stop::new(holder, now));
+        if now >= stop.next_check {
+            stop.next_check = now + INTERVAL;
+            let frozen = View {
+                intent: frozen_intent,
+                facts: frozen_facts,
+            };
+            let current = View {
+                intent: view.intent,
+                facts: view.facts,
+            };
+            stop.outdated = frozen_tables::compare(address, holder, frozen, current);
+            stop.choose_port(&frozen_tables::ports_to_probe(address, current));
+        }
+
+        // A node with a fault of its own may misjudge the holder, and would not serve better.
+        let (_, row) = rows(view.facts, address).into_iter().find(|(id, _)| *id == holder)?;
+        if !view.handicaps.all.is_subset(&in_obstacle(row.obstacle.as_deref())) {
+            return None;
+        }
+
+        let unanswered = (stop.failures >= FAILED_PROBES).then_some(Outdated::Unanswered(stop.probed_port));
+        let reason = stop.outdated.clone().or(unanswered)?;
+        Some(OutdatedHolder { mac: row.mac, reason })
+    }
+
+    /// Returns a TCP port of the address to connect to now, if a probe is due. Call this only while no probe is under
+    /// way, and report the result to [`Self::handle_probed`].
+    pub fn poll_probe(&mut self) -> Option<u16> {
+        let stop = self.stop.as_mut()?;
+        std::mem::take(&mut stop.is_probe_due).then_some(stop.probed_port)
+    }
+
+    /// A refusal counts as an answer: a service may well refuse one family of addresses.
+    pub fn handle_probed(&mut self, port: u16, is_answered: bool) {
+        if let Some(stop) = self.stop.as_mut().filter(|stop| stop.probed_port == port) {
+            stop.failures = if is_answered {
+                stop.failures.saturating_sub(1)
+            } else {
+                FAILED_PROBES.min(stop.failures) + 1
+            };
+            stop.is_port_done = stop.failures == 0;
+        }
+    }
+}
+
+impl Stop {
+    fn new(holder: NodeId, now: Duration) -> Stop {
+        Stop {
+            holder,
+            next_check: now + RESTART,
+            outdated: None,
+            probed_port: 0,
+            is_port_done: true,
+            failures: 0,
+            is_probe_due: false,
+        }
+    }
+
+    /// The ports take turns.
+    fn choose_port(&mut self, ports: &BTreeSet<u16>) {
+        if self.is_port_done || !ports.contains(&self.probed_port) {
+            let next = ports.iter().find(|port| **port > self.probed_port).or(ports.first());
+            self.probed_port = next.copied().unwrap_or(0);
+            self.is_port_done = false;
+            self.failures = 0;
+        }
+        self.is_probe_due = !ports.is_empty();
+    }
+}
