@@ -88,6 +88,11 @@ const ETHTOOL: Package = Package {
     program: "ethtool",
     purpose: "offloads in the story of real packets",
 };
+const XFSPROGS: Package = Package {
+    name: "xfsprogs",
+    program: "mkfs.xfs",
+    purpose: "moving a volume between file systems",
+};
 const WIREGUARD: Package = Package {
     name: "wireguard-tools",
     program: "wg",
@@ -288,6 +293,7 @@ pub const STORIES: &[Package] = &[
     JSONSCHEMA,
     JQ,
     ETHTOOL,
+    XFSPROGS,
     TCPDUMP,
     WIREGUARD,
     WIREGUARD_GO,

@@ -18,15 +18,26 @@ socket.socket(socket.AF_UNIX).bind("socket")
 os.setxattr("big", "user.note", b"\0\xff")
 os.setxattr("big", "security.capability", struct.pack("<5I", 0x2000001, 1 << 10, 0, 0, 0))
 entries = [(1, 7, -1), (2, 5, 4321), (4, 5, -1), (16, 5, -1), (32, 0, -1)]
-os.setxattr("a folder", "system.posix_acl_default", b"\2\0\0\0" + b"".join(struct.pack("<HHi", *e) for e in entries))'
+acl = b"\2\0\0\0" + b"".join(struct.pack("<HHi", *e) for e in entries)
+os.setxattr("a folder", "system.posix_acl_default", acl)
+os.setxattr("--help", "system.posix_acl_access", acl)'
 "#;
 const DESCRIBE: &str = r#"
 cd $1
 find . ! -type s -printf '%p %y %m %U:%G %n %l %T@\n' | sort | cat -v; md5sum big; du -m hole; tail -c 4 hole
 python3 -c '
 import os
-for path in ["big", "a folder", "a folder/empty"]:
-    print(sorted((name, os.getxattr(path, name)) for name in os.listxattr(path)))'
+for path in ["big", "--help", "a folder", "a folder/empty"]:
+    print(sorted((name, os.getxattr(path, name)) for name in os.listxattr(path) if "SGI_ACL" not in name))'
+"#;
+
+/// XFS lists each access control list twice. The folder also gets a default list, which new files would inherit.
+const MOUNT_XFS: &str = r#"
+truncate -s 400M $1/../xfs.img; mkfs.xfs -q $1/../xfs.img; mount -o loop $1/../xfs.img $1
+python3 -c '
+import os, struct, sys
+entries = [(1, 7, -1), (2, 7, 999), (4, 5, -1), (16, 7, -1), (32, 0, -1)]
+os.setxattr(sys.argv[1], "system.posix_acl_default", b"\2\0\0\0" + b"".join(struct.pack("<HHi", *e) for e in entries))' $1
 "#;
 
 fn describe(host: &Host) -> Result<String> {
@@ -65,6 +76,11 @@ pub(super) fn whole(lab: &Lab) -> Result<()> {
     ensure!(pid()? == before, "a refused move has stopped the task");
 
     n1.netctl("volume rm db --node n3")?.ok()?;
+    if n3.sh("grep -qw xfs /proc/filesystems && losetup -f")?.success() {
+        n3.script(MOUNT_XFS, &[&folder(n3, "")])?;
+    } else {
+        println!("NOT RUN: a move to XFS, since this kernel lacks XFS or loop devices");
+    }
     n1.netctl("volume move db n3")?.ok()?;
     runs_on(n1, "db", "n3")?;
     has_files(n3, &files)?;

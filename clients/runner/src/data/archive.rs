@@ -8,6 +8,7 @@ use model::api::{
     archive_frame::{self, END, SILENCE},
 };
 use nix::fcntl::{FcntlArg, fcntl};
+use rustix::io::Errno;
 use tokio::{
     io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt, AsyncWrite, AsyncWriteExt, copy, sink},
     process::{Child, Command},
@@ -40,7 +41,7 @@ fn tar_in(folder: &Path) -> Command {
             "--xattrs",
             "--xattrs-include=*",
         ])
-        .arg(format!("--xattrs-exclude={}", digest::HOST_ATTRIBUTE))
+        .args(digest::HOST_ATTRIBUTES.map(|name| format!("--xattrs-exclude={name}")))
         .args(["--warning=no-file-ignored", "--warning=no-timestamp"]);
     tar
 }
@@ -109,6 +110,7 @@ pub(super) async fn pack(folder: &Path, out: &mut (impl AsyncWrite + Unpin)) -> 
 ///
 /// tar writes nothing outside of it: it refuses `..`, and makes links that lead out only after all files.
 pub(super) async fn unpack(folder: &Path, frames: &mut (impl AsyncBufRead + Unpin)) -> anyhow::Result<String> {
+    remove_inherited_acls(folder)?;
     let mut tar = tar_in(folder)
         .args(["--extract", "--same-owner", "--same-permissions"])
         .stdin(Stdio::piped())
@@ -132,6 +134,17 @@ pub(super) async fn unpack(folder: &Path, frames: &mut (impl AsyncBufRead + Unpi
         }
     };
     Ok(tokio::try_join!(feed, outcome(tar))?.0)
+}
+
+/// A new folder inherits the default access control list of its parent, and would pass it on to every unpacked file.
+fn remove_inherited_acls(folder: &Path) -> anyhow::Result<()> {
+    for name in ["system.posix_acl_default", "system.posix_acl_access"] {
+        match rustix::fs::removexattr(folder, name) {
+            Ok(()) | Err(Errno::NODATA | Errno::NOTSUP) => {}
+            Err(e) => return Err(e).with_context(|| format!("cannot remove {name} from {}", folder.display())),
+        }
+    }
+    Ok(())
 }
 
 pub(crate) enum Frame {

@@ -19,8 +19,18 @@ use rustix::{
     io::Errno,
 };
 
-/// Each host labels files by its own policy.
-pub(super) const HOST_ATTRIBUTE: &str = "security.selinux";
+/// Extended attributes that belong to the host or to its file system, not to the data. A move neither copies nor compares
+/// them.
+pub(super) const HOST_ATTRIBUTES: [&str; 5] = [
+    // Each host labels files by its own policy, and signs them with its own key.
+    "security.selinux",
+    "security.evm",
+    // XFS lists each access control list a second time, in its own format. `system.posix_acl_*` has the same entries.
+    "trusted.SGI_ACL_FILE",
+    "trusted.SGI_ACL_DEFAULT",
+    // Other file systems refuse this property.
+    "btrfs.compression",
+];
 
 /// Also the longest value of an extended attribute, and the longest list of their names: xattr(7).
 const BLOCK: usize = 64 << 10;
@@ -99,7 +109,7 @@ impl Walk {
         let mut sum = 0;
         for name in names
             .split(|byte| *byte == 0)
-            .filter(|name| !name.is_empty() && *name != HOST_ATTRIBUTE.as_bytes())
+            .filter(|name| !name.is_empty() && !HOST_ATTRIBUTES.iter().any(|own| own.as_bytes() == *name))
         {
             let length = lgetxattr(path, name, &mut self.buffer[..])?;
             sum += u64::from(crc32c_append(crc32c(name), &self.buffer[..length]));
