@@ -118,7 +118,7 @@ fn doubts_change_nothing(scene: &Scene, n2: &Host, project: &Value) -> Result<()
     let is_refused = |words| is_refused_at_once(&scene.deploy_resolved(project, "")?, words);
     is_refused("docker compose down")?;
     n2.sh("docker stop -t 0 shop-db-1")?.ok()?;
-    is_refused("docker update --restart no shop-db-1")?;
+    is_refused("the stopped container shop-db-1 on n2 will start with Docker")?;
     n2.sh("docker update --restart no shop-db-1")?.ok()?;
     is_refused("the confined worker n2")?;
     scene.lab.trust_workers()?;

@@ -33,7 +33,7 @@ name: shop
 services:
   db:
     image: IMAGE
-    restart: unless-stopped
+    restart: always
     stop_signal: SIGINT
     environment: {RELEASE: "${RELEASE:-1}"}
     ports: ["5432:5432"]
@@ -112,8 +112,14 @@ fn story(lab: &Lab) -> Result<()> {
     ensure!(refused.stderr.contains("which netd does not run"), "{refused:?}");
     let refused = n1.netctl(&format!("service create two --image {image} --with-registry-auth --volumes stay --mount type=volume,source=shop_data,target=/data"))?;
     ensure!(refused.stderr.contains("writes to the volume"), "{refused:?}");
-    scene.shell("docker compose down")?.ok()?;
+    // The steps of docs/compose.md, "Moving from Compose".
+    scene.deploy("--dry-run --share-data")?.ok()?;
+    scene
+        .shell("docker update --restart no $(docker compose ps -aq)")?
+        .ok()?;
+    scene.shell("docker compose stop")?.ok()?;
     scene.deploy("")?.ok()?;
+    scene.shell("docker compose down")?.ok()?;
     client.check("the deployment")?;
     scene.write(".env", "RELEASE=2")?;
     scene.deploy("")?.ok()?;

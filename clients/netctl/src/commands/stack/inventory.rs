@@ -13,6 +13,7 @@ pub(super) fn stack_of(labels: &BTreeMap<String, String>) -> Option<&str> {
     labels.get(STACK_LABEL).map(String::as_str)
 }
 
+#[cfg_attr(test, derive(Default))]
 pub(super) struct Inventory {
     pub(super) services: Vec<ServiceInfo>,
     pub(super) networks: Vec<NetworkInfo>,

@@ -178,6 +178,33 @@ fn only_a_second_writer_is_refused() {
 }
 
 #[test]
+fn the_first_refusal_names_all_containers_of_a_project_and_every_step() {
+    let container = |name: &str, running| DataUser {
+        name: name.into(),
+        project: Some("shop".into()),
+        writes: true,
+        running,
+        starts_again: !running,
+        ..DataUser::default()
+    };
+    let users = [container("shop-db-1", true), container("shop-web-1", false)];
+    let survey = survey("data", "none full", &users);
+    let bodies = [body("shop_db", &["data"])];
+
+    let refusal = writers::check("shop", &bodies, Some(&origin()), &Inventory::default(), &survey, false).unwrap_err();
+    assert!(
+        users.iter().all(|user| refusal.message.contains(&user.name)),
+        "{refusal:?}"
+    );
+    assert_eq!(
+        refusal.hint.matches("docker update --restart no").count(),
+        1,
+        "{refusal:?}"
+    );
+    assert!(refusal.hint.contains("docker compose stop"), "{refusal:?}");
+}
+
+#[test]
 fn an_unnamed_volume_of_compose_is_adopted_and_kept() {
     let volume = "ab".repeat(32);
     let deployed = serde_json::from_value(json!({"run": {"mounts": [{"source": volume, "target": "/data"}]}})).unwrap();

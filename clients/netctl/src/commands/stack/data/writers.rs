@@ -1,5 +1,7 @@
 //! Refuses to start a second writer on data that is in use. Two servers on one database's files destroy it.
 
+use std::collections::BTreeSet;
+
 use model::{
     ApiError, Code,
     api::{DataReport, DataUser},
@@ -26,6 +28,7 @@ pub(super) fn check(
     prune: bool,
 ) -> Result<Vec<String>, ApiError> {
     let mut notes = Vec::new();
+    let mut conflicts = Vec::new();
     let rivals = Rivals {
         stack,
         origin,
@@ -47,7 +50,13 @@ pub(super) fn check(
             for (report, user) in rivals.of(&source, survey) {
                 // Somebody has gone back to Compose for a while, perhaps with the service scaled to 0.
                 if !had_it || rivals.is_of_this_project(user) {
-                    return Err(refusal(name_in(body), &source, &report.hostname, user));
+                    conflicts.push(Conflict {
+                        service: name_in(body),
+                        source: source.to_string(),
+                        host: &report.hostname,
+                        user,
+                    });
+                    continue;
                 }
                 notes.push(format!(
                     "{} on {} writes to {source}, as {} does",
@@ -58,7 +67,12 @@ pub(super) fn check(
             }
         }
     }
-    Ok(notes)
+
+    if conflicts.is_empty() {
+        Ok(notes)
+    } else {
+        Err(refusal(&conflicts))
+    }
 }
 
 struct Rivals<'a> {
@@ -116,27 +130,63 @@ impl Rivals<'_> {
     }
 }
 
-fn refusal(service: &str, source: &Source, host: &str, user: &DataUser) -> ApiError {
-    let name = &user.name;
-    let fact = match (&user.service, user.running) {
-        (Some(_), _) => format!("the task {name} on {host} writes to {source}"),
-        (None, true) => format!("the container {name} on {host} writes to {source}"),
-        (None, false) => {
-            format!("the stopped container {name} on {host} will start with Docker, and write to {source}")
+/// Another writer on the data of a service that is to be deployed.
+struct Conflict<'a> {
+    service: &'a str,
+    source: String,
+    host: &'a str,
+    user: &'a DataUser,
+}
+
+impl Conflict<'_> {
+    fn fact(&self) -> String {
+        let Conflict { source, host, user, .. } = self;
+        let name = &user.name;
+        match (&user.service, user.running) {
+            (Some(_), _) => format!("the task {name} on {host} writes to {source}"),
+            (None, true) => format!("the container {name} on {host} writes to {source}"),
+            (None, false) => {
+                format!("the stopped container {name} on {host} will start with Docker, and write to {source}")
+            }
         }
-    };
-    let way_out = match (&user.service, &user.project) {
-        (Some(other), _) => format!("netctl service rm {other}\nif you have renamed that service, add --prune"),
-        _ if !user.running => format!("on {host}: docker update --restart no {name}"),
-        (None, None) => format!("on {host}: docker stop {name}"),
-        // After `down`, nothing tells whose an unnamed volume was.
-        (None, Some(project)) => format!(
-            "on {host}, in the project {project}: `docker compose stop`; deploy again; then `docker compose down`"
-        ),
-    };
+    }
+
+    /// The same for all containers of a project, so that one round of commands clears them all.
+    fn way_out(&self) -> String {
+        let (host, name) = (self.host, &self.user.name);
+        match (&self.user.service, &self.user.project) {
+            (Some(other), _) => format!("netctl service rm {other}\nif you have renamed that service, add --prune"),
+            // After `down`, nothing tells whose an unnamed volume was.
+            (None, Some(project)) => format!(
+                "on {host}, in the project {project}: `docker update --restart no $(docker compose ps -aq)`; \
+                 `docker compose stop`; deploy again; then `docker compose down`"
+            ),
+            (None, None) if self.user.running => {
+                format!("on {host}: docker update --restart no {name}; docker stop {name}")
+            }
+            (None, None) => format!("on {host}: docker update --restart no {name}"),
+        }
+    }
+}
+
+/// Names every other writer at once. The user may have stopped a site for this deployment.
+fn refusal(conflicts: &[Conflict<'_>]) -> ApiError {
+    let facts = distinct(conflicts.iter().map(Conflict::fact));
+    let services = distinct(conflicts.iter().map(|conflict| conflict.service.to_owned()));
+    let ways_out = distinct(conflicts.iter().map(Conflict::way_out));
     ApiError::new(
         Code::Conflict,
-        format!("{fact}; {service} would be a second writer, so nothing was changed"),
-        format!("{way_out}\nif both may write there, add --share-data"),
+        format!(
+            "{}; {} would be a second writer, so nothing was changed",
+            facts.join("; "),
+            services.join(" or ")
+        ),
+        format!("{}\nif both may write there, add --share-data", ways_out.join("\n")),
     )
+}
+
+/// Keeps the first of equal texts.
+fn distinct(texts: impl Iterator<Item = String>) -> Vec<String> {
+    let mut seen = BTreeSet::new();
+    texts.filter(|text| seen.insert(text.clone())).collect()
 }
