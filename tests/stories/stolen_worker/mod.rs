@@ -114,10 +114,10 @@ fn it_reads_no_secret_beyond_its_tasks() {
 
         // Under n2's name it would meet the constraint of `web`.
         let thief = Thief::on(n3)?;
-        let mut renamed = node_row(n3, STOLEN, "0.4.91");
+        let mut renamed = node_row(n3, STOLEN, "0.5.91");
         renamed.hostname = "n2".to_owned();
         thief.gossip(n1, &[(STOLEN, renamed)])?;
-        shows_version(n1, STOLEN, Some("0.4.91"))?;
+        shows_version(n1, STOLEN, Some("0.5.91"))?;
         for (access, name) in [("read", "n3"), ("operate", "n2")] {
             set_access(n1, access)?;
             thief.report(n1, NodeReport::default())?;
@@ -240,19 +240,19 @@ fn it_speaks_for_no_other_node() {
         n2.kill_netd()?;
         n3.kill_netd()?;
         let thief = Thief::on(n3)?;
-        let forged = (HONEST, node_row(n2, HONEST, "0.4.91"));
-        thief.gossip(n1, &[forged.clone(), (STOLEN, node_row(n3, STOLEN, "0.4.92"))])?;
-        shows_version(n1, STOLEN, Some("0.4.92"))?;
-        ensure!(inspect_node(n1, "n2")?.version.as_deref() != Some("0.4.91"));
+        let forged = (HONEST, node_row(n2, HONEST, "0.5.91"));
+        thief.gossip(n1, &[forged.clone(), (STOLEN, node_row(n3, STOLEN, "0.5.92"))])?;
+        shows_version(n1, STOLEN, Some("0.5.92"))?;
+        ensure!(inspect_node(n1, "n2")?.version.as_deref() != Some("0.5.91"));
         Thief::on(n2)?.gossip(n1, &[forged])?;
-        shows_version(n1, HONEST, Some("0.4.91"))?;
+        shows_version(n1, HONEST, Some("0.5.91"))?;
 
         set_access(n1, "read")?;
         // Its own row, with the MAC by which the data paths know n2.
-        thief.gossip(n1, &[(STOLEN, node_row(n3, HONEST, "0.4.93"))])?;
+        thief.gossip(n1, &[(STOLEN, node_row(n3, HONEST, "0.5.93"))])?;
         shows_version(n1, STOLEN, None)?;
         set_access(n1, "operate")?;
-        shows_version(n1, STOLEN, Some("0.4.93"))
+        shows_version(n1, STOLEN, Some("0.5.93"))
     });
 }
 
