@@ -117,10 +117,18 @@ pub fn admit(intent: &Intent, name: &Name, spec: &mut ServiceSpec) -> Result<(),
     if count == 0 && !modes::is_on(&modes::of_service(spec)) {
         return Ok(());
     }
+    // Release 0.3 has stored any label, and such a service must stay changeable. `warnings` says that nothing is enforced.
+    if intent
+        .services
+        .get(name)
+        .is_some_and(|had| has_same_policy(spec, &had.spec))
+    {
+        return Ok(());
+    }
     if format::of(intent) < RELEASE {
         return Err(format::unfinished("policy", RELEASE, format::of(intent)));
     }
-    if spec.run().host_network || spec.fields.joins.network.is_some() {
+    if shares_namespace(spec) {
         let message = format!(
             "policy cannot apply to {name}, which shares the network namespace of its host or of another service"
         );
@@ -139,4 +147,19 @@ pub fn admit(intent: &Intent, name: &Name, spec: &mut ServiceSpec) -> Result<(),
                 .filter(|(_, origin)| *origin != own)
                 .count(),
     )
+}
+
+fn shares_namespace(spec: &ServiceSpec) -> bool {
+    spec.run().host_network || spec.fields.joins.network.is_some()
+}
+
+/// Whether an update leaves all that concerns policy as it is.
+fn has_same_policy(spec: &ServiceSpec, had: &ServiceSpec) -> bool {
+    let has_same_labels = [IN, OUT, FROM, TO]
+        .iter()
+        .all(|key| labels::get(spec, key) == labels::get(had, key));
+    has_same_labels
+        && spec.fields.policy_in == had.fields.policy_in
+        && spec.fields.policy_out == had.fields.policy_out
+        && shares_namespace(spec) == shares_namespace(had)
 }

@@ -166,6 +166,11 @@ fn bad_labels_and_too_many_rules_are_refused() {
         admit(&intent, (labels::IN, "enforce")).unwrap_err().reason,
         "upgrade_unfinished"
     );
+
+    // A label that release 0.3 has stored blocks no update.
+    add(&mut intent, "new", &[(labels::IN, "enforce")]);
+    admit(&intent, (labels::IN, "enforce")).unwrap();
+    assert!(admit(&intent, (labels::IN, "audit")).is_err());
 }
 
 #[test]

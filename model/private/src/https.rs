@@ -112,6 +112,32 @@ pub fn labelled(spec: &ServiceSpec) -> Result<BTreeMap<String, HttpsRoute>, ApiE
 
 /// Makes the field `https` follow the labels. Routes that no label has named stay, so a deployment keeps those of netctl.
 pub fn follow_labels(spec: &mut ServiceSpec, had: &ServiceSpec) -> Result<(), ApiError> {
+    let routes = match check_labels(spec) {
+        Err(_) if has_dormant_labels(spec, had) => return Ok(()),
+        routes => routes?,
+    };
+    for name in labelled(had).unwrap_or_default().keys() {
+        spec.fields.https.remove(name);
+    }
+    spec.fields.https.extend(routes);
+    Ok(())
+}
+
+/// Whether `spec` leaves labels of HTTPS unchanged that have never had an effect. Release 0.3 stored any label, and such
+/// a service must stay changeable.
+pub fn has_dormant_labels(spec: &ServiceSpec, had: &ServiceSpec) -> bool {
+    let are_in_effect =
+        check_labels(had).is_ok_and(|routes| routes.keys().all(|name| had.fields.https.contains_key(name)));
+    !are_in_effect && labels_of_https(spec).eq(labels_of_https(had))
+}
+
+fn labels_of_https(spec: &ServiceSpec) -> impl Iterator<Item = (&String, &String)> {
+    let all = spec.labels.iter().chain(&spec.run().container_labels);
+    all.filter(|(key, _)| key.to_ascii_lowercase().starts_with(LABEL))
+}
+
+/// Like [`labelled`], but also refuses a label of a certificate that applies to none of the routes.
+pub fn check_labels(spec: &ServiceSpec) -> Result<BTreeMap<String, HttpsRoute>, ApiError> {
     let routes = labelled(spec)?;
     // A misspelt name must not send a private one to a public CA.
     let is_known = |key: &str| match key.strip_prefix(CERTIFICATE_LABEL) {
@@ -128,11 +154,7 @@ pub fn follow_labels(spec: &mut ServiceSpec, had: &ServiceSpec) -> Result<(), Ap
             format!("remove it, or write {CERTIFICATE_LABEL}.NAME"),
         ));
     }
-    for name in labelled(had).unwrap_or_default().keys() {
-        spec.fields.https.remove(name);
-    }
-    spec.fields.https.extend(routes);
-    Ok(())
+    Ok(routes)
 }
 
 #[cfg(test)]
@@ -181,6 +203,19 @@ mod tests {
         ] {
             let message = labelled(&with(&[(LABEL, text)])).unwrap_err().message;
             assert!(message.contains(cause), "{text}: {message}");
+        }
+    }
+
+    #[test]
+    fn a_wrong_label_is_refused_only_if_it_is_new_or_changed() {
+        for labels in [[(LABEL, "true")], [("netd.https.redirect", "on")]] {
+            let had = with(&labels);
+            let mut spec = had.clone();
+            follow_labels(&mut spec, &had).unwrap();
+            assert_eq!(spec, had);
+
+            assert!(follow_labels(&mut spec, &ServiceSpec::default()).is_err());
+            assert!(follow_labels(&mut with(&[(labels[0].0, "yes")]), &had).is_err());
         }
     }
 

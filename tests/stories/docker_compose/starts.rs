@@ -55,7 +55,18 @@ pub(super) fn story(lab: &Lab) -> Result<()> {
     scene.prints("shop_db.1", LOG, "db 1 start stop db 2 start stop db 2 db 2 start")?;
     let services = scene.manager.netctl("service ls -q")?.ok()?.stdout;
     ensure!(!services.contains("pre-start"), "{services}");
-    Ok(())
+    a_file_without_the_failed_step_clears_its_job(&scene)
+}
+
+fn a_file_without_the_failed_step_clears_its_job(scene: &Scene) -> Result<()> {
+    says(&scene.deploy("--env-file bad.env")?, &["shop_db does not run"])?;
+    let former = PROJECT.replace("      - command: [\"${STEP:-true}\"]\n", "");
+    scene.write("compose.yaml", &former)?;
+
+    says(&scene.deploy("")?.ok()?, &["shop_db-pre-start-2", "5/5 healthy"])?;
+    let services = scene.manager.netctl("service ls -q")?.ok()?.stdout;
+    ensure!(!services.contains("pre-start"), "{services}");
+    scene.manager.netctl("status")?.ok().map(drop)
 }
 
 /// The tag stays the same.

@@ -209,6 +209,11 @@ async fn make(
     access: Option<&AccessChange>,
     args: &WaitArgs,
 ) -> Run {
+    let added = change.labels.iter().filter(|(_, value)| value.is_some());
+    for note in netd_swarm::Labelled::Node.warnings(added.map(|(key, _)| key)) {
+        crate::output::stderr(&format!("note: {note}\n"));
+    }
+
     let mut answers: Vec<ChangeAnswer> = Vec::new();
     for node in nodes {
         let path = format!("/v1/nodes/{}", in_path(node)?);

@@ -109,8 +109,15 @@ pub(super) async fn labels_served<'a>(
 ) -> Run {
     let mut states = Vec::new();
     for spec in specs {
-        for name in model::https::labelled(spec)?.keys() {
-            states.push(retry(cx, name).await?);
+        // netd leaves a label without effect if release 0.3 has stored it, and it is wrong or cannot be served.
+        for name in model::https::labelled(spec).unwrap_or_default().keys() {
+            if spec.fields.https.contains_key(name) {
+                states.push(retry(cx, name).await?);
+            } else {
+                stderr(&format!(
+                    "warning: the label of https://{name} has no effect; `netctl service publish SERVICE https://{name}` says why\n"
+                ));
+            }
         }
     }
     for state in states {

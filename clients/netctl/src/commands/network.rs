@@ -180,6 +180,9 @@ async fn update(cx: &Context, name: &Name, subnets: Vec<IpNet>, modes: &ModeArgs
 async fn create(cx: &Context, args: Create) -> Run {
     let path = format!("/v1/networks/{}", args.name);
     let spec = spec(&args)?;
+    for note in netd_swarm::Labelled::Network.warnings(spec.labels.keys()) {
+        crate::output::stderr(&format!("note: {note}\n"));
+    }
     if args.modes.policy_in.or(args.modes.policy_out).is_some() {
         // Release 0.3 would store the labels, and enforce nothing.
         cx.client.get::<model::api::NodePolicy>("/v1/policy/local").await?;

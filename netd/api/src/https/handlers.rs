@@ -5,7 +5,7 @@ use cluster::state::{Command, Secret};
 use model::{
     ApiError, Code, Name, Release, ServiceSpec,
     api::{ChangeAnswer, HttpsView, ProxyView},
-    https::{PROXY, follow_labels, parse_name},
+    https::{PROXY, follow_labels, has_dormant_labels, parse_name},
 };
 use netd_https::{OrderRecord, acme::AccountKey, check, proxy};
 use netd_lifecycle::ClusterMember;
@@ -72,9 +72,16 @@ pub(crate) fn problems(c: &ClusterMember, m: &Manager) -> Vec<String> {
 /// Turns labels into routes, and checks all that does not depend on a secret. A deployment may still create that.
 pub(crate) async fn preview(m: &Manager, name: &Name, spec: &mut ServiceSpec) -> Result<(), ApiError> {
     let intent = m.store.intent().borrow().clone();
-    match intent.services.get(name) {
-        Some(had) => follow_labels(spec, &had.spec)?,
-        None => follow_labels(spec, &ServiceSpec::default())?,
+    let none = ServiceSpec::default();
+    let had = intent.services.get(name).map_or(&none, |service| &service.spec);
+    let routes_before = spec.fields.https.clone();
+    follow_labels(spec, had)?;
+
+    // Labels that release 0.3 has stored take effect with the first update at which they can, and block none before.
+    if has_dormant_labels(spec, had)
+        && (check_routes(m, name, spec).await.is_err() || check_certificates(m, name, spec).is_err())
+    {
+        spec.fields.https = routes_before;
     }
     check_routes(m, name, spec).await
 }

@@ -41,6 +41,9 @@ impl Hook {
     /// Marks a step's job. On the service, it holds a checksum of the steps.
     pub const LABEL: &str = "netd.stack.pre-start";
 
+    /// The value of [`Hook::LABEL`] on a step's job.
+    pub const JOB: &str = "job";
+
     /// `None` if it runs the service's image.
     pub fn image_mut(&mut self) -> Option<&mut String> {
         self.image.as_mut()
@@ -52,7 +55,7 @@ impl Hook {
         let networks = items(&task["Networks"]).iter();
         let labels = json!({
             STACK_LABEL: service["Labels"][STACK_LABEL],
-            Hook::LABEL: "job",
+            Hook::LABEL: Hook::JOB,
             "netd.network": service["Labels"]["netd.network"],
             "netd.stop-when-cut-off": service["Labels"]["netd.stop-when-cut-off"],
             "netd.privileged": (self.keys["privileged"] == true).then_some("true"),

@@ -73,7 +73,7 @@ pub fn from_docker(body: &Value) -> Result<Creation> {
     if request.name != name.as_str() {
         spec.annotations.insert(TYPED_NAME.into(), request.name);
     }
-    let mut warnings = Vec::new();
+    let mut warnings = crate::Labelled::Network.warnings(spec.labels.keys());
     spec.encrypted = has_encrypted_option(&spec.annotations);
     if spec.encrypted {
         warnings.push(format!(

@@ -193,6 +193,5 @@ pub(super) fn warnings(spec: &Spec) -> Vec<String> {
     all.into_iter()
         .filter(|(applies, _)| *applies)
         .map(|(_, text)| text.to_owned())
-        .chain(spec.labels.keys().filter_map(|key| super::labels::misspelt(key)))
         .collect()
 }

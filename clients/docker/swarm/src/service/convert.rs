@@ -3,12 +3,14 @@
 use std::num::NonZeroU32;
 
 use model::{
-    Name, PortRange, PortSpec, PublishMode, ServiceSpec,
-    spec::{Job, Mode, PortList},
+    BadValue, Name, PortRange, PortSpec, PublishMode, ServiceSpec,
+    spec::{Job, Mode, PortList, ServiceFields},
 };
 
 use super::{
-    container, options,
+    container,
+    labels::label,
+    options,
     placement::{self, Node},
     policies,
     wire::{
@@ -50,7 +52,7 @@ pub(super) fn to_netd(swarm: Spec, nodes: &[Node]) -> Result<ServiceSpec> {
     spec.run_mut().log_driver = given(log.name);
     spec.run_mut().log_options = log.options;
     set_mode(&mut spec, swarm.mode);
-    set_addresses(&mut spec)?;
+    set_addresses(&mut spec);
     for attachment in task.networks {
         attach(&mut spec, attachment)?;
     }
@@ -61,13 +63,35 @@ pub(super) fn to_netd(swarm: Spec, nodes: &[Node]) -> Result<ServiceSpec> {
     Ok(spec)
 }
 
-/// Docker's client sends no `ipv4_address`, so labels stand in. Those of the service win over those of its containers.
-fn set_addresses(spec: &mut ServiceSpec) -> Result<()> {
-    let label = |key: &str| spec.labels.get(key).or(spec.run().container_labels.get(key)).cloned();
-    let vips = label("netd.vip").unwrap_or_default();
-    let ips = label("netd.ip").unwrap_or_default();
-    spec.fields.set_vips(&vips)?;
-    Ok(spec.fields.set_ips(&ips)?)
+type SetAddresses = fn(&mut ServiceFields, &str) -> Result<(), BadValue>;
+
+/// Docker's client sends no `ipv4_address`, so these labels stand in.
+const ADDRESS_LABELS: [(&str, SetAddresses); 2] = [
+    ("netd.vip", ServiceFields::set_vips),
+    ("netd.ip", ServiceFields::set_ips),
+];
+
+/// Skips a wrong value, which a stored service may have. [`check_address_labels`] refuses a new one.
+fn set_addresses(spec: &mut ServiceSpec) {
+    for (key, set) in ADDRESS_LABELS {
+        let (_, text) = label(spec, &[key]).unwrap_or_default();
+        let mut fields = spec.fields.clone();
+        if set(&mut fields, &text).is_ok() {
+            spec.fields = fields;
+        }
+    }
+}
+
+/// Refuses a wrong value, unless `stored` has the same.
+pub(super) fn check_address_labels(spec: &ServiceSpec, stored: Option<&ServiceSpec>) -> Result<()> {
+    for (key, set) in ADDRESS_LABELS {
+        let wanted = label(spec, &[key]);
+        if wanted != stored.and_then(|stored| label(stored, &[key])) {
+            let (_, text) = wanted.unwrap_or_default();
+            set(&mut ServiceFields::default(), &text)?;
+        }
+    }
+    Ok(())
 }
 
 fn set_mode(spec: &mut ServiceSpec, mode: wire::Mode) {

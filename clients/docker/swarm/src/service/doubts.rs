@@ -36,6 +36,7 @@ pub(super) fn find(swarm: &Spec, spec: &ServiceSpec, stored: Option<&Service>, n
     if !Options::of(swarm).are_in(&spec.fields) {
         warnings.push("driver options, the network bridge, CreateMountpoint and ReadOnlyNonRecursive apply only to tasks that are replaced by a later change".to_owned());
     }
+    warnings.extend(super::label_warnings(spec));
     warnings.extend(prefer::misplaced_label(spec));
     warnings.extend(port_addresses::misplaced_label(spec));
     warnings.extend(stored.and_then(|stored| port_addresses::opened(&stored.spec, spec)));

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use model::{
     Name, ServiceSpec,
+    format::FINISH,
     spec::{MountKind, VolumePolicy},
     units,
 };
@@ -30,20 +31,47 @@ pub(super) fn follow_labels(spec: &mut ServiceSpec, stored: Option<&ServiceSpec>
             "netd.stop-when-cut-off" => spec.fields.stop_when_cut_off_ms.is_none(),
             _ => false,
         };
-        if is_ignored || wanted != stored.and_then(|stored| label(stored, &[&key])) {
-            let is_removed = wanted.is_none();
-            let (_, text) = wanted.unwrap_or_default();
-            if key == "netd.allow-from" {
-                spec.traffic.allow_from = subnets(if is_removed { "all" } else { unquoted(text.trim()) })?;
-            } else if key == "netd.allow-link-local" {
-                spec.fields.allow_link_local = model::link_local::parse(unquoted(text.trim()))
-                    .map_err(|why| Error::invalid_argument(format!("label {key}: {why}")))?;
-            }
-            set(spec, &key, unquoted(text.trim()))
-                .map_err(|form| Error::invalid_argument(format!("label {key}: \"{text:.80}\" is not {form}")))?;
+        let is_changed = wanted != stored.and_then(|stored| label(stored, &[&key]));
+        let text = wanted.map(|(_, text)| text);
+        if is_changed {
+            follow_label(spec, &key, text)?;
+        } else if is_ignored {
+            // A wrong value must not block other changes. `label_warnings` names it.
+            let _ = follow_label(spec, &key, text);
         }
     }
     Ok(())
+}
+
+/// `text` is `None` if the label has been removed.
+fn follow_label(spec: &mut ServiceSpec, key: &str, text: Option<String>) -> Result<()> {
+    let value = unquoted(text.as_deref().unwrap_or_default().trim());
+    if key == "netd.allow-from" {
+        spec.traffic.allow_from = subnets(if text.is_none() { "all" } else { value })?;
+    } else if key == "netd.allow-link-local" {
+        spec.fields.allow_link_local =
+            model::link_local::parse(value).map_err(|why| Error::invalid_argument(format!("label {key}: {why}")))?;
+    }
+    set(spec, key, value).map_err(|form| {
+        let text = text.as_deref().unwrap_or_default();
+        Error::invalid_argument(format!("label {key}: \"{text:.80}\" is not {form}"))
+    })
+}
+
+/// Takes back the fields of release 0.4 that [`follow_labels`] has set for unchanged labels, since a cluster in the
+/// format of 0.3 would refuse the whole update. Returns a warning for each.
+pub(super) fn postpone_unchanged(spec: &mut ServiceSpec, stored: &ServiceSpec) -> Vec<String> {
+    let mut postponed = Vec::new();
+    let is_unchanged = |spec: &ServiceSpec, key| label(spec, &[key]) == label(stored, &[key]);
+    if is_unchanged(spec, "netd.volumes") && spec.fields.volumes.take().is_some() {
+        postponed.push("netd.volumes");
+    }
+    if is_unchanged(spec, "netd.stop-when-cut-off") && spec.fields.stop_when_cut_off_ms.take().is_some() {
+        postponed.push("netd.stop-when-cut-off");
+    }
+
+    let warning = |key| format!("the label {key} has no effect until an update after `{FINISH}`");
+    postponed.into_iter().map(warning).collect()
 }
 
 /// The empty text restores the default. An error names the form that the label takes.

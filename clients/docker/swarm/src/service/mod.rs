@@ -11,6 +11,7 @@ mod defaults;
 mod doubts;
 mod field_labels;
 mod host_access;
+mod label_warnings;
 mod labels;
 mod merge;
 mod mounts;
@@ -31,6 +32,7 @@ mod wire;
 
 pub use credentials::credentials_of;
 pub use defaults::insert_defaults;
+pub use label_warnings::label_warnings;
 pub use operations::{Options, apply, create, dry_run, remove, rollback, update};
 pub use render::{Ids, is_visible, mode, name, spec, task_template, to_docker, update_state};
 pub use request::translate;

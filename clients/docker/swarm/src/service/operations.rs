@@ -11,7 +11,7 @@ use super::{
     check,
     credentials::{self, credentials_of},
     doubts::{self, Doubts},
-    networks, port_addresses, render, request,
+    field_labels, networks, port_addresses, render, request,
     wire::Spec,
 };
 use crate::{
@@ -203,8 +203,14 @@ async fn specification(
         true => Vec::new(),
         false => netd.list("/v1/nodes").await?.items,
     };
-    let spec = request::specification(name, swarm, stored, &nodes)?;
-    let Doubts { serious, warnings } = doubts::find(swarm, &spec, stored, &nodes);
+    let mut spec = request::specification(name, swarm, stored, &nodes)?;
+    let Doubts { serious, mut warnings } = doubts::find(swarm, &spec, stored, &nodes);
+    if let Some(stored) = stored
+        && spec.fields != stored.spec.fields
+        && !has_format_4(netd).await?
+    {
+        warnings.extend(field_labels::postpone_unchanged(&mut spec, &stored.spec));
+    }
     match serious.first() {
         Some(refusal) if !lenient => Err(Error::invalid_argument(refusal)),
         _ => Ok((spec, [serious, warnings].concat())),

@@ -74,6 +74,10 @@ fn refusal(why: impl std::fmt::Display) -> Error {
     Error::invalid_argument(format!("the label {LABEL}: {why}"))
 }
 
+pub(super) fn check_label(spec: &ServiceSpec) -> Result<()> {
+    Addresses::read(spec).map(drop)
+}
+
 /// Binds the ports that the label names, and opens those that only the label of `stored` named.
 pub(super) fn apply(spec: &mut ServiceSpec, stored: Option<&ServiceSpec>) -> Result<()> {
     let label = spec.labels.get(LABEL);
@@ -83,7 +87,11 @@ pub(super) fn apply(spec: &mut ServiceSpec, stored: Option<&ServiceSpec>) -> Res
         return Ok(());
     }
     let list = PortList::of(spec);
-    let wanted = Addresses::read(spec)?;
+    let wanted = match Addresses::read(spec) {
+        // A stored label with a wrong value has never had an effect, and must not block other changes.
+        Err(_) if label == old_label && stored.is_some_and(|stored| check_label(stored).is_err()) => return Ok(()),
+        wanted => wanted?,
+    };
     // With a mistyped number, the real port would be open to everybody.
     if label != old_label || stored.is_none_or(|stored| PortList::of(stored) != list) {
         let published: BTreeSet<Identity> = list.expanded().map(|port| identity(&port)).collect();

@@ -77,6 +77,7 @@ pub(super) fn specification(
     let swarm = &with_known_words(swarm.clone());
     check::spec(swarm)?;
     let mut spec = convert::to_netd(swarm.clone(), nodes)?;
+    convert::check_address_labels(&spec, stored.map(|stored| &stored.spec))?;
     if let Some(stored) = stored {
         if !swarm.name.eq_ignore_ascii_case(name.as_str()) {
             return Err(Error::unimplemented("renaming services is not supported"));

@@ -1,6 +1,7 @@
 //! Notes on changes that protect a service less than they seem to.
 
 use model::ServiceSpec;
+use netd_swarm::Labelled;
 
 /// Labels that stand for a flag in stack files and in Docker's API.
 const LABELS: [(&str, &str); 5] = [
@@ -12,7 +13,11 @@ const LABELS: [(&str, &str); 5] = [
 ];
 
 pub(super) fn of_change(before: &ServiceSpec, after: &ServiceSpec) -> Vec<String> {
-    let mut notes = Vec::new();
+    let added = after.labels.keys().filter(|key| !before.labels.contains_key(*key));
+    let container_labels = after.run().container_labels.keys();
+    let added_to_containers = container_labels.filter(|key| !before.run().container_labels.contains_key(*key));
+    let mut notes = Labelled::Service.warnings(added.chain(added_to_containers));
+
     for (key, flag) in LABELS {
         if after.labels.contains_key(key) && after.labels.get(key) != before.labels.get(key) {
             notes.push(format!(

@@ -78,7 +78,8 @@ async fn store(
     name: &str,
     route: Option<&HttpsRoute>,
 ) -> Result<ChangeAnswer, ApiError> {
-    if label::labelled(spec)?
+    if label::labelled(spec)
+        .unwrap_or_default()
         .get(name)
         .is_some_and(|labelled| Some(labelled) != route)
     {

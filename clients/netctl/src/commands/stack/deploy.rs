@@ -215,6 +215,10 @@ async fn apply(
         .iter()
         .map(|planned| request(args, planned))
         .collect::<Result<_, _>>()?;
+    for info in &plan.earlier_jobs {
+        pre_start(cx, args).remove_earlier(info).await?;
+        report.add("job", info.name.to_string(), "removed", &[]);
+    }
     for (name, body) in &plan.networks {
         let created = network::create(netd, body).await.map_err(about("network", name))?;
         report.add("network", name.to_string(), "created", &created.warnings);
@@ -238,6 +242,15 @@ async fn apply(
     apply_services(cx, args, plan, requests, report).await
 }
 
+fn pre_start<'a>(cx: &'a Context, args: &'a Deploy) -> PreStart<'a> {
+    PreStart {
+        cx,
+        wait: &args.wait,
+        resolve_images: args.resolve_image != Resolve::Never,
+        with_registry_auth: args.with_registry_auth,
+    }
+}
+
 /// All services wait at once, since one may become healthy only through another. They are written one at a time.
 async fn apply_services(
     cx: &Context,
@@ -248,12 +261,7 @@ async fn apply_services(
 ) -> Result<Vec<ServiceInfo>, ApiError> {
     let steps = &Vec::from_iter(plan.services.iter().map(Step::new));
     let wait = &args.wait;
-    let pre_start = &PreStart {
-        cx,
-        wait,
-        resolve_images: args.resolve_image != Resolve::Never,
-        with_registry_auth: args.with_registry_auth,
-    };
+    let pre_start = &pre_start(cx, args);
     let report = &Mutex::new(report);
     let changes = &RwLock::new(());
     let turns = steps

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::ended::Ended;
 use super::plan::{Plan, Planner, name_in, restart};
-use crate::{Run, context::Context};
+use crate::{Run, context::Context, output::stderr};
 
 #[derive(Serialize)]
 struct Change {
@@ -54,12 +54,20 @@ pub(super) async fn show(cx: &Context, planner: &Planner<'_>, plan: &Plan<'_>, n
         .filter(|(kind, body)| !planner.cluster.has_file(*kind, name_in(body)));
     changes.extend(new_files.map(|(kind, body)| Change::new(kind.noun(), name_in(body), "created")));
     changes.extend(
+        plan.earlier_jobs
+            .iter()
+            .map(|info| Change::new("job", &info.name, "removed")),
+    );
+    changes.extend(
         plan.pruned
             .iter()
             .map(|info| Change::new("service", &info.name, "removed")),
     );
     let mut replaced = Vec::new();
     for planned in &plan.services {
+        for warning in service::label_warnings(&planned.spec) {
+            stderr(&format!("warning: service {}: {warning}\n", planned.name));
+        }
         let mut change = Change::new("service", &planned.name, "created");
         let mut starts_anew = planned.body["Mode"]["Replicated"]["Replicas"] != 0;
         if let Some(stored) = planned.stored {

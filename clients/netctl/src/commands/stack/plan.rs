@@ -24,6 +24,8 @@ use crate::{Run, context::Context, output::stderr};
 pub(super) struct Plan<'a> {
     pub(super) networks: Vec<(Name, &'a Value)>,
     pub(super) files: Vec<(FileKind, &'a Value)>,
+    /// The jobs of `pre_start` that an earlier deployment has left, because they failed or took too long.
+    pub(super) earlier_jobs: Vec<&'a ServiceInfo>,
     pub(super) pruned: Vec<&'a ServiceInfo>,
     pub(super) services: Vec<PlannedService<'a>>,
     /// Stricter modes of existing networks. They come after the services, whose labels have the rules.
@@ -35,7 +37,7 @@ pub(super) struct PlannedService<'a> {
     pub(super) body: &'a Value,
     pub(super) stored: Option<&'a ServiceInfo>,
     dependencies: Vec<&'a Dependency>,
-    spec: ServiceSpec,
+    pub(super) spec: ServiceSpec,
     pub(super) hooks: &'a [Hook],
     pub(super) ended: Ended,
 }
@@ -185,6 +187,7 @@ impl<'a> Planner<'a> {
         let mut plan = Plan {
             networks: self.missing_networks()?,
             files: self.files().await?,
+            earlier_jobs: Vec::new(),
             pruned: Vec::new(),
             services: self.services().await?,
             modes: self.changed_modes().await?,
@@ -194,12 +197,15 @@ impl<'a> Planner<'a> {
             if plan.services.iter().any(|planned| planned.name == info.name) {
                 continue;
             }
-            match prune && stack_of(&info.service.spec.labels) == Some(self.stack) {
-                true => plan.pruned.push(info),
-                false => {
-                    ports.extend(info.service.published().places().map(|port| (&info.name, port)));
-                    specs.push((&info.name, &info.service.spec));
-                }
+            let labels = &info.service.spec.labels;
+            let is_of_stack = stack_of(labels) == Some(self.stack);
+            if is_of_stack && labels.get(Hook::LABEL).is_some_and(|value| value == Hook::JOB) {
+                plan.earlier_jobs.push(info);
+            } else if is_of_stack && prune {
+                plan.pruned.push(info);
+            } else {
+                ports.extend(info.service.published().places().map(|port| (&info.name, port)));
+                specs.push((&info.name, &info.service.spec));
             }
         }
         check_ports(&plan.services, ports)?;

@@ -114,7 +114,7 @@ impl PreStart<'_> {
     }
 
     /// An earlier deployment may have given up waiting for a migration, which must not be cut short.
-    async fn remove_earlier(&self, info: &ServiceInfo) -> Run {
+    pub(super) async fn remove_earlier(&self, info: &ServiceInfo) -> Run {
         let name = &info.name;
         let (_, tasks) = wait::read_service_and_tasks(self.cx, name).await?;
         if tasks.iter().any(|task| task.state == TaskState::Running) {

@@ -13,7 +13,13 @@ use crate::Run;
 
 /// Fills in the routes that netd will make of the labels.
 pub(super) fn read(spec: &mut ServiceSpec, stored: Option<&ServiceInfo>) -> Run {
-    https::follow_labels(spec, stored.map_or(&ServiceSpec::default(), |info| &info.service.spec))
+    let none = ServiceSpec::default();
+    let had = stored.map_or(&none, |info| &info.service.spec);
+    if https::has_dormant_labels(spec, had) {
+        // They must not block the deployment, so netd alone decides whether they take effect.
+        return Ok(());
+    }
+    https::follow_labels(spec, had)
 }
 
 /// A published port that the proxy needs.

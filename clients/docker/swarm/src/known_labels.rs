@@ -1,0 +1,159 @@
+//! The labels that netd reads or sets, and the warning for any other that begins with `netd.`.
+//!
+//! A mistyped label is stored like any other, and the protection that it should have given is silently missing.
+
+/// The kind of object that has a label.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Labelled {
+    /// Also its containers.
+    Service,
+    Network,
+    Node,
+}
+
+/// The labels that users give to services. docs/labels.md describes each.
+const OF_SERVICES: &[&str] = &[
+    "netd.allow-from",
+    "netd.allow-link-local",
+    "netd.allow.from",
+    "netd.allow.to",
+    "netd.devices",
+    "netd.drain-delay",
+    "netd.drain-timeout",
+    "netd.gpus",
+    "netd.https",
+    "netd.https.certificate",
+    "netd.ip",
+    "netd.ipc",
+    "netd.network",
+    "netd.pid",
+    "netd.policy.in",
+    "netd.policy.out",
+    "netd.prefer",
+    "netd.privileged",
+    "netd.publish.address",
+    "netd.read-metrics",
+    "netd.runtime",
+    "netd.share-data",
+    "netd.shm-size",
+    "netd.slow-start",
+    "netd.stack.home",
+    "netd.stop-when-cut-off",
+    "netd.tmpfs-owner.TARGET",
+    "netd.vip",
+    "netd.volumes",
+];
+const OF_NETWORKS: &[&str] = &[
+    "netd.aux-address",
+    "netd.gateway",
+    "netd.ip-range",
+    "netd.policy.in",
+    "netd.policy.out",
+];
+const OF_NODES: &[&str] = &["netd.weight"];
+
+/// Further spellings of labels of services, and the labels that netd's own programs set. No warning suggests them.
+const UNLISTED: &[&str] = &[
+    "netd.device",
+    "netd.shm_size",
+    "netd.proxy",
+    "netd.pushed-from",
+    "netd.stack.pre-start",
+];
+/// The beginnings of labels whose end is a value.
+const FAMILIES: &[&str] = &["netd.import.", "netd.tmpfs-owner."];
+
+impl Labelled {
+    fn known(self) -> &'static [&'static str] {
+        match self {
+            Labelled::Service => OF_SERVICES,
+            Labelled::Network => OF_NETWORKS,
+            Labelled::Node => OF_NODES,
+        }
+    }
+
+    fn noun(self) -> &'static str {
+        match self {
+            Labelled::Service => "service",
+            Labelled::Network => "network",
+            Labelled::Node => "node",
+        }
+    }
+
+    /// A warning for each of `keys` that is meant for netd, but unknown to it.
+    pub fn warnings<'a>(self, keys: impl IntoIterator<Item = &'a String>) -> Vec<String> {
+        keys.into_iter().filter_map(|key| self.warning(key)).collect()
+    }
+
+    fn warning(self, key: &str) -> Option<String> {
+        let lower_case = key.trim().to_ascii_lowercase();
+        // Other programs' labels may begin with the same letters, as `netdata.cloud/name` does.
+        let is_for_netd = lower_case
+            .strip_prefix("netd")
+            .is_some_and(|rest| rest.starts_with(['.', '-', '_']));
+        if !is_for_netd || self.knows(key, &lower_case) {
+            return None;
+        }
+
+        // The distance costs the product of the lengths, and a key has no limit of its own.
+        let typed: String = lower_case.chars().take(80).collect();
+        let nearest = self
+            .known()
+            .iter()
+            .min_by_key(|known| strsim::damerau_levenshtein(known, &typed))?;
+        Some(format!(
+            "the label {:.80} has no effect on a {}; the nearest known one is {nearest}",
+            key.escape_debug().to_string(),
+            self.noun()
+        ))
+    }
+
+    fn knows(self, key: &str, lower_case: &str) -> bool {
+        // Only the labels of HTTPS are read in any case, since they contain DNS names.
+        let is_https = lower_case == "netd.https"
+            || lower_case == "netd.https.certificate"
+            || lower_case.starts_with("netd.https.certificate.");
+
+        self.known().contains(&key)
+            || UNLISTED.contains(&key)
+            || FAMILIES.iter().any(|start| key.starts_with(start))
+            || (is_https && self == Labelled::Service)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Labelled::*, *};
+
+    #[test]
+    fn an_unknown_label_is_answered_with_the_nearest_known_one() {
+        for (object, key, nearest) in [
+            (Service, "netd.volume", Some("netd.volumes")),
+            (Service, "netd.http", Some("netd.https")),
+            (Service, "netd.allow_from", Some("netd.allow-from")),
+            (Service, "Netd.Allow-From", Some("netd.allow-from")),
+            (Service, "netd_volumes", Some("netd.volumes")),
+            (Service, "netd.volumes ", Some("netd.volumes")),
+            (Service, "netd.tmpfs-owner", Some("netd.tmpfs-owner.TARGET")),
+            (Network, "netd.iprange", Some("netd.ip-range")),
+            (Node, "netd.wieght", Some("netd.weight")),
+            (Service, "netd.volumes", None),
+            (Service, "netd.tmpfs-owner./run", None),
+            (Service, "NETD.HTTPS.certificate.Shop.test", None),
+            (Service, "netdata.cloud/name", None),
+            (Service, "allow-from", None),
+        ] {
+            let warning = object.warning(key);
+            let suggested = warning.as_ref().and_then(|text| text.rsplit(' ').next());
+            assert_eq!(suggested, nearest, "{key}");
+        }
+    }
+
+    #[test]
+    fn the_manual_lists_each_label() {
+        let page = include_str!("../../../../docs/labels.md");
+        for label in [OF_SERVICES, OF_NETWORKS, OF_NODES].concat() {
+            assert!(page.contains(&format!("`{label}`")), "{label}");
+        }
+    }
+}
