@@ -4,7 +4,6 @@
 //! Each node has its own key, certificate and connections, and runs the daemon's code to join, follow the intent and
 //! report. None uses the kernel, gossip or a disk. Prints one JSON object once every node knows all others. The streams
 //! stay open until the process is killed.
-#![allow(clippy::disallowed_methods, reason = "it measures time")]
 
 use std::{
     net::{Ipv4Addr, SocketAddr},
@@ -24,9 +23,10 @@ use netd_agent::{
 };
 use netd_identity::{JoinToken, NodeKey, Tls};
 use netd_rpc::{IntentWatch, message::NodeReport};
+use netd_sync::watch;
 use nix::sys::resource::{Resource, UsageWho, getrlimit, getrusage, setrlimit};
 use nix::sys::time::TimeValLike;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::mpsc;
 
 /// Placeholder for these nodes' manager address; never dialled.
 const NOWHERE: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 1);

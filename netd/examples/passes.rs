@@ -5,7 +5,6 @@
 //! published port. It then changes single backends one at a time, unless `NETD_PASSES=again` is set. `FOLDER` keeps the
 //! state for a later run, which finds everything already in the kernel. Prints `key=value` lines; the exit status
 //! reports success.
-#![allow(clippy::disallowed_methods, reason = "it measures time")]
 
 use std::{
     collections::BTreeMap,
@@ -33,7 +32,7 @@ use netd_agent::{
 use netd_config::{Config, Mode};
 use netd_reconcile::{KernelHandles, PassOutcome};
 use netd_rpc::NodeAddresses;
-use tokio::sync::watch;
+use netd_sync::watch;
 
 /// Nodes that have the backends.
 const NODES: u32 = 20;

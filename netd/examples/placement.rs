@@ -3,7 +3,6 @@
 //!
 //! `placement DIR NODES TASKS SERVICES` prints one JSON object: seconds until all three have applied the placement, log
 //! growth, memory use, and seconds to replace a dead node's slots. `cargo xtask bench placement` runs it.
-#![allow(clippy::disallowed_methods, reason = "it measures time")]
 
 use std::{
     error::Error,

@@ -1,5 +1,4 @@
 //! netd: the daemon of a node.
-#![allow(clippy::disallowed_methods, reason = "the I/O shell may read the clock")]
 
 mod log_filter;
 mod notify;

@@ -1,7 +1,6 @@
 //! `netctl`: sends requests to netd's Unix socket and waits until each change has taken effect.
 //!
 //! [`commands`] has a file for each noun. The other modules hold what the nouns share.
-#![allow(clippy::disallowed_methods, reason = "the I/O shell may read the clock")]
 
 mod commands;
 mod context;

@@ -1,7 +1,6 @@
 //! `netctl node add`: observes hosts over ssh, plans, installs netd, joins, and checks the result.
 //!
 //! It stores no progress, so a repeated run plans only the steps that are still missing.
-#![allow(clippy::disallowed_methods, reason = "the I/O shell may read the clock")]
 
 mod apply;
 mod cluster;

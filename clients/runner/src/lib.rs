@@ -4,7 +4,6 @@
 //! A pure state machine decides for each task, and the supervisor executes its actions.
 //!
 //! Tasks outlive both netd-run and netd, which adopt them after a restart.
-#![allow(clippy::disallowed_methods, reason = "the I/O shell may read the clock")]
 
 mod check;
 mod container;

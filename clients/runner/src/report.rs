@@ -11,7 +11,8 @@ use model::{
     api::{RunnerStatus, TaskStatus},
 };
 use netd_client::Client;
-use tokio::sync::{Notify, watch};
+use netd_sync::watch;
+use tokio::sync::Notify;
 
 /// Reports of one task that wait while netd is away; older ones are dropped.
 const KEPT: usize = 16;
@@ -99,7 +100,9 @@ impl Reports {
 
     fn with<T>(&self, f: impl FnOnce(&mut Waiting) -> T) -> T {
         // A panic under the lock would leave the queues consistent.
-        f(&mut self.waiting.lock().unwrap_or_else(PoisonError::into_inner))
+        netd_sync::without_reentry("the waiting reports", || {
+            f(&mut self.waiting.lock().unwrap_or_else(PoisonError::into_inner))
+        })
     }
 }
 

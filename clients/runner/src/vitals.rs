@@ -7,13 +7,13 @@ use std::{
 
 use hyper::Method;
 use kernel::netns::Process;
+use netd_sync::watch;
 use netd_witness::{
     Witness,
     pulse::{self, RunnerPulse},
     wire::{self, Answer},
 };
 use tokio::{
-    sync::watch,
     task::JoinSet,
     time::{Instant, sleep, sleep_until},
 };

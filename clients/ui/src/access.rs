@@ -6,11 +6,11 @@ use std::{fs::File, io::Read, net::IpAddr, os::unix::fs::PermissionsExt, path::P
 
 use axum::http::uri::Authority;
 use model::{ApiError, Code};
+use netd_sync::watch;
 use ring::{
     digest::{SHA256, digest},
     rand::{self, SystemRandom},
 };
-use tokio::sync::watch;
 
 /// Nothing slows down guessing, so a token must be long.
 const MIN_TOKEN: usize = 24;

@@ -5,10 +5,8 @@ use std::{convert::Infallible, time::Duration};
 use axum::body::Bytes;
 use model::ApiError;
 use netd_client::Target;
-use tokio::{
-    sync::watch,
-    time::{Instant, sleep_until},
-};
+use netd_sync::watch;
+use tokio::time::{Instant, sleep_until};
 
 use crate::monitor::Monitor;
 

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 use cluster::{rows::Facts, view};
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use model::{Intent, NodeId};
-use tokio::sync::watch;
+use netd_sync::watch;
 
 use crate::{dispatcher_client::DispatcherClient, gossip::Gossip};
 

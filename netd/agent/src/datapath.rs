@@ -15,7 +15,7 @@ use model::{
 };
 use netd_config::Config;
 use netd_rpc::NodeAddresses;
-use tokio::sync::watch;
+use netd_sync::watch;
 
 use crate::endpoints::Endpoints;
 

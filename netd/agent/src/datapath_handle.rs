@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use tokio::sync::watch;
+use netd_sync::watch;
 
 use crate::{
     datapath::{ChosenDatapath, Reconcile, Reconciled},

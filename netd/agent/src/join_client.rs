@@ -15,8 +15,9 @@ use netd_rpc::{
     HANDSHAKE, IntentWatch, MAX_DOWN, MAX_JOIN, frame,
     message::{JoinAnswer, JoinRequest, ListAnswer, Opening, ToManager, ToNode, with},
 };
+use netd_sync::watch;
 use rustls::pki_types::pem::PemObject;
-use tokio::{net::TcpStream, sync::watch, time::timeout};
+use tokio::{net::TcpStream, time::timeout};
 
 use crate::dispatcher_client::{DispatcherClient, DispatcherClientConfig};
 

@@ -1,5 +1,4 @@
 //! The work that every node does for itself: endpoints, rows, gossip, names, certificates and reports.
-#![allow(clippy::disallowed_methods, reason = "the I/O shell may read the clock")]
 #![allow(clippy::disallowed_types, reason = "this crate is outside the deterministic core")]
 
 pub mod address;
@@ -75,11 +74,12 @@ use netd_rpc::{
     IntentWatch, LocalManager, NodeAddresses,
     message::{NodeAnswer, NodeQuery},
 };
+use netd_sync::watch;
 use node_credentials::NodeCredentials;
 use row_publisher::RowPublisher;
 use runner_presence::Runners;
 use task_tracker::TaskTracker;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot};
 
 /// Longest wait for the first intent after joining.
 const FIRST_INTENT_TIMEOUT: Duration = Duration::from_secs(15);

@@ -21,18 +21,20 @@ const MAX_JOB_LOGS: usize = JobProgress::LISTED as usize;
 const MAX_MESSAGE_LENGTH: usize = 300;
 
 /// The runner reports the current tasks again after a restart of netd.
-#[derive(Debug, Default)]
+///
+/// Each report clones this value in its watch channel, which persistent maps make cheap.
+#[derive(Debug, Clone, Default)]
 pub(crate) struct LocalTasks {
-    current: BTreeMap<EndpointId, TaskStatus>,
-    past: BTreeMap<EndpointId, VecDeque<TaskStatus>>,
+    current: Map<EndpointId, TaskStatus>,
+    past: Map<EndpointId, VecDeque<TaskStatus>>,
     /// The runner behind each status in `current`, unless it is netd-run.
-    runners: BTreeMap<EndpointId, Name>,
+    runners: Map<EndpointId, Name>,
 }
 
 impl LocalTasks {
     pub(crate) fn restored(history: History) -> LocalTasks {
         LocalTasks {
-            past: history.past,
+            past: history.past.into(),
             ..LocalTasks::default()
         }
     }
@@ -49,7 +51,7 @@ impl LocalTasks {
             ..status.clone()
         };
         History {
-            past: self.past.clone(),
+            past: self.past.iter().map(|(id, ends)| (id.clone(), ends.clone())).collect(),
             running: running.map(|(id, status)| (id.clone(), plain(status))).collect(),
         }
     }
@@ -118,7 +120,7 @@ impl LocalTasks {
             }
         }
         if status.state.is_end() {
-            let past = self.past.entry(id.clone()).or_default();
+            let past = self.past.or_default(id.clone());
             // After a restart of netd the runner repeats its last report.
             let repeated = before.or(past.front().filter(|last| last.restarts == status.restarts));
             if repeated.is_some_and(|b| b.at == status.at && b.state == status.state) {
@@ -134,10 +136,11 @@ impl LocalTasks {
     /// Forgets removed services, and the current status of slots that have moved away.
     pub(crate) fn prune(&mut self, intent: &Intent, me: NodeId) {
         let service = |id: &EndpointId| id.slot().is_some_and(|(s, _)| intent.services.contains_key(&s));
-        self.past.retain(|id, _| service(id));
-        self.current
-            .retain(|id, t| service(id) && (!t.state.is_end() || is_placed_on(intent, me, id)));
-        self.runners.retain(|id, _| self.current.contains_key(id));
+        retain(&mut self.past, |id, _| service(id));
+        retain(&mut self.current, |id, t| {
+            service(id) && (!t.state.is_end() || is_placed_on(intent, me, id))
+        });
+        retain(&mut self.runners, |id, _| self.current.contains_key(id));
         if self.past.len() > MAX_JOB_LOGS + MAX_REPORTED_ENDS {
             self.evict(intent, me);
         }
@@ -201,6 +204,14 @@ pub(crate) fn is_placed_on(intent: &Intent, me: NodeId, id: &EndpointId) -> bool
         map.get(&name)?.get(&me).map(|s| s.contains(slot))
     };
     placed(&intent.placements) == Some(true) || placed(&intent.leaving) == Some(true)
+}
+
+fn retain<V: Clone>(map: &mut Map<EndpointId, V>, keep: impl Fn(&EndpointId, &V) -> bool) {
+    for (id, value) in &map.clone() {
+        if !keep(id, value) {
+            map.remove(id);
+        }
+    }
 }
 
 #[cfg(test)]

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use tokio::{sync::watch, time::timeout};
+use netd_sync::watch;
+use tokio::time::timeout;
 
 /// A new leader, or a manager's restart, takes less.
 const SHORTEST: Duration = Duration::from_secs(5);

@@ -10,10 +10,8 @@ use std::{
 
 use model::EndpointId;
 use netd_config::Config;
-use tokio::{
-    sync::watch,
-    time::{Instant, sleep_until},
-};
+use netd_sync::watch;
+use tokio::time::{Instant, sleep_until};
 
 use crate::{
     datapath::check_interval,

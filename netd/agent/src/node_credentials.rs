@@ -5,7 +5,7 @@ use std::sync::Arc;
 use model::intent::Role;
 use netd_identity::{Credentials, Holding, Issued, NodeKey, Tls, Vault};
 use netd_rpc::LocalManager;
-use tokio::sync::watch;
+use netd_sync::watch;
 
 use crate::{
     cert_renewal::{self, CredentialKeeper},

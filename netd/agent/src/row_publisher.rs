@@ -9,10 +9,8 @@ use std::{
 use cluster::view::{changed_services, each_difference};
 use model::{EndpointId, EndpointRow, Intent, Map, NodeRow, Row, RowBody, RowKey, Shared, row::EndpointExtras};
 use netd_rpc::NodeAddresses;
-use tokio::{
-    sync::watch,
-    time::{Instant, sleep_until},
-};
+use netd_sync::watch;
+use tokio::time::{Instant, sleep_until};
 
 use crate::{
     datapath_handle::DatapathHandle,

@@ -7,7 +7,7 @@ use std::{
 };
 
 use model::{Name, ServiceSpec, api::EngineDescription};
-use tokio::sync::watch;
+use netd_sync::watch;
 
 /// A runner counts as missing after this long, which exceeds a restart.
 pub const MISSING_AFTER: Duration = Duration::from_secs(10);

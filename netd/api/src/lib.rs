@@ -2,7 +2,6 @@
 //!
 //! Handlers validate a request, call the daemon's subsystems and respond. They do not wait for convergence; clients
 //! poll `/v1/convergence` for that.
-#![allow(clippy::disallowed_methods, reason = "the I/O shell may read the clock")]
 #![allow(clippy::disallowed_types, reason = "this crate is outside the deterministic core")]
 
 mod addresses;

@@ -1,6 +1,5 @@
 //! Node configuration, read from a TOML file and the environment (`NETD_<SECTION>__<KEY>`), with defaults for the rest.
 //! Unknown keys are errors.
-#![allow(clippy::disallowed_methods, reason = "the I/O shell may read the clock")]
 #![allow(clippy::disallowed_types, reason = "this crate is outside the deterministic core")]
 
 mod access;

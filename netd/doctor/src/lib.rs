@@ -1,7 +1,6 @@
 //! The checks of `netctl doctor`. Each one observes, and a pure function turns the observation into a verdict.
 //!
 //! netd runs them on every node. netctl runs those of [`host`] itself while netd is down. All of them block.
-#![allow(clippy::disallowed_methods, reason = "the I/O shell may read the clock")]
 
 mod check;
 pub mod clock;

@@ -3,7 +3,6 @@
 //! Each node creates one permanent Ed25519 key ([`NodeKey`]) before it joins. The key signs its rows, certificate
 //! requests and TLS handshakes. The CA certifies `netd://<cluster>/n3/worker`. A peer is accepted only if the intent
 //! also lists that key and role, so a valid certificate does not help a removed or demoted node.
-#![allow(clippy::disallowed_methods, reason = "the I/O shell may read the clock")]
 #![allow(clippy::disallowed_types, reason = "this crate is outside the deterministic core")]
 
 mod ca;

@@ -11,6 +11,7 @@ use model::{
     ids::NodeId,
     intent::{Intent, Role},
 };
+use netd_sync::watch;
 use rustls::{
     ClientConfig, CommonState, DigitallySignedStruct, DistinguishedName, RootCertStore, ServerConfig, SignatureScheme,
     client::{
@@ -22,10 +23,7 @@ use rustls::{
     server::{NoServerSessionStorage, WebPkiClientVerifier},
     version::{TLS12, TLS13},
 };
-use tokio::{
-    net::TcpStream,
-    sync::{Notify, watch},
-};
+use tokio::{net::TcpStream, sync::Notify};
 use tokio_rustls::{TlsAcceptor, TlsConnector, client};
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 

@@ -1,6 +1,5 @@
 //! Tests against a local external signer with real HTTPS, cfssl's JSON and real signatures.
 #![allow(clippy::unwrap_used, reason = "a helper of tests: what fails here is a failed test")]
-#![allow(clippy::disallowed_methods, reason = "test certificates need the current time")]
 
 use std::{
     net::SocketAddr,

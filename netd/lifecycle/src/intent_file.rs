@@ -14,7 +14,7 @@ use std::{
 
 use model::{Intent, intent::IntentDelta};
 use netd_manager::Manager;
-use tokio::sync::watch;
+use netd_sync::watch;
 
 /// The snapshot.
 pub(crate) const SNAPSHOT: &str = "intent.json";

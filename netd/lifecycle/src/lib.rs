@@ -2,7 +2,6 @@
 //!
 //! The API talks to `Daemon`. While this node is a member, that holds a `ClusterMember`, which owns all running
 //! subsystems. Leaving drops it.
-#![allow(clippy::disallowed_methods, reason = "the I/O shell may read the clock")]
 #![allow(clippy::disallowed_types, reason = "this crate is outside the deterministic core")]
 
 mod address_watch;
@@ -43,8 +42,9 @@ use netd_agent::{assignments::AssignmentWatch, datapath::OpenDatapath, runner_pr
 use netd_config::{Config, ConfigError};
 use netd_identity::{Credentials, IdentityError, TokenLimiter, Vault};
 use netd_manager::FirstCommand;
+use netd_sync::watch;
 use nix::fcntl::{Flock, FlockArg};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::mpsc;
 
 pub use audit_log::{AuditFile, AuditLog};
 pub use backup::{backup, preview_backup};

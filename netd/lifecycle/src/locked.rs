@@ -19,7 +19,8 @@ use netd_agent::{
 use netd_config::Config;
 use netd_identity::LockedNode;
 use netd_rpc::NodeAddresses;
-use tokio::{sync::watch, task::JoinSet};
+use netd_sync::watch;
+use tokio::task::JoinSet;
 
 use crate::intent_file;
 

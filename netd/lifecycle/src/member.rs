@@ -14,7 +14,8 @@ use netd_config::Config;
 use netd_identity::{Credentials, NodeKey, Tls, Vault};
 use netd_manager::{FirstCommand, Manager, OwnNode, QueryHandler};
 use netd_rpc::IntentWatch;
-use tokio::sync::{mpsc, watch};
+use netd_sync::watch;
+use tokio::sync::mpsc;
 
 use crate::{
     discover::{Announcer, DiscoverContext},

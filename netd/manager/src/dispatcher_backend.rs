@@ -17,7 +17,7 @@ use futures_util::future::BoxFuture;
 use model::{ApiError, Code, Intent, NodeId, Vni, api::NodeHealth, intent::Role};
 use netd_identity::{CertificateSigner, ClusterSecrets, Csr, Issued, PeerId, Subject, admit_manager};
 use netd_rpc::IntentWatch;
-use tokio::sync::watch;
+use netd_sync::watch;
 
 use crate::{
     Manager,

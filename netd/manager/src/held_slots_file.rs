@@ -7,7 +7,7 @@ use std::{
 };
 
 use model::Intent;
-use tokio::sync::watch;
+use netd_sync::watch;
 
 use crate::dispatcher::{Dispatcher, HeldSlots};
 

@@ -23,7 +23,8 @@ use hyper_util::{
 use model::{ApiError, Code, Intent, NodeId};
 use netd_identity::{IdentityError, PeerId, Tls, admit_manager};
 use netd_rpc::{CHANGE_TIMEOUT, HANDSHAKE, MAX_DOWN, frame, message::ToManager};
-use tokio::{net::TcpStream, sync::watch, time::timeout};
+use netd_sync::watch;
+use tokio::{net::TcpStream, time::timeout};
 use tower::ServiceExt;
 
 use crate::dispatcher::PeerStream;

@@ -7,7 +7,7 @@ use std::{
 
 use cluster::{raft_members, raft_node::Input};
 use model::{ApiError, Code, Intent, NodeId, intent::Node};
-use tokio::sync::watch;
+use netd_sync::watch;
 
 use crate::{Manager, dispatcher::Leader};
 

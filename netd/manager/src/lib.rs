@@ -1,6 +1,5 @@
 //! The manager role: creates the cluster, serves nodes' streams and maintains Raft's membership. The leader also moves
 //! the slots of dead nodes.
-#![allow(clippy::disallowed_methods, reason = "the I/O shell may read the clock")]
 #![allow(clippy::disallowed_types, reason = "this crate is outside the deterministic core")]
 
 mod address_check;
@@ -70,10 +69,11 @@ use netd_rpc::{
     IntentWatch, NodeAddresses,
     message::{NodeAnswer, NodeQuery},
 };
+use netd_sync::watch;
 use raft_transport::RaftTransportConfig;
 use store::{ProposeError, Store};
 use task_trouble::{TaskTrouble, says_something};
-use tokio::{net::TcpListener, sync::watch, task::JoinSet};
+use tokio::{net::TcpListener, task::JoinSet};
 
 pub use bootstrap::{FirstCommand, found};
 pub use change::{Changed, Condition};

@@ -205,7 +205,9 @@ impl Manager {
 
     pub(crate) fn with_board<T>(&self, f: impl FnOnce(&mut ClusterTasks) -> T) -> T {
         // A panic under the lock would leave the board consistent.
-        f(&mut self.board.lock().unwrap_or_else(|e| e.into_inner()))
+        netd_sync::without_reentry("the task board", || {
+            f(&mut self.board.lock().unwrap_or_else(|e| e.into_inner()))
+        })
     }
 }
 

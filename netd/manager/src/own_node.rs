@@ -7,7 +7,7 @@ use futures_util::future::BoxFuture;
 use model::{ApiError, Intent, NodeId, NodeRow};
 use netd_identity::{LockedNode, UnlockKey, Vault};
 use netd_rpc::NodeAddresses;
-use tokio::sync::watch;
+use netd_sync::watch;
 
 /// Answers a query from a node's stream: status code and JSON.
 pub type QueryHandler = fn(axum::Router, NodeId, String) -> BoxFuture<'static, (u16, String)>;

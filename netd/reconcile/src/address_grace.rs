@@ -41,7 +41,6 @@ mod tests {
     const MS: Duration = Duration::from_millis(1);
 
     #[test]
-    #[allow(clippy::disallowed_methods, reason = "an instant to count from")]
     fn an_address_that_goes_is_waited_for_once_and_not_for_ever() {
         let begin = Instant::now();
         let mut grace = AddressGrace::default();

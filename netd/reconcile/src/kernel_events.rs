@@ -12,7 +12,7 @@ use std::{
 
 use kernel::rtnl::{Events, RtnlError};
 use netd_agent::datapath::Reconciled;
-use tokio::sync::watch;
+use netd_sync::watch;
 
 use crate::{
     veth_events::VethEvents,

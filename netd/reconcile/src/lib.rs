@@ -2,7 +2,6 @@
 //!
 //! One thread does all kernel writes. It runs a pass periodically, and whenever intent, facts, endpoints or the kernel
 //! change. Failures stay in the status and are retried. A second pass with unchanged inputs writes nothing.
-#![allow(clippy::disallowed_methods, reason = "the I/O shell may read the clock")]
 #![allow(clippy::disallowed_types, reason = "this crate is outside the deterministic core")]
 
 mod address_grace;
@@ -48,8 +47,8 @@ use netd_agent::{
     datapath_choice,
 };
 use netd_config::{Config, Mode};
+use netd_sync::watch;
 use pass_loop::PassLoop;
-use tokio::sync::watch;
 use wake::{ResyncHandle, Wake};
 
 pub use outcome::PassOutcome;

@@ -17,7 +17,7 @@ use netd_agent::{
     datapath::{DatapathInputs, Reconciled, check_interval},
     endpoints::Endpoint,
 };
-use tokio::sync::watch;
+use netd_sync::watch;
 
 use crate::{
     outcome::PassOutcome,

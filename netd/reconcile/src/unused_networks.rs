@@ -42,7 +42,6 @@ mod tests {
     use super::*;
 
     #[test]
-    #[allow(clippy::disallowed_methods, reason = "an instant to count from")]
     fn a_network_of_a_large_cluster_is_unused_before_its_first_endpoint_and_long_after_its_last() {
         let (mut unused, mut intent, start) = (
             UnusedNetworks::default(),

@@ -6,7 +6,7 @@ use std::sync::{
 };
 
 use model::Intent;
-use tokio::sync::watch;
+use netd_sync::watch;
 
 /// A shared handle to the newest intent.
 #[derive(Debug, Clone)]

@@ -5,7 +5,6 @@
 //! The manager's `Dispatcher` holds the reports in memory, never in the log.
 //!
 //! Messages are length-prefixed JSON. Unknown messages from newer releases are skipped.
-#![allow(clippy::disallowed_methods, reason = "the I/O shell may read the clock")]
 #![allow(clippy::disallowed_types, reason = "this crate is outside the deterministic core")]
 
 mod addresses;

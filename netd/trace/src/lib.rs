@@ -3,7 +3,6 @@
 //! The node that a client asks directs the trace (`coordinator`). It finds the nodes that the probe may pass (`plan`),
 //! and sends them requests (`step`). They tap their devices and read their tables (`node`). A pure function turns their
 //! reports into hops (`explain`).
-#![allow(clippy::disallowed_methods, reason = "the I/O shell may read the clock")]
 
 mod coordinator;
 mod destination;

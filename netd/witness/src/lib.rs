@@ -1,8 +1,6 @@
 //! A frozen host completes handshakes just like one whose netd is only stopped. So while netd is silent, netd-run tells
 //! other nodes whether the tasks still run: it is their witness (docs/design/verdicts.md).
 
-#![allow(clippy::disallowed_methods, reason = "the I/O shell may read the clock")]
-
 pub mod pulse;
 mod server;
 pub mod wire;

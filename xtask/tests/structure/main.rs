@@ -1,6 +1,8 @@
-//! Checks the structure of every package: no circle of modules, no unused dependency, nothing compiled twice.
+//! Checks the structure of every package: no circle of modules, no unused dependency, nothing compiled twice, no
+//! lint switched off by accident.
 #![cfg(test)]
 
+mod lint_guards;
 mod module_circles;
 mod packages;
 mod shared_build;

@@ -1,7 +1,7 @@
 //! Swarm's events, made from the differences between versions of the mirror, and the health events of tasks.
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::BTreeMap,
     time::{SystemTime, UNIX_EPOCH},
 };
 
@@ -11,8 +11,8 @@ use model::{
     spec::Mode,
 };
 use netd_swarm::node;
+use netd_sync::watch;
 use serde_json::{Value, json};
-use tokio::sync::watch;
 
 use crate::mirror::{Cluster, Kind};
 
@@ -54,9 +54,11 @@ pub(crate) fn now_nanos() -> u64 {
     u64::try_from(since_1970.as_nanos()).unwrap_or(u64::MAX)
 }
 
-#[derive(Default)]
+/// Each update of the channel clones the history, which a persistent map makes cheap.
+#[derive(Clone, Default)]
 struct History {
-    events: VecDeque<Event>,
+    /// By their number, which counts from the first event that was ever recorded.
+    events: Map<usize, Event>,
     /// Number of events that have left the front.
     dropped: usize,
 }
@@ -80,7 +82,7 @@ impl Cursor {
             .await
             .ok()?;
         self.next += 1;
-        history.events.get(next.checked_sub(history.dropped)?).cloned()
+        history.events.get(&next).cloned()
     }
 }
 
@@ -93,7 +95,7 @@ impl EventLog {
             next: history.dropped + history.events.len(),
         };
         (
-            history.events.iter().filter(|event| wanted(event)).cloned().collect(),
+            history.events.values().filter(|event| wanted(event)).cloned().collect(),
             cursor,
         )
     }
@@ -168,12 +170,14 @@ impl EventLog {
 
     pub(crate) fn append(&self, mut event: Event) {
         self.0.send_modify(|history| {
-            event.nanos = event.nanos.max(history.events.back().map_or(0, |last| last.nanos + 1));
+            let last = history.events.values().next_back();
+            event.nanos = event.nanos.max(last.map_or(0, |last| last.nanos + 1));
+
             if history.events.len() == HISTORY {
-                history.events.pop_front();
+                history.events.remove(&history.dropped);
                 history.dropped += 1;
             }
-            history.events.push_back(event);
+            history.events.insert(history.dropped + history.events.len(), event);
         });
     }
 }

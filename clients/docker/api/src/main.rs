@@ -1,7 +1,6 @@
 //! netd-docker-api: Docker's Engine API. netd answers Swarm's part, and the local dockerd the rest.
 //!
 //! The program knows the sockets of these two daemons and stores nothing.
-#![allow(clippy::disallowed_methods, reason = "the I/O shell may read the clock")]
 
 mod access;
 mod all_nodes;

@@ -41,10 +41,12 @@ pub(crate) struct Texts {
 impl RenderedServices {
     /// Calls `read` with the mirror's newest version and its texts.
     pub(crate) fn with<T>(&self, mirror: &Mirror, read: impl FnOnce(&Cluster, &mut Texts) -> T) -> T {
-        let mut texts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let cluster = mirror.last();
-        texts.advance(cluster.clone());
-        read(&cluster, &mut texts)
+        netd_sync::without_reentry("the rendered services", || {
+            let mut texts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let cluster = mirror.last();
+            texts.advance(cluster.clone());
+            read(&cluster, &mut texts)
+        })
     }
 }
 

@@ -2,7 +2,6 @@
 //!
 //! Docker gets addresses but no device. netd attaches the container's namespace like any other, and so also repairs it.
 //! No answer to dockerd waits for Docker's API, which is closed while dockerd starts containers at boot.
-#![allow(clippy::disallowed_methods, reason = "the I/O shell may read the clock")]
 
 mod attach;
 mod docker_sync;

@@ -15,8 +15,9 @@ use model::{
     api::{ContainerHealth, container_health_folder},
 };
 use netd_client::Client;
+use netd_sync::watch;
 use tokio::{
-    sync::{Notify, Semaphore, watch},
+    sync::{Notify, Semaphore},
     time::Instant,
 };
 

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use netd_sync::watch;
 use serde_json::{Value, json};
-use tokio::{sync::watch, time::sleep};
+use tokio::time::sleep;
 
 use super::{
     engine::{Engine, OWNER_LABEL},

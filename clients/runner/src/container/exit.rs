@@ -3,13 +3,14 @@
 use std::time::Duration;
 
 use kernel::netns::Process;
+use netd_sync::watch;
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
 use serde::Deserialize;
 use serde_json::Value;
-use tokio::{sync::watch, time::sleep};
+use tokio::time::sleep;
 
 use super::engine::{Engine, PATIENCE, RETRY};
 use crate::{

@@ -4,12 +4,10 @@ use std::{collections::BTreeMap, fs, io, time::Duration};
 
 use kernel::netns::{Netns, NetnsId, Process};
 use model::spec::Health;
+use netd_sync::watch;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use tokio::{
-    sync::watch,
-    time::{Instant, sleep},
-};
+use tokio::time::{Instant, sleep};
 
 use super::{
     bind_options,

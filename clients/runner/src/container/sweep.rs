@@ -7,12 +7,10 @@ use std::{
     time::Duration,
 };
 
+use netd_sync::watch;
 use serde::Deserialize;
 use serde_json::json;
-use tokio::{
-    sync::watch,
-    time::{Instant, timeout},
-};
+use tokio::time::{Instant, timeout};
 
 use super::{
     engine::{Engine, OWNER_LABEL},

@@ -17,6 +17,7 @@ use std::{
 
 use kernel::{netns::Process, pty};
 use model::api::{Exec, ExecFrame, TerminalSize};
+use netd_sync::watch;
 use nix::{
     fcntl::{FcntlArg, OFlag, fcntl},
     sys::stat::{Mode, fchmod},
@@ -25,7 +26,6 @@ use tokio::{
     io::AsyncWriteExt,
     net::unix::pipe::{Receiver, Sender},
     process::Child,
-    sync::watch,
 };
 
 use super::session::{Input, NOT_EXECUTABLE, NOT_FOUND, Output, Session, TERMINAL_EOF};

@@ -4,10 +4,8 @@ use std::{convert::Infallible, time::Duration};
 
 use kernel::netns::Process;
 use model::{EndpointId, api::TaskState};
-use tokio::{
-    sync::{mpsc, watch},
-    time::sleep,
-};
+use netd_sync::watch;
+use tokio::{sync::mpsc, time::sleep};
 
 use super::{
     Supervisor,

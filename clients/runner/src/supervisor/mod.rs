@@ -126,7 +126,7 @@ impl Supervisor {
     pub(crate) async fn run(&mut self) {
         tokio::spawn(watch(self.client.clone(), self.sender.clone()));
         tokio::spawn(self.reports.clone().run(self.client.clone()));
-        let problems = tokio::sync::watch::Sender::default();
+        let problems = netd_sync::watch::Sender::default();
         tokio::spawn(report_problems(self.client.clone(), problems.subscribe()));
         tokio::spawn(self.engine.clone().tend(problems));
         tokio::spawn(self.engine.clone().report_description(self.client.clone()));

@@ -4,7 +4,8 @@ use std::{net::IpAddr, path::PathBuf};
 
 use kernel::netns::{NetnsId, Process};
 use model::api::{ContainerHealth, TaskState, TaskStatus};
-use tokio::{sync::watch, task::JoinHandle};
+use netd_sync::watch;
+use tokio::task::JoinHandle;
 
 use crate::{
     container::{Claim, ContainerRecord},

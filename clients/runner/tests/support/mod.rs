@@ -26,6 +26,7 @@ use model::{
     api::{Assignment, Assignments, EndpointCreate, EndpointView, TaskState, TaskStatus},
     spec::Restart,
 };
+use netd_sync::watch;
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
@@ -33,7 +34,6 @@ use nix::{
 use tokio::{
     io::{AsyncBufReadExt, BufReader},
     net::{UnixListener, unix::pipe},
-    sync::watch,
 };
 
 /// Timeout of every wait.

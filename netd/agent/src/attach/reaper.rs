@@ -76,7 +76,9 @@ impl Agent {
             .collect();
         let boot = boot_id().map_err(|e| ApiError::internal("the boot's id", e))?;
         let mut ended = Vec::new();
-        for (id, e) in self.endpoints().all() {
+        // A snapshot, so that neither `examine` nor the checks of the namespaces run under the table's lock.
+        let endpoints = self.endpoints().all().clone();
+        for (id, e) in endpoints.iter() {
             if let Some(attachment) = &e.attachment
                 && (notes.contains(&folder.join(id.as_str()))
                     || examine(id, e) && attachment.namespace.is_gone_from(&e.netns, &boot))

@@ -19,8 +19,8 @@ use model::{
 };
 use netd_identity::{Credentials, Csr, Holding, IdentityError, Issued, NodeKey, Tls, Vault, fingerprint};
 use netd_rpc::{LocalDispatcher, LocalManager};
+use netd_sync::watch;
 use state_machine::{RenewalAction, RenewalEvent, RenewalMachine, RenewalNow, WantedCertificate};
-use tokio::sync::watch;
 
 use crate::dispatcher_client::DispatcherClient;
 

@@ -21,9 +21,10 @@ use netd_rpc::{
     LocalManager, MAX_DOWN, frame,
     message::{DUPLICATE, NodeAnswer, NodeQuery, NodeReport, ToManager, ToNode},
 };
+use netd_sync::watch;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
-    sync::{Notify, mpsc, oneshot, watch},
+    sync::{Notify, mpsc, oneshot},
     task::JoinHandle,
     time::sleep_until,
 };

@@ -24,9 +24,10 @@ use netd_rpc::{
     CHANGE_TIMEOUT, IntentWatch, LocalManager, MAX_REQUESTS,
     message::{ManagerReply, ManagerRequest, NodeAnswer, NodeQuery, NodeReport, QueryText},
 };
+use netd_sync::watch;
 use pending::PendingRequest;
 use tokio::{
-    sync::{Notify, mpsc, oneshot, watch},
+    sync::{Notify, mpsc, oneshot},
     time::timeout,
 };
 

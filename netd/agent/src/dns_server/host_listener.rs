@@ -2,7 +2,7 @@
 
 use std::{net::SocketAddrV4, sync::Arc, time::Duration};
 
-use tokio::sync::watch;
+use netd_sync::watch;
 
 use super::{
     serve::{Context, Listener, Upstreams},

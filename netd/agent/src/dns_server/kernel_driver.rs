@@ -9,10 +9,8 @@ use std::{
 use dns::NameTable;
 use model::Vni;
 use netd_config::Config;
-use tokio::{
-    sync::watch,
-    time::{MissedTickBehavior, interval},
-};
+use netd_sync::watch;
+use tokio::time::{MissedTickBehavior, interval};
 
 use super::kernel_names::{KernelNames, Namespaces};
 

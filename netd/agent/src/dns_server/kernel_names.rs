@@ -25,7 +25,7 @@ use model::{
     error::chain,
 };
 use netd_config::Config;
-use tokio::sync::watch;
+use netd_sync::watch;
 
 /// Wait after a failure. A retry may load the program and build the whole table.
 const RETRY: Duration = Duration::from_secs(60);

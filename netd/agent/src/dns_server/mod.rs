@@ -43,14 +43,12 @@ use kernel_driver::KernelNamesDriver;
 use kernel_names::{KernelNames, Namespace, Namespaces, networks_of};
 use model::api::NamesStatus;
 use netd_config::Config;
+use netd_sync::watch;
 use own_servers::OwnServers;
 use serve::{Context, Listener, Upstreams};
 use sockets::Sockets;
 use stats::Stats;
-use tokio::{
-    sync::{Mutex, watch},
-    task::JoinSet,
-};
+use tokio::{sync::Mutex, task::JoinSet};
 
 use crate::endpoints::Scope;
 

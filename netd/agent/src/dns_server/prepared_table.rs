@@ -7,7 +7,7 @@ use std::{
 
 use dns::{NameTable, PreparedNames, View, kernel_table::KernelTable};
 use model::Vni;
-use tokio::sync::watch;
+use netd_sync::watch;
 
 pub(super) struct Prepared {
     source: KernelTable,

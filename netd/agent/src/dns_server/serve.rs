@@ -13,10 +13,10 @@ use std::{
 
 use arc_swap::ArcSwapOption;
 use kernel::{datagrams::DatagramBatch, firewall::NatBypass};
+use netd_sync::watch;
 use tokio::{
     net::{TcpListener, TcpStream},
     runtime::Handle,
-    sync::watch,
     task::{JoinHandle, JoinSet},
     time::{sleep, timeout},
 };

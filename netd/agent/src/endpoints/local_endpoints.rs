@@ -6,7 +6,7 @@ use std::{
 };
 
 use model::{ApiError, Code, EndpointId, Vni};
-use tokio::sync::watch;
+use netd_sync::watch;
 
 use super::{Endpoint, Endpoints};
 

@@ -10,8 +10,8 @@ use std::{error::Error, net::IpAddr, time::Duration};
 
 use cluster::floating::{self, TICK};
 use model::{api::AddressHandover, error::chain};
+use netd_sync::watch;
 use tokio::{
-    sync::watch,
     task::block_in_place,
     time::{sleep, timeout},
 };

@@ -11,7 +11,7 @@ use std::{
 
 use cluster::gossip::{Counters, Reservation, SavedView};
 use netd_config::{failures, write_atomic};
-use tokio::sync::watch;
+use netd_sync::watch;
 
 use super::GossipError;
 
@@ -28,9 +28,9 @@ pub(super) struct GossipDisk {
 }
 
 /// One thread writes views. Only the newest waits for it, so that none pile up in front of a stalled disk.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 struct ViewQueue {
-    next: Option<SavedView>,
+    next: Option<Arc<SavedView>>,
     is_writing: bool,
     /// Of the last write.
     failure: Option<ErrorKind>,
@@ -129,7 +129,7 @@ impl GossipDisk {
     pub(super) fn save_view(&self, view: SavedView) {
         let mut has_writer = false;
         self.queue.send_modify(|queue| {
-            queue.next = Some(view);
+            queue.next = Some(Arc::new(view));
             has_writer = std::mem::replace(&mut queue.is_writing, true);
         });
         if !has_writer {

@@ -47,9 +47,10 @@ use model::{
     row::{RowBody, RowKey},
 };
 use netd_identity::{IdentityError, LockedNode, NodeKey, Tls, random};
+use netd_sync::watch;
 use tokio::{
     net::{TcpListener, TcpStream, UdpSocket},
-    sync::{Notify, mpsc, watch},
+    sync::{Notify, mpsc},
     task::JoinHandle,
 };
 use tokio_rustls::client::TlsStream;

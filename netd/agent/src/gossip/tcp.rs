@@ -322,7 +322,9 @@ impl GossipShared {
             cert_generation: *self.tls.replaced().borrow(),
         };
         // A panic under the lock would leave the map consistent.
-        f(&mut self.pool.lock().unwrap_or_else(|e| e.into_inner()), now)
+        netd_sync::without_reentry("gossip's connections", || {
+            f(&mut self.pool.lock().unwrap_or_else(|e| e.into_inner()), now)
+        })
     }
 }
 

@@ -19,7 +19,7 @@ use model::{
     intent::Availability,
 };
 use netd_rpc::task_reports::{LogFrom, PastTasks};
-use tokio::sync::watch;
+use netd_sync::watch;
 pub use withheld::Withheld;
 
 use crate::{

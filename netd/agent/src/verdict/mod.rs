@@ -13,8 +13,8 @@ use cluster::{
 };
 use model::NodeId;
 use netd_config::failures;
+use netd_sync::watch;
 use tokio::{
-    sync::watch,
     task::JoinSet,
     time::{MissedTickBehavior, interval},
 };

@@ -6,9 +6,10 @@ use cluster::{verdict::OwnState, view::endpoints_of};
 use kernel::netns::{self, Netns, Process};
 use model::{Intent, verdict::Condition};
 use netd_config::failures;
+use netd_sync::watch;
 use netd_witness::pulse::{self, DaemonPulse, PulseReader, RunnerPulse};
 use overlay::wireguard::GOSSIP_PORT;
-use tokio::{sync::watch, task::JoinSet, time::sleep};
+use tokio::{task::JoinSet, time::sleep};
 
 use crate::Agent;
 

@@ -5,7 +5,8 @@ use std::{future::pending, time::Duration};
 use futures_util::future::join_all;
 use model::ApiError;
 use netd_lifecycle::ClusterMember;
-use tokio::{sync::watch, time::sleep};
+use netd_sync::watch;
+use tokio::time::sleep;
 
 use super::{Feeds, Resource, task_mirror};
 use crate::ApiState;

@@ -12,8 +12,9 @@ use futures_util::{StreamExt, stream};
 use model::api::{
     EndpointInfo, Event, FileInfo, JobInfo, NetworkInfo, NodeInfo, ServiceInfo, TaskHistory, TaskInfo, WatchLine,
 };
+use netd_sync::watch;
 use serde::Deserialize;
-use tokio::{sync::watch, time::timeout};
+use tokio::time::timeout;
 
 use super::{
     CATCH_UP, Feeds, Resource, catch_up,

@@ -23,7 +23,8 @@ use std::{
 
 use model::{ApiError, api::FileKind};
 use netd_lifecycle::ClusterMember;
-use tokio::sync::{Mutex, Notify, OwnedMutexGuard, watch};
+use netd_sync::watch;
+use tokio::sync::{Mutex, Notify, OwnedMutexGuard};
 
 use self::{
     change_log::{Batch, Change, ChangeLog},

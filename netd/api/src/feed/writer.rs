@@ -7,7 +7,7 @@ use std::{
 
 use model::{ApiError, Code};
 use netd_lifecycle::Daemon;
-use tokio::sync::watch;
+use netd_sync::watch;
 
 use super::{
     Resource,

@@ -40,7 +40,9 @@ pub(super) struct Progress {
 }
 
 fn with_progress<T>(act: impl FnOnce(&mut BTreeMap<u64, Progress>) -> T) -> T {
-    act(&mut PROGRESS.lock().unwrap_or_else(|e| e.into_inner()))
+    netd_sync::without_reentry("the progress of moves", || {
+        act(&mut PROGRESS.lock().unwrap_or_else(|e| e.into_inner()))
+    })
 }
 
 pub(super) fn progress(open: &VolumeMove) -> Option<Progress> {

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use netd_config::registry_url::Url;
-use tokio::{sync::watch, task::JoinHandle, time::timeout};
+use netd_sync::watch;
+use tokio::{task::JoinHandle, time::timeout};
 
 use super::{DiscoverContext, DiscoverError, OPERATION_TIMEOUT, Registry, open};
 

@@ -455,8 +455,8 @@ async fn what_a_registry_loses_is_announced_again_at_once() {
         announced,
         cut: cut.clone(),
     };
-    let addr = tokio::sync::watch::Sender::new(Some("a:1".to_owned()));
-    let problem = tokio::sync::watch::Sender::new(None);
+    let addr = netd_sync::watch::Sender::new(Some("a:1".to_owned()));
+    let problem = netd_sync::watch::Sender::new(None);
     let day = Duration::from_secs(86_400);
     tokio::spawn(announce::keep_announced(
         Box::new(registry),

@@ -14,7 +14,7 @@ use std::{
 use cluster::seal::GossipKey;
 use model::{error::ApiError, intent::Intent};
 use netd_rpc::{CompactDelta, frame, message::ToNode};
-use tokio::sync::watch;
+use netd_sync::watch;
 
 use super::backend::DispatcherBackend;
 

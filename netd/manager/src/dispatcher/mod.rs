@@ -35,10 +35,11 @@ use netd_rpc::{
     message::{NodeAnswer, NodeQuery, NodeReport, ToNode},
     task_reports::follows,
 };
+use netd_sync::watch;
 use report_filter::ReportFilter;
 use tokio::{
     io::DuplexStream,
-    sync::{Notify, mpsc, oneshot, watch},
+    sync::{Notify, mpsc, oneshot},
 };
 
 use crate::cluster_tasks::ReportedTasks;
@@ -156,10 +157,11 @@ impl Dispatcher {
         self.lock().nodes.clone()
     }
 
-    /// Calls `look` with each node's last report. `look` must not call the dispatcher.
+    /// Calls `look` with each node's last report. The dispatcher is not locked meanwhile.
     pub fn each(&self, mut look: impl FnMut(NodeId, &NodeReport)) {
-        let s = self.lock();
-        s.nodes.iter().for_each(|(id, n)| look(*id, &n.report));
+        for (id, received) in self.snapshot() {
+            look(id, &received.report);
+        }
     }
 
     /// The last reported status of the tasks that match `wanted`.
@@ -323,9 +325,10 @@ impl Dispatcher {
     /// The version of a node's rows that all living nodes hold, and the newest that any holds.
     pub(crate) fn held(&self, owner: NodeId, intent: &Intent) -> (Option<u64>, u64) {
         let living = intent.nodes.keys().copied();
-        let living = living.filter(|n| self.port.health(*n) == NodeHealth::Ready);
+        // Collected first, so that the backend is not called under the dispatcher's lock.
+        let living = Vec::from_iter(living.filter(|n| self.port.health(*n) == NodeHealth::Ready));
         let held = &self.lock().held;
-        (held.by_all(owner, living), held.newest(owner))
+        (held.by_all(owner, living.into_iter()), held.newest(owner))
     }
 
     /// Forgets nodes that the intent no longer has.

@@ -10,10 +10,10 @@ use std::{
 use cluster::{raft::Message, recovery::EPOCH};
 use netd_identity::IdentityError;
 use netd_rpc::{IDLE, frame, message::ToManager};
+use netd_sync::watch;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::TcpStream,
-    sync::watch,
     time::{MissedTickBehavior, interval, sleep, timeout},
 };
 

@@ -30,11 +30,9 @@ use model::{
     intent::{Intent, Role},
 };
 use netd_identity::{IdentityError, PeerId, Tls, admit_manager};
+use netd_sync::watch;
 use queue::Queue;
-use tokio::{
-    sync::{Notify, watch},
-    task::JoinHandle,
-};
+use tokio::{sync::Notify, task::JoinHandle};
 use writer::StreamWriter;
 
 /// A manager's log position, as carried in a pong.

@@ -17,7 +17,8 @@ use cluster::{
     state::{Command, RequestOutcome, State},
 };
 use model::Intent;
-use tokio::sync::{oneshot, watch};
+use netd_sync::watch;
+use tokio::sync::oneshot;
 
 use super::{ProposeError, StoreError};
 

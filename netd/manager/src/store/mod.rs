@@ -28,7 +28,8 @@ use cluster::{
 use driver::{StoreRequest, StoreShared, StoreThread};
 use files::LogFiles;
 use model::{Code, Intent};
-use tokio::sync::{oneshot, watch};
+use netd_sync::watch;
+use tokio::sync::oneshot;
 
 pub use driver::RaftSender;
 
@@ -319,8 +320,12 @@ impl Store {
     }
 
     /// Reads the whole state, including secrets. `f` must be quick, because it blocks applying entries.
+    ///
+    /// The state is too large to copy for each reader, so `f` runs under its lock, and must not call this method again.
     pub fn with<T>(&self, f: impl FnOnce(&State) -> T) -> T {
-        f(&self.shared.state.read().unwrap_or_else(|e| e.into_inner()))
+        netd_sync::without_reentry("the managers' state", || {
+            f(&self.shared.state.read().unwrap_or_else(|e| e.into_inner()))
+        })
     }
 
     /// Term, leader, indices, voters.

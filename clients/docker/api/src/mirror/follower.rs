@@ -3,18 +3,19 @@
 //! netd answers a new watch with all that it knows, then `synced`. So a follower catches up on request by reopening its
 //! watch at the last position, which costs only the changes.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
 
 use model::{
     ApiError, Code, Map,
     api::{LineKind, NodeView, WatchLine},
 };
 use netd_client::{Client, WatchEvent};
+use netd_sync::watch;
 use serde::de::DeserializeOwned;
-use tokio::{
-    sync::watch,
-    time::{sleep, timeout},
-};
+use tokio::time::{sleep, timeout};
 
 use super::cluster::{Cluster, Kind};
 
@@ -27,18 +28,24 @@ type Field<T> = fn(&mut Cluster) -> &mut Map<String, T>;
 pub(super) struct Shared {
     pub(super) netd: Client,
     pub(super) cluster: watch::Sender<Arc<Cluster>>,
+    /// Held during a change of `cluster`, so that the observer sees the changes in their order.
+    pub(super) changing: Mutex<()>,
     pub(super) syncs: [Syncs; Kind::COUNT],
     pub(super) observer: Box<Observer>,
 }
 
 impl Shared {
     fn change(&self, edit: impl FnOnce(&mut Cluster)) {
-        self.cluster.send_modify(|cluster| {
-            let before = cluster.clone();
-            let now = Arc::make_mut(cluster);
-            edit(now);
+        // The observer writes to a channel of its own, so it cannot run within an update of this one.
+        netd_sync::without_reentry("the mirror", || {
+            let _changing = self.changing.lock().unwrap_or_else(PoisonError::into_inner);
+            let before = self.cluster.borrow();
+            let mut now = Cluster::clone(&before);
+            edit(&mut now);
             now.update_indices(&before);
-            (self.observer)(&before, cluster);
+
+            (self.observer)(&before, &now);
+            self.cluster.send_replace(Arc::new(now));
         });
     }
 

@@ -8,7 +8,7 @@ use std::{sync::Arc, time::Duration};
 use futures_util::future::join_all;
 use netd_client::Client;
 use netd_swarm::{Error, Result};
-use tokio::sync::watch;
+use netd_sync::watch;
 
 pub(crate) use cluster::{Cluster, Kind};
 use follower::{Follower, Shared};
@@ -25,6 +25,7 @@ impl Mirror {
         let shared = Arc::new(Shared {
             netd,
             cluster: watch::Sender::default(),
+            changing: Default::default(),
             syncs: Default::default(),
             observer: Box::new(observer),
         });

@@ -21,10 +21,10 @@ fn names_by_udp_and_tcp_follow_table_and_view() {
             ["10.77.0.2", "10.77.1.1", "NXDomain"]
         );
         // More than a datagram holds.
-        tables.send(table(200)).unwrap();
+        tables.send_replace(table(200));
         assert!(udp(&task, "tasks.web.").await.split(' ').count() < 80);
         assert_eq!(tcp(&task, &["tasks.web."]).await[0].split(' ').count(), 200);
-        tables.send(table(0)).unwrap();
+        tables.send_replace(table(0));
         assert_eq!(udp(&task, "tasks.web.").await, "NoError");
         // Another view, the same sockets.
         assert!(server.sync(wanted(&[(&task, &[SECRET])])).await.is_empty());
@@ -44,7 +44,7 @@ fn the_prepared_table_follows_and_is_never_used_stale() {
         assert!(server.sync(wanted(&[(&task, &[APP])])).await.is_empty());
         let is_prepared = |networks| server.context.prepared.get(&tables.borrow(), &view(networks)).is_some();
         for endpoints in [3, 1, 15] {
-            tables.send(table(endpoints)).unwrap();
+            tables.send_replace(table(endpoints));
             assert!(!is_prepared(&[APP]), "the runtime's only thread has not yielded yet");
             let began = Instant::now();
             while !is_prepared(&[APP]) {

@@ -7,7 +7,6 @@ use super::*;
 /// A daemon killed soon after meeting its peers must keep their rows. Otherwise a restart without peers would withdraw
 /// them from the kernel.
 #[tokio::test(flavor = "multi_thread")]
-#[allow(clippy::disallowed_methods, reason = "the test depends on real time")]
 async fn what_was_heard_is_on_disk_soon() {
     let mut all = Duration::ZERO;
     for _ in 0..5 {

@@ -20,11 +20,12 @@ use model::{
 };
 use netd_identity::{IdentityError, PeerId, admit_node};
 use netd_rpc::{HANDSHAKE, MAX_UP, frame, message::ToNode};
+use netd_sync::watch;
 use requests::RunningRequests;
 use state_machine::{IntentUpdate, SessionAction, SessionEvent, SessionMachine, SessionNow};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
-    sync::{Notify, mpsc, watch},
+    sync::{Notify, mpsc},
     time::{sleep_until, timeout, timeout_at},
 };
 
