@@ -9,6 +9,7 @@ use anyhow::Context;
 use clap::Parser;
 use netd_config::{Config, ConfigError, LogFormat};
 use netd_lifecycle::{Daemon, Plugins};
+use netd_watchdog::watch_task;
 use tokio::signal::unix::{SignalKind, signal};
 
 // The daemon must never contain the simulator's injected faults.
@@ -115,10 +116,14 @@ fn open_many() {
 /// A hung disk, or the verifier during a growth of the maps, must not hold up a restart.
 /// Ending early is as safe as a crash.
 const STOP_LIMIT: std::time::Duration = std::time::Duration::from_secs(5);
+/// A hung runtime sees neither SIGTERM nor the end of [`STOP_LIMIT`]. After this long the watchdog ends the process.
+const FORCED_STOP_LIMIT: std::time::Duration = std::time::Duration::from_secs(8);
 
 async fn serve(config: Config) -> anyhow::Result<()> {
     let mut term = signal(SignalKind::terminate())?;
     let mut int = signal(SignalKind::interrupt())?;
+    netd_watchdog::start(&tokio::runtime::Handle::current(), FORCED_STOP_LIMIT).context("the watchdog cannot start")?;
+
     let socket = config.socket();
     let roles = config.socket.roles();
     let listener = netd_api::listen(&socket, !roles.is_empty())
@@ -130,13 +135,25 @@ async fn serve(config: Config) -> anyhow::Result<()> {
         query: |router, node, query| Box::pin(netd_api::query(router, node, query)),
     };
     let (daemon, mut fatal) = Daemon::start(config, plugins).await?;
-    let served = tokio::spawn(netd_api::serve(listener, netd_api::router(daemon.clone()), roles));
-    let feeds = tokio::spawn(netd_api::run_feeds(daemon.clone()));
-    let metrics = tokio::spawn(netd_api::run_metrics(daemon.clone()));
-    let streams = tokio::spawn(netd_api::serve_streams(daemon.clone()));
-    let register = tokio::spawn(netd_api::keep_register(daemon.clone()));
-    let https = tokio::spawn(netd_api::keep_https(daemon.clone()));
-    let images = tokio::spawn(netd_api::keep_images(daemon.clone()));
+    let served = tokio::spawn(watch_task(
+        "the API's socket",
+        netd_api::serve(listener, netd_api::router(daemon.clone()), roles),
+    ));
+    let feeds = tokio::spawn(watch_task("the feeds of watches", netd_api::run_feeds(daemon.clone())));
+    let metrics = tokio::spawn(watch_task("the metrics", netd_api::run_metrics(daemon.clone())));
+    let streams = tokio::spawn(watch_task(
+        "the streams between nodes",
+        netd_api::serve_streams(daemon.clone()),
+    ));
+    let register = tokio::spawn(watch_task(
+        "the register of volumes",
+        netd_api::keep_register(daemon.clone()),
+    ));
+    let https = tokio::spawn(watch_task("the HTTPS controller", netd_api::keep_https(daemon.clone())));
+    let images = tokio::spawn(watch_task(
+        "the image controller",
+        netd_api::keep_images(daemon.clone()),
+    ));
     let ready = {
         let daemon = daemon.clone();
         tokio::spawn(async move {

@@ -9,6 +9,7 @@ pub mod encryption;
 pub mod exec;
 mod flows;
 pub mod half_alive;
+pub mod hangs;
 pub mod https;
 pub mod load;
 pub mod managers;

@@ -59,6 +59,7 @@ mod external_signer;
 mod false_verdicts;
 mod global_services;
 mod half_alive;
+mod hung_managers;
 mod identity;
 mod ipv6_underlay;
 mod ipvs;

@@ -42,6 +42,9 @@ const LEADER: Duration = Duration::from_secs(10);
 /// After this long without a leader, a read returns local state marked as stale.
 const READ: Duration = Duration::from_millis(1500);
 
+/// How long a replaced leader may still take to answer. One that has handed over on request answers well within this.
+const REPLACED_LEADER: Duration = Duration::from_secs(2);
+
 /// Retry delay, unless an event prompts a retry.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
@@ -171,7 +174,7 @@ async fn to_leader(
     req: &Repeatable,
     next: Next,
 ) -> Response {
-    let until = Instant::now() + LEADER;
+    let mut until = Instant::now() + LEADER;
     let mut leader = m.leader();
     let mut last = String::new();
     loop {
@@ -190,11 +193,18 @@ async fn to_leader(
                 }
             }
             _ if origin != Origin::Socket => return not_leader(),
-            Leader::Other { node, addr } => match Box::pin(pass(m, node, &addr, req)).await {
-                Ok(answer) if !answer.headers().contains_key(NOT_LEADER) => return answer,
-                Ok(_) => last = format!("{node} is no longer the leader"),
-                Err(e) => last = format!("{node} ({addr}): {e}"),
-            },
+            Leader::Other { node, addr } => {
+                match Box::pin(pass_unless_replaced(m, node, &addr, req)).await {
+                    Ok(answer) if !answer.headers().contains_key(NOT_LEADER) => return answer,
+                    Ok(_) => last = format!("{node} is no longer the leader"),
+                    Err(e) => last = format!("{node} ({addr}): {e}"),
+                }
+
+                // A hung leader may have used up the time. Its successor still gets the request.
+                if is_successor(&leader.borrow(), node) {
+                    until = until.max(Instant::now() + RETRY_DELAY);
+                }
+            }
             Leader::Nobody => {}
         }
         if c.manager_now().is_none() {
@@ -269,6 +279,28 @@ async fn settle(m: &Manager) -> Result<(), String> {
             return Err(why);
         }
         let _ = tokio::time::timeout(left.min(RETRY_DELAY), status.changed()).await;
+    }
+}
+
+/// Whether a leader is known, and is not `former`.
+fn is_successor(leader: &Leader, former: NodeId) -> bool {
+    match leader {
+        Leader::Me => true,
+        Leader::Other { node, .. } => *node != former,
+        Leader::Nobody => false,
+    }
+}
+
+/// Like [`pass`], but gives up soon after another manager has taken the lead. A hung leader keeps its connections open.
+async fn pass_unless_replaced(m: &Manager, node: NodeId, addr: &str, req: &Repeatable) -> std::io::Result<Response> {
+    let replaced = async {
+        // The channel stays open, because `m` holds its sender.
+        let _ = m.leader().wait_for(|leader| is_successor(leader, node)).await;
+        tokio::time::sleep(REPLACED_LEADER).await;
+    };
+    tokio::select! {
+        answer = pass(m, node, addr, req) => answer,
+        () = replaced => Err(std::io::Error::other("it has lost the lead, and does not answer")),
     }
 }
 

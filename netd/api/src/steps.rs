@@ -31,7 +31,11 @@ pub(crate) struct Steps {
     pub(crate) vocabularies: older_client::Vocabularies,
 }
 
-pub(crate) async fn run(State(steps): State<Arc<Steps>>, mut req: Request, next: Next) -> Response {
+pub(crate) async fn run(State(steps): State<Arc<Steps>>, req: Request, next: Next) -> Response {
+    netd_watchdog::watch_task(steps.access.path, run_steps(&steps, req, next)).await
+}
+
+async fn run_steps(steps: &Steps, mut req: Request, next: Next) -> Response {
     DefaultBodyLimit::max(MAX_BODY).apply(&mut req);
     let permitted = |req| async { steps.check_and_route(req, next).await.into_response() };
     // The client's own node has marked a request that another node sends, and translates the answer.

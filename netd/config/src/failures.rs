@@ -3,7 +3,10 @@
 use std::{
     collections::BTreeMap,
     fmt::Display,
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{
+        Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicUsize, Ordering},
+    },
     time::{Duration, Instant},
 };
 
@@ -12,6 +15,9 @@ const SHOWN: Duration = Duration::from_secs(300);
 /// A write that takes longer has stalled.
 const STALL: Duration = Duration::from_secs(10);
 const MAX_SHOWN: usize = 16;
+
+/// The length of `Register::writes`, for a reader that must not wait for the register's lock.
+static RUNNING_WRITES: AtomicUsize = AtomicUsize::new(0);
 
 struct Register {
     /// By the work that failed.
@@ -59,16 +65,25 @@ pub fn clear() {
     register().failures.clear();
 }
 
-/// Runs a write to the state folder, so that [`has_stalled_write`] sees it.
+/// Runs a write to the state folder, so that [`is_writing`] and [`has_stalled_write`] see it.
 pub fn watch_write<T>(write: impl FnOnce() -> T) -> T {
     let start = Instant::now();
     register().writes.push(start);
+
+    RUNNING_WRITES.fetch_add(1, Ordering::Relaxed);
     let result = write();
+    RUNNING_WRITES.fetch_sub(1, Ordering::Relaxed);
+
     let writes = &mut register().writes;
     if let Some(at) = writes.iter().position(|other| *other == start) {
         writes.swap_remove(at);
     }
     result
+}
+
+/// Whether a write to the state folder is under way. It takes no lock.
+pub fn is_writing() -> bool {
+    RUNNING_WRITES.load(Ordering::Relaxed) > 0
 }
 
 pub fn has_stalled_write() -> bool {

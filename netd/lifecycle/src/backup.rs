@@ -32,7 +32,15 @@ const UNUSED_ID: NodeId = NodeId(u32::MAX as u64);
 /// Creates an encrypted backup of the managers' state.
 pub async fn backup(m: &Manager, secret: &str) -> Result<BackupAnswer, ApiError> {
     let secret = decode_base64(secret, "the passphrase")?;
-    let (index, cluster, state) = m.store.with(|s| (s.applied(), s.intent().cluster.clone(), s.encode()));
+
+    // A large state takes long to encode. On a copy and on another thread, that holds up neither Raft nor the API.
+    let store = m.store.clone();
+    let encoded = tokio::task::spawn_blocking(move || {
+        let state = store.with(State::clone);
+        (state.applied(), state.intent().cluster.clone(), state.encode())
+    });
+    let (index, cluster, state) = encoded.await.map_err(|e| ApiError::internal("the backup", e))?;
+
     let content = BackupContent {
         made_ms: Some(now_ms()),
         cluster: cluster.clone(),

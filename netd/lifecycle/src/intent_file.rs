@@ -73,7 +73,7 @@ impl IntentFile {
                 let path = self.state.join(CHANGES);
                 let mut file = OpenOptions::new().append(true).create(true).mode(0o600).open(path)?;
                 file.write_all(&line)?;
-                file.sync_data()?;
+                netd_config::failures::watch_write(|| file.sync_data())?;
                 self.changes_bytes += line.len();
                 self.saved = now.clone();
                 return Ok(());

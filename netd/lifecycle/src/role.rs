@@ -3,9 +3,13 @@
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use model::{ApiError, Code, NodeId, intent::Role};
-use netd_agent::address::{self, bind_rpc};
+use netd_agent::{
+    address::{self, bind_rpc},
+    dispatcher_client::DispatcherClient,
+};
 use netd_manager::{Leader, Manager, ManagerParts};
 use netd_rpc::LocalManager;
+use netd_sync::watch;
 use tokio::net::TcpListener;
 
 use crate::{
@@ -111,6 +115,7 @@ impl ClusterMember {
                 }
             }
         });
+        self.spawn(follow_leader_with_stream(m.leader(), self.to_manager.clone()));
         let to_manager = self.to_manager.clone();
         let mut superseded = m.peers.superseded();
         self.spawn(async move {
@@ -247,6 +252,19 @@ impl ClusterMember {
             bind_rpc(self.rpc_listen()).await.map_err(|e| e.message)?;
         }
         Ok(self.rpc_addr())
+    }
+}
+
+/// Moves this manager's own stream to each new leader.
+///
+/// A former leader normally names its successor on the stream. One that hangs cannot, and keeps the stream open.
+async fn follow_leader_with_stream(mut leader: watch::Receiver<Leader>, to_manager: DispatcherClient) {
+    while leader.changed().await.is_ok() {
+        if let Leader::Other { addr, .. } = &*leader.borrow_and_update()
+            && let Ok(addr) = addr.parse()
+        {
+            to_manager.prefer(addr);
+        }
     }
 }
 

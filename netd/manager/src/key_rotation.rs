@@ -19,6 +19,7 @@ use model::{
     intent::{Intent, Role},
 };
 use netd_identity::{ClusterSecrets, IdentityError, Root, UnlockKey, Vault};
+use netd_watchdog::with_keepalive;
 
 use crate::{Manager, store::Store};
 
@@ -272,7 +273,7 @@ impl Manager {
         let unlock = now.secrets.unlock.clone();
         if vault_differs(&self.node.vault, unlock.as_ref()) {
             let sealed = unlock.is_some();
-            self.node.seal(unlock).await?;
+            with_keepalive(self.node.seal(unlock)).await?;
             tracing::info!(sealed, "applied autolock to this manager's keys on disk");
         }
         if !self.leads() {
@@ -347,7 +348,7 @@ pub(crate) async fn keep(m: Weak<Manager>) {
         // Coalesce a burst of reports.
         if !ticked {
             let pause = PAUSE.max(netd_rpc::report_interval(&intents.borrow()));
-            tokio::time::sleep(pause).await;
+            with_keepalive(tokio::time::sleep(pause)).await;
         }
     }
 }

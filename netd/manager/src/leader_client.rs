@@ -24,6 +24,7 @@ use model::{ApiError, Code, Intent, NodeId};
 use netd_identity::{IdentityError, PeerId, Tls, admit_manager};
 use netd_rpc::{CHANGE_TIMEOUT, HANDSHAKE, MAX_DOWN, frame, message::ToManager};
 use netd_sync::watch;
+use netd_watchdog::with_keepalive;
 use tokio::{net::TcpStream, time::timeout};
 use tower::ServiceExt;
 
@@ -117,6 +118,8 @@ impl LeaderClient {
             }
             // No response will come from the old address.
             Ok(_) = intent.wait_for(elsewhere) => Err(Error::new(ErrorKind::NotConnected, "its address changed")),
+            // A controller that waits here for a slow manager does not hang.
+            never = with_keepalive(std::future::pending()) => never,
         }
     }
 

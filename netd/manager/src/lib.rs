@@ -44,6 +44,7 @@ mod worker_access;
 
 use std::{
     collections::BTreeMap,
+    pin::pin,
     sync::{Arc, Mutex, MutexGuard, OnceLock, Weak},
     time::{Duration, Instant},
 };
@@ -70,6 +71,7 @@ use netd_rpc::{
     message::{NodeAnswer, NodeQuery},
 };
 use netd_sync::watch;
+use netd_watchdog::{watch_controller, watch_task};
 use raft_transport::RaftTransportConfig;
 use store::{ProposeError, Store};
 use task_trouble::{TaskTrouble, says_something};
@@ -86,6 +88,8 @@ pub use task_check::{ResolvedImage, without_binds};
 
 /// How long a living node has to answer a question.
 const ASK: Duration = Duration::from_secs(3);
+/// How often the wait for a node's answer checks whether that node has died.
+const DEATH_CHECK: Duration = Duration::from_millis(250);
 /// Longest wait for a leader to carry a command out.
 const PATIENCE: Duration = Duration::from_secs(10);
 /// Retry delay, unless an event prompts a retry.
@@ -205,13 +209,24 @@ impl Manager {
             known.watch(),
             m.held_slots_problem.clone(),
         ));
-        running.spawn(async move { dispatcher.serve(listener, tls).await });
-        running.spawn(leadership::follow(weak.clone(), reach));
-        running.spawn(node_monitor::run(weak.clone()));
-        running.spawn(rollouts::run(weak.clone()));
-        running.spawn(raft_members::keep(weak.clone(), known.clone()));
-        running.spawn(key_rotation::keep(weak));
-        running.spawn(intent_notices::run(m.store.intent(), known));
+        running.spawn(watch_task("the managers' port", async move {
+            dispatcher.serve(listener, tls).await
+        }));
+        running.spawn(watch_task(
+            "the tracking of the leader",
+            leadership::follow(weak.clone(), reach),
+        ));
+        running.spawn(watch_controller("the node monitor", node_monitor::run(weak.clone())));
+        running.spawn(watch_controller("the rollouts", rollouts::run(weak.clone())));
+        running.spawn(watch_controller(
+            "Raft's membership",
+            raft_members::keep(weak.clone(), known.clone()),
+        ));
+        running.spawn(watch_controller("the rotation of keys", key_rotation::keep(weak)));
+        running.spawn(watch_task(
+            "the notices of the intent",
+            intent_notices::run(m.store.intent(), known),
+        ));
         drop(running);
         m
     }
@@ -409,18 +424,26 @@ impl Manager {
             .collect()
     }
 
+    /// Asks every living node. A node that is found dead meanwhile is left out, as it would have been a moment later.
     async fn ask_all(&self, ask: NodeQuery) -> Vec<(NodeId, Result<NodeAnswer, String>)> {
         let nodes = self.living(&self.node.intent(), &self.node.facts(), self.node.me);
-        let asks = nodes.into_iter().map(|node| {
-            let ask = ask.clone();
-            async move {
-                (
-                    node,
-                    self.dispatcher.ask(node, ask, ASK).await.map_err(|e| e.to_string()),
-                )
+        let asks = nodes.into_iter().map(|node| self.ask_while_living(node, ask.clone()));
+        join_all(asks).await.into_iter().flatten().collect()
+    }
+
+    async fn ask_while_living(&self, node: NodeId, ask: NodeQuery) -> Option<(NodeId, Result<NodeAnswer, String>)> {
+        let mut answer = pin!(self.dispatcher.ask(node, ask, ASK));
+        loop {
+            // Polled, because a wait on the facts would wake one future for each node at each change.
+            if let Ok(answer) = tokio::time::timeout(DEATH_CHECK, answer.as_mut()).await {
+                return Some((node, answer.map_err(|e| e.to_string())));
             }
-        });
-        join_all(asks).await
+
+            let health = self.node.facts().health.get(&node).copied();
+            if node != self.node.me && matches!(health, Some(NodeHealth::Down | NodeHealth::DaemonDown)) {
+                return None;
+            }
+        }
     }
 
     /// Subnets that living nodes route outside of netd.

@@ -19,6 +19,7 @@ use model::{
     intent::{PortKey, Service},
     spec::Condition,
 };
+use netd_watchdog::with_keepalive;
 use tokio::time::sleep_until;
 
 use crate::{Manager, dispatcher::Leader, image_gate};
@@ -51,6 +52,8 @@ pub(crate) async fn run(m: Weak<Manager>) {
             r = gates.changed(), if !open.names.is_empty() => if r.is_err() { return },
             r = leader.changed() => if r.is_err() { return },
             () = sleep_until(timer.into()), if due.is_some() => {}
+            // Without a rollout, nothing else would show the watchdog that this loop still runs.
+            () = with_keepalive(std::future::pending()) => {}
         }
         let Some(m) = m.upgrade() else {
             return;

@@ -181,7 +181,11 @@ impl ClientMachine {
 
             (Streaming(_), Received(message)) => self.receive(now, message),
             (Streaming(_), Queued(message)) => self.actions.push(ClientAction::Send(message)),
-            (Streaming(_), Prefer(addr)) => self.dial_leader(now, addr),
+            (Streaming(_), Prefer(addr)) => {
+                // A retry must not return to the leader that an earlier stream announced, which may hang.
+                self.announced_leader = None;
+                self.dial_leader(now, addr);
+            }
             // The leader may be busy, or not know this node's new certificate yet. Nobody announces it twice.
             (Streaming(stream), LeaderUnreachable) => {
                 stream.dialling = None;

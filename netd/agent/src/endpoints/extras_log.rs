@@ -79,7 +79,7 @@ impl ExtrasLog {
             }
         };
         file.write_all_at(text, self.end as u64)?;
-        file.sync_data()?;
+        netd_config::failures::watch_write(|| file.sync_data())?;
         (self.end, self.file) = (self.end + text.len(), Some(file));
         Ok(())
     }

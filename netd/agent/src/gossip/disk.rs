@@ -61,7 +61,7 @@ fn overwrite(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
     let file = fs::File::options().write(true).open(path)?;
     file.write_all_at(bytes, 0)?;
     file.set_len(bytes.len() as u64)?;
-    file.sync_all()
+    failures::watch_write(|| file.sync_all())
 }
 
 fn decode_view(bytes: &[u8]) -> postcard::Result<SavedView> {

@@ -192,8 +192,9 @@ impl Dispatcher {
             s.count += 1;
             s.count
         };
+        let _forget = ForgetQuery { dispatcher: self, id };
         let until = Instant::now() + timeout * 2;
-        let got = loop {
+        loop {
             let (tx, rx) = oneshot::channel();
             self.lock().asked.insert(id, (node, tx));
             // A disconnected node retries only every few seconds, so allow it twice the time to connect.
@@ -212,9 +213,7 @@ impl Dispatcher {
                 Ok(None) => tokio::time::sleep(ANEW).await,
                 Err(_) => break Err(AskError::Timeout(node)),
             }
-        };
-        self.lock().asked.remove(&id);
-        got
+        }
     }
 
     /// Waits for a node's stream. After a leader change, all nodes reconnect quickly.
@@ -350,6 +349,18 @@ impl Dispatcher {
 
     fn bump(&self) {
         bump(&self.changed);
+    }
+}
+
+/// Removes a query from the open ones, also if its caller has stopped waiting.
+struct ForgetQuery<'a> {
+    dispatcher: &'a Dispatcher,
+    id: u64,
+}
+
+impl Drop for ForgetQuery<'_> {
+    fn drop(&mut self) {
+        self.dispatcher.lock().asked.remove(&self.id);
     }
 }
 

@@ -20,7 +20,7 @@ use model::Intent;
 use netd_sync::watch;
 use tokio::sync::oneshot;
 
-use super::{ProposeError, StoreError};
+use super::{ProposeError, StoreError, stall_filter::withhold_claims_while_stalled};
 
 /// Maximum inputs that share one disk write.
 pub(super) const BATCH: usize = 512;
@@ -121,7 +121,7 @@ impl<D: Disk> StoreThread<D> {
         let mut driver = StoreThread {
             manager,
             shared: Arc::new(shared),
-            transport,
+            transport: withhold_claims_while_stalled(transport),
             proposals: BTreeMap::new(),
             reads: BTreeMap::new(),
             changes: BTreeMap::new(),
@@ -166,6 +166,7 @@ impl<D: Disk> StoreThread<D> {
                     ask => self.take(ask),
                 }
             }
+            netd_watchdog::check_if_overdue();
             self.handle(Input::Tick);
             self.work()?;
         }

@@ -8,6 +8,7 @@
 
 mod driver;
 mod files;
+mod stall_filter;
 #[cfg(test)]
 mod tests;
 
@@ -29,6 +30,7 @@ use driver::{StoreRequest, StoreShared, StoreThread};
 use files::LogFiles;
 use model::{Code, Intent};
 use netd_sync::watch;
+use netd_watchdog::with_keepalive;
 use tokio::sync::oneshot;
 
 pub use driver::RaftSender;
@@ -300,7 +302,7 @@ impl Store {
         if self.asks.send(ask).is_err() {
             return unavailable(&self.why_gone());
         }
-        match tokio::time::timeout(PATIENCE, answered).await {
+        match with_keepalive(tokio::time::timeout(PATIENCE, answered)).await {
             Ok(Ok(answer)) => answer,
             Ok(Err(_)) => unavailable(&self.why_gone()),
             Err(_) if self.status().disk_full => unavailable("the disk of this manager's log is full"),
@@ -340,7 +342,8 @@ impl Store {
 
     /// Waits until the entry at `index` is applied here. Never completes if the thread has stopped.
     pub async fn reached(&self, index: u64) {
-        if self.shared.applied.subscribe().wait_for(|a| *a >= index).await.is_err() {
+        let mut applied = self.shared.applied.subscribe();
+        if with_keepalive(applied.wait_for(|a| *a >= index)).await.is_err() {
             std::future::pending::<()>().await;
         }
     }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use nix::sys::signal::Signal;
 
-use crate::exec::Process;
+use crate::exec::{Output, Process};
 use crate::host::Host;
 
 /// A daemon that is not ready after this time has failed.
@@ -173,6 +173,12 @@ impl Host {
             .with_context(|| format!("no netd on {}", self.name()))?;
         netd.signal(Signal::SIGTERM)?;
         Ok(netd.wait(Duration::from_secs(10))?.code)
+    }
+
+    /// Waits up to `limit` for netd to end by itself, and returns its exit code and its log.
+    pub fn wait_for_netd(&self, limit: Duration) -> anyhow::Result<Output> {
+        let netd = self.daemons()?.netd.take();
+        netd.with_context(|| format!("no netd on {}", self.name()))?.wait(limit)
     }
 
     /// Simulates a power cut: disconnects the host and kills all its processes, including tasks, which have their own
