@@ -6,6 +6,7 @@ use tests::{
     containers::crash,
     encryption::provide_wireguard,
     half_alive::{HalfFault, Undo, filter_at_switch},
+    hangs::freeze_all_but_raft,
 };
 
 use super::processes::running_tasks;
@@ -78,6 +79,15 @@ fn begin<'a>(storm: &'a Storm, kind: Kind, host: &'a Host, peer: &'a Host) -> Re
         Kind::PauseNetd => {
             host.pause_netd()?;
             Box::new(|| host.resume_netd())
+        }
+        Kind::HangManager => {
+            let mut freezer = freeze_all_but_raft(host)?;
+            Box::new(move || {
+                // After a long fault netd has exited by itself. After a short one it might be just about to.
+                freezer.kill();
+                host.kill_netd()?;
+                host.start_netd().map(drop)
+            })
         }
         Kind::KillRunner => {
             host.kill_runner()?;

@@ -3,10 +3,12 @@
 mod calm;
 mod evidence;
 mod faults;
+mod hung_leader;
 mod invariants;
 mod judges;
 mod processes;
 mod schedule;
+mod stopped_daemons;
 mod storm;
 mod truth;
 mod tunnel;
@@ -67,6 +69,8 @@ fn run(storm: &Storm, seed: u64, seconds: u64) -> Result<()> {
     let before = measure(&survivors)?;
     let mut workload = deploy_in_plain(storm)?;
     truth::endure(storm, &schedule, &mut workload)?;
+    hung_leader::check_takeover(storm, &nodes[schedule.expendable()[0]], &workload)?;
+    stopped_daemons::check_traffic(storm, &nodes[schedule.expendable()[1]], survivors[1], &mut workload)?;
     let mut tunnel = Tunnel::new(storm);
     tunnel.apply(TunnelChange::Encrypt(true))?;
     tunnel.record_when_on()?;

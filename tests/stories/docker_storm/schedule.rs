@@ -14,6 +14,8 @@ pub(super) enum Kind {
     KillNetd,
     StopNetd,
     PauseNetd,
+    /// Freezes all threads of a manager's netd except Raft's.
+    HangManager,
     KillRunner,
     KillDockerd,
     KillContainers,
@@ -36,10 +38,11 @@ pub(super) enum Layer {
 }
 
 impl Kind {
-    const ALL: [Kind; 18] = [
+    const ALL: [Kind; 19] = [
         Kind::KillNetd,
         Kind::StopNetd,
         Kind::PauseNetd,
+        Kind::HangManager,
         Kind::KillRunner,
         Kind::KillDockerd,
         Kind::KillContainers,
@@ -68,7 +71,10 @@ impl Kind {
     }
 
     fn ends_a_daemon(self) -> bool {
-        matches!(self, Kind::KillNetd | Kind::StopNetd | Kind::KillRunner | Kind::Reboot)
+        matches!(
+            self,
+            Kind::KillNetd | Kind::StopNetd | Kind::HangManager | Kind::KillRunner | Kind::Reboot
+        )
     }
 }
 
@@ -125,6 +131,11 @@ impl Schedule {
             lasting: lasting(seed, seconds, survivors),
         }
     }
+
+    /// A manager and a worker whose daemons may end.
+    pub(super) fn expendable(&self) -> [usize; 2] {
+        successors(self.survivors)
+    }
 }
 
 /// Shuffles the events, and spreads them over the first 50 s of the minute from `start`.
@@ -146,6 +157,9 @@ fn faults(rng: &mut StdRng, seconds: u64, survivors: [usize; 2]) -> BTreeMap<(us
                 let last = tracks.get(&(*node, kind.layer())).and_then(|track| track.last());
                 last.map_or(at, |(start, fault)| at.max(start + fault.seconds))
             });
+            if kind == Kind::HangManager {
+                nodes.retain(|node| *node < MANAGERS);
+            }
             let fault = Fault {
                 kind,
                 node: nodes[0],
@@ -158,12 +172,17 @@ fn faults(rng: &mut StdRng, seconds: u64, survivors: [usize; 2]) -> BTreeMap<(us
     tracks
 }
 
-/// Five successive seeds of three minutes have every kind.
-fn lasting(seed: u64, seconds: u64, [manager, worker]: [usize; 2]) -> Vec<(HalfFault, usize)> {
-    let (manager, worker) = (
+/// The next manager and the next worker.
+fn successors([manager, worker]: [usize; 2]) -> [usize; 2] {
+    [
         (manager + 1) % MANAGERS,
         MANAGERS + (worker + 1 - MANAGERS) % (NODES - MANAGERS),
-    );
+    ]
+}
+
+/// Five successive seeds of three minutes have every kind.
+fn lasting(seed: u64, seconds: u64, survivors: [usize; 2]) -> Vec<(HalfFault, usize)> {
+    let [manager, worker] = successors(survivors);
     let kinds = HalfFault::ALL
         .into_iter()
         .cycle()

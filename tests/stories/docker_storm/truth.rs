@@ -45,7 +45,7 @@ pub(super) fn endure(storm: &Storm, schedule: &Schedule, workload: &mut Workload
     calm::equals_intent(storm, workload)
 }
 
-fn put_a_task_on(storm: &Storm, workload: &mut Workload, node: &Host) -> Result<()> {
+pub(super) fn put_a_task_on(storm: &Storm, workload: &mut Workload, node: &Host) -> Result<()> {
     workload.apply(storm, Change::Scale("web", NODES as u32), 0)?;
     calm::settle(storm, workload)?;
     let has_task = || running_tasks(node).iter().any(|task| task.service == "web");

@@ -106,7 +106,11 @@ fn server_spec(name: &str, server: &Server) -> Result<Value> {
         "publish": [{"published": port, "target": 80, "proto": "tcp"}],
         "update": {"order": order, "parallelism": 2, "monitor_ms": 500, "failure_action": "continue"},
         "drain_timeout_ms": 1000,
-        "labels": {"netd.policy.in": "enforce", "netd.allow.from": if name == "web" { "asker" } else { "asker:80, cache" }},
+        "labels": {
+            "netd.policy.in": "enforce",
+            "netd.policy.out": "enforce",
+            "netd.allow.from": if name == "web" { "asker" } else { "asker:80, cache" },
+        },
     }))
 }
 
@@ -138,7 +142,12 @@ pub(super) fn start_askers(storm: &Storm) -> Result<()> {
     // Policy closes the UDP of db to the askers, on the network whose addresses pass from task to task.
     let script = "while :; do $0 tally --to db:80 --udp --rate 2 --duration 4 >>$1.forbidden & $0 tally --to web:80 --udp --rate 5 --duration 5 >>$1; wait; done";
     let command = json!(["sh", "-c", script, storm.manager().tool(), folder.join(ASKER)]);
-    let spec = json!({"mode": "global", "networks": ["app", "small"], "command": command});
+    let spec = json!({
+        "mode": "global",
+        "networks": ["app", "small"],
+        "command": command,
+        "labels": {"netd.policy.in": "enforce", "netd.policy.out": "enforce"},
+    });
     storm.write("PUT", &format!("/v1/services/{ASKER}"), &spec)
 }
 
