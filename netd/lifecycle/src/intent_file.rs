@@ -14,7 +14,7 @@ use std::{
 
 use model::{Intent, intent::IntentDelta};
 use netd_manager::Manager;
-use tokio::sync::watch;
+use netd_sync::watch;
 
 /// The snapshot.
 pub(crate) const SNAPSHOT: &str = "intent.json";
@@ -73,7 +73,7 @@ impl IntentFile {
                 let path = self.state.join(CHANGES);
                 let mut file = OpenOptions::new().append(true).create(true).mode(0o600).open(path)?;
                 file.write_all(&line)?;
-                file.sync_data()?;
+                netd_config::failures::watch_write(|| file.sync_data())?;
                 self.changes_bytes += line.len();
                 self.saved = now.clone();
                 return Ok(());

@@ -11,7 +11,7 @@ use std::{
 
 use cluster::gossip::{Counters, Reservation, SavedView};
 use netd_config::{failures, write_atomic};
-use tokio::sync::watch;
+use netd_sync::watch;
 
 use super::GossipError;
 
@@ -28,9 +28,9 @@ pub(super) struct GossipDisk {
 }
 
 /// One thread writes views. Only the newest waits for it, so that none pile up in front of a stalled disk.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 struct ViewQueue {
-    next: Option<SavedView>,
+    next: Option<Arc<SavedView>>,
     is_writing: bool,
     /// Of the last write.
     failure: Option<ErrorKind>,
@@ -61,7 +61,7 @@ fn overwrite(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
     let file = fs::File::options().write(true).open(path)?;
     file.write_all_at(bytes, 0)?;
     file.set_len(bytes.len() as u64)?;
-    file.sync_all()
+    failures::watch_write(|| file.sync_all())
 }
 
 fn decode_view(bytes: &[u8]) -> postcard::Result<SavedView> {
@@ -129,7 +129,7 @@ impl GossipDisk {
     pub(super) fn save_view(&self, view: SavedView) {
         let mut has_writer = false;
         self.queue.send_modify(|queue| {
-            queue.next = Some(view);
+            queue.next = Some(Arc::new(view));
             has_writer = std::mem::replace(&mut queue.is_writing, true);
         });
         if !has_writer {

@@ -17,9 +17,10 @@ use cluster::{
     state::{Command, RequestOutcome, State},
 };
 use model::Intent;
-use tokio::sync::{oneshot, watch};
+use netd_sync::watch;
+use tokio::sync::oneshot;
 
-use super::{ProposeError, StoreError};
+use super::{ProposeError, StoreError, stall_filter::withhold_claims_while_stalled};
 
 /// Maximum inputs that share one disk write.
 pub(super) const BATCH: usize = 512;
@@ -120,7 +121,7 @@ impl<D: Disk> StoreThread<D> {
         let mut driver = StoreThread {
             manager,
             shared: Arc::new(shared),
-            transport,
+            transport: withhold_claims_while_stalled(transport),
             proposals: BTreeMap::new(),
             reads: BTreeMap::new(),
             changes: BTreeMap::new(),
@@ -165,6 +166,7 @@ impl<D: Disk> StoreThread<D> {
                     ask => self.take(ask),
                 }
             }
+            netd_watchdog::check_if_overdue();
             self.handle(Input::Tick);
             self.work()?;
         }

@@ -8,6 +8,7 @@
 
 mod driver;
 mod files;
+mod stall_filter;
 #[cfg(test)]
 mod tests;
 
@@ -28,7 +29,9 @@ use cluster::{
 use driver::{StoreRequest, StoreShared, StoreThread};
 use files::LogFiles;
 use model::{Code, Intent};
-use tokio::sync::{oneshot, watch};
+use netd_sync::watch;
+use netd_watchdog::with_keepalive;
+use tokio::sync::oneshot;
 
 pub use driver::RaftSender;
 
@@ -299,7 +302,7 @@ impl Store {
         if self.asks.send(ask).is_err() {
             return unavailable(&self.why_gone());
         }
-        match tokio::time::timeout(PATIENCE, answered).await {
+        match with_keepalive(tokio::time::timeout(PATIENCE, answered)).await {
             Ok(Ok(answer)) => answer,
             Ok(Err(_)) => unavailable(&self.why_gone()),
             Err(_) if self.status().disk_full => unavailable("the disk of this manager's log is full"),
@@ -319,8 +322,12 @@ impl Store {
     }
 
     /// Reads the whole state, including secrets. `f` must be quick, because it blocks applying entries.
+    ///
+    /// The state is too large to copy for each reader, so `f` runs under its lock, and must not call this method again.
     pub fn with<T>(&self, f: impl FnOnce(&State) -> T) -> T {
-        f(&self.shared.state.read().unwrap_or_else(|e| e.into_inner()))
+        netd_sync::without_reentry("the managers' state", || {
+            f(&self.shared.state.read().unwrap_or_else(|e| e.into_inner()))
+        })
     }
 
     /// Term, leader, indices, voters.
@@ -335,7 +342,8 @@ impl Store {
 
     /// Waits until the entry at `index` is applied here. Never completes if the thread has stopped.
     pub async fn reached(&self, index: u64) {
-        if self.shared.applied.subscribe().wait_for(|a| *a >= index).await.is_err() {
+        let mut applied = self.shared.applied.subscribe();
+        if with_keepalive(applied.wait_for(|a| *a >= index)).await.is_err() {
             std::future::pending::<()>().await;
         }
     }
