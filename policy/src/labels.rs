@@ -22,7 +22,12 @@ pub(crate) fn get<'a>(spec: &'a ServiceSpec, key: &str) -> Option<&'a str> {
 }
 
 pub fn stack(spec: &ServiceSpec) -> Option<String> {
-    spec.labels.get(STACK).map(|name| name.to_ascii_lowercase())
+    stack_in(&spec.labels)
+}
+
+/// The stack that the labels of a service or a network name.
+pub fn stack_in(labels: &BTreeMap<String, String>) -> Option<String> {
+    labels.get(STACK).map(|name| name.to_ascii_lowercase())
 }
 
 fn refusal(key: &str, why: String) -> ApiError {

@@ -1,16 +1,14 @@
 //! `netctl policy learn`
 
-use std::collections::BTreeMap;
-
 use clap::Args;
 use model::{
-    ApiError, Code, Name, ServiceSpec,
+    ApiError, Code, Name,
     api::{NetworkView, PolicyEdge, PolicyView, ServiceView},
 };
-use policy::{End, Rule, labels, modes};
+use policy::{labels, modes};
 use serde_json::json;
 
-use super::allow_command;
+use super::{allow_command, stack_labels};
 use crate::{
     Run,
     context::Context,
@@ -22,7 +20,7 @@ pub(crate) struct LearnArgs {
     /// Only the traffic on this network.
     #[arg(long, value_name = "NETWORK")]
     network: Option<Name>,
-    /// Print labels for stack files instead of commands.
+    /// Print labels for stack files instead of commands, with the present modes.
     #[arg(long)]
     labels: bool,
 }
@@ -60,13 +58,16 @@ pub(super) async fn run(cx: &Context, mut view: PolicyView, args: &LearnArgs) ->
         )?;
     } else if args.labels {
         let services: Vec<ServiceView> = cx.client.get("/v1/services").await?;
-        output::stdout(&as_labels(
-            &view.edges,
-            &services
-                .into_iter()
-                .map(|view| (view.name, view.service.spec))
-                .collect(),
-        ))?;
+        let networks: Vec<NetworkView> = cx.client.get("/v1/networks").await?;
+        let specs = services
+            .into_iter()
+            .map(|view| (view.name, view.service.spec))
+            .collect();
+        let stacks_of_networks = networks
+            .into_iter()
+            .filter_map(|view| Some((view.name, labels::stack_in(&view.labels)?)))
+            .collect();
+        output::stdout(&stack_labels::render(&view, &specs, &stacks_of_networks))?;
     } else {
         output::stdout(&String::from_iter(view.edges.iter().map(command)))?;
     }
@@ -97,76 +98,10 @@ fn span(seconds: u64) -> String {
 }
 
 /// What has never passed may be an attack, so its line is a comment.
-fn command(edge: &PolicyEdge) -> String {
+pub(super) fn command(edge: &PolicyEdge) -> String {
     let command = allow_command(edge.missing.as_deref().unwrap_or_default());
     match edge.connections() {
         0 => format!("# {command}  # denied, last {} ago\n", span(edge.idle_s)),
         count => format!("{command}  # {}\n", counted(count, "connection")),
     }
-}
-
-/// A rule goes to its server, or else to its client. Each value includes the label's present entries.
-fn as_labels(edges: &[PolicyEdge], specs: &BTreeMap<Name, ServiceSpec>) -> String {
-    let (mut added, mut text) = (BTreeMap::<_, BTreeMap<_, Vec<String>>>::new(), String::new());
-    for edge in edges {
-        let rule = edge
-            .missing
-            .as_deref()
-            .filter(|_| edge.connections() > 0)
-            .and_then(|text| Rule::parse(text).ok()?.pop());
-        let (owner, key, other, ports) = match rule {
-            Some(Rule {
-                from,
-                to: End::Service(owner),
-                ports,
-            }) if specs.contains_key(&owner) && owner.as_str() != model::https::PROXY => {
-                (owner, labels::FROM, from, ports)
-            }
-            Some(Rule {
-                from: End::Service(owner),
-                to,
-                ports,
-            }) if specs.contains_key(&owner) => (owner, labels::TO, to, ports),
-            _ => {
-                text += &format!("# {}", command(edge).trim_start_matches("# "));
-                continue;
-            }
-        };
-        let stack = labels::stack(&specs[&owner]);
-        let short = match &other {
-            End::Service(name) => stack
-                .as_ref()
-                .and_then(|stack| name.as_str().strip_prefix(&format!("{stack}_"))?.parse().ok())
-                .map(End::Service),
-            _ => None,
-        };
-        added
-            .entry((stack, owner))
-            .or_default()
-            .entry(key)
-            .or_default()
-            .push(short.unwrap_or(other).with_ports(ports));
-    }
-    let mut heading = None;
-    for ((stack, owner), values) in added {
-        if heading.replace(stack.clone()).as_ref() != Some(&stack) {
-            text += &format!(
-                "--- # {}\nservices:\n",
-                stack
-                    .as_ref()
-                    .map_or("no stack".to_owned(), |stack| format!("stack {}", stack.escape_debug()))
-            );
-        }
-        let short = stack
-            .and_then(|stack| owner.as_str().strip_prefix(&format!("{stack}_")))
-            .unwrap_or(owner.as_str());
-        text += &format!("  {short}:\n    deploy:\n      labels:\n");
-        for (key, entries) in values {
-            text += &format!(
-                "        {key}: {}\n",
-                json!(labels::extended(&specs[&owner], key, entries))
-            );
-        }
-    }
-    text
 }

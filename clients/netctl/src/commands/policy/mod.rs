@@ -2,6 +2,7 @@
 
 mod learn;
 mod list;
+mod stack_labels;
 
 use clap::{Args, Subcommand};
 use model::{
