@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 pub use crate::field_set::{Field, FieldSet, Patch, Requirement};
 pub use crate::spec::ServiceFields;
 use crate::{
-    Map, Name, NodeId, Release, Shared, Vni,
+    Map, Name, NodeId, Outage, Release, Shared, Vni,
     caller_role::CallerRole,
     defaults::is_default,
     encryption::{DEFAULT_PORT, EncryptionPhase, Registration},
@@ -153,6 +153,9 @@ field_set! {
         /// It has not told the restored log yet what it holds.
         #[since(0, 4)]
         pub unmet: bool,
+        /// Why the node gets no new tasks, although it is not down. The leader sets and clears it.
+        #[since(0, 5)]
+        pub outage: Option<Outage>,
     }
 }
 

@@ -117,6 +117,7 @@ impl Load {
             intent: watch::channel(intent.clone()).1,
             facts: watch::channel(Arc::new(Facts::default())).1,
             only_add: false,
+            probe_key: None,
             config,
         };
         println!("services={}", self.services);
@@ -295,6 +296,7 @@ impl Load {
                     listening: vec![(Proto::Tcp, 80)],
                     ipv4_only: false,
                     awaits_ack: false,
+                    probe_key: None,
                     extras: Default::default(),
                 };
                 let key = RowKey::Endpoint(Self::endpoint(service, backend)?);

@@ -9,6 +9,7 @@ use model::{
 };
 
 use crate::{
+    frozen::FrozenGuard,
     party::Party,
     rule::{End, Ports, Rule},
     rule_set::RuleSet,
@@ -21,10 +22,13 @@ fn invalid(why: String) -> ApiError {
 
 impl RuleSet<'_> {
     /// `holder` finds the service of an endpoint's address. Among several common networks, one denial counts, since a name may lead there.
+    ///
+    /// The answer follows the rules, and names a guard among `frozen` that may judge otherwise.
     pub fn check(
         &self,
         question: &PolicyQuestion,
         holder: impl Fn(IpAddr) -> Option<Name>,
+        frozen: &[FrozenGuard],
     ) -> Result<PolicyAnswer, ApiError> {
         let asked = Rule::parse(&format!("{} {}", question.from, question.to)).map_err(invalid)?;
         let ([asked], Some(port)) = (
@@ -83,6 +87,12 @@ impl RuleSet<'_> {
         {
             answer = describe(denied);
             answer.why += &format!(" on {network}, though another of their networks lets it pass");
+        }
+        if let Some(guard) = frozen
+            .iter()
+            .find(|guard| guard.belongs_to(from) || guard.belongs_to(to))
+        {
+            answer.why += &format!("; but {}", guard.describe());
         }
         Ok(answer)
     }

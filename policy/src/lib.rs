@@ -5,6 +5,7 @@
 pub mod admission;
 mod check;
 pub mod edges;
+pub mod frozen;
 pub mod identity;
 pub mod labels;
 pub mod lower;

@@ -318,3 +318,57 @@ fn a_node_without_guards_needs_no_entries() {
     let tables = lower::tables(&Intent::default(), &BTreeMap::new());
     assert_eq!((tables.ranges.len(), tables.rules.len()), (0, 0));
 }
+
+#[test]
+fn a_rule_is_marked_unless_its_server_enforces() {
+    let mut intent = cluster();
+    add(
+        &mut intent,
+        "closed",
+        &[(labels::IN, "enforce"), (labels::OUT, "enforce")],
+    );
+    add(&mut intent, "watched", &[(labels::IN, "audit")]);
+    for (rule, mark) in [
+        ("web db:5432", Some("db has policy-in off")),
+        ("web watched", Some("watched has policy-in audit")),
+        ("web network:app", Some("network:app has policy-in off")),
+        ("web closed", None),
+        ("web outside:443", Some("web has policy-out off")),
+        ("closed outside:443", None),
+    ] {
+        intent.fields.cluster.policy_rules = [rule.to_owned()].into();
+        let set = RuleSet::new(&intent);
+        let (stored, origin) = &set.rules[0];
+        assert_eq!(
+            set.unenforced(stored, origin),
+            mark.map(|mark| format!("not enforced: {mark}")),
+            "{rule}"
+        );
+    }
+}
+
+#[test]
+fn a_frozen_guard_denies_the_new_tasks_that_it_knows_by_address() {
+    let guard = crate::frozen::FrozenGuard {
+        node: model::NodeId(2),
+        host: "n2".to_owned(),
+        outage: model::Outage::NetdStopped,
+        party: Party::of_service(&name("db"), &name("app")),
+    };
+    for (mode, rule, denies) in [
+        ("enforce", "web db:5432", true),
+        ("enforce", "label:tier=front network:app", true),
+        ("enforce", "network:app db", false),
+        ("enforce", "shop_db db", false),
+        ("audit", "web db:5432", false),
+    ] {
+        let mut intent = cluster();
+        add(&mut intent, "db", &[(labels::IN, mode)]);
+        intent.fields.cluster.policy_rules = [rule.to_owned()].into();
+        assert_eq!(
+            RuleSet::new(&intent).denies_new_tasks(&guard, &name("web")),
+            denies,
+            "{mode}: {rule}"
+        );
+    }
+}

@@ -2,13 +2,17 @@
 
 use std::collections::BTreeSet;
 
-use model::{Name, https::PROXY, spec::PolicyMode::Enforce};
+use model::{
+    Name,
+    https::PROXY,
+    spec::PolicyMode::{self, Enforce},
+};
 
 use crate::{
     admission, modes,
     party::network_around,
     rule::{End, Rule},
-    rule_set::RuleSet,
+    rule_set::{Origin, RuleSet},
     verdict::{published_targets, translations},
 };
 
@@ -54,6 +58,46 @@ impl RuleSet<'_> {
             "{} is a published port; rules name its target, {}",
             published.number, target.number
         ))
+    }
+
+    /// Why a rule restricts nothing: the end that should enforce it has a weaker mode.
+    ///
+    /// That end is the server. Only for a server outside the networks, which has no mode, it is the client.
+    pub fn unenforced(&self, rule: &Rule, origin: &Origin) -> Option<String> {
+        // netd writes these rules itself, whether or not the user wants policy.
+        if matches!(origin, Origin::Https(_)) {
+            return None;
+        }
+
+        if self.is_outside(&rule.to) {
+            let (client, mode) = self.weakest_mode(&rule.from, |modes| modes.outward)?;
+            return (mode != Enforce).then(|| format!("not enforced: {client} has policy-out {mode}"));
+        }
+        let (server, mode) = self.weakest_mode(&rule.to, |modes| modes.inward)?;
+        (mode != Enforce).then(|| format!("not enforced: {server} has policy-in {mode}"))
+    }
+
+    /// The most open of the services or the network that `end` matches, with its mode in one direction.
+    fn weakest_mode(&self, end: &End, direction: fn(modes::Modes) -> PolicyMode) -> Option<(End, PolicyMode)> {
+        let mut found = Vec::new();
+        for network in self.networks_of(end) {
+            if matches!(end, End::Network(_) | End::Range(_)) {
+                let modes = modes::of_endpoint(self.intent, None, network, &[]);
+                found.push((End::Network(network.clone()), direction(modes)));
+            }
+            for name in self.services(end) {
+                let is_on_network = self
+                    .intent
+                    .services
+                    .get(*name)
+                    .is_some_and(|service| service.spec.networks.contains(network));
+                if is_on_network {
+                    let modes = modes::of_endpoint(self.intent, Some(name), network, &[]);
+                    found.push((End::Service((*name).clone()), direction(modes)));
+                }
+            }
+        }
+        found.into_iter().min_by_key(|(_, mode)| *mode)
     }
 
     fn networks_of(&self, end: &End) -> BTreeSet<&Name> {

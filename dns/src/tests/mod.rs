@@ -124,6 +124,7 @@ pub(super) fn endpoint(net: u32, service: &str, slot: Option<u32>, host: u8, sta
         listening: vec![],
         ipv4_only: false,
         awaits_ack: false,
+        probe_key: None,
         extras: Default::default(),
     }
 }

@@ -18,6 +18,7 @@ pub mod names;
 pub mod options;
 pub mod policy;
 pub mod port_ranges;
+pub mod probe_cookie;
 pub mod sockets;
 pub mod underlay;
 

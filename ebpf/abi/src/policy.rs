@@ -60,6 +60,18 @@ pub mod state {
     pub const CELLS: usize = 5;
 }
 
+/// Values of [`Flow::probe`].
+pub mod probe {
+    /// The flow is a task's own.
+    pub const NONE: u8 = 0;
+    /// This node's netd is about to send the SYN.
+    pub const ANNOUNCED: u8 = 1;
+    /// The guard has let the SYN pass.
+    pub const PASSED: u8 = 2;
+    /// The entry of a probe is void after this many ticks.
+    pub const LIFETIME: u32 = 30;
+}
+
 /// The class id of the filter that runs a guard in one direction.
 pub const fn class_id(cell: u32, direction: u8) -> u32 {
     cell << 1 | direction as u32
@@ -137,8 +149,9 @@ impl RuleKey {
 #[repr(C)]
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Flow {
-    /// The last generation that let it pass.
+    /// The last generation that let it pass. For a probe, the sequence number of its SYN.
     pub generation: u32,
+    /// For a probe, the time at which it began.
     pub last_seen: u32,
     /// That of its first packet.
     pub direction: u8,
@@ -149,7 +162,9 @@ pub struct Flow {
     pub promoted: u8,
     pub task_closed: u8,
     pub peer_closed: u8,
-    pub padding: u16,
+    /// Whether netd has opened the flow; see [`probe`].
+    pub probe: u8,
+    pub padding: u8,
 }
 
 /// Key of `hits` and `misses`. A hit has no address, protocol or port.

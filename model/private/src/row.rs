@@ -13,6 +13,7 @@ pub use released_model::row::*;
 /// Tags after those of [`EndpointExtras`]. Older nodes skip them.
 const IPV4_ONLY: u16 = 5;
 const AWAITS_ACK: u16 = 6;
+const PROBE_KEY: u16 = 7;
 
 /// A fact. `version` increases with each change that the owner makes to any of its rows, also across restarts. For one
 /// owner and key, the higher version wins.
@@ -51,13 +52,12 @@ impl From<RowBody> for PackedBody {
     fn from(body: RowBody) -> PackedBody {
         match body {
             RowBody::Node(row) => PackedBody::Node(row),
-            RowBody::Endpoint(row) if row.extras.is_empty() && !row.ipv4_only && !row.awaits_ack => {
-                PackedBody::Endpoint(row)
-            }
+            RowBody::Endpoint(row) if !row.has_tagged_fields() => PackedBody::Endpoint(row),
             RowBody::Endpoint(row) => {
                 let mut fields = row.extras.encode();
                 fields.extend(row.ipv4_only.then(|| (IPV4_ONLY, Vec::new())));
                 fields.extend(row.awaits_ack.then(|| (AWAITS_ACK, Vec::new())));
+                fields.extend(row.probe_key.map(|key| (PROBE_KEY, key.0.to_vec())));
                 PackedBody::ExtendedEndpoint(row, fields)
             }
             RowBody::Tombstone => PackedBody::Tombstone,
@@ -78,6 +78,10 @@ impl TryFrom<PackedBody> for RowBody {
                 extras: EndpointExtras::decode(&fields)?,
                 ipv4_only: fields.iter().any(|(tag, _)| *tag == IPV4_ONLY),
                 awaits_ack: fields.iter().any(|(tag, _)| *tag == AWAITS_ACK),
+                probe_key: fields
+                    .iter()
+                    .find(|(tag, _)| *tag == PROBE_KEY)
+                    .and_then(|(_, bytes)| Some(ProbeKey(*bytes.first_chunk()?))),
                 ..row
             }),
         })
@@ -107,9 +111,35 @@ pub struct EndpointRow {
     /// Its task starts once all nodes have acknowledged this row. Encoded by [`RowBody`].
     #[serde(skip)]
     pub awaits_ack: bool,
+    /// Set if policy judges the connections to it, and lets probes with this key pass. Encoded by [`RowBody`].
+    #[serde(skip)]
+    pub probe_key: Option<ProbeKey>,
+}
+
+/// The key with which other nodes prove to a node's policy program that a connection is a probe of netd. Tasks must not
+/// learn it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct ProbeKey(pub [u8; 16]);
+
+impl ProbeKey {
+    /// The key as SipHash takes it.
+    pub fn words(self) -> [u64; 2] {
+        let whole = u128::from_le_bytes(self.0);
+        [whole as u64, (whole >> 64) as u64]
+    }
+}
+
+impl std::fmt::Debug for ProbeKey {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("ProbeKey(..)")
+    }
 }
 
 impl EndpointRow {
+    fn has_tagged_fields(&self) -> bool {
+        !self.extras.is_empty() || self.ipv4_only || self.awaits_ack || self.probe_key.is_some()
+    }
+
     /// Most listening ports in a row.
     pub const MAX_LISTENING: usize = released_model::EndpointRow::MAX_LISTENING;
 

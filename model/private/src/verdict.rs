@@ -91,6 +91,8 @@ pub struct Verdict {
     pub ended: BTreeSet<EndpointId>,
     /// The services that keep their backends there in spite of a doubt, because they have no others.
     pub spared: BTreeSet<Name>,
+    /// Its netd is silent because it waits for the unlock key.
+    pub is_locked: bool,
 }
 
 impl Verdict {
@@ -108,9 +110,10 @@ impl Verdict {
         self.has(Condition::StaleView) || self.has(Condition::DiskStalled)
     }
 
-    /// The fault, then the conditions.
+    /// The fault, the lock, then the conditions.
     pub fn words(&self) -> impl Iterator<Item = &'static str> {
         let conditions = self.conditions.iter().map(|condition| condition.word());
-        self.fault.map(Fault::word).into_iter().chain(conditions)
+        let lock = self.is_locked.then_some("locked");
+        self.fault.map(Fault::word).into_iter().chain(lock).chain(conditions)
     }
 }

@@ -37,6 +37,7 @@ pub(crate) fn check_aliases(
         listening: Vec::new(),
         ipv4_only: false,
         awaits_ack: false,
+        probe_key: None,
         extras: EndpointExtras {
             aliases: aliases.clone(),
             ..EndpointExtras::default()

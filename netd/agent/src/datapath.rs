@@ -35,6 +35,8 @@ pub struct DatapathInputs {
     /// Only add missing objects; never remove or replace any. For a view that may be older than the kernel's state and
     /// cannot be refreshed.
     pub only_add: bool,
+    /// The key for other nodes' probes. With `None`, as on a locked manager, the kernel keeps the key that it has.
+    pub probe_key: Option<model::row::ProbeKey>,
 }
 
 /// The result of the last pass.

@@ -29,6 +29,7 @@ mod leases;
 mod listener_watch;
 mod local_tasks;
 pub mod local_view;
+pub mod lock_notice;
 mod long_work;
 mod manager_outages;
 mod manager_queries;
@@ -230,6 +231,7 @@ impl Agent {
             facts: facts.clone(),
             endpoints: endpoints.clone(),
             only_add: false,
+            probe_key: Some(key.probe_key()),
         };
         let reconciler = start_datapath(inputs).map_err(|e| ApiError::internal("the reconciler", e))?;
         let names = NameService::start(config);
@@ -360,6 +362,7 @@ impl Agent {
             gossip: &self.gossip,
             datapath: &self.datapath,
             endpoints: &self.endpoints,
+            key: self.credentials.key(),
         }
     }
 

@@ -64,6 +64,7 @@ pub(crate) async fn send_reports(agent: &Agent) {
             encryption: pass.encryption.as_ref().map(|status| status.report.clone()),
             // Tasks that run here go on without a runner.
             idle: runners.all_missing(now) && !agent.endpoints().all().values().any(|e| e.slot.is_some()),
+            lacks_netd_run: runners.is_missing(&None, now),
         });
         let r = tokio::select! {
             () = tokio::time::sleep_until(deadline.unwrap_or(now).into()), if deadline.is_some() => Ok(()),

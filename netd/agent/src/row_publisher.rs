@@ -7,7 +7,10 @@ use std::{
 };
 
 use cluster::view::{changed_services, each_difference};
-use model::{EndpointId, EndpointRow, Intent, Map, NodeRow, Row, RowBody, RowKey, Shared, row::EndpointExtras};
+use model::{
+    EndpointId, EndpointRow, Intent, Map, NodeRow, Row, RowBody, RowKey, Shared, row::EndpointExtras, spec::PolicyMode,
+};
+use netd_identity::NodeKey;
 use netd_rpc::NodeAddresses;
 use tokio::{
     sync::watch,
@@ -36,6 +39,7 @@ pub(crate) struct RowPublisher<'a> {
     pub(crate) gossip: &'a Gossip,
     pub(crate) datapath: &'a DatapathHandle,
     pub(crate) endpoints: &'a LocalEndpoints,
+    pub(crate) key: &'a NodeKey,
 }
 
 impl RowPublisher<'_> {
@@ -109,6 +113,7 @@ impl RowPublisher<'_> {
         let intent = self.view.intent();
         let (_, network) = intent.network_by_vni(e.vni)?;
         let v6 = network.v6(e.offset).filter(|_| has_ipv6());
+        let modes = policy::modes::of_endpoint(&intent, e.service.as_ref(), &e.network, &[]);
         Some(EndpointRow {
             vni: e.vni,
             v4: Some(network.v4(e.offset)),
@@ -120,6 +125,7 @@ impl RowPublisher<'_> {
             listening: EndpointRow::list(&e.listening, &e.awaited(&intent)),
             ipv4_only: e.ipv4_only && v6.is_some(),
             awaits_ack: e.awaits_ack,
+            probe_key: (modes.inward != PolicyMode::Off).then(|| self.key.probe_key()),
             extras: self.row_extras(e),
         })
     }
@@ -245,7 +251,11 @@ struct RowInputs {
 impl RowInputs {
     /// The endpoints whose rows may be outdated. `None` stands for all.
     fn changed_since(&self, last: &RowInputs) -> Option<BTreeSet<EndpointId>> {
-        if self.intent.networks != last.intent.networks {
+        // The modes of policy decide which rows have a probe key. They are fields, and count from a format on.
+        if self.intent.networks != last.intent.networks
+            || self.intent.fields.networks != last.intent.fields.networks
+            || self.intent.fields.cluster.format != last.intent.fields.cluster.format
+        {
             return None;
         }
         let mut ids = BTreeSet::from_iter(last.endpoints.diff(&self.endpoints).map(|(id, ..)| id.clone()));

@@ -1,9 +1,11 @@
-//! `/v1/nodes/NODE/verdict` and `/v1/log-level`.
+//! `/v1/nodes/NODE/verdict`, `/v1/cluster/outages` and `/v1/log-level`.
+
+use std::collections::BTreeMap;
 
 use axum::extract::{Path, State};
 use model::{
-    Code,
-    api::{LogLevel, VerdictView},
+    Code, NodeId, Outage,
+    api::{LogLevel, NodeOutage, VerdictView},
 };
 
 use crate::{
@@ -11,10 +13,35 @@ use crate::{
     answer::{Answer, Fail},
     body::Body,
     node_ref::find,
+    stream_query::from_leader,
 };
 
 /// In bytes.
 const MAX_LEVEL: usize = 1024;
+
+/// The route by which other nodes read the leader's list of outages.
+pub(crate) const OUTAGES: &str = "/internal/outages";
+
+pub(crate) async fn outages_of_leader(State(d): State<ApiState>) -> Result<Answer<BTreeMap<NodeId, Outage>>, Fail> {
+    let c = d.cluster()?;
+    Ok(Answer(c.manager()?.outages(&c.intent(), &c.facts())))
+}
+
+/// Without a leader, or with one of release 0.4, this node's own verdicts are the answer.
+pub(crate) async fn outages(State(d): State<ApiState>) -> Result<Answer<Vec<NodeOutage>>, Fail> {
+    let c = d.cluster()?;
+    let intent = c.intent();
+    let facts = c.facts();
+    let of_leader = from_leader(&c, OUTAGES, |m| m.outages(&intent, &facts))
+        .await
+        .unwrap_or_default();
+
+    let outages = intent.nodes.keys().filter_map(|&node| {
+        let cause = cluster::outage::observed(&facts, node).or(of_leader.get(&node).copied())?;
+        Some(NodeOutage { node, cause })
+    });
+    Ok(Answer(outages.collect()))
+}
 
 pub(crate) async fn verdict(State(d): State<ApiState>, Path(text): Path<String>) -> Result<Answer<VerdictView>, Fail> {
     let c = d.cluster()?;

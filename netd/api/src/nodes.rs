@@ -67,7 +67,10 @@ fn views_of(c: &ClusterMember, sources: Sources, ids: Vec<NodeId>, progress: Opt
             let all = n.machine.capacity;
             // The last report of a node that hangs, or has no manager, lacks just that.
             let mut problems = told.map(|p| p.problems.clone()).unwrap_or_default();
-            for problem in problems_of(&intent, &facts, *id) {
+            for problem in problems_of(&intent, &facts, *id)
+                .into_iter()
+                .chain(cluster::outage::problem(&intent, &facts, *id))
+            {
                 if !problems.contains(&problem) {
                     problems.push(problem);
                 }

@@ -305,6 +305,7 @@ mod tests {
                 listening: ports.iter().map(|p| (Proto::Tcp, *p)).collect(),
                 ipv4_only: false,
                 awaits_ack: false,
+                probe_key: None,
                 extras: Default::default(),
             }),
         };

@@ -77,6 +77,7 @@ fn on_socket() -> Vec<Route> {
         route("GET /v1/log-level", Here, Read, diagnosis::log_level, "The level of this node's log").on_any_node(),
         route("PUT /v1/log-level", Here, Administer, diagnosis::set_log_level, "Change it").on_any_node(),
         route("GET /v1/datapath", Here, Read, datapath::choice, "This node's data path, and why").on_any_node(),
+        route("GET /v1/cluster/outages", Here, Read, diagnosis::outages, "Nodes that lack netd or netd-run"),
         route("GET /v1/cluster/bypassed-rules", Reports, Read, datapath::bypassed, "Hosts' rules that eBPF bypasses"),
         route("GET /v1/doctor", Here, Read, doctor::examine, "Check the hosts and the network between them"),
         route("POST /v1/doctor/fix", Here, Administer, doctor::fix, "Apply the safe fixes on this node").on_any_node(),
@@ -247,6 +248,7 @@ fn between_nodes() -> Vec<(&'static str, AnsweredBy, MethodRouter<ApiState>)> {
         (feed::TASK_CHANGES, Reports, get(feed::handlers::task_changes)),
         (doctor::step::PATH, Here, post(doctor::step::answer)),
         (leader_problems::PATH, Reports, get(leader_problems::get)),
+        (diagnosis::OUTAGES, Reports, get(diagnosis::outages_of_leader)),
         (STUCK, Reports, get(internal::stuck)),
         (TROUBLE, Reports, get(internal::task_trouble)),
     ]
@@ -324,6 +326,7 @@ mod tests {
                 worker_access::PATH,
                 feed::TASK_CHANGES,
                 "/internal/problems",
+                diagnosis::OUTAGES,
                 STUCK,
                 TROUBLE
             ]

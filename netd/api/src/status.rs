@@ -90,6 +90,7 @@ pub(crate) async fn status(State(d): State<ApiState>) -> Result<Answer<Status>, 
             .map(|refusal| model::hint::inline(&refusal.message, &refusal.hint).to_string()),
     );
     problems.extend(crate::volumes::moves::failures(&intent));
+    problems.extend(frozen_policy(&intent, &c.facts()));
     if converged.is_some()
         && let Ok(told) = crate::leader_problems::read(&c).await
     {
@@ -121,6 +122,13 @@ pub(crate) async fn status(State(d): State<ApiState>) -> Result<Answer<Status>, 
         encryption: c.encryption(),
         problems,
     }))
+}
+
+/// One problem for each node without netd whose kernel enforces policy.
+fn frozen_policy(intent: &model::Intent, facts: &cluster::rows::Facts) -> Vec<String> {
+    let mut guards = policy::frozen::guards(intent, cluster::outage::frozen_endpoints(facts));
+    guards.dedup_by_key(|guard| guard.node);
+    guards.iter().map(|guard| guard.problem()).collect()
 }
 
 pub(crate) async fn summary(daemon: State<ApiState>) -> Result<Answer<StatusSummary>, Fail> {

@@ -238,6 +238,7 @@ mod tests {
                 listening: Vec::new(),
                 ipv4_only: false,
                 awaits_ack: false,
+                probe_key: None,
                 extras: Default::default(),
             });
             let row = Row {

@@ -20,6 +20,7 @@ pub mod membership;
 pub mod moves;
 pub mod nat;
 pub mod node_monitor;
+pub mod outage;
 pub mod placement;
 pub mod port_set;
 pub mod raft;

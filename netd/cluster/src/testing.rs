@@ -159,6 +159,7 @@ impl ChangingView {
             listening: Vec::from_iter((bits & 4 != 0).then_some((Proto::Tcp, 8080 + u16::from(bits & 8)))),
             ipv4_only: false,
             awaits_ack: false,
+            probe_key: None,
             extras: Default::default(),
         };
         if bits & 16 != 0 {

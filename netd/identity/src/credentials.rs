@@ -67,6 +67,13 @@ impl NodeKey {
         Ok(RowSigner::new(cluster, self.pair()?))
     }
 
+    /// The key for other nodes' probes of this node's tasks. It is derived, so it is the same after each restart.
+    pub fn probe_key(&self) -> model::row::ProbeKey {
+        let secret = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, self.0.serialized_der());
+        let tag = ring::hmac::sign(&secret, b"netd probe key");
+        model::row::ProbeKey(std::array::from_fn(|at| tag.as_ref()[at]))
+    }
+
     pub fn sign(&self, octets: &[u8]) -> Result<Vec<u8>, IdentityError> {
         Ok(self.pair()?.sign(octets).as_ref().to_vec())
     }

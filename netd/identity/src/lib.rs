@@ -86,7 +86,7 @@ pub enum IdentityError {
     TooOld(u64),
     /// This manager's secrets are sealed.
     #[error(
-        "this manager is locked: its keys are sealed, and it has not been given the key since it started; try: netctl cluster unlock"
+        "this manager is locked: its keys are sealed, and it has not been given the key since it started. Its tasks keep their traffic, and it gets no new tasks; try: netctl cluster unlock"
     )]
     Locked,
     /// A malformed unlock key.

@@ -14,6 +14,7 @@ use netd_agent::{
     dns_server::DnsServer,
     endpoints::{Endpoints, listening_ports},
     gossip::last_facts,
+    lock_notice::{self, LockNotice},
     name_table,
 };
 use netd_config::Config;
@@ -29,6 +30,7 @@ pub(crate) struct LockedManager {
     reconciled: watch::Receiver<Arc<Reconciled>>,
     dns_server: Arc<DnsServer>,
     tasks: JoinSet<()>,
+    _lock_notice: Option<LockNotice>,
     /// Never updated. Dropping the senders stops the subsystems.
     _intent: watch::Sender<Arc<Intent>>,
     _facts: watch::Sender<Arc<Facts>>,
@@ -49,6 +51,7 @@ impl LockedManager {
         let start_datapath = open_kernel(open, config, true).await?;
         let last = intent_file::read(&state).unwrap_or_default();
         let facts = last_facts(&state, node, last.clone()).map_err(|e| ApiError::internal("the last view", e))?;
+        let lock_notice = lock_notice::start(config, &last, node.node);
         let intent = watch::Sender::new(last);
         let facts = watch::Sender::new(facts);
         let mut endpoints = Endpoints::open(&state).map_err(|e| ApiError::internal("endpoints", e))?;
@@ -70,6 +73,7 @@ impl LockedManager {
             facts: facts.subscribe(),
             endpoints: endpoints.clone(),
             only_add: true,
+            probe_key: None,
         };
         let table = name_table::build(&intent.borrow(), &facts.borrow());
         let reconciler = start_datapath(inputs).map_err(|e| ApiError::internal("the reconciler", e))?;
@@ -111,6 +115,7 @@ impl LockedManager {
             reconciled,
             dns_server,
             tasks,
+            _lock_notice: lock_notice,
             _intent: intent,
             _facts: facts,
             _addresses: addresses,

@@ -285,6 +285,12 @@ impl ClusterTasks {
                     {
                         status.message = format!("{}; {why}", status.message);
                     }
+                    if status.state == TaskState::Assigned
+                        && let Some(service) = intent.services.get(name)
+                        && let Some(outage) = cluster::outage::affecting(facts, *node, &service.spec)
+                    {
+                        status.message = cluster::outage::describe_wait(intent, *node, outage);
+                    }
                     if !desired && !status.state.is_end() && status.message.is_empty() {
                         status.message = "keeps running until it is ready elsewhere".to_owned();
                     }

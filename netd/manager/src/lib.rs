@@ -25,6 +25,7 @@ pub mod leader_client;
 mod leadership;
 mod log_gathering;
 mod node_monitor;
+mod outages;
 mod own_node;
 mod placement_log;
 mod port_check;

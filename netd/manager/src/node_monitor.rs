@@ -10,7 +10,7 @@ use std::{
 use cluster::{
     DECISIONS,
     fences::FenceTimers,
-    node_monitor::{ExhaustedSlots, HealthView, MonitorAction, NodeMonitor},
+    node_monitor::{DaemonView, ExhaustedSlots, HealthView, MonitorAction, NodeMonitor, OutageTimers},
     rows::Facts,
     state::{Applied, Command, NewNode},
     view,
@@ -37,6 +37,7 @@ pub(crate) async fn run(m: Weak<Manager>) {
     let (mut monitor, started) = (NodeMonitor::default(), Instant::now());
     let (mut checked_revision, mut any_can_end) = (None, false);
     let mut fences = FenceTimers::default();
+    let mut outages = OutageTimers::default();
     let mut explained = intents.borrow().clone();
     let mut tick = tokio::time::interval(OVERSEE);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -56,6 +57,7 @@ pub(crate) async fn run(m: Weak<Manager>) {
             // The next leader starts afresh from the nodes' reports.
             monitor = NodeMonitor::default();
             fences = FenceTimers::default();
+            outages = OutageTimers::default();
             explained = m.node.intent();
             m.failed_steps.problems().clear();
             m.with_board(|b| *b = ClusterTasks::default());
@@ -79,8 +81,9 @@ pub(crate) async fn run(m: Weak<Manager>) {
             m.dispatcher.each(|node, report| board.ended(node, &report.past));
             board.evict();
         });
+        let streamless = streamless(&m, &intent);
         if ticked {
-            m.node.streamless.send_replace(streamless(&m, &intent));
+            m.node.streamless.send_replace(streamless.clone());
         }
         let view = HealthView {
             leader: m.node.me,
@@ -98,6 +101,15 @@ pub(crate) async fn run(m: Weak<Manager>) {
         if any_can_end {
             failed.note("record the end of tasks", jobs::record_ends(&m, &intent).await);
         }
+        // This comes before slots move, so that they go to no node without its daemons.
+        let daemons = DaemonView {
+            outages: &m.outages(&intent, &facts),
+            streamless: &streamless,
+        };
+        // The log's own intent is never older than one that a node has got. It is read after the streams.
+        let newest = intents.borrow().clone();
+        let changes = outages.handle_round(now, &newest, daemons);
+        failed.note("record that a node lacks a daemon", m.propose_some(changes).await);
         failed.note(
             "mark a node as up or down",
             mark_nodes(&m, &intent, monitor.handle_health(now, &intent, view)).await,
@@ -128,7 +140,7 @@ pub(crate) async fn run(m: Weak<Manager>) {
         failed.note(crate::encryption::STEP, crate::encryption::advance(&m, &intent).await);
         failed.note(
             "move tasks that cannot run on their node",
-            move_exhausted(&m, &intent, &facts, &mut monitor, now).await,
+            move_exhausted(&m, &intent, &facts, &mut monitor, &outages, now).await,
         );
         placement_log::explain(&explained, &intent);
         explained = intent.clone();
@@ -154,11 +166,12 @@ async fn move_exhausted(
     intent: &Intent,
     facts: &Facts,
     monitor: &mut NodeMonitor,
+    outages: &OutageTimers,
     now: Duration,
 ) -> Result<(), ApiError> {
     let reported = m.dispatcher.tasks(|_, t| t.exhausted);
     let mut all = m.with_board(|b| b.used_up(&reported));
-    let mut stranded = stranded(m, intent, facts);
+    let mut stranded = stranded(m, intent, facts, outages, now);
     for (name, node, slot) in monitor.evacuated(intent) {
         stranded
             .entry((name, node))

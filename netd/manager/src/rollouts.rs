@@ -7,21 +7,21 @@ use std::{
 };
 
 use cluster::{
-    DECISIONS,
+    DECISIONS, outage,
     rollout::{ObservedTask, Rollouts, SlotNode},
     rows::Facts,
     state::Command,
     view,
 };
 use model::{
-    ApiError, EndpointId, Intent, Name, NodeId, RowBody,
+    ApiError, EndpointId, Intent, Name, NodeId, Outage, RowBody,
     api::{NodeHealth, TaskStatus},
     intent::{PortKey, Service},
     spec::Condition,
 };
 use tokio::time::sleep_until;
 
-use crate::{Manager, dispatcher::Leader, image_gate};
+use crate::{Manager, dispatcher::Leader, image_gate, outages};
 
 /// Minimum interval between rounds, to coalesce bursts of changes.
 const ROUNDS_APART: Duration = Duration::from_millis(20);
@@ -82,11 +82,15 @@ pub(crate) async fn run(m: Weak<Manager>) {
             );
             rollouts.differs_by_slot = cluster::rollout::differs_by_slot(&intent, &service.spec);
             let mut step = rollouts.step(now, name, service, &slot_nodes);
-            if let Some(why) = image_gate::obstacle(gates.borrow().get(name), &intent, service, &slot_nodes) {
-                // The time of a copy does not count against a new task.
+            let obstacle = image_gate::obstacle(gates.borrow().get(name), &intent, service, &slot_nodes);
+            if let Some(why) = obstacle.or_else(|| outages::policy_obstacle(&intent, &known, name, service)) {
+                // The time of the wait does not count against a new task.
                 rollouts.forget(name);
                 step.commands
                     .retain(|command| !matches!(command, Command::Advance { .. }));
+                m.stuck.lock().insert(name.clone(), why);
+                gated.insert(name.clone());
+            } else if let Some(why) = outages::awaited_node(&intent, &known, service, &slot_nodes) {
                 m.stuck.lock().insert(name.clone(), why);
                 gated.insert(name.clone());
             } else if gated.remove(name) {
@@ -217,7 +221,12 @@ fn slot_nodes(
     for (leaving, map) in maps {
         for (node, slots) in map.get(name).into_iter().flatten() {
             let health = facts.health.get(node);
-            let alive = *node == me || (health == Some(&NodeHealth::Ready) && !view::is_stuck(facts, *node));
+            let answers = *node == me || (health == Some(&NodeHealth::Ready) && !view::is_stuck(facts, *node));
+            let lacks_runner = intent
+                .services
+                .get(name)
+                .is_some_and(|service| outage::affecting(facts, *node, &service.spec) == Some(Outage::NoRunner));
+            let alive = answers && !lacks_runner;
             let told = reports.get(node).map(|r| &r.report.tasks);
             out.extend(slots.iter().map(|slot| {
                 let status = told.and_then(|t| t.get(&EndpointId::task(name, slot)));

@@ -1,9 +1,12 @@
 //! Reads from the nodes' reports which slots should try another node.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use cluster::{
-    node_monitor::{is_rejected, unstarted},
+    node_monitor::{OutageTimers, is_rejected, unstarted},
     rows::Facts,
 };
 use model::{EndpointId, Intent, Name, NodeId, api::TaskState};
@@ -11,7 +14,13 @@ use model::{EndpointId, Intent, Name, NodeId, api::TaskState};
 use crate::Manager;
 
 /// The slots that their nodes cannot start, each with the reason.
-pub(crate) fn stranded(m: &Manager, intent: &Intent, facts: &Facts) -> BTreeMap<(Name, NodeId), BTreeMap<u32, String>> {
+pub(crate) fn stranded(
+    m: &Manager,
+    intent: &Intent,
+    facts: &Facts,
+    timers: &OutageTimers,
+    now: Duration,
+) -> BTreeMap<(Name, NodeId), BTreeMap<u32, String>> {
     let mut found = BTreeMap::<_, BTreeMap<_, _>>::new();
     m.dispatcher.each(|node, report| {
         for (id, status) in report.tasks.iter().filter(|(_, status)| !status.message.is_empty()) {
@@ -26,7 +35,7 @@ pub(crate) fn stranded(m: &Manager, intent: &Intent, facts: &Facts) -> BTreeMap<
             }
         }
     });
-    if found.is_empty() && facts.verdicts.is_empty() {
+    if found.is_empty() && facts.verdicts.is_empty() && timers.overdue(now).is_empty() {
         return found;
     }
     let reports = m.dispatcher.snapshot();
@@ -75,7 +84,7 @@ pub(crate) fn stranded(m: &Manager, intent: &Intent, facts: &Facts) -> BTreeMap<
                     .is_none_or(|status| status.state == TaskState::Accepted)
         })
     };
-    for (name, node, slot) in unstarted(intent, facts, is_new) {
+    for (name, node, slot) in unstarted(now, intent, facts, timers, is_new) {
         found
             .entry((name, node))
             .or_default()

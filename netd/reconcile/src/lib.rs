@@ -173,8 +173,11 @@ impl Reconcile for Reconciler {
 
 /// Chooses and opens this node's data path. The returned function starts the reconciler.
 pub fn open(config: &Config, only_add: bool) -> Result<StartDatapath, ApiError> {
-    let kernel = KernelHandles::open(config, only_add)?;
-    Ok(Box::new(move |inputs| Ok(Arc::new(Reconciler::start(inputs, kernel)?))))
+    let mut kernel = KernelHandles::open(config, only_add)?;
+    Ok(Box::new(move |inputs| {
+        kernel.set_probe_key(inputs.probe_key);
+        Ok(Arc::new(Reconciler::start(inputs, kernel)?))
+    }))
 }
 
 /// Fails if this host cannot run the configured mode.

@@ -77,6 +77,10 @@ enum DatapathHandles {
 }
 
 impl KernelHandles {
+    pub(crate) fn set_probe_key(&mut self, key: Option<model::row::ProbeKey>) {
+        self.guards.probe_key = key;
+    }
+
     /// Chooses and opens the data path in the calling thread's namespace, adopting existing objects. For `only_add`,
     /// see [`DatapathInputs::only_add`].
     pub fn open(config: &Config, only_add: bool) -> Result<KernelHandles, KernelError> {

@@ -111,6 +111,9 @@ pub struct NodeReport {
     /// The node has no runner and no running task.
     #[serde(default)]
     pub idle: bool,
+    /// netd-run has not been connected for longer than a restart takes. Release 0.4 does not report this.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lacks_netd_run: bool,
     /// Its Docker engine, once netd-run has described it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub engine: Option<Box<EngineDescription>>,

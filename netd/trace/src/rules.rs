@@ -2,12 +2,15 @@
 
 use std::net::IpAddr;
 
-use cluster::view::{node_row, service_at};
+use cluster::{
+    outage,
+    view::{node_row, service_at},
+};
 use model::{
     api::{Hop, HopKind, HopState},
     spec::PolicyMode,
 };
-use policy::{Party, Port, RuleSet, Verdict};
+use policy::{Party, Port, RuleSet, Verdict, frozen};
 
 use crate::{
     explain::Observations,
@@ -17,6 +20,7 @@ use crate::{
 };
 
 pub(crate) fn explain(view: View<'_>, seen: &Observations, hops: &mut Vec<Hop>) {
+    blame_frozen_guard(view, seen, hops);
     if !policy::modes::are_used(view.intent) {
         return;
     }
@@ -58,6 +62,44 @@ pub(crate) fn explain(view: View<'_>, seen: &Observations, hops: &mut Vec<Hop>) 
         );
         add(hops, HopKind::Device, &verdict, has_failed);
     }
+}
+
+/// A node without netd reports nothing, so a probe that its guard drops looks like one that the tunnel has lost.
+fn blame_frozen_guard(view: View<'_>, seen: &Observations, hops: &mut [Hop]) {
+    let Some(last) = hops
+        .last_mut()
+        .filter(|hop| hop.reason.as_deref() == Some("node_silent"))
+    else {
+        return;
+    };
+    let servers = Vec::from_iter(seen.plan.candidates.iter().map(|backend| {
+        let address = backend.address.ip();
+        (
+            backend.node,
+            Party::at(view.intent, address, service_at(view.intent, view.facts, address)),
+        )
+    }));
+    let guards = frozen::guards(view.intent, outage::frozen_endpoints(view.facts));
+    let Some(guard) = guards.iter().find(|guard| {
+        guard.host == last.node
+            && servers
+                .iter()
+                .any(|(node, server)| *node == guard.node && guard.belongs_to(server))
+    }) else {
+        return;
+    };
+
+    let detail = format!("the probe gets no answer; {}", guard.describe());
+    *last = Hop {
+        evidence: vec![model::api::POLICY_EVIDENCE.to_owned()],
+        ..failed(
+            HopKind::Device,
+            &guard.host,
+            "policy_frozen",
+            detail,
+            guard.outage.remedy(),
+        )
+    };
 }
 
 /// Puts a hop after the one of this kind. The released API can get no new kind, so its evidence tells it apart.

@@ -3,8 +3,11 @@
 
 #![allow(clippy::disallowed_methods, reason = "the I/O shell may read the clock")]
 
+mod listener;
+mod lock_notice;
 pub mod pulse;
 mod server;
 pub mod wire;
 
+pub use lock_notice::LockNotice;
 pub use server::Witness;

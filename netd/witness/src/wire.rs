@@ -7,6 +7,8 @@ use model::{EndpointId, NodeId};
 
 const QUESTION: &[u8] = b"netd?\x01";
 const ANSWER: &[u8] = b"netd!\x01";
+const LOCK_QUESTION: &[u8] = b"netd?\x02";
+const LOCK_ANSWER: &[u8] = b"netd!\x02";
 const HAS_TASKS: u8 = 1;
 const IS_LAST: u8 = 2;
 /// An answer with so many tasks still fits the encrypted tunnel.
@@ -16,9 +18,29 @@ pub type Nonce = [u8; 8];
 
 /// The start of every question about a node. The nonce follows.
 pub fn mark(cluster: &str, node: NodeId) -> Vec<u8> {
+    question_about(QUESTION, cluster, node)
+}
+
+/// The start of the question whether a node is locked. The nonce follows. Only a locked netd answers.
+pub fn lock_mark(cluster: &str, node: NodeId) -> Vec<u8> {
+    question_about(LOCK_QUESTION, cluster, node)
+}
+
+pub fn is_lock_question(bytes: &[u8]) -> bool {
+    bytes.starts_with(LOCK_QUESTION)
+}
+
+pub fn encode_lock_answer(nonce: Nonce) -> Vec<u8> {
+    [LOCK_ANSWER, &nonce].concat()
+}
+
+pub fn decode_lock_answer(bytes: &[u8]) -> Option<Nonce> {
+    bytes.strip_prefix(LOCK_ANSWER)?.first_chunk().copied()
+}
+
+fn question_about(kind: &[u8], cluster: &str, node: NodeId) -> Vec<u8> {
     let cluster = cluster.bytes().take(32);
-    QUESTION
-        .iter()
+    kind.iter()
         .copied()
         .chain(node.0.to_be_bytes())
         .chain(cluster)

@@ -189,6 +189,7 @@ fn add_endpoints(
                 listening: vec![(Proto::Tcp, 80)],
                 ipv4_only: false,
                 awaits_ack: false,
+                probe_key: None,
                 extras: Default::default(),
             };
             let key = RowKey::Endpoint(EndpointId::task(service, slot));

@@ -1,6 +1,7 @@
 //! Nodes whose hosts answer, and that do not serve: traffic, tasks, addresses and `status` follow the evidence.
 
 mod floating;
+mod outages;
 mod placement;
 mod processes;
 mod underlay;

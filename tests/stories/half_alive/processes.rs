@@ -128,6 +128,7 @@ fn tasks_leave_a_node_whose_runner_has_died_with_them() {
         publish_web(lab)?;
         n2.kill_runner()?;
         says(n1, "status", "netd-run on n2 does not answer")?;
+        says(n1, "node ls", "no new tasks: netd-run does not run")?;
         n1.netctl("service scale -d web=4")?.ok()?;
         running(n1, 4)?;
         ensure!(homes(n1)?.contains("n2"), "a running task has moved");

@@ -1,8 +1,10 @@
 //! `netctl node ...`
 
+use std::time::Duration;
+
 use clap::Subcommand;
 use model::{
-    api::{LogLevel, NodeView, TaskView, VerdictView, worker_access::NodeAccess},
+    api::{LogLevel, NodeOutage, NodeView, TaskView, VerdictView, worker_access::NodeAccess},
     intent::Availability,
     row::Datapath,
 };
@@ -11,7 +13,7 @@ use crate::{
     Run,
     commands::{availability, encryption, managers, node_add, service::tasks_table},
     context::{Context, ListArgs},
-    output::{Cell, Column, Table, Tone, cell, column, maybe, wide},
+    output::{Cell, Column, Table, Tone, cell, column, maybe, optional, wide},
     words::{health_cell, role_word},
 };
 
@@ -102,7 +104,7 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
     match verb {
         Verb::Ls(list) => {
             let nodes: Vec<NodeView> = cx.client.get("/v1/nodes").await?;
-            cx.out.table(&table(&nodes), &list.filter)
+            cx.out.table(&table(&nodes, &outages(cx).await), &list.filter)
         }
         Verb::Add(args) => node_add::run(cx, args).await,
         Verb::Update(args) => availability::update(cx, args).await,
@@ -156,11 +158,20 @@ const COLUMNS: &[Column] = &[
     column("APPLIED"),
     wide("DATAPATH"),
     wide("VERSION"),
+    optional("NOTE"),
     wide("PROBLEMS"),
 ];
 
+/// The nodes that lack a daemon. The list only adds remarks, so an older or a slow netd gives an empty one.
+pub(super) async fn outages(cx: &Context) -> Vec<NodeOutage> {
+    const TIMEOUT: Duration = Duration::from_secs(3);
+
+    let client = cx.client.clone().with_timeout(TIMEOUT);
+    client.get("/v1/cluster/outages").await.unwrap_or_default()
+}
+
 /// The table of nodes, also on the status screen.
-pub(crate) fn table(nodes: &[NodeView]) -> Table {
+pub(crate) fn table(nodes: &[NodeView], outages: &[NodeOutage]) -> Table {
     let mut table = Table::new(COLUMNS);
     for n in nodes {
         let mark = if n.me { "*" } else { "" };
@@ -168,6 +179,8 @@ pub(crate) fn table(nodes: &[NodeView]) -> Table {
             (_, true) => "leader",
             (role, false) => role_word(role),
         };
+        let outage = outages.iter().find(|outage| outage.node == n.id);
+        let note = outage.map(|outage| format!("no new tasks: {}", outage.cause.cause()));
         let cells = vec![
             cell(format!("{}{mark}", n.id)),
             cell(&n.hostname),
@@ -179,6 +192,7 @@ pub(crate) fn table(nodes: &[NodeView]) -> Table {
             maybe(n.applied),
             cell(n.datapath.map_or("", datapath_word)),
             maybe(n.version.as_ref()),
+            Cell::toned(note.unwrap_or_default(), Tone::Warn),
             Cell::toned(n.problems.join("; "), Tone::Bad),
         ];
         table.row(n.id, cells, n);
@@ -208,6 +222,6 @@ mod tests {
 
     #[test]
     fn nodes() {
-        insta::assert_snapshot!(fixture::show(&table(&fixture::nodes())));
+        insta::assert_snapshot!(fixture::show(&table(&fixture::nodes(), &[])));
     }
 }

@@ -76,6 +76,7 @@ struct Extras {
     addresses: Vec<AddressView>,
     https: Vec<model::api::HttpsView>,
     upgrade: Option<String>,
+    outages: Vec<model::api::NodeOutage>,
     bypassed: Vec<model::api::BypassedRules>,
 }
 
@@ -124,6 +125,7 @@ async fn fetch(cx: &Context) -> Result<(Status, Extras), ApiError> {
             _ => Vec::new(),
         },
         upgrade: upgrade::reminder(cx).await?,
+        outages: node::outages(cx).await,
         // Only the leader knows, and the status says so if that is away.
         bypassed: match status.converged {
             Some(_) => datapath::bypassed_rules(cx).await.unwrap_or_default(),
@@ -170,7 +172,7 @@ fn screen(s: &Status, extras: &Extras, out: Output) -> Result<String, ApiError> 
     text.push_str(&format!("leader {leader}\n"));
     let (line, tone) = revision(s);
     text.push_str(&format!("{}\n", paint(&line, tone, out.color)));
-    section(&mut text, "nodes", &node::table(&s.nodes), out)?;
+    section(&mut text, "nodes", &node::table(&s.nodes, &extras.outages), out)?;
     if !extras.addresses.is_empty() {
         section(&mut text, "addresses", &address::table(&extras.addresses), out)?;
     }

@@ -2,12 +2,13 @@
 
 use ebpf_abi::{
     ipvs::FlowKey,
-    policy::{DATAGRAM_IDLE, ENFORCE, Flow, Guard, OFF, OUT, state},
+    policy::{DATAGRAM_IDLE, ENFORCE, Flow, Guard, OFF, OUT, probe, state},
 };
 use packet::{ACK, FIN, RST, SYN, TCP};
 
 use crate::{
     maps::{Current, DATAGRAMS, STATE, STREAMS, TRANSIENT, current, entry, generation, now},
+    probes,
     rules::{Count, admits, has_rule},
 };
 
@@ -19,7 +20,9 @@ pub(crate) enum Verdict {
     Pass = 0,
     Drop = 1,
     /// The task is told.
-    Refuse,
+    Refuse = 2,
+    /// The packet is from the client of a probe, which may send no data.
+    PassIfEmpty = 3,
 }
 
 /// A packet's place in its flow.
@@ -65,6 +68,7 @@ pub(crate) fn judge(direction: u8, position: Position) -> Verdict {
     match judge_packet(direction.into(), position as u32) {
         0 => Verdict::Pass,
         1 => Verdict::Drop,
+        3 => Verdict::PassIfEmpty,
         _ => Verdict::Refuse,
     }
 }
@@ -95,6 +99,7 @@ fn follow(guard: &Guard, key: &FlowKey, direction: u8, position: Position, tcp_f
     } else {
         lasting.or_else(|| entry(TRANSIENT.get_ptr_mut(key)))
     };
+    let known = known.filter(|flow| !probes::has_expired(flow, now));
     let Some(flow) = known.filter(|flow| is_stream(key) || now <= flow.last_seen.wrapping_add(DATAGRAM_IDLE)) else {
         let verdict = open(guard, key, direction, position, tcp_flags);
         if is_established && verdict == Verdict::Pass {
@@ -102,6 +107,14 @@ fn follow(guard: &Guard, key: &FlowKey, direction: u8, position: Position, tcp_f
         }
         return verdict;
     };
+    if flow.probe != probe::NONE {
+        return if direction == flow.direction {
+            Verdict::PassIfEmpty
+        } else {
+            Verdict::Pass
+        };
+    }
+
     let generation = generation();
     if flow.generation != generation {
         // A denied entry stays, or the other end's next packet would open the flow anew.

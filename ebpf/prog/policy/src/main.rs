@@ -10,6 +10,7 @@
 
 mod flows;
 mod maps;
+mod probes;
 mod refusal;
 mod rules;
 
@@ -76,6 +77,10 @@ fn run(packet: Packet, cell: u32, direction: u8) -> i32 {
         }
         _ => return if guard.mode(direction) == ENFORCE { DROP } else { NEXT },
     };
+    if position == Position::First && headers.protocol == TCP && probes::admit_syn(packet, headers, direction) {
+        return NEXT;
+    }
+
     let is_reset = headers.tcp_flags & RST != 0;
     match flows::judge(direction, position) {
         Verdict::Pass => {
@@ -85,6 +90,7 @@ fn run(packet: Packet, cell: u32, direction: u8) -> i32 {
             }
             NEXT
         }
+        Verdict::PassIfEmpty if probes::has_no_data(packet, headers) => NEXT,
         // This program's own refusals come that way.
         _ if is_reset && direction == IN => NEXT,
         Verdict::Refuse if direction == OUT && !is_reset && refusal::make(packet, headers) => {

@@ -33,6 +33,10 @@ static CURRENT: PerCpuArray<Current, 1> = PerCpuArray::new();
 #[btf_map(name = "state")]
 pub(crate) static STATE: Array<u64, { state::CELLS }> = Array::new();
 
+/// The two halves of the key for [`ebpf_abi::probe_cookie`]. Zeros until netd has written it.
+#[btf_map(name = "probe_key")]
+pub(crate) static PROBE_KEY: Array<u64, 2> = Array::new();
+
 #[btf_map(name = "guards")]
 pub(crate) static GUARDS: Array<Guard, MAX_GUARDS> = Array::new();
 

@@ -9,7 +9,7 @@ use std::{
 use ebpf_abi::{
     Addr,
     ipvs::FlowKey,
-    policy::{AUDIT, EdgeCounts, EdgeKey, Flow, Guard, HERE, IN, OUT, OUTSIDE, VIP},
+    policy::{AUDIT, EdgeCounts, EdgeKey, Flow, Guard, HERE, IN, OUT, OUTSIDE, VIP, probe},
 };
 use model::Proto;
 use policy::identity::words;
@@ -55,11 +55,18 @@ pub(super) fn seed(
         PINNED.map(dir, "datagrams")?,
         PINNED.map(dir, "misses")?,
     );
+    let transient = PINNED.map(dir, "transient")?;
     for connection in connections(netns)? {
         let key = key(&connection, guard.tag);
         if !addresses.contains(&Addr { w: key.task }) || key.task == key.client {
             continue;
         }
+        // The socket of a probe is in the task's namespace, but it is netd's.
+        let recent = sys::lookup::<_, Flow>(transient.as_fd(), &key).map_err(failed("transient", "read"))?;
+        if recent.is_some_and(|flow| flow.probe != probe::NONE) {
+            continue;
+        }
+
         let map = if connection.proto == Proto::Tcp {
             streams.as_fd()
         } else {

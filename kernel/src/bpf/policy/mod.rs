@@ -5,6 +5,7 @@ mod counters;
 mod error;
 mod flows;
 mod pins;
+mod probes;
 #[cfg(test)]
 mod tests;
 
@@ -22,7 +23,12 @@ use self::{
     attachment::Attachments,
     pins::{PINNED, raise_generation, read_state, write_state},
 };
-pub use self::{attachment::Veth, counters::Counters, error::GuardError};
+pub use self::{
+    attachment::Veth,
+    counters::Counters,
+    error::GuardError,
+    probes::{GuardedProbe, Probe},
+};
 use super::{BpfError, MirroredMap, bpffs, clock, pinned_program};
 
 /// For how many ticks a full map of streams is reported.
@@ -63,6 +69,11 @@ impl PolicyProgram {
             ranges: MirroredMap::open("ranges", PINNED.map(dir, "ranges")?, false)?,
             rules: MirroredMap::open("rules", PINNED.map(dir, "rules")?, false)?,
         })
+    }
+
+    /// Lets the probes of other nodes pass every guard, if their cookie is made with `key`.
+    pub fn set_probe_key(&self, key: model::row::ProbeKey) -> Result<(), BpfError> {
+        probes::write_key(&self.dir, key)
     }
 
     /// The guarded endpoints.

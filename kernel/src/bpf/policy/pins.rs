@@ -12,6 +12,7 @@ pub(super) static PINNED: PinnedProgram = PinnedProgram {
     program: "netd_policy",
     maps: &[
         "state",
+        "probe_key",
         "guards",
         "devices",
         "peers",

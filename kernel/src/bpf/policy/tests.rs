@@ -159,6 +159,61 @@ fn a_full_map_refuses_new_connections_and_keeps_the_established() {
     });
 }
 
+/// The connection of `segment(1, 81, ..)`, which no rule allows.
+fn probe_with_key(key: u8) -> Probe {
+    Probe {
+        from: "10.1.0.2:1".parse().unwrap(),
+        to: "192.0.2.1:81".parse().unwrap(),
+        key: model::row::ProbeKey([key; 16]),
+    }
+}
+
+fn with_sequence(mut frame: Vec<u8>, sequence: u32) -> Vec<u8> {
+    frame[38..42].copy_from_slice(&sequence.to_be_bytes());
+    frame
+}
+
+fn with_data(mut frame: Vec<u8>) -> Vec<u8> {
+    frame[17] += 1;
+    frame.push(b'x');
+    frame
+}
+
+fn counted_edges() -> usize {
+    Counters::read(PINS.as_ref()).unwrap().unwrap().edges.len()
+}
+
+#[test]
+fn only_an_announced_probe_leaves_a_closed_task_and_it_carries_no_data() {
+    guarded(|mut program| {
+        let guard = Guard {
+            endpoint: 7,
+            outward: ENFORCE,
+            ..Guard::default()
+        };
+        program.guards.upsert(1, guard).unwrap();
+        let probe = probe_with_key(1);
+        let syn = with_sequence(segment(1, 81, SYN), probe.sequence());
+        assert_eq!(send(&syn), REFUSED, "the cookie alone opens no way out");
+        Counters::reset(PINS.as_ref()).unwrap();
+
+        assert!(probe.announce(PINS.as_ref(), 8).unwrap().is_none());
+        let announced = probe.announce(PINS.as_ref(), 7).unwrap().unwrap();
+        assert!(!announced.has_passed());
+        assert_eq!([send(&syn), send(&segment(1, 81, ACK))], [NEXT, NEXT]);
+        assert!(announced.has_passed());
+        assert_eq!(counted_edges(), 0);
+
+        assert_eq!(send(&with_data(segment(1, 81, ACK))), DROP);
+        assert_eq!(send(&with_data(syn)), REFUSED);
+        assert_eq!(
+            send(&segment(1, 81, SYN)),
+            REFUSED,
+            "the task's own connection from that port"
+        );
+    });
+}
+
 #[test]
 fn the_verifier_has_little_to_do() {
     guarded(|_| {

@@ -38,3 +38,13 @@ pub struct LogLevel {
     /// As `log.level` in the configuration: `debug`, or `info,netd::decisions=debug`.
     pub level: String,
 }
+
+/// An item of `GET /v1/cluster/outages`: a node whose host is up, and that can start no task.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct NodeOutage {
+    /// Id of the node.
+    pub node: released_model::NodeId,
+    /// The daemon that it lacks.
+    pub cause: released_model::Outage,
+}

@@ -43,6 +43,9 @@ pub struct PolicyRule {
     pub hits: u64,
     /// Why it allows nothing now.
     pub problem: Option<String>,
+    /// Why connections to its server pass without it, too.
+    #[serde(default)]
+    pub unenforced: Option<String>,
 }
 
 /// Modes. As the body of `POST /v1/networks/{name}/policy`, null keeps a mode.

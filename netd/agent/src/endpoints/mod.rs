@@ -468,6 +468,16 @@ impl Endpoints {
 }
 
 impl Endpoint {
+    /// The number by which the policy program's guard names this endpoint. Another holder of `id` has another number.
+    pub fn guard_number(&self, id: &EndpointId) -> u64 {
+        policy::identity::of(format_args!(
+            "{id} {} {} {}",
+            self.vni,
+            self.offset,
+            self.netns.display()
+        ))
+    }
+
     /// The state for its row: ready if the task runs, is healthy and listens.
     pub fn state(&self, intent: &Intent) -> EndpointState {
         if self.draining {

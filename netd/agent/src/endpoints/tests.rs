@@ -237,6 +237,7 @@ fn a_port_waits_for_its_own_listener_and_everything_else_goes_on() {
             listening: Vec::new(),
             ipv4_only: false,
             awaits_ack: false,
+            probe_key: None,
             extras: Default::default(),
         };
         Row {

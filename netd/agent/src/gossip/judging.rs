@@ -169,6 +169,7 @@ impl Gossip {
 
     /// Answers [`Question::Inquire`].
     pub(crate) async fn inquire(&self, node: NodeId, knocking: impl Future<Output = BTreeMap<EndpointId, Knock>>) {
+        self.shared.ask_if_locked(node);
         let (testimony, knocks) = tokio::join!(self.ask_witness(node), knocking);
         locked(&self.shared.probes.judge).handle_inquired(node, testimony, knocks);
     }

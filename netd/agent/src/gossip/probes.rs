@@ -114,6 +114,8 @@ pub(super) struct Probes {
     pub(super) tunnel_end: Mutex<Option<TunnelEnd>>,
     pub(super) replies: Waiting<Reply>,
     pub(super) testimonies: Waiting<Answer>,
+    /// The nonce of the last question to each silent node whether it is locked.
+    pub(super) lock_questions: Mutex<BTreeMap<NodeId, Nonce>>,
     /// When the findings against each node last changed.
     pub(super) changed_at: Mutex<BTreeMap<NodeId, Duration>>,
     witness_mark: Vec<u8>,
@@ -127,6 +129,7 @@ impl Probes {
             tunnel_end: Mutex::default(),
             replies: Waiting(Mutex::default()),
             testimonies: Waiting(Mutex::default()),
+            lock_questions: Mutex::default(),
             changed_at: Mutex::default(),
             witness_mark: wire::mark(cluster, me),
             is_stopping: AtomicBool::new(false),
@@ -168,6 +171,15 @@ impl GossipShared {
             self.probes.testimonies.deliver(nonce, answer);
             return true;
         }
+        if let Some(nonce) = wire::decode_lock_answer(packet) {
+            self.receive_lock_answer(nonce);
+            return true;
+        }
+        // A netd that gossips is not locked.
+        if wire::is_lock_question(packet) {
+            return true;
+        }
+
         let Some(nonce) = packet
             .strip_prefix(&self.probes.witness_mark[..])
             .and_then(<[u8]>::first_chunk)
@@ -184,6 +196,23 @@ impl GossipShared {
             .encode(*nonce),
         );
         true
+    }
+
+    /// Nothing waits for the answer, because a stopped netd gives none.
+    pub(super) fn ask_if_locked(&self, node: NodeId) {
+        let Some(to) = self.address_of(node) else { return };
+        let nonce: Nonce = rand::random();
+        locked(&self.probes.lock_questions).insert(node, nonce);
+        self.send_unsealed(to, &[&wire::lock_mark(&self.cluster, node)[..], &nonce].concat());
+    }
+
+    fn receive_lock_answer(&self, nonce: Nonce) {
+        let asked = locked(&self.probes.lock_questions)
+            .iter()
+            .find_map(|(node, sent)| (*sent == nonce).then_some(*node));
+        if let Some(node) = asked {
+            locked(&self.probes.judge).handle_locked(node);
+        }
     }
 
     pub(super) fn receive_probe_message(&self, bytes: &[u8]) {

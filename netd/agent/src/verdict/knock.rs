@@ -1,11 +1,26 @@
 //! Tests whether a remote task still reacts, without sending it a byte.
+//!
+//! The host has no address on an overlay network, so a knock comes from the namespace of a local task. It is not that
+//! task's traffic, and passes the guards of policy at both ends (docs/design/policy.md, "Probes").
 
-use std::{collections::BTreeMap, io::ErrorKind, net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    error::Error,
+    io::ErrorKind,
+    net::{Ipv4Addr, SocketAddr, SocketAddrV4},
+    path::PathBuf,
+    sync::Arc,
+    time::Duration,
+};
 
 use cluster::verdict::{Knock, KnockTarget};
 use futures_util::future::join_all;
-use kernel::netns::{self, Netns};
-use model::{EndpointId, Vni};
+use kernel::{
+    bpf::policy::{GuardedProbe, Probe},
+    netns::{self, Netns},
+    socket_option::set_initial_sequence,
+};
+use model::{EndpointId, Intent, Vni, row::ProbeKey, spec::PolicyMode};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpSocket,
@@ -13,49 +28,124 @@ use tokio::{
     time::timeout,
 };
 
-use crate::endpoints::LocalEndpoints;
+use crate::Agent;
 
-/// Leaves out the tasks that no local endpoint can reach.
+/// The local endpoint whose address a knock borrows.
+struct Source {
+    netns: PathBuf,
+    address: Ipv4Addr,
+    guard_number: u64,
+}
+
+/// A knock before it is sent.
+enum Attempt {
+    Ready {
+        socket: TcpSocket,
+        /// Set if the source has a guard.
+        guarded: Option<GuardedProbe>,
+    },
+    /// Policy would take the knock for the traffic of a task.
+    Blocked,
+}
+
+/// Knocks at all targets at once. Leaves out the tasks that no local endpoint can reach.
 pub(super) async fn at_all(
-    endpoints: Arc<LocalEndpoints>,
+    agent: Arc<Agent>,
     targets: Vec<KnockTarget>,
     limit: Duration,
 ) -> BTreeMap<EndpointId, Knock> {
     if targets.is_empty() {
         return BTreeMap::new();
     }
-    let sockets = spawn_blocking(move || {
-        Vec::from_iter(
-            targets
-                .into_iter()
-                .filter_map(|target| Some((socket_on(&endpoints, target.vni)?, target))),
-        )
+
+    let attempts = spawn_blocking(move || {
+        let prepared = targets
+            .into_iter()
+            .filter_map(|target| Some((prepare_attempt(&agent, &target)?, target)));
+        Vec::from_iter(prepared)
     });
-    let knocks = sockets
+    let knocks = attempts
         .await
         .unwrap_or_default()
         .into_iter()
-        .map(|(socket, target)| async move {
-            (
-                target.task,
-                timeout(limit, knock(socket, target.address))
-                    .await
-                    .unwrap_or(Knock::Unanswered),
-            )
-        });
+        .map(|(attempt, target)| async move { (target.task, send_attempt(attempt, target.address, limit).await) });
     join_all(knocks).await.into_iter().collect()
 }
 
-/// The host itself has no address on an overlay network.
-fn socket_on(endpoints: &LocalEndpoints, vni: Vni) -> Option<TcpSocket> {
-    let path = endpoints
-        .table()
-        .all()
-        .values()
-        .find(|e| e.vni == vni && e.attached)?
-        .netns
-        .clone();
-    netns::run_in(&Netns::open(&path).ok()?, TcpSocket::new_v4).ok()?.ok()
+/// Returns `None` if this node has no endpoint from which it could knock. Blocking.
+fn prepare_attempt(agent: &Agent, target: &KnockTarget) -> Option<Attempt> {
+    let intent = agent.intent();
+    let source = find_source(agent, &intent, target.vni)?;
+    if lacks_needed_key(&intent, target) {
+        return Some(Attempt::Blocked);
+    }
+
+    let socket = netns::run_in(&Netns::open(&source.netns).ok()?, TcpSocket::new_v4)
+        .ok()?
+        .ok()?;
+    socket.bind((source.address, 0).into()).ok()?;
+    match mark_as_probe(agent, &socket, &source, target) {
+        Ok(guarded) => Some(Attempt::Ready { socket, guarded }),
+        Err(error) => {
+            tracing::debug!(task = %target.task, %error, "cannot take a knock past policy");
+            Some(Attempt::Blocked)
+        }
+    }
+}
+
+fn find_source(agent: &Agent, intent: &Intent, vni: Vni) -> Option<Source> {
+    let (_, network) = intent.network_by_vni(vni)?;
+    let table = agent.endpoints();
+    let (id, endpoint) = table.all().iter().find(|(_, e)| e.vni == vni && e.attached)?;
+    Some(Source {
+        netns: endpoint.netns.clone(),
+        address: network.v4(endpoint.offset),
+        guard_number: endpoint.guard_number(id),
+    })
+}
+
+/// Whether the target has a guard that knows no probes, as on a node of release 0.4.
+fn lacks_needed_key(intent: &Intent, target: &KnockTarget) -> bool {
+    target.probe_key.is_none()
+        && intent.network_by_vni(target.vni).is_some_and(|(network, _)| {
+            policy::modes::of_endpoint(intent, target.service.as_ref(), network, &[]).inward != PolicyMode::Off
+        })
+}
+
+/// Makes the guards at both ends recognise the coming connection of a bound socket.
+fn mark_as_probe(
+    agent: &Agent,
+    socket: &TcpSocket,
+    source: &Source,
+    target: &KnockTarget,
+) -> Result<Option<GuardedProbe>, Box<dyn Error>> {
+    let probe = Probe {
+        from: SocketAddrV4::new(source.address, socket.local_addr()?.port()),
+        to: target.address,
+        // A target without a key checks no cookie, and the local guard takes any that it is told.
+        key: target.probe_key.unwrap_or_else(|| ProbeKey(rand::random())),
+    };
+    let guarded = probe.announce(&agent.config.policy_pin_dir(), source.guard_number)?;
+    if guarded.is_some() || target.probe_key.is_some() {
+        set_initial_sequence(socket, probe.sequence())?;
+    }
+    Ok(guarded)
+}
+
+async fn send_attempt(attempt: Attempt, address: SocketAddrV4, limit: Duration) -> Knock {
+    let Attempt::Ready { socket, guarded } = attempt else {
+        return Knock::Blocked;
+    };
+
+    let outcome = timeout(limit, knock(socket, address.into()))
+        .await
+        .unwrap_or(Knock::Unanswered);
+
+    // A guard refuses with a reset, just as a task's kernel does after the task has ended.
+    if outcome == Knock::Refused && guarded.is_some_and(|probe| !probe.has_passed()) {
+        return Knock::Blocked;
+    }
+    outcome
 }
 
 async fn knock(socket: TcpSocket, address: SocketAddr) -> Knock {

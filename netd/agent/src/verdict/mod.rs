@@ -13,6 +13,7 @@ use cluster::{
 };
 use model::NodeId;
 use netd_config::failures;
+pub(crate) use own_host::daemon_pulse;
 use tokio::{
     sync::watch,
     task::JoinSet,
@@ -61,7 +62,7 @@ async fn judge(agent: &Arc<Agent>, own: &watch::Sender<OwnState>) {
                         let limit = agent.gossip.answer_timeout(node);
                         agent
                             .gossip
-                            .inquire(node, knock::at_all(agent.endpoints.clone(), knocks, limit))
+                            .inquire(node, knock::at_all(agent.clone(), knocks, limit))
                             .await;
                     });
                 }

@@ -4,8 +4,8 @@ use std::{collections::BTreeSet, path::PathBuf, sync::Arc, time::Instant};
 
 use cluster::{verdict::OwnState, view::endpoints_of};
 use kernel::netns::{self, Netns, Process};
-use model::{Intent, verdict::Condition};
-use netd_config::failures;
+use model::{Intent, NodeId, verdict::Condition};
+use netd_config::{Config, failures};
 use netd_witness::pulse::{self, DaemonPulse, PulseReader, RunnerPulse};
 use overlay::wireguard::GOSSIP_PORT;
 use tokio::{sync::watch, task::JoinSet, time::sleep};
@@ -22,7 +22,8 @@ pub(super) async fn watch(agent: &Arc<Agent>, own: &watch::Sender<OwnState>) {
     let (mut census, mut runs_nothing) = (JoinSet::new(), false);
     for count in 0.. {
         let intent = agent.intent();
-        let beaten = pulse::beat(&folder, count, &own_pulse(agent, &intent));
+        let own_pulse = daemon_pulse(&agent.config, &intent, agent.me, agent.gossip.listen().port());
+        let beaten = pulse::beat(&folder, count, &own_pulse);
         failures::note("write netd's pulse for netd-run", "df -h", &beaten);
         let pulse = runner
             .read()
@@ -64,13 +65,14 @@ pub(super) async fn watch(agent: &Arc<Agent>, own: &watch::Sender<OwnState>) {
     }
 }
 
-fn own_pulse(agent: &Agent, intent: &Intent) -> DaemonPulse {
+/// Says who this node is, and where its gossip listens.
+pub(crate) fn daemon_pulse(config: &Config, intent: &Intent, me: NodeId, gossip_port: u16) -> DaemonPulse {
     let has_nat = intent.fields.nodes_behind_nat().next().is_some();
     DaemonPulse {
         cluster: intent.cluster.clone(),
-        node: agent.me,
-        gossip_port: agent.gossip.listen().port(),
-        tunnel: has_nat.then(|| (agent.config.tunnel_namespace(), GOSSIP_PORT)),
+        node: me,
+        gossip_port,
+        tunnel: has_nat.then(|| (config.tunnel_namespace(), GOSSIP_PORT)),
     }
 }
 

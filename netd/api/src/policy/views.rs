@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use axum::{Extension, extract::State};
-use cluster::view;
+use cluster::{outage, view};
 use kernel::bpf::policy::Counters;
 use model::{
     ApiError, Intent,
@@ -11,7 +11,7 @@ use model::{
     api::{CANNOT_ENFORCE, Done, NodePolicy, PolicyAnswer, PolicyModes, PolicyQuestion, PolicyRule, PolicyView},
 };
 use netd_lifecycle::ClusterMember;
-use policy::{RuleSet, edges, modes};
+use policy::{RuleSet, edges, frozen, modes};
 
 use crate::{
     ApiState,
@@ -106,6 +106,7 @@ fn complete(intent: &Intent, mut view: PolicyView) -> PolicyView {
             rule: text,
             origin: origin.to_string(),
             problem: set.problem(rule),
+            unenforced: set.unenforced(rule, origin),
         });
     }
     view.warnings = set.warnings();
@@ -134,7 +135,12 @@ pub(crate) async fn check(
     let (intent, facts) = (c.intent(), c.facts());
     Ok(Answer(
         blocking(move || {
-            RuleSet::new(&intent).check(&question, |address| view::service_at(&intent, &facts, address).cloned())
+            let frozen = frozen::guards(&intent, outage::frozen_endpoints(&facts));
+            RuleSet::new(&intent).check(
+                &question,
+                |address| view::service_at(&intent, &facts, address).cloned(),
+                &frozen,
+            )
         })
         .await??,
     ))

@@ -120,7 +120,9 @@ impl GossipNode {
     /// Leaves out those that gossip has overtaken since the judge's last tick.
     fn current_verdicts(&self) -> impl Iterator<Item = (&NodeId, &Verdict)> {
         self.verdicts.iter().filter(|(id, verdict)| match self.health.of(**id) {
-            NodeHealth::Ready => !verdict.fault.is_some_and(Fault::is_death) && verdict.ended.is_empty(),
+            NodeHealth::Ready => {
+                !verdict.fault.is_some_and(Fault::is_death) && verdict.ended.is_empty() && !verdict.is_locked
+            }
             NodeHealth::DaemonDown => true,
             NodeHealth::Down | NodeHealth::Unknown => false,
         })

@@ -56,6 +56,7 @@ impl Scene {
             listening: Vec::new(),
             ipv4_only: false,
             awaits_ack: false,
+            probe_key: None,
             extras: Default::default(),
         });
         let row = Row {

@@ -1,6 +1,7 @@
 //! Decides when the leader moves slots off a node: it is dead beyond its grace, it is unfit or has no runner, or a
 //! task cannot start or has used up its restarts there.
 
+pub(crate) mod outages;
 mod stranded;
 #[cfg(test)]
 mod tests;
@@ -17,6 +18,7 @@ use model::{
     verdict::{Condition, Fault, Verdict},
 };
 
+pub use outages::{DaemonView, OutageTimers};
 pub use stranded::{is_rejected, unstarted};
 
 use crate::{

@@ -1,12 +1,15 @@
 //! Finds the slots that their node cannot start, and that another node may try.
 
+use std::{collections::BTreeSet, time::Duration};
+
 use model::{
-    EndpointId, Intent, Name, NodeId, RowKey, ServiceSpec,
+    EndpointId, Intent, Name, NodeId, Outage, RowKey, ServiceSpec,
     api::{CANNOT_ENFORCE, PORT_IN_USE, TaskState, TaskStatus},
     spec::{Mode, MountKind},
     verdict::Condition,
 };
 
+use super::OutageTimers;
 use crate::{job, rows::Facts, volumes};
 
 /// Whether `node` keeps refusing a task. `past` has the slot's ends on that node.
@@ -34,43 +37,57 @@ pub fn is_rejected(intent: &Intent, node: NodeId, task: &EndpointId, status: &Ta
         && (never_ran || !writes_to_bind(spec))
 }
 
-/// The slots without an endpoint on nodes that can start nothing, by their own report.
+/// The slots without an endpoint on nodes that can start nothing.
 ///
 /// `is_new` tells whether a node's last report shows that the task has never begun there.
 pub fn unstarted(
+    now: Duration,
     intent: &Intent,
     facts: &Facts,
+    timers: &OutageTimers,
     is_new: impl Fn(NodeId, &EndpointId) -> bool,
 ) -> Vec<(Name, NodeId, u32)> {
-    let mut found = Vec::new();
-    for (&node, verdict) in facts
+    let outages = timers.overdue(now);
+    let troubled = facts
         .verdicts
         .iter()
-        .filter(|(_, verdict)| !verdict.conditions.is_empty())
-    {
+        .filter(|(_, verdict)| !verdict.conditions.is_empty());
+    let nodes = BTreeSet::from_iter(troubled.map(|(node, _)| node).chain(outages.keys()).copied());
+
+    let mut found = Vec::new();
+    for node in nodes {
         let Some(rows) = facts.rows.get(&node) else { continue };
-        for (name, service) in intent.services.iter() {
+        let verdict = facts.verdicts.get(&node).cloned().unwrap_or_default();
+        let outage = outages.get(&node).copied();
+        let lacks_netd = outage.is_some_and(|outage| outage != Outage::NoRunner);
+
+        for (name, service, slot) in intent.tasks_on(node) {
             let spec = &service.spec;
             let lacks_runner = verdict.has(Condition::RunnerSilent)
+                || outage == Some(Outage::NoRunner)
                 || (verdict.has(Condition::EngineSilent) && spec.run().image.is_some());
-            let cannot_start = verdict.is_stuck() || (lacks_runner && spec.runner.is_none());
-            // The node may have run a job without being able to say so.
-            if !cannot_start || (verdict.is_stuck() && spec.job.is_some()) {
-                continue;
-            }
-            let may_repeat = !job::can_complete(spec) && !job::can_fail(spec) && !writes_to_bind(spec);
-            for slot in intent.slots(name, node).into_iter().flat_map(|slots| slots.iter()) {
-                let task = EndpointId::task(name, slot);
-                if (may_repeat || is_new(node, &task))
-                    && !rows.contains_key(&RowKey::Endpoint(task))
-                    && may_leave(intent, name, spec, slot, node)
-                {
-                    found.push((name.clone(), node, slot));
-                }
+            let task = EndpointId::task(name, slot);
+
+            // The last report of a node without netd is old, and a stuck node may have run a job without saying so.
+            let is_harmless = if lacks_netd {
+                may_repeat(spec) || timers.is_undelivered(node, name, slot)
+            } else if verdict.is_stuck() {
+                spec.job.is_none() && (may_repeat(spec) || is_new(node, &task))
+            } else {
+                lacks_runner && spec.runner.is_none() && (may_repeat(spec) || is_new(node, &task))
+            };
+            if is_harmless && !rows.contains_key(&RowKey::Endpoint(task)) && may_leave(intent, name, spec, slot, node) {
+                found.push((name.clone(), node, slot));
             }
         }
     }
     found
+}
+
+/// Whether a slot without an endpoint may start elsewhere, even if its task has run on its node before.
+fn may_repeat(spec: &ServiceSpec) -> bool {
+    // A task in its host's network runs without an endpoint.
+    !job::can_complete(spec) && !job::can_fail(spec) && !writes_to_bind(spec) && !spec.run().host_network
 }
 
 /// Whether a task has data on `node`, or may find no other node.

@@ -39,7 +39,7 @@ pub fn problem(plan: &PlacementPlan, ask: &PlacementRequest<'_>) -> Option<Strin
 fn hint(filter: Filter, ask: &PlacementRequest<'_>) -> String {
     let service = ask.service;
     match filter {
-        Filter::Health => "netctl node ls".into(),
+        Filter::Health | Filter::Outage(_) => "netctl node ls".into(),
         Filter::Availability => "netctl node update NODE --availability active".into(),
         Filter::Avoid => format!("netctl service logs {service}"),
         Filter::Constraint(at) => {

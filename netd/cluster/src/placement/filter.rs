@@ -2,9 +2,9 @@
 
 use std::fmt;
 
-use model::NodeId;
 use model::intent::{Availability, Node};
 use model::spec::{Resources, image::runs_on};
+use model::{NodeId, Outage};
 
 use super::{CandidateNode, Need, PlacementRequest, constraint::Constraint};
 use crate::fault_injection::{self, Mutant};
@@ -46,6 +46,8 @@ pub enum Filter {
     Limits,
     /// Too few generic resources are left.
     Generic,
+    /// It could take a slot, but lacks a daemon.
+    Outage(Outage),
 }
 
 impl Filter {
@@ -54,7 +56,12 @@ impl Filter {
     pub(super) fn is_meant(self) -> bool {
         matches!(
             self,
-            Filter::Health | Filter::Availability | Filter::Constraint(_) | Filter::Platform | Filter::Need(_)
+            Filter::Health
+                | Filter::Availability
+                | Filter::Constraint(_)
+                | Filter::Platform
+                | Filter::Need(_)
+                | Filter::Outage(_)
         )
     }
 }
@@ -205,6 +212,10 @@ impl<'a> Filters<'a> {
         if let Some(room) = generic {
             least(u64::from(room.takes), Filter::Generic);
         }
+        // This comes last, so that it is the reason only where the daemon's return would help.
+        if let Some(outage) = self.ask.outages.get(&host.id).filter(|_| cap > keeps) {
+            return no_more(Filter::Outage(*outage));
+        }
         NodeCapacity { keeps, cap, limit }
     }
 }
@@ -252,6 +263,7 @@ impl fmt::Display for FilterMessage<'_> {
         match *filter {
             Filter::Health => f.write_str("health"),
             Filter::Availability => f.write_str("availability"),
+            Filter::Outage(outage) => write!(f, "outage ({})", outage.cause()),
             Filter::Avoid => f.write_str("restarts used up"),
             Filter::Constraint(at) => {
                 let text = ask.spec.constraints.get(at).map_or("", String::as_str);

@@ -16,6 +16,7 @@
 //!    slots only.
 //! 10. *limits*: the machine is at least as large as the limits of one task. New slots only.
 //! 11. *generic resources* and GPUs: the node's engine has enough left. The excess moves.
+//! 12. *outage*: the node has its netd, and netd-run if the service needs that. New slots only.
 //!
 //! Slots are first spread over the values of the labels in `spread`, in order. Nodes without a label form one more
 //! group. Then the **strategy** chooses:
@@ -45,7 +46,7 @@ pub(crate) mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 
 use model::{
-    Name, NodeId,
+    Name, NodeId, Outage,
     api::EngineDescription,
     intent::{Node, Placed, PortKey, SlotSet},
     spec::{Limits, Mode, PlacementSpec, Resources},
@@ -145,6 +146,8 @@ pub struct PlacementRequest<'a> {
     pub needs: Vec<Need>,
     /// GPUs that each task reserves. `generic` includes them.
     pub gpus: u64,
+    /// The nodes that lack a daemon which the service needs.
+    pub outages: BTreeMap<NodeId, Outage>,
 }
 
 impl<'a> PlacementRequest<'a> {
@@ -169,6 +172,7 @@ impl<'a> PlacementRequest<'a> {
             generic: None,
             needs: Vec::new(),
             gpus: 0,
+            outages: BTreeMap::new(),
         }
     }
 }

@@ -25,7 +25,8 @@ pub fn rebalance(
         .map(|host| {
             let had = now.placed.get(&host.id).map_or(0, SlotSet::len);
             // A node that takes no new slots may keep its own. All others start empty.
-            let active = host.node.availability == Availability::Active && !host.avoid;
+            let active =
+                host.node.availability == Availability::Active && !host.avoid && !ask.outages.contains_key(&host.id);
             let verdict = filters.node_capacity(host, if active { 0 } else { had });
             FilledNode {
                 host,
@@ -46,7 +47,8 @@ pub fn rebalance(
     let mut takers: Vec<(u32, usize)> = Vec::new();
     for (i, f) in ideal.iter().enumerate() {
         let (has, want) = (has(f), f.want);
-        if has > want {
+        // A node without its daemons could not stop the task that it gives up.
+        if has > want && !ask.outages.contains_key(&f.host.id) {
             givers.push((has - want, i));
         } else if want > has {
             takers.push((want - has, i));

@@ -164,6 +164,8 @@ fn surge(
     let open: Vec<u32> = slots
         .iter()
         .filter(|s| !s.surge && s.pending && !s.ended)
+        // A global service's surge slot is bound to its node. One that is refused there would look like no room.
+        .filter(|s| s.alive || service.spec.mode != Mode::Global)
         .map(|s| s.slot)
         .collect();
     let new = slots.iter().filter(|s| s.surge && !s.pending).count();

@@ -85,6 +85,7 @@ pub(crate) fn endpoint() -> EndpointRow {
         listening: vec![(Proto::Tcp, 8080)],
         ipv4_only: false,
         awaits_ack: false,
+        probe_key: None,
         extras: Default::default(),
     }
 }
@@ -142,6 +143,8 @@ fn the_largest_row_fits_a_packet() {
     let body = EndpointRow {
         listening: ports,
         ipv4_only: true,
+        awaits_ack: true,
+        probe_key: Some(model::row::ProbeKey([7; 16])),
         extras,
         service: Some(name(&"s".repeat(63))),
         ..endpoint()

@@ -19,7 +19,13 @@ impl State {
         node: NodeId,
         slots: &SlotSet,
     ) -> Result<Applied, CommandRefusal> {
-        self.service(name)?;
+        let spec = &self.service(name)?.spec;
+        let has_outage = self
+            .intent
+            .fields
+            .node(node)
+            .outage
+            .is_some_and(|outage| outage.affects(spec));
         let Some(there) = self.intent.slots(name, node) else {
             return Ok(Applied::Unchanged);
         };
@@ -34,8 +40,11 @@ impl State {
             .values_mut()
             .for_each(|n| n.retain(|_, until| *until > now));
         self.avoided.retain(|_, n| !n.is_empty());
-        let until = now.saturating_add(AVOID_MS);
-        self.avoided.entry(name.clone()).or_default().insert(node, until);
+        // An outage keeps the slots off the node for just as long as it lasts.
+        if !has_outage {
+            let until = now.saturating_add(AVOID_MS);
+            self.avoided.entry(name.clone()).or_default().insert(node, until);
+        }
         let before = self.intent.placements.get(name).cloned().unwrap_or_default();
         let mut placed = (*before).clone();
         match stays.is_empty() {

@@ -78,6 +78,12 @@ impl State {
         if outcome.is_ok() && before.fields.cluster.volumes != self.intent.fields.cluster.volumes {
             self.place_waiting(index);
         }
+        if let (Ok(_), ObjectKey::Node(node)) = (&outcome, &key)
+            && before.fields.node(*node).outage != self.intent.fields.node(*node).outage
+        {
+            // An outage moves no slot. Its end may give a node to slots that have none.
+            self.place_missing(index);
+        }
         match outcome {
             Ok(Applied::Unchanged) if changed => Ok(Applied::Done),
             Ok(applied) => Ok(applied),

@@ -72,6 +72,11 @@ impl State {
         ask.limits = spec.limits;
         ask.add_engines(&self.intent, spec);
         ask.mode = spec.mode;
+        for (node, fields) in &self.intent.fields.nodes {
+            if let Some(outage) = fields.outage.filter(|outage| outage.affects(spec)) {
+                ask.outages.insert(*node, outage);
+            }
+        }
         if !spec.has_tasks() {
             // There is nothing that netd could start: an orchestrator attaches the endpoints.
             (ask.mode, ask.replicas) = (Mode::Replicated, 0);

@@ -1,8 +1,8 @@
 //! The observations that a verdict rests on.
 
-use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
+use std::{collections::BTreeSet, net::SocketAddrV4, time::Duration};
 
-use model::{EndpointId, NodeId, Vni, api::Evidence, verdict::Condition};
+use model::{EndpointId, Name, NodeId, Vni, api::Evidence, row::ProbeKey, verdict::Condition};
 use serde::{Deserialize, Serialize};
 
 /// What a node says about itself when it is probed. Sent with postcard, so new fields go at the end of the message.
@@ -68,7 +68,10 @@ pub struct Testimony {
 pub struct KnockTarget {
     pub task: EndpointId,
     pub vni: Vni,
-    pub address: SocketAddr,
+    pub address: SocketAddrV4,
+    pub service: Option<Name>,
+    /// See [`model::EndpointRow::probe_key`].
+    pub probe_key: Option<ProbeKey>,
 }
 
 /// The result of opening a connection to a task and closing it at once.
@@ -78,6 +81,8 @@ pub enum Knock {
     Answered,
     Unanswered,
     Refused,
+    /// Policy kept the knock from the task, or would have. That says nothing about the task.
+    Blocked,
 }
 
 pub(super) fn line(subject: &str, observed: impl Into<String>, age: Duration) -> Evidence {

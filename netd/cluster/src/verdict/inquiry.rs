@@ -2,6 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    net::SocketAddrV4,
     time::Duration,
 };
 
@@ -43,6 +44,10 @@ pub(super) struct Inquiry {
     knocks: BTreeMap<EndpointId, Knock>,
     /// The tasks that have answered a knock. Some programs never do.
     reacting: BTreeSet<EndpointId>,
+    /// The tasks that policy has kept from a knock. Their node's tables stay as they are, even if the mode is turned off.
+    guarded: BTreeSet<EndpointId>,
+    /// For how many further rounds the node counts as locked without saying so again.
+    locked_for: u32,
 }
 
 /// The id of the task that owns an endpoint, or else the endpoint's own.
@@ -103,7 +108,9 @@ impl Inquiry {
             Some(KnockTarget {
                 task: task_of(e),
                 vni: e.row.vni,
-                address: (e.row.v4?, *port).into(),
+                address: SocketAddrV4::new(e.row.v4?, *port),
+                service: e.row.service.clone(),
+                probe_key: e.row.probe_key,
             })
         });
         let mut tasks = BTreeSet::new();
@@ -114,7 +121,17 @@ impl Inquiry {
     }
 
     pub(super) fn end_round(&mut self, testimony: Option<Testimony>, knocks: BTreeMap<EndpointId, Knock>) {
+        self.locked_for = self.locked_for.saturating_sub(1);
         self.knocks = knocks;
+        for (task, knock) in &mut self.knocks {
+            match *knock {
+                Knock::Blocked => _ = self.guarded.insert(task.clone()),
+                Knock::Unanswered if self.guarded.contains(task) => *knock = Knock::Blocked,
+                Knock::Answered => _ = self.guarded.remove(task),
+                Knock::Unanswered | Knock::Refused => {}
+            }
+        }
+
         let answered = self.knocks.iter().filter(|(_, knock)| **knock == Knock::Answered);
         self.reacting.extend(answered.map(|(task, _)| task.clone()));
         let has_tasks = testimony.as_ref().is_some_and(|testimony| testimony.has_tasks);
@@ -135,6 +152,11 @@ impl Inquiry {
         }
     }
 
+    /// The node's netd has said that it waits for its unlock key.
+    pub(super) fn note_lock(&mut self) {
+        self.locked_for = ROUNDS;
+    }
+
     /// A task has shown a sign of life.
     pub(super) fn acquit(&mut self) {
         self.failing = None;
@@ -143,7 +165,7 @@ impl Inquiry {
 
     /// Whether this node knows nothing but that the daemons are silent.
     pub(super) fn lacks_own_evidence(&self) -> bool {
-        !self.was_down && self.knocks.is_empty()
+        !self.was_down && self.knocks.values().all(|knock| *knock == Knock::Blocked)
     }
 
     pub(super) fn has_knock(&self, knock: Knock) -> bool {
@@ -183,9 +205,11 @@ impl Inquiry {
             .any(|e| service_of(intent, e).is_some_and(|service| can_complete(&service.spec)));
         let have_all_ended = !may_have_completed && ended.len() == endpoints.len();
         let is_mute = |(task, knock)| knock == &Knock::Unanswered && (hangs || self.reacting.contains(task));
-        let is_silent = lasts
-            && self.unanswered_questions >= ROUNDS
-            && (self.is_witness_promised == Some(true) || self.knocks.iter().any(is_mute));
+        // If both daemons have ended, their tasks may well run, and only policy keeps them from showing it. If both
+        // daemons hang, the whole host does.
+        let misses_witness = self.is_witness_promised == Some(true) && (hangs || !self.has_knock(Knock::Blocked));
+        let is_silent =
+            lasts && self.unanswered_questions >= ROUNDS && (misses_witness || self.knocks.iter().any(is_mute));
         let fault = if !endpoints.is_empty() && have_all_ended && (lasts || self.was_down) {
             Some(Fault::TasksGone)
         } else if is_silent || (self.was_down && !endpoints.is_empty()) {
@@ -196,6 +220,7 @@ impl Inquiry {
         Verdict {
             fault,
             ended,
+            is_locked: self.locked_for > 0,
             ..Verdict::default()
         }
     }
@@ -213,11 +238,15 @@ impl Inquiry {
             _ => "silent, which proves nothing: it was stopped, or never known to run".to_owned(),
         };
         let mut lines = vec![line("runner", runner, age)];
+        if self.locked_for > 0 {
+            lines.push(line("daemon", "says that it waits for its unlock key", age));
+        }
         for (task, knock) in &self.knocks {
             let result = match knock {
                 Knock::Answered => "answers",
                 Knock::Unanswered => "does not react to a connection",
                 Knock::Refused => "refuses connections",
+                Knock::Blocked => "cannot be probed through policy, which proves nothing",
             };
             lines.push(line("tasks", format!("{task} {result}"), age));
         }

@@ -210,6 +210,13 @@ impl Judge {
         }
     }
 
+    /// A silent node has answered the question whether it is locked.
+    pub fn handle_locked(&mut self, node: NodeId) {
+        if let Some(inquiry) = self.inquiries.get_mut(&node) {
+            inquiry.note_lock();
+        }
+    }
+
     /// A member asks to be probed. Anybody with the gossip key can forge that, so only the answer counts.
     pub fn handle_news(&mut self, now: Duration, node: NodeId) {
         self.urgent.entry(node).or_insert(now);

@@ -73,6 +73,7 @@ impl World {
                 listening: vec![(Proto::Tcp, 80)],
                 ipv4_only: false,
                 awaits_ack: false,
+                probe_key: None,
                 extras: Default::default(),
             });
             let key = RowKey::Endpoint(EndpointId::task(service, slot));
@@ -190,6 +191,9 @@ fn each_event_leads_to_this_fault_within_seven_seconds_and_to_no_other() {
         ("with netd-run", |w| w.netd(Refuses).knock = Some(Knock::Answered), None),
         ("and only a third node can knock", |w| _ = w.netd(Refuses).probe(THIRD, answer(All, All, |v| v.vouches_for.push(PEER))), None),
         ("all processes are killed", |w| _ = w.netd(Refuses), Some(Silent)),
+        ("both daemons are killed behind a guard of 0.4", |w| w.netd(Refuses).knock = Some(Knock::Blocked), None),
+        ("whose mode is then turned off", |w| { w.netd(Refuses).knock = Some(Knock::Blocked); w.run(4).knock = Some(Knock::Unanswered) }, None),
+        ("a host with such a guard freezes", |w| w.netd(Hangs).knock = Some(Knock::Blocked), Some(Hung)),
         ("both daemons are stopped", |w| _ = w.stops(), None),
         ("beside a task that ignores knocks", |w| w.stops().knock = Some(Knock::Unanswered), None),
         ("one after the other", |w| w.stops().witness(true, false).run(3).witness(true, true).run(2).testimony = None, None),
@@ -313,4 +317,15 @@ fn the_leader_finds_the_view_stale_of_a_node_that_it_cannot_ask() {
             is_lost && is_streamless
         );
     }
+}
+
+#[test]
+fn a_silent_node_counts_as_locked_while_it_says_so() {
+    let mut world = World::new(3);
+    world.stops().run(2);
+    assert!(!world.verdict(PEER).is_locked);
+
+    world.judge.handle_locked(PEER);
+    assert_eq!(Vec::from_iter(world.run(1).verdict(PEER).words()), ["locked"]);
+    assert!(!world.run(4).verdict(PEER).is_locked);
 }

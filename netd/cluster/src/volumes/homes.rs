@@ -169,6 +169,10 @@ impl<'a> Seeder<'a> {
         let Some(filter) = self.obstacle(home.node) else {
             return self.check_together(slot, home);
         };
+        // The node is not lost, so even a slot that may move does not start without its data.
+        if let Filter::Outage(outage) = filter {
+            return Err(crate::outage::describe_wait(self.intent, home.node, outage));
+        }
         // The slot must not come to rest on the other end of a move.
         let was_moved = self
             .copies_of(slot)

@@ -16,7 +16,12 @@ use kernel::bpf::{
     self, BpfError,
     policy::{GuardError, PolicyProgram, Veth},
 };
-use model::{EndpointId, Intent, Map, Name, api::CANNOT_ENFORCE, error::chain, row::Datapath};
+use model::{
+    EndpointId, Intent, Map, Name,
+    api::CANNOT_ENFORCE,
+    error::chain,
+    row::{Datapath, ProbeKey},
+};
 use netd_agent::endpoints::Endpoint;
 use netd_config::Config;
 use policy::lower::{self, Local, ROOM_FOR_RULES, Tables};
@@ -35,6 +40,8 @@ pub(crate) struct Guards {
     /// The folder of the sandboxes, with IPVS.
     sandboxes: Option<PathBuf>,
     only_add: bool,
+    /// `None` leaves the key in the kernel as it is.
+    pub(crate) probe_key: Option<ProbeKey>,
     program: Option<PolicyProgram>,
     opened_at: Instant,
     /// The verifier's refusal. Each try is costly.
@@ -61,6 +68,7 @@ impl Guards {
             datapath_pins: config.node.bpffs_dir.clone(),
             sandboxes: (datapath == Datapath::Ipvs).then(|| config.netns_dir()),
             only_add,
+            probe_key: None,
             program: None,
             opened_at: Instant::now(),
             refusal: None,
@@ -96,7 +104,7 @@ impl Guards {
             self.program = None;
             return;
         }
-        let endpoints = Endpoints::from_iter(endpoints.iter().map(|(id, e)| (wanted::number(id, e), (id, e))));
+        let endpoints = Endpoints::from_iter(endpoints.iter().map(|(id, e)| (e.guard_number(id), (id, e))));
         outcome.shut_in = self
             .shut_in
             .iter()
@@ -160,6 +168,9 @@ impl Guards {
                 (self.opened_at, self.is_written) = (Instant::now(), false);
                 self.checked.clear();
                 let program = PolicyProgram::open(&self.pins, &self.datapath_pins)?;
+                if let Some(key) = self.probe_key {
+                    program.set_probe_key(key)?;
+                }
                 program.sweep(|number| Some(&*endpoints.get(&number)?.1.netns))?;
                 program
             }

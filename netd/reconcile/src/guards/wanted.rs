@@ -9,17 +9,12 @@ use std::{
 use model::{EndpointId, Intent, Map, Name, spec::PolicyMode};
 use netd_agent::endpoints::Endpoint;
 use policy::{
-    Port, RuleSet, identity,
+    Port, RuleSet,
     lower::Local,
     modes::{self, Modes},
 };
 
-/// Another holder of the id has another number.
-pub(super) fn number(id: &EndpointId, e: &Endpoint) -> u64 {
-    identity::of(format_args!("{id} {} {} {}", e.vni, e.offset, e.netns.display()))
-}
-
-/// The endpoints with a mode, by their [`number`].
+/// The endpoints with a mode, by their [`Endpoint::guard_number`].
 pub(super) fn locals(intent: &Intent, endpoints: &Map<EndpointId, Endpoint>) -> BTreeMap<u64, Local> {
     // Either list can show that nothing has a mode, so the shorter one is read.
     if endpoints.len() > intent.services.len() && !modes::are_used(intent) {
@@ -54,7 +49,7 @@ pub(super) fn locals(intent: &Intent, endpoints: &Map<EndpointId, Endpoint>) -> 
                 .map(|(_, port)| Port::new(port.proto, port.target))
                 .collect(),
         };
-        Some((number(id, e), local))
+        Some((e.guard_number(id), local))
     };
     endpoints.iter().filter_map(local).collect()
 }

@@ -97,6 +97,7 @@ fn sample_rows() -> Vec<Row> {
         listening: vec![(model::Proto::Tcp, 80), (model::Proto::Udp, 53)],
         ipv4_only: false,
         awaits_ack: false,
+        probe_key: None,
         extras: Default::default(),
     };
     let mut extended = endpoint.clone();

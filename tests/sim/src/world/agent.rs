@@ -288,6 +288,7 @@ fn endpoint_row(host: usize, view: &Intent, service: &Name, slot: u32, e: SimEnd
         listening: vec![],
         ipv4_only: false,
         awaits_ack: false,
+        probe_key: None,
         extras: Default::default(),
     })
 }

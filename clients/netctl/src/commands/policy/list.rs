@@ -28,7 +28,7 @@ pub(super) fn show(cx: &Context, view: &PolicyView, args: &ListArgs) -> Run {
                 cell(to),
                 cell(rule.hits),
                 cell(&rule.origin),
-                maybe(rule.problem.as_ref()),
+                maybe(rule.problem.as_ref().or(rule.unenforced.as_ref())),
             ],
             rule,
         );

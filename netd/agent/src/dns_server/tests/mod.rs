@@ -151,6 +151,7 @@ fn table(endpoints: u8) -> Arc<NameTable> {
             listening: vec![],
             ipv4_only: false,
             awaits_ack: false,
+            probe_key: None,
             extras: Default::default(),
         })
         .collect();

@@ -181,6 +181,7 @@ fn endpoint(block: u32, state: EndpointState) -> RowBody {
         listening: Vec::new(),
         ipv4_only: false,
         awaits_ack: false,
+        probe_key: None,
         extras: Default::default(),
     })
 }

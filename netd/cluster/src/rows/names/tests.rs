@@ -62,6 +62,7 @@ fn a_confined_worker_names_its_own_tasks_and_plain_containers() {
             listening: Vec::new(),
             ipv4_only: false,
             awaits_ack: false,
+            probe_key: None,
             extras: EndpointExtras {
                 aliases: [names(allowed), names(refused)].concat().try_into().unwrap(),
                 ..EndpointExtras::default()

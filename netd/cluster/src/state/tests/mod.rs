@@ -11,6 +11,7 @@ mod files;
 mod further_subnets;
 mod jobs;
 mod moving;
+mod outages;
 mod placing;
 mod ports;
 mod properties;

@@ -359,6 +359,7 @@ async fn reports_reach_the_hub_and_asks_reach_the_node() {
         engine: Default::default(),
         datapath: "because".into(),
         idle: false,
+        lacks_netd_run: true,
     };
     w.to_manager.report(report.clone());
     dispatcher_has(&m, |s| s.get(&w.id).is_some_and(|n| n.report == report)).await;

@@ -190,6 +190,7 @@ fn a_port_without_a_listener_is_reported_and_holds_up_nothing_else() {
         listening: on.iter().map(|port| (Proto::Tcp, *port)).collect(),
         ipv4_only: false,
         awaits_ack: false,
+        probe_key: None,
         extras: Default::default(),
     };
     let ports = |state, on: &[u16]| served(&intent, &row(state, on)).map(Vec::from_iter);
@@ -292,6 +293,7 @@ fn a_task_elsewhere_is_asked_where_it_listens_until_it_is_replaced() {
             listening: on.iter().map(|port| (Proto::Tcp, *port)).collect(),
             ipv4_only: false,
             awaits_ack: false,
+            probe_key: None,
             extras: Default::default(),
         };
         target_there(&service, &row, &port)

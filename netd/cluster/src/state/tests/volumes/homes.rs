@@ -296,3 +296,23 @@ fn a_reader_follows_its_writer_to_the_chosen_copy() {
     log.ok(choose(N2));
     assert_eq!(node_of(&log, "reader", 1), Some(N2));
 }
+
+#[test]
+fn a_slot_waits_for_the_node_of_its_data_during_an_outage() {
+    use crate::node_monitor::outages::set_outage;
+
+    let stopped = Some(model::Outage::NetdStopped);
+    let mut log = written_on_n2(db("move"));
+    log.ok(scale("db", 0));
+    log.ok(set_outage(N2, None, stopped));
+    log.ok(scale("db", 1));
+    assert_eq!(node_of(&log, "db", 1), None);
+    let problem = log.service("db").problem.clone().unwrap();
+    assert!(
+        problem.starts_with("db.1 waits for host2, where netd is stopped"),
+        "{problem}"
+    );
+
+    log.ok(set_outage(N2, stopped, None));
+    assert_eq!(node_of(&log, "db", 1), Some(N2));
+}

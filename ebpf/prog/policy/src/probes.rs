@@ -1,0 +1,93 @@
+//! Lets netd's own probes pass without a rule, and without counting them (docs/design/policy.md, "Probes").
+//!
+//! A probe is a TCP connection over IPv4 whose client sends no data.
+
+use ebpf_abi::{
+    ipvs::FlowKey,
+    policy::{Flow, IN, OUT, probe},
+    probe_cookie::cookie,
+};
+use packet::{ETH_P_IP, ETHERNET, Headers, Packet};
+
+use crate::maps::{Current, PROBE_KEY, TRANSIENT, current, entry, now};
+
+/// Whether the current SYN begins a probe. If so, the probe's flow has an entry afterwards.
+#[inline(always)]
+pub(crate) fn admit_syn(packet: Packet, headers: &Headers, direction: u8) -> bool {
+    let Some(sequence) = packet.read::<u32>(headers.transport + 4) else {
+        return false;
+    };
+    has_no_data(packet, headers) && admit_sequence(direction.into(), u32::from_be(sequence)) != 0
+}
+
+/// Whether the packet is a whole TCP segment of IPv4 that ends with its header.
+#[inline(always)]
+pub(crate) fn has_no_data(packet: Packet, headers: &Headers) -> bool {
+    if packet.ethertype() != ETH_P_IP || headers.is_fragment {
+        return false;
+    }
+    let Some(total_length) = packet.read::<u16>(ETHERNET + 2) else {
+        return false;
+    };
+    let Some(data_offset) = packet.read::<u8>(headers.transport + 12) else {
+        return false;
+    };
+    ETHERNET + u32::from(u16::from_be(total_length)) == headers.transport + u32::from(data_offset >> 4) * 4
+}
+
+#[inline(always)]
+pub(crate) fn has_expired(flow: &Flow, now: u32) -> bool {
+    flow.probe != probe::NONE && now > flow.last_seen.wrapping_add(probe::LIFETIME)
+}
+
+/// A global function, so that the verifier follows it only once.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn admit_sequence(direction: u32, sequence: u32) -> u32 {
+    let Some(Current { key, .. }) = current() else {
+        return 0;
+    };
+    let is_probe = if direction as u8 == OUT {
+        admit_announced(key, sequence)
+    } else {
+        admit_by_cookie(key, sequence)
+    };
+    is_probe.into()
+}
+
+/// On the way out, only this node's netd can vouch for a SYN. It writes the entry before it connects.
+#[inline(always)]
+fn admit_announced(key: &FlowKey, sequence: u32) -> bool {
+    let Some(flow) = entry(TRANSIENT.get_ptr_mut(key)) else {
+        return false;
+    };
+    if flow.probe == probe::NONE || flow.direction != OUT || flow.generation != sequence || has_expired(flow, now()) {
+        return false;
+    }
+    flow.probe = probe::PASSED;
+    true
+}
+
+/// On the way in, this node's netd may be stopped, so the SYN must bring its own proof.
+#[inline(always)]
+fn admit_by_cookie(key: &FlowKey, sequence: u32) -> bool {
+    let (Some(&low), Some(&high)) = (PROBE_KEY.get(0), PROBE_KEY.get(1)) else {
+        return false;
+    };
+    // Anybody could compute the cookies of a key that is not written yet.
+    if low == 0 || high == 0 {
+        return false;
+    }
+    if sequence != cookie([low, high], key.client[3], key.task[3], key.client_port, key.task_port) {
+        return false;
+    }
+
+    let flow = Flow {
+        generation: sequence,
+        last_seen: now(),
+        direction: IN,
+        probe: probe::PASSED,
+        ..Flow::default()
+    };
+    TRANSIENT.insert(key, flow, 0).is_ok()
+}

@@ -1,0 +1,55 @@
+//! Finds the nodes whose host is up, but that lack netd or netd-run, and says so to the user.
+//!
+//! Such a node keeps its tasks and their traffic. `node_monitor::OutageTimers` decides when it gets no new ones.
+
+use model::{EndpointRow, Intent, NodeId, Outage, ServiceSpec, api::NodeHealth, hint, verdict::Condition};
+
+use crate::{rows::Facts, view::endpoints_of};
+
+/// The outage of `node` by this node's own verdict.
+///
+/// A verdict misses a stopped netd-run on a node without tasks. Only the leader learns of that, from the node's report.
+pub fn observed(facts: &Facts, node: NodeId) -> Option<Outage> {
+    let verdict = facts.verdicts.get(&node);
+    if verdict.is_some_and(|verdict| verdict.is_locked) {
+        return Some(Outage::NetdLocked);
+    }
+    if facts.health.get(&node) == Some(&NodeHealth::DaemonDown) {
+        return Some(Outage::NetdStopped);
+    }
+    verdict
+        .is_some_and(|verdict| verdict.has(Condition::RunnerSilent))
+        .then_some(Outage::NoRunner)
+}
+
+/// Like [`observed`], if the outage keeps the tasks of this service from starting.
+pub fn affecting(facts: &Facts, node: NodeId, spec: &ServiceSpec) -> Option<Outage> {
+    observed(facts, node).filter(|outage| outage.affects(spec))
+}
+
+/// The endpoints that still get traffic on nodes whose kernel no netd updates.
+pub fn frozen_endpoints(facts: &Facts) -> impl Iterator<Item = (NodeId, Outage, &EndpointRow)> {
+    let frozen = facts
+        .health
+        .iter()
+        .filter(|(_, health)| **health == NodeHealth::DaemonDown)
+        .filter_map(|(node, _)| Some((*node, observed(facts, *node)?)));
+    frozen.flat_map(|(node, outage)| endpoints_of(facts, node).map(move |e| (node, outage, e.row)))
+}
+
+/// The problem of a node whose netd is stopped or locked, for `netctl status`. Such a node cannot report it itself.
+pub fn problem(intent: &Intent, facts: &Facts, node: NodeId) -> Option<String> {
+    let outage = observed(facts, node).filter(|outage| *outage != Outage::NoRunner)?;
+    let message = format!(
+        "{} on {}, so the node gets no new tasks",
+        outage.cause(),
+        intent.nodes.get(&node)?.hostname
+    );
+    Some(hint::inline(&message, outage.remedy()))
+}
+
+/// Says what a task or an update waits for, such as "waits for n3, where netd is locked", with a hint.
+pub fn describe_wait(intent: &Intent, node: NodeId, outage: Outage) -> String {
+    let host = intent.nodes.get(&node).map_or("its node", |node| &node.hostname);
+    hint::inline(&format!("waits for {host}, where {}", outage.cause()), outage.remedy())
+}

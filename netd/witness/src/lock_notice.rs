@@ -1,0 +1,30 @@
+//! Lets a locked netd say that it is locked. Its keys are sealed, so it cannot gossip, and would look like a stopped one.
+
+use std::{io, sync::Arc, thread};
+
+use crate::{
+    listener::{listen, serve_one_interval},
+    pulse::DaemonPulse,
+    wire,
+};
+
+/// Answers the question whether this node is locked, until a second after it is dropped.
+#[derive(Debug)]
+pub struct LockNotice {
+    _alive: Arc<()>,
+}
+
+impl LockNotice {
+    /// `node` says who this node is, and where its gossip would listen.
+    pub fn start(node: DaemonPulse) -> io::Result<LockNotice> {
+        let alive = Arc::new(());
+        let owner = Arc::downgrade(&alive);
+        thread::Builder::new().name("lock-notice".to_owned()).spawn(move || {
+            let listeners = listen(&node, &wire::lock_mark(&node.cluster, node.node));
+            while owner.strong_count() > 0 {
+                serve_one_interval(&listeners, wire::encode_lock_answer);
+            }
+        })?;
+        Ok(LockNotice { _alive: alive })
+    }
+}

@@ -1,0 +1,91 @@
+//! The guards on nodes whose netd is stopped or locked. They keep their last modes, rules and addresses.
+
+use std::collections::BTreeSet;
+
+use model::{EndpointRow, Intent, Name, NodeId, Outage, hint, spec::PolicyMode};
+
+use crate::{party::Party, rule::End, rule_set::RuleSet};
+
+/// The guards of one service, or of one endpoint without a service, on a node without netd.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct FrozenGuard {
+    pub node: NodeId,
+    pub host: String,
+    pub outage: Outage,
+    pub party: Party,
+}
+
+/// Finds the guards that may deny a connection, among the endpoints of nodes without netd.
+pub fn guards<'a>(
+    intent: &Intent,
+    endpoints: impl Iterator<Item = (NodeId, Outage, &'a EndpointRow)>,
+) -> Vec<FrozenGuard> {
+    let mut guards = BTreeSet::new();
+    for (node, outage, row) in endpoints {
+        let (Some(entry), Some((network, _))) = (intent.nodes.get(&node), intent.network_by_vni(row.vni)) else {
+            continue;
+        };
+        let party = match (&row.service, row.v4) {
+            (Some(service), _) => Party::of_service(service, network),
+            (None, Some(address)) => Party::at(intent, address.into(), None),
+            (None, None) => continue,
+        };
+
+        // Only the row of a guarded endpoint has a key, so its mode was turned off after its netd had stopped.
+        let modes = party.modes(intent);
+        let misses_change = modes.inward == PolicyMode::Off && row.probe_key.is_some();
+        if modes.enforce() || misses_change {
+            guards.insert(FrozenGuard {
+                node,
+                host: entry.hostname.clone(),
+                outage,
+                party,
+            });
+        }
+    }
+    guards.into_iter().collect()
+}
+
+impl FrozenGuard {
+    /// Says why the guard may deny what the rules allow.
+    pub fn describe(&self) -> String {
+        format!(
+            "{} on {}, so the policy of {} there is frozen: it knows no rule, mode or task that is newer",
+            self.outage.cause(),
+            self.host,
+            self.party.end()
+        )
+    }
+
+    /// [`Self::describe`] with a hint, as a line of `netctl status`.
+    pub fn problem(&self) -> String {
+        hint::inline(&self.describe(), self.outage.remedy())
+    }
+
+    /// Whether the guard is one of `party`'s.
+    pub fn belongs_to(&self, party: &Party) -> bool {
+        self.party.network == party.network && self.party.end() == party.end()
+    }
+}
+
+impl RuleSet<'_> {
+    /// Whether the guard lets in the present tasks of `client`, and would deny new ones.
+    ///
+    /// A rule that names a service matches by the addresses of its tasks. One that names a network needs none.
+    pub fn denies_new_tasks(&self, guard: &FrozenGuard, client: &Name) -> bool {
+        let (Some(network), Some(service)) = (&guard.party.network, self.intent.services.get(client)) else {
+            return false;
+        };
+        if guard.party.modes(self.intent).inward != PolicyMode::Enforce || !service.networks().any(|own| own == network)
+        {
+            return false;
+        }
+
+        let client_ends = self.ends(&Party::of_service(client, network));
+        let server_ends = self.ends(&guard.party);
+        server_ends
+            .iter()
+            .flat_map(|end| self.arriving(end))
+            .any(|rule| client_ends.contains(&rule.from) && !matches!(rule.from, End::Network(_)))
+    }
+}
