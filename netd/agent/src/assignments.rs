@@ -4,6 +4,7 @@
 //! it, so netd waits for an intent at least as new.
 
 use std::{
+    io,
     path::{Path, PathBuf},
     sync::{Mutex, PoisonError},
 };
@@ -31,11 +32,20 @@ pub(crate) fn were_sent(run_dir: &Path) -> bool {
     run_dir.join(FILE).exists()
 }
 
+fn read_latest(file: &Path) -> io::Result<LatestAssignments> {
+    match std::fs::read(file) {
+        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(LatestAssignments::default()),
+        json => Ok(serde_json::from_slice(&json?)?),
+    }
+}
+
 impl AssignmentWatch {
     /// Reads what an earlier netd left in the run folder.
     pub fn open(run_dir: &Path) -> AssignmentWatch {
         let file = run_dir.join(FILE);
-        let newest = std::fs::read(&file).ok().and_then(|b| serde_json::from_slice(&b).ok());
+        let newest = read_latest(&file);
+        let hint = "netd replaces the file; check that this node's tasks run, with netctl task ls";
+        netd_config::failures::note(&format!("read {}", file.display()), hint, &newest);
         AssignmentWatch {
             file,
             newest: Mutex::new(newest.unwrap_or_default()),

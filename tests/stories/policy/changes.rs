@@ -110,6 +110,20 @@ fn the_tasks_of_a_removed_service_stay_guarded_over_a_restart() {
         n1.stop_netd()?;
         n1.start_netd()?;
         stranger.expect(&probe("dropped"))?;
-        web.expect(&probe("passes"))
+        web.expect(&probe("passes"))?;
+
+        // Without the file nothing says who may connect, so nobody may. That holds for each further start too.
+        n1.stop_netd()?;
+        n1.script("echo '{' >/run/netd/stopping-services.json", &[])?;
+        for _ in 0..2 {
+            n1.start_netd()?;
+            lab::eventually("status to name the file", LIMIT, || {
+                let status = n1.netctl("status")?;
+                Ok(!status.success() && status.all().contains("stopping-services.json cannot be read"))
+            })?;
+            stranger.expect(&probe("dropped"))?;
+            n1.stop_netd()?;
+        }
+        Ok(())
     });
 }

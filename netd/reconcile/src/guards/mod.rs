@@ -127,6 +127,12 @@ impl Guards {
             self.stopping.add_removed(&self.intent, intent);
         }
         let intent = self.stopping.complete(intent, facts);
+        if !endpoints
+            .values()
+            .any(|e| self.stopping.may_have_lost(&intent, e.service.as_ref()))
+        {
+            self.stopping.forget_read_error();
+        }
         let locals = wanted::locals(&intent, endpoints);
         let has_same_rules = |a: &Intent, b: &Intent| {
             a.services == b.services && a.networks == b.networks && a.fields.cluster == b.fields.cluster
@@ -253,6 +259,11 @@ impl Guards {
         let guarded = BTreeSet::from_iter(program.endpoints());
         let all = &guarded | &self.locals.keys().copied().collect();
         for number in if self.only_add { &all - &guarded } else { all } {
+            let service = endpoints.get(&number).and_then(|(_, e)| e.service.as_ref());
+            if guarded.contains(&number) && self.stopping.may_have_lost(&self.intent, service) {
+                continue;
+            }
+
             let veth = endpoints
                 .get(&number)
                 .and_then(|endpoint| self.veth(*endpoint, outcome));

@@ -1,27 +1,60 @@
 //! The tasks of a removed service keep their modes and their rights until they have stopped, also over a restart of netd.
 
-use std::{collections::BTreeMap, fs, path::PathBuf, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    fs, io,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
 use cluster::{rows::Facts, view};
 use model::{Intent, Name, intent::Service};
-use netd_config::Config;
+use netd_config::{Config, failures};
 
 pub(super) struct StoppingServices {
     /// It lasts as long as the guards: until a reboot.
     file: PathBuf,
     services: BTreeMap<Name, Service>,
     is_saved: bool,
+    /// Why the file could not be read, until the tasks that it may have listed have stopped.
+    read_error: Option<io::Error>,
+}
+
+fn read_services(file: &Path) -> io::Result<BTreeMap<Name, Service>> {
+    match fs::read(file) {
+        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(BTreeMap::new()),
+        json => Ok(serde_json::from_slice(&json?)?),
+    }
 }
 
 impl StoppingServices {
     pub(super) fn open(config: &Config) -> StoppingServices {
         let file = config.node.run_dir.join("stopping-services.json");
-        let saved = fs::read(&file).ok().and_then(|json| serde_json::from_slice(&json).ok());
+        let saved = read_services(&file);
+        let hint = "netd replaces the file once no task of a removed service runs on this node";
+        failures::note(&format!("read {}", file.display()), hint, &saved);
+
+        let (services, read_error) = match saved {
+            Ok(services) => (services, None),
+            Err(e) => (BTreeMap::new(), Some(e)),
+        };
         StoppingServices {
             file,
-            services: saved.unwrap_or_default(),
-            is_saved: true,
+            services,
+            is_saved: read_error.is_none(),
+            read_error,
         }
+    }
+
+    /// Whether the unreadable file may have had the modes of `service`. The guards of its tasks must then stay as they
+    /// are. `intent` is the result of [`Self::complete`].
+    pub(super) fn may_have_lost(&self, intent: &Intent, service: Option<&Name>) -> bool {
+        self.read_error.is_some() && service.is_some_and(|name| !intent.services.contains_key(name))
+    }
+
+    /// Call it when [`Self::may_have_lost`] holds for no endpoint of this node. The next save then replaces the file.
+    pub(super) fn forget_read_error(&mut self) {
+        self.read_error = None;
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -61,6 +94,15 @@ impl StoppingServices {
 
     /// The error is a warning for the operator. The next call tries again.
     pub(super) fn save(&mut self) -> Result<(), String> {
+        // The unreadable file stays, so that another restart of netd keeps the guards too.
+        if let Some(e) = &self.read_error {
+            return Err(format!(
+                "the stopping tasks of removed services keep their modes of policy, but have lost their rules, \
+                 because {} cannot be read: {e}; hint: this ends when those tasks have stopped",
+                self.file.display()
+            ));
+        }
+
         if !self.is_saved {
             let write = || netd_config::write_atomic(&self.file, &serde_json::to_vec(&self.services)?, 0o600);
             write().map_err(|e| {
