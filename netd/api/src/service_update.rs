@@ -105,6 +105,9 @@ pub(crate) async fn replace(
             let mut sent = json!(spec);
             older_client::keep_unseen::<ServiceSpec>(release, &shown(&had.spec), &mut sent);
             spec = decode(sent.to_string().as_bytes())?;
+            if query.is_of_older_deployment(release) {
+                older_client::keep_data(&name, &had.spec, &mut spec)?;
+            }
         }
         command(&d, &name, &had, spec, query).await
     };

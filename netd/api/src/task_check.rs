@@ -1,7 +1,7 @@
 //! Checks how a service's tasks run before it enters the log, and pins its image.
 
 use cluster::state::{check_host_access, check_run, extended_syntax};
-use model::{ApiError, Name, ServiceSpec, api::TaskCheck};
+use model::{ApiError, Name, Release, ServiceSpec, api::TaskCheck};
 use netd_lifecycle::ClusterMember;
 use netd_manager::without_binds;
 
@@ -14,6 +14,14 @@ pub(crate) struct CheckQuery {
     resolve_image: Option<bool>,
     /// Whether to refuse a container's relative mount path, and a bind source that no eligible node has. Default: true.
     check_mounts: Option<bool>,
+}
+
+impl CheckQuery {
+    /// Whether a request of netctl 0.2 or 0.3 comes from `stack deploy`, which always sends `resolve_image`.
+    /// `service update` sends it only with `--no-resolve-image`.
+    pub(crate) fn is_of_older_deployment(self, release: Release) -> bool {
+        release < Release(0, 4) && self.resolve_image.is_some()
+    }
 }
 
 /// For a `PUT`. If the service exists, the request is a repeat or a conflict, and no node is asked.

@@ -2,6 +2,7 @@
 //!
 //! They get answers in the [`Vocabulary`] of their release, and their updates keep what they could not see.
 
+mod deployment;
 #[cfg(test)]
 mod tests;
 mod vocabulary;
@@ -16,6 +17,7 @@ use axum::{
     http::{HeaderMap, HeaderValue, header},
     response::Response,
 };
+pub(crate) use deployment::keep_data;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use model::{Release, format::CURRENT};
 use schemars::JsonSchema;
