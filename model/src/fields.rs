@@ -93,6 +93,10 @@ field_set! {
         /// The rules of `netctl policy allow`, each as `FROM TO[:PORTS]`.
         #[since(0, 4)]
         pub policy_rules: std::collections::BTreeSet<String>,
+        /// The services that may have run the same program on the same files before release 0.5, each with its index.
+        /// Finishing the upgrade sets it, for the nodes that join later.
+        #[since(0, 5)]
+        pub older_sharers: BTreeMap<Name, u32>,
     }
 }
 
@@ -254,6 +258,10 @@ fn apply_to_entry<K: Ord + Clone, T: FieldSet>(map: &mut Map<K, T>, key: &K, pat
 /// A change of one object's fields.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
+#[allow(
+    clippy::large_enum_variant,
+    reason = "the variants are released, so none can become a box"
+)]
 pub enum ObjectPatch {
     Cluster(Patch<ClusterFields>),
     Network(Name, Patch<NetworkFields>),

@@ -9,6 +9,7 @@
 mod check;
 mod container;
 mod data;
+mod data_guard;
 mod docker;
 mod exec;
 mod files;

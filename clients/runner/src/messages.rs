@@ -10,6 +10,7 @@ use tokio::sync::mpsc;
 
 use crate::{
     container::Launched,
+    data_guard::Inspection,
     pidfd,
     secret_files::{PrepareError, PreparedFiles},
     task::{ProcessEnd, TaskEvent},
@@ -25,6 +26,8 @@ pub(crate) enum SupervisorMessage {
     Connected,
     /// Answer to an attach.
     Attached(EndpointId, Result<Box<EndpointView>, String>),
+    /// The findings for a task that waits to start on its data.
+    DataInspected(EndpointId, Box<Inspection>),
     /// Answer to a start.
     Started(EndpointId, anyhow::Result<Process>),
     /// A task's main process has exited.

@@ -1,10 +1,12 @@
 //! Task records that survive a restart of netd-run, one file per task.
 
 use std::{
+    collections::BTreeMap,
     fs, io,
     net::IpAddr,
     os::unix::fs::{DirBuilderExt, OpenOptionsExt},
     path::{Path, PathBuf},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::{Duration, Instant},
 };
 
@@ -69,12 +71,24 @@ pub(crate) struct TaskRecord {
     pub(crate) done: Option<TaskStatus>,
 }
 
+/// How long the node's problems name a record that was unreadable. Its task is replaced within seconds.
+const UNREADABLE_SHOWN: Duration = Duration::from_secs(300);
+
+/// The failures of a [`RecordStore`], as lines for `netctl status`.
+#[derive(Debug, Default)]
+struct Problems {
+    /// The tasks whose newest record or note could not be written.
+    unwritten: BTreeMap<EndpointId, String>,
+    unreadable: BTreeMap<EndpointId, (Instant, String)>,
+}
+
 /// The state folder.
 #[derive(Debug, Clone)]
 pub(crate) struct RecordStore {
     folder: PathBuf,
     // Held for as long as we live: two netd-run on one folder would start every task twice.
-    _lock: std::sync::Arc<Flock<fs::File>>,
+    _lock: Arc<Flock<fs::File>>,
+    problems: Arc<Mutex<Problems>>,
 }
 
 impl RecordStore {
@@ -108,12 +122,67 @@ impl RecordStore {
         Ok(RecordStore {
             // Docker mounts only absolute paths.
             folder: std::path::absolute(folder)?,
-            _lock: std::sync::Arc::new(lock),
+            _lock: Arc::new(lock),
+            problems: Arc::default(),
         })
     }
 
     pub(crate) fn folder(&self) -> &Path {
         &self.folder
+    }
+
+    fn lock_problems(&self) -> MutexGuard<'_, Problems> {
+        self.problems.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The files that could not be written or read, for the node's problems.
+    pub(crate) fn problems(&self) -> Vec<String> {
+        let problems = self.lock_problems();
+        let recent = problems
+            .unreadable
+            .values()
+            .filter(|(at, _)| at.elapsed() < UNREADABLE_SHOWN);
+        problems
+            .unwritten
+            .values()
+            .chain(recent.map(|(_, text)| text))
+            .cloned()
+            .collect()
+    }
+
+    /// The tasks whose records [`RecordStore::load`] has skipped.
+    pub(crate) fn unreadable_records(&self) -> Vec<EndpointId> {
+        self.lock_problems().unreadable.keys().cloned().collect()
+    }
+
+    fn note_write(&self, id: &EndpointId, path: &Path, result: &io::Result<()>) {
+        let unwritten = &mut self.lock_problems().unwritten;
+        match result {
+            Ok(()) => unwritten.remove(id),
+            Err(e) => {
+                let text = format!("netd-run cannot write {}: {e}; try: df -h", path.display());
+                unwritten.insert(id.clone(), text)
+            }
+        };
+    }
+
+    fn note_unreadable(&self, path: &Path, error: &io::Error) {
+        tracing::warn!("skipping the unreadable record {}: {error}", path.display());
+
+        let Some(id) = path
+            .file_stem()
+            .and_then(|stem| stem.to_str()?.parse::<EndpointId>().ok())
+        else {
+            return;
+        };
+        let text = format!(
+            "netd-run could not read {}, and therefore kills and replaces {id}: {error}; try: journalctl -u netd-run",
+            path.display()
+        );
+        self.lock_problems()
+            .unreadable
+            .entry(id)
+            .or_insert((Instant::now(), text));
     }
 
     fn path(&self, id: &EndpointId) -> PathBuf {
@@ -137,7 +206,7 @@ impl RecordStore {
         self.folder.join(format!("{id}.health"))
     }
 
-    /// Loads all records. Logs and skips an unreadable one; its task is found again through its namespace.
+    /// Loads all records. Skips an unreadable one, and notes it for [`RecordStore::unreadable_records`].
     pub(crate) fn load(&self) -> anyhow::Result<Vec<TaskRecord>> {
         let list = fs::read_dir(&self.folder).with_context(|| format!("cannot read {}", self.folder.display()))?;
         let mut records = Vec::new();
@@ -150,7 +219,9 @@ impl RecordStore {
             }
             match read(&path) {
                 Ok(record) => records.push(record),
-                Err(e) => tracing::warn!("skipping the unreadable record {}: {e}", path.display()),
+                // Its task has ended since the listing.
+                Err(e) if e.kind() == io::ErrorKind::NotFound => {}
+                Err(e) => self.note_unreadable(&path, &e),
             }
         }
         Ok(records)
@@ -160,13 +231,14 @@ impl RecordStore {
         self.folder.join(format!("{id}{ATTACHING}"))
     }
 
-    pub(crate) fn note_attach(&self, id: &EndpointId) {
-        if let Err(e) = fs::write(self.attach_note(id), "") {
-            tracing::warn!("{id}: cannot be recorded, a restart of netd-run may leave its endpoint behind: {e}");
-        }
+    pub(crate) fn note_attach(&self, id: &EndpointId) -> anyhow::Result<()> {
+        let path = self.attach_note(id);
+        let written = fs::write(&path, "");
+        self.note_write(id, &path, &written);
+        written.with_context(|| format!("cannot write {}", path.display()))
     }
 
-    /// Call it before the task starts, also if its record could not be saved.
+    /// Call it before the task starts, once its record is saved.
     pub(crate) fn end_attach(&self, id: &EndpointId) {
         let _ = fs::remove_file(self.attach_note(id));
     }
@@ -186,6 +258,13 @@ impl RecordStore {
 
     /// Writes a record atomically.
     pub(crate) fn save(&self, record: &TaskRecord) -> io::Result<()> {
+        let id = &record.order.task.id;
+        let written = self.write_record(record);
+        self.note_write(id, &self.path(id), &written);
+        written
+    }
+
+    fn write_record(&self, record: &TaskRecord) -> io::Result<()> {
         let text = serde_json::to_vec(record)?;
         let id = &record.order.task.id;
         let fresh = self.folder.join(format!("{id}.new"));
@@ -206,6 +285,8 @@ impl RecordStore {
 
     /// Deletes a task's record and files.
     pub(crate) fn forget(&self, id: &EndpointId) {
+        self.lock_problems().unwritten.remove(id);
+
         let files = self.files(id);
         let all = [
             self.path(id),

@@ -3,6 +3,7 @@
 mod addresses;
 mod attachments;
 mod cluster;
+mod data_writer;
 mod datapath;
 mod device_list;
 mod docker_network;
@@ -34,6 +35,7 @@ pub use crate::caller_role::CallerRole;
 pub use addresses::*;
 pub use attachments::*;
 pub use cluster::*;
+pub use data_writer::DataWriter;
 pub use datapath::*;
 pub use device_list::DeviceList;
 pub use docker_network::*;

@@ -355,6 +355,10 @@ pub struct TaskDetails {
     #[serde(skip_serializing_if = "crate::defaults::is_default")]
     #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.4")))]
     pub tmpfs_owners: BTreeMap<String, [u32; 2]>,
+    /// Present if the task writes to a named volume or a bind mount. It may change without a new generation.
+    #[serde(skip_serializing_if = "crate::defaults::is_default")]
+    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.5")))]
+    pub data_writer: Option<Box<super::DataWriter>>,
 }
 
 #[cfg(test)]

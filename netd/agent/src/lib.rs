@@ -37,6 +37,7 @@ pub mod name_table;
 pub mod node_credentials;
 pub mod node_file;
 mod node_report;
+pub mod older_sharers;
 mod port_register;
 mod process_watch;
 mod row_publisher;
@@ -239,7 +240,8 @@ impl Agent {
         let rebooted = !assignments::were_sent(&config.node.run_dir);
         let ended_jobs = EndedJobs::open(&state, &credentials.cluster, &view.intent(), me, rebooted);
         let history = task_history_file::History::load(&state, rebooted);
-        let tasks = TaskTracker::new(view.clone(), runners, endpoints.clone(), ended_jobs, history);
+        let sharers = older_sharers::OlderSharers::open(&state, &view.intent());
+        let tasks = TaskTracker::new(view.clone(), runners, endpoints.clone(), ended_jobs, history, sharers);
         let agent = Arc::new(Agent {
             me,
             config: config.clone(),

@@ -25,6 +25,7 @@ use crate::{
     answer::{Answer, Fail, segment},
     body::Body,
     caller::Caller,
+    data_writer,
 };
 
 /// Interval of checks whether a task on another node has ended.
@@ -123,6 +124,7 @@ impl RunnerWatch {
         let mut moves = Moves::new(intent, &facts);
         let sent = self.sent.iter().flat_map(|sent| &sent.tasks);
         let sent: BTreeMap<&EndpointId, &Assignment> = sent.map(|task| (&task.id, task)).collect();
+        let older_sharers = c.tasks().older_sharers(intent);
         for (name, service, slot) in intent.tasks_on(c.me) {
             let spec = service.template(slot).0;
             let has_newer_name = name.is_newer() || spec.networks.iter().any(Name::is_newer);
@@ -131,7 +133,8 @@ impl RunnerWatch {
             if spec.runner != self.runner || (self.plain_tasks_only && !is_plain) || (self.is_before_0_4 && needs_0_4) {
                 continue;
             }
-            let task = assignment(c.me, intent, name, service, slot);
+            let mut task = assignment(c.me, intent, name, service, slot);
+            task.details.data_writer = data_writer::describe(intent, name, service, slot, &older_sharers);
             let had = sent.get(&task.id).copied();
             let withheld = c.tasks().withheld(intent, &mut moves, &task.id, had.is_some());
             if matches!(withheld, Some(Withheld::Behind(_))) {

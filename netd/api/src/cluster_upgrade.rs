@@ -31,7 +31,8 @@ pub(crate) async fn finish(
     let c = d.cluster()?;
     let prepare = async {
         let intent = c.intent();
-        let command = upgrade::finish(&intent, &c.facts(), c.me)?;
+        let older_sharers = c.tasks().older_sharers(&intent);
+        let command = upgrade::finish(&intent, &c.facts(), c.me, older_sharers)?;
         if format::of(&intent) < CURRENT {
             ask_each_node(&d, &caller, &intent).await?;
         }

@@ -16,6 +16,7 @@ mod change;
 mod cluster;
 mod cluster_upgrade;
 mod condition;
+mod data_writer;
 mod datapath;
 mod diagnosis;
 mod doctor;

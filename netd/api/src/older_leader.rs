@@ -26,7 +26,7 @@ pub(crate) fn check(c: &ClusterMember, req: &Repeatable) -> Result<(), ApiError>
         return Ok(());
     }
     if req.path == "/v1/cluster/upgrade" {
-        upgrade::finish(&intent, &facts, c.me)?;
+        upgrade::refuse_obstacles(upgrade::view(&intent, &facts, c.me).waits_for)?;
     }
     if req.path == "/v1/policy/rules"
         || (req.path.starts_with("/v1/networks/") && req.path.split('/').nth(4) == Some("policy"))

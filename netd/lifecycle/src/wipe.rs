@@ -30,6 +30,7 @@ impl Daemon {
             intent_file::SNAPSHOT,
             intent_file::CHANGES,
             netd_agent::ended_jobs::FILE,
+            netd_agent::older_sharers::FILE,
             netd_agent::task_history_file::FILE,
             netd_manager::held_slots_file::FILE,
             "endpoints.json",

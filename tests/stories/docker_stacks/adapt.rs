@@ -103,6 +103,14 @@ impl Stack {
 
     /// The lab's image lacks the original's programs, and its hosts have few CPUs.
     fn fit_service(&mut self, name: &str) {
+        // A file that only overrides another names no programs. With the lab's one image, its services would be
+        // copies of each other, and wait on a shared bind.
+        let service = &mut self.document["services"][name];
+        if service["image"].is_null() && service["command"].is_null() {
+            service["command"] = json!([name]);
+            self.changed.insert("command");
+        }
+
         for (pointer, key, replacement) in [
             ("/entrypoint", "entrypoint", json!([])),
             ("/healthcheck/test", "health command", json!(["CMD", "true"])),

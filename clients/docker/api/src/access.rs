@@ -83,6 +83,7 @@ impl Caller {
     /// A copy of `api` that names a caller of this node in its requests to netd.
     pub(crate) fn api(&self, api: &Api) -> Api {
         let mut api = api.clone();
+        api.client_pid = self.pid;
         if self.node.is_none() {
             api.netd = api.netd.with_header(Caller::HEADER, &self.to_json());
         }

@@ -18,6 +18,7 @@ use crate::{
     orphaned_credentials,
     removed_services::RemovedServices,
     rendered_services::RenderedServices,
+    stack_deployments::StackDeployments,
     task_lists::TaskLists,
 };
 
@@ -34,6 +35,9 @@ pub(crate) struct Api {
     pub(crate) removed: RemovedServices,
     pub(crate) configs: ConfigContents,
     pub(crate) departed: DepartedNodes,
+    pub(crate) deployments: StackDeployments,
+    /// The process that has sent the request, if it is visible from here.
+    pub(crate) client_pid: Option<i32>,
     /// The path of the socket that requests arrive on.
     pub(crate) socket: Arc<Path>,
     pub(crate) health: HealthFiles,
@@ -62,6 +66,8 @@ impl Api {
             removed: RemovedServices::default(),
             configs: ConfigContents::default(),
             departed,
+            deployments: StackDeployments::default(),
+            client_pid: None,
             socket,
             health,
         }

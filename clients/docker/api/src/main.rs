@@ -30,6 +30,7 @@ mod routes;
 mod services;
 mod socket_mounts;
 mod sockets;
+mod stack_deployments;
 mod swarm;
 mod system;
 mod task_containers;

@@ -13,6 +13,7 @@ use crate::{
     mirror::{Cluster, Kind},
     networks::of_services::resolve_local,
     rendered_services::render,
+    stack_deployments,
 };
 
 /// From this version of the API on, clients pin images themselves.
@@ -43,6 +44,7 @@ pub(crate) async fn list(api: &Api, request: Request) -> Answer {
         request.query.text("filters"),
         &["id", "label", "mode", "name", "runtime"],
     )?;
+    api.deployments.note_listing(api.client_pid, &filters);
     let mut body = String::from("[");
     api.services.with(&api.mirror, |cluster, texts| {
         for info in visible(cluster).filter(|info| matches(&filters, info)) {
@@ -89,8 +91,12 @@ async fn sync(api: &Api) {
 }
 
 pub(crate) async fn create(api: &Api, mut request: Request) -> Answer {
-    api.mirror.manager().await?;
-    let (options, mut body) = (options(&request), request.json().await?);
+    let cluster = api.mirror.manager().await?;
+    let mut body = request.json().await?;
+    let options = Options {
+        deployment: stack_deployments::of_request(api, &cluster, &body),
+        ..options(&request)
+    };
     resolve_local(api, &mut body).await?;
     let outcome = service::create(&api.netd, &body, &options).await?;
     sync(api).await;
@@ -102,7 +108,7 @@ pub(crate) async fn create(api: &Api, mut request: Request) -> Answer {
 
 pub(crate) async fn update(api: &Api, mut request: Request, reference: &str) -> Answer {
     let mut body = request.json().await?;
-    let options = Options {
+    let mut options = Options {
         version: Some(parse_version("service", request.query.text("version"))?),
         auth_from_previous: match request.query.text("registryAuthFrom") {
             "" | "spec" => false,
@@ -112,13 +118,19 @@ pub(crate) async fn update(api: &Api, mut request: Request, reference: &str) -> 
         ..options(&request)
     };
     let cluster = api.mirror.manager().await?;
-    let name = find(&cluster, reference)?.name.as_str();
+    let updated = &find(&cluster, reference)?.name;
+    let name = updated.as_str();
+    options.deployment = stack_deployments::of_request(api, &cluster, &body);
     resolve_local(api, &mut body).await?;
-    let outcome = match request.query.text("rollback") {
+    let mut outcome = match request.query.text("rollback") {
         "" | "none" => service::update(&api.netd, name, &body, &options).await,
         "previous" => service::rollback(&api.netd, name, options.version).await,
         other => return Err(Error::invalid(format!("unrecognized rollback option {other}"))),
     };
+    if let (Ok(outcome), Some(deployment)) = (&mut outcome, &options.deployment) {
+        let failures = stack_deployments::confirm_in_file(api, &cluster, deployment, updated).await;
+        outcome.warnings.extend(failures);
+    }
     // A client that was out of sequence reads again, too.
     sync(api).await;
     Ok(Response::ok(&json!({"Warnings": warnings(&outcome?)})))

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, fs, io, time::Duration};
 
 use kernel::netns::{Netns, NetnsId, Process};
-use model::spec::Health;
+use model::{data_sharing::written_mounts, spec::Health};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::{
@@ -241,6 +241,13 @@ impl Engine {
         let image = self.image(reference, start.auth.as_deref(), refresh, progress).await?;
         if log_driver(&start.order.task.run, &info) == "json-file" {
             self.learn_log_options(&info, &image.id).await?;
+        }
+        if written_mounts(&start.order.task.run).next().is_some() {
+            // A failure is none of this task, so it must not count towards the restart policy.
+            self.remove_strays().await.map_err(|e| match e {
+                DockerError::Away(_) => e.into(),
+                refusal => StartError::Away(format!("cannot remove a container that runs without a task: {refusal}")),
+            })?;
         }
         Ok((info, image))
     }

@@ -36,6 +36,7 @@ mod partners;
 mod probe;
 mod runtime;
 mod runtime_trial;
+mod strays;
 mod sweep;
 mod userns;
 

@@ -9,8 +9,9 @@ use model::{
     spec::Health,
 };
 
-use super::Supervisor;
+use super::{Supervisor, adopt::kill_unrecorded_processes};
 use crate::{
+    data_guard::Inspection,
     files,
     health::CheckedTask,
     messages::{SupervisorMessage, send},
@@ -31,8 +32,13 @@ impl Supervisor {
         let (id, turn) = (id.clone(), slot.turn.clone());
         match action {
             TaskAction::Attach(mut body) => {
-                if slot.order.is_none() {
-                    self.store.note_attach(&id);
+                // A slot without a record is detached first, so its processes are gone by now.
+                slot.has_unreadable_record = false;
+                if slot.order.is_none()
+                    && let Err(e) = self.store.note_attach(&id)
+                {
+                    // Without the note, a restart of netd-run would leave the endpoint behind.
+                    return self.feed(&id, TaskEvent::NotAttached(format!("{e:#}")));
                 }
                 let engine = self.engine.clone();
                 let run = slot
@@ -56,6 +62,7 @@ impl Supervisor {
                     send(&sender, SupervisorMessage::Attached(id, answer)).await;
                 });
             }
+            TaskAction::CheckData => self.check_data(&id, Inspection::default()),
             TaskAction::Start { order, restarts } => self.start(id, *order, restarts),
             TaskAction::Drain { timeout_ms } => {
                 let task = id.clone();
@@ -77,7 +84,12 @@ impl Supervisor {
                     drain.abort();
                 }
                 let engine = self.engine.clone();
+                let client = self.client.clone();
+                let has_unreadable_record = slot.has_unreadable_record;
                 tokio::spawn(async move {
+                    if has_unreadable_record && let Err(e) = kill_unrecorded_processes(&client, &id).await {
+                        return send(&sender, SupervisorMessage::Task(id, TaskEvent::NotDetached(e.message))).await;
+                    }
                     let event = match netd.detach(turn, &id).await {
                         Ok(()) => match engine.remove_namespaces(&id) {
                             Ok(()) => TaskEvent::Detached,
@@ -173,15 +185,20 @@ impl Supervisor {
         slot.session = None;
         let text = files::resolv_conf(&slot.resolv_conf, &order.task.run);
         if let Err(e) = self.store.save_resolv_conf(&id, &text) {
-            let sender = self.sender.clone();
-            let event = TaskEvent::NotStarted(format!("cannot write its resolv.conf: {e}"));
-            tokio::spawn(async move { send(&sender, SupervisorMessage::Task(id, event)).await });
-            return;
+            return self.reject_start(id, format!("cannot write its resolv.conf: {e}"));
         }
-        // Save first, so that after a crash the next run searches for the process or container.
-        self.save(&id, None);
+        // Save first, so that after a crash the next run searches for the process or container. Without the record it
+        // would start the task a second time.
+        if let Err(e) = self.try_save(&id, None) {
+            return self.reject_start(id, format!("cannot write its record: {e}"));
+        }
         self.store.end_attach(&id);
         self.prepare(id, order);
+    }
+
+    fn reject_start(&self, id: EndpointId, why: String) {
+        let sender = self.sender.clone();
+        tokio::spawn(async move { send(&sender, SupervisorMessage::Task(id, TaskEvent::NotStarted(why))).await });
     }
 
     fn prepare(&self, id: EndpointId, order: TaskOrder) {

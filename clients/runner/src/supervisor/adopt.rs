@@ -1,7 +1,13 @@
 //! Records tasks, and adopts them from the records of the previous run.
 
+use std::{io, path::Path, time::Duration};
+
 use kernel::netns::{Netns, Process};
-use model::{EndpointId, api::TaskState};
+use model::{
+    ApiError, Code, EndpointId,
+    api::{EndpointView, TaskState},
+};
+use netd_client::Client;
 
 use super::{
     Supervisor,
@@ -12,6 +18,9 @@ use crate::{
     record::TaskRecord,
     task::{Leftover, Task},
 };
+
+/// Pause between two looks for the killed processes of a task without a record.
+const KILL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Supervisor {
     pub(super) fn marks(&self, process: &Process) -> ProcessMarks {
@@ -53,6 +62,7 @@ impl Supervisor {
         if pid.is_none() && record.process.is_some() && netns_id.is_some() {
             slot.task.lose_exit_status();
         }
+        slot.data_check.is_incumbent = true;
         slot.netns_id = netns_id;
         slot.netns.clone_from(&record.netns);
         slot.resolv_conf.clone_from(&record.resolv_conf);
@@ -92,6 +102,13 @@ impl Supervisor {
         }
     }
 
+    /// Takes over a task of which only the id is known. It is stopped as soon as netd answers, and then started anew.
+    pub(super) fn adopt_without_record(&mut self, id: EndpointId) {
+        let mut slot = TaskSlot::new(Task::found_attaching(id.clone()));
+        slot.has_unreadable_record = true;
+        self.slots.insert(id, slot);
+    }
+
     /// Updates the record of a task whose process runs.
     pub(super) fn save_running(&self, id: &EndpointId) {
         if let Some(process) = self.slots.get(id).and_then(|slot| slot.process.as_ref()) {
@@ -99,12 +116,19 @@ impl Supervisor {
         }
     }
 
+    /// A failure shows among the node's problems, until a later save succeeds.
     pub(super) fn save(&self, id: &EndpointId, process: Option<ProcessMarks>) {
+        if let Err(e) = self.try_save(id, process) {
+            tracing::error!("{id}: cannot be recorded, a restart of netd-run may lose it: {e}");
+        }
+    }
+
+    pub(super) fn try_save(&self, id: &EndpointId, process: Option<ProcessMarks>) -> io::Result<()> {
         let Some(slot) = self.slots.get(id) else {
-            return;
+            return Ok(());
         };
         let Some(order) = slot.order.clone() else {
-            return;
+            return Ok(());
         };
         let record = TaskRecord {
             order,
@@ -124,8 +148,29 @@ impl Supervisor {
             draining: slot.draining,
             done: slot.done.clone(),
         };
-        if let Err(e) = self.store.save(&record) {
-            tracing::error!("{id}: cannot be recorded, a restart of netd-run may lose it: {e}");
+        self.store.save(&record)
+    }
+}
+
+/// Kills the processes of a task that has no record. Call it before the detach, which removes the only name of their
+/// network namespace.
+pub(super) async fn kill_unrecorded_processes(netd: &Client, id: &EndpointId) -> Result<(), ApiError> {
+    let endpoint: EndpointView = match netd.get(&format!("/v1/endpoints/{id}")).await {
+        Err(e) if matches!(e.code, Code::NotFound | Code::NoCluster) => return Ok(()),
+        endpoint => endpoint?,
+    };
+    let Ok(netns) = Netns::open(Path::new(&endpoint.netns)) else {
+        return Ok(());
+    };
+
+    // The session also covers the children that have changed their environment.
+    let session = process::find(None, Path::new(&endpoint.netns), id).map(|leader| leader.pid());
+    loop {
+        let members = process::members(netns.id(), id, session);
+        if members.is_empty() {
+            return Ok(());
         }
+        process::kill_all(&members);
+        tokio::time::sleep(KILL_INTERVAL).await;
     }
 }

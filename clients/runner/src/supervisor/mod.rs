@@ -3,6 +3,7 @@
 mod actions;
 mod adopt;
 mod containers;
+mod data_check;
 mod generic_resources;
 mod partners;
 mod processes;
@@ -118,6 +119,9 @@ impl Supervisor {
                 .slots
                 .insert(id.clone(), TaskSlot::new(Task::found_attaching(id)));
         }
+        for id in supervisor.store.unreadable_records() {
+            supervisor.adopt_without_record(id);
+        }
         supervisor.processes.sweep(supervisor.slots.keys());
         Ok(supervisor)
     }
@@ -128,7 +132,7 @@ impl Supervisor {
         tokio::spawn(self.reports.clone().run(self.client.clone()));
         let problems = tokio::sync::watch::Sender::default();
         tokio::spawn(report_problems(self.client.clone(), problems.subscribe()));
-        tokio::spawn(self.engine.clone().tend(problems));
+        tokio::spawn(self.engine.clone().tend(problems, self.store.clone()));
         tokio::spawn(self.engine.clone().report_description(self.client.clone()));
         tokio::spawn(self.engine.clone().follow_events());
         let mut tend = tokio::time::interval(TEND);
@@ -235,6 +239,7 @@ impl Supervisor {
             SupervisorMessage::NotPrepared(id, error) => self.not_prepared(id, error),
             SupervisorMessage::Attached(id, Ok(view)) => self.attached(&id, &view),
             SupervisorMessage::Attached(id, Err(why)) => self.feed(&id, TaskEvent::NotAttached(why)),
+            SupervisorMessage::DataInspected(id, inspection) => self.check_data(&id, *inspection),
             SupervisorMessage::Started(id, Ok(process)) => self.process_started(&id, process),
             SupervisorMessage::Started(id, Err(e)) => {
                 let why = process::why(e.as_ref());

@@ -6,6 +6,7 @@ use kernel::netns::{NetnsId, Process};
 use model::api::{ContainerHealth, TaskState, TaskStatus};
 use tokio::{sync::watch, task::JoinHandle};
 
+use super::data_check::DataCheckState;
 use crate::{
     container::{Claim, ContainerRecord},
     files::Own,
@@ -65,6 +66,9 @@ pub(super) struct TaskSlot {
     pub(super) drain: Option<JoinHandle<()>>,
     pub(super) probe: Option<JoinHandle<()>>,
     pub(super) sweep: Option<JoinHandle<()>>,
+    pub(super) data_check: DataCheckState,
+    /// Its record could not be read, so it may have processes that nobody watches.
+    pub(super) has_unreadable_record: bool,
 }
 
 impl TaskSlot {
@@ -91,6 +95,8 @@ impl TaskSlot {
             drain: None,
             probe: None,
             sweep: None,
+            data_check: DataCheckState::default(),
+            has_unreadable_record: false,
         }
     }
 

@@ -53,6 +53,8 @@ pub(crate) enum TaskEvent {
     },
     /// Attaching failed, with the reason.
     NotAttached(String),
+    /// Whether the task may start on its volumes and binds.
+    DataChecked(Result<(), DataWait>),
     /// The start takes long.
     Delayed {
         why: String,
@@ -97,6 +99,14 @@ pub(crate) enum TaskEvent {
     Tick,
 }
 
+/// Why a task cannot start on its data yet.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct DataWait {
+    pub(crate) why: String,
+    /// Another node should take the task if one can.
+    pub(crate) move_away: bool,
+}
+
 /// How a process ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ProcessEnd {
@@ -139,6 +149,8 @@ pub(crate) struct Leftover {
 pub(crate) enum TaskAction {
     /// Request the endpoint from netd. Answered by `Attached` or `NotAttached`.
     Attach(EndpointCreate),
+    /// Check that no other task is in the way on its volumes and binds. Answered by `DataChecked`.
+    CheckData,
     /// Start the command in the endpoint's namespace. Answered by `Started` or `NotStarted`.
     Start {
         order: Box<TaskOrder>,

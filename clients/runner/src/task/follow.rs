@@ -30,12 +30,16 @@ impl TaskOrder {
         let (Some(had), Some(has)) = (&self.task.published, &new.task.published) else {
             return false;
         };
+        // It only decides when a task may start.
+        let mut details = new.task.details.clone();
+        details.data_writer.clone_from(&self.task.details.data_writer);
+
         (&self.task.command, &self.task.env) == (&new.task.command, &new.task.env)
             && self.task.run.runs_like(&new.task.run)
             && self.task.docker_networks == new.task.docker_networks
             && self.task.swarm_containers == new.task.swarm_containers
             && self.task.ids == new.task.ids
-            && self.task.details == new.task.details
+            && self.task.details == details
             && made_from(self) == made_from(new)
             && !lead_elsewhere(had, has)
     }

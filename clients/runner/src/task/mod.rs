@@ -8,12 +8,14 @@
 //!                                                                +- from any other phase, when it is not wanted
 //! ```
 //!
-//! A task that lacks its lease waits in `CutOff` instead of attaching or starting.
+//! A task that lacks its lease waits in `CutOff` instead of attaching or starting. One that writes to a named volume or
+//! a bind passes through `AwaitingData` before each `Starting`.
 
 mod adopt;
 mod backoff;
 mod check_rules;
 mod checks;
+mod data_wait;
 mod events;
 mod follow;
 mod interruption;
@@ -36,7 +38,7 @@ use model::{
 pub(crate) use backoff::Backoff;
 pub(crate) use check_rules::CheckRules;
 use checks::Checks;
-pub(crate) use events::{Leftover, ProcessEnd, TaskAction, TaskEvent, TaskOrder};
+pub(crate) use events::{DataWait, Leftover, ProcessEnd, TaskAction, TaskEvent, TaskOrder};
 use follow::Trial;
 use lease::Lease;
 use policy::RestartPolicy;
@@ -54,6 +56,11 @@ enum Phase {
     },
     /// No process, until a leader confirms the task.
     CutOff,
+    /// No process, until no other task is in the way on its data.
+    AwaitingData {
+        /// When to ask again; `None` while a check is under way.
+        check_at: Option<Duration>,
+    },
     Starting,
     Running {
         pid: u32,
@@ -160,6 +167,7 @@ impl Task {
         match self.phase {
             Phase::AttachPause { until } | Phase::Pause { until } | Phase::DetachPause { until } => Some(until),
             Phase::Ending { kill_at, .. } | Phase::Stopping { kill_at, .. } => Some(kill_at),
+            Phase::AwaitingData { check_at } => check_at,
             Phase::Running {
                 attach_at,
                 ref checks,
@@ -257,7 +265,9 @@ impl Task {
                 out.push(TaskAction::Drain { timeout_ms });
             }
             // No request is in flight, so detach at once.
-            Phase::AttachPause { .. } | Phase::Pause { .. } | Phase::CutOff => self.detach(out),
+            Phase::AttachPause { .. } | Phase::Pause { .. } | Phase::CutOff | Phase::AwaitingData { .. } => {
+                self.detach(out)
+            }
             // These phases check again when their pending action completes.
             Phase::Attaching
             | Phase::Starting
@@ -306,6 +316,7 @@ impl Task {
                 }
             }
             Phase::DetachPause { until } if *until <= now => self.detach(out),
+            Phase::AwaitingData { check_at: Some(at) } if *at <= now => self.check_data(out),
             Phase::Running {
                 attach_at,
                 checks,
@@ -406,6 +417,14 @@ impl Task {
         if !self.may_start(now) {
             return self.await_lease(out);
         }
+        if self.writes_data() {
+            return self.check_data(out);
+        }
+        self.launch(out);
+    }
+
+    /// Starts the task, which has its lease and may use its data.
+    fn launch(&mut self, out: &mut Vec<TaskAction>) {
         let Some(order) = self.current.clone() else {
             return;
         };

@@ -39,6 +39,7 @@ impl Task {
             (Phase::Running { .. }, TaskEvent::Attached { same: true }) => {
                 self.attach_pause = Backoff::default();
             }
+            (Phase::AwaitingData { .. }, TaskEvent::DataChecked(result)) => self.data_checked(now, result, out),
             (Phase::Starting, TaskEvent::Delayed { why, move_away }) => self.report_delay(&why, move_away, out),
             (Phase::Starting, TaskEvent::ImageCheck(check)) => self.image_check = check.map(|check| *check),
             (Phase::Starting, TaskEvent::Started { pid }) => self.started(now, pid, out),

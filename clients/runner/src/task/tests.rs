@@ -2,6 +2,7 @@
 
 mod any;
 mod containers;
+mod data_wait;
 mod health;
 mod lease;
 mod restart;
@@ -101,6 +102,7 @@ fn words(actions: &[TaskAction]) -> Vec<String> {
     let word = |a: &TaskAction| {
         Some(match a {
             TaskAction::Attach(_) => "attach".to_owned(),
+            TaskAction::CheckData => "check data".to_owned(),
             TaskAction::Start { restarts, .. } => format!("start {restarts}"),
             TaskAction::Drain { .. } => "drain".to_owned(),
             TaskAction::Probe { number, .. } => format!("probe {number}"),

@@ -53,7 +53,8 @@ pub struct ServiceSpec {
     /// Host name inside each task, with the templates `{{.Service}}`, `{{.Slot}}` and `{{.Node}}`. Default: the host's.
     /// Without `{{.Slot}}` all tasks have the same name. That causes no conflict, since only the task itself sees it.
     pub hostname: Option<String>,
-    /// User-defined labels, for filters and runners. netd itself reads only those of HTTPS and of policy.
+    /// User-defined labels, for filters and runners. netd itself reads only those of HTTPS and of policy, and
+    /// `netd.share-data`.
     pub labels: BTreeMap<String, String>,
     /// Published ports.
     pub publish: Vec<PortSpec>,

@@ -27,6 +27,7 @@ use crate::{
     endpoints::LocalEndpoints,
     local_tasks::{LocalTasks, is_placed_on},
     local_view::LocalView,
+    older_sharers::{self, OlderSharers},
     row_publisher::RowPublisher,
     runner_presence::{RunnerName, Runners, missing_runner_hint, runner_label},
     task_history_file::{self, History},
@@ -47,6 +48,7 @@ pub struct TaskTracker {
     endpoints: Arc<LocalEndpoints>,
     statuses: watch::Sender<LocalTasks>,
     ended_jobs: EndedJobs,
+    older_sharers: OlderSharers,
     /// The leader's reason why a switch of encryption waits.
     pub(crate) encryption_wait: watch::Sender<Option<String>>,
 }
@@ -58,6 +60,7 @@ impl TaskTracker {
         endpoints: Arc<LocalEndpoints>,
         ended_jobs: EndedJobs,
         history: History,
+        older_sharers: OlderSharers,
     ) -> Self {
         TaskTracker {
             view,
@@ -65,6 +68,7 @@ impl TaskTracker {
             endpoints,
             statuses: watch::Sender::new(LocalTasks::restored(history)),
             ended_jobs,
+            older_sharers,
             encryption_wait: watch::Sender::new(None),
         }
     }
@@ -106,7 +110,12 @@ impl TaskTracker {
     }
 
     pub(crate) fn disk_problem(&self) -> Option<String> {
-        self.ended_jobs.problem()
+        self.ended_jobs.problem().or_else(|| self.older_sharers.problem())
+    }
+
+    /// The services that may have shared their files before this node ran release 0.5.
+    pub fn older_sharers(&self, intent: &Intent) -> older_sharers::Services {
+        self.older_sharers.services(intent)
     }
 
     /// The current and the ended tasks, for the managers. Marks `changes`, from [`Self::changes`], as seen.

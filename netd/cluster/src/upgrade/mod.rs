@@ -6,8 +6,10 @@
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeMap;
+
 use model::{
-    ApiError, Code, Intent, NodeId, Release,
+    ApiError, Code, Intent, Name, NodeId, Release,
     api::{NodeHealth, UpgradeView},
     fields::{ClusterFields, ObjectPatch, Patch},
     format::{self, CURRENT, FINISH, PREVIOUS},
@@ -18,6 +20,10 @@ use crate::{
     state::{Command, State, listed},
     view::node_row,
 };
+
+/// So many of the longest names take 150 KiB of the 256 KiB that the cluster's fields may have. The present nodes keep
+/// their own complete lists.
+const MAX_OLDER_SHARERS: usize = 2000;
 
 /// Refuses `what`, which came with the release `needed`, while the cluster has an older format.
 pub fn require(intent: &Intent, needed: Release, what: &str) -> Result<(), ApiError> {
@@ -119,10 +125,20 @@ fn obstacle(facts: &Facts, node: NodeId, hostname: &str) -> Option<String> {
 }
 
 /// The command that finishes the upgrade. Refuses while it could lock a member out.
-pub fn finish(intent: &Intent, facts: &Facts, me: NodeId) -> Result<Command, ApiError> {
+///
+/// `older_sharers` is the leader's value for the cluster's field of that name.
+pub fn finish(
+    intent: &Intent,
+    facts: &Facts,
+    me: NodeId,
+    older_sharers: BTreeMap<Name, u32>,
+) -> Result<Command, ApiError> {
     refuse_obstacles(view(intent, facts, me).waits_for)?;
     let mut fields = ClusterFields::default();
     fields.format = Some(CURRENT);
+    if format::of(intent) < Release(0, 5) {
+        fields.older_sharers = older_sharers.into_iter().take(MAX_OLDER_SHARERS).collect();
+    }
     Ok(Command::SetFields {
         patch: ObjectPatch::Cluster(Patch::between(&ClusterFields::default(), &fields)),
         command: None,

@@ -22,7 +22,10 @@ fn the_upgrade_waits_for_each_older_or_silent_node() {
         }
         facts.health.insert(NodeId(2), health);
         assert_eq!(view(&intent, &facts, NodeId(1)).waits_for, waits_for.as_slice());
-        assert_eq!(finish(&intent, &facts, NodeId(1)).is_ok(), waits_for.is_none());
+        assert_eq!(
+            finish(&intent, &facts, NodeId(1), [].into()).is_ok(),
+            waits_for.is_none()
+        );
     }
 }
 

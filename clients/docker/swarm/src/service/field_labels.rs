@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use model::{
     Name, ServiceSpec,
+    data_sharing::SHARE_LABEL,
     spec::{MountKind, VolumePolicy},
     units,
 };
@@ -59,6 +60,8 @@ fn set(spec: &mut ServiceSpec, key: &str, text: &str) -> Result<(), &'static str
             fields.stop_when_cut_off_ms = Some(units::parse_time(time).ok_or("a time such as 30s, or never")?)
         }
         ("netd.slow-start", text) => fields.slow_start = switch(text)?,
+        // Nodes read this label themselves, so only its value is checked.
+        (SHARE_LABEL, text) => _ = switch(text)?,
         ("netd.read-metrics", text) => fields.read_metrics = switch(text)?,
         ("netd.drain-delay", "") => fields.drain_delay_ms = 0,
         ("netd.drain-delay", text) => fields.drain_delay_ms = time(text)?,
@@ -165,6 +168,7 @@ mod tests {
             "stop-when-cut-off",
             "slow-start",
             "read-metrics",
+            "share-data",
             "drain-delay",
             "drain-timeout",
             "network",

@@ -8,6 +8,7 @@ mod container;
 mod convert;
 mod credentials;
 mod defaults;
+mod deployment;
 mod doubts;
 mod field_labels;
 mod host_access;
@@ -31,6 +32,7 @@ mod wire;
 
 pub use credentials::credentials_of;
 pub use defaults::insert_defaults;
+pub use deployment::{Deployment, withdraw_replacement};
 pub use operations::{Options, apply, create, dry_run, remove, rollback, update};
 pub use render::{Ids, is_visible, mode, name, spec, task_template, to_docker, update_state};
-pub use request::translate;
+pub use request::{is_edited_copy, translate};

@@ -1,5 +1,7 @@
 //! Creates, changes and removes services in netd from Swarm's JSON.
 
+use std::sync::Arc;
+
 use model::{
     ApiError, Code, Name, PublishMode, ServiceSpec,
     api::{ChangeAnswer, Replace, ServiceInfo},
@@ -10,6 +12,7 @@ use serde_json::Value;
 use super::{
     check,
     credentials::{self, credentials_of},
+    deployment::Deployment,
     doubts::{self, Doubts},
     networks, port_addresses, render, request,
     wire::Spec,
@@ -37,6 +40,8 @@ pub struct Options {
     pub resolve_image: bool,
     /// Accepts a service whose tasks cannot start yet, as Swarm does, and warns of it.
     pub lenient: bool,
+    /// Set if the request is part of the deployment of a stack.
+    pub deployment: Option<Arc<Deployment>>,
 }
 
 pub async fn create(netd: &Client, body: &Value, options: &Options) -> Result<Outcome> {
@@ -135,6 +140,9 @@ async fn write(
     let networks = network::list(netd).await?;
     request::resolve_networks(&mut swarm, &networks)?;
     let (mut spec, mut warnings) = specification(netd, name, &swarm, stored, options.lenient).await?;
+    if let Some(deployment) = &options.deployment {
+        deployment.annotate(name, &mut spec, stored.map(|stored| &stored.service.spec));
+    }
     let of_networks = networks::prepare(netd, &spec, &networks).await?;
     // A cluster in an older format infers it.
     if stored.is_none() && has_format_4(netd).await? {

@@ -48,7 +48,7 @@ pub(super) fn read(body: &Value) -> Result<Spec> {
 
 /// Whether the client has edited the specification that it had read, as `docker service update` does. What such a
 /// body lacks was removed on purpose. `docker stack deploy` builds its body anew, and names no runtime.
-pub(super) fn is_edited_copy(body: &Value) -> bool {
+pub fn is_edited_copy(body: &Value) -> bool {
     json::from_value::<Spec>(body).is_ok_and(|sent| !sent.task_template.runtime.is_empty())
 }
 

@@ -124,6 +124,11 @@ pub(super) async fn run(cx: &Context, args: &Deploy) -> Run {
     if args.spec == Some(Spec::Compose) {
         plan.find_ended(cx).await?;
     }
+    plan.deployment = data::describe_deployment(&stack, cluster, &plan, &args.data).into();
+    for note in data::note_renames(&plan, &plan.deployment) {
+        stderr(&format!("note: {note}\n"));
+        notes.push(note);
+    }
     match args.dry_run {
         true => dry_run::show(cx, &planner, &plan, &notes).await,
         false => deploy(cx, args, &stack, cluster, &plan).await,
@@ -213,7 +218,7 @@ async fn apply(
     let requests: Vec<_> = plan
         .services
         .iter()
-        .map(|planned| request(args, planned))
+        .map(|planned| request(args, plan, planned))
         .collect::<Result<_, _>>()?;
     for (name, body) in &plan.networks {
         let created = network::create(netd, body).await.map_err(about("network", name))?;
@@ -314,7 +319,7 @@ async fn apply_service(
     Ok(now)
 }
 
-fn request(args: &Deploy, planned: &PlannedService) -> Result<(Value, service::Options), ApiError> {
+fn request(args: &Deploy, plan: &Plan<'_>, planned: &PlannedService) -> Result<(Value, service::Options), ApiError> {
     let body = planned.next_body(args.resolve_image != Resolve::Always);
     let mut options = service::Options {
         resolve_image: match args.resolve_image {
@@ -322,6 +327,7 @@ fn request(args: &Deploy, planned: &PlannedService) -> Result<(Value, service::O
             Resolve::Changed => !planned.has_same_image(),
             Resolve::Never => false,
         },
+        deployment: Some(plan.deployment.clone()),
         ..Default::default()
     };
     if args.with_registry_auth {

@@ -1,6 +1,6 @@
 //! Checks a whole stack against the cluster, without changing anything.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 use model::{
     ApiError, Code, Name, PortRange, ServiceSpec,
@@ -28,6 +28,8 @@ pub(super) struct Plan<'a> {
     pub(super) services: Vec<PlannedService<'a>>,
     /// Stricter modes of existing networks. They come after the services, whose labels have the rules.
     pub(super) modes: Vec<(Name, PolicyModes)>,
+    /// How the services relate to those outside the file. The caller fills it in.
+    pub(super) deployment: Arc<service::Deployment>,
 }
 
 pub(super) struct PlannedService<'a> {
@@ -75,6 +77,10 @@ impl Plan<'_> {
 }
 
 impl PlannedService<'_> {
+    pub(super) fn spec(&self) -> &ServiceSpec {
+        &self.spec
+    }
+
     pub(super) fn dependency_on(&self, other: &Name) -> Option<&Dependency> {
         let mut all = self.dependencies.iter().copied();
         all.find(|dependency| dependency.on.eq_ignore_ascii_case(other.as_str()))
@@ -188,6 +194,7 @@ impl<'a> Planner<'a> {
             pruned: Vec::new(),
             services: self.services().await?,
             modes: self.changed_modes().await?,
+            deployment: Arc::default(),
         };
         let (mut ports, mut specs) = (Vec::new(), Vec::new());
         for info in &self.cluster.services {

@@ -3,6 +3,7 @@
 use clap::{Args, ValueEnum};
 use model::{
     ServiceSpec,
+    data_sharing::SHARE_LABEL,
     spec::{Behaviour, Order, PolicyMode, RestartBackoff, RestartScope, Unplaced, VolumePolicy},
 };
 
@@ -32,6 +33,10 @@ pub(super) struct PolicyFlags {
     /// default: the cluster's setting volumes.
     #[arg(long, value_name = "POLICY")]
     volumes: Option<VolumesArg>,
+    /// Let the tasks run beside another service that runs the same program on the same volume or bind mount; sets the
+    /// label netd.share-data.
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    share_data: Option<bool>,
     /// Stop a task whose node has heard from no leader for this long, and start its successor only after that; 1s to
     /// 1h, or never; default: never.
     #[arg(long, value_name = "TIME", value_parser = cut_off)]
@@ -104,5 +109,10 @@ impl PolicyFlags {
         fields.policy_out = self.policy_out.map_or(fields.policy_out, Into::into);
         fields.slow_start = self.slow_start.unwrap_or(fields.slow_start);
         fields.read_metrics = self.read_metrics.unwrap_or(fields.read_metrics);
+
+        // Unlike a stored field, a label also works while an upgrade is not finished.
+        if let Some(share_data) = self.share_data {
+            spec.labels.insert(SHARE_LABEL.to_owned(), share_data.to_string());
+        }
     }
 }

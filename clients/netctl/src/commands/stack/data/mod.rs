@@ -5,6 +5,7 @@ mod groups;
 mod homes;
 mod image_volumes;
 mod mounts;
+mod relations;
 mod survey;
 #[cfg(test)]
 mod tests;
@@ -16,6 +17,7 @@ pub(super) use image_volumes::{Pull, add_image_volumes};
 use model::ApiError;
 use netd_client::Client;
 use netd_compose::Conversion;
+pub(super) use relations::{describe_deployment, note_renames};
 use survey::Survey;
 pub(super) use unnamed_volumes::note_adopted;
 
@@ -27,7 +29,8 @@ pub(super) struct DataArgs {
     /// may be repeated.
     #[arg(long, value_name = "NODE")]
     pub(super) data_on: Vec<String>,
-    /// Deploy although a container that is not part of the stack writes to the same volume or path.
+    /// Deploy although a container outside the stack writes to the same volume or path, and let services that run the
+    /// same program on the same files start beside each other.
     #[arg(long)]
     share_data: bool,
 }

@@ -156,7 +156,7 @@ fn the_register_waits_for_format_4() {
     for command in &commands {
         assert_eq!(gate(&log, command).unwrap_err().hint, "netctl cluster upgrade --finish");
     }
-    log.ok(upgrade::finish(&log.state.intent(), &Facts::default(), N1).unwrap());
+    log.ok(upgrade::finish(&log.state.intent(), &Facts::default(), N1, [].into()).unwrap());
     for command in &commands {
         gate(&log, command).unwrap();
     }

@@ -1,0 +1,131 @@
+//! Notes on a stack's service which similar services it replaces, and which may share its files.
+//!
+//! A node holds back a second copy of a program. If a rename also changes the environment, the node recognises the copy
+//! only by the fact that the other service has left the stack's file. Only the deploying client knows that fact.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use model::{
+    ApiError, Name, ServiceSpec,
+    api::{ChangeAnswer, ServiceInfo},
+    data_sharing::{Relation, are_similar},
+};
+use netd_client::Client;
+use serde_json::json;
+
+/// What the client knows about the deployment that a create or an update belongs to.
+#[derive(Debug, Clone, Default)]
+pub struct Deployment {
+    /// The services that the file is known to have.
+    pub in_file: BTreeSet<Name>,
+    /// The stack's other services.
+    pub not_in_file: BTreeMap<Name, ServiceSpec>,
+    /// The services that `--share-data` allows beside those of the file.
+    pub may_share: BTreeMap<Name, ServiceSpec>,
+}
+
+impl Deployment {
+    /// Updates the relations in `spec`, the next specification of the service `name`.
+    pub(super) fn annotate(&self, name: &Name, spec: &mut ServiceSpec, stored: Option<&ServiceSpec>) {
+        let mut replaces = Relation::Replaces.read(spec);
+        // Correcting the list would run a job again.
+        if spec.job.is_none() {
+            for (other, other_spec) in &self.not_in_file {
+                // Two services that were similar before have been deployed beside each other on purpose.
+                let was_similar = stored.is_some_and(|stored| are_similar(stored, other_spec));
+                if !was_similar && are_similar(spec, other_spec) {
+                    replaces.insert(other.clone());
+                }
+            }
+        }
+        replaces.retain(|other| other != name && !self.in_file.contains(other));
+        Relation::Replaces.write(spec, &replaces);
+
+        // The permission outlasts the flag. Otherwise the next deployment would leave a pair that cannot restart.
+        let mut shares_with = Relation::SharesWith.read(spec);
+        for (other, other_spec) in &self.may_share {
+            if other != name && are_similar(spec, other_spec) {
+                shares_with.insert(other.clone());
+            }
+        }
+        Relation::SharesWith.write(spec, &shares_with);
+    }
+}
+
+/// Takes `other` off the list of services that `service` replaces, since the file has turned out to have both.
+pub async fn withdraw_replacement(netd: &Client, service: &ServiceInfo, other: &Name) -> Result<(), ApiError> {
+    let mut replaces = Relation::Replaces.read(&service.service.spec);
+    if !replaces.remove(other) {
+        return Ok(());
+    }
+
+    let patch = json!({"annotations": {Relation::Replaces.annotation(): Relation::value(&replaces)}});
+    let path = format!("/v1/services/{}?resolve_image=false&check_mounts=false", service.name);
+    netd.patch::<ChangeAnswer>(&path, &patch).await?;
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn name(text: &str) -> Name {
+        text.parse().unwrap()
+    }
+
+    fn on_data(image: &str) -> ServiceSpec {
+        let spec = json!({"run": {"image": image, "mounts": [{"source": "data", "target": "/data"}]}});
+        serde_json::from_value(spec).unwrap()
+    }
+
+    fn without_db_and_web() -> Deployment {
+        Deployment {
+            not_in_file: [(name("db"), on_data("postgres:16")), (name("web"), on_data("nginx"))].into(),
+            ..Deployment::default()
+        }
+    }
+
+    fn deploy(deployment: &Deployment, mut spec: ServiceSpec, stored: Option<&ServiceSpec>) -> ServiceSpec {
+        deployment.annotate(&name("postgres"), &mut spec, stored);
+        spec
+    }
+
+    #[test]
+    fn a_new_service_replaces_a_similar_one_until_the_file_has_both() {
+        let created = deploy(&without_db_and_web(), on_data("postgres:17"), None);
+        assert_eq!(Relation::Replaces.read(&created), [name("db")].into());
+        assert_eq!(deploy(&without_db_and_web(), created.clone(), Some(&created)), created);
+
+        let with_db = Deployment {
+            in_file: [name("db")].into(),
+            ..Deployment::default()
+        };
+        assert_eq!(
+            deploy(&with_db, created.clone(), Some(&created)),
+            on_data("postgres:17")
+        );
+    }
+
+    #[test]
+    fn an_update_replaces_only_a_service_that_it_has_become_similar_to() {
+        for (image_before, replaced) in [("postgres:16", 0), ("mysql", 1)] {
+            let updated = deploy(
+                &without_db_and_web(),
+                on_data("postgres:17"),
+                Some(&on_data(image_before)),
+            );
+            assert_eq!(Relation::Replaces.read(&updated).len(), replaced, "{image_before}");
+        }
+    }
+
+    #[test]
+    fn a_permission_names_the_similar_services_and_lasts() {
+        let with_flag = Deployment {
+            may_share: without_db_and_web().not_in_file,
+            ..Deployment::default()
+        };
+        let created = deploy(&with_flag, on_data("postgres"), None);
+        assert_eq!(Relation::SharesWith.read(&created), [name("db")].into());
+        assert_eq!(deploy(&Deployment::default(), created.clone(), Some(&created)), created);
+    }
+}

@@ -1,0 +1,67 @@
+//! Tells the nodes, through the deployed services, which services have left the file and which may share their data.
+
+use std::collections::BTreeMap;
+
+use model::data_sharing::are_similar;
+use netd_swarm::service::Deployment;
+
+use super::DataArgs;
+use crate::commands::stack::{
+    inventory::{Inventory, stack_of},
+    plan::Plan,
+};
+
+pub(in crate::commands::stack) fn describe_deployment(
+    stack: &str,
+    cluster: &Inventory,
+    plan: &Plan<'_>,
+    args: &DataArgs,
+) -> Deployment {
+    let in_file: BTreeMap<_, _> = plan
+        .services
+        .iter()
+        .map(|planned| (&planned.name, planned.spec()))
+        .collect();
+    let mut deployment = Deployment {
+        in_file: in_file.keys().copied().cloned().collect(),
+        ..Deployment::default()
+    };
+
+    for info in &cluster.services {
+        let is_pruned = plan.pruned.iter().any(|pruned| pruned.name == info.name);
+        if is_pruned || in_file.contains_key(&info.name) {
+            continue;
+        }
+
+        let spec = &info.service.spec;
+        if stack_of(&spec.labels) == Some(stack) {
+            deployment.not_in_file.insert(info.name.clone(), spec.clone());
+        }
+        if args.share_data {
+            deployment.may_share.insert(info.name.clone(), spec.clone());
+        }
+    }
+
+    if args.share_data {
+        let planned = in_file.into_iter().map(|(name, spec)| (name.clone(), spec.clone()));
+        deployment.may_share.extend(planned);
+    }
+    deployment
+}
+
+/// A note for each new service that looks like a renamed one, whose former self stays.
+pub(in crate::commands::stack) fn note_renames(plan: &Plan<'_>, deployment: &Deployment) -> Vec<String> {
+    let mut notes = Vec::new();
+    for planned in plan.services.iter().filter(|planned| planned.stored.is_none()) {
+        for (former, spec) in &deployment.not_in_file {
+            if are_similar(planned.spec(), spec) && !deployment.may_share.contains_key(former) {
+                notes.push(format!(
+                    "{former} has left the file, and {} does not start while {former} runs on the same data; \
+                     if you have renamed the service, add --prune",
+                    planned.name
+                ));
+            }
+        }
+    }
+    notes
+}

@@ -1,0 +1,150 @@
+//! Answers the questions of the rules, from the host's file systems, from Docker and from netd.
+
+use std::{
+    collections::BTreeMap,
+    os::unix::fs::MetadataExt,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use model::api::ServiceInfo;
+use netd_client::Client;
+use serde::Deserialize;
+use tokio::{sync::Semaphore, time::timeout};
+
+use super::{
+    rules::{Findings, Questions, ServiceKey},
+    source::{DockerVolume, Location, Source},
+};
+use crate::{
+    container::Engine,
+    docker::{DockerError, escape, within},
+};
+
+/// Time limit of each single question.
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Bounds the threads that a hung file system can hold.
+static THREADS: Semaphore = Semaphore::const_new(32);
+
+#[derive(Debug, Default)]
+pub(crate) struct Inspection {
+    pub(crate) findings: Findings,
+    /// Set if Docker could not describe a volume. The findings then know only how its service spells it.
+    pub(crate) docker_error: Option<DockerError>,
+}
+
+/// The part of Docker's description of a volume that says where its files are.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct InspectedVolume {
+    driver: String,
+    #[serde(default)]
+    mountpoint: PathBuf,
+    options: Option<BTreeMap<String, String>>,
+}
+
+/// Answers every question. `process_volumes` is the directory with the volumes of tasks without an image.
+pub(crate) async fn inspect(
+    questions: Questions,
+    engine: &Engine,
+    netd: &Client,
+    process_volumes: &Path,
+) -> Inspection {
+    let mut inspection = Inspection::default();
+
+    for service in questions.services {
+        let exists = service_exists(netd, &service).await;
+        inspection.findings.exists.insert(service, exists);
+    }
+
+    for source in questions.sources {
+        let mut location = Location::as_spelled(&source);
+        match &source {
+            Source::ProcessVolume(name) => location.path = Some(process_volumes.join(name)),
+            Source::DockerVolume(volume) if inspection.docker_error.is_none() && !engine.is_absent() => {
+                match locate_volume(engine, volume).await {
+                    Ok(found) => location = found,
+                    // Docker will create it with the service's options.
+                    Err(e) if e.is(404) => {}
+                    Err(e) => inspection.docker_error = Some(e),
+                }
+            }
+            Source::DockerVolume(_) | Source::Bind(_) => {}
+        }
+
+        let location = resolve_with_timeout(location).await;
+        inspection.findings.locations.insert(source, location);
+    }
+    inspection
+}
+
+/// Without an answer the service counts as removed. That only delays a start until its stopping task has ended.
+async fn service_exists(netd: &Client, (name, identity): &ServiceKey) -> bool {
+    let path = format!("/v1/services/{name}");
+    match timeout(TIMEOUT, netd.get::<ServiceInfo>(&path)).await {
+        // An identity is `CLUSTER/INDEX`.
+        Ok(Ok(info)) => identity.ends_with(&format!("/{}", info.service.index)),
+        _ => false,
+    }
+}
+
+async fn locate_volume(engine: &Engine, volume: &DockerVolume) -> Result<Location, DockerError> {
+    let path = format!("/volumes/{}", escape(&volume.name));
+    let inspected: InspectedVolume = within(TIMEOUT, engine.docker().get(&path)).await?;
+
+    let options = inspected.options.unwrap_or_default();
+    let is_directory = inspected.driver == "local" && !options.contains_key("device");
+    let actual = DockerVolume {
+        options,
+        ..volume.clone()
+    };
+
+    let mut location = Location::as_spelled(&Source::DockerVolume(actual));
+    if is_directory {
+        location.path = Some(inspected.mountpoint.join(&volume.subpath));
+    }
+    Ok(location)
+}
+
+/// A path on a hung file system keeps its spelling. It must not hold up tasks whose data is elsewhere, and a task
+/// whose data is there cannot start anyway.
+async fn resolve_with_timeout(location: Location) -> Location {
+    if location.path.is_none() {
+        return location;
+    }
+
+    let spelled = location.clone();
+    let resolved = async {
+        let permit = THREADS.acquire().await.ok()?;
+        let thread = tokio::task::spawn_blocking(move || {
+            let _permit = permit;
+            resolve_path(location)
+        });
+        thread.await.ok()
+    };
+    timeout(TIMEOUT, resolved).await.ok().flatten().unwrap_or(spelled)
+}
+
+/// Follows the links in a location's path, and adds its inode. A socket, a pipe or a device becomes a location that
+/// equals no other.
+pub(super) fn resolve_path(mut location: Location) -> Location {
+    let Some(path) = location.path.take() else {
+        return location;
+    };
+
+    if let Ok(metadata) = path.metadata() {
+        if !metadata.is_dir() && !metadata.is_file() {
+            return Location::default();
+        }
+        location.inode = Some((metadata.dev(), metadata.ino()));
+    }
+
+    // The start of a task may create the last components.
+    let real = path.ancestors().find_map(|ancestor| {
+        let missing = path.strip_prefix(ancestor).ok()?;
+        Some(ancestor.canonicalize().ok()?.join(missing))
+    });
+    location.path = Some(real.unwrap_or(path));
+    location
+}

@@ -1,0 +1,349 @@
+//! Tables for the rules, and for the spellings of one directory.
+
+use std::{fs, os::unix::net::UnixListener};
+
+use model::{
+    api::{Assignment, DataWriter},
+    spec::Mount,
+};
+use proptest::prelude::*;
+use serde_json::{Value, json};
+
+use super::{
+    inspect::resolve_path,
+    rules::{Conflict, Findings},
+    source::{Location, Source},
+    *,
+};
+
+/// The first task of a PostgreSQL service on the volume `data`. A lower `index` is an older service.
+fn postgres(service: &str, index: u32) -> Assignment {
+    let task = json!({
+        "id": format!("{service}.1"), "service": service, "slot": 1, "identity": format!("cluster/{index}"),
+        "networks": [], "command": [], "env": {}, "restart": {}, "stop_grace_ms": 0, "drain_timeout_ms": 0,
+        "generation": 1,
+        "run": {"image": "postgres:16", "mounts": [{"source": "data", "target": "/data"}]},
+        "details": {"data_writer": {"index": index}},
+    });
+    serde_json::from_value(task).unwrap()
+}
+
+fn description(task: &mut Assignment) -> &mut DataWriter {
+    task.details.data_writer.as_mut().unwrap()
+}
+
+fn mount(json: Value) -> Mount {
+    let mut mount: Mount = serde_json::from_value(json).unwrap();
+    mount.target = "/data".into();
+    mount
+}
+
+fn bind(path: &str) -> Mount {
+    mount(json!({"type": "bind", "source": path}))
+}
+
+fn writer(task: &Assignment, stage: Stage) -> Writer<'_> {
+    Writer {
+        task,
+        stage,
+        is_incumbent: stage != Stage::Upcoming,
+    }
+}
+
+fn conflict(candidate: &Assignment, others: &[Writer<'_>]) -> Option<Conflict> {
+    find_conflict(&writer(candidate, Stage::Upcoming), others, &Findings::default())
+}
+
+/// Changes the running task and the new one.
+type Change = fn(&mut Assignment, &mut Assignment);
+
+fn replace_with_other_environment(old: &mut Assignment, new: &mut Assignment) {
+    description(new).environment = "other".into();
+    description(new).replaces.insert(old.service.clone());
+}
+
+fn waits_after(change: Change) -> bool {
+    let mut old = postgres("db", 1);
+    let mut new = postgres("postgres", 2);
+    change(&mut old, &mut new);
+
+    let new_waits = conflict(&new, &[writer(&old, Stage::Active)]).is_some();
+    let old_waits = conflict(&old, &[writer(&new, Stage::Active)]).is_some();
+    assert_eq!(new_waits, old_waits, "whichever runs, the other waits");
+    new_waits
+}
+
+#[test]
+fn a_copy_waits() {
+    let cases: &[(&str, Change)] = &[
+        ("a rename", |_, _| {}),
+        ("another tag", |_, new| {
+            new.run.image = Some("docker.io/library/postgres:17".into())
+        }),
+        ("a slash after the target", |_, new| {
+            new.run.mounts[0].target = "/data/".into()
+        }),
+        (
+            "another environment, and the old one has left the file",
+            replace_with_other_environment,
+        ),
+        ("a rename that renames the built image", |old, new| {
+            old.run.image = Some("netd.invalid/shop-db:00".into());
+            new.run.image = Some("netd.invalid/shop-postgres:11".into());
+            replace_with_other_environment(old, new);
+        }),
+        ("processes", |old, new| {
+            old.run.image = None;
+            new.run.image = None;
+        }),
+        ("only one shared before 0.5", |old, _| {
+            description(old).is_older_sharer = true
+        }),
+        ("a permission for a third service", |old, _| {
+            description(old).shares_with.insert("third".parse().unwrap());
+        }),
+        ("a volume that is another name of the bind", |old, new| {
+            old.run.mounts = vec![bind("/srv//db/")];
+            let options = json!({"type": "none", "o": "bind", "device": "/srv/db"});
+            new.run.mounts = vec![mount(json!({"source": "store_data", "driver_options": options}))];
+        }),
+        ("two volumes of one NFS export", |old, new| {
+            let options = json!({"type": "nfs", "o": "rw,addr=nas", "device": ":/db"});
+            old.run.mounts = vec![mount(json!({"source": "shop_data", "driver_options": options}))];
+            let options = json!({"type": "nfs4", "device": "nas:/db/"});
+            new.run.mounts = vec![mount(json!({"source": "store_data", "driver_options": options}))];
+        }),
+    ];
+    for (name, change) in cases {
+        assert!(waits_after(*change), "{name}");
+    }
+}
+
+#[test]
+fn ordinary_sharing_starts() {
+    let cases: &[(&str, Change)] = &[
+        ("a worker with its own command", |_, new| {
+            new.command = vec!["work".into()]
+        }),
+        ("a worker with its own entry point", |_, new| {
+            new.run.entrypoint = Some(vec!["work".into()])
+        }),
+        ("a worker with its own environment", |_, new| {
+            description(new).environment = "other".into()
+        }),
+        ("nginx beside PHP", |_, new| new.run.image = Some("nginx".into())),
+        ("two built images", |old, new| {
+            old.run.image = Some("netd.invalid/shop-nginx:00".into());
+            new.run.image = Some("netd.invalid/shop-php:11".into());
+        }),
+        ("a backup that only reads", |_, new| new.run.mounts[0].read_only = true),
+        ("a backup at another target", |_, new| {
+            new.run.mounts[0].target = "/backup".into()
+        }),
+        ("a replica", |old, new| {
+            *new = old.clone();
+            new.id = "db.2".parse().unwrap();
+        }),
+        ("another volume", |_, new| new.run.mounts[0].source = "other".into()),
+        ("two subpaths", |old, new| {
+            old.run.mounts[0].subpath = Some("one".into());
+            new.run.mounts[0].subpath = Some("two".into());
+        }),
+        ("unnamed volumes", |old, new| {
+            old.run.mounts[0].source.clear();
+            new.run.mounts[0].source.clear();
+        }),
+        ("Docker's socket", |old, new| {
+            old.run.mounts = vec![bind("/var/run/docker.sock")];
+            new.run.mounts = old.run.mounts.clone();
+        }),
+        ("the label", |_, new| description(new).shares_with_all = true),
+        ("--share-data of a deployment", |old, new| {
+            replace_with_other_environment(old, new);
+            description(new).shares_with.insert(old.service.clone());
+        }),
+        ("a pair from before 0.5", |old, new| {
+            description(old).is_older_sharer = true;
+            description(new).is_older_sharer = true;
+        }),
+        ("a netd of 0.4", |old, new| {
+            old.details.data_writer = None;
+            new.details.data_writer = None;
+        }),
+    ];
+    for (name, change) in cases {
+        assert!(!waits_after(*change), "{name}");
+    }
+}
+
+#[test]
+fn any_task_waits_for_a_removed_service_on_its_data() {
+    for (their_path, they_only_read, still_exists, waits) in [
+        ("/srv/db", false, false, true),
+        ("/srv/db", true, false, true),
+        ("/srv", false, false, true),
+        ("/srv/db/wal", false, false, true),
+        ("/srv", true, false, false),
+        ("/srv/db2", false, false, false),
+        ("/", false, false, false),
+        // The other service was only scaled down.
+        ("/srv/db", false, true, false),
+    ] {
+        let mut old = postgres("db", 1);
+        old.run.mounts = vec![bind(their_path)];
+        old.run.mounts[0].read_only = they_only_read;
+
+        // Neither another program nor the label helps.
+        let mut new = postgres("web", 2);
+        new.run.image = Some("nginx".into());
+        new.run.mounts = vec![bind("/srv/db")];
+        description(&mut new).shares_with_all = true;
+
+        let mut findings = Findings::default();
+        findings
+            .exists
+            .insert((old.service.clone(), old.identity.clone()), still_exists);
+        let found = find_conflict(
+            &writer(&new, Stage::Upcoming),
+            &[writer(&old, Stage::Unassigned)],
+            &findings,
+        );
+        assert_eq!(found.is_some(), waits, "{their_path}, {they_only_read}, {still_exists}");
+    }
+}
+
+#[test]
+fn a_service_waits_for_a_removed_one_of_its_own_name() {
+    let mut removed = postgres("db", 1);
+    removed.id = "db.2".parse().unwrap();
+
+    let found = conflict(&postgres("db", 2), &[writer(&removed, Stage::Unassigned)]).unwrap();
+    assert!(
+        found.to_string().starts_with("waits for db.2, which is stopping"),
+        "{found}"
+    );
+}
+
+#[test]
+fn the_incumbent_comes_first_and_then_the_older_service() {
+    let old = postgres("db", 1);
+    let new = postgres("postgres", 2);
+    for (incumbents, winner) in [
+        ([false, false], "db"),
+        ([true, false], "db"),
+        ([true, true], "db"),
+        ([false, true], "postgres"),
+    ] {
+        let mut writers = [writer(&old, Stage::Upcoming), writer(&new, Stage::Upcoming)];
+        writers[0].is_incumbent = incumbents[0];
+        writers[1].is_incumbent = incumbents[1];
+
+        let starting: Vec<&str> = writers
+            .iter()
+            .filter(|candidate| find_conflict(candidate, &writers, &Findings::default()).is_none())
+            .map(|candidate| candidate.task.service.as_str())
+            .collect();
+        assert_eq!(starting, [winner], "{incumbents:?}");
+    }
+}
+
+#[test]
+fn a_waiting_older_service_holds_up_no_replica_of_the_running_one() {
+    let old = postgres("db", 1);
+    let first = postgres("postgres", 2);
+    let mut second = first.clone();
+    second.id = "postgres.2".parse().unwrap();
+
+    let writers = [writer(&old, Stage::Upcoming), writer(&first, Stage::Active)];
+    assert_eq!(conflict(&second, &writers), None);
+}
+
+#[test]
+fn both_tasks_suggest_removing_the_older_service() {
+    let old = postgres("db", 1);
+    let new = postgres("postgres", 2);
+    for (waiting, running) in [(&new, &old), (&old, &new)] {
+        let message = conflict(waiting, &[writer(running, Stage::Active)])
+            .unwrap()
+            .to_string();
+        assert!(
+            message.contains("on the volume data; hint: after a rename, run `netctl service rm db`"),
+            "{message}"
+        );
+    }
+}
+
+#[test]
+fn a_task_without_possible_rivals_asks_nothing() {
+    let db = postgres("db", 1);
+    let mut web = postgres("web", 2);
+    web.run.image = Some("nginx".into());
+
+    let nothing = Findings::default();
+    assert!(nothing.answer(&list_questions(
+        &db,
+        &[writer(&db, Stage::Upcoming), writer(&web, Stage::Active)]
+    )));
+    assert!(!nothing.answer(&list_questions(&db, &[writer(&web, Stage::Unassigned)])));
+}
+
+#[test]
+fn a_directory_is_recognised_under_any_spelling() {
+    let root = std::env::temp_dir().join(format!("netd-run-spellings-{}", std::process::id()));
+    fs::create_dir_all(root.join("db/wal")).unwrap();
+    std::os::unix::fs::symlink("db", root.join("link")).unwrap();
+    fs::write(root.join("file"), "").unwrap();
+    fs::hard_link(root.join("file"), root.join("twin")).unwrap();
+    let _socket = UnixListener::bind(root.join("socket")).unwrap();
+
+    for (one, other, is_same) in [
+        ("db", "./db//", true),
+        ("db", "db/wal/..", true),
+        ("db", "link", true),
+        ("db/not-yet", "link/not-yet", true),
+        ("file", "twin", true),
+        ("db", "db/wal", false),
+        ("socket", "socket", false),
+    ] {
+        let locations = [one, other].map(|path| resolve_path(Location::as_spelled(&Source::Bind(root.join(path)))));
+        assert_eq!(locations[0].is_same(&locations[1]), is_same, "{one} and {other}");
+    }
+    fs::remove_dir_all(&root).unwrap();
+}
+
+proptest! {
+    /// Each service writes to some of three volumes, so being a copy is not transitive.
+    #[test]
+    fn no_copies_run_together_and_no_task_waits_in_vain(
+        services in prop::collection::vec((1..8_u8, 0..3_u64, any::<bool>()), 2..7),
+    ) {
+        let mut tasks = Vec::new();
+        for ((volumes, created_ms, _), index) in services.iter().zip(1..) {
+            let mut task = postgres(&format!("db{index}"), index);
+            description(&mut task).created_ms = *created_ms;
+            task.run.mounts = (0..3)
+                .filter(|bit| volumes & (1 << bit) != 0)
+                .map(|bit| mount(json!({"source": format!("v{bit}")})))
+                .collect();
+            tasks.push(task);
+        }
+        let mut writers: Vec<_> = tasks.iter().map(|task| writer(task, Stage::Upcoming)).collect();
+        for (writer, (_, _, is_incumbent)) in writers.iter_mut().zip(&services) {
+            writer.is_incumbent = *is_incumbent;
+        }
+
+        // Each round lets all waiting tasks ask again.
+        for at in (0..writers.len()).cycle().take(writers.len().pow(2)) {
+            if find_conflict(&writers[at], &writers, &Findings::default()).is_none() {
+                writers[at].stage = Stage::Active;
+            }
+        }
+
+        for (at, writer) in writers.iter().enumerate() {
+            let has_active_copy = (0..writers.len()).any(|other| {
+                other != at && writers[other].stage == Stage::Active && services[other].0 & services[at].0 != 0
+            });
+            prop_assert_eq!(writer.stage == Stage::Upcoming, has_active_copy);
+        }
+    }
+}

@@ -1,0 +1,134 @@
+//! Runs the data guard for a task that is about to start.
+//!
+//! Looking at the host takes time, during which other tasks start and stop. So the inspection only collects findings.
+//! The decision uses the tasks as they are when the findings arrive, and the task begins its start in the same step.
+
+use std::time::Duration;
+
+use model::EndpointId;
+
+use super::{Supervisor, slot::TaskSlot};
+use crate::{
+    data_guard::{self, Inspection, Stage, Writer},
+    docker::DockerError,
+    messages::{SupervisorMessage, send},
+    task::{DataWait, TaskEvent},
+};
+
+/// After so long without Docker, another node should take a container. A start waits just as long.
+const DOCKER_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// What a slot remembers between two checks.
+#[derive(Debug, Default)]
+pub(super) struct DataCheckState {
+    /// See [`Writer::is_incumbent`].
+    pub(super) is_incumbent: bool,
+    /// When Docker first failed to describe a volume, in a row of such checks.
+    docker_failed_at: Option<Duration>,
+}
+
+impl TaskSlot {
+    /// The task that may have processes, and the one that the slot starts next.
+    fn writers(&self) -> impl Iterator<Item = Writer<'_>> {
+        let assigned = self.task.assigned().map(|order| &order.task);
+
+        // An adopted start has a container, which Docker may have started, before it reaches the phase of a start.
+        let is_active = self.task.may_have_processes() || self.container.is_some();
+        let active = self.task.current().filter(|_| is_active).map(|order| {
+            let is_assigned = assigned.is_some_and(|next| next.identity == order.task.identity);
+            (&order.task, if is_assigned { Stage::Active } else { Stage::Unassigned })
+        });
+
+        let upcoming = assigned.map(|task| (task, Stage::Upcoming));
+        active.into_iter().chain(upcoming).map(|(task, stage)| Writer {
+            task,
+            stage,
+            is_incumbent: self.data_check.is_incumbent,
+        })
+    }
+}
+
+impl Supervisor {
+    /// Answers a task's `CheckData`. If `inspection` leaves questions open, this runs again with a new one.
+    pub(super) fn check_data(&mut self, id: &EndpointId, inspection: Inspection) {
+        let Some(slot) = self.slots.get(id).filter(|slot| slot.task.awaits_data()) else {
+            return;
+        };
+        let Some(order) = slot.task.current() else {
+            return;
+        };
+
+        // The previous netd-run has checked this start. Its container may be running, and needs a supervisor.
+        if slot.container.is_some() {
+            return self.allow_start(id);
+        }
+
+        if let Some((other, _)) = self.slots.iter().find(|(_, slot)| slot.has_unreadable_record) {
+            let why = format!("waits until {other} is stopped, whose record is unreadable; try: netctl status");
+            return self.delay_for_data(id, why, false);
+        }
+
+        let writers: Vec<Writer<'_>> = self.slots.values().flat_map(TaskSlot::writers).collect();
+        let questions = data_guard::list_questions(&order.task, &writers);
+        if !inspection.findings.answer(&questions) {
+            let id = id.clone();
+            let engine = self.engine.clone();
+            let netd = self.client.clone();
+            let process_volumes = self.processes.volume_folder();
+            let sender = self.sender.clone();
+            tokio::spawn(async move {
+                let inspection = data_guard::inspect(questions, &engine, &netd, &process_volumes).await;
+                send(&sender, SupervisorMessage::DataInspected(id, Box::new(inspection))).await;
+            });
+            return;
+        }
+
+        let candidate = Writer {
+            task: &order.task,
+            stage: Stage::Upcoming,
+            is_incumbent: slot.data_check.is_incumbent,
+        };
+        match (
+            data_guard::find_conflict(&candidate, &writers, &inspection.findings),
+            inspection.docker_error,
+        ) {
+            (None, None) => self.allow_start(id),
+            (None, Some(error)) => self.wait_for_docker(id, &error),
+            (Some(conflict), _) => {
+                tracing::debug!(task = %id, "{id}: {conflict}");
+                if let Some(slot) = self.slots.get_mut(id) {
+                    slot.data_check.is_incumbent &= !conflict.is_copy();
+                    slot.data_check.docker_failed_at = None;
+                }
+                self.delay_for_data(id, conflict.to_string(), false);
+            }
+        }
+    }
+
+    fn allow_start(&mut self, id: &EndpointId) {
+        if let Some(slot) = self.slots.get_mut(id) {
+            slot.data_check.is_incumbent = true;
+            slot.data_check.docker_failed_at = None;
+        }
+        self.feed(id, TaskEvent::DataChecked(Ok(())));
+    }
+
+    /// Two volumes with different names may be one directory, and only Docker knows.
+    fn wait_for_docker(&mut self, id: &EndpointId, error: &DockerError) {
+        let now = self.now();
+        let Some(slot) = self.slots.get_mut(id) else {
+            return;
+        };
+
+        let since = *slot.data_check.docker_failed_at.get_or_insert(now);
+        let is_container = slot.task.current_run().is_some_and(|run| run.image.is_some());
+        let move_away = is_container && now - since > DOCKER_TIMEOUT;
+
+        let why = format!("cannot compare its data with that of other tasks: {error}; try: systemctl status docker");
+        self.delay_for_data(id, why, move_away);
+    }
+
+    fn delay_for_data(&mut self, id: &EndpointId, why: String, move_away: bool) {
+        self.feed(id, TaskEvent::DataChecked(Err(DataWait { why, move_away })));
+    }
+}

@@ -1,0 +1,70 @@
+//! Holds a task back until the supervisor lets it start on its volumes and binds. The wait counts as no attempt.
+
+use std::time::Duration;
+
+use model::{api::TaskState, data_sharing::written_mounts};
+
+use super::{DataWait, Phase, Task, TaskAction, TaskOrder};
+
+/// Interval at which a waiting task asks again.
+const RECHECK: Duration = Duration::from_millis(500);
+
+impl Task {
+    pub(crate) fn awaits_data(&self) -> bool {
+        matches!(self.phase, Phase::AwaitingData { .. })
+    }
+
+    /// Whether a start is under way, or the end of its last process has not been seen.
+    pub(crate) fn may_have_processes(&self) -> bool {
+        match self.phase {
+            Phase::Starting
+            | Phase::Running { .. }
+            | Phase::Exiting { .. }
+            | Phase::Ending { .. }
+            | Phase::Draining
+            | Phase::Stopping { .. } => true,
+            Phase::Void
+            | Phase::Attaching
+            | Phase::AttachPause { .. }
+            | Phase::CutOff
+            | Phase::AwaitingData { .. }
+            | Phase::Pause { .. }
+            | Phase::Detaching
+            | Phase::DetachPause { .. }
+            | Phase::Done => false,
+        }
+    }
+
+    /// The assignment that the slot is to run, unless its task has ended for good.
+    pub(crate) fn assigned(&self) -> Option<&TaskOrder> {
+        self.wanted.as_ref().filter(|_| self.finished.is_none() || self.stale())
+    }
+
+    pub(super) fn writes_data(&self) -> bool {
+        self.current_run()
+            .is_some_and(|run| written_mounts(run).next().is_some())
+    }
+
+    pub(super) fn check_data(&mut self, out: &mut Vec<TaskAction>) {
+        self.phase = Phase::AwaitingData { check_at: None };
+        out.push(TaskAction::CheckData);
+    }
+
+    pub(super) fn data_checked(&mut self, now: Duration, result: Result<(), DataWait>, out: &mut Vec<TaskAction>) {
+        match result {
+            Ok(()) if self.may_start(now) => self.launch(out),
+            // The lease has ended during the wait.
+            Ok(()) => self.await_lease(out),
+            Err(wait) => {
+                self.phase = Phase::AwaitingData {
+                    check_at: Some(now + RECHECK),
+                };
+                self.open();
+
+                let mut status = self.status(TaskState::Preparing, &wait.why, None);
+                status.exhausted = wait.move_away;
+                self.report_if_changed(status, out);
+            }
+        }
+    }
+}

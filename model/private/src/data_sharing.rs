@@ -1,0 +1,291 @@
+//! Recognises services that may run the same program on the same files, as a renamed service and its former self do.
+//!
+//! These functions see only specifications. The final decision is netd-run's, because only a node knows which paths
+//! are the same directory and which tasks run. docs/design/data-guard.md has the whole design.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+};
+
+use released_model::{
+    Intent, Name, ServiceSpec,
+    spec::{Mount, MountKind, RunSpec, image},
+};
+
+use crate::pushed_image;
+
+/// The label that lets other services run a service's program on its files.
+pub const SHARE_LABEL: &str = "netd.share-data";
+
+/// Directories in which the kernel, not a program, owns the files.
+const KERNEL_TREES: [&str; 3] = ["/dev", "/proc", "/sys"];
+
+/// Paths that services mount to watch or manage their host. Directories below them may well hold data.
+const HOST_PATHS: [&str; 13] = [
+    "/",
+    "/etc",
+    "/etc/localtime",
+    "/etc/timezone",
+    "/lib/modules",
+    "/run",
+    "/tmp",
+    "/usr/bin/docker",
+    "/var/lib/docker",
+    "/var/lib/docker/containers",
+    "/var/lib/docker/volumes",
+    "/var/log",
+    "/var/run",
+];
+
+/// An annotation in which a deployment lists other services, separated by commas.
+///
+/// These are not stored fields, because they must also work in a cluster whose upgrade is not finished.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Relation {
+    /// Similar services that were in the stack, but not in its file, when this service was deployed.
+    Replaces,
+    /// Similar services that `netctl stack deploy --share-data` has allowed beside this one.
+    SharesWith,
+}
+
+impl Relation {
+    pub fn annotation(self) -> &'static str {
+        match self {
+            Relation::Replaces => "netd.stack.replaces",
+            Relation::SharesWith => "netd.stack.shares-data-with",
+        }
+    }
+
+    /// The services that `spec` lists. Skips invalid names, since any client can write an annotation.
+    pub fn read(self, spec: &ServiceSpec) -> BTreeSet<Name> {
+        let text = spec.annotations.get(self.annotation()).map_or("", String::as_str);
+        text.split(',').filter_map(|name| name.parse().ok()).collect()
+    }
+
+    /// The annotation's value for `services`. An empty list has no annotation.
+    pub fn value(services: &BTreeSet<Name>) -> Option<String> {
+        let names: Vec<&str> = services.iter().map(Name::as_str).collect();
+        (!names.is_empty()).then(|| names.join(","))
+    }
+
+    pub fn write(self, spec: &mut ServiceSpec, services: &BTreeSet<Name>) {
+        match Relation::value(services) {
+            Some(value) => spec.annotations.insert(self.annotation().to_owned(), value),
+            None => spec.annotations.remove(self.annotation()),
+        };
+    }
+}
+
+/// Whether [`SHARE_LABEL`] is true. As with netd's other labels, that of the service wins over that of its containers.
+pub fn has_share_label(spec: &ServiceSpec) -> bool {
+    let of_containers = spec.run().container_labels.get(SHARE_LABEL);
+    let Some(value) = spec.labels.get(SHARE_LABEL).or(of_containers) else {
+        return false;
+    };
+
+    // In a list of labels, a stack file's quotes become part of the value.
+    let value = value.trim().trim_matches(['"', '\'']).to_ascii_lowercase();
+    matches!(value.as_str(), "true" | "yes" | "on" | "1")
+}
+
+/// Whether another service could mount the same files: true for a named volume, and for a bind of anything but the
+/// host's own paths and sockets.
+pub fn holds_data(mount: &Mount) -> bool {
+    // Each start gets another id, and so another source.
+    if mount.source.is_empty() || mount.source.contains("{{.Task.ID") {
+        return false;
+    }
+
+    match mount.kind {
+        MountKind::Tmpfs => false,
+        MountKind::Volume => true,
+        MountKind::Bind => {
+            let path = Path::new(&mount.source);
+            let is_of_host = KERNEL_TREES.iter().any(|tree| path.starts_with(tree))
+                || HOST_PATHS.iter().any(|own| path == Path::new(own));
+            !is_of_host && !mount.source.ends_with(".sock")
+        }
+    }
+}
+
+/// The mounts through which a task can change data.
+pub fn written_mounts(run: &RunSpec) -> impl Iterator<Item = &Mount> {
+    run.mounts.iter().filter(|mount| !mount.read_only && holds_data(mount))
+}
+
+/// What a task executes, without the version of its image.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Program<'a> {
+    /// The image's registry and its name there. `None` for a process of the host.
+    repository: Option<(&'a str, &'a str)>,
+    entrypoint: Option<&'a [String]>,
+    command: &'a [String],
+}
+
+impl<'a> Program<'a> {
+    pub fn new(run: &'a RunSpec, command: &'a [String]) -> Self {
+        Program {
+            repository: run.image.as_deref().map(split_repository),
+            entrypoint: run.entrypoint.as_deref(),
+            command,
+        }
+    }
+
+    pub fn of(spec: &'a ServiceSpec) -> Self {
+        Program::new(spec.run(), &spec.command)
+    }
+
+    /// Whether a rename of its service could turn `self` into `other`. That is so if they are equal, and also if they
+    /// differ only in the name of a pushed image, because a build names the image after its service.
+    pub fn survives_rename_as(&self, other: &Program<'_>) -> bool {
+        let is_same_image = self.repository == other.repository || (self.is_pushed() && other.is_pushed());
+        is_same_image && self.entrypoint == other.entrypoint && self.command == other.command
+    }
+
+    fn is_pushed(&self) -> bool {
+        let pushed_registry = pushed_image::PREFIX.trim_end_matches('/');
+        self.repository.is_some_and(|(registry, _)| registry == pushed_registry)
+    }
+}
+
+/// Returns the same pair for `postgres`, `postgres:17@sha256:...` and `docker.io/library/postgres:16`.
+fn split_repository(reference: &str) -> (&str, &str) {
+    let registry = image::registry(reference);
+    let tagged = image::without_digest(reference);
+
+    let path = match tagged.split_once('/') {
+        Some((host, path)) if host.contains(['.', ':']) || host == "localhost" => path,
+        _ => tagged,
+    };
+    let name = path.split_once(':').map_or(path, |(name, _tag)| name);
+
+    match name.strip_prefix("library/") {
+        Some(official) if registry == image::DOCKER_HUB => (registry, official),
+        _ => (registry, name),
+    }
+}
+
+/// Whether two services could be copies of each other on some node, whatever their environments are.
+pub fn are_similar(one: &ServiceSpec, other: &ServiceSpec) -> bool {
+    Program::of(one).survives_rename_as(&Program::of(other)) && may_write_same_files(one.run(), other.run())
+}
+
+/// Whether both write at one target to sources that could be the same files.
+pub fn may_write_same_files(one: &RunSpec, other: &RunSpec) -> bool {
+    written_mounts(one).any(|mount| {
+        written_mounts(other)
+            .any(|theirs| Path::new(&mount.target) == Path::new(&theirs.target) && may_be_same(mount, theirs))
+    })
+}
+
+/// Only the node can tell: a path may lead through a link, and a volume may be another name of a directory or of a
+/// server's export. Two volumes that a stack creates without options are known to differ by their names alone.
+fn may_be_same(one: &Mount, other: &Mount) -> bool {
+    one.source == other.source || !(is_plain_volume(one) && is_plain_volume(other))
+}
+
+/// An external volume has no labels in the specification, and may have been created with any options.
+fn is_plain_volume(mount: &Mount) -> bool {
+    mount.kind == MountKind::Volume
+        && !mount.labels.is_empty()
+        && mount.driver_options.is_empty()
+        && !mount.source.contains("{{")
+}
+
+/// The services that have a similar one in the cluster, each with its index.
+pub fn services_with_similar(intent: &Intent) -> BTreeMap<Name, u32> {
+    let mut by_program: BTreeMap<Program<'_>, Vec<_>> = BTreeMap::new();
+    for (name, service) in intent.services.iter() {
+        if written_mounts(service.spec.run()).next().is_some() {
+            by_program
+                .entry(Program::of(&service.spec))
+                .or_default()
+                .push((name, service));
+        }
+    }
+
+    let mut found = BTreeMap::new();
+    for group in by_program.values() {
+        for (name, service) in group {
+            let mut others = group.iter().filter(|(other_name, _)| other_name != name);
+            if others.any(|(_, other)| may_write_same_files(service.spec.run(), other.spec.run())) {
+                found.insert(Name::clone(name), service.index);
+            }
+        }
+    }
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use released_model::intent::Service;
+
+    use super::*;
+
+    fn service(image: &str, volume: &str) -> ServiceSpec {
+        let mut spec = ServiceSpec::default();
+        spec.run_mut().image = Some(image.to_owned());
+        spec.run_mut().mounts.push(Mount {
+            source: volume.to_owned(),
+            target: "/data".to_owned(),
+            labels: [("com.docker.stack.namespace".to_owned(), "shop".to_owned())].into(),
+            ..Mount::default()
+        });
+        spec
+    }
+
+    #[test]
+    fn a_repository_has_many_spellings_and_versions() {
+        for (one, other, is_similar) in [
+            ("postgres", "postgres:17", true),
+            ("postgres:16@sha256:00", "docker.io/library/postgres:17", true),
+            ("index.docker.io/team/db", "team/db:2", true),
+            ("host:5000/db", "host:5000/db:2", true),
+            ("netd.invalid/shop-db:00", "netd.invalid/shop-postgres:11", true),
+            ("host:5000/db", "host:5001/db", false),
+            ("team/db", "db", false),
+            ("nginx", "php", false),
+        ] {
+            let found = are_similar(&service(one, "data"), &service(other, "data"));
+            assert_eq!(found, is_similar, "{one} and {other}");
+        }
+    }
+
+    #[test]
+    fn only_services_with_a_similar_one_are_listed() {
+        let mut intent = Intent::default();
+        let services = [
+            ("a", service("app", "files")),
+            ("b", service("app:2", "files")),
+            ("own-volume", service("app", "other")),
+            ("own-image", service("backup", "files")),
+        ];
+        for ((name, spec), index) in services.into_iter().zip(1..) {
+            let service = Service {
+                index,
+                spec,
+                ..Service::default()
+            };
+            intent.services.insert(name.parse().unwrap(), service);
+        }
+
+        let expected = [("a".parse().unwrap(), 1), ("b".parse().unwrap(), 2)];
+        assert_eq!(services_with_similar(&intent), expected.into());
+    }
+
+    #[test]
+    fn only_a_true_label_shares() {
+        for (value, shares) in [
+            ("true", true),
+            ("'Yes'", true),
+            ("false", false),
+            ("", false),
+            ("db", false),
+        ] {
+            let mut spec = ServiceSpec::default();
+            spec.labels.insert(SHARE_LABEL.to_owned(), value.to_owned());
+            assert_eq!(has_share_label(&spec), shares, "{value:?}");
+        }
+    }
+}

@@ -1,0 +1,151 @@
+//! Remembers which services may have shared their files before this node ran release 0.5.
+//!
+//! Since 0.5, netd-run keeps two copies of one program off the same files. Pairs that existed before must keep
+//! starting. Their specifications do not tell them from newer pairs, so each node lists them at its first start with
+//! 0.5. A node that joins after the upgrade is finished takes the list from the cluster's field `older_sharers`.
+
+use std::{
+    collections::BTreeMap,
+    fs, io,
+    path::{Path, PathBuf},
+    sync::{Mutex, PoisonError},
+};
+
+use model::{Intent, Name, Release, data_sharing, format};
+use netd_config::failures;
+
+/// In the state folder.
+pub const FILE: &str = "older-sharers.json";
+
+/// The index of each service. A later service of the same name has another.
+pub type Services = BTreeMap<Name, u32>;
+
+enum List {
+    NotTaken,
+    Unsaved(Services),
+    Saved(Services),
+    /// Making a new list would admit the pairs that have been waiting since the upgrade.
+    Unreadable(io::Error),
+}
+
+pub(crate) struct OlderSharers {
+    file: PathBuf,
+    list: Mutex<List>,
+}
+
+impl OlderSharers {
+    /// `intent` is the one that this node had stored, from before any change that this run of netd hears of.
+    pub(crate) fn open(state_dir: &Path, intent: &Intent) -> Self {
+        let file = state_dir.join(FILE);
+        let list = match read_list(&file) {
+            Ok(services) => List::Saved(services),
+            Err(e) if e.kind() == io::ErrorKind::NotFound => List::NotTaken,
+            Err(e) => List::Unreadable(e),
+        };
+
+        let sharers = OlderSharers {
+            file,
+            list: Mutex::new(list),
+        };
+        sharers.services(intent);
+        sharers
+    }
+
+    /// Returns the list. Takes and stores it first if this is the first intent of a cluster in an older format.
+    pub(crate) fn services(&self, intent: &Intent) -> Services {
+        let mut list = self.list.lock().unwrap_or_else(PoisonError::into_inner);
+
+        let is_older_cluster = intent.revision > 0 && format::of(intent) < Release(0, 5);
+        if matches!(*list, List::NotTaken) && is_older_cluster {
+            *list = List::Unsaved(data_sharing::services_with_similar(intent));
+        }
+
+        if let List::Unsaved(services) = &*list {
+            let written = write_list(&self.file, services);
+            failures::note(&format!("write {}", self.file.display()), "df -h", &written);
+            if written.is_ok() {
+                *list = List::Saved(services.clone());
+            }
+        }
+
+        match &*list {
+            List::Saved(services) | List::Unsaved(services) => services.clone(),
+            List::NotTaken | List::Unreadable(_) => intent.fields.cluster.older_sharers.clone(),
+        }
+    }
+
+    pub(crate) fn problem(&self) -> Option<String> {
+        let list = self.list.lock().unwrap_or_else(PoisonError::into_inner);
+        let List::Unreadable(error) = &*list else {
+            return None;
+        };
+
+        Some(format!(
+            "cannot read {}, so services that shared their files under release 0.4 may wait for each other: {error}; \
+             hint: remove the file and restart netd",
+            self.file.display()
+        ))
+    }
+}
+
+fn read_list(file: &Path) -> io::Result<Services> {
+    Ok(serde_json::from_slice(&fs::read(file)?)?)
+}
+
+fn write_list(file: &Path, services: &Services) -> io::Result<()> {
+    netd_config::write_atomic(file, &serde_json::to_vec(services)?, 0o600)
+}
+
+#[cfg(test)]
+mod tests {
+    use model::intent::Service;
+    use serde_json::json;
+
+    use super::*;
+
+    fn cluster(format: Release, copies: &[&str]) -> Intent {
+        let mut intent = Intent {
+            revision: 1,
+            ..Intent::default()
+        };
+        intent.fields.cluster.format = Some(format);
+
+        let spec = json!({"run": {"image": "app", "mounts": [{"source": "files", "target": "/files"}]}});
+        for (name, index) in copies.iter().zip(1..) {
+            let service = Service {
+                index,
+                spec: serde_json::from_value(spec.clone()).unwrap(),
+                ..Service::default()
+            };
+            intent.services.insert(name.parse().unwrap(), service);
+        }
+        intent
+    }
+
+    #[test]
+    fn the_list_is_taken_once_and_only_in_an_older_cluster() {
+        let folder = std::env::temp_dir().join(format!("netd-older-sharers-{}", std::process::id()));
+        fs::create_dir_all(&folder).unwrap();
+        let before = cluster(Release(0, 4), &["a", "b"]);
+        let later = cluster(Release(0, 4), &["a", "b", "c"]);
+        let pair = data_sharing::services_with_similar(&before);
+        let mut finished = cluster(Release(0, 5), &["a", "b", "c"]);
+        finished.fields.cluster.older_sharers = pair.clone();
+
+        let joined_late = OlderSharers::open(&folder, &Intent::default());
+        assert_eq!(joined_late.services(&finished), pair);
+
+        assert_eq!(OlderSharers::open(&folder, &before).services(&later), pair);
+        assert_eq!(
+            OlderSharers::open(&folder, &later).services(&later),
+            pair,
+            "after a reboot"
+        );
+
+        fs::write(folder.join(FILE), "{").unwrap();
+        let damaged = OlderSharers::open(&folder, &later);
+        assert!(damaged.services(&later).is_empty());
+        assert!(damaged.problem().unwrap().contains(FILE));
+        fs::remove_dir_all(&folder).unwrap();
+    }
+}

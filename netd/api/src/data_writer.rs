@@ -1,0 +1,62 @@
+//! Tells a runner what it cannot see in an assignment, but needs to recognise a second copy of a program.
+
+use model::{
+    Intent, Name, ServiceSpec,
+    api::DataWriter,
+    data_sharing::{self, Relation},
+    intent::{ObjectKey, Service, object_id},
+};
+use netd_agent::older_sharers;
+
+/// Describes the task of a slot. Returns `None` if it writes to no named volume and no bind.
+pub(crate) fn describe(
+    intent: &Intent,
+    name: &Name,
+    service: &Service,
+    slot: u32,
+    older_sharers: &older_sharers::Services,
+) -> Option<Box<DataWriter>> {
+    let (template, _) = service.template(slot);
+    data_sharing::written_mounts(template.run()).next()?;
+
+    let mut writer = DataWriter::default();
+    writer.created_ms = intent.record(&ObjectKey::Service(name.clone())).created_ms;
+    writer.index = service.index;
+    writer.environment = hash_environment(template);
+    writer.is_older_sharer = older_sharers.get(name) == Some(&service.index);
+
+    // Permissions come from the newest specification, so that they also free a task that an update has not reached.
+    writer.replaces = Relation::Replaces.read(&service.spec);
+    writer.shares_with = Relation::SharesWith.read(&service.spec);
+    writer.shares_with_all = data_sharing::has_share_label(&service.spec);
+
+    Some(Box::new(writer))
+}
+
+/// Templates stay unexpanded, since `{{.Service.Name}}` would make a renamed service look like another program.
+fn hash_environment(spec: &ServiceSpec) -> String {
+    let mut text = String::new();
+    for (key, value) in &spec.env {
+        if key != ServiceSpec::RESTART && key != ServiceSpec::RULES {
+            text.extend([key, "=", value, "\0"]);
+        }
+    }
+    object_id(&text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_restart_is_no_other_environment() {
+        let mut spec = ServiceSpec::default();
+        let plain = hash_environment(&spec);
+
+        spec.env.insert(ServiceSpec::RESTART.into(), "7".into());
+        assert_eq!(hash_environment(&spec), plain);
+
+        spec.env.insert("ROLE".into(), "worker".into());
+        assert_ne!(hash_environment(&spec), plain);
+    }
+}
