@@ -14,6 +14,7 @@ pub mod load;
 pub mod managers;
 mod networks;
 mod nodes;
+pub mod postgres;
 mod reboot;
 mod services;
 pub mod sites;

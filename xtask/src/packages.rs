@@ -252,7 +252,7 @@ pub const HOST: &[Package] = &[
 pub const LAB: &[Package] = &[IPROUTE2, UTIL_LINUX];
 /// Packages that dockerd needs in a lab.
 pub const DOCKER: &[Package] = &[IPTABLES];
-/// For the lane `docker`.
+/// For the stories `docker_renames` and `docker_compose`.
 pub const POSTGRESQL: Package = Package {
     name: "postgresql",
     program: "/usr/bin/pg_createcluster",

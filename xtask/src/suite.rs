@@ -84,6 +84,10 @@ impl Suite {
         self.is_story && self.name.starts_with("docker_")
     }
 
+    pub(crate) fn needs_postgresql(&self) -> bool {
+        self.is_story && self.name == "docker_renames"
+    }
+
     pub(crate) fn needs_registries(&self) -> bool {
         self.is_story && self.name == "discovery"
     }

@@ -1,33 +1,18 @@
 //! The life of a real PostgreSQL database, with a client that records each committed row.
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use lab::{Host, Lab, eventually};
 use tests::containers::crash;
+use tests::postgres::{self, Client};
 use tests::tasks_of;
 
 use super::scene::{Scene, is_refused_at_once};
 
 const LIMIT: Duration = Duration::from_secs(120);
 
-/// Adds this machine's PostgreSQL to the image `$1`, and pushes it as `$2`.
-const BUILD: &str = r#"
-home=$(ls -d /usr/lib/postgresql/* | tail -1)
-root=$(mktemp -d -p /run); cd $root; chmod 755 .
-base=$(docker create $1); docker export $base | tar -x; docker rm $base
-cp -rL --parents $home/bin/postgres $home/bin/initdb $home/lib/plpgsql.so $home/lib/dict_snowball.so /usr/share/postgresql /usr/share/zoneinfo/UTC .
-ldd $home/bin/postgres $home/bin/initdb | grep -o '[[:space:]]/[^ ]*' | sort -u | xargs cp --parents -t .
-mkdir -m 700 data; chown 1000:1000 data
-cat >start <<END
-test -e /data/PG_VERSION || { $home/bin/initdb -D /data && echo 'host all all all trust' >>/data/pg_hba.conf; }
-exec $home/bin/postgres -D /data -h '*' -k /tmp -c jit=off
-END
-tar -c . | docker import -c 'USER app' -c 'CMD ["/bin/sh", "/start"]' - $2
-docker push $2; rm -r $root
-"#;
 const PROJECT: &str = r#"
 name: shop
 services:
@@ -41,54 +26,6 @@ services:
 volumes:
   data:
 "#;
-const PSQL: &str = r#"psql=$(ls /usr/lib/postgresql/*/bin/psql | tail -1); sql() { timeout 5 $psql -qtA "host=$1 user=app dbname=postgres connect_timeout=2" -c "$2"; }"#;
-/// Goes on with an empty database, as an application does.
-const WRITE: &str = r#"
-for row in $(seq 100000); do
-    sql $1 "create table if not exists rows (id int); insert into rows values ($row)" 2>/dev/null && echo $row >>$2
-    sleep 0.05
-done"#;
-
-struct Client<'a> {
-    host: &'a Host,
-    servers: String,
-    record: String,
-}
-
-impl<'a> Client<'a> {
-    fn start(lab: &'a Lab) -> Result<Client<'a>> {
-        let host = lab.client()?;
-        let servers = Vec::from_iter(lab.nodes().iter().map(|node| node.v4().to_string())).join(",");
-        let record = host.folder().join("committed").display().to_string();
-        fs::write(&record, "")?;
-        host.keep(host.spawn(
-            "writer",
-            &["sh", "-c", &format!("{PSQL}{WRITE}"), "sh", &servers, &record],
-        )?)?;
-        Ok(Client { host, servers, record })
-    }
-
-    fn committed(&self) -> Result<BTreeSet<String>> {
-        Ok(fs::read_to_string(&self.record)?.lines().map(str::to_owned).collect())
-    }
-
-    /// New rows are committed, and no earlier one is missing.
-    fn check(&self, after: &str) -> Result<()> {
-        let before = self.committed()?.len();
-        eventually(&format!("commits after {after}"), LIMIT, || {
-            Ok(self.committed()?.len() > before + 10)
-        })?;
-        let mut missing = self.committed()?;
-        let count = missing.len();
-        let stored = self
-            .host
-            .script(&format!("{PSQL}; sql $1 'select id from rows'"), &[&self.servers])?;
-        stored.stdout.lines().for_each(|row| _ = missing.remove(row));
-        println!("after {after}: {count} rows committed, {} missing", missing.len());
-        ensure!(missing.is_empty(), "rows are missing after {after}: {missing:?}");
-        Ok(())
-    }
-}
 
 #[test]
 #[ignore = "lane docker"]
@@ -101,10 +38,12 @@ fn story(lab: &Lab) -> Result<()> {
     let (n1, n3) = (scene.manager, lab.host("n3")?);
     n3.netctl("cluster leave")?.ok()?;
     let image = scene.image.replace("idle", "postgres");
-    n1.script(BUILD, &[&scene.image, &image])?;
+    postgres::import_image(n1, &scene.image, &image)?;
+    n1.docker(&format!("push {image}"))?.ok()?;
     scene.write("compose.yaml", &PROJECT.replace("IMAGE", &image))?;
     scene.shell("docker compose up -d")?.ok()?;
-    let client = Client::start(lab)?;
+    let addresses: Vec<String> = lab.nodes().iter().map(|node| node.v4().to_string()).collect();
+    let client = Client::start(lab.client()?, &[format!("host={}", addresses.join(","))])?;
     client.check("compose up")?;
 
     is_refused_at_once(&scene.deploy("")?, "docker compose")?;

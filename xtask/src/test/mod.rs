@@ -184,7 +184,7 @@ fn long_run(args: &Args, report: &Report) -> anyhow::Result<()> {
 
 fn other_stories_and_guests(all: &[Suite], args: &Args, report: &Report) -> anyhow::Result<()> {
     let install = || {
-        packages::ensure(&[packages::STORIES, packages::REGISTRIES].concat())?;
+        packages::ensure(&[packages::STORIES, packages::REGISTRIES, &[packages::POSTGRESQL]].concat())?;
         if HAS_GUESTS {
             packages::ensure(&[packages::IPVS, packages::KERNEL61].concat())?;
             test_kernels::unpack_kernel61()?;
@@ -237,6 +237,9 @@ fn selected_run(args: &Args, report: &Report) -> anyhow::Result<()> {
         }
         if chosen.iter().any(Suite::needs_docker) {
             engines::ensure(&Engine::ALL)?;
+        }
+        if chosen.iter().any(Suite::needs_postgresql) {
+            packages::ensure(&[packages::POSTGRESQL])?;
         }
         if chosen.iter().any(Suite::needs_registries) {
             packages::ensure(packages::REGISTRIES)?;

@@ -1,0 +1,238 @@
+//! The node that starts a task keeps two copies of one program off the same files. These tasks are processes.
+
+use anyhow::{Result, ensure};
+use lab::{Host, Lab, eventually};
+use model::api::{TaskState, TaskView};
+use serde_json::json;
+use tests::containers::crash;
+use tests::managers::SETTLED;
+use tests::{inspect_service, tasks_of};
+
+/// Holds a lock in `/mnt` until a second after its stop signal. It leaves the file `overlap` if another task has the lock.
+const WRITER: &str = "exec 9>/mnt/lock; flock -n 9 || touch /mnt/overlap
+    trap 'sleep 1; kill $!; exit' TERM; sleep 86400 9>&- & wait";
+
+/// Creates the directory `data` and the link `link` to it, and returns their parent.
+fn create_directory(host: &Host) -> Result<String> {
+    let parent = host.folder().display().to_string();
+    host.script("mkdir $1/data; ln -s data $1/link", &[&parent])?;
+    Ok(parent)
+}
+
+/// Creates a service with `source` at `/mnt`, and does not wait for it.
+fn create_writer(host: &Host, name: &str, source: &str, flags: &str) -> Result<()> {
+    let line = format!(
+        r#"netctl service create {name} --detach --mount type=bind,source={source},target=/mnt {flags} -- sh -c "$1""#
+    );
+    host.script(&line, &[WRITER]).map(drop)
+}
+
+fn wait_for_task(host: &Host, service: &str, what: &str, is_met: impl Fn(&TaskView) -> bool) -> Result<TaskView> {
+    let mut found = Vec::new();
+    eventually(&format!("{service} {what}"), SETTLED * 2, || {
+        found = tasks_of(host, service)?;
+        ensure!(found.iter().any(|task| task.desired && is_met(task)), "{found:?}");
+        Ok(true)
+    })?;
+    found.retain(|task| task.desired && is_met(task));
+    Ok(found.remove(0))
+}
+
+fn runs(host: &Host, service: &str) -> Result<TaskView> {
+    wait_for_task(host, service, "to run", |task| task.state == TaskState::Running)
+}
+
+/// Waits for a task of `service` that runs, and is not the one that `before` describes.
+fn runs_anew(host: &Host, before: &TaskView) -> Result<TaskView> {
+    wait_for_task(host, before.service.as_str(), "to run anew", |task| {
+        task.state == TaskState::Running && (task.pid, task.node) != (before.pid, before.node)
+    })
+}
+
+fn waits(host: &Host, service: &str, words: &str) -> Result<()> {
+    wait_for_task(host, service, "to wait", |task| {
+        task.state == TaskState::Preparing && task.message.contains(words)
+    })
+    .map(drop)
+}
+
+fn status_says(host: &Host, words: &str) -> Result<()> {
+    eventually(&format!("status to say {words}"), SETTLED, || {
+        let status = host.netctl("status")?;
+        let text = status.all().split_whitespace().collect::<Vec<_>>().join(" ");
+        ensure!(!status.success() && text.contains(words), "{text}");
+        Ok(true)
+    })
+    .map(drop)
+}
+
+fn check_no_overlap(host: &Host) -> Result<()> {
+    ensure!(
+        !host.folder().join("data/overlap").exists(),
+        "two tasks have written at once"
+    );
+    Ok(())
+}
+
+fn reboot(host: &Host) -> Result<()> {
+    crash(host)?;
+    host.power_on()
+}
+
+#[test]
+fn a_copy_waits_over_restarts_and_starts_when_the_other_has_ended() {
+    tests::in_cluster("data-guard", 1, |lab| {
+        let n1 = lab.host("n1")?;
+        let parent = create_directory(n1)?;
+
+        // The names are in the opposite order of the ages.
+        create_writer(n1, "old", &format!("{parent}/data"), "")?;
+        create_writer(n1, "new", &format!("{parent}/link/"), "--restart-max-attempts 1")?;
+        waits(n1, "new", "waits for old.1, which runs the same program")?;
+        status_says(n1, "netctl service rm old")?;
+
+        n1.kill_netd()?;
+        n1.kill_runner()?;
+        n1.start_runner()?;
+        n1.start_netd()?;
+        n1.netctl("service restart old")?.ok()?;
+        waits(n1, "new", "waits for old.1")?;
+
+        let before = runs(n1, "old")?;
+        reboot(n1)?;
+        runs_anew(n1, &before)?;
+        waits(n1, "new", "waits for old.1")?;
+
+        // Once the newer service has the data, the older one waits, also while the newer one is updated.
+        n1.netctl("service scale old=0")?.ok()?;
+        ensure!(runs(n1, "new")?.restarts == 0, "the wait has counted as a restart");
+        n1.netctl("service scale old=1 --detach")?.ok()?;
+        waits(n1, "old", "waits for new.1")?;
+        n1.netctl("service restart new")?.ok()?;
+        waits(n1, "old", "waits for new.1")?;
+        n1.netctl("service rm old")?.ok()?;
+
+        // Neither another environment nor the flag lets a task start beside one of a removed service.
+        n1.netctl("service rm new --detach")?.ok()?;
+        create_writer(n1, "next", &format!("{parent}/data"), "--env A=1 --share-data")?;
+        runs(n1, "next")?;
+        check_no_overlap(n1)?;
+
+        create_writer(n1, "twin", &format!("{parent}/data"), "--env A=1")?;
+        runs(n1, "twin").map(drop)
+    });
+}
+
+#[test]
+fn a_pair_from_before_the_upgrade_keeps_starting() {
+    tests::in_lab("data-guard-upgrade", 2, |lab| {
+        let (n1, n2) = (lab.host("n1")?, lab.host("n2")?);
+        n1.start_netd()?;
+        n1.start_runner()?;
+        n1.init_cluster_with("--set format=0.4")?;
+        let data = format!("{}/data", create_directory(n1)?);
+
+        // The guard works before the upgrade is finished.
+        create_writer(n1, "one", &data, "")?;
+        create_writer(n1, "two", &data, "")?;
+        waits(n1, "two", "waits for one.1")?;
+
+        // A node of release 0.4 has no such file, so the next start is that of an upgrade.
+        let before = runs(n1, "one")?;
+        n1.stop_netd()?;
+        std::fs::remove_file(n1.folder().join("state/older-sharers.json"))?;
+        reboot(n1)?;
+        let pair = [runs_anew(n1, &before)?, runs(n1, "two")?];
+
+        create_writer(n1, "three", &data, "")?;
+        waits(n1, "three", "runs the same program")?;
+        n1.netctl("service restart two")?.ok()?;
+
+        // A node that joins later learns of the pair from the cluster, but not of the newer copy.
+        n1.netctl("cluster upgrade --finish")?.ok()?;
+        join(lab, n2)?;
+        n1.netctl("service scale three=0")?.ok()?;
+        n1.netctl("node drain n1 --detach")?.ok()?;
+        for task in &pair {
+            wait_for_task(n1, task.service.as_str(), "to run on n2", |task| {
+                task.state == TaskState::Running && task.hostname == "n2"
+            })?;
+        }
+        n1.netctl("service scale three=1 --detach")?.ok()?;
+        waits(n1, "three", "runs the same program")
+    });
+}
+
+fn join(lab: &Lab, node: &Host) -> Result<()> {
+    let manager = lab.host("n1")?;
+    node.start_netd()?;
+    node.start_runner()?;
+    node.join(manager, &manager.join_token()?)?.ok()?;
+    manager.sees_ready(2, SETTLED).map(drop)
+}
+
+#[test]
+fn a_lost_record_shows_in_status_and_starts_no_second_task() {
+    tests::in_cluster("data-guard-records", 1, |lab| {
+        let n1 = lab.host("n1")?;
+        let data = format!("{}/data", create_directory(n1)?);
+
+        // A directory in its place makes the note unwritable.
+        n1.script("mkdir /run/netd-run/db.1.attaching", &[])?;
+        create_writer(n1, "db", &data, "")?;
+        status_says(n1, "cannot write /run/netd-run/db.1.attaching")?;
+        ensure!(
+            !n1.netctl("endpoint ls")?.ok()?.stdout.contains("db.1"),
+            "it is attached without a note"
+        );
+        n1.script("rmdir /run/netd-run/db.1.attaching", &[])?;
+        let before = runs(n1, "db")?;
+
+        n1.kill_runner()?;
+        n1.script("echo '{' >/run/netd-run/db.1.json", &[])?;
+        n1.start_runner()?;
+        status_says(n1, "could not read /run/netd-run/db.1.json")?;
+        runs_anew(n1, &before)?;
+        check_no_overlap(n1)
+    });
+}
+
+#[test]
+fn a_deployment_by_netctl_0_3_keeps_the_volume_and_the_pin() {
+    tests::in_cluster("data-guard-older-netctl", 1, |lab| {
+        let n1 = lab.host("n1")?;
+        let mut spec = json!({
+            "replicas": 0,
+            "labels": {"com.docker.stack.namespace": "shop", "netd.stack.home": "n1"},
+            "placement": {"constraints": ["node.hostname==n1"]},
+            "run": {"image": "db", "mounts": [{"source": "shop_db_0a1b2c3d_{{.Task.Slot}}", "target": "/data"}]},
+        });
+        let send = r#"curl -sS --fail-with-body --unix-socket /run/netd/netd.sock -A $1 -X $2 "http://netd/v1/services/$3" -d "$4""#;
+        n1.script(send, &["curl", "PUT", "shop_db?resolve_image=false", &spec.to_string()])?;
+        let stored = inspect_service(n1, "shop_db")?.service;
+
+        // This is what the file alone says.
+        spec["labels"] = json!({"com.docker.stack.namespace": "shop"});
+        spec["placement"] = json!({});
+        spec["run"]["mounts"] = json!([{"target": "/data"}]);
+        let update = json!({"spec": spec, "seen": stored.changed, "whole": true}).to_string();
+
+        n1.script(
+            send,
+            &[
+                "netd-client/0.3.0",
+                "POST",
+                "shop_db/update?resolve_image=false",
+                &update,
+            ],
+        )?;
+        let deployed = inspect_service(n1, "shop_db")?.service;
+        ensure!(deployed.spec == stored.spec, "{:?}", deployed.spec);
+
+        // `service update` removes them only on request.
+        n1.script(send, &["netd-client/0.3.0", "POST", "shop_db/update", &update])?;
+        let edited = inspect_service(n1, "shop_db")?.service.spec;
+        ensure!(edited.placement.constraints.is_empty(), "{edited:?}");
+        Ok(())
+    });
+}
