@@ -205,7 +205,8 @@ fn a_deployment_by_netctl_0_3_keeps_the_volume_and_the_pin() {
             "replicas": 0,
             "labels": {"com.docker.stack.namespace": "shop", "netd.stack.home": "n1"},
             "placement": {"constraints": ["node.hostname==n1"]},
-            "run": {"image": "db", "mounts": [{"source": "shop_db_0a1b2c3d_{{.Task.Slot}}", "target": "/data"}]},
+            "command": ["sleep", "86400"],
+            "run": {"mounts": [{"source": "0f".repeat(32), "target": "/data"}]},
         });
         let send = r#"curl -sS --fail-with-body --unix-socket /run/netd/netd.sock -A $1 -X $2 "http://netd/v1/services/$3" -d "$4""#;
         n1.script(send, &["curl", "PUT", "shop_db?resolve_image=false", &spec.to_string()])?;
