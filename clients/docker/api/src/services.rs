@@ -94,7 +94,7 @@ pub(crate) async fn create(api: &Api, mut request: Request) -> Answer {
     let cluster = api.mirror.manager().await?;
     let mut body = request.json().await?;
     let options = Options {
-        deployment: stack_deployments::of_request(api, &cluster, &body),
+        deployment: api.deployments.of_request(api.client_pid, &cluster, &body),
         ..options(&request)
     };
     resolve_local(api, &mut body).await?;
@@ -120,7 +120,7 @@ pub(crate) async fn update(api: &Api, mut request: Request, reference: &str) -> 
     let cluster = api.mirror.manager().await?;
     let updated = &find(&cluster, reference)?.name;
     let name = updated.as_str();
-    options.deployment = stack_deployments::of_request(api, &cluster, &body);
+    options.deployment = api.deployments.of_request(api.client_pid, &cluster, &body);
     resolve_local(api, &mut body).await?;
     let mut outcome = match request.query.text("rollback") {
         "" | "none" => service::update(&api.netd, name, &body, &options).await,
@@ -128,7 +128,7 @@ pub(crate) async fn update(api: &Api, mut request: Request, reference: &str) -> 
         other => return Err(Error::invalid(format!("unrecognized rollback option {other}"))),
     };
     if let (Ok(outcome), Some(deployment)) = (&mut outcome, &options.deployment) {
-        let failures = stack_deployments::confirm_in_file(api, &cluster, deployment, updated).await;
+        let failures = stack_deployments::confirm_in_file(&api.netd, &cluster, deployment, updated).await;
         outcome.warnings.extend(failures);
     }
     // A client that was out of sequence reads again, too.

@@ -12,13 +12,14 @@ use std::{
 };
 
 use model::Name;
+use netd_client::Client;
 use netd_swarm::{
     Filters, json,
     service::{self, Deployment},
 };
 use serde_json::Value;
 
-use crate::{api::Api, mirror::Cluster};
+use crate::mirror::Cluster;
 
 const STACK_LABEL: &str = "com.docker.stack.namespace";
 
@@ -65,6 +66,35 @@ impl StackDeployments {
         });
     }
 
+    /// Returns the deployment that the create or update with this `body` belongs to, if any.
+    pub(crate) fn of_request(&self, pid: Option<i32>, cluster: &Cluster, body: &Value) -> Option<Arc<Deployment>> {
+        // A dashboard also lists a stack's services before its user scales one.
+        if service::is_edited_copy(body) {
+            return None;
+        }
+
+        let name: Name = json::field(body, "Name").as_str()?.parse().ok()?;
+        let key = Key {
+            pid,
+            stack: json::field(body, "Labels")[STACK_LABEL].as_str()?.to_owned(),
+        };
+        let in_file = self.note_write(&key, &name)?;
+
+        let not_in_file = cluster
+            .services
+            .values()
+            .filter(|info| {
+                info.service.spec.labels.get(STACK_LABEL) == Some(&key.stack) && !in_file.contains(&info.name)
+            })
+            .map(|info| (info.name.clone(), info.service.spec.clone()))
+            .collect();
+        Some(Arc::new(Deployment {
+            in_file,
+            not_in_file,
+            ..Deployment::default()
+        }))
+    }
+
     /// Adds `service` to a deployment, and returns all of its services so far. `None`: no deployment has begun.
     fn note_write(&self, key: &Key, service: &Name) -> Option<BTreeSet<Name>> {
         let mut all = self.lock();
@@ -78,48 +108,21 @@ impl StackDeployments {
     }
 }
 
-/// Returns the deployment that the create or update with this `body` belongs to, if any.
-pub(crate) fn of_request(api: &Api, cluster: &Cluster, body: &Value) -> Option<Arc<Deployment>> {
-    // A dashboard also lists a stack's services before its user scales one.
-    if service::is_edited_copy(body) {
-        return None;
-    }
-
-    let name: Name = json::field(body, "Name").as_str()?.parse().ok()?;
-    let key = Key {
-        pid: api.client_pid,
-        stack: json::field(body, "Labels")[STACK_LABEL].as_str()?.to_owned(),
-    };
-    let in_file = api.deployments.note_write(&key, &name)?;
-
-    let not_in_file = cluster
-        .services
-        .values()
-        .filter(|info| info.service.spec.labels.get(STACK_LABEL) == Some(&key.stack) && !in_file.contains(&info.name))
-        .map(|info| (info.name.clone(), info.service.spec.clone()))
-        .collect();
-    Some(Arc::new(Deployment {
-        in_file,
-        not_in_file,
-        ..Deployment::default()
-    }))
-}
-
 /// Corrects the services that were written before `updated`, and took it for gone. Returns a warning for each failure.
 ///
 /// The client has finished with those services, so a new version of them fails none of its requests.
 pub(crate) async fn confirm_in_file(
-    api: &Api,
+    netd: &Client,
     cluster: &Cluster,
     deployment: &Deployment,
     updated: &Name,
 ) -> Vec<String> {
     let mut warnings = Vec::new();
     for name in deployment.in_file.iter().filter(|name| *name != updated) {
-        let Ok(earlier) = crate::services::find(cluster, name.as_str()) else {
+        let Ok(earlier) = cluster.docker_tasks().service(name.as_str()) else {
             continue;
         };
-        if let Err(e) = service::withdraw_replacement(&api.netd, earlier, updated).await {
+        if let Err(e) = service::withdraw_replacement(netd, earlier, updated).await {
             warnings.push(format!(
                 "{name} may wait for {updated} until you deploy again: {}",
                 e.message

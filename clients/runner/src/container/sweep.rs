@@ -20,10 +20,7 @@ use super::{
     history::Candidate,
     own_files,
 };
-use crate::{
-    docker::{DockerError, Method, escape, within},
-    record::RecordStore,
-};
+use crate::docker::{DockerError, Method, escape, within};
 
 const PING_INTERVAL: Duration = Duration::from_secs(2);
 const PING_TIMEOUT: Duration = Duration::from_secs(10);
@@ -58,11 +55,11 @@ impl Listed {
 }
 
 impl Engine {
-    /// Runs for ever, and publishes the current problems, also those of `records`. Call it once the adopted containers
+    /// Runs for ever, and publishes the current problems, with `other_problems`. Call it once the adopted containers
     /// are claimed.
     ///
     /// Without containers it leaves Docker alone after the first sweep.
-    pub(crate) async fn tend(self, problems: watch::Sender<Vec<String>>, records: RecordStore) {
+    pub(crate) async fn tend(self, problems: watch::Sender<Vec<String>>, other_problems: impl Fn() -> Vec<String>) {
         let (mut dirty, mut again) = (true, None);
         let mut asked = Instant::now();
         loop {
@@ -90,7 +87,7 @@ impl Engine {
                 }
             }
             found.extend(self.state().claimed.values().flatten().next().cloned());
-            found.extend(records.problems());
+            found.extend(other_problems());
             if *problems.borrow() != found {
                 found.iter().for_each(|problem| tracing::warn!("{problem}"));
                 problems.send_replace(found);

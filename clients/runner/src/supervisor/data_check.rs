@@ -18,15 +18,6 @@ use crate::{
 /// After so long without Docker, another node should take a container. A start waits just as long.
 const DOCKER_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What a slot remembers between two checks.
-#[derive(Debug, Default)]
-pub(super) struct DataCheckState {
-    /// See [`Writer::is_incumbent`].
-    pub(super) is_incumbent: bool,
-    /// When Docker first failed to describe a volume, in a row of such checks.
-    docker_failed_at: Option<Duration>,
-}
-
 impl TaskSlot {
     /// The task that may have processes, and the one that the slot starts next.
     fn writers(&self) -> impl Iterator<Item = Writer<'_>> {

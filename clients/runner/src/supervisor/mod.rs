@@ -132,7 +132,8 @@ impl Supervisor {
         tokio::spawn(self.reports.clone().run(self.client.clone()));
         let problems = tokio::sync::watch::Sender::default();
         tokio::spawn(report_problems(self.client.clone(), problems.subscribe()));
-        tokio::spawn(self.engine.clone().tend(problems, self.store.clone()));
+        let store = self.store.clone();
+        tokio::spawn(self.engine.clone().tend(problems, move || store.problems()));
         tokio::spawn(self.engine.clone().report_description(self.client.clone()));
         tokio::spawn(self.engine.clone().follow_events());
         let mut tend = tokio::time::interval(TEND);

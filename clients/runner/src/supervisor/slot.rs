@@ -1,12 +1,11 @@
 //! Everything that the supervisor holds for one task.
 
-use std::{net::IpAddr, path::PathBuf};
+use std::{net::IpAddr, path::PathBuf, time::Duration};
 
 use kernel::netns::{NetnsId, Process};
 use model::api::{ContainerHealth, TaskState, TaskStatus};
 use tokio::{sync::watch, task::JoinHandle};
 
-use super::data_check::DataCheckState;
 use crate::{
     container::{Claim, ContainerRecord},
     files::Own,
@@ -37,6 +36,15 @@ impl Container {
             _claim: claim,
         }
     }
+}
+
+/// What a slot remembers between two runs of the data guard.
+#[derive(Debug, Default)]
+pub(super) struct DataCheckState {
+    /// The slot has passed the check before, and has not had to wait for a copy since.
+    pub(super) is_incumbent: bool,
+    /// When Docker first failed to describe a volume, in a row of such checks.
+    pub(super) docker_failed_at: Option<Duration>,
 }
 
 /// A task's state machine and its resources.
