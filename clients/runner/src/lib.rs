@@ -8,6 +8,7 @@
 mod check;
 mod container;
 mod data;
+mod data_guard;
 mod docker;
 mod exec;
 mod files;

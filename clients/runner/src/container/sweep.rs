@@ -53,10 +53,11 @@ impl Listed {
 }
 
 impl Engine {
-    /// Runs for ever, and publishes the current problems. Call it once the adopted containers are claimed.
+    /// Runs for ever, and publishes the current problems, with `other_problems`. Call it once the adopted containers
+    /// are claimed.
     ///
     /// Without containers it leaves Docker alone after the first sweep.
-    pub(crate) async fn tend(self, problems: watch::Sender<Vec<String>>) {
+    pub(crate) async fn tend(self, problems: watch::Sender<Vec<String>>, other_problems: impl Fn() -> Vec<String>) {
         let (mut dirty, mut again) = (true, None);
         let mut asked = Instant::now();
         loop {
@@ -84,6 +85,7 @@ impl Engine {
                 }
             }
             found.extend(self.state().claimed.values().flatten().next().cloned());
+            found.extend(other_problems());
             if *problems.borrow() != found {
                 found.iter().for_each(|problem| tracing::warn!("{problem}"));
                 problems.send_replace(found);

@@ -1,6 +1,6 @@
 //! Everything that the supervisor holds for one task.
 
-use std::{net::IpAddr, path::PathBuf};
+use std::{net::IpAddr, path::PathBuf, time::Duration};
 
 use kernel::netns::{NetnsId, Process};
 use model::api::{ContainerHealth, TaskState, TaskStatus};
@@ -39,6 +39,15 @@ impl Container {
     }
 }
 
+/// What a slot remembers between two runs of the data guard.
+#[derive(Debug, Default)]
+pub(super) struct DataCheckState {
+    /// The slot has passed the check before, and has not had to wait for a copy since.
+    pub(super) is_incumbent: bool,
+    /// When Docker first failed to describe a volume, in a row of such checks.
+    pub(super) docker_failed_at: Option<Duration>,
+}
+
 /// A task's state machine and its resources.
 pub(super) struct TaskSlot {
     pub(super) task: Task,
@@ -66,6 +75,9 @@ pub(super) struct TaskSlot {
     pub(super) drain: Option<JoinHandle<()>>,
     pub(super) probe: Option<JoinHandle<()>>,
     pub(super) sweep: Option<JoinHandle<()>>,
+    pub(super) data_check: DataCheckState,
+    /// Its record could not be read, so it may have processes that nobody watches.
+    pub(super) has_unreadable_record: bool,
 }
 
 impl TaskSlot {
@@ -92,6 +104,8 @@ impl TaskSlot {
             drain: None,
             probe: None,
             sweep: None,
+            data_check: DataCheckState::default(),
+            has_unreadable_record: false,
         }
     }
 
