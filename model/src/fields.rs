@@ -22,7 +22,7 @@ use crate::{
     field_set::field_set,
     floating::AddressSpec,
     ledger::Ledger,
-    register::{Recovery, Register},
+    register::{Recovery, Register, UnnamedVolumes},
     spec::{Ipam, PolicyMode, VolumePolicy},
 };
 
@@ -93,6 +93,13 @@ field_set! {
         /// The rules of `netctl policy allow`, each as `FROM TO[:PORTS]`.
         #[since(0, 4)]
         pub policy_rules: std::collections::BTreeSet<String>,
+        /// Whether the setting `volumes` is `stay-all`. The field `volumes` then says `stay`.
+        #[since(0, 5)]
+        pub stay_all: bool,
+        /// The unnamed volumes that netd keeps, by service. Only the log writes it, as it does `register`.
+        #[since(0, 5)]
+        #[cfg_attr(feature = "schema", schemars(with = "serde_json::Value"))]
+        pub unnamed_volumes: Map<Name, UnnamedVolumes>,
     }
 }
 
@@ -177,6 +184,7 @@ impl ClusterFields {
     pub(crate) fn without_register(&self) -> ClusterFields {
         ClusterFields {
             register: Register::default(),
+            unnamed_volumes: Map::new(),
             ..self.clone()
         }
     }
@@ -254,6 +262,7 @@ fn apply_to_entry<K: Ord + Clone, T: FieldSet>(map: &mut Map<K, T>, key: &K, pat
 /// A change of one object's fields.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
+#[allow(clippy::large_enum_variant, reason = "a released type cannot box a variant")]
 pub enum ObjectPatch {
     Cluster(Patch<ClusterFields>),
     Network(Name, Patch<NetworkFields>),

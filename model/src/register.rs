@@ -69,6 +69,27 @@ pub enum CopyState {
     Outdated,
 }
 
+/// The unnamed volumes that netd keeps for one service, by slot and then by their path inside the task.
+pub type UnnamedVolumes = BTreeMap<u32, BTreeMap<String, UnnamedVolume>>;
+
+/// A volume that outlives its task although the service gives it no name.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields, default)]
+#[non_exhaustive]
+pub struct UnnamedVolume {
+    /// Its name on the node.
+    pub name: String,
+    /// Whether only the image declared it. Such a volume stays mounted if a later image drops the declaration.
+    pub of_image: bool,
+}
+
+impl UnnamedVolume {
+    pub fn new(name: String, of_image: bool) -> UnnamedVolume {
+        UnnamedVolume { name, of_image }
+    }
+}
+
 /// Volumes on their way to another node. No task runs on them meanwhile.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

@@ -114,6 +114,10 @@ async fn answer(
             };
             Box::pin(volume.serve(action, stream)).await
         }
+        RunnerRequest::KeepUnnamedVolumes { tasks } => {
+            let kept = data::keep::keep_unnamed_volumes(&checker.engine, checker.processes, store, tasks).await;
+            reply(&mut stream, kept).await
+        }
         RunnerRequest::Images => reply(&mut stream, images::list(&checker.engine).await).await,
         RunnerRequest::SendImage { name } => Box::pin(images::send(checker.engine.docker(), &name, stream)).await,
         RunnerRequest::ReceiveImage { name } => Box::pin(images::receive(&checker.engine, &name, stream)).await,

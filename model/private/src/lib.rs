@@ -11,6 +11,7 @@ pub mod https;
 pub mod link_local;
 pub mod pushed_image;
 pub mod row;
+pub mod task_data;
 pub mod verdict;
 
 pub use released_model::*;

@@ -78,7 +78,8 @@ pub struct ServiceView {
     /// Its endpoints on all nodes.
     pub backends: Vec<BackendView>,
     /// Reason why an update or a move of tasks makes no progress: the managers refused the next step, which is retried.
-    /// Also names the volumes that its tasks have left behind. Null if there is none, or if no leader can be reached.
+    /// Also names the volumes that its tasks have left behind, unless the service itself says `move`. Null if there is
+    /// none, or if no leader can be reached.
     #[serde(default)]
     pub stuck: Option<String>,
     /// Number of tasks that ended successfully and are not restarted.

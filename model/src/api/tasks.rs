@@ -355,6 +355,14 @@ pub struct TaskDetails {
     #[serde(skip_serializing_if = "crate::defaults::is_default")]
     #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.4")))]
     pub tmpfs_owners: BTreeMap<String, [u32; 2]>,
+    /// Whether new unnamed volumes, and those that the image declares, must outlive the task. Only netd-run gets this.
+    #[serde(skip_serializing_if = "crate::defaults::is_default")]
+    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.5")))]
+    pub keeps_unnamed_volumes: bool,
+    /// The unnamed volumes that the slot has already, by target. A change of them needs no new task.
+    #[serde(skip_serializing_if = "crate::defaults::is_default")]
+    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.5")))]
+    pub unnamed_volumes: BTreeMap<String, crate::register::UnnamedVolume>,
 }
 
 #[cfg(test)]

@@ -12,7 +12,7 @@ use crate::{
     ids::{Name, NodeId, Vni},
     ledger::{Grant, Ledger},
     map::Map,
-    register::{VolumeMove, VolumeRecord, Writers},
+    register::{UnnamedVolumes, VolumeMove, VolumeRecord, Writers},
     settings::ClusterSettings,
 };
 
@@ -59,6 +59,8 @@ pub struct FieldsDelta {
     ledgers: BTreeMap<Vni, Option<LedgerDelta>>,
     #[serde(skip_serializing_if = "is_default")]
     register: RegisterDelta,
+    #[serde(skip_serializing_if = "is_default")]
+    unnamed_volumes: BTreeMap<Name, Option<UnnamedVolumes>>,
 }
 
 /// The register is large and changes often, so it does not travel with the other fields of the cluster.
@@ -107,6 +109,7 @@ impl FieldsDelta {
                 moves: changes(&had.moves, &has.moves),
                 writers: changes(&had.writers, &has.writers),
             },
+            unnamed_volumes: changes(&old.cluster.unnamed_volumes, &new.cluster.unnamed_volumes),
             networks,
             nodes: changes(&old.nodes, &new.nodes),
             ledgers: old
@@ -120,7 +123,11 @@ impl FieldsDelta {
     fn apply(self, to: &mut Fields) {
         if let Some(mut cluster) = self.cluster {
             cluster.register = to.cluster.register.clone();
+            cluster.unnamed_volumes = to.cluster.unnamed_volumes.clone();
             to.cluster = cluster;
+        }
+        if !self.unnamed_volumes.is_empty() {
+            take(&mut to.cluster.unnamed_volumes, self.unnamed_volumes);
         }
         if !is_default(&self.register) {
             let register = &mut to.cluster.register;

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use axum::extract::{Path, State};
-use cluster::{files::TaskContext, moves::Moves, rows::Facts};
+use cluster::{files::TaskContext, moves::Moves, rows::Facts, volumes};
 use model::{
     Code, EndpointId, Intent, Name, NodeId, Release, ServiceSpec,
     api::{
@@ -38,6 +38,8 @@ pub(crate) struct RunnerWatch {
     plain_tasks_only: bool,
     /// A netd-run before 0.4 would keep a task running when it is cut off, and start one outside its partner's namespaces.
     is_before_0_4: bool,
+    /// A netd-run before 0.5 would start a task without the unnamed volumes that netd keeps for it.
+    is_before_0_5: bool,
     sent: Option<Assignments>,
     /// Its slots that another runner has not released yet.
     withheld: BTreeMap<EndpointId, RunnerName>,
@@ -60,6 +62,7 @@ impl RunnerWatch {
             runner,
             plain_tasks_only,
             is_before_0_4: plain_tasks_only || release.is_some_and(|release| release < Release(0, 4)),
+            is_before_0_5: plain_tasks_only || release.is_some_and(|release| release < Release(0, 5)),
             sent: None,
             withheld: BTreeMap::new(),
             facts: None,
@@ -132,6 +135,9 @@ impl RunnerWatch {
                 continue;
             }
             let task = assignment(c.me, intent, name, service, slot);
+            if self.is_before_0_5 && (task.details.keeps_unnamed_volumes || !task.details.unnamed_volumes.is_empty()) {
+                continue;
+            }
             let had = sent.get(&task.id).copied();
             let withheld = c.tasks().withheld(intent, &mut moves, &task.id, had.is_some());
             if matches!(withheld, Some(Withheld::Behind(_))) {
@@ -183,6 +189,8 @@ fn assignment(me: NodeId, intent: &Intent, name: &Name, service: &Service, slot:
     for name in &spec.fields.gateway_hosts {
         run.hosts.entry(name.clone()).or_default().extend(address);
     }
+    let mut details = details(&task);
+    add_unnamed_volumes(&task, service, &mut details);
     Assignment {
         id: EndpointId::task(name, slot),
         service: name.clone(),
@@ -215,7 +223,7 @@ fn assignment(me: NodeId, intent: &Intent, name: &Name, service: &Service, slot:
         limits: spec.limits,
         run,
         ids,
-        details: Box::new(details(&task)),
+        details: Box::new(details),
     }
 }
 
@@ -254,6 +262,22 @@ fn details(task: &TaskContext<'_>) -> TaskDetails {
     details.tmpfs_owners.clone_from(&fields.tmpfs_owners);
     add_resources(task, &mut details);
     details
+}
+
+/// The newest policy applies, also to a task that an update has not reached yet.
+fn add_unnamed_volumes(task: &TaskContext<'_>, service: &Service, details: &mut TaskDetails) {
+    // The additional task of a start-first update ends with the update, and so must its volumes.
+    let is_surge = service
+        .rollout
+        .as_ref()
+        .is_some_and(|rollout| rollout.surge.contains(task.slot));
+    if is_surge || !volumes::can_keep_unnamed(task.spec) {
+        return;
+    }
+    details.keeps_unnamed_volumes = volumes::keeps_unnamed(task.intent, &service.spec);
+    if let Some(recorded) = volumes::unnamed_of_slot(task.intent, task.service, task.slot) {
+        details.unnamed_volumes.clone_from(recorded);
+    }
 }
 
 fn add_resources(task: &TaskContext<'_>, details: &mut TaskDetails) {

@@ -34,6 +34,9 @@ pub(crate) fn check(c: &ClusterMember, req: &Repeatable) -> Result<(), ApiError>
     {
         upgrade::require(&intent, policy::modes::RELEASE, "policy")?;
     }
+    if req.path == "/v1/cluster/update" && sets_stay_all(&req.body) {
+        crate::volumes::stay_all::require_format(&intent)?;
+    }
     if req.path.starts_with("/v1/services/") {
         let body: Value = serde_json::from_slice(&req.body).unwrap_or_default();
         let spec = body.get("spec").unwrap_or(&body);
@@ -44,6 +47,14 @@ pub(crate) fn check(c: &ClusterMember, req: &Repeatable) -> Result<(), ApiError>
         }
     }
     Ok(())
+}
+
+/// Release 0.4 would call the value invalid.
+fn sets_stay_all(body: &[u8]) -> bool {
+    let body: Value = serde_json::from_slice(body).unwrap_or_default();
+    body["set"]["volumes"]
+        .as_str()
+        .is_some_and(|value| value.trim().eq_ignore_ascii_case("stay-all"))
 }
 
 /// Release 0.3 would store it, and enforce nothing.

@@ -48,6 +48,7 @@ pub(crate) async fn preview(
     let name: Name = segment(path)?;
     let proposal = match req {
         Preview::Spec(mut spec) => {
+            crate::volumes::stay_all::preview(&d.cluster()?.intent(), &name, &mut spec)?;
             policy::admission::admit(&d.cluster()?.intent(), &name, &mut spec)?;
             crate::https::handlers::preview(&*d.cluster()?.manager()?, &name, &mut spec).await?;
             task_check::host_access(&*d.cluster()?, &name, &spec)?;

@@ -36,7 +36,7 @@ use crate::{
     steps::{self, Steps},
     stream_query::{STUCK, TROUBLE},
     streams, subnets, task_files, tasks, trace, version,
-    volumes::{copies, moves, search},
+    volumes::{copies, drain, moves, search},
     watch, worker_access,
 };
 
@@ -58,6 +58,7 @@ const FEATURES: &[&str] = &[
     "encryption", "behind-nat",
     "upgrade", "behaviour", "volumes", "volume-moves", "cut-off", "recovery", "verdicts", "log-level", "datapath",
     "drain-delay", "read-metrics", "task-bytes", "https", "images", "policy", "status-summary",
+    "stay-all",
 ];
 
 #[rustfmt::skip]
@@ -147,6 +148,8 @@ fn on_socket() -> Vec<Route> {
             .on_any_node(),
         route("POST /v1/volumes/declared", Here, Operate, search::declared, "The volumes that an image declares"),
         route("GET /v1/volumes/register", Reports, Read, copies::register, "The copies that the log has recorded"),
+        route("GET /v1/volumes/left-behind", Here, Read, copies::left_behind, "Tasks that go on without their data"),
+        route("POST /v1/volumes/prepare-drain", Leader, Operate, drain::prepare, "Check that a node's data can move"),
         route("POST /v1/volumes/{name}/move", Leader, Operate, moves::begin, "Begin a move"),
         route("GET /v1/volumes/{name}/move", Leader, Read, moves::show, "Progress of a move"),
         route("DELETE /v1/volumes/{name}/move", Leader, Operate, moves::cancel, "Cancel a move"),

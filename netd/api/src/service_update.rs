@@ -32,7 +32,7 @@ use crate::{
     parameters::Query,
     services::unknown,
     task_check::{self, CheckQuery},
-    volumes::find_new_volumes,
+    volumes::{find_new_volumes, stay_all},
 };
 
 /// Most tries of a patch that other changes overtake. A request has 256 command ids.
@@ -137,12 +137,14 @@ async fn command(
     query: CheckQuery,
 ) -> Result<Command, Fail> {
     let c = &d.cluster()?;
+    stay_all::complete_policy(&mut spec, Some(&had.spec));
     policy::admission::admit(&c.intent(), name, &mut spec)?;
     crate::https::handlers::admit(&*c.manager()?, name, &mut spec).await?;
     task_check::before_update(c, name, &mut spec, &had.spec, query).await?;
     spec.fields.behaviour = cluster::behaviour::to_store(&spec, Some(&had.spec), model::format::of(&c.intent()));
     spec.mark(&had.spec, had.changed);
     c.manager()?.new_ports_free(name, &spec, &had.spec).await?;
+    stay_all::prepare_service(d, name, had, &spec).await?;
     find_new_volumes(d, name, &spec, Some(&had.spec)).await?;
     Ok(Command::ReplaceService {
         name: name.clone(),

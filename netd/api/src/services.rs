@@ -35,7 +35,7 @@ use crate::{
     parameters::Query,
     stream_query::{STUCK, TROUBLE, from_leader},
     task_check,
-    volumes::find_new_volumes,
+    volumes::{find_new_volumes, stay_all},
 };
 
 /// Why rollouts or moves of these services are stalled. Only the leader knows.
@@ -199,6 +199,7 @@ pub(crate) async fn create(
             .services
             .get(&name)
             .map(|had| had.spec.clone());
+        stay_all::complete_policy(&mut spec, None);
         policy::admission::admit(&c.intent(), &name, &mut spec)?;
         https::admit(&m, &name, &mut spec).await?;
         task_check::before_create(&c, &name, &mut spec, had.as_ref(), query).await?;
@@ -238,6 +239,7 @@ pub(crate) async fn rollback(
             task_check::host_access(&c, &name, previous)?;
             https::admit_rollback(&*c.manager()?, &name, previous).await?;
             c.manager()?.new_ports_free(&name, previous, &service.spec).await?;
+            stay_all::prepare_service(&d, &name, service, previous).await?;
         }
         Ok(Command::Rollback { name: name.clone() })
     };
@@ -261,7 +263,7 @@ pub(crate) async fn scale(
         if let Some(had) = intent
             .services
             .get(&name)
-            .filter(|had| cluster::volumes::is_tracked(&had.spec))
+            .filter(|had| cluster::volumes::is_tracked(&intent, &name, &had.spec))
         {
             let mut spec = had.spec.clone();
             spec.replicas = req.replicas;

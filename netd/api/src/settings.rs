@@ -75,6 +75,7 @@ pub(crate) async fn update(
     let before = c.intent();
     let mut change = SettingsChange::parse(req.set.clone(), &before.fields.cluster)?;
     crate::https::handlers::check_constraints(&before, &change.fields)?;
+    crate::volumes::stay_all::prepare_cluster(&d, &change.fields).await?;
     let mut set = change.show();
     set.extend((!req.annotations.is_empty()).then(|| "annotations".to_owned()));
     let older_access = change

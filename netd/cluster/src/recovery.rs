@@ -164,6 +164,7 @@ fn lost_changes(held: &Intent, restored: &Intent, backup: u64) -> Vec<String> {
     if held.settings != restored.settings
         || access(held) != access(restored)
         || held.fields.cluster.volumes != restored.fields.cluster.volumes
+        || held.fields.cluster.stay_all != restored.fields.cluster.stay_all
     {
         lost.push("settings of the cluster were changed after the backup, and have their earlier values".to_owned());
     }

@@ -24,7 +24,7 @@ pub(crate) fn explain(before: &Intent, now: &Intent) {
             }
             if let Some(slots) = only_in(has, had) {
                 let (rules, tasks_before) = (&service.spec.placement, before.tasks_on(*node).count());
-                let has_data = cluster::volumes::has_data_mounts(&service.spec);
+                let has_data = cluster::volumes::has_data_mounts(now, name, &service.spec);
                 debug!(
                     target: DECISIONS, %node, ?slots, tasks_before, strategy = ?rules.strategy, constraints = ?rules.constraints, has_data,
                     "slots arrive: the node meets the constraints, and ranks first by data, then by strategy"

@@ -186,6 +186,8 @@ def move_volume():
     wait("GET /v1/volumes/register", bool)
     call("POST /v1/services/db/homes", {"slots": {"1": 1}})
     call("POST /v1/nodes/n2", {"availability": "active"})
+    call("GET /v1/volumes/left-behind")
+    call("POST /v1/volumes/prepare-drain", {"node": "n1", "ignore_binds": True})
     call("POST /v1/volumes/rows/move", {"to": "n2"})
     call("GET /v1/volumes/rows/move")
     call("DELETE /v1/volumes/rows/move")

@@ -33,6 +33,11 @@ pub(super) fn story(lab: &Lab) -> Result<()> {
     scene.shell(compose)?.ok()?;
     says(&scene.deploy("old")?.ok()?, &["takes over"])?;
     says(&scene.deploy("old")?.ok()?, &["old_db is unchanged"])?;
+    scene.prints("old_db.1", "cat /data/rows", "old")?;
+
+    // Without Compose's containers, only the register leads to the volume.
+    scene.shell("docker compose -p old down && netctl stack rm old")?.ok()?;
+    says(&scene.deploy("old")?.ok()?, &["takes over"])?;
     scene.prints("old_db.1", "cat /data/rows", "old")
 }
 

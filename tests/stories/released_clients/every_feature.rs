@@ -30,6 +30,7 @@ pub(crate) const SERVICES: &[&str] = &[
     "inner",
     "native",
     "store",
+    "stays",
 ];
 /// Networks that every release can read.
 pub(super) const NETWORKS: &[&str] = &["app", "back", "shop_net", "lan", "small", "vault"];
@@ -127,6 +128,11 @@ fn add_services(host: &Host) -> anyhow::Result<()> {
     )?
     .ok()?;
     put(host, "/v1/services/native", native)?;
+    put(
+        host,
+        "/v1/services/stays",
+        json!({"networks": ["app"], "volumes": "stay", "stay_all": true}),
+    )?;
     lab::eventually("the proxy", LIMIT, || service(host, "netd-proxy").map(|_| true))?;
     let specs = SERVICES.iter().map(|name| Ok(service(host, name)?["spec"].take()));
     ensure_all_fields::<ServiceFields>(&specs.collect::<anyhow::Result<Vec<_>>>()?)

@@ -1,8 +1,10 @@
 //! Tasks go to their data, and data moves.
 
+mod image_volumes;
 mod moves;
 mod placement;
 mod scene;
+mod stay_all;
 
 #[test]
 fn a_task_waits_for_its_data_or_names_it() {
@@ -17,4 +19,15 @@ fn a_moved_volume_is_whole() {
 #[test]
 fn an_interrupted_move_leaves_one_current_copy() {
     tests::in_cluster("volumes-interrupted", 3, moves::interrupted);
+}
+
+#[test]
+fn a_process_stays_with_all_its_data() {
+    tests::in_lab("volumes-stay-all", 2, stay_all::story);
+}
+
+#[test]
+#[ignore = "lane docker"]
+fn a_container_stays_with_the_volumes_of_its_image() {
+    tests::in_lab("volumes-of-images", 2, image_volumes::story);
 }

@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 use lab::Lab;
 use tests::containers::in_task;
 
-use super::scene::{create, folder, refuses, runs_on, says};
+use super::scene::{create, folder, refuses, runs_on, says, status_passes};
 
 pub(super) fn story(lab: &Lab) -> Result<()> {
     let (n1, n2, n3) = (lab.host("n1")?, lab.host("n2")?, lab.host("n3")?);
@@ -41,9 +41,15 @@ pub(super) fn story(lab: &Lab) -> Result<()> {
     n2.power_on()?;
     runs_on(n1, "stays", "n2")?;
     for line in ["status", "service ps moves"] {
-        says(n1, line, "has left its volume moves behind on n2")?;
+        says(n1, line, "note: moves.1 has left its volume moves behind on n2")?;
     }
+    status_passes(n1)?;
+    n1.netctl("cluster update volumes=move")?.ok()?;
+    n1.netctl("service update moves --volumes default --detach")?.ok()?;
+    says(n1, "status", "problems moves: moves.1 has left its volume")?;
     ensure!(!n1.netctl("status")?.success());
+    n1.netctl("service update moves --volumes move --detach")?.ok()?;
+    n1.netctl("cluster update volumes=stay")?.ok()?;
 
     n1.netctl("volume use moves n2")?.ok()?;
     ensure!(in_task(n1, "moves.1", "cat /mnt/rows")? == "row");

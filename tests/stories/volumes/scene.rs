@@ -55,3 +55,34 @@ pub(super) fn refuses(host: &Host, line: &str, words: &str) -> Result<()> {
     ensure!(!output.success() && output.stderr.contains(words), "{line}: {output:?}");
     Ok(())
 }
+
+pub(super) fn status_passes(host: &Host) -> Result<()> {
+    eventually("the status to pass", SETTLED, || {
+        host.netctl("status")?.ok().map(|_| true)
+    })
+    .map(drop)
+}
+
+/// Waits until the first task of a service runs on `node`, and prints `expected` for `script`.
+pub(super) fn prints_on(manager: &Host, name: &str, node: &str, script: &str, expected: &str) -> Result<()> {
+    eventually(&format!("{name} to print {expected:?} on {node}"), SETTLED * 2, || {
+        let tasks = tasks_of(manager, name)?;
+        let running = tasks
+            .iter()
+            .filter(|task| task.desired && task.state == TaskState::Running);
+        ensure!(running.map(|task| &task.hostname).eq([node]), "{tasks:?}");
+
+        let printed = tests::containers::in_task(manager, &format!("{name}.1"), script)?;
+        ensure!(printed == expected, "{script} prints {printed:?}");
+        Ok(true)
+    })
+    .map(drop)
+}
+
+/// Makes new tasks start on n2. The caller activates the other nodes afterwards.
+pub(super) fn pause_all_but_n2(lab: &lab::Lab) -> Result<()> {
+    for node in lab.nodes().iter().filter(|node| node.name() != "n2") {
+        lab.host("n1")?.netctl(&format!("node pause {}", node.name()))?.ok()?;
+    }
+    Ok(())
+}

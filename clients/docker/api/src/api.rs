@@ -3,6 +3,7 @@
 use std::{path::Path, sync::Arc, time::Instant};
 
 use bytes::Bytes;
+use model::api::LeftBehind;
 use netd_client::Client;
 use netd_swarm::Filters;
 use serde_json::Value;
@@ -31,6 +32,7 @@ pub(crate) struct Api {
     pub(crate) tasks: TaskLists,
     pub(crate) overlays: LastAnswer<(Filters, Arc<Cluster>), Bytes>,
     pub(crate) tls_info: LastAnswer<Instant, Value>,
+    pub(crate) left_behind: LastAnswer<Instant, Arc<[LeftBehind]>>,
     pub(crate) removed: RemovedServices,
     pub(crate) configs: ConfigContents,
     pub(crate) departed: DepartedNodes,
@@ -59,6 +61,7 @@ impl Api {
             tasks: TaskLists::default(),
             overlays: LastAnswer::default(),
             tls_info: LastAnswer::default(),
+            left_behind: LastAnswer::default(),
             removed: RemovedServices::default(),
             configs: ConfigContents::default(),
             departed,

@@ -1,5 +1,11 @@
 //! `/tasks`.
 
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use model::api::LeftBehind;
 use netd_swarm::{Filters, task::FILTERS};
 
 use crate::{
@@ -7,17 +13,30 @@ use crate::{
     http::{Answer, Request, Response},
 };
 
+/// How long netd's list of abandoned data is reused. A proxy asks for the tasks of every service at each poll.
+const NOTICES_LAST: Duration = Duration::from_secs(1);
+
 pub(crate) async fn list(api: &Api, request: Request) -> Answer {
     let cluster = api.mirror.manager().await?;
     let filters = Filters::parse(request.query.text("filters"), FILTERS)?;
-    if let ([service], []) = (filters.values("service"), filters.values("node")) {
+    let notices = left_behind(api).await;
+
+    // The stored lists have no notices.
+    if let ([service], []) = (filters.values("service"), filters.values("node"))
+        && let Ok(info) = cluster.docker_tasks().service(service)
+        && notices.iter().all(|notice| notice.service != info.name)
+    {
         return Ok(Response::bytes(
             200,
             "application/json",
             api.tasks.get(&api.mirror, service, &filters)?,
         ));
     }
-    let tasks = cluster.docker_tasks().select(&filters)?;
+
+    let mut tasks = cluster.docker_tasks().select(&filters)?;
+    for task in &mut tasks {
+        task.add_notice(&notices);
+    }
     let removed = api.removed.tasks(&cluster, &filters)?;
     Ok(Response::bytes(
         200,
@@ -28,6 +47,23 @@ pub(crate) async fn list(api: &Api, request: Request) -> Answer {
 
 pub(crate) async fn inspect(api: &Api, term: &str) -> Answer {
     let cluster = api.mirror.manager().await?;
-    let task = cluster.docker_tasks().find(term)?;
+    let notices = left_behind(api).await;
+    let mut task = cluster.docker_tasks().find(term)?;
+    task.add_notice(&notices);
     Ok(Response::ok(&cluster.docker_tasks().to_docker(&task, &*cluster)))
+}
+
+/// The tasks that go on without their data. While netd gives no answer, its last one counts.
+async fn left_behind(api: &Api) -> Arc<[LeftBehind]> {
+    if let Some(notices) = api.left_behind.get(|asked| asked.elapsed() < NOTICES_LAST) {
+        return notices;
+    }
+
+    // The lists of tasks come from memory, and must not wait for a netd that is stopped or restarting.
+    let answer = tokio::time::timeout(NOTICES_LAST, api.netd.get::<Vec<LeftBehind>>("/v1/volumes/left-behind")).await;
+    let notices = match answer {
+        Ok(Ok(notices)) => notices.into(),
+        _ => api.left_behind.get(|_| true).unwrap_or_default(),
+    };
+    api.left_behind.set(Instant::now(), notices)
 }

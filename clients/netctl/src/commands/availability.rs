@@ -91,9 +91,13 @@ pub(crate) struct Nodes {
 pub(crate) struct Drain {
     #[command(flatten)]
     nodes: Nodes,
-    /// First move the volumes of their services to other nodes. Each volume's tasks stop while it is copied.
+    /// First move the volumes of their services to other nodes, also the unnamed ones. Each volume's tasks stop while
+    /// it is copied.
     #[arg(long, conflicts_with = "detach")]
     move_volumes: bool,
+    /// With --move-volumes: go on although the tasks' binds may have other files on their next node.
+    #[arg(long, requires = "move_volumes")]
+    ignore_binds: bool,
 }
 
 fn no_label(text: &str) -> ApiError {
@@ -173,6 +177,7 @@ pub(crate) async fn drain(
     Drain {
         nodes: args,
         move_volumes,
+        ignore_binds,
     }: Drain,
 ) -> Run {
     if move_volumes {
@@ -189,16 +194,24 @@ pub(crate) async fn drain(
             }
         }
         for node in &args.nodes {
-            volume::move_all_from(cx, node, &args.wait).await.map_err(|mut e| {
-                e.hint.push_str(&format!(
-                    "\nto leave the remaining volumes there: netctl node drain {node}\n{node} takes no new tasks now; repeat the drain, or: netctl node activate {}",
-                    args.nodes.join(" ")
-                ));
-                e
-            })?;
+            let prepared = volume::prepare_drain(cx, node, ignore_binds).await;
+            prepared.map_err(|e| with_ways_on(e, node, &args.nodes))?;
+        }
+        for node in &args.nodes {
+            let moved = volume::move_all_from(cx, node, ignore_binds, &args.wait).await;
+            moved.map_err(|e| with_ways_on(e, node, &args.nodes))?;
         }
     }
     set(cx, args, Availability::Drain).await
+}
+
+/// Adds what the user can do with the `paused` nodes, after the data of `node` has not moved.
+fn with_ways_on(mut error: ApiError, node: &str, paused: &[String]) -> ApiError {
+    error.hint.push_str(&format!(
+        "\nto leave the remaining volumes there: netctl node drain {node}\n{node} takes no new tasks now; repeat the drain, or: netctl node activate {}",
+        paused.join(" ")
+    ));
+    error
 }
 
 /// Sends all changes before waiting, so that tasks do not settle on a node that is drained next.

@@ -77,6 +77,8 @@ struct Extras {
     https: Vec<model::api::HttpsView>,
     upgrade: Option<String>,
     bypassed: Vec<model::api::BypassedRules>,
+    /// Lines about data that services with `--volumes move` have left behind.
+    left_data: String,
 }
 
 async fn fetch_summary(cx: &Context) -> Result<StatusSummary, ApiError> {
@@ -124,6 +126,14 @@ async fn fetch(cx: &Context) -> Result<(Status, Extras), ApiError> {
             _ => Vec::new(),
         },
         upgrade: upgrade::reminder(cx).await?,
+        left_data: match status
+            .services
+            .iter()
+            .any(|view| view.service.spec.fields.volumes.is_some())
+        {
+            true => super::volume::notes_on_left_data(cx, |_| true).await,
+            false => String::new(),
+        },
         // Only the leader knows, and the status says so if that is away.
         bypassed: match status.converged {
             Some(_) => datapath::bypassed_rules(cx).await.unwrap_or_default(),
@@ -301,6 +311,9 @@ fn problems(text: &mut String, s: &Status, extras: &Extras, out: Output) {
             "\nwarning: {}\n",
             paint(&finding.reason, Tone::Warn, out.color)
         ));
+    }
+    if !extras.left_data.is_empty() {
+        text.push_str(&format!("\n{}", extras.left_data));
     }
     let all = trouble(s);
     if !all.is_empty() {

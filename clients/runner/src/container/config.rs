@@ -16,6 +16,7 @@ use super::{
 use crate::task::TaskOrder;
 
 /// Everything that a container is made from. It has no `Debug`, because it holds credentials.
+#[derive(Clone)]
 pub(crate) struct ContainerStart {
     pub(crate) order: TaskOrder,
     pub(crate) netns: PathBuf,

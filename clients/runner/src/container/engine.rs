@@ -177,16 +177,32 @@ impl Engine {
         !self.state().has_answered && !self.docker.is_installed()
     }
 
-    /// Removes a container with its unnamed volumes. A missing one is no error.
+    /// Removes a container with its unnamed volumes, except those that netd keeps. A missing one is no error.
     pub(super) async fn remove(&self, name: &str) -> Result<(), DockerError> {
-        match self.docker.get(&format!("/containers/{name}/json")).await {
-            Ok(inspected) => forgotten::kill_processes(&inspected),
+        let singly = match self.docker.get(&format!("/containers/{name}/json")).await {
+            Ok(inspected) => {
+                forgotten::kill_processes(&inspected);
+                crate::data::keep::volumes_to_remove_singly(&inspected)
+            }
             Err(e @ DockerError::Away(_)) => return Err(e),
-            Err(DockerError::Refused { .. }) => {}
+            // Any of its volumes may be one to keep.
+            Err(DockerError::Refused { .. }) => Some(Vec::new()),
+        };
+
+        let with_volumes = u8::from(singly.is_none());
+        match self
+            .docker
+            .delete(&format!("/containers/{name}?force=1&v={with_volumes}"))
+            .await
+        {
+            Err(e) if e.is(404) => {}
+            removed => removed?,
         }
-        match self.docker.delete(&format!("/containers/{name}?force=1&v=1")).await {
-            Err(e) if e.is(404) => Ok(()),
-            removed => removed,
+        for volume in singly.unwrap_or_default() {
+            if let Err(e) = self.docker.delete(&format!("/volumes/{volume}")).await {
+                tracing::warn!("the unnamed volume {volume} of {name} is not removed: {e}");
+            }
         }
+        Ok(())
     }
 }

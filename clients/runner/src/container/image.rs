@@ -73,7 +73,7 @@ pub(super) struct ImageConfig {
     pub(super) working_dir: String,
     pub(super) stop_signal: Option<String>,
     healthcheck: Option<Healthcheck>,
-    volumes: Option<BTreeMap<String, Value>>,
+    pub(super) volumes: Option<BTreeMap<String, Value>>,
 }
 
 /// Times are in nanoseconds. 0 stands for Docker's default.

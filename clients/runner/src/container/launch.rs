@@ -106,6 +106,18 @@ fn cause(message: &str) -> &str {
     })
 }
 
+/// Only the image tells which further volumes the container needs.
+fn with_named_volumes(start: &ContainerStart, image: &Image) -> ContainerStart {
+    let declared = image
+        .config
+        .iter()
+        .flat_map(|config| &config.volumes)
+        .flat_map(BTreeMap::keys);
+    let mut completed = start.clone();
+    completed.order.task.run.mounts = crate::data::unnamed::named_mounts(&start.order.task, declared);
+    completed
+}
+
 impl Engine {
     /// Starts the container `name`, or finds it started. Waits for Docker until `stop` is set.
     pub(crate) async fn launch(
@@ -181,6 +193,7 @@ impl Engine {
             () = stop_requested(stop) => return Err(StartError::Failed(CANCELLED.into())),
         };
         let (info, image) = prepared?;
+        let start = &with_named_volumes(start, &image);
         // No cancelling from here on: Docker would go on, and run the container beside its successor.
         self.create_and_start(name, start, &info).await?;
         let ContainerState { pid, inspected, .. } = self.container_state(name).await?;

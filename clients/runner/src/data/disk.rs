@@ -32,6 +32,23 @@ pub(super) fn examine(path: &Path) -> anyhow::Result<Option<DataStore>> {
     }
 }
 
+/// Like [`examine`], for the source of a bind, which may be any kind of file on any file system.
+pub(super) fn examine_bind_source(path: &Path) -> anyhow::Result<Option<DataStore>> {
+    let Some(mut store) = examine(path)? else {
+        return Ok(None);
+    };
+    store.external = is_external(path).with_context(|| format!("cannot read {}", path.display()))?;
+    Ok(Some(store))
+}
+
+fn is_external(path: &Path) -> io::Result<bool> {
+    let metadata = fs::metadata(path)?;
+    if !metadata.is_dir() && !metadata.is_file() {
+        return Ok(true);
+    }
+    super::network_file_systems::is_shared(&path.canonicalize()?)
+}
+
 fn is_empty(path: &Path) -> io::Result<bool> {
     let metadata = fs::metadata(path)?;
     if !metadata.is_dir() {

@@ -31,9 +31,9 @@ struct VolumeList {
 #[serde(rename_all = "PascalCase")]
 pub(super) struct Volume {
     pub(super) name: String,
-    driver: String,
+    pub(super) driver: String,
     #[serde(default)]
-    mountpoint: PathBuf,
+    pub(super) mountpoint: PathBuf,
     options: Option<BTreeMap<String, String>>,
     pub(super) labels: Option<BTreeMap<String, String>>,
 }

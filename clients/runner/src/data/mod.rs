@@ -7,6 +7,9 @@ mod arrival;
 mod digest;
 mod disk;
 mod engine;
+pub(crate) mod keep;
+mod network_file_systems;
+pub(crate) mod unnamed;
 mod volume;
 
 use std::{
@@ -26,7 +29,7 @@ pub(crate) use volume::Volume;
 
 use crate::{
     container::Engine,
-    process::{Processes, why},
+    process::{Processes, anonymous_volume, why},
     record::RecordStore,
 };
 
@@ -104,7 +107,7 @@ fn find_on_disk(
     }
     for path in &search.paths {
         data.paths
-            .extend(disk::examine(Path::new(path))?.map(|store| (path.clone(), store)));
+            .extend(disk::examine_bind_source(Path::new(path))?.map(|store| (path.clone(), store)));
     }
     for store in data.process_volumes.values_mut().chain(data.paths.values_mut()) {
         add_users(store, None, &mounts);
@@ -145,10 +148,16 @@ fn mounts_of_processes(records: &RecordStore, volume_folder: &Path) -> anyhow::R
         .filter(|record| record.order.task.run.image.is_none())
     {
         let task = &record.order.task;
-        for mount in task.run.mounts.iter().filter(|mount| !mount.source.is_empty()) {
+        for (position, mount) in task.run.mounts.iter().enumerate() {
             let path = match mount.kind {
+                MountKind::Tmpfs => continue,
+                // Only the disk tells whether netd has kept this volume since the task started.
+                MountKind::Volume if anonymous_volume(volume_folder, &task.id, position).exists() => continue,
+                MountKind::Volume if mount.source.is_empty() => {
+                    volume_folder.join(unnamed::derived_name(task, &mount.target))
+                }
                 MountKind::Volume => volume_folder.join(&mount.source),
-                MountKind::Bind | MountKind::Tmpfs => PathBuf::from(&mount.source),
+                MountKind::Bind => PathBuf::from(&mount.source),
             };
             let user = DataUser {
                 name: task.id.to_string(),

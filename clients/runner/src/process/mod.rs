@@ -22,6 +22,7 @@ use serde::{Deserialize, Serialize};
 
 pub(crate) use init::run_as_init;
 pub(crate) use start::{ProcessFlags, Processes, command_beside};
+pub(crate) use volumes::anonymous_volume;
 
 use crate::task::ProcessEnd;
 

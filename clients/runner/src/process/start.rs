@@ -108,6 +108,11 @@ impl Processes {
         self.volumes.0.clone()
     }
 
+    /// Makes the anonymous volume of a task's mount number `at` a named one. Returns whether that exists now.
+    pub(crate) fn name_volume(&self, task: &EndpointId, at: usize, name: &str) -> anyhow::Result<bool> {
+        self.volumes.give_name(task, at, name)
+    }
+
     /// Removes the cgroup and the anonymous volumes of a task that has ended.
     pub(crate) fn release(&self, id: &str) {
         if let Err(e) = self.cgroup(id).remove().and(self.volumes.remove(id)) {
@@ -140,7 +145,8 @@ impl Processes {
         // Each start gets empty anonymous volumes, as a new container does.
         self.volumes.remove(task.id.as_str())?;
         let mount = |(at, mount)| self.mount(&task.id, at, mount, privileges.credentials.as_ref());
-        let list = run.mounts.iter().enumerate().map(mount).collect::<Result<_, _>>()?;
+        let mounts = crate::data::unnamed::named_mounts(task, []);
+        let list = mounts.iter().enumerate().map(mount).collect::<Result<_, _>>()?;
         // As with Docker, any user may listen on any port of the task's own namespace.
         let restricted = run.user.is_some() || !run.cap_drop.is_empty();
         let low_ports = restricted.then(|| ("net/ipv4/ip_unprivileged_port_start".into(), "0".into()));

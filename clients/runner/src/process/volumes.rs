@@ -3,7 +3,7 @@
 use std::{
     fs, io,
     os::unix::fs::{DirBuilderExt, chown},
-    path::PathBuf,
+    path::{Path, PathBuf},
     time::UNIX_EPOCH,
 };
 
@@ -13,6 +13,11 @@ use model::EndpointId;
 
 /// No volume's name starts with a dot.
 const ANONYMOUS: &str = ".tasks";
+
+/// The directory of a task's mount number `at` while it has no name. `root` holds all volumes.
+pub(crate) fn anonymous_volume(root: &Path, task: &EndpointId, at: usize) -> PathBuf {
+    root.join(format!("{ANONYMOUS}/{task}/{at}"))
+}
 
 #[derive(Debug, Clone)]
 pub(super) struct Volumes(pub(super) PathBuf);
@@ -32,7 +37,7 @@ impl Volumes {
             "{name:?} is not the name of a volume"
         );
         let folder = match name {
-            "" => self.0.join(format!("{ANONYMOUS}/{task}/{at}")),
+            "" => anonymous_volume(&self.0, task, at),
             _ => self.0.join(name),
         };
         let create = || {
@@ -45,6 +50,18 @@ impl Volumes {
             create().with_context(|| format!("cannot create {}; hint: use another --volume-dir", folder.display()))?;
         }
         Ok(folder)
+    }
+
+    /// Turns the anonymous volume of a task's mount number `at` into the volume `name`. Returns whether that exists now.
+    pub(super) fn give_name(&self, task: &EndpointId, at: usize, name: &str) -> anyhow::Result<bool> {
+        let anonymous = anonymous_volume(&self.0, task, at);
+        let named = self.0.join(name);
+        if anonymous.try_exists()? {
+            // rename(2) replaces no directory with files, such as the volume of an earlier service of this name.
+            fs::rename(&anonymous, &named).with_context(|| format!("cannot rename it to {}", named.display()))?;
+            fs::File::open(&self.0)?.sync_all()?;
+        }
+        Ok(named.try_exists()?)
     }
 
     /// The tasks that have anonymous volumes, and the remains of interrupted removals.

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use model::{
-    api::{TaskState, TaskStatus},
+    api::{TaskDetails, TaskState, TaskStatus},
     spec::lead_elsewhere,
 };
 
@@ -35,10 +35,18 @@ impl TaskOrder {
             && self.task.docker_networks == new.task.docker_networks
             && self.task.swarm_containers == new.task.swarm_containers
             && self.task.ids == new.task.ids
-            && self.task.details == new.task.details
+            && lasting_details(self) == lasting_details(new)
             && made_from(self) == made_from(new)
             && !lead_elsewhere(had, has)
     }
+}
+
+/// The details that only a restart can change. A running task has its unnamed volumes, whether netd keeps them or not.
+fn lasting_details(order: &TaskOrder) -> TaskDetails {
+    let mut details = (*order.task.details).clone();
+    details.keeps_unnamed_volumes = false;
+    details.unnamed_volumes.clear();
+    details
 }
 
 impl Task {

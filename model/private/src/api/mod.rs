@@ -17,6 +17,6 @@ pub use images::*;
 pub use policy::*;
 pub use recovery::*;
 pub use released_model::api::*;
-pub use runner::{Leases, PORT_IN_USE, RunnerRequest, VolumeAction, VolumeFacts, archive_frame};
+pub use runner::{KeptVolumes, Leases, PORT_IN_USE, RunnerRequest, VolumeAction, VolumeFacts, archive_frame};
 pub use volume_changes::*;
 pub use volumes::*;

@@ -1,6 +1,6 @@
 //! Requests on the socket of a runner.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use released_model::{
     EndpointId,
@@ -28,6 +28,8 @@ pub enum RunnerRequest {
         of_docker: bool,
         action: VolumeAction,
     },
+    /// Makes the unnamed volumes of these tasks outlive them. The answer is a [`KeptVolumes`].
+    KeepUnnamedVolumes { tasks: BTreeSet<EndpointId> },
     /// The answer is a [`super::NodeImages`].
     Images,
     /// The answer is [`super::Done`]. Then the runner is the sender of a transfer of `netd-images`.
@@ -42,6 +44,9 @@ pub enum RunnerRequest {
         bytes: usize,
     },
 }
+
+/// The names of unnamed volumes, by task and then by target. A task without such volumes has no entry.
+pub type KeptVolumes = BTreeMap<EndpointId, BTreeMap<String, String>>;
 
 /// Empty lines before an answer show that the runner is at work.
 #[derive(Debug, Clone, Serialize, Deserialize)]

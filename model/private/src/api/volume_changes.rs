@@ -31,6 +31,41 @@ pub struct RecordedCopy {
     pub services: BTreeSet<Name>,
     /// The services that wrote to it, and went on with another copy.
     pub left_by: BTreeSet<Name>,
+    /// The removed services that had their data in it. Null: the leader is older than 0.5, and does not tell.
+    #[serde(default)]
+    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.5")))]
+    pub former_users: Option<BTreeSet<Name>>,
+    /// If netd keeps it as an unnamed volume: its path inside the task.
+    #[serde(default)]
+    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.5")))]
+    pub unnamed_target: Option<String>,
+}
+
+/// A task that goes on without a volume which it had on another node. `GET /v1/volumes/left-behind` lists them.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct LeftBehind {
+    /// Name of the task's service.
+    pub service: Name,
+    /// Its slot.
+    pub slot: u32,
+    /// Id of the node that has the task now.
+    pub node: NodeId,
+    /// Names the volume and its node, with the commands to return to it or to give it up.
+    pub message: String,
+    /// Whether the service itself says `move`, so that this is no problem of the cluster.
+    pub accepted: bool,
+}
+
+/// `POST /v1/volumes/prepare-drain`: checks that all data of a node's tasks can move, and keeps their unnamed volumes.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields, default)]
+pub struct PrepareDrain {
+    /// Id or host name of the node.
+    pub node: String,
+    /// Accepts tasks whose binds may have other files on their next node.
+    pub ignore_binds: bool,
 }
 
 /// `POST /v1/volumes/NAME/move`: copies a volume to another node, and takes its tasks along.

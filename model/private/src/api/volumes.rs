@@ -102,6 +102,10 @@ pub struct DataStore {
     pub path: Option<String>,
     /// Whether its files are on a server or with a plug-in, so that other nodes may have the same.
     pub remote: bool,
+    /// Whether it is a path that keeps nothing on this node's disks: a socket, a device, or one on a network file system.
+    #[serde(default)]
+    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.5")))]
+    pub external: bool,
     /// Whether it is known to hold no data: an empty folder or file, a socket or a device.
     pub empty: bool,
     /// Its space on disk in bytes; null if it was not measured, or had too many files for the time.

@@ -235,6 +235,10 @@ json! {
         /// mode of their networks.
         #[since(0, 4)]
         pub policy_out: Option<spec::PolicyMode>,
+        /// The policy `stay-all`: a task also keeps its unnamed volumes and those that its image declares, and is not
+        /// held by a bind of a socket, a system path or shared storage. It implies that `volumes` is `stay`.
+        #[since(0, 5)]
+        pub stay_all: bool,
     }
 }
 

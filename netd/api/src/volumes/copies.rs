@@ -4,7 +4,10 @@ use axum::extract::{Path, State};
 use cluster::volumes::{self, VolumeChange};
 use model::{
     Code, Intent, Name, NodeId,
-    api::{ChangeAnswer, Done, RecordedCopy, RemoveVolume, SlotHomes, UseVolume, VolumeAction, check_volume_name},
+    api::{
+        ChangeAnswer, Done, LeftBehind, RecordedCopy, RemoveVolume, SlotHomes, UseVolume, VolumeAction,
+        check_volume_name,
+    },
     register::CopyState,
 };
 
@@ -29,6 +32,10 @@ pub(crate) async fn register(State(d): State<ApiState>) -> Result<Answer<Vec<Rec
             .extend(left_by.filter(|name| !intent.services.contains_key(*name)).cloned());
     }
     Ok(Answer(copies))
+}
+
+pub(crate) async fn left_behind(State(d): State<ApiState>) -> Result<Answer<Vec<LeftBehind>>, Fail> {
+    Ok(Answer(volumes::all_left_behind(&d.cluster()?.intent())))
 }
 
 pub(crate) async fn set_homes(

@@ -14,11 +14,15 @@ use model::{ApiError, Intent, NodeId, api::TaskState, intent::Role};
 use netd_lifecycle::ClusterMember;
 use tokio::{task::JoinHandle, time::sleep};
 
-use super::{leader::Leader, survey, transfer};
+use super::{
+    inventory_rounds::{InventoryRounds, needs_inventory},
+    leader::Leader,
+    survey, transfer,
+};
 use crate::ApiState;
 
 /// Least time between two rounds, and the time while a task is about to start on a new volume.
-const BUSY: Duration = Duration::from_millis(100);
+pub(super) const BUSY: Duration = Duration::from_millis(100);
 /// A manager notices so soon that it leads.
 const CALM: Duration = Duration::from_secs(1);
 /// A change of the log keeps the rounds frequent for so long.
@@ -52,7 +56,8 @@ async fn follow(d: &ApiState, c: &ClusterMember) {
             None => keeper = Keeper::default(),
         }
         sleep(BUSY).await;
-        let is_calm = keeper.unrecorded.is_empty() || changed.elapsed() > AFTER_CHANGE;
+        let is_calm =
+            (keeper.unrecorded.is_empty() && keeper.inventories.is_idle()) || changed.elapsed() > AFTER_CHANGE;
         tokio::select! {
             result = changes.changed() => match result {
                 Ok(()) => changed = Instant::now(),
@@ -65,17 +70,16 @@ async fn follow(d: &ApiState, c: &ClusterMember) {
 
 fn has_volumes(intent: &Intent) -> bool {
     !intent.register().volumes.is_empty()
-        || intent
-            .services
-            .values()
-            .any(|service| volumes::is_tracked(&service.spec))
+        || intent.services.iter().any(|(name, service)| {
+            volumes::is_tracked(intent, name, &service.spec) || needs_inventory(intent, name, service)
+        })
 }
 
 /// Ends when it is dropped.
-struct Job(JoinHandle<()>);
+pub(super) struct Job(JoinHandle<()>);
 
 impl Job {
-    fn start(work: impl Future<Output = Result<(), ApiError>> + Send + 'static) -> Job {
+    pub(super) fn start(work: impl Future<Output = Result<(), ApiError>> + Send + 'static) -> Job {
         Job(tokio::spawn(async {
             if let Err(e) = work.await {
                 tracing::debug!("the register of volumes is not up to date yet: {}", e.message);
@@ -91,14 +95,14 @@ impl Drop for Job {
 }
 
 /// A question to a node. It is repeated with growing pauses while it stays the same.
-struct Question<T> {
+pub(super) struct Question<T> {
     about: T,
     job: Job,
     pause: Duration,
     asked: Instant,
 }
 
-fn ask<T: PartialEq + Clone>(
+pub(super) fn ask<T: PartialEq + Clone>(
     open: &mut BTreeMap<NodeId, Question<T>>,
     node: NodeId,
     about: T,
@@ -130,6 +134,7 @@ struct Keeper {
     doubtful: BTreeMap<NodeId, [BTreeSet<String>; 2]>,
     uses: BTreeMap<NodeId, Question<Vec<(Use, TaskState)>>>,
     rechecks: BTreeMap<NodeId, Question<[BTreeSet<String>; 2]>>,
+    inventories: InventoryRounds,
     /// By the revision that began each.
     moves: BTreeMap<u64, Job>,
 }
@@ -140,6 +145,7 @@ impl Keeper {
         if self.revision != intent.revision {
             self.derive(&intent);
         }
+        self.inventories.run_round(leader, &intent);
         self.ask_about_uses(leader);
         self.ask_about_copies(leader, &intent);
         let mut running = std::mem::take(&mut self.moves);

@@ -143,18 +143,30 @@ impl Leader {
             VolumeAction::Remove => ("remove", Duration::from_secs(3600)),
             _ => ("move", SILENCE),
         };
+        let request = RunnerRequest::Volume {
+            name: name.to_owned(),
+            of_docker,
+            action,
+        };
+        self.ask_runner(node, &format!("/v1/volumes/{name}/{verb}"), &request, limit)
+            .await
+    }
+
+    /// Sends any request to a node's netd-run. `path` names it in that node's audit log.
+    pub(super) async fn ask_runner<T: DeserializeOwned>(
+        &self,
+        node: NodeId,
+        path: &str,
+        request: &RunnerRequest,
+        limit: Duration,
+    ) -> Result<(T, NodeStream), ApiError> {
         let opening = StreamRequest {
             from: self.c.me,
             to: node,
             socket: LocalSocket::Runner(None),
             caller: Caller::leader(),
             method: "POST".to_owned(),
-            path: format!("/v1/volumes/{name}/{verb}"),
-        };
-        let request = RunnerRequest::Volume {
-            name: name.to_owned(),
-            of_docker,
-            action,
+            path: path.to_owned(),
         };
         let asked = Box::pin(async {
             let mut stream = NodeStream::open(&self.c, &opening).await?;

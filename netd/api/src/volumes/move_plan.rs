@@ -12,6 +12,7 @@ use model::{
     intent::Availability,
     register::{CopyState, VolumeMove},
     spec::MountKind,
+    task_data,
 };
 
 use super::{
@@ -129,10 +130,9 @@ impl<'a> Source<'a> {
                 },
             )
             .await?;
-        let has_files = |path: &str| path.contains("{{") || data.paths.get(path).is_some_and(|store| !store.empty);
         if let Some((service, mount)) = binds
             .iter()
-            .find(|(_, mount)| !mount.read_only && has_files(&mount.source))
+            .find(|(_, mount)| task_data::is_data_bind(mount) && task_data::has_local_files(&data, &mount.source))
         {
             let message = format!(
                 "{service} would move with {name}, but may also write to {} on {host}, which netd does not copy",

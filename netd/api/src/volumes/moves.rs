@@ -1,18 +1,22 @@
 //! `/v1/volumes/NAME/move`
 
+use std::collections::BTreeSet;
+
 use axum::extract::{Path, State};
 use cluster::volumes::{self, Group, VolumeChange};
 use model::{
-    Code, Intent,
+    ApiError, Code, EndpointId, Intent, NodeId,
     api::{ChangeAnswer, MoveView, MoveVolume, check_volume_name},
     register::{
         CopyState::{Current, Outdated},
-        VolumeMove,
+        Users, VolumeMove,
     },
+    task_data,
 };
 
 use super::{
-    leader::Leader,
+    inventory,
+    leader::{Leader, search_for},
     move_plan::{Source, find_source},
     transfer,
 };
@@ -72,12 +76,16 @@ pub(crate) async fn begin(
         Some(from) => from,
         None => find_source(&leader, &name).await?,
     };
-    let has_arrived = |to: &model::NodeId| *to == from || (state(from), state(*to)) == (Some(Outdated), Some(Current));
+    let has_arrived = |to: &NodeId| *to == from || (state(from), state(*to)) == (Some(Outdated), Some(Current));
     let is_moving = find(&leader, &name).is_some_and(|(_, open)| open.failure.is_none());
     if let Some(to) = to.filter(|to| has_arrived(to) && !is_moving) {
         leader.require_copy(to, &name).await?;
         return Ok(view(&leader, VolumeMove::new(from, to, Default::default(), 0)));
     }
+    // In a task of its own, its commands take no ids from the client's request.
+    let kept = tokio::spawn(keep_unnamed_of_group(leader.clone(), name.clone(), from));
+    kept.await
+        .map_err(|e| ApiError::internal("keeping unnamed volumes", e))??;
     let source = Source::examine(&leader, &name, from, request.ignore_binds).await?;
     let planned = match to {
         Some(to) => source.to(to).await?,
@@ -86,6 +94,38 @@ pub(crate) async fn begin(
     let answer = view(&leader, planned.clone());
     leader.record(source.change(planned.to)).await?;
     Ok(answer)
+}
+
+/// Records the unnamed volumes of the tasks that the move will stop, so that they move too.
+async fn keep_unnamed_of_group(leader: Leader, name: String, from: NodeId) -> Result<(), ApiError> {
+    let intent = leader.intent();
+    let named = BTreeSet::from([name.clone()]);
+    // If `name` is itself an unnamed volume, only the node may know its task.
+    let data = leader.data_on(from, &search_for(&named)).await?;
+    let users = data.volume(&name).into_iter().flat_map(|store| &store.users);
+    let mut owners = Users::new();
+    for user in users.filter(|user| user.running && !user.nested && user.service.is_some()) {
+        let task = user.name.parse::<EndpointId>().ok().and_then(|id| id.slot());
+        if let Some((service, slot)) = task.filter(|(service, slot)| intent.holds(service, from, *slot)) {
+            owners.entry(service).or_default().insert(slot);
+        }
+    }
+    let outcome = format!("the volume {name} cannot move, so no task was stopped");
+    if volumes::copy(&intent, &name, from).is_none() {
+        task_data::refuse_all(&outcome, &inventory::keep_before_stop(&leader, from, &owners).await?)?;
+    }
+
+    let intent = leader.intent();
+    let mut slots = Group::around(&intent, named, from).slots;
+    // A service of a Compose project moves with the project, also if no volume of it is known yet.
+    for (service, own) in slots.iter_mut().filter(|(_, own)| own.is_empty()) {
+        own.extend(intent.slots(service, from).into_iter().flat_map(|placed| placed.iter()));
+    }
+    slots.retain(|service, own| {
+        own.retain(|slot| intent.holds(service, from, *slot));
+        !own.is_empty()
+    });
+    task_data::refuse_all(&outcome, &inventory::keep_before_stop(&leader, from, &slots).await?)
 }
 
 pub(crate) async fn show(State(d): State<ApiState>, Path(name): Path<String>) -> Result<Answer<MoveView>, Fail> {

@@ -31,12 +31,12 @@ pub(crate) async fn find_new_volumes(
     spec: &ServiceSpec,
     had: Option<&ServiceSpec>,
 ) -> Result<(), ApiError> {
-    if !volumes::is_tracked(spec) || spec.runner.is_some() {
-        return Ok(());
-    }
     // The format of 0.3 places tasks without regard to data.
     let Ok(leader) = Leader::of(d) else { return Ok(()) };
     let intent = leader.intent();
+    if !volumes::is_tracked(&intent, name, spec) || spec.runner.is_some() {
+        return Ok(());
+    }
     let of = |spec: &ServiceSpec| {
         let mounts =
             (1..=spec.replicas.min(volumes::MAX_SLOTS)).flat_map(|slot| volumes::of_slot(&intent, name, spec, slot));
@@ -207,6 +207,7 @@ async fn compare(
     for name in asked {
         let state = volumes::copy(intent, name, node).map(|copy| copy.state);
         let is_there = match state {
+            Some(CopyState::Unbound) if is_bind(name) => data.paths.contains_key(name),
             _ if is_bind(name) => data.paths.get(name).is_some_and(|store| !store.empty),
             Some(CopyState::Unbound) => data.volume(name).is_some_and(is_unbound),
             // It may have files in its staging folder, which `netctl volume rm` frees.

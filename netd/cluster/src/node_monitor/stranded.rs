@@ -95,7 +95,7 @@ pub(super) fn movable(intent: &Intent, node: NodeId) -> impl Iterator<Item = (Na
 
 /// A slot never leaves a volume behind only because it cannot start.
 fn may_leave(intent: &Intent, name: &Name, spec: &ServiceSpec, slot: u32, node: NodeId) -> bool {
-    let is_recorded = volumes::is_tracked(spec) && model::format::of(intent) >= model::Release(0, 4);
+    let is_recorded = volumes::is_tracked(intent, name, spec) && model::format::of(intent) >= model::Release(0, 4);
     let has_data = |source: &str| !is_recorded || volumes::copy(intent, source, node).is_some();
     spec.mode == Mode::Replicated
         && intent.slots(name, node).is_some_and(|slots| slots.contains(slot))

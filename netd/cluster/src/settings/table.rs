@@ -81,27 +81,26 @@ pub(super) const TABLE: &[Setting] = &[
     },
     Setting {
         key: "volumes",
-        range: "move or stay",
+        range: "move, stay or stay-all",
         default: "move",
         example: "stay",
         help: "whether a task waits for the node that has its local volume, unless its service says otherwise",
         set: |fields, value| {
-            fields.volumes = match value.to_ascii_lowercase().as_str() {
-                "move" => None,
-                "stay" => Some(VolumePolicy::Stay),
+            (fields.volumes, fields.stay_all) = match value.to_ascii_lowercase().as_str() {
+                "move" => (None, false),
+                "stay" => (Some(VolumePolicy::Stay), false),
+                "stay-all" => (Some(VolumePolicy::Stay), true),
                 _ => return None,
             };
             Some(())
         },
         show: |fields| {
-            Some(
-                if fields.volumes == Some(VolumePolicy::Stay) {
-                    "stay"
-                } else {
-                    "move"
-                }
-                .to_owned(),
-            )
+            let value = match fields.volumes {
+                _ if fields.stay_all => "stay-all",
+                Some(VolumePolicy::Stay) => "stay",
+                _ => "move",
+            };
+            Some(value.to_owned())
         },
         check: |_, _| Ok(()),
     },

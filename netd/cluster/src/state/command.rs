@@ -416,6 +416,10 @@ impl Command {
                 release: Release(0, 3),
                 field: "ledgers",
             }),
+            Command::Volumes(VolumeChange::Inventory { .. }) => Some(Requirement {
+                release: model::task_data::RELEASE,
+                field: "unnamed_volumes",
+            }),
             Command::Volumes(_) | Command::LiftFence(_) | Command::Meet { .. } => Some(Requirement {
                 release: Release(0, 4),
                 field: "register",

@@ -48,6 +48,7 @@ pub(super) fn check(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
     binds(spec)?;
     endpoint_options(spec)?;
     single_writer(spec)?;
+    check_stay_all(spec)?;
     tmpfs_owners(spec)?;
     driver_options(spec)?;
     for (what, used) in [
@@ -118,6 +119,27 @@ fn single_writer(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
         return Ok(());
     };
     Err(CommandRefusal::invalid(format!("stop-when-cut-off {why}"), hint))
+}
+
+fn check_stay_all(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
+    if !spec.fields.stay_all {
+        return Ok(());
+    }
+    if spec.fields.volumes != Some(VolumePolicy::Stay) {
+        let message = "stay_all needs the value stay in the field volumes";
+        return Err(CommandRefusal::invalid(message, "leave one of them out"));
+    }
+
+    let has_unnamed = spec.run().mounts.iter().any(model::task_data::is_unnamed_volume);
+    if spec.runner.is_some() && (has_unnamed || spec.run().image.is_some()) {
+        let runner = spec.runner_name();
+        let message = format!("only netd-run can keep unnamed volumes and those of an image, not the runner {runner}");
+        return Err(CommandRefusal::invalid(
+            message,
+            "give each volume a name, and use --volumes stay",
+        ));
+    }
+    Ok(())
 }
 
 fn tmpfs_owners(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
@@ -210,6 +232,7 @@ pub(super) fn places_otherwise(old: &ServiceSpec, new: &ServiceSpec) -> bool {
         || old.generic_resources != new.generic_resources
         || old.host_access != new.host_access
         || old.volumes != new.volumes
+        || old.stay_all != new.stay_all
 }
 
 #[cfg(test)]

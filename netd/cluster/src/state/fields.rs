@@ -75,7 +75,9 @@ impl State {
             (None, ObjectKey::Network(name)) => self.grow_network(index, name),
             (None, _) => Ok(Applied::Unchanged),
         };
-        if outcome.is_ok() && before.fields.cluster.volumes != self.intent.fields.cluster.volumes {
+        let changes_volume_policy = before.fields.cluster.volumes != self.intent.fields.cluster.volumes
+            || before.fields.cluster.stay_all != self.intent.fields.cluster.stay_all;
+        if outcome.is_ok() && changes_volume_policy {
             self.place_waiting(index);
         }
         match outcome {

@@ -46,6 +46,7 @@ mod task;
 #[cfg(test)]
 mod tests;
 mod traffic;
+mod unnamed_volumes;
 mod update_placements;
 mod volume_moves;
 mod volumes;

@@ -14,7 +14,8 @@ impl State {
         let rolls = |r: &model::intent::Rollout| r.is_open() || !r.surge.is_empty() || !r.pending.is_empty();
         let busy = service.problem.is_some() || service.rollout.as_ref().is_some_and(rolls);
         let busy = busy || self.intent.jobs.contains_key(name);
-        let has_data = !self.intent.register().volumes.is_empty() && crate::volumes::is_tracked(&service.spec);
+        let has_data =
+            !self.intent.register().volumes.is_empty() && crate::volumes::is_tracked(&self.intent, name, &service.spec);
         if busy || has_data || self.intent.leaving.contains_key(name) || fault_injection::on(Mutant::PlaceTwice) {
             return None;
         }

@@ -47,6 +47,7 @@ impl State {
         let old = self.service(name)?.clone();
         self.unplace(index, name);
         self.change(index).services.remove(name);
+        self.remember_taken_over(index, name, &old.spec);
         self.avoided.remove(name);
         self.release_addresses(index, name);
         let now = self.now_ms;
@@ -153,6 +154,9 @@ impl State {
             self.hold_port(name, &port.spec);
         }
         self.hold_ranges(name, &spec.fields.port_ranges);
+        if !is_update {
+            self.drop_inherited_unnamed(index, name, &spec);
+        }
         let service = Service {
             index: number,
             spec,

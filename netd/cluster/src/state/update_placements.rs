@@ -185,7 +185,7 @@ impl State {
                 Mode::Replicated => place_surge(&mut placed, extra, &surge, &hosts, &ask),
                 Mode::Global => place_fixed(&mut placed, &extra, &surge, &hosts, &ask),
             }
-            if volumes::is_tracked(&service.spec) {
+            if volumes::has_data_mounts(&self.intent, name, &service.spec) {
                 // It would serve clients from an empty volume. Without it, the update goes on stop-first.
                 let lacks_data = |slot: &u32| {
                     let mut nodes = placed.iter().filter(|(_, slots)| slots.contains(*slot));

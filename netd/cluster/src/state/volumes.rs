@@ -48,6 +48,12 @@ impl State {
                 _ = self.register(index).moves.remove(volume)
             }
             VolumeChange::CancelMove { .. } => {}
+            VolumeChange::Inventory {
+                node,
+                unnamed,
+                binds,
+                unbound,
+            } => self.record_inventory(index, *node, unnamed, binds, unbound)?,
         }
         if self.intent.revision != index {
             return Ok(Applied::Unchanged);
@@ -136,11 +142,12 @@ impl State {
         for (id, copy) in &mut record.copies {
             copy.hostname = volumes::hostname(&self.intent, *id, copy).to_owned();
         }
-        let all = &mut self.register(index).volumes;
-        match record.copies.is_empty() {
-            true => all.remove(volume),
-            false => all.insert(volume.to_owned(), record),
-        };
+        if record.copies.is_empty() {
+            self.register(index).volumes.remove(volume);
+            self.forget_unnamed(index, volume);
+        } else {
+            self.register(index).volumes.insert(volume.to_owned(), record);
+        }
     }
 
     /// Places the services whose records differ from `before`, and those that wait.
@@ -160,7 +167,7 @@ impl State {
         self.place_waiting(index);
     }
 
-    fn record_uses(
+    pub(super) fn record_uses(
         &mut self,
         index: u64,
         node: NodeId,
@@ -305,8 +312,10 @@ impl State {
                 .into_keys()
         });
         all.filter(|name| {
-            self.service(name)
-                .is_ok_and(|service| service.spec.run().mounts.iter().all(|mount| mount.source.is_empty()))
+            self.service(name).is_ok_and(|service| {
+                service.spec.run().mounts.iter().all(|mount| mount.source.is_empty())
+                    && !volumes::has_unnamed(&self.intent, name, &service.spec)
+            })
         })
         .collect()
     }
@@ -332,7 +341,7 @@ impl State {
                 let tracked = intent
                     .services
                     .iter()
-                    .filter(|(_, service)| volumes::is_tracked(&service.spec));
+                    .filter(|(name, service)| volumes::is_tracked(intent, name, &service.spec));
                 let first = tracked.filter_map(|(name, service)| {
                     let mounts_it = |slot: &u32| self.uses_of(name, *slot).iter().any(|used| used.volume == volume);
                     Some((name.clone(), [(1..=service.spec.replicas).find(mounts_it)?].into()))

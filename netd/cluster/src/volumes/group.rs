@@ -67,7 +67,7 @@ fn members(intent: &Intent, node: NodeId) -> Vec<Member<'_>> {
     }
     for (name, _, slot) in intent
         .tasks_on(node)
-        .filter(|(_, service, _)| has_data_mounts(&service.spec))
+        .filter(|(name, service, _)| has_data_mounts(intent, name, &service.spec))
     {
         slots.entry(name.clone()).or_default().insert(slot);
     }

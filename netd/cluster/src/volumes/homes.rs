@@ -11,6 +11,7 @@ use model::{
 use super::{
     mounts::{DataMount, copies, hostname, is_bind, is_moving, is_tracked, lists, of_slot, old_and_new, stays},
     notices,
+    unnamed::{has_unnamed, unnamed_of_slot},
 };
 use crate::placement::{CandidateNode, Filter, NodeCheck, PlacementRequest, slots};
 
@@ -61,7 +62,7 @@ pub(crate) fn seed(
     hosts: &[CandidateNode<'_>],
     ask: &PlacementRequest<'_>,
 ) -> Option<Seeded> {
-    if intent.register().volumes.is_empty() || !is_tracked(&service.spec) {
+    if intent.register().volumes.is_empty() || !is_tracked(intent, ask.service, &service.spec) {
         return None;
     }
     let wanted = wanted_slots(intent, service, before, ask);
@@ -174,7 +175,7 @@ impl<'a> Seeder<'a> {
             .copies_of(slot)
             .any(|other| other.copy.state == CopyState::Outdated || is_moving(self.intent, other.volume, other.node));
         if was_moved || stays(self.intent, &self.service.spec) {
-            return Err(self.explain(home, filter));
+            return Err(self.explain(slot, home, filter));
         }
         Ok(self.present_node(slot))
     }
@@ -294,7 +295,7 @@ impl<'a> Seeder<'a> {
         }
     }
 
-    fn explain(&self, home: &Home<'_>, filter: Filter) -> String {
+    fn explain(&self, slot: &Slot, home: &Home<'_>, filter: Filter) -> String {
         let (volume, host) = (home.volume, hostname(self.intent, home.node, home.copy));
         let give_up = match copies(self.intent, volume).find(|(_, copy)| copy.state == CopyState::Outdated) {
             Some((node, copy)) => format!(
@@ -323,6 +324,16 @@ impl<'a> Seeder<'a> {
                 "waits for {host}, which has its folder {volume} and {state}; to start without it: netctl service update {name} --volumes move"
             );
         }
+        let mut unnamed = unnamed_of_slot(self.intent, self.name, slot.number)
+            .into_iter()
+            .flatten();
+        if let Some((target, _)) = unnamed.find(|(_, unnamed)| unnamed.name == volume) {
+            let name = self.name;
+            return format!(
+                "waits for {host}, which has its unnamed volume at {target} and {state}; {way_out}; \
+                 if that is only a cache: netctl service update {name} --volumes move"
+            );
+        }
         format!("waits for {host}, which has its volume {volume} and {state}; {way_out}")
     }
 }
@@ -330,6 +341,14 @@ impl<'a> Seeder<'a> {
 /// Whether the additional task of a start-first update would find the service's data on `node`. With `stay` it
 /// must not be a second writer of that data either.
 pub(crate) fn has_data_for_surge(intent: &Intent, name: &Name, service: &Service, slot: u32, node: NodeId) -> bool {
+    // An unnamed volume belongs to one slot, so an additional slot never has it.
+    if has_unnamed(intent, name, &service.spec) {
+        return false;
+    }
+    if !is_tracked(intent, name, &service.spec) {
+        return true;
+    }
+
     let is_used = |copy: &VolumeCopy| copy.users.contains_key(name);
     let regular =
         SlotSet::stands_for(slot).or_else(|| intent.placements.get(name)?.values().flat_map(SlotSet::iter).min());

@@ -5,6 +5,7 @@ mod homes;
 mod mounts;
 mod notices;
 mod survey;
+mod unnamed;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,9 +14,12 @@ use serde::{Deserialize, Serialize};
 
 pub use group::Group;
 pub(crate) use homes::{NOWHERE, Seeded, has_data_for_surge, seed};
-pub use mounts::{DataMount, MAX_SLOTS, copy, has_data_mounts, hostname, is_bind, is_tracked, lists, of_slot, stays};
-pub use notices::{hold, left_behind, recorded};
+pub use mounts::{
+    DataMount, MAX_SLOTS, copy, has_data_mounts, hostname, is_bind, is_tracked, lists, of_slot, stays, stays_with_all,
+};
+pub use notices::{all_left_behind, hold, left_behind, recorded};
 pub use survey::{Use, idle_copies, orphans, unrecorded};
+pub use unnamed::{UnnamedUse, can_keep_unnamed, has_unnamed, keeps_unnamed, unnamed_of_slot};
 
 /// A change of the register. Add variants at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -58,4 +62,12 @@ pub enum VolumeChange {
     },
     /// Drops a move, and lets its tasks run on the source again.
     CancelMove { volume: String },
+    /// `node` keeps these unnamed volumes for its tasks, and has the sources of these binds. Those of either kind that
+    /// are in `unbound` are not on its disk. Since format 5.
+    Inventory {
+        node: NodeId,
+        unnamed: Vec<UnnamedUse>,
+        binds: Vec<Use>,
+        unbound: BTreeSet<String>,
+    },
 }

@@ -4,8 +4,10 @@ use model::{
     Intent, Name, NodeId, ServiceSpec,
     register::{Users, VolumeCopy},
     spec::{Mode, Mount, MountKind, VolumePolicy},
+    task_data::is_data_bind,
 };
 
+use super::unnamed;
 use crate::files::TaskContext;
 
 /// Most replicas of a service whose data the log follows. That costs time for each slot, unlike other placement.
@@ -22,10 +24,11 @@ pub fn is_bind(source: &str) -> bool {
     source.starts_with('/')
 }
 
-/// A bind may be on shared storage, so the cluster's default does not apply to it.
-fn holds_data(spec: &ServiceSpec, mount: &Mount) -> bool {
+fn holds_data(intent: &Intent, spec: &ServiceSpec, mount: &Mount) -> bool {
     match mount.kind {
         MountKind::Volume => !mount.source.is_empty(),
+        MountKind::Bind if stays_with_all(intent, spec) => is_data_bind(mount),
+        // `stay` does not ask whether a bind is on shared storage, so the cluster's default does not apply to binds.
         MountKind::Bind => {
             is_bind(&mount.source) && !mount.read_only && spec.fields.volumes == Some(VolumePolicy::Stay)
         }
@@ -33,15 +36,24 @@ fn holds_data(spec: &ServiceSpec, mount: &Mount) -> bool {
     }
 }
 
-pub fn has_data_mounts(spec: &ServiceSpec) -> bool {
-    spec.run().mounts.iter().any(|mount| holds_data(spec, mount))
+pub fn has_data_mounts(intent: &Intent, service: &Name, spec: &ServiceSpec) -> bool {
+    spec.run().mounts.iter().any(|mount| holds_data(intent, spec, mount)) || unnamed::has_unnamed(intent, service, spec)
 }
 
 /// Whether the register follows the service's slots. Those of a global service never change their node.
-pub fn is_tracked(spec: &ServiceSpec) -> bool {
-    spec.mode == Mode::Replicated && spec.replicas <= MAX_SLOTS && has_data_mounts(spec)
+pub fn is_tracked(intent: &Intent, service: &Name, spec: &ServiceSpec) -> bool {
+    spec.mode == Mode::Replicated && spec.replicas <= MAX_SLOTS && has_data_mounts(intent, service, spec)
 }
 
+/// Whether the policy in effect is `stay-all`.
+pub fn stays_with_all(intent: &Intent, spec: &ServiceSpec) -> bool {
+    match spec.fields.volumes {
+        Some(_) => spec.fields.stay_all,
+        None => intent.fields.cluster.stay_all,
+    }
+}
+
+/// Whether the policy in effect is `stay` or `stay-all`.
 pub fn stays(intent: &Intent, spec: &ServiceSpec) -> bool {
     spec.fields.volumes.or(intent.fields.cluster.volumes) == Some(VolumePolicy::Stay)
 }
@@ -49,7 +61,7 @@ pub fn stays(intent: &Intent, spec: &ServiceSpec) -> bool {
 /// The writable ones come first. A name that depends on the node or the run is left out: it holds no data of the slot.
 pub fn of_slot(intent: &Intent, service: &Name, spec: &ServiceSpec, slot: u32) -> Vec<DataMount> {
     let mut all = Vec::new();
-    for mount in spec.run().mounts.iter().filter(|mount| holds_data(spec, mount)) {
+    for mount in spec.run().mounts.iter().filter(|mount| holds_data(intent, spec, mount)) {
         let mut source = mount.source.clone();
         if source.contains("{{") {
             let on = |node| {
@@ -73,6 +85,7 @@ pub fn of_slot(intent: &Intent, service: &Name, spec: &ServiceSpec, slot: u32) -
             writes: !mount.read_only,
         });
     }
+    all.extend(unnamed::mounted(intent, service, spec, slot));
     all.sort_by_key(|mount| !mount.writes);
     all
 }

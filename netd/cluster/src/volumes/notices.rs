@@ -1,10 +1,13 @@
 //! What the register means for a task or a service, in words.
 
+use std::collections::BTreeMap;
+
 use model::{
     Intent, Name, NodeId,
-    api::RecordedCopy,
+    api::{LeftBehind, RecordedCopy},
     intent::Service,
     register::{CopyState, Users},
+    spec::VolumePolicy,
 };
 
 use super::mounts::{DataMount, copies, copy, hostname, is_bind, is_moving, is_tracked, lists, of_slot};
@@ -69,14 +72,65 @@ pub(super) fn choice(volume: &str, hosts: &[&str]) -> String {
     }
 }
 
-/// Names the data that the service's tasks go on without.
+/// A volume that a slot goes on without.
+struct Abandoned<'a> {
+    slot: u32,
+    /// The slot's present node.
+    node: NodeId,
+    volume: String,
+    /// The hosts with the copies that it has left.
+    hosts: Vec<&'a str>,
+}
+
+/// Names the data that the service's tasks go on without, unless the service has asked for that.
 pub fn left_behind(intent: &Intent, name: &Name, service: &Service) -> Option<String> {
-    let placed = intent.placements.get(name).filter(|_| is_tracked(&service.spec))?;
+    if accepts_loss(service) {
+        return None;
+    }
+    let all = find_abandoned(intent, name, service);
+    Some(describe_abandoned(intent, name, all.first()?, all.len() - 1))
+}
+
+/// Every task of the cluster that goes on without some of its data.
+pub fn all_left_behind(intent: &Intent) -> Vec<LeftBehind> {
     let mut notices = Vec::new();
-    for (at, slot) in placed
-        .iter()
-        .flat_map(|(node, slots)| slots.iter().map(|slot| (*node, slot)))
-    {
+    if intent.register().volumes.is_empty() {
+        return notices;
+    }
+
+    for (name, service) in &intent.services {
+        let all = find_abandoned(intent, name, service);
+        for of_slot in all.chunk_by(|a, b| a.slot == b.slot) {
+            let first = &of_slot[0];
+            notices.push(LeftBehind {
+                service: name.clone(),
+                slot: first.slot,
+                node: first.node,
+                message: describe_abandoned(intent, name, first, of_slot.len() - 1),
+                accepted: accepts_loss(service),
+            });
+        }
+    }
+    notices
+}
+
+/// The cluster's `move` is only the default, and nobody may have thought about this service's data.
+fn accepts_loss(service: &Service) -> bool {
+    service.spec.fields.volumes == Some(VolumePolicy::Move)
+}
+
+fn find_abandoned<'a>(intent: &'a Intent, name: &Name, service: &Service) -> Vec<Abandoned<'a>> {
+    let placed = intent
+        .placements
+        .get(name)
+        .filter(|_| is_tracked(intent, name, &service.spec));
+    let slots = placed
+        .into_iter()
+        .flat_map(|placed| placed.iter())
+        .flat_map(|(node, slots)| slots.iter().map(|slot| (*node, slot)));
+
+    let mut all = Vec::new();
+    for (at, slot) in slots {
         for DataMount { source, writes } in of_slot(intent, name, &service.spec, slot) {
             let left = copies(intent, &source).filter(|(node, copy)| {
                 let has_left = match copy.users.get(name) {
@@ -88,36 +142,54 @@ pub fn left_behind(intent: &Intent, name: &Name, service: &Service) -> Option<St
             });
             let hosts = Vec::from_iter(left.map(|(node, copy)| hostname(intent, node, copy)));
             if !hosts.is_empty() {
-                notices.push((slot, at, source, hosts));
+                all.push(Abandoned {
+                    slot,
+                    node: at,
+                    volume: source,
+                    hosts,
+                });
             }
         }
     }
-    let (slot, at, volume, hosts) = notices.first()?;
+    all
+}
+
+/// `others` is the number of further volumes that the sentence stands for.
+fn describe_abandoned(intent: &Intent, name: &Name, abandoned: &Abandoned<'_>, others: usize) -> String {
+    let Abandoned {
+        slot,
+        node,
+        volume,
+        hosts,
+    } = abandoned;
+
     // `volume rm` would aim at the copy in use.
-    if let Some(host) = intent
-        .nodes
-        .get(at)
-        .map(|node| node.hostname.as_str())
-        .filter(|host| hosts[..] == [*host])
-    {
-        return Some(format!(
+    let present_host = intent.nodes.get(node).map(|node| node.hostname.as_str());
+    if let Some(host) = present_host.filter(|host| hosts[..] == [*host]) {
+        return format!(
             "{host} has become a new node, and netd cannot tell whether {name}.{slot} has found its former data in {volume}; if it has: netctl volume use {volume} {host}"
-        ));
+        );
     }
+
     // Only the operator knows which of several copies counts.
-    let (host, hosts) = (if let [only] = hosts[..] { only } else { "NODE" }, hosts.join(" and "));
-    let more = match notices.len() {
-        1 => String::new(),
-        count => format!(" (and {} more)", count - 1),
+    let host = if let [only] = hosts[..] { only } else { "NODE" };
+    let hosts = hosts.join(" and ");
+    let more = match others {
+        0 => String::new(),
+        count => format!(" (and {count} more)"),
     };
-    Some(format!(
+    format!(
         "{name}.{slot} has left its volume {volume} behind on {hosts}{more}; to return to it: netctl volume use {volume} {host}; \
          to give it up: netctl volume rm {volume} --node {host}"
-    ))
+    )
 }
 
 /// The register's volumes, with those of their users that still mount them.
 pub fn recorded(intent: &Intent) -> Vec<RecordedCopy> {
+    let unnamed = intent.fields.cluster.unnamed_volumes.values();
+    let unnamed = unnamed.flat_map(|slots| slots.values()).flatten();
+    let targets = BTreeMap::from_iter(unnamed.map(|(target, volume)| (&volume.name, target)));
+
     let mut all = Vec::new();
     for (volume, record) in intent.register().volumes.iter().filter(|(source, _)| !is_bind(source)) {
         let mounts_it = |name: &Name, slot: u32| {
@@ -134,13 +206,23 @@ pub fn recorded(intent: &Intent) -> Vec<RecordedCopy> {
                 .filter(|(name, slots)| slots.iter().any(|slot| mounts_it(name, *slot)));
             living.map(|(name, _)| name.clone()).collect()
         };
-        all.extend(record.copies.iter().map(|(node, copy)| RecordedCopy {
-            name: volume.clone(),
-            node: *node,
-            hostname: hostname(intent, *node, copy).to_owned(),
-            state: copy.state,
-            services: living(&copy.users),
-            left_by: living(&copy.left_by),
+        all.extend(record.copies.iter().map(|(node, copy)| {
+            RecordedCopy {
+                name: volume.clone(),
+                node: *node,
+                hostname: hostname(intent, *node, copy).to_owned(),
+                state: copy.state,
+                services: living(&copy.users),
+                left_by: living(&copy.left_by),
+                former_users: Some(
+                    copy.users
+                        .keys()
+                        .filter(|name| !intent.services.contains_key(*name))
+                        .cloned()
+                        .collect(),
+                ),
+                unnamed_target: targets.get(volume).map(|target| (*target).clone()),
+            }
         }));
     }
     all

@@ -38,7 +38,11 @@ impl Use {
 /// The uses that the register lacks, if their tasks have begun.
 pub fn unrecorded(intent: &Intent) -> BTreeMap<NodeId, Vec<Use>> {
     let mut found = BTreeMap::<_, Vec<_>>::new();
-    for (name, service) in intent.services.iter().filter(|(_, service)| is_tracked(&service.spec)) {
+    for (name, service) in intent
+        .services
+        .iter()
+        .filter(|(name, service)| is_tracked(intent, name, &service.spec))
+    {
         let placed = intent.placements.get(name).into_iter().flatten();
         let ended = intent.jobs.get(name).into_iter().flat_map(|ends| &ends.ran_on);
         let all = placed

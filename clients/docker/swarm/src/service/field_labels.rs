@@ -50,10 +50,15 @@ pub(super) fn follow_labels(spec: &mut ServiceSpec, stored: Option<&ServiceSpec>
 fn set(spec: &mut ServiceSpec, key: &str, text: &str) -> Result<(), &'static str> {
     let fields = &mut spec.fields;
     match (key, text.to_ascii_lowercase().as_str()) {
-        ("netd.volumes", "") => fields.volumes = None,
-        ("netd.volumes", "move") => fields.volumes = Some(VolumePolicy::Move),
-        ("netd.volumes", "stay") => fields.volumes = Some(VolumePolicy::Stay),
-        ("netd.volumes", _) => return Err("move or stay"),
+        ("netd.volumes", text) => {
+            fields.volumes = match text {
+                "" => None,
+                "move" => Some(VolumePolicy::Move),
+                "stay" | "stay-all" => Some(VolumePolicy::Stay),
+                _ => return Err("move, stay or stay-all"),
+            };
+            fields.stay_all = text == "stay-all";
+        }
         ("netd.stop-when-cut-off", "" | "never") => fields.stop_when_cut_off_ms = None,
         ("netd.stop-when-cut-off", time) => {
             fields.stop_when_cut_off_ms = Some(units::parse_time(time).ok_or("a time such as 30s, or never")?)
@@ -156,6 +161,22 @@ mod tests {
         spec.labels.clear();
         follow_labels(&mut spec, Some(&stored)).unwrap();
         assert_eq!(json!(spec.fields), json!({"stop_when_cut_off_ms": 5000}));
+    }
+
+    #[test]
+    fn each_policy_of_volumes_replaces_the_one_before() {
+        let mut spec = ServiceSpec::default();
+        for (label, expected) in [
+            ("Stay-All", json!({"volumes": "stay", "stay_all": true})),
+            ("stay", json!({"volumes": "stay"})),
+            ("stay-all", json!({"volumes": "stay", "stay_all": true})),
+            ("", json!({})),
+        ] {
+            let stored = spec.clone();
+            spec.labels.insert("netd.volumes".into(), label.into());
+            follow_labels(&mut spec, Some(&stored)).unwrap();
+            assert_eq!(json!(spec.fields), expected, "{label}");
+        }
     }
 
     #[test]

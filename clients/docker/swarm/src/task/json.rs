@@ -98,7 +98,9 @@ fn status(task: &Task<'_>, at_ms: u64) -> Value {
         "Message": message(task),
         "PortStatus": {},
     });
-    if let Some(error) = error(task).filter(|error| !error.is_empty()) {
+    // `docker service ps` shows only this field, and cuts it after 30 characters, so the gist comes first.
+    let left_behind = task.left_behind.map(|notice| format!("data left behind: {notice}"));
+    if let Some(error) = error(task).filter(|error| !error.is_empty()).or(left_behind) {
         json["Err"] = error.into();
     }
     // Tools read the exit code of every ended task without a check.

@@ -134,6 +134,7 @@ impl<'a> Tasks<'a> {
             status: Cow::Borrowed(status),
             current: history.desired && at == 0 && failed_for(info, status).is_none(),
             lost,
+            left_behind: None,
         })
     }
 
@@ -182,6 +183,7 @@ impl<'a> Tasks<'a> {
             status: Cow::Owned(TaskStatus::of(state)),
             current: false,
             lost: false,
+            left_behind: None,
         }
     }
 
@@ -207,6 +209,7 @@ impl<'a> Tasks<'a> {
             status: Cow::Owned(TaskStatus::of(TaskState::New)),
             current: true,
             lost: false,
+            left_behind: None,
         };
         free.take(missing).map(task).collect()
     }

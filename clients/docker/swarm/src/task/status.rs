@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use model::{
     ServiceSpec,
-    api::{NodeInfo, ServiceInfo, TaskIds, TaskRun, TaskState, TaskStatus},
+    api::{LeftBehind, NodeInfo, ServiceInfo, TaskIds, TaskRun, TaskState, TaskStatus},
 };
 
 use crate::derived_id;
@@ -21,12 +21,23 @@ pub struct Task<'a> {
     pub(super) current: bool,
     /// Its node is down, and other tasks can take its traffic. Proxies must drop it before its slot has moved.
     pub(super) lost: bool,
+    /// Names the data that it goes on without.
+    pub(super) left_behind: Option<&'a str>,
 }
 
 impl<'a> Task<'a> {
     pub fn id(&self) -> Cow<'_, str> {
         self.run()
             .map_or_else(|| self.provisional_id().into(), |run| run.id.as_str().into())
+    }
+
+    /// Makes the task's status tell of the data that it has left behind, if one of `notices` is about it.
+    pub fn add_notice(&mut self, notices: &'a [LeftBehind]) {
+        let node = self.node.filter(|_| self.current).map(|node| node.id);
+        self.left_behind = notices
+            .iter()
+            .find(|notice| notice.service == self.service.name && notice.slot == self.slot && Some(notice.node) == node)
+            .map(|notice| notice.message.as_str());
     }
 
     /// The id until a runner has chosen one.

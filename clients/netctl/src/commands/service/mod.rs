@@ -175,6 +175,7 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
             if let Some(trouble) = view.ok().and_then(|view| view.trouble()) {
                 crate::output::stderr(&format!("warning: {trouble}\n"));
             }
+            crate::output::stderr(&super::volume::notes_on_left_data(cx, |service| *service == name).await);
             Ok(())
         }
         Verb::Logs { args, name } => logs::run(cx, &format!("/v1/services/{name}/logs"), &args).await,

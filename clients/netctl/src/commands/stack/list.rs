@@ -62,10 +62,19 @@ pub(super) async fn services(cx: &Context, stack: &str, list: &ListArgs) -> Run 
 
 pub(super) async fn tasks(cx: &Context, stack: &str, list: &ListArgs) -> Run {
     let mut tasks: Vec<TaskView> = Vec::new();
-    for view in services_of(cx, stack).await? {
+    let services = services_of(cx, stack).await?;
+    for view in &services {
         tasks.append(&mut cx.client.get(&format!("/v1/services/{}/tasks", view.name)).await?);
     }
-    cx.out.table(&service::tasks_table(&tasks), &list.filter)
+    cx.out.table(&service::tasks_table(&tasks), &list.filter)?;
+
+    // No row shows a slot that waits for its data, or the data that a task has left behind.
+    for trouble in services.iter().filter_map(ServiceView::trouble) {
+        crate::output::stderr(&format!("warning: {trouble}\n"));
+    }
+    let notes = crate::commands::volume::notes_on_left_data(cx, |name| services.iter().any(|view| view.name == *name));
+    crate::output::stderr(&notes.await);
+    Ok(())
 }
 
 async fn services_of(cx: &Context, stack: &str) -> Result<Vec<ServiceView>, ApiError> {

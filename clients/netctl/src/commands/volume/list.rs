@@ -135,6 +135,7 @@ fn add_register<'a>(copies: &mut Vec<VolumeCopy<'a>>, reports: &[DataReport], re
     static UNSEEN: DataStore = DataStore {
         path: None,
         remote: false,
+        external: false,
         empty: false,
         bytes: None,
         users: Vec::new(),

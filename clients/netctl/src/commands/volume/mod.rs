@@ -2,15 +2,16 @@
 
 mod list;
 mod moves;
+mod older_format;
 
 use std::time::Duration;
 
 use clap::Subcommand;
 use model::{
-    ApiError, Code, Release,
-    api::{ChangeAnswer, RecordedCopy, RemoveVolume, UpgradeView, UseVolume, check_volume_name},
+    ApiError, Code, Name, Release,
+    api::{ChangeAnswer, LeftBehind, RecordedCopy, RemoveVolume, UpgradeView, UseVolume, check_volume_name},
 };
-pub(super) use moves::{move_all_from, name_kept_volumes};
+pub(super) use moves::{move_all_from, name_kept_volumes, prepare_drain};
 
 use crate::{
     Run,
@@ -76,10 +77,26 @@ fn volume_name(text: &str) -> Result<String, String> {
 
 /// Whether the cluster's format records where volumes are.
 pub(super) async fn has_register(cx: &Context) -> Result<bool, ApiError> {
+    has_format(cx, Release(0, 4)).await
+}
+
+async fn has_format(cx: &Context, needed: Release) -> Result<bool, ApiError> {
     match cx.client.get::<UpgradeView>("/v1/cluster/upgrade").await {
         Err(e) if e.code == Code::NotFound => Ok(false),
-        view => Ok(Release::read(&view?.format) >= Some(Release(0, 4))),
+        view => Ok(Release::read(&view?.format) >= Some(needed)),
     }
+}
+
+/// A line for each task that has left data behind, as its service's own `--volumes move` allows.
+///
+/// The data that other services have left is among their problems. A netd before 0.5 lists all of it there.
+pub(super) async fn notes_on_left_data(cx: &Context, is_wanted: impl Fn(&Name) -> bool) -> String {
+    let notices: Vec<LeftBehind> = cx.client.get("/v1/volumes/left-behind").await.unwrap_or_default();
+    notices
+        .iter()
+        .filter(|notice| notice.accepted && is_wanted(&notice.service))
+        .map(|notice| format!("note: {}\n", notice.message))
+        .collect()
 }
 
 pub(super) async fn require_register(cx: &Context) -> Run {

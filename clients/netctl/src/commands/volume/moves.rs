@@ -9,10 +9,13 @@ use clap::Args;
 use indicatif::HumanBytes;
 use model::{
     ApiError, Code, Name,
-    api::{ChangeAnswer, MoveView, MoveVolume, NodeView, RecordedCopy, ServiceView},
+    api::{ChangeAnswer, Done, MoveView, MoveVolume, NodeView, PrepareDrain, RecordedCopy, ServiceView},
     register::CopyState,
+    spec::Mode,
+    task_data,
 };
 
+use super::{has_format, older_format};
 use crate::{
     Run,
     commands::managers::in_path,
@@ -21,6 +24,9 @@ use crate::{
     progress::Progress,
     wait::{self, Poller, not_converged},
 };
+
+/// The leader measures each group of volumes on the node, and tries it on the other nodes.
+const PREPARATION_TIMEOUT: Duration = Duration::from_secs(600);
 
 #[derive(Debug, Args)]
 pub(crate) struct Move {
@@ -58,6 +64,13 @@ pub(super) async fn run(cx: &Context, args: Move) -> Run {
             wait::everywhere(cx, &wait, answer.revision, &mut Progress::new(cx.out)).await?;
         }
         return cx.out.done(&answer.message, &name, &answer);
+    }
+    if !has_format(cx, task_data::RELEASE).await? {
+        let source = match &from {
+            Some(node) => Some(node_view(cx, node).await?.id),
+            None => None,
+        };
+        older_format::check_move(cx, &name, source).await?;
     }
     let begun = carry_out(cx, &name, &MoveVolume { to, from, ignore_binds }, &wait).await?;
     if !wait.detach {
@@ -159,36 +172,65 @@ async fn await_tasks(cx: &Context, services: &BTreeSet<Name>, args: &WaitArgs) -
     Ok(())
 }
 
+async fn node_view(cx: &Context, node: &str) -> Result<NodeView, ApiError> {
+    cx.client.get(&format!("/v1/nodes/{}", in_path(node)?)).await
+}
+
 /// The node's copies that services have their data in, or have left.
 async fn copies_on(cx: &Context, node: &str) -> Result<Vec<RecordedCopy>, ApiError> {
-    let view: NodeView = cx.client.get(&format!("/v1/nodes/{}", in_path(node)?)).await?;
+    let view = node_view(cx, node).await?;
     let mut copies: Vec<RecordedCopy> = cx.client.get("/v1/volumes/register").await?;
     copies.retain(|copy| copy.node == view.id && !(copy.services.is_empty() && copy.left_by.is_empty()));
     Ok(copies)
 }
 
+/// Refuses unless all data of the node's tasks can move. From then on, their unnamed volumes are in the register.
+pub(crate) async fn prepare_drain(cx: &Context, node: &str, ignore_binds: bool) -> Run {
+    let is_finished = has_format(cx, task_data::RELEASE).await?;
+    if !is_finished {
+        older_format::check_drain(cx, &node_view(cx, node).await?, ignore_binds).await?;
+    }
+
+    let request = PrepareDrain {
+        node: node.to_owned(),
+        ignore_binds,
+    };
+    let client = cx.client.clone().with_timeout(PREPARATION_TIMEOUT);
+    match client.post::<Done>("/v1/volumes/prepare-drain", &request).await {
+        // Release 0.4 lacks the route, and checks each move only when it begins.
+        Err(e) if !is_finished && matches!(e.code, Code::NotFound | Code::Unsupported) => Ok(()),
+        answer => answer.map(drop),
+    }
+}
+
 /// Moves one group of volumes at a time, so that replicas are not down together.
-pub(crate) async fn move_all_from(cx: &Context, node: &str, args: &WaitArgs) -> Run {
-    while let Some(copy) = copies_on(cx, node)
-        .await?
-        .into_iter()
-        .find(|copy| !copy.services.is_empty())
-    {
-        // A service that is unwell already would never end the wait.
+pub(crate) async fn move_all_from(cx: &Context, node: &str, ignore_binds: bool, args: &WaitArgs) -> Run {
+    loop {
+        // The volumes of a global service stay, since each node has its own.
         let services: Vec<ServiceView> = cx.client.get("/v1/services").await?;
+        let replicated = services
+            .iter()
+            .filter(|view| view.service.spec.mode == Mode::Replicated);
+        let replicated = BTreeSet::from_iter(replicated.map(|view| view.name.clone()));
+        let mut copies = copies_on(cx, node).await?.into_iter();
+        let Some(copy) = copies.find(|copy| !copy.services.is_disjoint(&replicated)) else {
+            return Ok(());
+        };
+
+        // A service that is unwell already would never end the wait.
         let well = services
             .into_iter()
             .filter(|service| service.ready + service.complete >= service.wanted);
         let well = BTreeSet::from_iter(well.map(|service| service.name));
         let request = MoveVolume {
             from: Some(copy.node.to_string()),
-            ..MoveVolume::default()
+            to: None,
+            ignore_binds,
         };
         let moved = carry_out(cx, &copy.name, &request, args).await?;
         stderr(&format!("{}\n", outcome(&copy.name, &moved, false)));
         await_tasks(cx, &(&moved.services & &well), args).await?;
     }
-    Ok(())
 }
 
 /// Names the data on a drained node, and what its services do without it.

@@ -28,8 +28,8 @@ pub(super) struct PolicyFlags {
     /// Whether a task that must leave its node runs on while no other node can take it; default: keep.
     #[arg(long, value_name = "ACTION")]
     unplaced: Option<UnplacedArg>,
-    /// Whether a task waits for the node with its local volume (stay), or goes on elsewhere without the data (move);
-    /// default: the cluster's setting volumes.
+    /// Whether a task waits for the node with its named volumes and binds (stay), also keeps its unnamed volumes and
+    /// those of its image (stay-all), or goes on elsewhere without the data (move); default: the cluster's setting volumes.
     #[arg(long, value_name = "POLICY")]
     volumes: Option<VolumesArg>,
     /// Stop a task whose node has heard from no leader for this long, and start its successor only after that; 1s to
@@ -86,7 +86,14 @@ values!(BackoffArg for RestartBackoff: Double, Constant);
 values!(OrderArg for Order: StopFirst, StartFirst);
 values!(UnplacedArg for Unplaced: Keep, Stop);
 values!(ModeArg for PolicyMode: Off, Audit, Enforce);
-values!(VolumesArg for VolumePolicy: Move, Stay);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum VolumesArg {
+    Move,
+    Stay,
+    StayAll,
+    Default,
+}
 
 impl PolicyFlags {
     pub(super) fn apply(&self, spec: &mut ServiceSpec) {
@@ -96,7 +103,14 @@ impl PolicyFlags {
         fields.restart_backoff = self.restart_backoff.map_or(fields.restart_backoff, Into::into);
         fields.move_order = self.move_order.map_or(fields.move_order, Into::into);
         fields.unplaced = self.unplaced.map_or(fields.unplaced, Into::into);
-        fields.volumes = self.volumes.map_or(fields.volumes, Into::into);
+        if let Some(policy) = self.volumes {
+            fields.volumes = match policy {
+                VolumesArg::Move => Some(VolumePolicy::Move),
+                VolumesArg::Stay | VolumesArg::StayAll => Some(VolumePolicy::Stay),
+                VolumesArg::Default => None,
+            };
+            fields.stay_all = policy == VolumesArg::StayAll;
+        }
         fields.stop_when_cut_off_ms = self
             .stop_when_cut_off
             .map_or(fields.stop_when_cut_off_ms, |time| time.0);

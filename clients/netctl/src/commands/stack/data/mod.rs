@@ -11,6 +11,8 @@ mod tests;
 mod unnamed_volumes;
 mod writers;
 
+use std::collections::BTreeMap;
+
 use clap::Args;
 pub(super) use image_volumes::{Pull, add_image_volumes};
 use model::ApiError;
@@ -19,7 +21,10 @@ use netd_compose::Conversion;
 use survey::Survey;
 pub(super) use unnamed_volumes::note_adopted;
 
-use super::{inventory::Inventory, plan::Planner};
+use super::{
+    inventory::Inventory,
+    plan::{Planner, name_in},
+};
 
 #[derive(Debug, Args)]
 pub(super) struct DataArgs {
@@ -44,10 +49,12 @@ pub(super) async fn protect(
     let mut notes = Vec::new();
     let origin = wanted.origin.as_ref();
     let bodies = &mut wanted.requests.services;
+    let mut still_unnamed = BTreeMap::new();
     if origin.is_some() {
         for body in bodies.iter_mut() {
             let deployed = cluster.deployed(body).map(|info| &info.service.spec);
-            notes.extend(unnamed_volumes::name(body, deployed)?);
+            let targets = unnamed_volumes::name(body, deployed)?;
+            still_unnamed.insert(name_in(body).to_owned(), targets);
         }
     }
     let survey = Survey::take(netd, bodies, origin).await?;
@@ -55,6 +62,12 @@ pub(super) async fn protect(
     if let Some(origin) = origin {
         for body in bodies.iter_mut() {
             if let Some(deployed) = cluster.deployed(body) {
+                let targets = still_unnamed
+                    .get(name_in(body))
+                    .into_iter()
+                    .flatten()
+                    .map(String::as_str);
+                notes.extend(unnamed_volumes::note_unkept(body, deployed, &survey, targets));
                 notes.extend(unnamed_volumes::check_image_volumes(body, deployed, &survey)?);
                 notes.extend(mounts::changed_sources(body, deployed));
             } else {

@@ -6,19 +6,6 @@ use model::api::ServiceInfo;
 use netd_compose::is_remote_volume;
 use serde_json::{Value, json};
 
-/// Each host has its own of these, with all that is below them. A service that mounts one works on any host.
-#[rustfmt::skip]
-const SYSTEM_TREES: [&str; 9] = [
-    "/dev", "/proc", "/sys", "/run", "/var/run", "/lib/modules", "/usr/share/zoneinfo", "/var/log", "/etc/ssl/certs",
-];
-/// The same for single paths. Below them there may be data.
-#[rustfmt::skip]
-const SYSTEM_PATHS: [&str; 14] = [
-    "/", "/tmp", "/etc", "/etc/localtime", "/etc/timezone", "/etc/machine-id", "/etc/hosts", "/etc/resolv.conf",
-    "/etc/passwd", "/etc/group", "/usr/bin/docker", "/var/lib/docker", "/var/lib/docker/containers",
-    "/var/lib/docker/volumes",
-];
-
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Source {
     /// A name with a template ends with `*` at that place.
@@ -52,12 +39,7 @@ impl Source {
     }
 
     fn is_of_the_system(&self) -> bool {
-        let Source::Path(path) = self else { return false };
-        let path = Path::new(path);
-        // udisks mounts removable disks there.
-        !path.starts_with("/run/media")
-            && (SYSTEM_TREES.iter().any(|tree| path.starts_with(tree))
-                || SYSTEM_PATHS.iter().any(|own| path == Path::new(own)))
+        matches!(self, Source::Path(path) if model::task_data::is_system_path(path))
     }
 }
 

@@ -1,15 +1,17 @@
 //! What the nodes have of a stack's data.
 
 use model::{
-    ApiError, Code,
+    ApiError, Code, Name,
     api::{DataReport, DataSearch, DataStore, NodeView, RecordedCopy},
     register::CopyState,
+    task_data::{is_random_name, normalize_target},
 };
 use netd_client::Client;
 use netd_compose::Origin;
 use serde_json::Value;
 
 use super::mounts::{self, Source};
+use crate::commands::stack::plan::name_in;
 
 #[derive(Default)]
 pub(super) struct Survey {
@@ -38,14 +40,42 @@ impl Survey {
                 Source::Path(path) => search.paths.insert(path),
             };
         }
-        let mut survey = Survey::ask(netd, &search).await?;
-        if origin.is_some() {
-            match netd.get("/v1/volumes/register").await {
-                Err(e) if e.code == Code::NotFound => {}
-                register => survey.follow(register?),
-            }
+        let register: Vec<RecordedCopy> = match origin {
+            None => Vec::new(),
+            Some(_) => match netd.get("/v1/volumes/register").await {
+                Err(e) if e.code == Code::NotFound => Vec::new(),
+                register => register?,
+            },
+        };
+        // The file does not name the unnamed volumes that an earlier deployment took over.
+        for body in bodies {
+            let former = register.iter().filter(|copy| is_former_unnamed(copy, name_in(body)));
+            search.volumes.extend(former.map(|copy| copy.name.clone()));
         }
+
+        let mut survey = Survey::ask(netd, &search).await?;
+        survey.follow(register);
         Ok(survey)
+    }
+
+    /// The unnamed volumes of a removed service of this name, unless their nodes say that they are gone or empty.
+    pub(super) fn former_unnamed(&self, service: &str) -> Vec<&RecordedCopy> {
+        let may_have_files = |copy: &&RecordedCopy| {
+            let report = self.reports.iter().find(|report| report.node == copy.node);
+            report
+                .and_then(|report| report.data.as_ref())
+                .is_none_or(|data| data.has_files(&copy.name))
+        };
+        let former = self.register.iter().filter(|copy| is_former_unnamed(copy, service));
+        former.filter(may_have_files).collect()
+    }
+
+    /// Whether netd keeps the unnamed volume that a deployed service has at `target`.
+    pub(super) fn keeps_unnamed(&self, service: &Name, target: &str) -> bool {
+        let target = Some(normalize_target(target));
+        self.register
+            .iter()
+            .any(|copy| copy.services.contains(service) && copy.unnamed_target == target)
     }
 
     pub(super) async fn ask(netd: &Client, search: &DataSearch) -> Result<Survey, ApiError> {
@@ -119,6 +149,15 @@ impl Survey {
             ))
         })
     }
+}
+
+fn is_former_unnamed(copy: &RecordedCopy, service: &str) -> bool {
+    // A leader of 0.4 does not tell whose it was, so it may have been this service's.
+    let was_user = match &copy.former_users {
+        Some(users) => users.iter().any(|user| user.as_str().eq_ignore_ascii_case(service)),
+        None => copy.services.is_empty() && copy.left_by.is_empty(),
+    };
+    was_user && is_random_name(&copy.name) && !is_unusable(copy)
 }
 
 fn is_unusable(copy: &RecordedCopy) -> bool {

@@ -197,6 +197,39 @@ fn an_unnamed_volume_of_compose_is_adopted_and_kept() {
 }
 
 #[test]
+fn a_volume_that_was_taken_over_is_found_again_or_named_in_a_refusal() {
+    let volume = "ab".repeat(32);
+    let derived = "shop_db_9ztnk37i_{{.Task.Slot}}";
+    for (nodes, former_users, target, expected) in [
+        ("full", json!(["shop_db"]), json!("/data"), Some(&*volume)),
+        ("silent", json!(["shop_db"]), json!("/data"), Some(&volume)),
+        ("none", json!(["shop_db"]), json!("/data"), Some(derived)),
+        ("full", json!(["blog_db"]), json!("/data"), Some(derived)),
+        // The service was removed in format 4, and the leader of the last row is of release 0.4 too.
+        ("full", json!(["shop_db"]), Value::Null, None),
+        ("full", Value::Null, Value::Null, None),
+    ] {
+        let copy = json!({
+            "name": volume, "node": 1, "hostname": "n1", "state": "current", "services": [], "left_by": [],
+            "former_users": former_users, "unnamed_target": target,
+        });
+        let mut survey = survey(&volume, nodes, &[]);
+        survey.follow(vec![serde_json::from_value(copy).unwrap()]);
+        let mut body = body("shop_db", &[""]);
+        unnamed_volumes::name(&mut body, None).unwrap();
+
+        match unnamed_volumes::adopt(&mut body, &origin(), &survey, &[]) {
+            Ok(_) => assert_eq!(
+                mounts::all(&body)[0]["Source"].as_str(),
+                expected,
+                "{nodes} {former_users}"
+            ),
+            Err(refusal) => assert!(expected.is_none() && refusal.message.contains(&volume), "{refusal}"),
+        }
+    }
+}
+
+#[test]
 fn a_task_that_runs_on_an_unnamed_volume_is_not_replaced_for_a_name() {
     let deployed = serde_json::from_value(json!({"run": {"mounts": [{"target": "/data"}]}})).unwrap();
     let mut named = body("shop_db", &[""]);

@@ -2,7 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use model::{ApiError, Code, ServiceSpec, api::ServiceInfo, spec::MountKind};
+use model::{
+    ApiError, Code, ServiceSpec,
+    api::{RecordedCopy, ServiceInfo},
+    spec::MountKind,
+    task_data::is_random_name,
+};
 use netd_compose::{Origin, STACK_LABEL};
 use netd_swarm::derived_id;
 use serde_json::{Value, json};
@@ -13,11 +18,6 @@ use super::{
     survey::Survey,
 };
 use crate::{commands::stack::plan::name_in, output::stderr};
-
-/// Whether Docker has made this name up.
-fn is_random(volume: &str) -> bool {
-    volume.len() == 64 && volume.bytes().all(|b| b.is_ascii_hexdigit())
-}
 
 fn same_target(a: &str, b: &str) -> bool {
     a.trim_matches('/') == b.trim_matches('/')
@@ -58,11 +58,13 @@ pub(super) fn declare(body: &mut Value, target: &str) {
     }
 }
 
-/// Names the unnamed volumes of the file, and keeps those that were adopted or came from the image. Returns notes.
+/// Names the unnamed volumes of the file, and keeps those that were adopted or came from the image.
+///
+/// Returns the targets of the volumes that stay unnamed, because a task runs on them.
 pub(super) fn name(body: &mut Value, deployed: Option<&ServiceSpec>) -> Result<Vec<String>, ApiError> {
     let had = deployed.into_iter().flat_map(|spec| &spec.run().mounts);
     let had = Vec::from_iter(had.filter(|mount| mount.kind == MountKind::Volume));
-    let mut notes = Vec::new();
+    let mut unnamed = Vec::new();
     let mut all = mounts::all(body).to_vec();
     for mount in all
         .iter_mut()
@@ -71,7 +73,7 @@ pub(super) fn name(body: &mut Value, deployed: Option<&ServiceSpec>) -> Result<V
         let target = text(&mount["Target"]);
         // A name would replace the running task, and so lose the data at once.
         if had.iter().any(|had| had.source.is_empty() && had.target == target) {
-            notes.push(ends_with_task(body, target));
+            unnamed.push(target.to_owned());
             continue;
         }
         mount["Source"] = derived_name(body, target).into();
@@ -81,17 +83,30 @@ pub(super) fn name(body: &mut Value, deployed: Option<&ServiceSpec>) -> Result<V
     for kept in had {
         if kept.source == derived_name(body, &kept.target) {
             declare(body, &kept.target);
-        } else if is_random(&kept.source) && is_free(body, &kept.target) {
+        } else if is_random_name(&kept.source) && is_free(body, &kept.target) {
             mount(body, &kept.target, &kept.source)?;
         }
     }
-    Ok(notes)
+    Ok(unnamed)
+}
+
+/// A note for each of `targets` whose volume netd does not keep.
+pub(super) fn note_unkept<'a>(
+    body: &Value,
+    deployed: &ServiceInfo,
+    survey: &Survey,
+    targets: impl IntoIterator<Item = &'a str>,
+) -> Vec<String> {
+    let unkept = targets
+        .into_iter()
+        .filter(|target| !survey.keeps_unnamed(&deployed.name, target));
+    unkept.map(|target| ends_with_task(body, target)).collect()
 }
 
 fn ends_with_task(body: &Value, target: &str) -> String {
     format!(
         "the files in {target} of {} are in an unnamed volume, and are lost when its task is replaced; \
-         copy them to a named volume",
+         copy them to a named volume, or set the label netd.volumes: stay-all",
         name_in(body)
     )
 }
@@ -108,7 +123,7 @@ pub(super) fn check_image_volumes(
         .iter()
         .flat_map(|report| &report.data)
         .flat_map(|data| &data.volumes);
-    let filled = volumes.filter(|(name, store)| is_random(name) && !store.empty);
+    let filled = volumes.filter(|(name, store)| is_random_name(name) && !store.empty);
     let tasks = filled
         .flat_map(|(_, store)| &store.users)
         .filter(|user| user.running && user.service.as_ref() == Some(&deployed.name));
@@ -127,10 +142,10 @@ pub(super) fn check_image_volumes(
             return Err(ApiError::new(Code::Conflict, message, hint));
         }
     }
-    Ok(targets.iter().map(|target| ends_with_task(body, target)).collect())
+    Ok(note_unkept(body, deployed, survey, targets))
 }
 
-/// A removed service is the last thing that knows the random names of the volumes that it took over.
+/// Tells the random names of the volumes that a removed service took over, since no file has them.
 pub(in crate::commands::stack) fn note_adopted(removed: &ServiceInfo) {
     for mount in removed
         .service
@@ -138,16 +153,17 @@ pub(in crate::commands::stack) fn note_adopted(removed: &ServiceInfo) {
         .run()
         .mounts
         .iter()
-        .filter(|mount| is_random(&mount.source))
+        .filter(|mount| is_random_name(&mount.source))
     {
         stderr(&format!(
-            "note: {} of {} stays in the volume {}; to use it again, declare that as an external volume\n",
+            "note: {} of {} stays in the volume {}\n",
             mount.target, removed.name, mount.source
         ));
     }
 }
 
-/// Gives a new service the unnamed volumes of its container under Compose, also those that its image declares.
+/// Gives a new service the unnamed volumes of its container under Compose, also those that its image declares, and
+/// those that it had taken over before `stack rm`.
 pub(super) fn adopt(
     body: &mut Value,
     origin: &Origin,
@@ -158,7 +174,7 @@ pub(super) fn adopt(
     let mut by_target: BTreeMap<&str, BTreeMap<&str, &str>> = BTreeMap::new();
     for report in &survey.reports {
         let volumes = report.data.iter().flat_map(|data| &data.volumes);
-        for (name, store) in volumes.filter(|(name, store)| is_random(name) && !store.empty) {
+        for (name, store) in volumes.filter(|(name, store)| is_random_name(name) && !store.empty) {
             for user in store.users.iter().filter(|user| user.service.is_none() && !user.nested) {
                 let is_predecessor =
                     user.project.as_ref() == Some(&origin.project) && user.project_service.as_ref() == key;
@@ -171,6 +187,22 @@ pub(super) fn adopt(
             }
         }
     }
+    for copy in survey.former_unnamed(name_in(body)) {
+        if mounts::all(body).iter().any(|mount| mount["Source"] == copy.name) {
+            continue;
+        }
+        match &copy.unnamed_target {
+            Some(target) if is_free(body, target) => {
+                by_target.entry(target).or_default().insert(&copy.name, &copy.hostname);
+            }
+            Some(_) => {}
+            None if by_target
+                .values()
+                .any(|volumes| volumes.contains_key(copy.name.as_str())) => {}
+            None => refuse_to_start_without(body, copy)?,
+        }
+    }
+
     let mut notes = Vec::new();
     for (target, mut volumes) in by_target {
         let is_named = |host: &str| data_on.iter().any(|named| named == host);
@@ -183,14 +215,14 @@ pub(super) fn adopt(
                 "Compose has left several unnamed volumes for {target} of {}: {found}",
                 name_in(body)
             );
-            let hint = "remove the containers whose data you do not need, with `docker rm` or `docker compose down`";
+            let hint = "remove the containers whose data you do not need, with `docker rm` or `docker compose down`\n\
+                        for a volume of an earlier deployment: netctl volume rm NAME --node NODE";
             return Err(ApiError::new(Code::Conflict, message, hint));
         }
         for name in volumes.keys() {
             mount(body, target, name)?;
             notes.push(format!(
-                "{} takes over Compose's unnamed volume at {target}; \
-                 to find it again after `stack rm`, declare {name} as an external volume",
+                "{} takes over Compose's unnamed volume at {target}, which has the name {name}",
                 name_in(body)
             ));
         }
@@ -198,10 +230,30 @@ pub(super) fn adopt(
     Ok(notes)
 }
 
+/// A format before 5 does not record where a removed service mounted `copy`. It may belong at any unnamed volume.
+fn refuse_to_start_without(body: &Value, copy: &RecordedCopy) -> Result<(), ApiError> {
+    let mut targets = Vec::from_iter(mounts::all(body).iter().map(|mount| text(&mount["Target"])));
+    targets.retain(|target| is_free(body, target));
+    if targets.is_empty() {
+        return Ok(());
+    }
+
+    let RecordedCopy { name, hostname, .. } = copy;
+    let message = format!(
+        "{} would start with an empty {}, while the unnamed volume {name} on {hostname} may have its data",
+        name_in(body),
+        listed(targets)
+    );
+    let hint = format!(
+        "to use it, declare it as an external volume, and mount it there\nto delete it: netctl volume rm {name} --node {hostname}"
+    );
+    Err(ApiError::new(Code::Conflict, message, hint))
+}
+
 /// A task and its successor now share such a volume, so they must not overlap. Returns a note if the file asks for that.
 pub(super) fn stop_first(body: &mut Value) -> Option<String> {
     let is_passed_on = |mount: &&Value| {
-        is_random(text(&mount["Source"])) || mount["Source"] == derived_name(body, text(&mount["Target"]))
+        is_random_name(text(&mount["Source"])) || mount["Source"] == derived_name(body, text(&mount["Target"]))
     };
     mounts::all(body).iter().find(is_passed_on)?;
     let mut note = None;

@@ -3,6 +3,7 @@
 mod fences;
 mod homes;
 mod moves;
+mod stay_all;
 
 use model::{intent::SlotSet, register::CopyState};
 use serde_json::{Value, json};

@@ -1,0 +1,179 @@
+//! Makes the unnamed volumes of running tasks outlive them, without stopping or copying anything.
+//!
+//! Docker cannot rename a volume. So a container's volume keeps its random name, and gets a mark that spares it when
+//! the container is removed. A process's volume is renamed, which its mount does not notice.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs::File,
+    path::{Path, PathBuf},
+};
+
+use anyhow::{Context, ensure};
+use model::{
+    ApiError, Code, EndpointId,
+    api::{Assignment, KeptVolumes},
+    task_data::{is_random_name, is_unnamed_data, is_unnamed_volume, normalize_target},
+};
+use serde_json::Value;
+
+use super::{
+    engine::{self, Contents},
+    unnamed::{TARGET_LABEL, TASK_LABEL, derived_name},
+};
+use crate::{
+    container::Engine,
+    process::{Processes, why},
+    record::RecordStore,
+};
+
+/// An empty file beside a volume's `_data`. It survives a reboot, and Docker removes it with the volume.
+const MARK: &str = "netd-keep";
+
+/// Returns the names of the tasks' unnamed volumes, all of which now outlive their tasks.
+pub(crate) async fn keep_unnamed_volumes(
+    engine: &Engine,
+    processes: Processes,
+    records: RecordStore,
+    tasks: BTreeSet<EndpointId>,
+) -> Result<KeptVolumes, ApiError> {
+    let contents = engine::read(engine).await;
+    let contents = contents.map_err(|e| ApiError::new(Code::Unavailable, e.to_string(), "systemctl status docker"))?;
+
+    let kept = tokio::task::spawn_blocking(move || keep_on_disk(&contents, &processes, &records, tasks));
+    let kept = kept
+        .await
+        .map_err(|e| ApiError::internal("keeping unnamed volumes", e))?;
+    kept.map_err(|e| {
+        let hint = "copy its files to a named volume, and mount that";
+        ApiError::new(Code::Conflict, why(e.as_ref()), hint)
+    })
+}
+
+fn keep_on_disk(
+    contents: &Contents,
+    processes: &Processes,
+    records: &RecordStore,
+    tasks: BTreeSet<EndpointId>,
+) -> anyhow::Result<KeptVolumes> {
+    let records = records.load()?;
+    let mut kept = KeptVolumes::new();
+    for id in tasks {
+        let task = records
+            .iter()
+            .map(|record| &record.order.task)
+            .find(|task| task.id == id);
+        let has_container = running_mounts(contents, &id).next().is_some();
+        let volumes = match task {
+            Some(task) if task.run.image.is_none() => keep_of_process(processes, task)?,
+            Some(task) if has_container => keep_of_container(contents, task)?,
+            _ => find_by_labels(contents, &id),
+        };
+        if !volumes.is_empty() {
+            tracing::debug!(task = %id, ?volumes, "these unnamed volumes outlive the task");
+            kept.insert(id, volumes);
+        }
+    }
+    Ok(kept)
+}
+
+fn running_mounts<'a>(contents: &'a Contents, id: &'a EndpointId) -> impl Iterator<Item = &'a super::Mounted> {
+    let of_tasks = contents.mounts.iter().filter(|mount| mount.user.service.is_some());
+    of_tasks.filter(move |mount| mount.user.running && mount.user.name == id.as_str())
+}
+
+fn keep_of_container(contents: &Contents, task: &Assignment) -> anyhow::Result<BTreeMap<String, String>> {
+    let mut kept = BTreeMap::new();
+    for mount in running_mounts(contents, &task.id) {
+        let target = normalize_target(&mount.user.target);
+        let Some(name) = mount
+            .volume
+            .as_ref()
+            .filter(|_| is_unnamed_data(&task.run.mounts, &target))
+        else {
+            continue;
+        };
+        if is_random_name(name) {
+            mark_volume(contents, name)
+                .with_context(|| format!("cannot keep the unnamed volume of {} at {target}", task.id))?;
+        }
+        kept.insert(target, name.clone());
+    }
+    Ok(kept)
+}
+
+fn mark_volume(contents: &Contents, name: &str) -> anyhow::Result<()> {
+    let volume = contents.volumes.iter().find(|volume| volume.name == name);
+    let volume = volume.context("Docker does not list it")?;
+    ensure!(volume.driver == "local", "it has the driver {}", volume.driver);
+
+    let mark = mark_path(&volume.mountpoint);
+    File::create(&mark).with_context(|| format!("cannot create {}", mark.display()))?;
+    if let Some(directory) = mark.parent() {
+        File::open(directory)?.sync_all()?;
+    }
+    Ok(())
+}
+
+fn mark_path(mountpoint: &Path) -> PathBuf {
+    mountpoint.with_file_name(MARK)
+}
+
+/// For a task that has ended, or is between two containers.
+fn find_by_labels(contents: &Contents, id: &EndpointId) -> BTreeMap<String, String> {
+    let mut found = BTreeMap::new();
+    for volume in &contents.volumes {
+        let Some(labels) = &volume.labels else { continue };
+        if labels.get(TASK_LABEL).is_some_and(|task| task == id.as_str())
+            && let Some(target) = labels.get(TARGET_LABEL)
+        {
+            found.insert(target.clone(), volume.name.clone());
+        }
+    }
+    found
+}
+
+fn keep_of_process(processes: &Processes, task: &Assignment) -> anyhow::Result<BTreeMap<String, String>> {
+    let mut kept = BTreeMap::new();
+    for (position, mount) in task.run.mounts.iter().enumerate() {
+        if !is_unnamed_volume(mount) {
+            continue;
+        }
+        let target = normalize_target(&mount.target);
+        let name = derived_name(task, &target);
+        let exists = processes
+            .name_volume(&task.id, position, &name)
+            .with_context(|| format!("cannot keep the unnamed volume of {} at {target}", task.id))?;
+        if exists {
+            kept.insert(target, name);
+        }
+    }
+    Ok(kept)
+}
+
+/// The volumes to remove one by one with a container, if Docker must not remove all its unnamed ones.
+///
+/// `inspected` is Docker's description of the container. Returns `None` if none of its volumes has the mark.
+pub(crate) fn volumes_to_remove_singly(inspected: &Value) -> Option<Vec<String>> {
+    let mounted_by_name = inspected["HostConfig"]["Mounts"].as_array().into_iter().flatten();
+    let mounted_by_name = BTreeSet::from_iter(mounted_by_name.filter_map(|mount| mount["Source"].as_str()));
+
+    let mut has_mark = false;
+    let mut unmarked = Vec::new();
+    for mount in inspected["Mounts"].as_array()? {
+        let Some(name) = mount["Name"]
+            .as_str()
+            .filter(|name| is_random_name(name) && !mounted_by_name.contains(name))
+        else {
+            continue;
+        };
+        let source = mount["Source"].as_str().filter(|source| !source.is_empty());
+        // If the mark cannot be read, the volume may have it.
+        if source.is_some_and(|source| mark_path(Path::new(source)).try_exists().unwrap_or(true)) {
+            has_mark = true;
+        } else {
+            unmarked.push(name.to_owned());
+        }
+    }
+    has_mark.then_some(unmarked)
+}

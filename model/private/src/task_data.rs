@@ -1,0 +1,205 @@
+//! Which of a task's mounts hold data that must not be lost.
+//!
+//! Placement in the log depends on [`is_system_path`], so all releases from 0.5 on must agree on its result.
+
+use std::{collections::BTreeSet, path::Path};
+
+use released_model::{
+    ApiError, Code, Name, Release, ServiceSpec,
+    spec::{Mount, MountKind},
+};
+
+use crate::{api::NodeData, format};
+
+/// The first format that can record unnamed volumes, and that has the policy `stay-all`.
+pub const RELEASE: Release = Release(0, 5);
+
+/// Each host has its own of these, with all that is below them. A service that mounts one works on any host.
+#[rustfmt::skip]
+const SYSTEM_TREES: [&str; 9] = [
+    "/dev", "/proc", "/sys", "/run", "/var/run", "/lib/modules", "/usr/share/zoneinfo", "/var/log", "/etc/ssl/certs",
+];
+/// The same for single paths. Below them there may be data.
+#[rustfmt::skip]
+const SYSTEM_PATHS: [&str; 14] = [
+    "/", "/tmp", "/etc", "/etc/localtime", "/etc/timezone", "/etc/machine-id", "/etc/hosts", "/etc/resolv.conf",
+    "/etc/passwd", "/etc/group", "/usr/bin/docker", "/var/lib/docker", "/var/lib/docker/containers",
+    "/var/lib/docker/volumes",
+];
+/// A program must cope with the loss of the files below these directories of its container.
+const SCRATCH_TREES: [&str; 6] = ["/dev", "/sys", "/run", "/var/run", "/var/cache", "/var/log"];
+/// The same for a directory with one of these names, wherever it is.
+const SCRATCH_NAMES: [&str; 4] = ["tmp", "temp", "cache", ".cache"];
+
+/// Whether a path of the host belongs to its operating system, and not to any service.
+pub fn is_system_path(path: &str) -> bool {
+    let path = Path::new(path);
+    // udisks mounts removable disks there.
+    if path.starts_with("/run/media") {
+        return false;
+    }
+    SYSTEM_TREES.iter().any(|tree| path.starts_with(tree)) || SYSTEM_PATHS.iter().any(|own| path == Path::new(own))
+}
+
+/// Whether an image's `VOLUME` at `target` holds only a cache, logs or temporary files, to judge by its path.
+pub fn is_scratch_target(target: &str) -> bool {
+    let path = Path::new(target);
+    SCRATCH_TREES.iter().any(|tree| path.starts_with(tree)) || SCRATCH_NAMES.iter().any(|name| path.ends_with(name))
+}
+
+/// Whether Docker has made this name of a volume up.
+pub fn is_random_name(volume: &str) -> bool {
+    volume.len() == 64 && volume.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
+/// The form in which targets are compared and recorded: `data/` and `/data` are both `/data`.
+pub fn normalize_target(target: &str) -> String {
+    let parts = target.split('/').filter(|part| !matches!(*part, "" | "."));
+    format!("/{}", Vec::from_iter(parts).join("/"))
+}
+
+pub fn is_unnamed_volume(mount: &Mount) -> bool {
+    mount.kind == MountKind::Volume && mount.source.is_empty()
+}
+
+/// Whether a task may keep data of its own in this bind. Only its node can tell whether the path is a socket or on a server.
+pub fn is_data_bind(mount: &Mount) -> bool {
+    mount.kind == MountKind::Bind && !mount.read_only && mount.source.starts_with('/') && !is_system_path(&mount.source)
+}
+
+/// The mount at `target`, which must be normalized.
+pub fn mount_at<'a>(mounts: &'a [Mount], target: &str) -> Option<&'a Mount> {
+    mounts.iter().find(|mount| normalize_target(&mount.target) == target)
+}
+
+/// Whether a volume at `target` is one that the service does not name, and that may hold more than a cache.
+pub fn is_unnamed_data(mounts: &[Mount], target: &str) -> bool {
+    match mount_at(mounts, target) {
+        Some(mount) => is_unnamed_volume(mount),
+        None => !is_scratch_target(target),
+    }
+}
+
+/// The targets at which the running tasks of a service have files in unnamed volumes. `data` must list all volumes of
+/// their node.
+pub fn unnamed_targets_with_files(service: &Name, spec: &ServiceSpec, data: &NodeData) -> BTreeSet<String> {
+    let mounts = &spec.run().mounts;
+    if spec.run().image.is_none() {
+        // Nodes do not report the unnamed volumes of processes, so each may have files.
+        let unnamed = mounts.iter().filter(|mount| is_unnamed_volume(mount));
+        return unnamed.map(|mount| normalize_target(&mount.target)).collect();
+    }
+
+    data.volumes
+        .iter()
+        .filter(|(name, store)| is_random_name(name) && !store.empty)
+        .flat_map(|(_, store)| &store.users)
+        .filter(|user| user.running && !user.nested && user.service.as_ref() == Some(service))
+        .map(|user| normalize_target(&user.target))
+        .filter(|target| is_unnamed_data(mounts, target))
+        .collect()
+}
+
+/// Whether a bind's source has files on this node's own disk. A source with a template may have some.
+pub fn has_local_files(data: &NodeData, source: &str) -> bool {
+    source.contains("{{")
+        || data
+            .paths
+            .get(source)
+            .is_some_and(|store| !store.empty && !store.external)
+}
+
+/// Refuses to stop a task whose unnamed volume the cluster's format cannot record.
+pub fn unrecordable(service: &Name, target: &str, host: &str) -> ApiError {
+    let message = format!(
+        "{service} has files in an unnamed volume at {target} on {host}, which netd can keep only once the upgrade to {RELEASE} is finished"
+    );
+    let hint = format!(
+        "{}\nor copy the files to a named volume, and mount that",
+        format::FINISH
+    );
+    ApiError::new(Code::Conflict, message, hint)
+}
+
+/// Refuses to drain a node on which a task has files in a bind.
+pub fn uncopied_bind(service: &Name, source: &str, host: &str) -> ApiError {
+    let message = format!("{service} may write to {source} on {host}, which netd does not copy");
+    let hint =
+        format!("copy or share that path yourself, then: netctl node drain {host} --move-volumes --ignore-binds");
+    ApiError::new(Code::Conflict, message, hint)
+}
+
+/// Joins the reasons against one command, so that the user learns all of them at the first attempt.
+pub fn refuse_all(outcome: &str, refusals: &[ApiError]) -> Result<(), ApiError> {
+    if refusals.is_empty() {
+        return Ok(());
+    }
+
+    let reasons = String::from_iter(refusals.iter().map(|refusal| format!("\n  {}", refusal.message)));
+    let mut hints = Vec::new();
+    for hint in refusals.iter().flat_map(|refusal| refusal.hint.lines()) {
+        if !hints.contains(&hint) {
+            hints.push(hint);
+        }
+    }
+    Err(ApiError::new(
+        Code::Conflict,
+        format!("{outcome}:{reasons}"),
+        hints.join("\n"),
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn system_paths_are_told_from_data() {
+        for path in [
+            "/var/run/docker.sock",
+            "/etc/localtime",
+            "/",
+            "/tmp/",
+            "/dev/dri",
+            "/var/log/app",
+        ] {
+            assert!(is_system_path(path), "{path}");
+        }
+        for path in [
+            "/srv/db",
+            "/etc/letsencrypt",
+            "/tmp/rows",
+            "/run/media/disk",
+            "/running",
+        ] {
+            assert!(!is_system_path(path), "{path}");
+        }
+    }
+
+    #[test]
+    fn a_cache_counts_as_data_only_if_the_service_mounts_it() {
+        for target in [
+            "/tmp",
+            "/var/tmp",
+            "/var/cache/nginx",
+            "/root/.cache",
+            "/cache",
+            "/run/mysqld",
+        ] {
+            let listed = Mount {
+                target: format!("{target}/"),
+                ..Mount::default()
+            };
+            assert!(!is_unnamed_data(&[], target), "{target}");
+            assert!(is_unnamed_data(&[listed], target), "{target}");
+        }
+        for target in [
+            "/data",
+            "/var/lib/postgresql/data",
+            "/tmp/kafka-logs",
+            "/var/lib/memcache",
+        ] {
+            assert!(is_unnamed_data(&[], target), "{target}");
+        }
+    }
+}

@@ -1,0 +1,217 @@
+//! The policy `stay-all`, and the record of unnamed volumes.
+
+use super::*;
+use crate::volumes::{Group, UnnamedUse, Use};
+
+const DERIVED: &str = "db_9ztnk37i_1";
+
+fn stay_all() -> Value {
+    json!({"volumes": "stay", "stay_all": true})
+}
+
+/// `node` reports that `db.1` has `volume` at `/data`.
+fn report_unnamed(node: NodeId, volume: &str) -> Command {
+    let found = UnnamedUse {
+        service: name("db"),
+        slot: 1,
+        target: "/data".into(),
+        volume: volume.into(),
+    };
+    Command::Volumes(VolumeChange::Inventory {
+        node,
+        unnamed: vec![found],
+        binds: Vec::new(),
+        unbound: BTreeSet::new(),
+    })
+}
+
+/// `node` reports whether the bind of `db.1` at `path` is on its own disk.
+fn report_bind(node: NodeId, path: &str, is_local: bool) -> Command {
+    let bind = Use {
+        service: name("db"),
+        slot: 1,
+        volume: path.into(),
+        writes: true,
+    };
+    Command::Volumes(VolumeChange::Inventory {
+        node,
+        unnamed: Vec::new(),
+        binds: vec![bind],
+        unbound: BTreeSet::from_iter((!is_local).then(|| path.to_owned())),
+    })
+}
+
+/// `db` runs on n2, and has data only in a volume that its image declares.
+fn image_volume_on_n2(spec: Value) -> Log {
+    let mut log = written_on_n2(mounting("db", &[], spec));
+    log.ok(report_unnamed(N2, DERIVED));
+    log
+}
+
+fn recorded_name(log: &Log) -> Option<String> {
+    let of_slot = volumes::unnamed_of_slot(&log.state.intent, &name("db"), 1)?;
+    Some(of_slot["/data"].name.clone())
+}
+
+#[test]
+fn a_slot_waits_for_the_volume_of_its_image_and_returns_to_it() {
+    let mut log = image_volume_on_n2(stay_all());
+    log.ok(down(N2, true));
+    assert_waits(&log, "waits for n2, which has its unnamed volume at /data and is down");
+    log.ok(down(N2, false));
+    assert_eq!(runs_on(&log), [N2]);
+
+    log.ok(scale("db", 0));
+    log.ok(scale("db", 1));
+    assert_eq!(runs_on(&log), [N2]);
+
+    log.ok(remove_db());
+    log.ok(mounting("db", &[], stay_all()));
+    assert_eq!(runs_on(&log), [N2]);
+}
+
+#[test]
+fn a_new_service_with_another_policy_inherits_no_unnamed_volume() {
+    let mut log = image_volume_on_n2(stay_all());
+    log.ok(remove_db());
+    log.ok(mounting("db", &[], json!({"volumes": "stay"})));
+    assert_eq!(recorded_name(&log), None);
+    assert_eq!(copies(&log, DERIVED, CopyState::Current), [N2]);
+}
+
+#[test]
+fn a_bind_holds_its_slot_only_if_it_is_data_on_the_nodes_disk() {
+    for (setting_value, path, is_local, waits) in [
+        ("stay-all", "/srv/db", true, true),
+        ("stay-all", "/mnt/nfs/db", false, false),
+        ("stay-all", "/var/run/docker.sock", true, false),
+        ("stay", "/srv/db", true, false),
+    ] {
+        let mut log = written_on_n2(mounting("db", &[path], json!({})));
+        log.ok(setting(&log, "volumes", setting_value));
+        survey(&mut log);
+        log.ok(report_bind(N2, path, is_local));
+        assert_eq!(volumes::unrecorded(&log.state.intent), BTreeMap::new());
+
+        log.ok(down(N2, true));
+        assert_eq!(runs_on(&log).is_empty(), waits, "{setting_value} {path}");
+    }
+}
+
+#[test]
+fn the_setting_places_a_stateless_service_as_before() {
+    let (mut with, mut without) = (Log::new(2), Log::new(2));
+    with.ok(setting(&with, "volumes", "stay-all"));
+    for command in [
+        mounting("db", &["/etc/localtime"], json!({"replicas": 4})),
+        down(N2, true),
+        scale("db", 7),
+        availability(N1, Availability::Drain),
+    ] {
+        with.ok(command.clone());
+        without.ok(command);
+        survey(&mut with);
+        assert_eq!(with.placed("db"), without.placed("db"));
+    }
+}
+
+#[test]
+fn a_node_can_neither_replace_a_recorded_volume_nor_name_any_other() {
+    let mut log = written_on_n2(mounting("db", &[], stay_all()));
+    for volume in ["shop_data", "web_9ztnk37i_1", "db_9ztnk37i_2", "db_../../.._1"] {
+        log.ok(report_unnamed(N2, volume));
+        assert_eq!(recorded_name(&log), None, "{volume}");
+    }
+
+    let random = "ab".repeat(32);
+    log.ok(report_unnamed(N2, &random));
+    log.ok(report_unnamed(N2, DERIVED));
+    assert_eq!(recorded_name(&log), Some(random));
+}
+
+#[test]
+fn a_recorded_volume_moves_with_the_named_ones_under_any_policy() {
+    let mut log = written_on_n2(db("move"));
+    log.ok(report_unnamed(N2, DERIVED));
+    let group = Group::around(&log.state.intent, ["data".to_owned()].into(), N2);
+    assert_eq!(Vec::from_iter(group.volumes), ["data", DERIVED]);
+}
+
+#[test]
+fn a_forgotten_volume_frees_its_slot_on_workers_too() {
+    let mut log = written_on_n2(mounting("db", &[], stay_all()));
+    let mut on_worker = (*log.state.intent()).clone();
+    let forget = Command::Volumes(VolumeChange::Forget {
+        volume: DERIVED.into(),
+        node: N2,
+    });
+    for command in [
+        report_unnamed(N2, DERIVED),
+        setting(&log, "volumes", "stay"),
+        down(N2, true),
+        forget,
+    ] {
+        let before = log.state.intent();
+        log.ok(command);
+        assert!(on_worker.apply(before.delta_to(&log.state.intent)));
+        assert_eq!(on_worker.fields, log.state.intent.fields);
+    }
+    assert!(log.state.intent.fields.cluster.unnamed_volumes.is_empty());
+    assert_eq!(runs_on(&log).len(), 1);
+}
+
+#[test]
+fn data_that_the_services_own_move_leaves_behind_is_no_problem() {
+    for (spec, accepted) in [(json!({}), false), (json!({"volumes": "move"}), true)] {
+        let mut log = written_on_n2(mounting("db", &["data"], spec));
+        log.ok(down(N2, true));
+        survey(&mut log);
+
+        let notices = volumes::all_left_behind(&log.state.intent);
+        assert_eq!(Vec::from_iter(notices.iter().map(|notice| notice.accepted)), [accepted]);
+        let problem = volumes::left_behind(&log.state.intent, &name("db"), log.service("db"));
+        assert_eq!(problem.is_none(), accepted);
+    }
+}
+
+#[test]
+fn a_volume_from_compose_keeps_its_target_after_a_removal_in_format_5() {
+    let random = "ab".repeat(32);
+    let mount = json!({"source": random, "target": "/data/", "labels": {crate::STACK_LABEL: "shop"}});
+    for (is_finished, target) in [(false, None), (true, Some("/data"))] {
+        let mut log = written_on_n2(service_from("db", json!({"run": {"image": "db", "mounts": [mount]}})));
+        if is_finished {
+            log.ok(format_of(&log, model::task_data::RELEASE));
+        }
+        log.ok(remove_db());
+
+        let copy = volumes::recorded(&log.state.intent).remove(0);
+        assert_eq!(copy.former_users, Some([name("db")].into()));
+        assert_eq!(copy.unnamed_target.as_deref(), target);
+    }
+}
+
+#[test]
+fn stay_all_waits_for_format_5() {
+    let mut log = Log::new(0);
+    log.ok(format_of(&log, model::Release(0, 4)));
+    let commands = [
+        mounting("db", &[], stay_all()),
+        setting(&log, "volumes", "stay-all"),
+        report_unnamed(N1, DERIVED),
+    ];
+    for command in &commands {
+        let refusal = upgrade::check_command(&log.state, &Facts::default(), command).unwrap_err();
+        assert_eq!(refusal.hint, "netctl cluster upgrade --finish");
+    }
+}
+
+fn format_of(log: &Log, release: model::Release) -> Command {
+    let before = &*log.state.intent.fields.cluster;
+    let mut after = before.clone();
+    after.format = Some(release);
+    Command::SetFields {
+        patch: model::fields::ObjectPatch::Cluster(model::fields::Patch::between(before, &after)),
+        command: None,
+    }
+}

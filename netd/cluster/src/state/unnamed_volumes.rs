@@ -1,0 +1,162 @@
+//! Changes of the record of unnamed volumes, and of what `stay-all` knows about binds.
+
+use std::collections::BTreeSet;
+
+use model::{
+    Name, NodeId, ServiceSpec, format,
+    register::{CopyState, UnnamedVolume},
+    task_data::{self, is_random_name, mount_at, normalize_target},
+};
+
+use super::{CommandRefusal, State, volumes::assign};
+use crate::{
+    STACK_LABEL,
+    volumes::{self, UnnamedUse, Use},
+};
+
+/// Most unnamed volumes of one slot. It bounds what a node can add to the log.
+const MAX_PER_SLOT: usize = 64;
+
+impl State {
+    pub(super) fn record_inventory(
+        &mut self,
+        index: u64,
+        node: NodeId,
+        unnamed: &[UnnamedUse],
+        binds: &[Use],
+        unbound: &BTreeSet<String>,
+    ) -> Result<(), CommandRefusal> {
+        self.node(node)?;
+        for found in unnamed {
+            self.record_unnamed(index, node, found, unbound)?;
+        }
+        for bind in binds {
+            self.record_bind(index, node, bind, unbound.contains(&bind.volume));
+        }
+        Ok(())
+    }
+
+    fn record_unnamed(
+        &mut self,
+        index: u64,
+        node: NodeId,
+        found: &UnnamedUse,
+        unbound: &BTreeSet<String>,
+    ) -> Result<(), CommandRefusal> {
+        let Some(service) = self
+            .intent
+            .services
+            .get(&found.service)
+            .filter(|_| self.may_record(found))
+        else {
+            return Ok(());
+        };
+        let mount = mount_at(&service.template(found.slot).0.run().mounts, &found.target);
+        let volume = UnnamedVolume::new(found.volume.clone(), mount.is_none());
+        let used = Use {
+            service: found.service.clone(),
+            slot: found.slot,
+            volume: found.volume.clone(),
+            writes: mount.is_none_or(|mount| !mount.read_only),
+        };
+
+        self.record_uses(index, node, &[used], unbound)?;
+        self.set_unnamed(index, &found.service, found.slot, &found.target, volume);
+        Ok(())
+    }
+
+    /// The first volume at a target has the slot's data, so a later report never replaces it.
+    fn may_record(&self, found: &UnnamedUse) -> bool {
+        let of_slot = volumes::unnamed_of_slot(&self.intent, &found.service, found.slot);
+        if let Some(recorded) = of_slot.and_then(|targets| targets.get(&found.target)) {
+            return recorded.name == found.volume;
+        }
+
+        let record = self.intent.register().volumes.get(&found.volume);
+        let copies = record.into_iter().flat_map(|record| record.copies.values());
+        let is_foreign = copies
+            .flat_map(|copy| copy.users.keys())
+            .any(|user| *user != found.service);
+        found.is_plausible() && !is_foreign && of_slot.is_none_or(|targets| targets.len() < MAX_PER_SLOT)
+    }
+
+    /// Records nothing for a volume that the register lacks, since its entry would never be removed.
+    fn set_unnamed(&mut self, index: u64, service: &Name, slot: u32, target: &str, volume: UnnamedVolume) {
+        let recorded = volumes::unnamed_of_slot(&self.intent, service, slot).and_then(|targets| targets.get(target));
+        if recorded == Some(&volume) || !self.intent.register().volumes.contains_key(&volume.name) {
+            return;
+        }
+        let slots = self
+            .change(index)
+            .fields
+            .cluster
+            .unnamed_volumes
+            .or_default(service.clone());
+        slots.entry(slot).or_default().insert(target.to_owned(), volume);
+    }
+
+    /// Unlike `VolumeChange::Used`, this corrects a copy that was recorded before its node had examined the path.
+    fn record_bind(&mut self, index: u64, node: NodeId, bind: &Use, is_unbound: bool) {
+        let slots = self.intent.slots(&bind.service, node);
+        if !slots.is_some_and(|slots| slots.contains(bind.slot)) {
+            return;
+        }
+
+        self.edit_volume(index, &bind.volume, |record| {
+            assign(record, bind, node);
+            if let Some(copy) = record.copies.get_mut(&node).filter(|_| is_unbound) {
+                copy.users.remove(&bind.service);
+                if copy.users.is_empty() {
+                    copy.state = CopyState::Unbound;
+                }
+            }
+        });
+    }
+
+    /// Call it when the register has lost the last copy of `volume`.
+    pub(super) fn forget_unnamed(&mut self, index: u64, volume: &str) {
+        let recorded = self.intent.fields.cluster.unnamed_volumes.clone();
+        for (service, slots) in &recorded {
+            if !slots.values().flatten().any(|(_, unnamed)| unnamed.name == volume) {
+                continue;
+            }
+            let mut slots = slots.clone();
+            slots.retain(|_, targets| {
+                targets.retain(|_, unnamed| unnamed.name != volume);
+                !targets.is_empty()
+            });
+
+            let all = &mut self.change(index).fields.cluster.unnamed_volumes;
+            if slots.is_empty() {
+                all.remove(service);
+            } else {
+                all.insert(service.clone(), slots);
+            }
+        }
+    }
+
+    /// A new service gets the unnamed volumes of an earlier one of its name only with `stay-all`. Otherwise it starts
+    /// with empty ones, as on Swarm, and the earlier ones remain as ordinary volumes.
+    pub(super) fn drop_inherited_unnamed(&mut self, index: u64, service: &Name, spec: &ServiceSpec) {
+        let has_some = self.intent.fields.cluster.unnamed_volumes.contains_key(service);
+        if has_some && !volumes::keeps_unnamed(&self.intent, spec) {
+            self.change(index).fields.cluster.unnamed_volumes.remove(service);
+        }
+    }
+
+    /// Records where a removed service mounted the unnamed volumes that it took over from Compose. They have random
+    /// names, so nothing else would lead the next deployment to them.
+    pub(super) fn remember_taken_over(&mut self, index: u64, service: &Name, spec: &ServiceSpec) {
+        if format::of(&self.intent) < task_data::RELEASE {
+            return;
+        }
+        for mount in &spec.run().mounts {
+            // An external volume lacks the label. Its name is in the file.
+            if is_random_name(&mount.source) && mount.labels.contains_key(STACK_LABEL) {
+                let volume = UnnamedVolume::new(mount.source.clone(), true);
+                // netctl takes such a volume over only for a single replica.
+                self.set_unnamed(index, service, 1, &normalize_target(&mount.target), volume);
+            }
+        }
+    }
+}
