@@ -78,6 +78,8 @@ struct Extras {
     upgrade: Option<String>,
     outages: Vec<model::api::NodeOutage>,
     bypassed: Vec<model::api::BypassedRules>,
+    /// Lines about data that services with `--volumes move` have left behind.
+    left_data: String,
 }
 
 async fn fetch_summary(cx: &Context) -> Result<StatusSummary, ApiError> {
@@ -126,6 +128,14 @@ async fn fetch(cx: &Context) -> Result<(Status, Extras), ApiError> {
         },
         upgrade: upgrade::reminder(cx).await?,
         outages: node::outages(cx).await,
+        left_data: match status
+            .services
+            .iter()
+            .any(|view| view.service.spec.fields.volumes.is_some())
+        {
+            true => super::volume::notes_on_left_data(cx, |_| true).await,
+            false => String::new(),
+        },
         // Only the leader knows, and the status says so if that is away.
         bypassed: match status.converged {
             Some(_) => datapath::bypassed_rules(cx).await.unwrap_or_default(),
@@ -303,6 +313,9 @@ fn problems(text: &mut String, s: &Status, extras: &Extras, out: Output) {
             "\nwarning: {}\n",
             paint(&finding.reason, Tone::Warn, out.color)
         ));
+    }
+    if !extras.left_data.is_empty() {
+        text.push_str(&format!("\n{}", extras.left_data));
     }
     let all = trouble(s);
     if !all.is_empty() {

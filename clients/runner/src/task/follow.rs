@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use model::{
-    api::{TaskState, TaskStatus},
+    api::{TaskDetails, TaskState, TaskStatus},
     spec::lead_elsewhere,
 };
 
@@ -30,19 +30,25 @@ impl TaskOrder {
         let (Some(had), Some(has)) = (&self.task.published, &new.task.published) else {
             return false;
         };
-        // It only decides when a task may start.
-        let mut details = new.task.details.clone();
-        details.data_writer.clone_from(&self.task.details.data_writer);
-
         (&self.task.command, &self.task.env) == (&new.task.command, &new.task.env)
             && self.task.run.runs_like(&new.task.run)
             && self.task.docker_networks == new.task.docker_networks
             && self.task.swarm_containers == new.task.swarm_containers
             && self.task.ids == new.task.ids
-            && self.task.details == details
+            && lasting_details(self) == lasting_details(new)
             && made_from(self) == made_from(new)
             && !lead_elsewhere(had, has)
     }
+}
+
+/// The details that only a restart can change. A running task has its unnamed volumes, whether netd keeps them or not.
+fn lasting_details(order: &TaskOrder) -> TaskDetails {
+    let mut details = (*order.task.details).clone();
+    details.keeps_unnamed_volumes = false;
+    details.unnamed_volumes.clear();
+    // It only decides when a task may start.
+    details.data_writer = None;
+    details
 }
 
 impl Task {
