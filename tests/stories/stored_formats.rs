@@ -82,6 +82,8 @@ const NAMED_ANSWERS: &[(&str, &[&str])] = &[
         &["db:5432", r#""shop_net":{"policy_in":"audit","policy_out":"enforce"}"#],
     ),
 ];
+/// Since format 5.
+const ALL_DATA: &[Asked] = &[("service inspect keeps -o json", &["/spec"])];
 const NODE_FIELDS: &[Asked] = &[
     ("node inspect n2 -o json", &["/access"]),
     (
@@ -154,6 +156,10 @@ fn has_named_facts(format: &Path) -> bool {
     has_fields(format) && !format.ends_with("3")
 }
 
+fn keeps_all_data(format: &Path) -> bool {
+    has_named_facts(format) && !format.ends_with("4")
+}
+
 fn same_answers(host: &Host, format: &Path, asked: &[&[Asked]]) -> anyhow::Result<()> {
     let mut then: Value = serde_json::from_slice(&fs::read(format.join("told.json"))?)?;
     let recovery: Value = serde_json::from_str(&http(&host.socket(), "GET", RECOVERY, None, "")?.1)?;
@@ -167,7 +173,9 @@ fn same_answers(host: &Host, format: &Path, asked: &[&[Asked]]) -> anyhow::Resul
     let records = if has_records(format) { RECORDS } else { &[] };
     let fields = if has_fields(format) { FIELDS } else { &[] };
     let named = if has_named_facts(format) { NAMED_FACTS } else { &[] };
-    for (asked, parts) in asked.iter().copied().chain([newer, records, fields, named]).flatten() {
+    let all_data = if keeps_all_data(format) { ALL_DATA } else { &[] };
+    let of_format = [newer, records, fields, named, all_data];
+    for (asked, parts) in asked.iter().copied().chain(of_format).flatten() {
         for part in *parts {
             let then = &then[*asked][*part];
             let now = told(host, asked, part)?.unwrap_or_default();
@@ -197,6 +205,9 @@ fn as_written(host: &Host, format: &Path, asked: &[&[Asked]]) -> anyhow::Result<
             "acme-ca is lost"
         );
     }
+    if keeps_all_data(format) {
+        has_fields_of_format_5(host)?;
+    }
     if !format.ends_with("1") {
         eventually(
             "the secret to reach the job's second task",
@@ -212,6 +223,54 @@ fn as_written(host: &Host, format: &Path, asked: &[&[Asked]]) -> anyhow::Result<
         )?;
     }
     Ok(())
+}
+
+fn has_fields_of_format_5(host: &Host) -> anyhow::Result<()> {
+    let setting = host.netctl("cluster inspect -f key=volumes")?.ok()?.stdout;
+    ensure!(setting.contains(" stay-all "), "{setting}");
+    let register = tests::managers::fresh(host, "/v1/volumes/register")?;
+    ensure!(register.contains(r#""unnamed_target":"/mnt""#), "{register}");
+
+    // No route shows this field, but every node stores its intent.
+    eventually("the older sharers in the intent", Duration::from_secs(20), || {
+        let has_them = |file| {
+            let view = fs::read_to_string(host.folder().join(file));
+            view.is_ok_and(|view| view.contains(r#""older_sharers":{"twin1":"#))
+        };
+        Ok(has_them("state/intent.json") || has_them("state/intent-changes.json"))
+    })
+    .map(drop)
+}
+
+/// Finishes the upgrade of a cluster in which two services share their files, and then keeps an unnamed volume.
+fn set_fields_of_format_5(host: &Host) -> anyhow::Result<()> {
+    for name in ["twin1", "twin2"] {
+        let mount = "--mount type=volume,source=shared,target=/mnt";
+        host.netctl(&format!(
+            "service create {name} --replicas 0 {mount} -d -- sleep 1000000"
+        ))?
+        .ok()?;
+    }
+    // A node lists such pairs at its first start with release 0.5.
+    eventually("both in the view on disk", Duration::from_secs(20), || {
+        let has_both = |file| fs::read_to_string(host.folder().join(file)).is_ok_and(|view| view.contains("twin2"));
+        Ok(has_both("state/intent.json") || has_both("state/intent-changes.json"))
+    })?;
+    host.stop_netd()?;
+    fs::remove_file(host.folder().join("state/older-sharers.json"))?;
+    host.start_netd()?;
+    eventually("the upgrade to finish", Duration::from_secs(20), || {
+        Ok(host.netctl("cluster upgrade --finish")?.success())
+    })?;
+
+    host.start_runner()?;
+    host.netctl("service create keeps --volumes stay-all --mount type=volume,target=/mnt -- sleep 1000000")?
+        .ok()?;
+    eventually("the volume in the register", Duration::from_secs(20), || {
+        Ok(tests::managers::fresh(host, "/v1/volumes/register")?.contains("/mnt"))
+    })?;
+    host.netctl("service scale keeps=0")?.ok()?;
+    host.stop_runner().map(drop)
 }
 
 /// Creates a secret, a config, and a job with them whose first task has completed.
@@ -408,7 +467,7 @@ fn what_an_older_release_wrote_opens_whole() {
             );
             n1.netctl("service scale db=2 --detach")?.ok()?;
             let upgrade: Value = n1.netctl("cluster upgrade -o json")?.json()?;
-            ensure!(upgrade["finished"] == has_named_facts(&format), "{upgrade}");
+            ensure!(upgrade["finished"] == keeps_all_data(&format), "{upgrade}");
             Ok(())
         });
     }
@@ -487,9 +546,12 @@ fn write() {
     in_lab("formats-write", 2, |lab| {
         let n1 = lab.host("n1")?;
         n1.start_netd()?;
+        // The certificates must still be valid years later, and the log must have a snapshot.
+        let settings = "--set cert-expiry=87600h --set snapshot-interval=10 --set format=0.4";
+        n1.netctl(&format!("cluster init --advertise-addr eth0 {settings}"))?
+            .ok()?;
+        set_fields_of_format_5(n1)?;
         for line in [
-            // The certificates must still be valid years later, and the log must have a snapshot.
-            "cluster init --advertise-addr eth0 --set cert-expiry=87600h --set snapshot-interval=10",
             "network create app --subnet 10.77.0.0/16 --ipv6",
             "network create back --internal",
             "node label n1 zone=a",
@@ -516,6 +578,7 @@ fn write() {
         })?;
         // These commands stay in the log, after the snapshot.
         set_container_fields(n1)?;
+        n1.netctl("cluster update volumes=stay-all")?.ok()?;
         let labels = r#"{"labels":{"late":"yes"},"annotations":{"late":"too"}}"#;
         ensure!(http(&n1.socket(), "PATCH", "/v1/secrets/key", None, labels)?.0 == 200);
         let mut said = json!({});
@@ -526,6 +589,7 @@ fn write() {
             RECORDS,
             FIELDS,
             NAMED_FACTS,
+            ALL_DATA,
             NODE_RECORD,
             NODE_FIELDS,
         ]

@@ -17,7 +17,9 @@ use tests::{
 };
 
 /// The flag with which a new cluster admits the old programs.
-const OLD_FORMAT: &str = "--set format=0.3";
+const OLD_FORMAT: &str = "--set format=0.4";
+/// A command that needs today's format.
+const NEW_FEATURE: &str = "service create new --volumes stay-all";
 
 #[test]
 #[ignore = "needs old programs: cargo xtask test --old-release REV"]
@@ -58,7 +60,7 @@ fn a_new_worker_works_with_old_managers() {
         form(lab, &["n1", "n2"], 2)?;
         let n3 = lab.host("n3")?;
         n3.netctl("network create x")?.ok()?;
-        for line in ["cluster upgrade --finish", "service create y --behaviour swarm"] {
+        for line in ["cluster upgrade --finish", NEW_FEATURE] {
             let refused = n3.netctl(line)?;
             ensure!(
                 refused.code == 1 && refused.stderr.contains("cluster upgrade --finish"),
@@ -132,7 +134,7 @@ fn the_old_netctl_keeps_its_exit_codes() {
     in_lab("old-codes", 1, |lab| {
         let n1 = lab.host("n1")?;
         lab.form_cluster()?;
-        n1.netctl("service create new --behaviour swarm")?.ok()?;
+        n1.netctl(NEW_FEATURE)?.ok()?;
         n1.use_programs(Some(&old_programs()?))?;
         for (line, code) in [
             ("network create app", 0),
@@ -149,7 +151,7 @@ fn the_old_netctl_keeps_its_exit_codes() {
             ensure!(output.code == code, "{output:?}");
         }
         n1.use_programs(None)?;
-        ensure!(tests::inspect_service(n1, "new")?.service.spec.follows_swarm());
+        ensure!(tests::inspect_service(n1, "new")?.service.spec.fields.stay_all);
         Ok(())
     });
 }

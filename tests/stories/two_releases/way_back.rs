@@ -7,9 +7,11 @@ use lab::{Host, Lab, eventually};
 use serde_json::{Value, json};
 use tests::load::{Datagrams, Load};
 use tests::managers::{SETTLED, all_reached, http, leader};
-use tests::{SERVICE, create_app_network, desired_tasks, in_lab, inspect_service};
+use tests::{SERVICE, address_kept, create_app_network, desired_tasks, in_lab, inspect_service};
 
-use super::{OLD_FORMAT, change_and_remove, create_and_publish, form, old_programs, read_everywhere, start_netd};
+use super::{
+    NEW_FEATURE, OLD_FORMAT, change_and_remove, create_and_publish, form, old_programs, read_everywhere, start_netd,
+};
 
 /// Long enough for both rounds through four nodes with debug programs.
 const LOAD_SECONDS: u32 = 100;
@@ -51,8 +53,47 @@ fn an_upgrade_and_a_downgrade_keep_tasks_and_connections() {
         late.use_programs(Some(&old_programs()?))?;
         start_netd(late, true)?;
         let refused = late.join(n1, &n1.join_token()?)?;
-        ensure!(refused.stderr.contains("needs 0.4 or newer"), "{refused:?}");
+        ensure!(refused.stderr.contains("needs 0.5 or newer"), "{refused:?}");
         Ok(())
+    });
+}
+
+/// Such a cluster still has the format of 0.3, which is older than any of its nodes.
+#[test]
+#[ignore = "needs old programs: cargo xtask test --old-release REV"]
+fn a_cluster_that_never_finished_its_last_upgrade_is_upgraded_too() {
+    in_lab("unfinished", 2, |lab| {
+        let (n1, n2) = (lab.host("n1")?, lab.host("n2")?);
+        let old = old_programs()?;
+        for node in lab.nodes() {
+            node.use_programs(Some(&old))?;
+        }
+        lab.form_cluster_with("--set format=0.3")?;
+        create_app_network(n1)?;
+        create_and_publish(lab, n1)?;
+
+        // The manager goes to the new release, back, and forth again. The worker follows last.
+        for (node, programs) in [(n1, None), (n1, Some(old.as_path())), (n1, None), (n2, None)] {
+            install(node, programs)?;
+            n1.sees_ready(2, SETTLED)?;
+            n1.netctl(&format!("node label n2 programs={}", programs.is_some()))?
+                .ok()?;
+            let upgrade: Value = n1.netctl("cluster upgrade -o json")?.json()?;
+            ensure!(upgrade["format"] == "0.3", "{upgrade}");
+            address_kept(lab.client()?, None, &format!("--to {} -n 20", n2.at(80)))?;
+        }
+
+        let needs_format_4 = "service create newer --behaviour swarm";
+        for line in [needs_format_4, NEW_FEATURE] {
+            let refused = n1.netctl(line)?;
+            ensure!(refused.stderr.contains("cluster upgrade --finish"), "{refused:?}");
+        }
+        eventually("the upgrade to finish", SETTLED, || {
+            Ok(n1.netctl("cluster upgrade --finish")?.ok()?.success())
+        })?;
+        n1.netctl(needs_format_4)?.ok()?;
+        n1.netctl(NEW_FEATURE)?.ok()?;
+        change_and_remove(lab, n1)
     });
 }
 
@@ -70,7 +111,7 @@ fn a_backup_leads_back_from_a_finished_upgrade() {
         for line in [
             &*format!("cluster backup {files}"),
             "cluster upgrade --finish",
-            "service create new --behaviour swarm",
+            NEW_FEATURE,
             "cluster leave --force",
         ] {
             n1.netctl(line)?.ok()?;
@@ -132,7 +173,7 @@ fn use_as_before(manager: &Host) -> anyhow::Result<()> {
     eventually("a task to end for good", SETTLED, || {
         Ok(inspect_service(manager, "once")?.complete == 1)
     })?;
-    let refused = manager.netctl("service create new --behaviour swarm")?;
+    let refused = manager.netctl(NEW_FEATURE)?;
     ensure!(refused.stderr.contains("cluster upgrade --finish"), "{refused:?}");
     for round in 0..12 {
         manager.netctl(&format!("node label n1 round={round}"))?.ok()?;

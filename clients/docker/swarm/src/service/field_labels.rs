@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use model::{
-    Name, ServiceSpec,
+    Name, Release, ServiceSpec,
     data_sharing::SHARE_LABEL,
     format::FINISH,
     spec::{MountKind, VolumePolicy},
@@ -59,15 +59,26 @@ fn follow_label(spec: &mut ServiceSpec, key: &str, text: Option<String>) -> Resu
     })
 }
 
-/// Takes back the fields of release 0.4 that [`follow_labels`] has set for unchanged labels, since a cluster in the
-/// format of 0.3 would refuse the whole update. Returns a warning for each.
-pub(super) fn postpone_unchanged(spec: &mut ServiceSpec, stored: &ServiceSpec) -> Vec<String> {
+/// Takes back the fields that [`follow_labels`] has set for unchanged labels, if a cluster in this `format` would refuse
+/// the whole update for them. Returns a warning for each.
+pub(super) fn postpone_unchanged(spec: &mut ServiceSpec, stored: &ServiceSpec, format: Release) -> Vec<String> {
     let mut postponed = Vec::new();
     let is_unchanged = |spec: &ServiceSpec, key| label(spec, &[key]) == label(stored, &[key]);
-    if is_unchanged(spec, "netd.volumes") && spec.fields.volumes.take().is_some() {
+
+    let volumes_need = if spec.fields.stay_all {
+        Release(0, 5)
+    } else {
+        Release(0, 4)
+    };
+    if is_unchanged(spec, "netd.volumes") && spec.fields.volumes.is_some() && format < volumes_need {
+        spec.fields.volumes = None;
+        spec.fields.stay_all = false;
         postponed.push("netd.volumes");
     }
-    if is_unchanged(spec, "netd.stop-when-cut-off") && spec.fields.stop_when_cut_off_ms.take().is_some() {
+
+    let stops_when_cut_off = spec.fields.stop_when_cut_off_ms.is_some();
+    if is_unchanged(spec, "netd.stop-when-cut-off") && stops_when_cut_off && format < Release(0, 4) {
+        spec.fields.stop_when_cut_off_ms = None;
         postponed.push("netd.stop-when-cut-off");
     }
 
@@ -231,6 +242,24 @@ mod tests {
                 message.contains(&format!("label netd.{key}: \"service:\" is not")),
                 "{message}"
             );
+        }
+    }
+
+    #[test]
+    fn an_unchanged_label_waits_for_the_format_that_it_needs() {
+        for (value, format, is_postponed) in [
+            ("stay", Release(0, 3), true),
+            ("stay", Release(0, 4), false),
+            ("stay-all", Release(0, 4), true),
+            ("stay-all", Release(0, 5), false),
+        ] {
+            let stored: ServiceSpec = serde_json::from_value(json!({"labels": {"netd.volumes": value}})).unwrap();
+            let mut spec = stored.clone();
+            follow_labels(&mut spec, Some(&stored)).unwrap();
+
+            let warnings = postpone_unchanged(&mut spec, &stored, format);
+            assert_eq!(spec == stored, is_postponed, "{value} in {format}");
+            assert_eq!(warnings.len(), usize::from(is_postponed));
         }
     }
 

@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use model::{
-    ApiError, Code, Name, PublishMode, ServiceSpec,
+    ApiError, Code, Name, PublishMode, Release, ServiceSpec,
     api::{ChangeAnswer, Replace, ServiceInfo},
+    format,
 };
 use netd_client::Client;
 use serde_json::Value;
@@ -145,7 +146,7 @@ async fn write(
     }
     let of_networks = networks::prepare(netd, &spec, &networks).await?;
     // A cluster in an older format infers it.
-    if stored.is_none() && has_format_4(netd).await? {
+    if stored.is_none() && cluster_format(netd).await? >= Release(0, 4) {
         spec.fields.behaviour = Some(model::spec::Behaviour::Swarm);
     }
     let run = spec.run_mut();
@@ -183,11 +184,11 @@ async fn write(
     })
 }
 
-/// Whether the cluster accepts the stored fields of release 0.4.
-async fn has_format_4(netd: &Client) -> Result<bool, ApiError> {
+/// The newest release whose stored fields the cluster accepts.
+async fn cluster_format(netd: &Client) -> Result<Release, ApiError> {
     match netd.get::<model::api::UpgradeView>("/v1/cluster/upgrade").await {
-        Ok(view) => Ok(model::Release::read(&view.format) >= Some(model::Release(0, 4))),
-        Err(e) if e.code == Code::NotFound => Ok(false),
+        Ok(view) => Ok(Release::read(&view.format).unwrap_or(format::UNNAMED)),
+        Err(e) if e.code == Code::NotFound => Ok(format::UNNAMED),
         Err(e) => Err(e),
     }
 }
@@ -215,9 +216,9 @@ async fn specification(
     let Doubts { serious, mut warnings } = doubts::find(swarm, &spec, stored, &nodes);
     if let Some(stored) = stored
         && spec.fields != stored.spec.fields
-        && !has_format_4(netd).await?
     {
-        warnings.extend(field_labels::postpone_unchanged(&mut spec, &stored.spec));
+        let format = cluster_format(netd).await?;
+        warnings.extend(field_labels::postpone_unchanged(&mut spec, &stored.spec, format));
     }
     match serious.first() {
         Some(refusal) if !lenient => Err(Error::invalid_argument(refusal)),
