@@ -22,7 +22,7 @@ pub(super) fn story(lab: &Lab) -> Result<()> {
     pause_all_but_n2(lab)?;
     create(n1, "unnamed", "type=volume,target=/mnt")?;
     create(n1, "bound", &format!("type=bind,source={DISK}/rows,target=/mnt"))?;
-    create(n1, "piped", &format!("type=bind,source={DISK}/pipe,target=/etc/passwd"))?;
+    create(n1, "piped", &format!("type=bind,source={DISK}/pipe,target=/etc/shells"))?;
     n1.netctl("node activate n1")?.ok()?;
     for name in ["unnamed", "bound"] {
         in_task(n1, &format!("{name}.1"), "echo row >/mnt/rows")?;

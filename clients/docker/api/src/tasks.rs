@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use model::api::LeftBehind;
+use model::{Name, api::LeftBehind};
 use netd_swarm::{Filters, task::FILTERS};
 
 use crate::{
@@ -23,8 +23,7 @@ pub(crate) async fn list(api: &Api, request: Request) -> Answer {
 
     // The stored lists have no notices.
     if let ([service], []) = (filters.values("service"), filters.values("node"))
-        && let Ok(info) = cluster.docker_tasks().service(service)
-        && notices.iter().all(|notice| notice.service != info.name)
+        && !has_notice(&notices, &cluster.docker_tasks().service(service)?.name)
     {
         return Ok(Response::bytes(
             200,
@@ -51,6 +50,10 @@ pub(crate) async fn inspect(api: &Api, term: &str) -> Answer {
     let mut task = cluster.docker_tasks().find(term)?;
     task.add_notice(&notices);
     Ok(Response::ok(&cluster.docker_tasks().to_docker(&task, &*cluster)))
+}
+
+fn has_notice(notices: &[LeftBehind], service: &Name) -> bool {
+    notices.iter().any(|notice| notice.service == *service)
 }
 
 /// The tasks that go on without their data. While netd gives no answer, its last one counts.
