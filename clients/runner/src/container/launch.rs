@@ -253,7 +253,9 @@ impl Engine {
         if log_driver(&start.order.task.run, &info) == "json-file" {
             self.learn_log_options(&info, &image.id).await?;
         }
-        if written_mounts(&start.order.task.run).next().is_some() {
+        let task = &start.order.task;
+        let has_kept_volumes = task.details.keeps_unnamed_volumes || !task.details.unnamed_volumes.is_empty();
+        if has_kept_volumes || written_mounts(&task.run).next().is_some() {
             // A failure is none of this task, so it must not count towards the restart policy.
             self.remove_strays().await.map_err(|e| match e {
                 DockerError::Away(_) => e.into(),
