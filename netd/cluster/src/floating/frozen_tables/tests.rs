@@ -39,6 +39,7 @@ fn set_task(view: &mut ChangingView, service: &str, node: u8, state: Option<Endp
         listening: vec![(Proto::Tcp, 8080)],
         ipv4_only: false,
         awaits_ack: false,
+        probe_key: None,
         extras: Default::default(),
     });
     let row = Row {
