@@ -231,15 +231,7 @@ fn has_fields_of_format_5(host: &Host) -> anyhow::Result<()> {
     let register = tests::managers::fresh(host, "/v1/volumes/register")?;
     ensure!(register.contains(r#""unnamed_target":"/mnt""#), "{register}");
 
-    // No route shows this field, but every node stores its intent.
-    eventually("the older sharers in the intent", Duration::from_secs(20), || {
-        let has_them = |file| {
-            let view = fs::read_to_string(host.folder().join(file));
-            view.is_ok_and(|view| view.contains(r#""older_sharers":{"twin1":"#))
-        };
-        Ok(has_them("state/intent.json") || has_them("state/intent-changes.json"))
-    })
-    .map(drop)
+    wait_for_stored_intent(host, r#""older_sharers":{"twin1":"#)
 }
 
 /// Finishes the upgrade of a cluster in which two services share their files, and then keeps an unnamed volume.
@@ -252,10 +244,7 @@ fn set_fields_of_format_5(host: &Host) -> anyhow::Result<()> {
         .ok()?;
     }
     // A node lists such pairs at its first start with release 0.5.
-    eventually("both in the view on disk", Duration::from_secs(20), || {
-        let has_both = |file| fs::read_to_string(host.folder().join(file)).is_ok_and(|view| view.contains("twin2"));
-        Ok(has_both("state/intent.json") || has_both("state/intent-changes.json"))
-    })?;
+    wait_for_stored_intent(host, "twin2")?;
     host.stop_netd()?;
     fs::remove_file(host.folder().join("state/older-sharers.json"))?;
     host.start_netd()?;
@@ -271,6 +260,21 @@ fn set_fields_of_format_5(host: &Host) -> anyhow::Result<()> {
     })?;
     host.netctl("service scale keeps=0")?.ok()?;
     host.stop_runner().map(drop)
+}
+
+/// Stops a worker's netd, and waits until the log says so.
+fn record_outage(manager: &Host, worker: &Host) -> anyhow::Result<()> {
+    worker.stop_netd()?;
+    wait_for_stored_intent(manager, r#""outage":"#)
+}
+
+/// For the fields that no route shows.
+fn wait_for_stored_intent(host: &Host, text: &str) -> anyhow::Result<()> {
+    let has_text = |file| fs::read_to_string(host.folder().join(file)).is_ok_and(|view| view.contains(text));
+    eventually(&format!("{text} in the view on disk"), Duration::from_secs(30), || {
+        Ok(has_text("state/intent.json") || has_text("state/intent-changes.json"))
+    })
+    .map(drop)
 }
 
 /// Creates a secret, a config, and a job with them whose first task has completed.
@@ -571,6 +575,7 @@ fn write() {
         set_network_fields(n1, lab.host("n2")?)?;
         set_data_fields(n1)?;
         set_access_fields(n1)?;
+        record_outage(n1, lab.host("n2")?)?;
         force_snapshot(n1)?;
         eventually("the last view on disk", Duration::from_secs(60), || {
             let has_job = |file| fs::read_to_string(n1.folder().join(file)).is_ok_and(|view| view.contains("ran_on"));

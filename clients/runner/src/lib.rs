@@ -30,6 +30,7 @@ mod socket;
 mod stop_request;
 mod supervisor;
 mod task;
+mod unnamed_volumes;
 mod vitals;
 
 use std::{path::PathBuf, process::ExitCode, time::Duration};

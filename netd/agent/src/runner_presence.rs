@@ -47,6 +47,8 @@ pub struct Runners {
 #[derive(Debug, Clone)]
 pub(crate) struct RunnerState {
     problems: Vec<String>,
+    /// Why netd keeps some tasks from this runner.
+    withholding: Option<String>,
     connections: usize,
     /// Without connections, it is missing from then on.
     deadline: Instant,
@@ -80,6 +82,7 @@ impl Runners {
             states.retain(|_, state| !state.is_missing(now));
             let new = RunnerState {
                 problems: Vec::new(),
+                withholding: None,
                 connections: 0,
                 deadline: now,
             };
@@ -118,7 +121,9 @@ impl Runners {
     }
 
     pub(crate) fn problems(&self) -> Vec<String> {
-        self.states.borrow().values().flat_map(|s| s.problems.clone()).collect()
+        let states = self.states.borrow();
+        let all = states.values().flat_map(|s| s.problems.iter().chain(&s.withholding));
+        all.cloned().collect()
     }
 
     /// Notifies when a runner connects, disconnects, has other problems or describes another engine.
@@ -142,12 +147,23 @@ impl Runners {
     }
 }
 
+impl RunnerGuard {
+    /// Shows among the node's problems why netd keeps tasks from this runner, until the next call or the runner's end.
+    pub fn set_withholding(&self, why: Option<String>) {
+        self.0.states.send_if_modified(|states| {
+            let changed = states.get_mut(&self.1).filter(|state| state.withholding != why);
+            changed.map(|state| state.withholding = why).is_some()
+        });
+    }
+}
+
 impl Drop for RunnerGuard {
     fn drop(&mut self) {
         self.0.states.send_modify(|states| {
             if let Some(state) = states.get_mut(&self.1) {
                 state.connections = state.connections.saturating_sub(1);
                 state.problems.clear();
+                state.withholding = None;
                 state.deadline = Instant::now() + MISSING_AFTER;
             }
         });
@@ -157,6 +173,18 @@ impl Drop for RunnerGuard {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn withheld_tasks_are_a_problem_until_their_runner_goes() {
+        let runners = Runners::default();
+        let old_runner = runners.register(None);
+        old_runner.set_withholding(Some("too old".into()));
+        runners.set_problems(&None, &["its own".into()]);
+        assert_eq!(runners.problems(), ["its own", "too old"]);
+
+        drop(old_runner);
+        assert!(runners.problems().is_empty());
+    }
 
     #[test]
     fn a_runner_is_missed_by_name_after_a_while_and_not_during_a_restart() {

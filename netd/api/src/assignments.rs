@@ -49,7 +49,7 @@ pub(crate) struct RunnerWatch {
     /// Whether a slot waits for an endpoint to go whose row does not count.
     awaits_detach: bool,
     /// A caller that may only read is no runner.
-    _presence: Option<RunnerGuard>,
+    presence: Option<RunnerGuard>,
 }
 
 impl RunnerWatch {
@@ -57,7 +57,7 @@ impl RunnerWatch {
         let plain_tasks_only = name.is_none();
         let runner = name.filter(|name| name.as_str() != ServiceSpec::DEFAULT_RUNNER);
         RunnerWatch {
-            _presence: caller
+            presence: caller
                 .may(CallerRole::Operate)
                 .then(|| runners.register(runner.clone())),
             runner,
@@ -128,6 +128,7 @@ impl RunnerWatch {
         let sent = self.sent.iter().flat_map(|sent| &sent.tasks);
         let sent: BTreeMap<&EndpointId, &Assignment> = sent.map(|task| (&task.id, task)).collect();
         let older_sharers = c.tasks().older_sharers(intent);
+        let mut too_new = None;
         for (name, service, slot) in intent.tasks_on(c.me) {
             let spec = service.template(slot).0;
             let has_newer_name = name.is_newer() || spec.networks.iter().any(Name::is_newer);
@@ -139,6 +140,7 @@ impl RunnerWatch {
             let mut task = assignment(c.me, intent, name, service, slot);
             task.details.data_writer = data_writer::describe(intent, name, service, slot, &older_sharers);
             if self.is_before_0_5 && (task.details.keeps_unnamed_volumes || !task.details.unnamed_volumes.is_empty()) {
+                too_new.get_or_insert(task.id);
                 continue;
             }
             let had = sent.get(&task.id).copied();
@@ -160,6 +162,14 @@ impl RunnerWatch {
                 Some(holder) => drop(self.withheld.insert(task.id, holder)),
                 None => tasks.push(task),
             }
+        }
+        if let Some(presence) = &self.presence {
+            presence.set_withholding(too_new.map(|task| {
+                format!(
+                    "netd-run is older than 0.5, and would lose the unnamed volumes of {task}, so it gets no such task; \
+                     hint: upgrade netd-run, and restart it"
+                )
+            }));
         }
         Assignments {
             revision: intent.revision,
@@ -270,11 +280,7 @@ fn details(task: &TaskContext<'_>) -> TaskDetails {
 /// The newest policy applies, also to a task that an update has not reached yet.
 fn add_unnamed_volumes(task: &TaskContext<'_>, service: &Service, details: &mut TaskDetails) {
     // The additional task of a start-first update ends with the update, and so must its volumes.
-    let is_surge = service
-        .rollout
-        .as_ref()
-        .is_some_and(|rollout| rollout.surge.contains(task.slot));
-    if is_surge || !volumes::can_keep_unnamed(task.spec) {
+    if volumes::is_surge(service, task.slot) || !volumes::can_keep_unnamed(task.spec) {
         return;
     }
     details.keeps_unnamed_volumes = volumes::keeps_unnamed(task.intent, &service.spec);

@@ -8,7 +8,7 @@ use model::{
 };
 use netd_agent::older_sharers;
 
-/// Describes the task of a slot. Returns `None` if it writes to no named volume and no bind.
+/// Describes the task of a slot. Returns `None` if it writes to no named or kept volume, and to no bind.
 pub(crate) fn describe(
     intent: &Intent,
     name: &Name,
@@ -17,7 +17,10 @@ pub(crate) fn describe(
     older_sharers: &older_sharers::Services,
 ) -> Option<Box<DataWriter>> {
     let (template, _) = service.template(slot);
-    data_sharing::written_mounts(template.run()).next()?;
+    let has_kept_volumes = cluster::volumes::unnamed_of_slot(intent, name, slot).is_some();
+    if !has_kept_volumes && data_sharing::written_mounts(template.run()).next().is_none() {
+        return None;
+    }
 
     let mut writer = DataWriter::default();
     writer.created_ms = intent.record(&ObjectKey::Service(name.clone())).created_ms;

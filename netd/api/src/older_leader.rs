@@ -35,7 +35,7 @@ pub(crate) fn check(c: &ClusterMember, req: &Repeatable) -> Result<(), ApiError>
         upgrade::require(&intent, policy::modes::RELEASE, "policy")?;
     }
     if req.path == "/v1/cluster/update" && sets_stay_all(&req.body) {
-        crate::volumes::stay_all::require_format(&intent)?;
+        upgrade::require(&intent, model::task_data::RELEASE, "the policy stay-all")?;
     }
     if req.path.starts_with("/v1/services/") {
         let body: Value = serde_json::from_slice(&req.body).unwrap_or_default();

@@ -9,9 +9,13 @@ use model::{
     api::RecoveryView,
     encryption::{EncryptionPhase, Registration},
     fields::{ObjectPatch, Patch},
+    format,
     register::VolumeRecord,
+    task_data,
 };
 use serde::{Deserialize, Serialize};
+
+use crate::volumes::{UnnamedUse, unnamed_of_slot};
 
 /// A cluster recovered from one survivor or a backup continues at a multiple of this. Its revisions then exceed any
 /// that the lost managers sent.
@@ -36,6 +40,9 @@ pub struct Survivor {
     pub tunnel: Option<Tunnel>,
     /// The other changes since the backup, as sentences.
     pub lost: Vec<String>,
+    /// The slots that mount some of `volumes` as unnamed ones. Only a log of format 5 can take these over.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub unnamed: Vec<UnnamedUse>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -66,6 +73,11 @@ pub fn must_report(held: &Intent, offered: &Intent, me: NodeId) -> bool {
 /// Whether the node goes on with the intent that it has.
 pub fn holds_back(held: &Intent, offered: &Intent, me: NodeId) -> bool {
     is_later_epoch(held, offered) && (offered.fields.cluster.awaits_survivors || must_report(held, offered, me))
+}
+
+/// A confined worker must not choose the mounts of other nodes' tasks.
+pub(crate) fn is_believed(restored: &Intent, node: NodeId, found: &UnnamedUse) -> bool {
+    !restored.is_confined(node) || restored.holds(&found.service, node, found.slot)
 }
 
 impl Survivor {
@@ -113,7 +125,39 @@ impl Survivor {
                 survivor.volumes.insert(name.clone(), record.clone());
             }
         }
+        survivor.add_unnamed_volumes(held, restored, me);
         survivor
+    }
+
+    /// Reports the unnamed volumes that netd began to keep after the backup, or says that their slots have lost them.
+    fn add_unnamed_volumes(&mut self, held: &Intent, restored: &Intent, me: NodeId) {
+        let can_record = format::of(restored) >= task_data::RELEASE;
+        for (service, slots) in held.fields.cluster.unnamed_volumes.iter() {
+            for (&slot, targets) in slots {
+                let known = unnamed_of_slot(restored, service, slot);
+                let newer = targets
+                    .iter()
+                    .filter(|(target, _)| known.is_none_or(|known| !known.contains_key(*target)));
+
+                for (target, volume) in newer {
+                    let found = UnnamedUse {
+                        service: service.clone(),
+                        slot,
+                        target: target.clone(),
+                        volume: volume.name.clone(),
+                    };
+                    if can_record && self.volumes.contains_key(&volume.name) && is_believed(restored, me, &found) {
+                        self.unnamed.push(found);
+                    } else {
+                        let name = &volume.name;
+                        let warning = format!(
+                            "{service}.{slot} had its files at {target} in the volume {name}; if it starts without them, mount that volume there"
+                        );
+                        self.lost.insert(0, warning);
+                    }
+                }
+            }
+        }
     }
 
     /// The patches that let this node keep its encrypted tunnel. They fit the format of 0.3.

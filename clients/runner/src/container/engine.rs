@@ -183,7 +183,7 @@ impl Engine {
         let singly = match self.docker.get(&format!("/containers/{name}/json")).await {
             Ok(inspected) => {
                 forgotten::kill_processes(&inspected);
-                crate::data::keep::volumes_to_remove_singly(&inspected)
+                crate::unnamed_volumes::volumes_to_remove_singly(&inspected)
             }
             Err(e @ DockerError::Away(_)) => return Err(e),
             // Any of its volumes may be one to keep.

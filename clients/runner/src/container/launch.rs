@@ -112,7 +112,7 @@ fn with_named_volumes(start: &ContainerStart, image: &Image) -> ContainerStart {
         .flat_map(|config| &config.volumes)
         .flat_map(BTreeMap::keys);
     let mut completed = start.clone();
-    completed.order.task.run.mounts = crate::data::unnamed::named_mounts(&start.order.task, declared);
+    completed.order.task.run.mounts = crate::unnamed_volumes::named_mounts(&start.order.task, declared);
     completed
 }
 

@@ -6,7 +6,6 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs::File,
-    path::{Path, PathBuf},
 };
 
 use anyhow::{Context, ensure};
@@ -15,20 +14,14 @@ use model::{
     api::{Assignment, KeptVolumes},
     task_data::{is_random_name, is_unnamed_data, is_unnamed_volume, normalize_target},
 };
-use serde_json::Value;
 
-use super::{
-    engine::{self, Contents},
-    unnamed::{TARGET_LABEL, TASK_LABEL, derived_name},
-};
+use super::engine::{self, Contents};
 use crate::{
     container::Engine,
     process::{Processes, why},
     record::RecordStore,
+    unnamed_volumes::{TARGET_LABEL, TASK_LABEL, derived_name, mark_path},
 };
-
-/// An empty file beside a volume's `_data`. It survives a reboot, and Docker removes it with the volume.
-const MARK: &str = "netd-keep";
 
 /// Returns the names of the tasks' unnamed volumes, all of which now outlive their tasks.
 pub(crate) async fn keep_unnamed_volumes(
@@ -115,10 +108,6 @@ fn mark_volume(contents: &Contents, name: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn mark_path(mountpoint: &Path) -> PathBuf {
-    mountpoint.with_file_name(MARK)
-}
-
 /// For a task that has ended, or is between two containers.
 fn find_by_labels(contents: &Contents, id: &EndpointId) -> BTreeMap<String, String> {
     let mut found = BTreeMap::new();
@@ -149,31 +138,4 @@ fn keep_of_process(processes: &Processes, task: &Assignment) -> anyhow::Result<B
         }
     }
     Ok(kept)
-}
-
-/// The volumes to remove one by one with a container, if Docker must not remove all its unnamed ones.
-///
-/// `inspected` is Docker's description of the container. Returns `None` if none of its volumes has the mark.
-pub(crate) fn volumes_to_remove_singly(inspected: &Value) -> Option<Vec<String>> {
-    let mounted_by_name = inspected["HostConfig"]["Mounts"].as_array().into_iter().flatten();
-    let mounted_by_name = BTreeSet::from_iter(mounted_by_name.filter_map(|mount| mount["Source"].as_str()));
-
-    let mut has_mark = false;
-    let mut unmarked = Vec::new();
-    for mount in inspected["Mounts"].as_array()? {
-        let Some(name) = mount["Name"]
-            .as_str()
-            .filter(|name| is_random_name(name) && !mounted_by_name.contains(name))
-        else {
-            continue;
-        };
-        let source = mount["Source"].as_str().filter(|source| !source.is_empty());
-        // If the mark cannot be read, the volume may have it.
-        if source.is_some_and(|source| mark_path(Path::new(source)).try_exists().unwrap_or(true)) {
-            has_mark = true;
-        } else {
-            unmarked.push(name.to_owned());
-        }
-    }
-    has_mark.then_some(unmarked)
 }

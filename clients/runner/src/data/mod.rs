@@ -9,7 +9,6 @@ mod disk;
 mod engine;
 pub(crate) mod keep;
 mod network_file_systems;
-pub(crate) mod unnamed;
 mod volume;
 
 use std::{
@@ -154,7 +153,7 @@ fn mounts_of_processes(records: &RecordStore, volume_folder: &Path) -> anyhow::R
                 // Only the disk tells whether netd has kept this volume since the task started.
                 MountKind::Volume if anonymous_volume(volume_folder, &task.id, position).exists() => continue,
                 MountKind::Volume if mount.source.is_empty() => {
-                    volume_folder.join(unnamed::derived_name(task, &mount.target))
+                    volume_folder.join(crate::unnamed_volumes::derived_name(task, &mount.target))
                 }
                 MountKind::Volume => volume_folder.join(&mount.source),
                 MountKind::Bind => PathBuf::from(&mount.source),

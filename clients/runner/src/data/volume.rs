@@ -149,7 +149,7 @@ impl Volume {
             .map(|record| &record.order.task);
         let ordered = tasks.find(|task| {
             task.run.image.is_some() == self.of_docker
-                && super::unnamed::named_mounts(task, [])
+                && crate::unnamed_volumes::named_mounts(task, [])
                     .iter()
                     .any(|mount| mount.kind == MountKind::Volume && mount.source == self.name)
         });

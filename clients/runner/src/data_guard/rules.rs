@@ -233,14 +233,16 @@ fn may_be_copies(one: &Assignment, other: &Assignment) -> bool {
     let (Some(ours), Some(theirs)) = (&one.details.data_writer, &other.details.data_writer) else {
         return false;
     };
-    if allows(ours, &other.service) || allows(theirs, &one.service) || (ours.is_older_sharer && theirs.is_older_sharer)
-    {
+    // Only release 0.5 notes a rename, so such a pair is newer than the upgrade, whatever a late node has listed.
+    let is_rename = replaces(one, other) || replaces(other, one);
+    let is_older_pair = ours.is_older_sharer && theirs.is_older_sharer && !is_rename;
+    if allows(ours, &other.service) || allows(theirs, &one.service) || is_older_pair {
         return false;
     }
 
     let our_program = Program::new(&one.run, &one.command);
     let their_program = Program::new(&other.run, &other.command);
-    let is_same_program = if replaces(one, other) || replaces(other, one) {
+    let is_same_program = if is_rename {
         our_program.survives_rename_as(&their_program)
     } else {
         our_program == their_program && ours.environment == theirs.environment

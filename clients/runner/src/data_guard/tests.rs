@@ -99,6 +99,18 @@ fn a_copy_waits() {
         ("only one shared before 0.5", |old, _| {
             description(old).is_older_sharer = true
         }),
+        ("a rename that a later node has taken for an older pair", |old, new| {
+            description(old).is_older_sharer = true;
+            description(new).is_older_sharer = true;
+            replace_with_other_environment(old, new);
+        }),
+        ("the volume that netd keeps for the old one", |old, new| {
+            old.run.mounts.clear();
+            let kept = model::register::UnnamedVolume::new("db_9ztnk37i_1".into(), true);
+            old.details.unnamed_volumes.insert("/data".into(), kept);
+            *old = crate::unnamed_volumes::with_kept_volumes(old).into_owned();
+            new.run.mounts = vec![mount(json!({"source": "db_9ztnk37i_1"}))];
+        }),
         ("a permission for a third service", |old, _| {
             description(old).shares_with.insert("third".parse().unwrap());
         }),

@@ -145,7 +145,7 @@ impl Processes {
         // Each start gets empty anonymous volumes, as a new container does.
         self.volumes.remove(task.id.as_str())?;
         let mount = |(at, mount)| self.mount(&task.id, at, mount, privileges.credentials.as_ref());
-        let mounts = crate::data::unnamed::named_mounts(task, []);
+        let mounts = crate::unnamed_volumes::named_mounts(task, []);
         let list = mounts.iter().enumerate().map(mount).collect::<Result<_, _>>()?;
         // As with Docker, any user may listen on any port of the task's own namespace.
         let restricted = run.user.is_some() || !run.cap_drop.is_empty();

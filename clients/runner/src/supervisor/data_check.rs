@@ -13,6 +13,7 @@ use crate::{
     docker::DockerError,
     messages::{SupervisorMessage, send},
     task::{DataWait, TaskEvent},
+    unnamed_volumes::with_kept_volumes,
 };
 
 /// After so long without Docker, another node should take a container. A start waits just as long.
@@ -59,8 +60,19 @@ impl Supervisor {
             return self.delay_for_data(id, why, false);
         }
 
-        let writers: Vec<Writer<'_>> = self.slots.values().flat_map(TaskSlot::writers).collect();
-        let questions = data_guard::list_questions(&order.task, &writers);
+        let task = with_kept_volumes(&order.task);
+        let as_assigned: Vec<Writer<'_>> = self.slots.values().flat_map(TaskSlot::writers).collect();
+        let tasks: Vec<_> = as_assigned
+            .iter()
+            .map(|writer| with_kept_volumes(writer.task))
+            .collect();
+        let writers: Vec<Writer<'_>> = as_assigned
+            .iter()
+            .zip(&tasks)
+            .map(|(writer, task)| Writer { task, ..*writer })
+            .collect();
+
+        let questions = data_guard::list_questions(&task, &writers);
         if !inspection.findings.answer(&questions) {
             let id = id.clone();
             let engine = self.engine.clone();
@@ -75,7 +87,7 @@ impl Supervisor {
         }
 
         let candidate = Writer {
-            task: &order.task,
+            task: &task,
             stage: Stage::Upcoming,
             is_incumbent: slot.data_check.is_incumbent,
         };
@@ -93,6 +105,28 @@ impl Supervisor {
                 }
                 self.delay_for_data(id, conflict.to_string(), false);
             }
+        }
+    }
+
+    /// Stores the details about data that change while a task runs. A restarted netd-run may have to start the task
+    /// again from its record alone, and must then find the kept volumes.
+    pub(super) fn record_data_details(&mut self, id: &EndpointId) {
+        let Some(slot) = self.slots.get_mut(id) else {
+            return;
+        };
+        let (Some(recorded), Some(current)) = (&mut slot.order, slot.task.current()) else {
+            return;
+        };
+
+        let mut details = recorded.task.details.clone();
+        details.keeps_unnamed_volumes = current.task.details.keeps_unnamed_volumes;
+        details
+            .unnamed_volumes
+            .clone_from(&current.task.details.unnamed_volumes);
+        details.data_writer.clone_from(&current.task.details.data_writer);
+        if details != recorded.task.details {
+            recorded.task.details = details;
+            self.save_running(id);
         }
     }
 

@@ -289,6 +289,7 @@ impl Supervisor {
                 self.slots.insert(id.clone(), TaskSlot::new(task));
             }
             self.feed(&id, TaskEvent::Wanted(Box::new(order)));
+            self.record_data_details(&id);
         }
         self.read_leases();
         self.follow_partners();

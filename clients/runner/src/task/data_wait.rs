@@ -5,6 +5,7 @@ use std::time::Duration;
 use model::{api::TaskState, data_sharing::written_mounts};
 
 use super::{DataWait, Phase, Task, TaskAction, TaskOrder};
+use crate::unnamed_volumes::with_kept_volumes;
 
 /// Interval at which a waiting task asks again.
 const RECHECK: Duration = Duration::from_millis(500);
@@ -41,8 +42,8 @@ impl Task {
     }
 
     pub(super) fn writes_data(&self) -> bool {
-        self.current_run()
-            .is_some_and(|run| written_mounts(run).next().is_some())
+        self.current()
+            .is_some_and(|order| written_mounts(&with_kept_volumes(&order.task).run).next().is_some())
     }
 
     pub(super) fn check_data(&mut self, out: &mut Vec<TaskAction>) {

@@ -60,7 +60,7 @@ fn keep_volumes(name: &Name, stored: &ServiceSpec, sent: &mut ServiceSpec) -> bo
 /// Recognises `SERVICE_HASH_{{.Task.Slot}}`, and the random name of a volume that netctl took over from Compose.
 fn is_named_by_netctl(service: &Name, mount: &Mount) -> bool {
     let source = mount.source.as_str();
-    let is_random = source.len() == 64 && source.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let is_random = model::task_data::is_random_name(source);
     let is_derived = source
         .strip_suffix("_{{.Task.Slot}}")
         .and_then(|rest| rest.rsplit_once('_'))

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cluster::volumes::{self, UnnamedUse, Use, VolumeChange, is_bind};
+use cluster::volumes::{self, UnnamedUse, Use, VolumeChange, is_bind, is_surge};
 use model::{
     ApiError, Code, EndpointId, Intent, Name, NodeId,
     api::{KeptVolumes, RunnerRequest},
@@ -69,13 +69,6 @@ impl TaskQuestion {
     fn id(&self) -> EndpointId {
         EndpointId::task(&self.service, self.slot)
     }
-}
-
-pub(super) fn is_surge(service: &Service, slot: u32) -> bool {
-    service
-        .rollout
-        .as_ref()
-        .is_some_and(|rollout| rollout.surge.contains(slot))
 }
 
 /// Makes `node` keep the unnamed volumes of these tasks, and records them and the tasks' binds in the log.

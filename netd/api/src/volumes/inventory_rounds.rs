@@ -14,8 +14,8 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
 use super::{
     inventory::{self, TaskQuestion},
-    keeper::{BUSY, Job, Question, ask},
     leader::Leader,
+    questions::{BUSY, Job, Question, ask},
 };
 
 /// One slot on one node, made from one version of its service.
@@ -176,7 +176,7 @@ fn current_runs(intent: &Intent, name: &Name, service: &Service) -> BTreeSet<Run
 
     let mut runs = BTreeSet::new();
     for (&node, slots) in placed.chain(ended) {
-        let regular = slots.iter().filter(|slot| !inventory::is_surge(service, *slot));
+        let regular = slots.iter().filter(|slot| !volumes::is_surge(service, *slot));
         runs.extend(regular.map(|slot| Run {
             slot,
             node,

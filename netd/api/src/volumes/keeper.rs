@@ -10,25 +10,22 @@ use cluster::{
     view::forwards,
     volumes::{self, Use},
 };
-use model::{ApiError, Intent, NodeId, api::TaskState, intent::Role};
+use model::{Intent, NodeId, api::TaskState, intent::Role};
 use netd_lifecycle::ClusterMember;
-use tokio::{task::JoinHandle, time::sleep};
+use tokio::time::sleep;
 
 use super::{
     inventory_rounds::{InventoryRounds, needs_inventory},
     leader::Leader,
+    questions::{BUSY, Job, Question, ask},
     survey, transfer,
 };
 use crate::ApiState;
 
-/// Least time between two rounds, and the time while a task is about to start on a new volume.
-pub(super) const BUSY: Duration = Duration::from_millis(100);
 /// A manager notices so soon that it leads.
 const CALM: Duration = Duration::from_secs(1);
 /// A change of the log keeps the rounds frequent for so long.
 const AFTER_CHANGE: Duration = Duration::from_secs(30);
-/// How often a node is asked about the copies that no service uses, and the longest pause before any other repeat.
-const RECHECK: Duration = Duration::from_secs(60);
 /// Moves beyond this number wait. Each takes two of the leader's streams.
 const MAX_MOVES: usize = 8;
 
@@ -75,56 +72,6 @@ fn has_volumes(intent: &Intent) -> bool {
         })
 }
 
-/// Ends when it is dropped.
-pub(super) struct Job(JoinHandle<()>);
-
-impl Job {
-    pub(super) fn start(work: impl Future<Output = Result<(), ApiError>> + Send + 'static) -> Job {
-        Job(tokio::spawn(async {
-            if let Err(e) = work.await {
-                tracing::debug!("the register of volumes is not up to date yet: {}", e.message);
-            }
-        }))
-    }
-}
-
-impl Drop for Job {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
-}
-
-/// A question to a node. It is repeated with growing pauses while it stays the same.
-pub(super) struct Question<T> {
-    about: T,
-    job: Job,
-    pause: Duration,
-    asked: Instant,
-}
-
-pub(super) fn ask<T: PartialEq + Clone>(
-    open: &mut BTreeMap<NodeId, Question<T>>,
-    node: NodeId,
-    about: T,
-    first_pause: Duration,
-    start: impl FnOnce(T) -> Job,
-) {
-    let pause = match open.get(&node) {
-        Some(last) if !last.job.0.is_finished() || (last.about == about && last.asked.elapsed() < last.pause) => return,
-        Some(last) if last.about == about => (last.pause * 2).min(RECHECK),
-        _ => first_pause,
-    };
-    open.insert(
-        node,
-        Question {
-            job: start(about.clone()),
-            about,
-            pause,
-            asked: Instant::now(),
-        },
-    );
-}
-
 #[derive(Default)]
 struct Keeper {
     /// The revision that the next two fields are derived from.
@@ -158,7 +105,7 @@ impl Keeper {
         );
         open.sort_by_key(|(_, open)| open.revision);
         for (name, open) in open.into_iter().take(MAX_MOVES) {
-            let job = running.remove(&open.revision).filter(|job| !job.0.is_finished());
+            let job = running.remove(&open.revision).filter(|job| !job.is_finished());
             let start = || Job::start(transfer::run(leader.clone(), name.clone(), open.clone()));
             self.moves.insert(open.revision, job.unwrap_or_else(start));
         }

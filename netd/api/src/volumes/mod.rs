@@ -8,6 +8,7 @@ mod keeper;
 mod leader;
 mod move_plan;
 pub(crate) mod moves;
+mod questions;
 pub(crate) mod search;
 pub(crate) mod stay_all;
 mod survey;

@@ -44,7 +44,7 @@ pub(crate) fn preview(intent: &Intent, name: &Name, spec: &mut ServiceSpec) -> R
     Ok(())
 }
 
-pub(crate) fn require_format(intent: &Intent) -> Result<(), ApiError> {
+fn require_format(intent: &Intent) -> Result<(), ApiError> {
     upgrade::require(intent, RELEASE, "the policy stay-all")
 }
 

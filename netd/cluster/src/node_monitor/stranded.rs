@@ -86,7 +86,7 @@ pub fn unstarted(
 
 /// Whether a slot without an endpoint may start elsewhere, even if its task has run on its node before.
 fn may_repeat(spec: &ServiceSpec) -> bool {
-    // A task in its host's network runs without an endpoint.
+    // A task in its host's network needs no endpoint to keep running, so a missing one proves nothing about it.
     !job::can_complete(spec) && !job::can_fail(spec) && !writes_to_bind(spec) && !spec.run().host_network
 }
 

@@ -420,6 +420,10 @@ impl Command {
                 release: model::task_data::RELEASE,
                 field: "unnamed_volumes",
             }),
+            Command::Meet { survivor, .. } if !survivor.unnamed.is_empty() => Some(Requirement {
+                release: model::task_data::RELEASE,
+                field: "unnamed_volumes",
+            }),
             Command::Volumes(_) | Command::LiftFence(_) | Command::Meet { .. } => Some(Requirement {
                 release: Release(0, 4),
                 field: "register",

@@ -10,7 +10,7 @@ use model::{
 
 use super::{Applied, CommandRefusal, State};
 use crate::{
-    recovery::{EPOCH, MAX_LOST, Survivor},
+    recovery::{EPOCH, MAX_LOST, Survivor, is_believed},
     volumes::{self, Group},
 };
 
@@ -77,6 +77,11 @@ impl State {
         let before = self.intent.register().clone();
         for (volume, record) in &survivor.volumes {
             self.keep_volume(index, node, volume, record);
+        }
+        for found in &survivor.unnamed {
+            if is_believed(&self.intent, node, found) {
+                self.restore_unnamed(index, found);
+            }
         }
         self.place_users(index, &before);
         Ok(Applied::Done)

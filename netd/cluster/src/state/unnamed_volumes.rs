@@ -65,6 +65,17 @@ impl State {
         Ok(())
     }
 
+    /// Takes over what a surviving node knows about a volume that netd began to keep after the backup.
+    pub(super) fn restore_unnamed(&mut self, index: u64, found: &UnnamedUse) {
+        let service = self.intent.services.get(&found.service);
+        let Some(service) = service.filter(|_| self.may_record(found)) else {
+            return;
+        };
+        let is_of_image = mount_at(&service.template(found.slot).0.run().mounts, &found.target).is_none();
+        let volume = UnnamedVolume::new(found.volume.clone(), is_of_image);
+        self.set_unnamed(index, &found.service, found.slot, &found.target, volume);
+    }
+
     /// The first volume at a target has the slot's data, so a later report never replaces it.
     fn may_record(&self, found: &UnnamedUse) -> bool {
         let of_slot = volumes::unnamed_of_slot(&self.intent, &found.service, found.slot);

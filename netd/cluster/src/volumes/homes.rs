@@ -9,8 +9,9 @@ use model::{
 };
 
 use super::{
-    mounts::{DataMount, copies, hostname, is_bind, is_moving, is_tracked, lists, of_slot, old_and_new, stays},
+    mounts::{copies, hostname, is_bind, is_moving, is_tracked, lists, of_slot, old_and_new},
     notices,
+    scope::{DataMount, stays},
     unnamed::{has_unnamed, unnamed_of_slot},
 };
 use crate::placement::{CandidateNode, Filter, NodeCheck, PlacementRequest, slots};
@@ -331,7 +332,10 @@ impl<'a> Seeder<'a> {
         let mut unnamed = unnamed_of_slot(self.intent, self.name, slot.number)
             .into_iter()
             .flatten();
-        if let Some((target, _)) = unnamed.find(|(_, unnamed)| unnamed.name == volume) {
+        // Under `move`, a slot waits only for the end of a move, and another policy would not free it.
+        if stays(self.intent, &self.service.spec)
+            && let Some((target, _)) = unnamed.find(|(_, unnamed)| unnamed.name == volume)
+        {
             let name = self.name;
             return format!(
                 "waits for {host}, which has its unnamed volume at {target} and {state}; {way_out}; \
@@ -345,8 +349,9 @@ impl<'a> Seeder<'a> {
 /// Whether the additional task of a start-first update would find the service's data on `node`. With `stay` it
 /// must not be a second writer of that data either.
 pub(crate) fn has_data_for_surge(intent: &Intent, name: &Name, service: &Service, slot: u32, node: NodeId) -> bool {
-    // An unnamed volume belongs to one slot, so an additional slot never has it.
-    if has_unnamed(intent, name, &service.spec) {
+    // An unnamed volume belongs to one slot, so an additional slot never has it. Under `move`, where only a drain has
+    // kept the volume, the additional task starts on an empty one, as it did before.
+    if stays(intent, &service.spec) && has_unnamed(intent, name, &service.spec) {
         return false;
     }
     if !is_tracked(intent, name, &service.spec) {
@@ -357,7 +362,11 @@ pub(crate) fn has_data_for_surge(intent: &Intent, name: &Name, service: &Service
     let regular =
         SlotSet::stands_for(slot).or_else(|| intent.placements.get(name)?.values().flat_map(SlotSet::iter).min());
     // A name with the slot's number is new for an additional slot, and stands for the regular slots' volumes.
-    let models = of_slot(intent, name, &service.spec, regular.unwrap_or(slot));
+    let regular = regular.unwrap_or(slot);
+    let kept = unnamed_of_slot(intent, name, regular).into_iter().flatten();
+    let kept = Vec::from_iter(kept.map(|(_, volume)| &volume.name));
+    let mut models = of_slot(intent, name, &service.spec, regular);
+    models.retain(|model| !kept.contains(&&model.source));
     of_slot(intent, name, &service.spec, slot)
         .iter()
         .zip(models)

@@ -7,18 +7,11 @@ use model::{
     task_data::is_data_bind,
 };
 
-use super::unnamed;
+use super::{
+    scope::{DataMount, MAX_SLOTS, stays_with_all},
+    unnamed,
+};
 use crate::files::TaskContext;
-
-/// Most replicas of a service whose data the log follows. That costs time for each slot, unlike other placement.
-pub const MAX_SLOTS: u32 = 1000;
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct DataMount {
-    /// The name of a volume, or the path of a bind.
-    pub source: String,
-    pub writes: bool,
-}
 
 pub fn is_bind(source: &str) -> bool {
     source.starts_with('/')
@@ -43,19 +36,6 @@ pub fn has_data_mounts(intent: &Intent, service: &Name, spec: &ServiceSpec) -> b
 /// Whether the register follows the service's slots. Those of a global service never change their node.
 pub fn is_tracked(intent: &Intent, service: &Name, spec: &ServiceSpec) -> bool {
     spec.mode == Mode::Replicated && spec.replicas <= MAX_SLOTS && has_data_mounts(intent, service, spec)
-}
-
-/// Whether the policy in effect is `stay-all`.
-pub fn stays_with_all(intent: &Intent, spec: &ServiceSpec) -> bool {
-    match spec.fields.volumes {
-        Some(_) => spec.fields.stay_all,
-        None => intent.fields.cluster.stay_all,
-    }
-}
-
-/// Whether the policy in effect is `stay` or `stay-all`.
-pub fn stays(intent: &Intent, spec: &ServiceSpec) -> bool {
-    spec.fields.volumes.or(intent.fields.cluster.volumes) == Some(VolumePolicy::Stay)
 }
 
 /// The writable ones come first. A name that depends on the node or the run is left out: it holds no data of the slot.

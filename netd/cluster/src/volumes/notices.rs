@@ -10,7 +10,10 @@ use model::{
     spec::VolumePolicy,
 };
 
-use super::mounts::{DataMount, copies, copy, hostname, is_bind, is_moving, is_tracked, lists, of_slot};
+use super::{
+    mounts::{copies, copy, hostname, is_bind, is_moving, is_tracked, lists, of_slot},
+    scope::DataMount,
+};
 
 /// Why no task of this slot may run on `node`.
 pub fn hold(intent: &Intent, name: &Name, service: &Service, slot: u32, node: NodeId) -> Option<String> {

@@ -13,7 +13,7 @@ use model::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::mounts::{DataMount, MAX_SLOTS, stays_with_all};
+use super::scope::{DataMount, MAX_SLOTS, stays_with_all};
 
 /// Longest target that the log records, in bytes.
 const MAX_TARGET: usize = 1024;

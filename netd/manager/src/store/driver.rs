@@ -20,14 +20,15 @@ use model::Intent;
 use netd_sync::watch;
 use tokio::sync::oneshot;
 
-use super::{ProposeError, StoreError, stall_filter::withhold_claims_while_stalled};
+use super::{
+    ProposeError, StoreError,
+    stall_filter::{RaftSender, withhold_claims_while_stalled},
+};
 
 /// Maximum inputs that share one disk write.
 pub(super) const BATCH: usize = 512;
 
 pub(super) type ReplyTo<T> = oneshot::Sender<Result<T, ProposeError>>;
-/// Sends messages to other managers. Must not block.
-pub type RaftSender = Box<dyn FnMut(Message) + Send>;
 
 pub(super) enum StoreRequest {
     Propose {

@@ -33,7 +33,7 @@ use netd_sync::watch;
 use netd_watchdog::with_keepalive;
 use tokio::sync::oneshot;
 
-pub use driver::RaftSender;
+pub use stall_filter::RaftSender;
 
 /// Longest wait for a proposal. Afterwards its outcome is unknown; the same request id may be sent again.
 const PATIENCE: Duration = Duration::from_secs(10);

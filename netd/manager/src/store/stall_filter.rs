@@ -1,8 +1,9 @@
 //! Keeps a manager that cannot serve from leading.
 
-use cluster::raft::MessageKind;
+use cluster::raft::{Message, MessageKind};
 
-use super::RaftSender;
+/// Sends messages to other managers. Must not block.
+pub type RaftSender = Box<dyn FnMut(Message) + Send>;
 
 /// Drops the messages of a leader and of a candidate while the watchdog finds this manager stalled.
 ///

@@ -8,7 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use model::{
     ApiError, Name, ServiceSpec,
     api::{ChangeAnswer, ServiceInfo},
-    data_sharing::{Relation, are_similar},
+    data_sharing::{Program, Relation, are_similar, written_mounts},
+    task_data::is_random_name,
 };
 use netd_client::Client;
 use serde_json::json;
@@ -32,8 +33,8 @@ impl Deployment {
         if spec.job.is_none() {
             for (other, other_spec) in &self.not_in_file {
                 // Two services that were similar before have been deployed beside each other on purpose.
-                let was_similar = stored.is_some_and(|stored| are_similar(stored, other_spec));
-                if !was_similar && are_similar(spec, other_spec) {
+                let was_similar = stored.is_some_and(|stored| may_be_copy_of(stored, other, other_spec));
+                if !was_similar && may_be_copy_of(spec, other, other_spec) {
                     replaces.insert(other.clone());
                 }
             }
@@ -44,12 +45,22 @@ impl Deployment {
         // The permission outlasts the flag. Otherwise the next deployment would leave a pair that cannot restart.
         let mut shares_with = Relation::SharesWith.read(spec);
         for (other, other_spec) in &self.may_share {
-            if other != name && are_similar(spec, other_spec) {
+            if other != name && may_be_copy_of(spec, other, other_spec) {
                 shares_with.insert(other.clone());
             }
         }
         Relation::SharesWith.write(spec, &shares_with);
     }
+}
+
+/// Whether `spec` is similar to the service `other`, or runs its program on what could be one of its kept volumes.
+/// Those are in no specification, and have a random name or one that begins with their service's.
+fn may_be_copy_of(spec: &ServiceSpec, other: &Name, other_spec: &ServiceSpec) -> bool {
+    let may_be_kept =
+        |source: &str| is_random_name(source) || source.to_ascii_lowercase().starts_with(&format!("{other}_"));
+    let mounts_kept_volume = written_mounts(spec.run()).any(|mount| may_be_kept(&mount.source));
+    are_similar(spec, other_spec)
+        || (mounts_kept_volume && Program::of(spec).survives_rename_as(&Program::of(other_spec)))
 }
 
 /// Takes `other` off the list of services that `service` replaces, since the file has turned out to have both.
@@ -104,6 +115,21 @@ mod tests {
             deploy(&with_db, created.clone(), Some(&created)),
             on_data("postgres:17")
         );
+    }
+
+    #[test]
+    fn a_service_on_the_kept_volume_of_its_former_self_replaces_it() {
+        let without_mounts = serde_json::from_value(json!({"run": {"image": "postgres:16"}})).unwrap();
+        let deployment = Deployment {
+            not_in_file: [(name("db"), without_mounts)].into(),
+            ..Deployment::default()
+        };
+        for (source, replaced) in [("db_9ztnk37i_1", 1), ("data", 0)] {
+            let mut spec = on_data("postgres:17");
+            spec.run_mut().mounts[0].source = source.to_owned();
+            let created = deploy(&deployment, spec, None);
+            assert_eq!(Relation::Replaces.read(&created).len(), replaced, "{source}");
+        }
     }
 
     #[test]

@@ -3,12 +3,15 @@
 use clap::Args;
 use model::{
     ApiError, Code, Name,
-    api::{NetworkView, PolicyEdge, PolicyView, ServiceView},
+    api::{NetworkView, PolicyView, ServiceView},
 };
 use policy::{labels, modes};
 use serde_json::json;
 
-use super::{allow_command, stack_labels};
+use super::{
+    learnt_rule::{command, span},
+    stack_labels,
+};
 use crate::{
     Run,
     context::Context,
@@ -87,21 +90,4 @@ pub(super) async fn run(cx: &Context, mut view: PolicyView, args: &LearnArgs) ->
         format!("the picture is incomplete:\n  {}", view.gaps.join("\n  ")),
         "netctl status",
     ))
-}
-
-fn span(seconds: u64) -> String {
-    match seconds {
-        ..120 => format!("{seconds} s"),
-        120..7200 => format!("{} min", seconds / 60),
-        _ => format!("{} h", seconds / 3600),
-    }
-}
-
-/// What has never passed may be an attack, so its line is a comment.
-pub(super) fn command(edge: &PolicyEdge) -> String {
-    let command = allow_command(edge.missing.as_deref().unwrap_or_default());
-    match edge.connections() {
-        0 => format!("# {command}  # denied, last {} ago\n", span(edge.idle_s)),
-        count => format!("{command}  # {}\n", counted(count, "connection")),
-    }
 }

@@ -1,6 +1,7 @@
 //! `netctl policy ...`
 
 mod learn;
+mod learnt_rule;
 mod list;
 mod stack_labels;
 

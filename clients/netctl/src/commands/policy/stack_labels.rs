@@ -11,7 +11,7 @@ use model::{
 use policy::{End, Rule, labels};
 use serde_json::json;
 
-use super::learn::command;
+use super::learnt_rule::command;
 
 type Labels = BTreeMap<&'static str, String>;
 

@@ -65,7 +65,7 @@ pub(super) async fn show(cx: &Context, planner: &Planner<'_>, plan: &Plan<'_>, n
     );
     let mut replaced = Vec::new();
     for planned in &plan.services {
-        for warning in service::label_warnings(&planned.spec) {
+        for warning in service::label_warnings(planned.spec()) {
             stderr(&format!("warning: service {}: {warning}\n", planned.name));
         }
         let mut change = Change::new("service", &planned.name, "created");

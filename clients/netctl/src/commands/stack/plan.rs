@@ -39,7 +39,7 @@ pub(super) struct PlannedService<'a> {
     pub(super) body: &'a Value,
     pub(super) stored: Option<&'a ServiceInfo>,
     dependencies: Vec<&'a Dependency>,
-    pub(super) spec: ServiceSpec,
+    spec: ServiceSpec,
     pub(super) hooks: &'a [Hook],
     pub(super) ended: Ended,
 }

@@ -54,7 +54,16 @@ pub(in crate::commands::stack) fn note_renames(plan: &Plan<'_>, deployment: &Dep
     let mut notes = Vec::new();
     for planned in plan.services.iter().filter(|planned| planned.stored.is_none()) {
         for (former, spec) in &deployment.not_in_file {
-            if are_similar(planned.spec(), spec) && !deployment.may_share.contains_key(former) {
+            if !are_similar(planned.spec(), spec) {
+                continue;
+            }
+            if deployment.may_share.contains_key(former) {
+                notes.push(format!(
+                    "{former} has left the file, and --share-data lets {} write to the same data beside it; \
+                     if you have renamed the service, that can destroy the data: add --prune",
+                    planned.name
+                ));
+            } else {
                 notes.push(format!(
                     "{former} has left the file, and {} does not start while {former} runs on the same data; \
                      if you have renamed the service, add --prune",

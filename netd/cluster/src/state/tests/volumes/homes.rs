@@ -5,7 +5,8 @@ use super::*;
 const BY_SLOT: &str = "data-{{.Task.Slot}}";
 
 fn left_behind(log: &Log) -> Option<String> {
-    volumes::left_behind(&log.state.intent, &name("db"), log.service("db"))
+    let mut notices = volumes::all_left_behind(&log.state.intent).into_iter();
+    notices.find(|left| left.service == name("db")).map(|left| left.message)
 }
 
 #[test]

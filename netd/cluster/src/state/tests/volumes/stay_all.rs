@@ -57,7 +57,10 @@ fn recorded_name(log: &Log) -> Option<String> {
 fn a_slot_waits_for_the_volume_of_its_image_and_returns_to_it() {
     let mut log = image_volume_on_n2(stay_all());
     log.ok(down(N2, true));
-    assert_waits(&log, "waits for n2, which has its unnamed volume at /data and is down");
+    assert_waits(
+        &log,
+        "waits for host2, which has its unnamed volume at /data and is down",
+    );
     log.ok(down(N2, false));
     assert_eq!(runs_on(&log), [N2]);
 
@@ -213,5 +216,47 @@ fn format_of(log: &Log, release: model::Release) -> Command {
     Command::SetFields {
         patch: model::fields::ObjectPatch::Cluster(model::fields::Patch::between(before, &after)),
         command: None,
+    }
+}
+
+#[test]
+fn a_kept_volume_makes_an_update_stop_first_only_if_the_service_stays() {
+    for (mut spec, has_additional_task) in [(stay_all(), false), (json!({}), true)] {
+        spec["update"] = json!({"order": "start-first"});
+        let mut log = image_volume_on_n2(spec);
+        log.edit("db", |spec| spec.command = vec!["new".into()]);
+        log.ok(Command::Advance {
+            service: name("db"),
+            generation: log.service("db").generation,
+            slots: SlotSet::default(),
+            surge: SlotSet::from_iter([2]),
+        });
+        assert_eq!(node_of(&log, "db", 2).is_some(), has_additional_task);
+    }
+}
+
+#[test]
+fn a_restore_learns_from_the_survivors_which_volumes_were_kept_since_the_backup() {
+    use crate::{recovery::Survivor, state::Restart};
+
+    for (minor, recorded) in [(5, Some(DERIVED.to_owned())), (4, None)] {
+        let held = image_volume_on_n2(json!({})).state.intent();
+        let mut restored = written_on_n2(mounting("db", &[], json!({})));
+        std::sync::Arc::make_mut(&mut restored.state.intent)
+            .fields
+            .cluster
+            .format = Some(model::Release(0, minor));
+        let from_backup = Restart {
+            from_backup: true,
+            ..Restart::default()
+        };
+        restored.state.alone(&node(1, Role::Manager), from_backup).unwrap();
+        restored.index = restored.state.applied;
+
+        let survivor = Box::new(Survivor::compare(&held, &restored.state.intent(), N2));
+        let is_named_as_lost = survivor.lost.iter().any(|line| line.contains(DERIVED));
+        restored.ok(Command::Meet { node: N2, survivor });
+        assert_eq!(recorded_name(&restored), recorded, "format {minor}");
+        assert_eq!(is_named_as_lost, recorded.is_none(), "format {minor}");
     }
 }

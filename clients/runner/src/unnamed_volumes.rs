@@ -3,22 +3,30 @@
 //! Such a volume ordinarily ends with its container or process. It outlives them if it is mounted by name: the name
 //! that netd has recorded for the slot, or else a derived one if the service's policy is `stay-all`.
 
-use std::collections::BTreeSet;
+use std::{
+    borrow::Cow,
+    collections::BTreeSet,
+    path::{Path, PathBuf},
+};
 
 use model::{
     api::Assignment,
     spec::Mount,
-    task_data::{is_unnamed_data, is_unnamed_volume, mount_at, normalize_target},
+    task_data::{is_random_name, is_unnamed_data, is_unnamed_volume, mount_at, normalize_target},
 };
+use serde_json::Value;
+
+/// An empty file beside a volume's `_data`. It survives a reboot, and Docker removes it with the volume.
+const MARK: &str = "netd-keep";
 
 /// Labels of a volume with a derived name. They tell whose it is when no container has it.
-pub(super) const TASK_LABEL: &str = "netd.unnamed.task";
-pub(super) const TARGET_LABEL: &str = "netd.unnamed.target";
+pub(crate) const TASK_LABEL: &str = "netd.unnamed.task";
+pub(crate) const TARGET_LABEL: &str = "netd.unnamed.target";
 
 /// The name of a slot's volume at `target`, such as `db_9ztnk37i_1`.
 ///
 /// It must never change, or tasks lose their data. netctl gives the unnamed volumes of a Compose project the same names.
-pub(super) fn derived_name(task: &Assignment, target: &str) -> String {
+pub(crate) fn derived_name(task: &Assignment, target: &str) -> String {
     let service = task.details.spelling.as_deref().unwrap_or(task.service.as_str());
     let hash = netd_swarm::derived_id(&[&normalize_target(target)]);
     format!("{service}_{hash:.8}_{}", task.slot)
@@ -56,6 +64,16 @@ pub(crate) fn named_mounts<'a>(task: &Assignment, declared: impl IntoIterator<It
     mounts
 }
 
+/// The task as the data guard must see it: other services can mount a kept volume by its name.
+pub(crate) fn with_kept_volumes(task: &Assignment) -> Cow<'_, Assignment> {
+    if task.details.unnamed_volumes.is_empty() {
+        return Cow::Borrowed(task);
+    }
+    let mut named = task.clone();
+    named.run.mounts = named_mounts(task, []);
+    Cow::Owned(named)
+}
+
 /// `None`: the volume at `target` ends with the task.
 fn volume_name(task: &Assignment, target: &str) -> Option<String> {
     if let Some(recorded) = task.details.unnamed_volumes.get(target) {
@@ -63,6 +81,38 @@ fn volume_name(task: &Assignment, target: &str) -> Option<String> {
     }
     let is_kept = task.details.keeps_unnamed_volumes && is_unnamed_data(&task.run.mounts, target);
     is_kept.then(|| derived_name(task, target))
+}
+
+/// Where the [`MARK`] of the volume with this mount point is.
+pub(crate) fn mark_path(mountpoint: &Path) -> PathBuf {
+    mountpoint.with_file_name(MARK)
+}
+
+/// The volumes to remove one by one with a container, if Docker must not remove all its unnamed ones.
+///
+/// `inspected` is Docker's description of the container. Returns `None` if none of its volumes has the mark.
+pub(crate) fn volumes_to_remove_singly(inspected: &Value) -> Option<Vec<String>> {
+    let mounted_by_name = inspected["HostConfig"]["Mounts"].as_array().into_iter().flatten();
+    let mounted_by_name = BTreeSet::from_iter(mounted_by_name.filter_map(|mount| mount["Source"].as_str()));
+
+    let mut has_mark = false;
+    let mut unmarked = Vec::new();
+    for mount in inspected["Mounts"].as_array()? {
+        let Some(name) = mount["Name"]
+            .as_str()
+            .filter(|name| is_random_name(name) && !mounted_by_name.contains(name))
+        else {
+            continue;
+        };
+        let source = mount["Source"].as_str().filter(|source| !source.is_empty());
+        // If the mark cannot be read, the volume may have it.
+        if source.is_some_and(|source| mark_path(Path::new(source)).try_exists().unwrap_or(true)) {
+            has_mark = true;
+        } else {
+            unmarked.push(name.to_owned());
+        }
+    }
+    has_mark.then_some(unmarked)
 }
 
 #[cfg(test)]
