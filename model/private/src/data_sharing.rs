@@ -136,17 +136,47 @@ impl<'a> Program<'a> {
         Program::new(spec.run(), &spec.command)
     }
 
-    /// Whether a rename of its service could turn `self` into `other`. That is so if they are equal, and also if they
-    /// differ only in the name of a pushed image, because a build names the image after its service.
+    /// Whether a rename of its service could turn `self` into `other`, together with a change of its options.
+    ///
+    /// They may also differ in the name of a pushed image, because a build names the image after its service.
     pub fn survives_rename_as(&self, other: &Program<'_>) -> bool {
         let is_same_image = self.repository == other.repository || (self.is_pushed() && other.is_pushed());
-        is_same_image && self.entrypoint == other.entrypoint && self.command == other.command
+        is_same_image && self.entrypoint == other.entrypoint && self.without_options() == other.without_options()
+    }
+
+    /// The words that choose what runs, as `rails server` does in `rails server -p 80`.
+    ///
+    /// Empty for the image's default, which `postgres -c fsync=on` and `--appendonly yes` run too. A program that is named
+    /// after its image, such as `mysqld` or `redis-server`, counts as that default.
+    fn without_options(&self) -> &[String] {
+        let words = self
+            .command
+            .split(|word| word.starts_with('-'))
+            .next()
+            .unwrap_or_default();
+        let image_name = self.repository.and_then(|(_, path)| path.rsplit('/').next());
+        match (words, image_name) {
+            ([], _) => &[],
+            ([program], Some(image_name)) if program.starts_with(image_name) && !is_interpreter(program) => &[],
+            // Their options choose what runs, as in `sh -c SCRIPT` or `python -m worker`.
+            ([program], _) if is_interpreter(program) => self.command,
+            _ => words,
+        }
     }
 
     fn is_pushed(&self) -> bool {
         let pushed_registry = pushed_image::PREFIX.trim_end_matches('/');
         self.repository.is_some_and(|(registry, _)| registry == pushed_registry)
     }
+}
+
+fn is_interpreter(program: &str) -> bool {
+    let name = program.rsplit('/').next().unwrap_or(program);
+    let without_version = name.trim_end_matches(|c: char| c.is_ascii_digit() || c == '.');
+    [
+        "sh", "ash", "bash", "dash", "java", "node", "perl", "php", "python", "ruby",
+    ]
+    .contains(&without_version)
 }
 
 /// Returns the same pair for `postgres`, `postgres:17@sha256:...` and `docker.io/library/postgres:16`.
@@ -249,6 +279,33 @@ mod tests {
         ] {
             let found = are_similar(&service(one, "data"), &service(other, "data"));
             assert_eq!(found, is_similar, "{one} and {other}");
+        }
+    }
+
+    #[test]
+    fn a_rename_may_change_the_options_of_a_program_but_not_its_role() {
+        for (image, one, other, is_similar) in [
+            ("postgres", "", "postgres -c max_connections=50", true),
+            ("mysql:8", "--skip-log-bin", "mysqld --max-connections=9", true),
+            ("team/redis", "redis-server --save 9", "", true),
+            ("shop", "rails server -p 80", "rails server -p 81", true),
+            ("shop", "rails server", "rails jobs:work", false),
+            ("shop", "", "sidekiq -q mail", false),
+            ("python", "python3 -m web", "python3 -m worker", false),
+            ("postgres", "", "/bin/sh -c pg_dump", false),
+            ("postgres", "", "pg_basebackup -D /backup", false),
+        ] {
+            let [one, other] = [one, other].map(|command| ServiceSpec {
+                command: command.split_whitespace().map(str::to_owned).collect(),
+                ..service(image, "data")
+            });
+            assert_eq!(
+                are_similar(&one, &other),
+                is_similar,
+                "{:?} and {:?}",
+                one.command,
+                other.command
+            );
         }
     }
 

@@ -124,8 +124,9 @@ pub fn unrecordable(service: &Name, target: &str, host: &str) -> ApiError {
 /// Refuses to drain a node on which a task has files in a bind.
 pub fn uncopied_bind(service: &Name, source: &str, host: &str) -> ApiError {
     let message = format!("{service} may write to {source} on {host}, which netd does not copy");
-    let hint =
-        format!("copy or share that path yourself, then: netctl node drain {host} --move-volumes --ignore-binds");
+    let hint = format!(
+        "share that path, or scale the service to 0 and copy it; then: netctl node drain {host} --move-volumes --ignore-binds"
+    );
     ApiError::new(Code::Conflict, message, hint)
 }
 

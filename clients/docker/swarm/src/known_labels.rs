@@ -95,6 +95,15 @@ impl Labelled {
             return None;
         }
 
+        let all = [Labelled::Service, Labelled::Network, Labelled::Node];
+        if let Some(owner) = all.into_iter().find(|kind| kind.known().contains(&key)) {
+            return Some(format!(
+                "the label {key} has no effect on a {}, only on a {}",
+                self.noun(),
+                owner.noun()
+            ));
+        }
+
         // The distance costs the product of the lengths, and a key has no limit of its own.
         let typed: String = lower_case.chars().take(80).collect();
         let nearest = self
@@ -137,6 +146,7 @@ mod tests {
             (Service, "netd.tmpfs-owner", Some("netd.tmpfs-owner.TARGET")),
             (Network, "netd.iprange", Some("netd.ip-range")),
             (Node, "netd.wieght", Some("netd.weight")),
+            (Service, "netd.weight", Some("node")),
             (Service, "netd.volumes", None),
             (Service, "netd.tmpfs-owner./run", None),
             (Service, "NETD.HTTPS.certificate.Shop.test", None),

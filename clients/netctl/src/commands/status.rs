@@ -317,6 +317,12 @@ fn problems(text: &mut String, s: &Status, extras: &Extras, out: Output) {
     if !extras.left_data.is_empty() {
         text.push_str(&format!("\n{}", extras.left_data));
     }
+    // `docker stack deploy` drops the warnings about a new service.
+    for view in &s.services {
+        for warning in netd_swarm::service::label_warnings(&view.service.spec) {
+            text.push_str(&format!("note: service {}: {warning}\n", view.name));
+        }
+    }
     let all = trouble(s);
     if !all.is_empty() {
         text.push_str("\nproblems\n");

@@ -112,8 +112,9 @@ async fn refuse_binds(
         match pinning_bind(&intent, name, slots, node).filter(|_| !moves_with_volume) {
             Some(path) => {
                 let message = format!("{name} stays with {path} on {host}, which netd does not copy");
-                let hint =
-                    format!("copy or share that path yourself, then: netctl service update {name} --volumes move");
+                let hint = format!(
+                    "share that path, or scale the service to 0 and copy it; then: netctl service update {name} --volumes move"
+                );
                 refusals.push(ApiError::new(Code::Conflict, message, hint));
             }
             None if ignore_binds => {}

@@ -266,5 +266,7 @@ impl<'a> Source<'a> {
 }
 
 fn bind_hint(volume: &str) -> String {
-    format!("copy or share that path yourself, then: netctl volume move {volume} NODE --ignore-binds")
+    format!(
+        "share that path, or scale the service to 0 and copy it; then: netctl volume move {volume} NODE --ignore-binds"
+    )
 }

@@ -11,7 +11,7 @@ use model::{
 use super::{
     mounts::{copies, hostname, is_bind, is_moving, is_tracked, lists, of_slot, old_and_new},
     notices,
-    scope::{DataMount, stays},
+    scope::{DataMount, stays, stays_with_all},
     unnamed::{has_unnamed, unnamed_of_slot},
 };
 use crate::placement::{CandidateNode, Filter, NodeCheck, PlacementRequest, slots};
@@ -189,6 +189,7 @@ impl<'a> Seeder<'a> {
     fn check_together(&self, slot: &'a Slot, home: &Home<'_>) -> Result<NodeId, String> {
         let is_apart = |other: &Home<'a>| {
             other.copy.state == CopyState::Current
+                && !is_bind(other.volume)
                 && other
                     .copy
                     .users
@@ -273,8 +274,10 @@ impl<'a> Seeder<'a> {
             Some(host) => self.check.is_within_constraints(host),
             None => self.service.spec.placement.constraints.is_empty(),
         };
+        // Every node may have such a path. Only `stay-all` has asked the node whether a task wrote to its own disk there.
+        let is_bind_with_data = stays_with_all(self.intent, &self.service.spec) && !home.copy.users.is_empty();
         is_meant
-            && !is_bind(home.volume)
+            && (!is_bind(home.volume) || is_bind_with_data)
             && matches!(home.copy.state, CopyState::Current | CopyState::Unconfirmed)
             && !self.taken.contains(&(home.volume, home.node))
             && !matches!(self.obstacle(home.node), Some(Filter::Apart(_) | Filter::HostPorts))
@@ -311,6 +314,7 @@ impl<'a> Seeder<'a> {
         };
         let take_along = format!("to take it along: netctl volume move {volume} NODE");
         let activate = format!("{take_along}; to run it there: netctl node activate {host}");
+        let is_unavailable = matches!(filter, Filter::Availability);
         let (state, way_out) = match (self.intent.nodes.get(&home.node), filter) {
             (None, _) => (
                 "has left the cluster".to_owned(),
@@ -325,8 +329,13 @@ impl<'a> Seeder<'a> {
         };
         if is_bind(volume) {
             let name = self.name;
+            let activate = if is_unavailable {
+                format!("to run it there: netctl node activate {host}; ")
+            } else {
+                String::new()
+            };
             return format!(
-                "waits for {host}, which has its folder {volume} and {state}; to start without it: netctl service update {name} --volumes move"
+                "waits for {host}, which has its folder {volume} and {state}; {activate}to start without it: netctl service update {name} --volumes move"
             );
         }
         let mut unnamed = unnamed_of_slot(self.intent, self.name, slot.number)

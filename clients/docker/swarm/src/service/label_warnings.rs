@@ -13,6 +13,15 @@ pub fn label_warnings(spec: &ServiceSpec) -> Vec<String> {
     let only_of_containers = container_labels.keys().filter(|key| !spec.labels.contains_key(*key));
     let mut warnings = Labelled::Service.warnings(spec.labels.keys().chain(only_of_containers));
 
+    for mount in &spec.run().mounts {
+        for key in mount.labels.keys().filter(|key| key.starts_with("netd.")) {
+            warnings.push(format!(
+                "the label {key:.80} has no effect on the volume {}; put it under the service's deploy.labels",
+                mount.source
+            ));
+        }
+    }
+
     let wrong_values = [
         model::https::check_labels(spec).err().map(|e| e.message),
         convert::check_address_labels(spec, None).err().map(|e| e.message),

@@ -125,7 +125,9 @@ pub(super) async fn run(cx: &Context, args: &Deploy) -> Run {
         plan.find_ended(cx).await?;
     }
     plan.deployment = data::describe_deployment(&stack, cluster, &plan, &args.data).into();
-    for note in data::note_renames(&plan, &plan.deployment) {
+    let mut data_notes = data::check_kept_volumes(netd, &stack, cluster, &plan).await?;
+    data_notes.extend(data::note_renames(&plan, &plan.deployment));
+    for note in data_notes {
         stderr(&format!("note: {note}\n"));
         notes.push(note);
     }

@@ -9,7 +9,7 @@ use clap::Args;
 use indicatif::HumanBytes;
 use model::{
     ApiError, Code, Name,
-    api::{ChangeAnswer, Done, MoveView, MoveVolume, NodeView, PrepareDrain, RecordedCopy, ServiceView},
+    api::{ChangeAnswer, Done, MoveView, MoveVolume, NodeView, PrepareDrain, RecordedCopy, ServiceInfo, ServiceView},
     register::CopyState,
     spec::Mode,
     task_data,
@@ -235,6 +235,7 @@ pub(crate) async fn move_all_from(cx: &Context, node: &str, ignore_binds: bool, 
 
 /// Names the data on a drained node, and what its services do without it.
 pub(crate) async fn name_kept_volumes(cx: &Context, node: &str) {
+    let mut named = BTreeSet::new();
     // An older netd has no register.
     for copy in copies_on(cx, node).await.unwrap_or_default() {
         for name in copy.services.union(&copy.left_by) {
@@ -245,6 +246,20 @@ pub(crate) async fn name_kept_volumes(cx: &Context, node: &str) {
                 .filter(|text| text.contains(&copy.name));
             let plain = || format!("the volume {} of {name} stays on {}", copy.name, copy.hostname);
             stderr(&format!("warning: {}\n", trouble.unwrap_or_else(plain)));
+            named.insert(name.clone());
+        }
+    }
+
+    // The list of volumes has no binds, but a slot can wait for one too.
+    let services = cx.client.list::<ServiceInfo>("/v1/services").await;
+    for info in services.map(|list| list.items).unwrap_or_default() {
+        let has_data_bind = info.service.spec.run().mounts.iter().any(task_data::is_data_bind);
+        if let Some(problem) = info
+            .service
+            .problem
+            .filter(|_| has_data_bind && !named.contains(&info.name))
+        {
+            stderr(&format!("warning: {problem}\n"));
         }
     }
 }

@@ -4,6 +4,7 @@
 mod groups;
 mod homes;
 mod image_volumes;
+mod kept_volumes;
 mod mounts;
 mod relations;
 mod survey;
@@ -16,6 +17,7 @@ use std::collections::BTreeMap;
 
 use clap::Args;
 pub(super) use image_volumes::{Pull, add_image_volumes};
+pub(super) use kept_volumes::check_kept_volumes;
 use model::ApiError;
 use netd_client::Client;
 use netd_compose::Conversion;

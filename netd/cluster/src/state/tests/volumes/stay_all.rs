@@ -260,3 +260,13 @@ fn a_restore_learns_from_the_survivors_which_volumes_were_kept_since_the_backup(
         assert_eq!(is_named_as_lost, recorded.is_none(), "format {minor}");
     }
 }
+
+#[test]
+fn a_renamed_service_finds_the_files_in_its_bind() {
+    for (policy, goes_to_files) in [(stay_all(), true), (json!({"volumes": "stay"}), false)] {
+        let mut log = written_on_n2(mounting("db", &["/srv/db"], policy.clone()));
+        log.ok(remove_db());
+        log.ok(mounting("postgres", &["/srv/db"], policy));
+        assert_eq!(node_of(&log, "postgres", 1) == Some(N2), goes_to_files);
+    }
+}

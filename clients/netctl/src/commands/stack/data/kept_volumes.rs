@@ -1,0 +1,163 @@
+//! Finds the volumes that netd keeps for a service, and that a deployment would leave without a task.
+//!
+//! Such a volume belongs to its service's name, and no file mentions it. So a renamed service would start empty.
+
+use model::{
+    ApiError, Code, Name, ServiceSpec,
+    api::RecordedCopy,
+    data_sharing::Program,
+    register::CopyState,
+    spec::VolumePolicy,
+    task_data::{is_unnamed_volume, mount_at},
+};
+use netd_client::Client;
+
+use crate::commands::stack::{
+    inventory::{Inventory, stack_of},
+    plan::Plan,
+};
+
+/// A service of the stack, before and after the deployment.
+struct Change<'a> {
+    name: &'a Name,
+    before: Option<&'a ServiceSpec>,
+    after: Option<&'a ServiceSpec>,
+}
+
+/// Refuses a rename that would start empty. Returns a note for each kept volume that a new mount hides.
+pub(in crate::commands::stack) async fn check_kept_volumes(
+    netd: &Client,
+    stack: &str,
+    cluster: &Inventory,
+    plan: &Plan<'_>,
+) -> Result<Vec<String>, ApiError> {
+    let mut changes = Vec::from_iter(plan.services.iter().map(|planned| Change {
+        name: &planned.name,
+        before: planned.stored.map(|info| &info.service.spec),
+        after: Some(planned.spec()),
+    }));
+    for info in &cluster.services {
+        let is_in_file = plan.services.iter().any(|planned| planned.name == info.name);
+        if !is_in_file && stack_of(&info.service.spec.labels) == Some(stack) {
+            changes.push(Change {
+                name: &info.name,
+                before: Some(&info.service.spec),
+                after: None,
+            });
+        }
+    }
+    if changes.iter().all(|change| change.before.is_none()) {
+        return Ok(Vec::new());
+    }
+
+    match netd.get::<Vec<RecordedCopy>>("/v1/volumes/register").await {
+        Err(e) if matches!(e.code, Code::NotFound | Code::Unsupported) => Ok(Vec::new()),
+        register => check(&changes, &register?),
+    }
+}
+
+fn check(changes: &[Change<'_>], register: &[RecordedCopy]) -> Result<Vec<String>, ApiError> {
+    let mut notes = Vec::new();
+    for copy in register.iter().filter(|copy| copy.state == CopyState::Current) {
+        let owner = changes.iter().find(|change| copy.services.contains(change.name));
+        let (Some(owner), Some(target)) = (owner, &copy.unnamed_target) else {
+            continue;
+        };
+        let Some(before) = owner.before else {
+            continue;
+        };
+        let mut mounts = changes
+            .iter()
+            .flat_map(|change| change.after)
+            .flat_map(|spec| &spec.run().mounts);
+        if mounts.any(|mount| mount.source == copy.name) || before.fields.volumes == Some(VolumePolicy::Move) {
+            continue;
+        }
+
+        match owner.after {
+            Some(after) if hides(after, target) && !hides(before, target) => notes.push(format!(
+                "the new mount of {} at {target} hides its files there; they stay in the volume {} on {}",
+                owner.name, copy.name, copy.hostname
+            )),
+            Some(_) => {}
+            None => {
+                let is_successor = |change: &&Change<'_>| {
+                    let runs_its_program = |after| Program::of(after).survives_rename_as(&Program::of(before));
+                    change.before.is_none() && change.after.is_some_and(runs_its_program)
+                };
+                if let Some(successor) = changes.iter().find(is_successor) {
+                    return Err(refuse_rename(owner.name, successor.name, target, copy));
+                }
+            }
+        }
+    }
+    Ok(notes)
+}
+
+fn hides(spec: &ServiceSpec, target: &str) -> bool {
+    mount_at(&spec.run().mounts, target).is_some_and(|mount| !is_unnamed_volume(mount))
+}
+
+fn refuse_rename(former: &Name, successor: &Name, target: &str, copy: &RecordedCopy) -> ApiError {
+    let volume = &copy.name;
+    let message = format!(
+        "{former} has left the file, and has its files at {target} in the volume {volume} on {}; \
+         {successor} runs the same program and would start without them, so nothing was changed",
+        copy.hostname
+    );
+    let hint = format!(
+        "after a rename, declare {volume} as an external volume, mount it at {target}, and deploy with --prune\n\
+         to start without the files: netctl service rm {former}"
+    );
+    ApiError::new(Code::Conflict, message, hint)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn service(image: &str, volume: Option<&str>) -> ServiceSpec {
+        let mounts = Vec::from_iter(volume.map(|source| json!({"source": source, "target": "/data"})));
+        serde_json::from_value(json!({"run": {"image": image, "mounts": mounts}})).unwrap()
+    }
+
+    #[test]
+    fn a_kept_volume_is_not_left_behind_in_silence() {
+        let register: Vec<RecordedCopy> = serde_json::from_value(json!([{
+            "name": "db_9ztnk37i_1", "node": 1, "hostname": "n1", "state": "current",
+            "services": ["db"], "left_by": [], "unnamed_target": "/data",
+        }]))
+        .unwrap();
+        let db: Name = "db".parse().unwrap();
+        let deployed = service("postgres", None);
+
+        // The service in the file, and the number of notes. `None` is a refusal.
+        for (name, image, volume, notes) in [
+            ("db", "postgres:17", None, Some(0)),
+            ("db", "postgres", Some("named"), Some(1)),
+            ("pg", "postgres:17", None, None),
+            ("pg", "postgres", Some("db_9ztnk37i_1"), Some(0)),
+            ("web", "nginx", None, Some(0)),
+        ] {
+            let name: Name = name.parse().unwrap();
+            let wanted = service(image, volume);
+            let mut changes = vec![Change {
+                name: &db,
+                before: Some(&deployed),
+                after: (name == db).then_some(&wanted),
+            }];
+            if name != db {
+                changes.push(Change {
+                    name: &name,
+                    before: None,
+                    after: Some(&wanted),
+                });
+            }
+
+            let found = check(&changes, &register).ok().map(|notes| notes.len());
+            assert_eq!(found, notes, "{name} {image} {volume:?}");
+        }
+    }
+}
