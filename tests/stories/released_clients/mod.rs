@@ -115,6 +115,8 @@ impl Reader {
         let with_queries = |queries: &[&str]| Ok(queries.iter().map(|query| format!("{path}?{query}")).collect());
         match path {
             "/v1/cluster/token" => return with_queries(&["role=worker"]),
+            // It answers only while a volume moves.
+            "/v1/volumes/{name}/move" => return Ok(Vec::new()),
             "/v1/convergence" => return with_queries(&["revision=1"]),
             "/v1/watch" => {
                 return with_queries(&[

@@ -88,13 +88,16 @@ impl Workspace {
                 return Ok(());
             }
         };
-        let reader = readers::source(&sources)?;
+        let mut reader = readers::source(&sources)?;
         let client = sources.join(if release == "0.2" { "client" } else { "clients/rust" });
-        self.add_reader(
-            format!("reader-{suffix}"),
-            &format!("netd-client.path = {client:?}"),
-            &reader,
-        )?;
+        let mut dependencies = format!("netd-client.path = {client:?}");
+        // From 0.4 on, some answers have their types in the private model. That release's netctl reads them so.
+        let private_model = sources.join("model/private");
+        if private_model.exists() {
+            dependencies += &format!("\nnetd-private-model.path = {private_model:?}");
+            reader += "\nuse netd_private_model::api::*;\n";
+        }
+        self.add_reader(format!("reader-{suffix}"), &dependencies, &reader)?;
         if release == COPIED_RELEASE {
             self.add_reader(format!("reader-{suffix}-rebuilt"), &from_git, &reader)?;
         }

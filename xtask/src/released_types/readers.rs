@@ -7,8 +7,8 @@ use crate::build;
 
 /// The part that all releases share.
 const SOURCE: &str = "tests/stories/released_clients/reader.rs";
-/// The ends of the routes that change nothing although they take `POST`.
-const POSTED_QUERIES: [&str; 2] = ["/logs", "/preview"];
+/// The ends of the routes that read a service or its logs, although they take `POST`.
+const POSTED_QUERIES: [&str; 2] = ["/logs", "}/preview"];
 
 /// The routes and their types come from the release's manual, which its own tests held against its daemon.
 pub(super) fn source(release_sources: &Path) -> anyhow::Result<String> {
