@@ -301,6 +301,10 @@ fn run_stories(chosen: &[Suite], all: &[Suite], args: &Args, report: &Report) ->
         "xtask/src/test/schedule.rs lists {unknown:?}, but tests/stories has no such story"
     );
     crate::released_types::build_readers_for(chosen)?;
+    // The only story outside the lanes that needs one of the lane's tools.
+    if chosen.iter().any(|story| story.name == "docker_node_add") {
+        crate::tools::ensure(lab::Tool::Sshd)?;
+    }
     let seconds = stories::run(chosen, &Profile::Debug.output()?, report)?;
     if args.record {
         stories::record(seconds, all)?;
