@@ -38,7 +38,12 @@ fn after_a_downgrade_the_kernel_gives_no_stale_name() {
         n1.netctl("service rm web")?.ok()?;
         eventually("the name to go", SETTLED, || Ok(rcode()? == "NXDOMAIN"))?;
         n2.stop_netd()?;
-        let seen = rcode()?;
+        // The kernel is silent about unknown names for 15 s, in case netd is only restarting.
+        let mut seen = String::new();
+        eventually("the kernel to answer", SETTLED * 2, || {
+            seen = rcode()?;
+            Ok(seen != "no answer")
+        })?;
         ensure!(seen == "SERVFAIL", "the old table is back: {seen}");
         Ok(())
     });
