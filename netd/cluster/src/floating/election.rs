@@ -43,6 +43,8 @@ const HANDOVER: Duration = Duration::from_secs(5);
 const OFFER_AGAIN: Duration = Duration::from_secs(15);
 /// A holder that the cluster has lost lets go within this time, if any program still runs there.
 const DEAD_HOLDER: Duration = Duration::from_secs(2);
+/// A restarted netd needs some seconds to find out again that a former holder has no netd.
+const FIRST_VERDICTS: Duration = Duration::from_secs(6);
 const FIRST_ANNOUNCEMENTS: u32 = 3;
 /// Interval of later announcements, for neighbours that missed the first ones.
 const REANNOUNCE: Duration = Duration::from_secs(10);
@@ -130,6 +132,24 @@ struct Tenure {
     next_offer: Duration,
     /// The nodes that have taken the address while this node's netd was away, according to their rows.
     successors: BTreeSet<Mac>,
+    /// After a restart: the nodes that this one had displaced, and until when they count as no rivals.
+    predecessors: BTreeSet<Mac>,
+    predecessors_until: Duration,
+}
+
+impl Tenure {
+    /// For an address that the kernel had when netd started.
+    fn after_restart(now: Duration, peers: &Peers) -> Tenure {
+        // An announcement would take a successor's clients away. First ask whether its row is true.
+        let has_successor = !peers.successors.is_empty();
+        Tenure {
+            successors: peers.successors.clone(),
+            predecessors: peers.predecessors.clone(),
+            predecessors_until: now + FIRST_VERDICTS,
+            next_announcement: if has_successor { now + RIVAL_CHECK } else { now },
+            ..Tenure::default()
+        }
+    }
 }
 
 /// Needs no disk: after a restart the kernel tells whether this node holds the address.
@@ -350,13 +370,8 @@ impl Election {
         }
         if self.tenure.is_none() {
             self.term = peers.highest_term.saturating_add(1);
-            if !self.has_stood_by && !peers.successors.is_empty() {
-                // An announcement would take the successor's clients away. First ask whether its row is true.
-                self.tenure = Some(Tenure {
-                    successors: peers.successors.clone(),
-                    next_announcement: now + RIVAL_CHECK,
-                    ..Tenure::default()
-                });
+            if !self.has_stood_by {
+                self.tenure = Some(Tenure::after_restart(now, peers));
             }
         }
         let tenure = self.tenure.get_or_insert_default();
@@ -367,6 +382,7 @@ impl Election {
                     self.actions.push(ElectionAction::Announce(mac));
                     return Err("another node has taken it while netd was down".to_owned());
                 }
+                Heard::Holder(mac) if tenure.predecessors.contains(&mac) && now < tenure.predecessors_until => {}
                 // The predecessor serves until this node's data path is ready.
                 Heard::Holder(mac) if peers.leaving.contains(&mac) => {}
                 Heard::Holder(mac) => {

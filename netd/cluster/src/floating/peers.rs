@@ -72,6 +72,8 @@ pub struct Peers {
     pub(super) superseded: BTreeSet<Mac>,
     /// Nodes that answer, and hold the address with a higher term than this node had before its netd restarted.
     pub(super) successors: BTreeSet<Mac>,
+    /// Nodes that have the address by their rows, with a lower term than this node had before its netd restarted.
+    pub(super) predecessors: BTreeSet<Mac>,
     /// Nodes that answer, and have the address by their rows.
     pub(super) holders: BTreeSet<Mac>,
     /// Nodes within the constraints have seen the address on their link. One confined worker's word is not enough.
@@ -124,6 +126,9 @@ impl Peers {
                 peers.has_home |= at_home > 1 || !intent.is_confined(id);
             }
             let has_it = has_address(row);
+            if has_it && row.term < peers.own_term {
+                peers.predecessors.insert(row.mac);
+            }
             if has_it && !answering.contains(&id) && facts.health.get(&id) == Some(&NodeHealth::DaemonDown) {
                 peers.stopped_holders.insert(row.mac);
                 peers.superseded.extend((row.term < last_takeover).then_some(row.mac));

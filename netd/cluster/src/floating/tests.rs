@@ -25,6 +25,8 @@ struct Host {
     lies: bool,
     watch: StoppedHolderWatch,
     announcements: u32,
+    /// Until then, it has not found out that a peer's netd is down.
+    judges_from: Duration,
 }
 
 /// Three nodes and a router. Gossip and packets take one tick.
@@ -84,7 +86,7 @@ impl Link {
         for (at, host) in self.hosts.iter().enumerate() {
             if host.no_gossip || self.hosts[me].no_gossip {
                 self.facts.health.insert(id(at), NodeHealth::Down);
-            } else if host.no_daemon {
+            } else if host.no_daemon && self.now >= self.hosts[me].judges_from {
                 self.facts.health.insert(id(at), NodeHealth::DaemonDown);
             } else {
                 answering.insert(id(at));
@@ -218,9 +220,10 @@ fn each_event_leads_to_these_holders() {
 fn a_displaced_holder_does_not_get_the_address_back() {
     type Event = fn(&mut Link);
     #[rustfmt::skip]
-    let table: [(&str, Event, &str); 6] = [
+    let table: [(&str, Event, &str); 7] = [
         ("its netd returns", |l| l.restart(0), "01 1"),
         ("the successor's netd restarts", |l| l.restart(1), "01"),
+        ("and is slow to judge its peers", |l| { l.restart(1); l.hosts[1].judges_from = l.now + 50 * TICK }, "01"),
         ("or stops too", |l| l.hosts[1].no_daemon = true, "01"),
         ("the successor dies", |l| { l.kill(&[1]); l.restart(2) }, "0 02"),
         ("or is drained", |l| l.set(&[1], Availability::Drain), "01 012 02"),
