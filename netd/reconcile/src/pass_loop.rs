@@ -40,6 +40,9 @@ const FULL_RESYNC_LIMIT: Duration = Duration::from_secs(300);
 const RESYNC_PER_MEMBER: Duration = Duration::from_millis(100);
 /// Poll interval for outside changes to our rules.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Interval at which freed memory goes back to the kernel. By itself glibc returns only the free end of a heap, so the
+/// daemon would stay as large as its busiest moment has made it. A trim stalls allocations while it runs, so it is rare.
+const HEAP_TRIM_INTERVAL: Duration = Duration::from_secs(60);
 /// First and longest pause after a pass that failed in part.
 const RETRY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
 
@@ -153,6 +156,7 @@ impl PassLoop {
 
     pub(crate) fn run(mut self) {
         let mut retry = RETRY.0;
+        let mut next_heap_trim = Instant::now();
         loop {
             let end = if self.follow_backends() {
                 PassEnd::Clean
@@ -162,9 +166,10 @@ impl PassLoop {
             if !matches!(end, PassEnd::Clean) {
                 self.applied_intent = None;
             }
-            if self.runs == 1 {
-                // Release the memory that loading the programs used.
+            // The first trim releases the memory that loading the programs has used.
+            if self.runs == 1 || Instant::now() >= next_heap_trim {
                 kernel::heap::trim();
+                next_heap_trim = Instant::now() + HEAP_TRIM_INTERVAL;
             }
             let pause = match end {
                 PassEnd::Clean => {
