@@ -135,18 +135,21 @@ impl Survivor {
         for (service, slots) in held.fields.cluster.unnamed_volumes.iter() {
             for (&slot, targets) in slots {
                 let known = unnamed_of_slot(restored, service, slot);
-                let newer = targets
-                    .iter()
-                    .filter(|(target, _)| known.is_none_or(|known| !known.contains_key(*target)));
+                for (target, volume) in targets {
+                    let in_backup = known.and_then(|known| known.get(target));
+                    if in_backup.is_some_and(|older| older.name == volume.name) {
+                        continue;
+                    }
 
-                for (target, volume) in newer {
                     let found = UnnamedUse {
                         service: service.clone(),
                         slot,
                         target: target.clone(),
                         volume: volume.name.clone(),
                     };
-                    if can_record && self.volumes.contains_key(&volume.name) && is_believed(restored, me, &found) {
+                    // The log keeps the first volume at a target, and records none for a service that it lacks.
+                    let has_place = can_record && in_backup.is_none() && restored.services.contains_key(service);
+                    if has_place && self.volumes.contains_key(&volume.name) && is_believed(restored, me, &found) {
                         self.unnamed.push(found);
                     } else {
                         let name = &volume.name;

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use model::{
     Intent, Name, NodeId,
+    data_sharing::Relation,
     intent::{Availability, Placed, Service, SlotSet},
     register::{CopyState, VolumeCopy},
 };
@@ -230,17 +231,14 @@ impl<'a> Seeder<'a> {
         if present != NOWHERE && (!had.is_empty() || self.copies_of(slot).any(|home| home.node == present)) {
             return Ok(present);
         }
-        let mut open = Vec::from_iter(self.copies_of(slot).filter(|home| self.is_open(home)));
-        open.sort_by_key(|home| {
-            (
-                home.copy.state != CopyState::Current,
-                home.copy.users.is_empty(),
-                self.obstacle(home.node).is_some(),
-            )
-        });
+        let open = self.open_copies(slot);
         let Some(best) = open.first() else {
             return Ok(present);
         };
+        if is_bind(best.volume) && self.is_inherited(best) {
+            self.check_bind_is_unambiguous(slot, best, &open)?;
+        }
+
         let rivals = Vec::from_iter(open.iter().filter(|home| home.volume == best.volume));
         let is_confirmed = best.copy.state == CopyState::Current
             || self
@@ -259,6 +257,51 @@ impl<'a> Seeder<'a> {
         }
     }
 
+    /// The copies that could attract a slot without a home, the best one first.
+    fn open_copies(&self, slot: &'a Slot) -> Vec<Home<'a>> {
+        let mut open = Vec::from_iter(self.copies_of(slot).filter(|home| self.is_open(home)));
+
+        // Unrelated services often write to one path, such as a directory for backups. A volume's name is better evidence.
+        if open.iter().any(|home| !is_bind(home.volume)) {
+            open.retain(|home| !is_bind(home.volume));
+        }
+
+        open.sort_by_key(|home| {
+            (
+                home.copy.state != CopyState::Current,
+                home.copy.users.is_empty(),
+                is_bind(home.volume) && !self.is_inherited(home),
+                self.obstacle(home.node).is_some(),
+            )
+        });
+        open
+    }
+
+    /// Whether a service that this one may be the renamed form of has used the copy.
+    fn is_inherited(&self, home: &Home<'_>) -> bool {
+        let replaced = Relation::Replaces.read(&self.service.spec);
+        let mut users = home.copy.users.keys();
+        users.any(|user| replaced.contains(user) || !self.intent.services.contains_key(user))
+    }
+
+    /// Fails if former services have left files at one path on more nodes than this service has slots for.
+    fn check_bind_is_unambiguous(&self, slot: &Slot, best: &Home<'_>, open: &[Home<'_>]) -> Result<(), String> {
+        let inherited = open
+            .iter()
+            .filter(|home| home.volume == best.volume && self.is_inherited(home));
+        let hosts = Vec::from_iter(inherited.map(|home| hostname(self.intent, home.node, home.copy)));
+        if hosts.len() <= self.slots_sharing(slot, best.volume) {
+            return Ok(());
+        }
+
+        Err(format!(
+            "waits, since former services have left files in {} on {}; to choose a node: netctl service update {} --constraint-add node.hostname==NODE",
+            best.volume,
+            hosts.join(", "),
+            self.name
+        ))
+    }
+
     /// One, if the name has the slot's number.
     fn slots_sharing(&self, slot: &Slot, volume: &str) -> usize {
         let of_next = of_slot(self.intent, self.name, &self.service.spec, slot.number + 1);
@@ -274,8 +317,11 @@ impl<'a> Seeder<'a> {
             Some(host) => self.check.is_within_constraints(host),
             None => self.service.spec.placement.constraints.is_empty(),
         };
-        // Every node may have such a path. Only `stay-all` has asked the node whether a task wrote to its own disk there.
-        let is_bind_with_data = stays_with_all(self.intent, &self.service.spec) && !home.copy.users.is_empty();
+        // Every node may have a bind's path, so only `stay-all` takes a task's use of it as a sign of data. No command
+        // forgets a bind, so a slot would wait for a removed node for ever.
+        let is_bind_with_data = stays_with_all(self.intent, &self.service.spec)
+            && !home.copy.users.is_empty()
+            && self.intent.nodes.contains_key(&home.node);
         is_meant
             && (!is_bind(home.volume) || is_bind_with_data)
             && matches!(home.copy.state, CopyState::Current | CopyState::Unconfirmed)

@@ -5,7 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use model::{Intent, Name, NodeId, register::CopyState};
 use serde::{Deserialize, Serialize};
 
-use super::mounts::{copies, copy, is_moving, is_tracked, lists, of_slot};
+use super::{
+    mounts::{copies, copy, is_moving, is_tracked, lists, of_slot},
+    scope::is_surge,
+};
 use crate::job;
 
 /// A slot that mounts a volume.
@@ -48,13 +51,7 @@ pub fn unrecorded(intent: &Intent) -> BTreeMap<NodeId, Vec<Use>> {
         let all = placed
             .chain(ended)
             .flat_map(|(node, slots)| slots.iter().map(|slot| (*node, slot)));
-        let is_surge = |slot| {
-            service
-                .rollout
-                .as_ref()
-                .is_some_and(|rollout| rollout.surge.contains(slot))
-        };
-        for (node, slot) in all.filter(|(node, slot)| !is_surge(*slot) && intent.nodes.contains_key(node)) {
+        for (node, slot) in all.filter(|(node, slot)| !is_surge(service, *slot) && intent.nodes.contains_key(node)) {
             for mount in of_slot(intent, name, service.template(slot).0, slot) {
                 let used = Use {
                     service: name.clone(),

@@ -239,9 +239,27 @@ fn a_kept_volume_makes_an_update_stop_first_only_if_the_service_stays() {
 fn a_restore_learns_from_the_survivors_which_volumes_were_kept_since_the_backup() {
     use crate::{recovery::Survivor, state::Restart};
 
-    for (minor, recorded) in [(5, Some(DERIVED.to_owned())), (4, None)] {
-        let held = image_volume_on_n2(json!({})).state.intent();
+    const OLDER: &str = "db_00000000_1";
+    type Edit = fn(&mut Log);
+    let backups: [(&str, u32, Edit, Option<&str>); 4] = [
+        ("without the volume", 5, |_| {}, Some(DERIVED)),
+        ("in an older format", 4, |_| {}, None),
+        ("without the service", 5, |log| _ = log.ok(remove_db()), None),
+        (
+            "with another volume",
+            5,
+            |log| _ = log.ok(report_unnamed(N2, OLDER)),
+            Some(OLDER),
+        ),
+    ];
+    for (backup, minor, edit, recorded) in backups {
+        let mut original = written_on_n2(mounting("db", &[], json!({})));
+        original.ok(down(N3, true));
+        original.ok(report_unnamed(N2, DERIVED));
+        let held = original.state.intent();
+
         let mut restored = written_on_n2(mounting("db", &[], json!({})));
+        edit(&mut restored);
         std::sync::Arc::make_mut(&mut restored.state.intent)
             .fields
             .cluster
@@ -256,8 +274,8 @@ fn a_restore_learns_from_the_survivors_which_volumes_were_kept_since_the_backup(
         let survivor = Box::new(Survivor::compare(&held, &restored.state.intent(), N2));
         let is_named_as_lost = survivor.lost.iter().any(|line| line.contains(DERIVED));
         restored.ok(Command::Meet { node: N2, survivor });
-        assert_eq!(recorded_name(&restored), recorded, "format {minor}");
-        assert_eq!(is_named_as_lost, recorded.is_none(), "format {minor}");
+        assert_eq!(recorded_name(&restored).as_deref(), recorded, "{backup}");
+        assert_eq!(is_named_as_lost, recorded != Some(DERIVED), "{backup}");
     }
 }
 
@@ -269,4 +287,71 @@ fn a_renamed_service_finds_the_files_in_its_bind() {
         log.ok(mounting("postgres", &["/srv/db"], policy));
         assert_eq!(node_of(&log, "postgres", 1) == Some(N2), goes_to_files);
     }
+}
+
+/// Adds the service `other`, which writes to `path` on n1.
+fn also_written_on_n1(log: &mut Log, path: &str) {
+    let mut on_n1 = stay_all();
+    on_n1["placement"] = json!({"constraints": ["node.hostname==host1"]});
+    log.ok(mounting("other", &[path], on_n1));
+    survey(log);
+    assert!(log.state.intent.register().volumes[path].copies.contains_key(&N1));
+}
+
+#[test]
+fn a_named_volume_attracts_a_new_slot_more_than_a_bind() {
+    let mut log = written_on_n2(mounting("db", &["/srv/backups", "data"], stay_all()));
+    also_written_on_n1(&mut log, "/srv/backups");
+
+    log.ok(mounting("postgres", &["/srv/backups", "data"], stay_all()));
+    assert_eq!(node_of(&log, "postgres", 1), Some(N2));
+
+    log.ok(down(N2, true));
+    log.ok(mounting("late", &["/srv/backups", "data"], stay_all()));
+    assert_eq!(node_of(&log, "late", 1), None);
+}
+
+#[test]
+fn a_renamed_service_prefers_the_bind_of_its_former_self() {
+    let mut replacing = stay_all();
+    replacing["annotations"] = json!({"netd.stack.replaces": "db"});
+
+    for (is_pruned, spec) in [(true, stay_all()), (false, replacing)] {
+        let mut log = written_on_n2(mounting("db", &["/srv/db"], stay_all()));
+        also_written_on_n1(&mut log, "/srv/db");
+        if is_pruned {
+            log.ok(remove_db());
+        }
+        log.ok(mounting("postgres", &["/srv/db"], spec));
+        assert_eq!(node_of(&log, "postgres", 1), Some(N2), "pruned: {is_pruned}");
+    }
+}
+
+#[test]
+fn a_new_slot_waits_if_former_services_have_left_its_bind_on_two_nodes() {
+    let mut log = written_on_n2(mounting("db", &["/srv/db"], stay_all()));
+    also_written_on_n1(&mut log, "/srv/db");
+    log.ok(remove_db());
+    log.ok(Command::RemoveService { name: name("other") });
+
+    log.ok(mounting("postgres", &["/srv/db"], stay_all()));
+    let problem = log.service("postgres").problem.clone().unwrap();
+    assert!(problem.contains("left files in /srv/db on host1, host2"), "{problem}");
+
+    let mut chosen = stay_all();
+    chosen["placement"] = json!({"constraints": ["node.hostname==host2"]});
+    let chosen: model::ServiceSpec = serde_json::from_value(chosen).unwrap();
+    log.edit("postgres", |spec| spec.placement = chosen.placement.clone());
+    assert_eq!(node_of(&log, "postgres", 1), Some(N2));
+}
+
+#[test]
+fn a_bind_on_a_removed_node_holds_no_new_service_back() {
+    let mut log = written_on_n2(mounting("db", &["/srv/db"], stay_all()));
+    log.ok(remove_db());
+    log.ok(down(N2, true));
+    log.ok(Command::RemoveNode { node: N2 });
+
+    log.ok(mounting("postgres", &["/srv/db"], stay_all()));
+    assert!(node_of(&log, "postgres", 1).is_some());
 }
