@@ -133,8 +133,8 @@ struct Tenure {
     /// The nodes that have taken the address while this node's netd was away, according to their rows.
     successors: BTreeSet<Mac>,
     /// After a restart: the nodes that this one had displaced, and until when they count as no rivals.
-    predecessors: BTreeSet<Mac>,
-    predecessors_until: Duration,
+    displaced: BTreeSet<Mac>,
+    displaced_until: Duration,
 }
 
 impl Tenure {
@@ -144,8 +144,8 @@ impl Tenure {
         let has_successor = !peers.successors.is_empty();
         Tenure {
             successors: peers.successors.clone(),
-            predecessors: peers.predecessors.clone(),
-            predecessors_until: now + FIRST_VERDICTS,
+            displaced: peers.displaced.clone(),
+            displaced_until: now + FIRST_VERDICTS,
             next_announcement: if has_successor { now + RIVAL_CHECK } else { now },
             ..Tenure::default()
         }
@@ -382,7 +382,7 @@ impl Election {
                     self.actions.push(ElectionAction::Announce(mac));
                     return Err("another node has taken it while netd was down".to_owned());
                 }
-                Heard::Holder(mac) if tenure.predecessors.contains(&mac) && now < tenure.predecessors_until => {}
+                Heard::Holder(mac) if tenure.displaced.contains(&mac) && now < tenure.displaced_until => {}
                 // The predecessor serves until this node's data path is ready.
                 Heard::Holder(mac) if peers.leaving.contains(&mac) => {}
                 Heard::Holder(mac) => {

@@ -73,7 +73,7 @@ pub struct Peers {
     /// Nodes that answer, and hold the address with a higher term than this node had before its netd restarted.
     pub(super) successors: BTreeSet<Mac>,
     /// Nodes that have the address by their rows, with a lower term than this node had before its netd restarted.
-    pub(super) predecessors: BTreeSet<Mac>,
+    pub(super) displaced: BTreeSet<Mac>,
     /// Nodes that answer, and have the address by their rows.
     pub(super) holders: BTreeSet<Mac>,
     /// Nodes within the constraints have seen the address on their link. One confined worker's word is not enough.
@@ -127,7 +127,7 @@ impl Peers {
             }
             let has_it = has_address(row);
             if has_it && row.term < peers.own_term {
-                peers.predecessors.insert(row.mac);
+                peers.displaced.insert(row.mac);
             }
             if has_it && !answering.contains(&id) && facts.health.get(&id) == Some(&NodeHealth::DaemonDown) {
                 peers.stopped_holders.insert(row.mac);
