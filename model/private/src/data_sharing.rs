@@ -141,33 +141,62 @@ impl<'a> Program<'a> {
     /// They may also differ in the name of a pushed image, because a build names the image after its service.
     pub fn survives_rename_as(&self, other: &Program<'_>) -> bool {
         let is_same_image = self.repository == other.repository || (self.is_pushed() && other.is_pushed());
-        is_same_image && self.entrypoint == other.entrypoint && self.without_options() == other.without_options()
+        is_same_image && self.entrypoint == other.entrypoint && self.has_same_role_as(other)
     }
 
-    /// The words that choose what runs, as `rails server` does in `rails server -p 80`.
+    /// Whether the commands differ at most in their options.
+    fn has_same_role_as(&self, other: &Program<'_>) -> bool {
+        if self.command == other.command {
+            return true;
+        }
+
+        let leading = self.leading_words();
+        if leading != other.leading_words() {
+            return false;
+        }
+
+        // `celery -A app worker` is not `celery -A app beat`. A word might also be an option's second value, so one
+        // that only one of the commands has proves nothing.
+        let have_own_subcommands = self.has_subcommand_missing_in(other) && other.has_subcommand_missing_in(self);
+        leading.is_empty() || !have_own_subcommands
+    }
+
+    /// The words before the first option, which choose what runs, as `rails server` does in `rails server -p 80`.
     ///
-    /// Empty for the image's default, which `postgres -c fsync=on` and `--appendonly yes` run too. A program that is named
-    /// after its image, such as `mysqld` or `redis-server`, counts as that default.
-    fn without_options(&self) -> &[String] {
-        let words = self
-            .command
-            .split(|word| word.starts_with('-'))
-            .next()
-            .unwrap_or_default();
-        let image_name = self.repository.and_then(|(_, path)| path.rsplit('/').next());
-        match (words, image_name) {
-            ([], _) => &[],
-            ([program], Some(image_name)) if program.starts_with(image_name) && !is_interpreter(program) => &[],
+    /// Empty for the image's default, which `postgres -c fsync=on` and `--appendonly yes` run too. The server that is
+    /// named after its image, such as `mysqld` or `redis-server`, counts as that default.
+    fn leading_words(&self) -> &[String] {
+        let words = self.command.split(|word| is_option(word)).next().unwrap_or_default();
+        match words {
             // Their options choose what runs, as in `sh -c SCRIPT` or `python -m worker`.
-            ([program], _) if is_interpreter(program) => self.command,
+            [program] if is_interpreter(program) => self.command,
+            [program] if self.is_server_of_image(program) => &[],
             _ => words,
         }
+    }
+
+    fn is_server_of_image(&self, program: &str) -> bool {
+        let image_name = self.repository.and_then(|(_, path)| path.rsplit('/').next());
+        let suffix = image_name.and_then(|name| program.strip_prefix(name));
+        matches!(suffix, Some("" | "d" | "-server"))
+    }
+
+    /// Whether a word that is neither an option nor the value of one appears nowhere in the command of `other`.
+    fn has_subcommand_missing_in(&self, other: &Program<'_>) -> bool {
+        self.command.array_windows().any(|[previous, word]| {
+            let is_value = is_option(previous) && !previous.contains('=');
+            !is_value && word.starts_with(char::is_alphabetic) && !other.command.contains(word)
+        })
     }
 
     fn is_pushed(&self) -> bool {
         let pushed_registry = pushed_image::PREFIX.trim_end_matches('/');
         self.repository.is_some_and(|(registry, _)| registry == pushed_registry)
     }
+}
+
+fn is_option(word: &str) -> bool {
+    word.starts_with('-')
 }
 
 fn is_interpreter(program: &str) -> bool {
@@ -289,6 +318,17 @@ mod tests {
             ("mysql:8", "--skip-log-bin", "mysqld --max-connections=9", true),
             ("team/redis", "redis-server --save 9", "", true),
             ("shop", "rails server -p 80", "rails server -p 81", true),
+            ("shop", "celery -A app worker", "celery -A app worker -c 4", true),
+            ("shop", "gunicorn --reload app", "gunicorn -w 4 app", true),
+            (
+                "redis",
+                "redis-server --rename-command A B",
+                "--rename-command A C",
+                true,
+            ),
+            ("shop", "celery -A app worker", "celery -A app beat", false),
+            ("shop", "", "shop-worker", false),
+            ("mysql", "", "mysqldump -A", false),
             ("shop", "rails server", "rails jobs:work", false),
             ("shop", "", "sidekiq -q mail", false),
             ("python", "python3 -m web", "python3 -m worker", false),
@@ -307,6 +347,15 @@ mod tests {
                 other.command
             );
         }
+    }
+
+    #[test]
+    fn a_command_that_is_named_after_a_pushed_image_survives_its_rename() {
+        let [one, other] = ["netd.invalid/shop-api", "netd.invalid/shop-backend"].map(|image| ServiceSpec {
+            command: vec!["shop-api".to_owned()],
+            ..service(image, "data")
+        });
+        assert!(are_similar(&one, &other));
     }
 
     #[test]

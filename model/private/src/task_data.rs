@@ -52,6 +52,26 @@ pub fn is_random_name(volume: &str) -> bool {
     volume.len() == 64 && volume.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
+/// Stands for the slot's number in the source of a mount.
+pub const SLOT_TEMPLATE: &str = "{{.Task.Slot}}";
+
+/// Recognises `SERVICE_HASH_SLOT`, the name that netd gives to an unnamed volume of `service`.
+///
+/// Returns `SLOT`, which is a number or [`SLOT_TEMPLATE`].
+pub fn slot_in_derived_name<'a>(service: &Name, volume: &'a str) -> Option<&'a str> {
+    let (rest, slot) = volume.rsplit_once('_')?;
+    let (prefix, hash) = rest.rsplit_once('_')?;
+
+    let is_hash = hash.len() == 8 && hash.bytes().all(|byte| byte.is_ascii_alphanumeric());
+    let is_slot = slot == SLOT_TEMPLATE || slot.parse::<u32>().is_ok();
+    (prefix.eq_ignore_ascii_case(service.as_str()) && is_hash && is_slot).then_some(slot)
+}
+
+/// Whether netd could have kept `volume` for `service`, to judge by its name.
+pub fn may_be_kept_for(service: &Name, volume: &str) -> bool {
+    is_random_name(volume) || slot_in_derived_name(service, volume).is_some()
+}
+
 /// The form in which targets are compared and recorded: `data/` and `/data` are both `/data`.
 pub fn normalize_target(target: &str) -> String {
     let parts = target.split('/').filter(|part| !matches!(*part, "" | "."));

@@ -7,6 +7,7 @@
 use model::{
     ApiError, Code, Name, ServiceSpec,
     spec::{Mount, MountKind, Order},
+    task_data,
 };
 
 const STACK_LABEL: &str = "com.docker.stack.namespace";
@@ -60,11 +61,8 @@ fn keep_volumes(name: &Name, stored: &ServiceSpec, sent: &mut ServiceSpec) -> bo
 /// Recognises `SERVICE_HASH_{{.Task.Slot}}`, and the random name of a volume that netctl took over from Compose.
 fn is_named_by_netctl(service: &Name, mount: &Mount) -> bool {
     let source = mount.source.as_str();
-    let is_random = model::task_data::is_random_name(source);
-    let is_derived = source
-        .strip_suffix("_{{.Task.Slot}}")
-        .and_then(|rest| rest.rsplit_once('_'))
-        .is_some_and(|(prefix, hash)| prefix.eq_ignore_ascii_case(service.as_str()) && hash.len() == 8);
+    let is_random = task_data::is_random_name(source);
+    let is_derived = task_data::slot_in_derived_name(service, source) == Some(task_data::SLOT_TEMPLATE);
 
     mount.kind == MountKind::Volume && (is_random || is_derived)
 }

@@ -9,7 +9,7 @@ use model::{
     Intent, Name, ServiceSpec,
     register::UnnamedVolume,
     spec::Mode,
-    task_data::{is_random_name, is_unnamed_volume, mount_at, normalize_target},
+    task_data::{is_random_name, is_unnamed_volume, mount_at, normalize_target, slot_in_derived_name},
 };
 use serde::{Deserialize, Serialize};
 
@@ -30,12 +30,7 @@ pub struct UnnamedUse {
 impl UnnamedUse {
     /// Whether Docker or netd-run could have chosen the name. A node must not hand a task just any volume of the cluster.
     pub(crate) fn is_plausible(&self) -> bool {
-        let volume = self.volume.to_ascii_lowercase();
-        let hash = volume
-            .strip_prefix(&format!("{}_", self.service))
-            .and_then(|rest| rest.strip_suffix(&format!("_{}", self.slot)));
-        let is_derived = hash.is_some_and(|hash| hash.len() == 8 && hash.bytes().all(|b| b.is_ascii_alphanumeric()));
-
+        let is_derived = slot_in_derived_name(&self.service, &self.volume) == Some(&self.slot.to_string());
         let is_target = (2..=MAX_TARGET).contains(&self.target.len()) && self.target == normalize_target(&self.target);
         is_target && (is_derived || is_random_name(&self.volume))
     }

@@ -9,7 +9,7 @@ use model::{
     ApiError, Name, ServiceSpec,
     api::{ChangeAnswer, ServiceInfo},
     data_sharing::{Program, Relation, are_similar, written_mounts},
-    task_data::is_random_name,
+    task_data::may_be_kept_for,
 };
 use netd_client::Client;
 use serde_json::json;
@@ -33,7 +33,9 @@ impl Deployment {
         if spec.job.is_none() {
             for (other, other_spec) in &self.not_in_file {
                 // Two services that were similar before have been deployed beside each other on purpose.
-                let was_similar = stored.is_some_and(|stored| may_be_copy_of(stored, other, other_spec));
+                let was_similar = stored.is_some_and(|stored| {
+                    may_be_copy_of(stored, other, other_spec) && !gains_files_of(stored, spec, other, other_spec)
+                });
                 if !was_similar && may_be_copy_of(spec, other, other_spec) {
                     replaces.insert(other.clone());
                 }
@@ -54,13 +56,23 @@ impl Deployment {
 }
 
 /// Whether `spec` is similar to the service `other`, or runs its program on what could be one of its kept volumes.
-/// Those are in no specification, and have a random name or one that begins with their service's.
-fn may_be_copy_of(spec: &ServiceSpec, other: &Name, other_spec: &ServiceSpec) -> bool {
-    let may_be_kept =
-        |source: &str| is_random_name(source) || source.to_ascii_lowercase().starts_with(&format!("{other}_"));
-    let mounts_kept_volume = written_mounts(spec.run()).any(|mount| may_be_kept(&mount.source));
+/// Those are in no specification, so only their names tell.
+pub fn may_be_copy_of(spec: &ServiceSpec, other: &Name, other_spec: &ServiceSpec) -> bool {
+    let mounts_kept_volume = written_mounts(spec.run()).any(|mount| may_be_kept_for(other, &mount.source));
     are_similar(spec, other_spec)
         || (mounts_kept_volume && Program::of(spec).survives_rename_as(&Program::of(other_spec)))
+}
+
+/// Whether the update from `stored` to `spec` begins to write to a source that the service `other` has too.
+fn gains_files_of(stored: &ServiceSpec, spec: &ServiceSpec, other: &Name, other_spec: &ServiceSpec) -> bool {
+    written_mounts(spec.run())
+        .map(|mount| mount.source.as_str())
+        .filter(|source| !writes_to(stored, source))
+        .any(|source| writes_to(other_spec, source) || may_be_kept_for(other, source))
+}
+
+fn writes_to(spec: &ServiceSpec, source: &str) -> bool {
+    written_mounts(spec.run()).any(|mount| mount.source == source)
 }
 
 /// Takes `other` off the list of services that `service` replaces, since the file has turned out to have both.
@@ -124,7 +136,12 @@ mod tests {
             not_in_file: [(name("db"), without_mounts)].into(),
             ..Deployment::default()
         };
-        for (source, replaced) in [("db_9ztnk37i_1", 1), ("data", 0)] {
+        for (source, replaced) in [
+            ("db_9ztnk37i_1", 1),
+            ("db_9ztnk37i_{{.Task.Slot}}", 1),
+            ("db_data", 0),
+            ("data", 0),
+        ] {
             let mut spec = on_data("postgres:17");
             spec.run_mut().mounts[0].source = source.to_owned();
             let created = deploy(&deployment, spec, None);
@@ -141,6 +158,16 @@ mod tests {
                 Some(&on_data(image_before)),
             );
             assert_eq!(Relation::Replaces.read(&updated).len(), replaced, "{image_before}");
+        }
+    }
+
+    #[test]
+    fn an_update_that_turns_to_the_volume_of_a_former_service_replaces_it() {
+        for source_before in ["db_restore", "db_9ztnk37i_1", "external"] {
+            let mut stored = on_data("postgres:17");
+            stored.run_mut().mounts[0].source = source_before.to_owned();
+            let updated = deploy(&without_db_and_web(), on_data("postgres:17"), Some(&stored));
+            assert_eq!(Relation::Replaces.read(&updated).len(), 1, "{source_before}");
         }
     }
 

@@ -33,7 +33,7 @@ mod wire;
 
 pub use credentials::credentials_of;
 pub use defaults::insert_defaults;
-pub use deployment::{Deployment, withdraw_replacement};
+pub use deployment::{Deployment, may_be_copy_of, withdraw_replacement};
 pub use label_warnings::label_warnings;
 pub use operations::{Options, apply, create, dry_run, remove, rollback, update};
 pub use render::{Ids, is_visible, mode, name, spec, task_template, to_docker, update_state};

@@ -8,7 +8,7 @@ use model::{
     data_sharing::Program,
     register::CopyState,
     spec::VolumePolicy,
-    task_data::{is_unnamed_volume, mount_at},
+    task_data::{SLOT_TEMPLATE, is_unnamed_volume, mount_at, slot_in_derived_name},
 };
 use netd_client::Client;
 
@@ -70,7 +70,9 @@ fn check(changes: &[Change<'_>], register: &[RecordedCopy]) -> Result<Vec<String
             .iter()
             .flat_map(|change| change.after)
             .flat_map(|spec| &spec.run().mounts);
-        if mounts.any(|mount| mount.source == copy.name) || before.fields.volumes == Some(VolumePolicy::Move) {
+        let template = template_of(owner.name, &copy.name);
+        let is_mounted = mounts.any(|mount| mount.source == copy.name || Some(&mount.source) == template.as_ref());
+        if is_mounted || before.fields.volumes == Some(VolumePolicy::Move) {
             continue;
         }
 
@@ -86,7 +88,8 @@ fn check(changes: &[Change<'_>], register: &[RecordedCopy]) -> Result<Vec<String
                     change.before.is_none() && change.after.is_some_and(runs_its_program)
                 };
                 if let Some(successor) = changes.iter().find(is_successor) {
-                    return Err(refuse_rename(owner.name, successor.name, target, copy));
+                    let source = template.as_ref().filter(|_| before.replicas > 1).unwrap_or(&copy.name);
+                    return Err(refuse_rename(owner.name, successor.name, target, copy, source));
                 }
             }
         }
@@ -94,11 +97,18 @@ fn check(changes: &[Change<'_>], register: &[RecordedCopy]) -> Result<Vec<String
     Ok(notes)
 }
 
+/// The source that gives each slot its own one of a service's kept volumes: `db_9ztnk37i_{{.Task.Slot}}`.
+fn template_of(service: &Name, volume: &str) -> Option<String> {
+    let without_slot = volume.strip_suffix(slot_in_derived_name(service, volume)?)?;
+    Some(format!("{without_slot}{SLOT_TEMPLATE}"))
+}
+
 fn hides(spec: &ServiceSpec, target: &str) -> bool {
     mount_at(&spec.run().mounts, target).is_some_and(|mount| !is_unnamed_volume(mount))
 }
 
-fn refuse_rename(former: &Name, successor: &Name, target: &str, copy: &RecordedCopy) -> ApiError {
+/// `source` is what the successor has to mount.
+fn refuse_rename(former: &Name, successor: &Name, target: &str, copy: &RecordedCopy, source: &str) -> ApiError {
     let volume = &copy.name;
     let message = format!(
         "{former} has left the file, and has its files at {target} in the volume {volume} on {}; \
@@ -106,7 +116,7 @@ fn refuse_rename(former: &Name, successor: &Name, target: &str, copy: &RecordedC
         copy.hostname
     );
     let hint = format!(
-        "after a rename, declare {volume} as an external volume, mount it at {target}, and deploy with --prune\n\
+        "after a rename, declare an external volume with the name {source}, mount it at {target}, and deploy with --prune\n\
          to start without the files: netctl service rm {former}"
     );
     ApiError::new(Code::Conflict, message, hint)
@@ -139,6 +149,7 @@ mod tests {
             ("db", "postgres", Some("named"), Some(1)),
             ("pg", "postgres:17", None, None),
             ("pg", "postgres", Some("db_9ztnk37i_1"), Some(0)),
+            ("pg", "postgres", Some("db_9ztnk37i_{{.Task.Slot}}"), Some(0)),
             ("web", "nginx", None, Some(0)),
         ] {
             let name: Name = name.parse().unwrap();

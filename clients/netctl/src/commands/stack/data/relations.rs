@@ -2,8 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use model::data_sharing::are_similar;
-use netd_swarm::service::Deployment;
+use netd_swarm::service::{Deployment, may_be_copy_of};
 
 use super::DataArgs;
 use crate::commands::stack::{
@@ -54,7 +53,7 @@ pub(in crate::commands::stack) fn note_renames(plan: &Plan<'_>, deployment: &Dep
     let mut notes = Vec::new();
     for planned in plan.services.iter().filter(|planned| planned.stored.is_none()) {
         for (former, spec) in &deployment.not_in_file {
-            if !are_similar(planned.spec(), spec) {
+            if !may_be_copy_of(planned.spec(), former, spec) {
                 continue;
             }
             if deployment.may_share.contains_key(former) {
