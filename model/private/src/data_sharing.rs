@@ -38,6 +38,9 @@ const HOST_PATHS: [&str; 13] = [
     "/var/run",
 ];
 
+/// What well-known images append to their own name to name their server.
+const SERVER_SUFFIXES: [&str; 7] = ["", "d", "d_safe", "d-safe", "-server", "-foreground", "-fpm"];
+
 /// An annotation in which a deployment lists other services, separated by commas.
 ///
 /// These are not stored fields, because they must also work in a cluster whose upgrade is not finished.
@@ -146,39 +149,41 @@ impl<'a> Program<'a> {
 
     /// Whether the commands differ at most in their options.
     fn has_same_role_as(&self, other: &Program<'_>) -> bool {
-        if self.command == other.command {
+        let both_run_default = self.runs_default_of_image() && other.runs_default_of_image();
+        // An image's own server has no subcommands, but a custom entry point such as `celery` may have some.
+        if both_run_default && self.entrypoint.is_none() {
             return true;
         }
-
-        let leading = self.leading_words();
-        if leading != other.leading_words() {
+        if !both_run_default && self.leading_words() != other.leading_words() {
             return false;
         }
 
         // `celery -A app worker` is not `celery -A app beat`. A word might also be an option's second value, so one
         // that only one of the commands has proves nothing.
-        let have_own_subcommands = self.has_subcommand_missing_in(other) && other.has_subcommand_missing_in(self);
-        leading.is_empty() || !have_own_subcommands
+        !(self.has_subcommand_missing_in(other) && other.has_subcommand_missing_in(self))
     }
 
     /// The words before the first option, which choose what runs, as `rails server` does in `rails server -p 80`.
-    ///
-    /// Empty for the image's default, which `postgres -c fsync=on` and `--appendonly yes` run too. The server that is
-    /// named after its image, such as `mysqld` or `redis-server`, counts as that default.
     fn leading_words(&self) -> &[String] {
-        let words = self.command.split(|word| is_option(word)).next().unwrap_or_default();
-        match words {
+        match self.command.split(|word| is_option(word)).next().unwrap_or_default() {
             // Their options choose what runs, as in `sh -c SCRIPT` or `python -m worker`.
             [program] if is_interpreter(program) => self.command,
-            [program] if self.is_server_of_image(program) => &[],
-            _ => words,
+            words => words,
         }
     }
 
-    fn is_server_of_image(&self, program: &str) -> bool {
-        let image_name = self.repository.and_then(|(_, path)| path.rsplit('/').next());
-        let suffix = image_name.and_then(|name| program.strip_prefix(name));
-        matches!(suffix, Some("" | "d" | "-server"))
+    /// True without a command, for options alone such as `--appendonly yes`, and for the server that is named after its
+    /// image, as in `postgres -c fsync=on`, `mysqld` or `redis-server`.
+    fn runs_default_of_image(&self) -> bool {
+        match self.leading_words() {
+            [] => true,
+            [program] if !is_interpreter(program) => {
+                let image_name = self.repository.and_then(|(_, path)| path.rsplit('/').next());
+                let suffix = image_name.and_then(|name| program.strip_prefix(name));
+                suffix.is_some_and(|suffix| SERVER_SUFFIXES.contains(&suffix))
+            }
+            _ => false,
+        }
     }
 
     /// Whether a word that is neither an option nor the value of one appears nowhere in the command of `other`.
@@ -316,6 +321,7 @@ mod tests {
         for (image, one, other, is_similar) in [
             ("postgres", "", "postgres -c max_connections=50", true),
             ("mysql:8", "--skip-log-bin", "mysqld --max-connections=9", true),
+            ("mysql", "", "mysqld_safe --user=mysql", true),
             ("team/redis", "redis-server --save 9", "", true),
             ("shop", "rails server -p 80", "rails server -p 81", true),
             ("shop", "celery -A app worker", "celery -A app worker -c 4", true),
@@ -351,11 +357,23 @@ mod tests {
 
     #[test]
     fn a_command_that_is_named_after_a_pushed_image_survives_its_rename() {
-        let [one, other] = ["netd.invalid/shop-api", "netd.invalid/shop-backend"].map(|image| ServiceSpec {
-            command: vec!["shop-api".to_owned()],
-            ..service(image, "data")
-        });
+        let [one, other] =
+            [("shop-api", "shop-api"), ("shop-backend", "shop-api --port 81")].map(|(image, command)| ServiceSpec {
+                command: command.split_whitespace().map(str::to_owned).collect(),
+                ..service(&format!("netd.invalid/{image}"), "data")
+            });
         assert!(are_similar(&one, &other));
+    }
+
+    #[test]
+    fn a_custom_entry_point_may_have_subcommands() {
+        let [worker, beat] = ["worker", "beat"].map(|subcommand| {
+            let mut spec = service("shop", "data");
+            spec.run_mut().entrypoint = Some(vec!["celery".to_owned()]);
+            spec.command = ["-A", "app", subcommand].map(str::to_owned).into();
+            spec
+        });
+        assert!(!are_similar(&worker, &beat));
     }
 
     #[test]

@@ -1,10 +1,13 @@
 //! Puts slots on the nodes that have their data, their homes, before placement fills in the others.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+};
 
 use model::{
     Intent, Name, NodeId,
-    data_sharing::Relation,
+    data_sharing::{Program, Relation},
     intent::{Availability, Placed, Service, SlotSet},
     register::{CopyState, VolumeCopy},
 };
@@ -235,9 +238,7 @@ impl<'a> Seeder<'a> {
         let Some(best) = open.first() else {
             return Ok(present);
         };
-        if is_bind(best.volume) && self.is_inherited(best) {
-            self.check_bind_is_unambiguous(slot, best, &open)?;
-        }
+        self.check_binds_are_unambiguous(slot, best.node, &open)?;
 
         let rivals = Vec::from_iter(open.iter().filter(|home| home.volume == best.volume));
         let is_confirmed = best.copy.state == CopyState::Current
@@ -261,45 +262,59 @@ impl<'a> Seeder<'a> {
     fn open_copies(&self, slot: &'a Slot) -> Vec<Home<'a>> {
         let mut open = Vec::from_iter(self.copies_of(slot).filter(|home| self.is_open(home)));
 
-        // Unrelated services often write to one path, such as a directory for backups. A volume's name is better evidence.
-        if open.iter().any(|home| !is_bind(home.volume)) {
-            open.retain(|home| !is_bind(home.volume));
-        }
+        // The released policies must rank as they always have, because their logs are replayed.
+        let is_stay_all = stays_with_all(self.intent, &self.service.spec);
+        let copies_by_node = count_by_node(&open);
 
-        open.sort_by_key(|home| {
+        // Unrelated services share single mounts, such as certificates or a directory for backups. Only the node of a
+        // former self has all of them.
+        open.sort_by_cached_key(|home| {
+            let mounts_on_node = if is_stay_all { copies_by_node[&home.node] } else { 0 };
             (
                 home.copy.state != CopyState::Current,
                 home.copy.users.is_empty(),
-                is_bind(home.volume) && !self.is_inherited(home),
+                Reverse(mounts_on_node),
+                is_stay_all && !self.may_be_of_former_self(home),
+                is_bind(home.volume),
                 self.obstacle(home.node).is_some(),
             )
         });
         open
     }
 
-    /// Whether a service that this one may be the renamed form of has used the copy.
-    fn is_inherited(&self, home: &Home<'_>) -> bool {
-        let replaced = Relation::Replaces.read(&self.service.spec);
-        let mut users = home.copy.users.keys();
-        users.any(|user| replaced.contains(user) || !self.intent.services.contains_key(user))
+    /// Whether this service may be the renamed form of one that has used the copy.
+    fn may_be_of_former_self(&self, home: &Home<'_>) -> bool {
+        let spec = &self.service.spec;
+        let replaced = Relation::Replaces.read(spec);
+        home.copy.users.keys().any(|user| match self.intent.services.get(user) {
+            None => true,
+            // While a stack is renamed, its old services still exist, and no annotation names them.
+            Some(other) => replaced.contains(user) || Program::of(&other.spec) == Program::of(spec),
+        })
     }
 
-    /// Fails if former services have left files at one path on more nodes than this service has slots for.
-    fn check_bind_is_unambiguous(&self, slot: &Slot, best: &Home<'_>, open: &[Home<'_>]) -> Result<(), String> {
-        let inherited = open
-            .iter()
-            .filter(|home| home.volume == best.volume && self.is_inherited(home));
-        let hosts = Vec::from_iter(inherited.map(|home| hostname(self.intent, home.node, home.copy)));
-        if hosts.len() <= self.slots_sharing(slot, best.volume) {
-            return Ok(());
-        }
+    /// Fails if the files of a former self could be in a bind on `node`, but just as well on other nodes.
+    fn check_binds_are_unambiguous(&self, slot: &Slot, node: NodeId, open: &[Home<'_>]) -> Result<(), String> {
+        let copies_by_node = count_by_node(open);
+        let candidates = Vec::from_iter(open.iter().filter(|home| {
+            is_bind(home.volume)
+                && copies_by_node[&home.node] == copies_by_node[&node]
+                && self.may_be_of_former_self(home)
+        }));
 
-        Err(format!(
-            "waits, since former services have left files in {} on {}; to choose a node: netctl service update {} --constraint-add node.hostname==NODE",
-            best.volume,
-            hosts.join(", "),
-            self.name
-        ))
+        for bind in candidates.iter().filter(|home| home.node == node) {
+            let at_same_path = candidates.iter().filter(|home| home.volume == bind.volume);
+            let hosts = Vec::from_iter(at_same_path.map(|home| hostname(self.intent, home.node, home.copy)));
+            if hosts.len() > self.slots_sharing(slot, bind.volume) {
+                return Err(format!(
+                    "waits, since earlier services have files in {} on {}; to choose a node: netctl service update {} --constraint-add node.hostname==NODE",
+                    bind.volume,
+                    hosts.join(", "),
+                    self.name
+                ));
+            }
+        }
+        Ok(())
     }
 
     /// One, if the name has the slot's number.
@@ -399,6 +414,14 @@ impl<'a> Seeder<'a> {
         }
         format!("waits for {host}, which has its volume {volume} and {state}; {way_out}")
     }
+}
+
+fn count_by_node(homes: &[Home<'_>]) -> BTreeMap<NodeId, usize> {
+    let mut counts = BTreeMap::new();
+    for home in homes {
+        *counts.entry(home.node).or_default() += 1;
+    }
+    counts
 }
 
 /// Whether the additional task of a start-first update would find the service's data on `node`. With `stay` it

@@ -63,8 +63,12 @@ pub fn may_be_copy_of(spec: &ServiceSpec, other: &Name, other_spec: &ServiceSpec
         || (mounts_kept_volume && Program::of(spec).survives_rename_as(&Program::of(other_spec)))
 }
 
-/// Whether the update from `stored` to `spec` begins to write to a source that the service `other` has too.
+/// Whether the update from `stored` to `spec` is the first to write to a source that the service `other` has too.
 fn gains_files_of(stored: &ServiceSpec, spec: &ServiceSpec, other: &Name, other_spec: &ServiceSpec) -> bool {
+    if written_mounts(stored.run()).any(|mount| writes_to(other_spec, &mount.source)) {
+        return false;
+    }
+
     written_mounts(spec.run())
         .map(|mount| mount.source.as_str())
         .filter(|source| !writes_to(stored, source))
@@ -169,6 +173,19 @@ mod tests {
             let updated = deploy(&without_db_and_web(), on_data("postgres:17"), Some(&stored));
             assert_eq!(Relation::Replaces.read(&updated).len(), 1, "{source_before}");
         }
+    }
+
+    #[test]
+    fn a_pair_that_shares_a_volume_may_share_another_one() {
+        let stored = on_data("shop");
+        let mut with_cache = stored.clone();
+        let cache = serde_json::from_value(json!({"source": "cache", "target": "/cache"})).unwrap();
+        with_cache.run_mut().mounts.push(cache);
+        let deployment = Deployment {
+            not_in_file: [(name("worker"), with_cache.clone())].into(),
+            ..Deployment::default()
+        };
+        assert_eq!(deploy(&deployment, with_cache.clone(), Some(&stored)), with_cache);
     }
 
     #[test]

@@ -88,7 +88,16 @@ fn check(changes: &[Change<'_>], register: &[RecordedCopy]) -> Result<Vec<String
                     change.before.is_none() && change.after.is_some_and(runs_its_program)
                 };
                 if let Some(successor) = changes.iter().find(is_successor) {
-                    let source = template.as_ref().filter(|_| before.replicas > 1).unwrap_or(&copy.name);
+                    let is_of_other_slot = |other: &RecordedCopy| {
+                        other.name != copy.name
+                            && other.unnamed_target == copy.unnamed_target
+                            && other.services.contains(owner.name)
+                    };
+                    let source = if register.iter().any(is_of_other_slot) {
+                        template.as_deref()
+                    } else {
+                        Some(copy.name.as_str())
+                    };
                     return Err(refuse_rename(owner.name, successor.name, target, copy, source));
                 }
             }
@@ -107,18 +116,21 @@ fn hides(spec: &ServiceSpec, target: &str) -> bool {
     mount_at(&spec.run().mounts, target).is_some_and(|mount| !is_unnamed_volume(mount))
 }
 
-/// `source` is what the successor has to mount.
-fn refuse_rename(former: &Name, successor: &Name, target: &str, copy: &RecordedCopy, source: &str) -> ApiError {
+/// `source` is what the successor has to mount. `None` if no single source stands for the volumes of all slots.
+fn refuse_rename(former: &Name, successor: &Name, target: &str, copy: &RecordedCopy, source: Option<&str>) -> ApiError {
     let volume = &copy.name;
     let message = format!(
         "{former} has left the file, and has its files at {target} in the volume {volume} on {}; \
          {successor} runs the same program and would start without them, so nothing was changed",
         copy.hostname
     );
-    let hint = format!(
-        "after a rename, declare an external volume with the name {source}, mount it at {target}, and deploy with --prune\n\
-         to start without the files: netctl service rm {former}"
-    );
+    let with_files = match source {
+        Some(source) => format!(
+            "after a rename, declare an external volume with the name {source}, mount it at {target}, and deploy with --prune"
+        ),
+        None => format!("keep the name of {former}, since no mount can name the volumes of all its replicas"),
+    };
+    let hint = format!("{with_files}\nto start without the files: netctl service rm {former}");
     ApiError::new(Code::Conflict, message, hint)
 }
 
@@ -169,6 +181,33 @@ mod tests {
 
             let found = check(&changes, &register).ok().map(|notes| notes.len());
             assert_eq!(found, notes, "{name} {image} {volume:?}");
+        }
+    }
+
+    #[test]
+    fn the_hint_covers_the_volumes_of_all_slots() {
+        let (db, pg): (Name, Name) = ("db".parse().unwrap(), "pg".parse().unwrap());
+        let spec = service("postgres", None);
+        let changes = [(&db, Some(&spec), None), (&pg, None, Some(&spec))].map(|(name, before, after)| Change {
+            name,
+            before,
+            after,
+        });
+
+        for (volumes, advice) in [
+            (vec!["db_9ztnk37i_1"], "with the name db_9ztnk37i_1,"),
+            (vec!["db_9ztnk37i_1", "db_9ztnk37i_2"], "db_9ztnk37i_{{.Task.Slot}}"),
+            (vec![&"a".repeat(64), &"b".repeat(64)], "keep the name of db"),
+        ] {
+            let copies = Vec::from_iter(volumes.iter().map(|name| {
+                json!({
+                    "name": name, "node": 1, "hostname": "n1", "state": "current",
+                    "services": ["db"], "left_by": [], "unnamed_target": "/data",
+                })
+            }));
+            let register: Vec<RecordedCopy> = serde_json::from_value(copies.into()).unwrap();
+            let hint = check(&changes, &register).unwrap_err().hint;
+            assert!(hint.contains(advice), "{hint}");
         }
     }
 }

@@ -289,17 +289,21 @@ fn a_renamed_service_finds_the_files_in_its_bind() {
     }
 }
 
-/// Adds the service `other`, which writes to `path` on n1.
+/// Adds the service `other`, which runs another program than `db`, and writes to `path` on n1.
 fn also_written_on_n1(log: &mut Log, path: &str) {
     let mut on_n1 = stay_all();
     on_n1["placement"] = json!({"constraints": ["node.hostname==host1"]});
-    log.ok(mounting("other", &[path], on_n1));
+    let mut create = mounting("other", &[path], on_n1);
+    if let Command::CreateService { spec, .. } = &mut create {
+        spec.command = vec!["other".into()];
+    }
+    log.ok(create);
     survey(log);
     assert!(log.state.intent.register().volumes[path].copies.contains_key(&N1));
 }
 
 #[test]
-fn a_named_volume_attracts_a_new_slot_more_than_a_bind() {
+fn a_shared_bind_leads_no_new_slot_away_from_its_volume() {
     let mut log = written_on_n2(mounting("db", &["/srv/backups", "data"], stay_all()));
     also_written_on_n1(&mut log, "/srv/backups");
 
@@ -309,6 +313,16 @@ fn a_named_volume_attracts_a_new_slot_more_than_a_bind() {
     log.ok(down(N2, true));
     log.ok(mounting("late", &["/srv/backups", "data"], stay_all()));
     assert_eq!(node_of(&log, "late", 1), None);
+}
+
+#[test]
+fn a_shared_volume_leads_no_new_slot_away_from_its_bind() {
+    let mut log = written_on_n2(mounting("db", &["certs", "/srv/db"], stay_all()));
+    also_written_on_n1(&mut log, "certs");
+    log.ok(remove_db());
+
+    log.ok(mounting("postgres", &["certs", "/srv/db"], stay_all()));
+    assert_eq!(node_of(&log, "postgres", 1), Some(N2));
 }
 
 #[test]
@@ -328,21 +342,24 @@ fn a_renamed_service_prefers_the_bind_of_its_former_self() {
 }
 
 #[test]
-fn a_new_slot_waits_if_former_services_have_left_its_bind_on_two_nodes() {
-    let mut log = written_on_n2(mounting("db", &["/srv/db"], stay_all()));
-    also_written_on_n1(&mut log, "/srv/db");
-    log.ok(remove_db());
-    log.ok(Command::RemoveService { name: name("other") });
+fn a_new_slot_waits_if_earlier_services_have_its_bind_on_two_nodes() {
+    // In a renamed stack, `db` still exists.
+    for is_db_removed in [true, false] {
+        let mut log = written_on_n2(mounting("db", &["/srv/db"], stay_all()));
+        also_written_on_n1(&mut log, "/srv/db");
+        log.ok(Command::RemoveService { name: name("other") });
+        if is_db_removed {
+            log.ok(remove_db());
+        }
 
-    log.ok(mounting("postgres", &["/srv/db"], stay_all()));
-    let problem = log.service("postgres").problem.clone().unwrap();
-    assert!(problem.contains("left files in /srv/db on host1, host2"), "{problem}");
+        log.ok(mounting("postgres", &["/srv/db"], stay_all()));
+        let problem = log.service("postgres").problem.clone().unwrap();
+        assert!(problem.contains("have files in /srv/db on host1, host2"), "{problem}");
 
-    let mut chosen = stay_all();
-    chosen["placement"] = json!({"constraints": ["node.hostname==host2"]});
-    let chosen: model::ServiceSpec = serde_json::from_value(chosen).unwrap();
-    log.edit("postgres", |spec| spec.placement = chosen.placement.clone());
-    assert_eq!(node_of(&log, "postgres", 1), Some(N2));
+        let on_n2 = serde_json::from_value(json!({"constraints": ["node.hostname==host2"]})).unwrap();
+        log.edit("postgres", |spec| spec.placement = on_n2);
+        assert_eq!(node_of(&log, "postgres", 1), Some(N2));
+    }
 }
 
 #[test]
