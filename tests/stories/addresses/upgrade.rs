@@ -9,7 +9,7 @@ use anyhow::{Context, ensure};
 use tests::{in_lab, managers::http, vip_of};
 
 use super::steps::{answers, refused, serve};
-use crate::stored_formats::tar;
+use crate::stored_formats::fixture::tar;
 
 fn archive() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("stories/addresses/full-24-of-0.2.tar.gz")

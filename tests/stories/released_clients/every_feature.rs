@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use tests::managers::http_within;
 use tests::{create_app_network, start_web, tasks_of};
 
-use crate::stored_formats;
+use crate::stored_formats::fields;
 
 const LIMIT: Duration = Duration::from_secs(30);
 
@@ -68,12 +68,12 @@ pub(crate) fn fill(manager: &Host, worker: &Host) -> anyhow::Result<()> {
     start_web(manager, "app", 1)?;
     let key = manager.folder().join("key");
     fs::write(&key, "of no worth")?;
-    stored_formats::annotate(manager)?;
-    stored_formats::begin_job(manager, &key)?;
-    stored_formats::set_fields(manager)?;
-    stored_formats::set_network_fields(manager, worker)?;
-    stored_formats::set_container_fields(manager)?;
-    stored_formats::set_data_fields(manager)?;
+    fields::annotate(manager)?;
+    fields::begin_job(manager, &key)?;
+    fields::set_fields(manager)?;
+    fields::set_network_fields(manager, worker)?;
+    fields::set_container_fields(manager)?;
+    fields::set_data_fields(manager)?;
     add_networks(manager)?;
     add_newer_names(manager)?;
     add_services(manager)?;

@@ -1,0 +1,144 @@
+//! What a fixture holds, and the steps that both its writer and its readers take.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use lab::{Host, eventually};
+use serde_json::Value;
+
+/// A netctl command, and the parts of its output that must not change.
+pub(super) type Asked = (&'static str, &'static [&'static str]);
+pub(super) const CLUSTER: &[Asked] = &[
+    ("cluster inspect -o json", &["/id", "/settings"]),
+    (
+        "network inspect app -o json",
+        &["/name", "/subnet", "/subnet6", "/internal"],
+    ),
+    ("network inspect back -o json", &["/name", "/subnet", "/internal"]),
+    ("service inspect web -o json", &["/spec", "/vips", "/ports"]),
+    ("service inspect db -o json", &["/spec", "/vips", "/ports"]),
+    ("cluster token worker -o json", &["/token"]),
+];
+/// Since format 2.
+pub(super) const FILES_AND_JOBS: &[Asked] = &[
+    ("secret inspect key -o json", &["/created", "/labels", "/services"]),
+    ("config inspect note -o json", &["/created", "/data"]),
+    ("service inspect job -o json", &["/spec", "/complete"]),
+];
+/// Since format 2 with annotations.
+pub(super) const RECORDS: &[Asked] = &[
+    ("cluster inspect -o json", &["/meta", "/annotations"]),
+    ("network inspect app -o json", &["/meta"]),
+    (
+        "network inspect shop_net -o json",
+        &["/meta", "/labels", "/annotations"],
+    ),
+    ("service inspect shop_web -o json", &["/meta", "/spec"]),
+    ("secret inspect key -o json", &["/meta", "/annotations"]),
+    ("config inspect page -o json", &["/meta", "/labels", "/annotations"]),
+];
+/// Since format 3.
+pub(super) const FIELDS: &[Asked] = &[
+    ("service inspect 2048 -o json", &["/spec", "/policies"]),
+    ("service inspect seed -o json", &["/spec", "/complete"]),
+    ("service inspect fixed -o json", &["/spec", "/vips"]),
+    ("service inspect kept -o json", &["/spec"]),
+    ("service inspect device -o json", &["/spec"]),
+    (
+        "network inspect small -o json",
+        &[
+            "/subnet",
+            "/further_subnets",
+            "/encrypted",
+            "/addresses/ipam",
+            "/addresses/fixed",
+        ],
+    ),
+    ("address inspect 198.18.0.84 -o json", &["/address", "/constraints"]),
+];
+/// Since format 4.
+pub(super) const NAMED_FACTS: &[Asked] = &[
+    ("cluster upgrade -o json", &["/format"]),
+    ("service inspect shop_web -o json", &["/spec/behaviour"]),
+    ("service inspect store -o json", &["/spec"]),
+    ("service inspect site -o json", &["/spec"]),
+];
+/// Since format 4: routes, each with texts of its answer.
+pub(super) const NAMED_ANSWERS: &[(&str, &[&str])] = &[
+    ("/v1/volumes/register", &[r#""services":["store"]"#]),
+    (
+        "/v1/cluster",
+        &["me@shop.test", "https://ca.test/", "proxy:7", "node.labels.edge"],
+    ),
+    (
+        "/v1/policy",
+        &["db:5432", r#""shop_net":{"policy_in":"audit","policy_out":"enforce"}"#],
+    ),
+];
+/// Since format 5.
+pub(super) const ALL_DATA: &[Asked] = &[("service inspect keeps -o json", &["/spec"])];
+pub(super) const NODE_FIELDS: &[Asked] = &[
+    ("node inspect n2 -o json", &["/access"]),
+    (
+        "node inspect n1 -o json",
+        &["/encryption/phase", "/encryption/port", "/encryption/networks"],
+    ),
+];
+pub(super) const NODE_RECORD: &[Asked] = &[("node inspect n1 -o json", &["/meta", "/annotations"])];
+/// Node state that a restored backup lacks.
+pub(super) const NODE: &[Asked] = &[
+    ("node inspect n1 -o json", &["/id", "/labels", "/role"]),
+    ("endpoint inspect own -o json", &["/id", "/v4", "/v6", "/network"]),
+];
+pub(super) const RECOVERY: &str = "/v1/cluster/recovery";
+pub(super) const KEY: &[u8] = b"of no worth: it seals a test's backup";
+
+/// A log is mostly preallocated space, so an archive takes only a few kilobytes.
+pub(crate) fn tar(words: &str, archive: &Path, folder: &Path) -> anyhow::Result<()> {
+    let mut tar = Command::new("tar");
+    tar.arg(words).arg(archive).arg("-C").arg(folder);
+    if words.contains('c') {
+        tar.arg("state");
+    }
+    let status = tar.status().context("running tar")?;
+    ensure!(status.success(), "tar {words} {}: {status}", archive.display());
+    Ok(())
+}
+
+/// Returns `None` if the output lacks `part`.
+pub(super) fn told(host: &Host, asked: &str, part: &str) -> anyhow::Result<Option<Value>> {
+    let said: Value = host.netctl(asked)?.json()?;
+    Ok(said.pointer(part).cloned())
+}
+
+/// For the fields that no route shows.
+pub(super) fn wait_for_stored_intent(host: &Host, text: &str) -> anyhow::Result<()> {
+    let has_text = |file| fs::read_to_string(host.folder().join(file)).is_ok_and(|view| view.contains(text));
+    eventually(&format!("{text} in the view on disk"), Duration::from_secs(30), || {
+        Ok(has_text("state/intent.json") || has_text("state/intent-changes.json"))
+    })
+    .map(drop)
+}
+
+pub(super) fn back_up(host: &Host) -> anyhow::Result<PathBuf> {
+    let (file, key) = (host.folder().join("backup.netd"), host.folder().join("key"));
+    let line = format!("cluster backup {} --key-file {}", file.display(), key.display());
+    host.netctl(&line)?.ok()?;
+    Ok(file)
+}
+
+pub(super) fn restore(host: &Host, file: &Path) -> anyhow::Result<()> {
+    host.start_netd()?;
+    let key = host.folder().join("key");
+    fs::write(&key, KEY)?;
+    let line = format!(
+        "cluster restore {} --key-file {} --advertise-addr {}",
+        file.display(),
+        key.display(),
+        host.v4()
+    );
+    host.netctl(&line)?.ok().map(drop)
+}

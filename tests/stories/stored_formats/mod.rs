@@ -1,0 +1,209 @@
+//! State written by older releases must open without loss. `tests/formats` holds each release's files and netctl's
+//! output for them.
+
+pub(crate) mod fields;
+pub(crate) mod fixture;
+mod write;
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use lab::{Host, eventually};
+use model::api::TaskFiles;
+use serde_json::Value;
+use tests::encryption::provide_wireguard;
+use tests::{in_lab, inspect_service, managers::http};
+
+use fixture::{
+    ALL_DATA, Asked, CLUSTER, FIELDS, FILES_AND_JOBS, KEY, NAMED_ANSWERS, NAMED_FACTS, NODE, NODE_FIELDS, NODE_RECORD,
+    RECORDS, RECOVERY, back_up, restore, tar, told, wait_for_stored_intent,
+};
+
+fn formats() -> anyhow::Result<Vec<PathBuf>> {
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("formats");
+    let current = model::format::CURRENT.1.to_string();
+    ensure!(
+        folder.join(&current).exists(),
+        "format {current} has no fixture; see docs/design/state.md"
+    );
+    let entries = fs::read_dir(&folder).with_context(|| format!("listing {}", folder.display()))?;
+    let all: Result<Vec<PathBuf>, _> = entries.map(|e| Ok::<_, std::io::Error>(e?.path())).collect();
+    Ok(all?)
+}
+
+/// Whether `now` contains everything in `then`.
+fn holds(now: &Value, then: &Value) -> bool {
+    match (now, then) {
+        (Value::Object(now), Value::Object(then)) => {
+            let mut all = then.iter();
+            all.all(|(key, value)| now.get(key).is_some_and(|now| holds(now, value)))
+        }
+        (Value::Array(now), Value::Array(then)) => then.iter().all(|value| now.iter().any(|now| holds(now, value))),
+        _ => now == then,
+    }
+}
+
+fn has_records(format: &Path) -> bool {
+    !format.ends_with("1") && !format.ends_with("2")
+}
+
+fn has_fields(format: &Path) -> bool {
+    has_records(format) && !format.ends_with("2-annotations")
+}
+
+fn has_named_facts(format: &Path) -> bool {
+    has_fields(format) && !format.ends_with("3")
+}
+
+fn keeps_all_data(format: &Path) -> bool {
+    has_named_facts(format) && !format.ends_with("4")
+}
+
+fn same_answers(host: &Host, format: &Path, asked: &[&[Asked]]) -> anyhow::Result<()> {
+    let mut then: Value = serde_json::from_slice(&fs::read(format.join("told.json"))?)?;
+    let recovery: Value = serde_json::from_str(&http(&host.socket(), "GET", RECOVERY, None, "")?.1)?;
+    if recovery["at_ms"] != 0
+        && let Some(meta) = then["cluster inspect -o json"]["/meta"].as_object_mut()
+    {
+        // The record of a restore is a change of the cluster.
+        meta.retain(|key, _| key != "version" && key != "updated_ms");
+    }
+    let newer = if format.ends_with("1") { &[] } else { FILES_AND_JOBS };
+    let records = if has_records(format) { RECORDS } else { &[] };
+    let fields = if has_fields(format) { FIELDS } else { &[] };
+    let named = if has_named_facts(format) { NAMED_FACTS } else { &[] };
+    let all_data = if keeps_all_data(format) { ALL_DATA } else { &[] };
+    let of_format = [newer, records, fields, named, all_data];
+    for (asked, parts) in asked.iter().copied().chain(of_format).flatten() {
+        for part in *parts {
+            let then = &then[*asked][*part];
+            let now = told(host, asked, part)?.unwrap_or_default();
+            ensure!(holds(&now, then), "{asked}, {part}: {now} is not {then}");
+        }
+    }
+    Ok(())
+}
+
+fn as_written(host: &Host, format: &Path, asked: &[&[Asked]]) -> anyhow::Result<()> {
+    same_answers(host, format, asked)?;
+    if has_named_facts(format) {
+        for (path, texts) in NAMED_ANSWERS {
+            // The view of policy waits up to 5 s for the fixture's absent worker.
+            let answer = tests::managers::fresh_within(Duration::from_secs(20), host, path)?;
+            ensure!(
+                texts.iter().all(|text| answer.contains(text)),
+                "{path} lacks one of {texts:?}: {answer}"
+            );
+        }
+        let cluster: model::api::ClusterView = host.netctl("cluster inspect -o json")?.json()?;
+        ensure!(
+            cluster
+                .table
+                .iter()
+                .any(|row| row.key == "acme-ca" && row.value != row.default),
+            "acme-ca is lost"
+        );
+    }
+    if keeps_all_data(format) {
+        has_fields_of_format_5(host)?;
+    }
+    if !format.ends_with("1") {
+        eventually(
+            "the secret to reach the job's second task",
+            Duration::from_secs(20),
+            || {
+                let path = format!(
+                    "/v1/tasks/job.2/files?generation={}",
+                    inspect_service(host, "job")?.service.generation
+                );
+                let fetched: TaskFiles = serde_json::from_str(&http(&host.socket(), "GET", &path, None, "")?.1)?;
+                Ok(fetched.files[0].data.0 == KEY)
+            },
+        )?;
+    }
+    Ok(())
+}
+
+fn has_fields_of_format_5(host: &Host) -> anyhow::Result<()> {
+    let setting = host.netctl("cluster inspect -f key=volumes")?.ok()?.stdout;
+    ensure!(setting.contains(" stay-all "), "{setting}");
+    let register = tests::managers::fresh(host, "/v1/volumes/register")?;
+    ensure!(register.contains(r#""unnamed_target":"/mnt""#), "{register}");
+
+    wait_for_stored_intent(host, r#""older_sharers":{"twin1":"#)
+}
+
+#[test]
+fn what_an_older_release_wrote_opens_whole() {
+    for format in formats().unwrap() {
+        in_lab("formats", 1, |lab| {
+            let n1 = lab.host("n1")?;
+            unpack_state(n1, &format.join("state.tar.gz"))?;
+            n1.make_netns("own")?;
+            if has_fields(&format) {
+                provide_wireguard(n1)?;
+            }
+            n1.start_netd()?;
+            let record = if has_records(&format) { NODE_RECORD } else { &[] };
+            let fields = if has_fields(&format) { NODE_FIELDS } else { &[] };
+            as_written(n1, &format, &[CLUSTER, NODE, record, fields])?;
+            let access = n1.netctl("cluster inspect -f key=worker-access")?.ok()?.stdout;
+            let reads_only = format.ends_with("1") || has_fields(&format);
+            ensure!(
+                access.contains(if reads_only { " read " } else { " operate " }),
+                "an upgrade gives workers no rights: {access}"
+            );
+            n1.netctl("service scale db=2 --detach")?.ok()?;
+            let upgrade: Value = n1.netctl("cluster upgrade -o json")?.json()?;
+            ensure!(upgrade["finished"] == keeps_all_data(&format), "{upgrade}");
+            Ok(())
+        });
+    }
+}
+
+fn unpack_state(host: &Host, archive: &Path) -> anyhow::Result<()> {
+    tar("-xzf", archive, host.folder())?;
+    // The log's path differs for each lab, unlike on a real host.
+    let log = host.folder().join("state/raft");
+    fs::write(host.folder().join("state/log-dir"), log.as_os_str().as_encoded_bytes())?;
+    Ok(())
+}
+
+#[test]
+fn the_state_of_a_restored_cluster_opens_whole() {
+    for format in formats().unwrap().iter().filter(|format| has_named_facts(format)) {
+        in_lab("formats-restored", 1, |lab| {
+            let n1 = lab.host("n1")?;
+            unpack_state(n1, &format.join("restored.tar.gz"))?;
+            provide_wireguard(n1)?;
+            n1.start_netd()?;
+            let then: Value = serde_json::from_slice(&fs::read(format.join("told.json"))?)?;
+            let now: Value = serde_json::from_str(&tests::managers::fresh(n1, RECOVERY)?)?;
+            ensure!(holds(&now, &then[RECOVERY]), "{now} is not {}", then[RECOVERY]);
+            same_answers(n1, format, &[CLUSTER])
+        });
+    }
+}
+
+#[test]
+fn an_older_backup_is_restored_whole() {
+    for format in formats().unwrap() {
+        in_lab("formats-backup", 2, |lab| {
+            let (n1, n2) = (lab.host("n1")?, lab.host("n2")?);
+            if has_fields(&format) {
+                lab.nodes().iter().try_for_each(provide_wireguard)?;
+            }
+            restore(n1, &format.join("backup.netd"))?;
+            as_written(n1, &format, &[CLUSTER])?;
+            if has_records(&format) {
+                let backup = back_up(n1)?;
+                n1.stop_netd()?;
+                restore(n2, &backup)?;
+                same_answers(n2, &format, &[CLUSTER]).context("after a backup by this release")?;
+            }
+            Ok(())
+        });
+    }
+}

@@ -1,0 +1,115 @@
+//! Writes the fixture of a new format.
+
+use std::fs;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use lab::{Host, eventually};
+use serde_json::json;
+use tests::{in_lab, managers::http};
+
+use super::fields::{
+    annotate, begin_job, record_outage, set_access_fields, set_container_fields, set_data_fields, set_fields,
+    set_fields_of_format_5, set_network_fields,
+};
+use super::fixture::{
+    ALL_DATA, CLUSTER, FIELDS, FILES_AND_JOBS, KEY, NAMED_FACTS, NODE, NODE_FIELDS, NODE_RECORD, RECORDS, RECOVERY,
+    back_up, restore, tar, told,
+};
+
+/// The folder that a release writes into.
+const WRITE: &str = "NETD_WRITE_FORMAT";
+
+/// Writes to the log until a new snapshot holds all of it.
+fn force_snapshot(host: &Host) -> anyhow::Result<()> {
+    let files = || {
+        let entries = fs::read_dir(host.folder().join("state/raft"))?.flatten();
+        anyhow::Ok(Vec::from_iter(entries.map(|entry| entry.file_name())))
+    };
+    let before = files()?;
+    eventually("a snapshot", Duration::from_secs(60), || {
+        host.netctl("node label n1 more=one")?.ok()?;
+        host.netctl("node label n1 more-")?.ok()?;
+        Ok(files()? != before)
+    })
+    .map(drop)
+}
+
+/// Run with the programs of a release (`NETD_BIN_DIR`) that writes a new format.
+#[test]
+#[ignore = "writes into the folder that NETD_WRITE_FORMAT names"]
+fn write() {
+    let folder = PathBuf::from(std::env::var(WRITE).expect(WRITE));
+    in_lab("formats-write", 2, |lab| {
+        let n1 = lab.host("n1")?;
+        n1.start_netd()?;
+        // The certificates must still be valid years later, and the log must have a snapshot.
+        let settings = "--set cert-expiry=87600h --set snapshot-interval=10 --set format=0.4";
+        n1.netctl(&format!("cluster init --advertise-addr eth0 {settings}"))?
+            .ok()?;
+        set_fields_of_format_5(n1)?;
+        for line in [
+            "network create app --subnet 10.77.0.0/16 --ipv6",
+            "network create back --internal",
+            "node label n1 zone=a",
+            "service create web --network app --network back --replicas 2 --publish 90:80 --publish 53/udp --env A=1 \
+             --label team=one --detach -- sleep 1000000",
+            "service create db --network back --global --constraint node.labels.zone==a --detach -- sleep 1000000",
+            "cluster update node-grace=20s",
+        ] {
+            n1.netctl(line)?.ok()?;
+        }
+        n1.attach("own", "app", Some("web"))?;
+        let key = n1.folder().join("key");
+        fs::write(&key, KEY)?;
+        annotate(n1)?;
+        begin_job(n1, &key)?;
+        set_fields(n1)?;
+        set_network_fields(n1, lab.host("n2")?)?;
+        set_data_fields(n1)?;
+        set_access_fields(n1)?;
+        record_outage(n1, lab.host("n2")?)?;
+        force_snapshot(n1)?;
+        eventually("the last view on disk", Duration::from_secs(60), || {
+            let has_job = |file| fs::read_to_string(n1.folder().join(file)).is_ok_and(|view| view.contains("ran_on"));
+            Ok(has_job("state/intent.json") || has_job("state/intent-changes.json"))
+        })?;
+        // These commands stay in the log, after the snapshot.
+        set_container_fields(n1)?;
+        n1.netctl("cluster update volumes=stay-all")?.ok()?;
+        let labels = r#"{"labels":{"late":"yes"},"annotations":{"late":"too"}}"#;
+        ensure!(http(&n1.socket(), "PATCH", "/v1/secrets/key", None, labels)?.0 == 200);
+        let mut said = json!({});
+        for (asked, parts) in [
+            CLUSTER,
+            NODE,
+            FILES_AND_JOBS,
+            RECORDS,
+            FIELDS,
+            NAMED_FACTS,
+            ALL_DATA,
+            NODE_RECORD,
+            NODE_FIELDS,
+        ]
+        .concat()
+        {
+            for part in parts {
+                said[asked][*part] = told(n1, asked, part)?.with_context(|| format!("{asked} has no {part}"))?;
+            }
+        }
+        let backup = back_up(n1)?;
+        n1.stop_netd()?;
+        tar("-czf", &folder.join("state.tar.gz"), n1.folder())?;
+        fs::copy(&backup, folder.join("backup.netd"))?;
+        // Only a restored cluster has the fields of a recovery, and of a node that it has not met.
+        lab.host("n2")?.power_cut()?;
+        fs::remove_dir_all(n1.folder().join("state"))?;
+        restore(n1, &backup)?;
+        said[RECOVERY] = serde_json::from_str(&tests::managers::fresh(n1, RECOVERY)?)?;
+        n1.stop_netd()?;
+        tar("-czf", &folder.join("restored.tar.gz"), n1.folder())?;
+        fs::write(folder.join("told.json"), serde_json::to_string_pretty(&said)? + "\n")?;
+        Ok(())
+    });
+}
