@@ -70,8 +70,7 @@ fn check(changes: &[Change<'_>], register: &[RecordedCopy]) -> Result<Vec<String
             .iter()
             .flat_map(|change| change.after)
             .flat_map(|spec| &spec.run().mounts);
-        let template = template_of(owner.name, &copy.name);
-        let is_mounted = mounts.any(|mount| mount.source == copy.name || Some(&mount.source) == template.as_ref());
+        let is_mounted = mounts.any(|mount| names_volume(&mount.source, &copy.name));
         if is_mounted || before.fields.volumes == Some(VolumePolicy::Move) {
             continue;
         }
@@ -94,16 +93,32 @@ fn check(changes: &[Change<'_>], register: &[RecordedCopy]) -> Result<Vec<String
                             && other.services.contains(owner.name)
                     };
                     let source = if register.iter().any(is_of_other_slot) {
-                        template.as_deref()
+                        template_of(owner.name, &copy.name)
                     } else {
-                        Some(copy.name.as_str())
+                        Some(copy.name.clone())
                     };
-                    return Err(refuse_rename(owner.name, successor.name, target, copy, source));
+                    return Err(refuse_rename(
+                        owner.name,
+                        successor.name,
+                        target,
+                        copy,
+                        source.as_deref(),
+                    ));
                 }
             }
         }
     }
     Ok(notes)
+}
+
+/// Whether a mount's source is `volume`, or becomes it in some slot.
+fn names_volume(source: &str, volume: &str) -> bool {
+    match source.strip_suffix(SLOT_TEMPLATE) {
+        Some(prefix) => volume
+            .strip_prefix(prefix)
+            .is_some_and(|slot| slot.parse::<u32>().is_ok()),
+        None => source == volume,
+    }
 }
 
 /// The source that gives each slot its own one of a service's kept volumes: `db_9ztnk37i_{{.Task.Slot}}`.
@@ -182,6 +197,29 @@ mod tests {
             let found = check(&changes, &register).ok().map(|notes| notes.len());
             assert_eq!(found, notes, "{name} {image} {volume:?}");
         }
+    }
+
+    #[test]
+    fn a_service_that_mounts_kept_volumes_by_their_template_can_be_renamed_again() {
+        let register: Vec<RecordedCopy> = serde_json::from_value(json!([{
+            "name": "db_9ztnk37i_1", "node": 1, "hostname": "n1", "state": "current",
+            "services": ["second"], "left_by": [], "unnamed_target": "/data",
+        }]))
+        .unwrap();
+        let spec = service("postgres", Some("db_9ztnk37i_{{.Task.Slot}}"));
+        let changes = [
+            Change {
+                name: &"second".parse().unwrap(),
+                before: Some(&spec),
+                after: None,
+            },
+            Change {
+                name: &"third".parse().unwrap(),
+                before: None,
+                after: Some(&spec),
+            },
+        ];
+        assert_eq!(check(&changes, &register).unwrap(), Vec::<String>::new());
     }
 
     #[test]
