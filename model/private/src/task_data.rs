@@ -145,7 +145,8 @@ pub fn unrecordable(service: &Name, target: &str, host: &str) -> ApiError {
 pub fn uncopied_bind(service: &Name, source: &str, host: &str) -> ApiError {
     let message = format!("{service} may write to {source} on {host}, which netd does not copy");
     let hint = format!(
-        "share that path, or scale the service to 0 and copy it; then: netctl node drain {host} --move-volumes --ignore-binds"
+        "share that path, or scale the service to 0 and copy it; then: netctl node drain {host} --move-volumes --ignore-binds\n\
+         the drain chooses the node of each volume, so first move them to the node with your copy: netctl volume move VOLUME NODE --ignore-binds"
     );
     ApiError::new(Code::Conflict, message, hint)
 }

@@ -47,6 +47,15 @@ struct Home<'a> {
     copy: &'a VolumeCopy,
 }
 
+/// How likely a service is the renamed form of a copy's user, the most likely case first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Kinship {
+    RemovedOrReplaced,
+    /// While a stack is renamed, its old services still exist, and no annotation names them.
+    SameProgram,
+    Unrelated,
+}
+
 struct Seeder<'a> {
     intent: &'a Intent,
     name: &'a Name,
@@ -274,7 +283,7 @@ impl<'a> Seeder<'a> {
                 home.copy.state != CopyState::Current,
                 home.copy.users.is_empty(),
                 Reverse(mounts_on_node),
-                is_stay_all && !self.may_be_of_former_self(home),
+                is_stay_all.then(|| self.kinship(home)),
                 is_bind(home.volume),
                 self.obstacle(home.node).is_some(),
             )
@@ -282,39 +291,62 @@ impl<'a> Seeder<'a> {
         open
     }
 
-    /// Whether this service may be the renamed form of one that has used the copy.
-    fn may_be_of_former_self(&self, home: &Home<'_>) -> bool {
+    /// The closest relation between this service and the users of a copy.
+    fn kinship(&self, home: &Home<'_>) -> Kinship {
         let spec = &self.service.spec;
         let replaced = Relation::Replaces.read(spec);
-        home.copy.users.keys().any(|user| match self.intent.services.get(user) {
-            None => true,
-            // While a stack is renamed, its old services still exist, and no annotation names them.
-            Some(other) => replaced.contains(user) || Program::of(&other.spec) == Program::of(spec),
-        })
+        let of_users = home.copy.users.keys().map(|user| match self.intent.services.get(user) {
+            None => Kinship::RemovedOrReplaced,
+            Some(_) if replaced.contains(user) => Kinship::RemovedOrReplaced,
+            Some(other) if Program::of(&other.spec) == Program::of(spec) => Kinship::SameProgram,
+            Some(_) => Kinship::Unrelated,
+        });
+        of_users.min().unwrap_or(Kinship::Unrelated)
     }
 
-    /// Fails if the files of a former self could be in a bind on `node`, but just as well on other nodes.
+    /// Fails unless `node` is the clear choice for each bind in which a former self may have files.
     fn check_binds_are_unambiguous(&self, slot: &Slot, node: NodeId, open: &[Home<'_>]) -> Result<(), String> {
-        let copies_by_node = count_by_node(open);
-        let candidates = Vec::from_iter(open.iter().filter(|home| {
-            is_bind(home.volume)
-                && copies_by_node[&home.node] == copies_by_node[&node]
-                && self.may_be_of_former_self(home)
-        }));
+        let mut by_path: BTreeMap<&str, Vec<&Home<'_>>> = BTreeMap::new();
+        for home in open {
+            if is_bind(home.volume) && self.kinship(home) != Kinship::Unrelated {
+                by_path.entry(home.volume).or_default().push(home);
+            }
+        }
 
-        for bind in candidates.iter().filter(|home| home.node == node) {
-            let at_same_path = candidates.iter().filter(|home| home.volume == bind.volume);
-            let hosts = Vec::from_iter(at_same_path.map(|home| hostname(self.intent, home.node, home.copy)));
-            if hosts.len() > self.slots_sharing(slot, bind.volume) {
-                return Err(format!(
-                    "waits, since earlier services have files in {} on {}; to choose a node: netctl service update {} --constraint-add node.hostname==NODE",
-                    bind.volume,
-                    hosts.join(", "),
-                    self.name
-                ));
+        let copies_by_node = count_by_node(open);
+        for (path, candidates) in by_path {
+            let slots = self.slots_sharing(slot, path);
+            let is_on_node = candidates.iter().any(|home| home.node == node);
+            let equally_good = candidates
+                .iter()
+                .filter(|home| copies_by_node[&home.node] == copies_by_node[&node]);
+            if !is_on_node || equally_good.count() > slots {
+                return Err(self.ask_for_constraint(path, &candidates, slots));
             }
         }
         Ok(())
+    }
+
+    /// Why a slot waits until the operator says which of the `candidates` has its files.
+    fn ask_for_constraint(&self, path: &str, candidates: &[&Home<'_>], slots: usize) -> String {
+        let mut places = Vec::from_iter(candidates.iter().map(|home| {
+            let users = Vec::from_iter(home.copy.users.keys().map(Name::as_str));
+            format!("{} ({})", hostname(self.intent, home.node, home.copy), users.join(", "))
+        }));
+        places.sort();
+
+        // Replicas that were bound to one node would all write to its files.
+        let (goal, operator) = if slots > 1 {
+            ("to exclude a node", "!=")
+        } else {
+            ("to choose a node", "==")
+        };
+        format!(
+            "waits, since netd cannot tell which node has its data: earlier services have files in {path} on {}; \
+             {goal}: netctl service update {} --constraint-add node.hostname{operator}NODE",
+            places.join(", "),
+            self.name
+        )
     }
 
     /// One, if the name has the slot's number.

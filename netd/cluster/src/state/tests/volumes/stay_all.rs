@@ -289,11 +289,15 @@ fn a_renamed_service_finds_the_files_in_its_bind() {
     }
 }
 
+fn stay_all_on_n1() -> Value {
+    let mut spec = stay_all();
+    spec["placement"] = json!({"constraints": ["node.hostname==host1"]});
+    spec
+}
+
 /// Adds the service `other`, which runs another program than `db`, and writes to `path` on n1.
 fn also_written_on_n1(log: &mut Log, path: &str) {
-    let mut on_n1 = stay_all();
-    on_n1["placement"] = json!({"constraints": ["node.hostname==host1"]});
-    let mut create = mounting("other", &[path], on_n1);
+    let mut create = mounting("other", &[path], stay_all_on_n1());
     if let Command::CreateService { spec, .. } = &mut create {
         spec.command = vec!["other".into()];
     }
@@ -326,6 +330,42 @@ fn a_shared_volume_leads_no_new_slot_away_from_its_bind() {
 }
 
 #[test]
+fn a_live_twin_leads_no_renamed_service_away_from_its_bind() {
+    // The register knows the shared volumes only on n1. With more of them there than binds on n2, the slot waits.
+    for (shared, expected) in [(vec!["uploads"], Some(N2)), (vec!["uploads", "certs"], None)] {
+        let mut log = written_on_n2(mounting("db", &["/srv/db"], stay_all()));
+        log.ok(mounting("twin", &shared, stay_all_on_n1()));
+        survey(&mut log);
+        log.ok(remove_db());
+
+        let sources = [&["/srv/db"], &shared[..]].concat();
+        log.ok(mounting("postgres", &sources, stay_all()));
+        assert_eq!(node_of(&log, "postgres", 1), expected, "{shared:?}");
+    }
+}
+
+#[test]
+fn replicas_are_not_advised_to_share_one_node() {
+    let mut log = written_on_n2(mounting("db", &["/srv/db"], stay_all()));
+    also_written_on_n1(&mut log, "/srv/db");
+    let mut on_n3 = stay_all();
+    on_n3["placement"] = json!({"constraints": ["node.hostname==host3"]});
+    log.ok(mounting("third", &["/srv/db"], on_n3));
+    survey(&mut log);
+    log.ok(Command::RemoveService { name: name("other") });
+
+    let mut two = stay_all();
+    two["replicas"] = json!(2);
+    log.ok(mounting("postgres", &["/srv/db"], two));
+    let problem = log.service("postgres").problem.clone().unwrap();
+    assert!(problem.ends_with("node.hostname!=NODE"), "{problem}");
+
+    let not_on_n1 = serde_json::from_value(json!({"constraints": ["node.hostname!=host1"]})).unwrap();
+    log.edit("postgres", |spec| spec.placement = not_on_n1);
+    assert_eq!([1, 2].map(|slot| node_of(&log, "postgres", slot)), [Some(N2), Some(N3)]);
+}
+
+#[test]
 fn a_renamed_service_prefers_the_bind_of_its_former_self() {
     let mut replacing = stay_all();
     replacing["annotations"] = json!({"netd.stack.replaces": "db"});
@@ -354,7 +394,7 @@ fn a_new_slot_waits_if_earlier_services_have_its_bind_on_two_nodes() {
 
         log.ok(mounting("postgres", &["/srv/db"], stay_all()));
         let problem = log.service("postgres").problem.clone().unwrap();
-        assert!(problem.contains("have files in /srv/db on host1, host2"), "{problem}");
+        assert!(problem.contains("in /srv/db on host1 (other), host2 (db)"), "{problem}");
 
         let on_n2 = serde_json::from_value(json!({"constraints": ["node.hostname==host2"]})).unwrap();
         log.edit("postgres", |spec| spec.placement = on_n2);
