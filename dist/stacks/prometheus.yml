@@ -2,7 +2,7 @@
 #
 #     netctl stack deploy -c /usr/share/netd/stacks/prometheus.yml monitoring
 #
-# The manual: /usr/share/doc/netd/docs/monitoring.md
+# The manual: /usr/share/doc/netd/docs/reference/monitoring.md
 services:
   prometheus:
     image: ${PROMETHEUS_IMAGE:-prom/prometheus:v3.5.0}

@@ -1,4 +1,4 @@
-# A service moves from Swarm's ingress to netd under requests, as docs/from-swarm.md says, and none fails.
+# A service moves from Swarm's ingress to netd under requests, as docs/guides/from-swarm.md says, and none fails.
 both 'ufw disable; rm /etc/docker/daemon.json; systemctl restart docker'
 start_swarm
 for_both install_netd

@@ -1,4 +1,4 @@
-//! Containers as people deploy them: from a private registry, on hosts that reboot, and as docs/two-tiers.md shows.
+//! Containers as people deploy them: from a private registry, on hosts that reboot, and as docs/guides/two-tiers.md shows.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use tests::containers::{form_docker_cluster, in_task, wait_for_containers};
 use tests::load::{Load, releases};
 use tests::{SERVICE, all_answered, homes, in_lab, known, no_problems, tasks_of};
 
-const TWO_TIERS: &str = include_str!("../../docs/two-tiers.md");
+const TWO_TIERS: &str = include_str!("../../docs/guides/two-tiers.md");
 const SOON: Duration = Duration::from_secs(60);
 
 /// Pushes an image that answers with `release`, keeps no copy, and returns its digest.

@@ -57,7 +57,7 @@ fn the_manual_works_beside_another_lab() {
             &[],
         )?;
 
-        let manual = include_str!("../../docs/lab.md").lines();
+        let manual = include_str!("../../docs/guides/lab.md").lines();
         let commands: Vec<&str> = manual.filter_map(|line| line.strip_prefix("    ")).collect();
         ensure!(commands.len() >= 8, "{commands:?}");
         for command in commands {

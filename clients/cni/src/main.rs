@@ -26,7 +26,7 @@ const MAX_INPUT: u64 = 16 << 20;
 /// Connects the containers of Podman, containerd and Nomad to netd's networks
 ///
 /// The runtime starts this program. With CNI_COMMAND set, it speaks CNI 0.3 to 1.1. The commands are those of netavark.
-/// See /usr/share/doc/netd/docs/cni.md.
+/// See /usr/share/doc/netd/docs/reference/cni.md.
 #[derive(Parser)]
 #[command(name = "netd-cni", version)]
 enum Cli {

@@ -51,7 +51,7 @@ pub(crate) fn describe(routes: &[Route]) -> Value {
         "info": {
             "title": "netd",
             "version": API_VERSION,
-            "description": "HTTP/1.1 and JSON on the Unix socket /run/netd/netd.sock. The manual is docs/api.md.",
+            "description": "HTTP/1.1 and JSON on the Unix socket /run/netd/netd.sock. The manual is docs/reference/api.md.",
         },
         "servers": [{ "url": "http://netd" }],
         "paths": paths,

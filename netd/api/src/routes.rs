@@ -40,7 +40,7 @@ use crate::{
     watch, worker_access,
 };
 
-/// What `/v1/version` announces. docs/api.md lists each. Never remove one.
+/// What `/v1/version` announces. docs/reference/api.md lists each. Never remove one.
 #[rustfmt::skip]
 const FEATURES: &[&str] = &[
     "openapi", "roles", "audit-log", "worker-forwarding", "if-match", "request-ids", "patch", "reasons", "paging",

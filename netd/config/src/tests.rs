@@ -201,7 +201,7 @@ fn the_packaged_file_has_each_key_of_the_manual() {
         .flat_map(|(name, keys)| keys.as_table().unwrap().keys().map(move |key| format!("{name}.{key}")))
         .collect();
 
-    let manual = include_str!("../../../docs/configuration.md");
+    let manual = include_str!("../../../docs/reference/configuration.md");
     let table = manual.lines().skip_while(|line| !line.starts_with("| key |"));
     let in_manual: BTreeSet<String> = table
         .map_while(|row| row.split('|').nth(1))

@@ -5,7 +5,7 @@ use model::{
     api::{DoctorReport, DoctorVerdict, Finding},
 };
 
-/// docs/troubleshooting.md lists each. Programs match on the names, so a released one never changes.
+/// docs/guides/troubleshooting.md lists each. Programs match on the names, so a released one never changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Check(&'static str);
 

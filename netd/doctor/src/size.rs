@@ -1,4 +1,4 @@
-//! Compares the cluster with the largest that was tested (docs/operations.md, "Tested size").
+//! Compares the cluster with the largest that was tested (docs/reference/operations.md, "Tested size").
 
 use model::api::Finding;
 

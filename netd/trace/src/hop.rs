@@ -25,7 +25,7 @@ pub(crate) fn unknown(kind: HopKind, node: &str, detail: impl Into<String>) -> H
     }
 }
 
-/// docs/trace.md lists each `reason`.
+/// docs/reference/trace.md lists each `reason`.
 pub(crate) fn failed(
     kind: HopKind,
     node: &str,

@@ -1,6 +1,6 @@
 """Calls every route of two fresh nodes, and checks requests and answers against /v1/openapi.json.
 
-Prints the table of routes for docs/api.md.
+Prints the table of routes for docs/reference/api.md.
 Arguments: the socket and the address of the first node, the socket of the second.
 """
 

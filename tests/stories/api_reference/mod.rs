@@ -1,4 +1,4 @@
-//! The OpenAPI description, docs/api.md and `examples/`, held against real nodes.
+//! The OpenAPI description, docs/reference/api.md and `examples/`, held against real nodes.
 
 use std::process::Command;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use tests::load::{Load, command, releases};
 use tests::managers::fresh;
 use tests::{SERVICE, in_cluster, in_lab, known, running};
 
-const MANUAL: &str = include_str!("../../../docs/api.md");
+const MANUAL: &str = include_str!("../../../docs/reference/api.md");
 const SOON: Duration = Duration::from_secs(30);
 
 fn in_repository(path: &str) -> String {
@@ -31,7 +31,10 @@ fn every_route_answers_as_described() {
         n1.make_netns("box")?;
         let version: Version = serde_json::from_str(&fresh(n1, "/v1/version")?)?;
         for feature in version.features {
-            ensure!(MANUAL.contains(&format!("`{feature}`")), "docs/api.md lacks {feature}");
+            ensure!(
+                MANUAL.contains(&format!("`{feature}`")),
+                "docs/reference/api.md lacks {feature}"
+            );
         }
         // Only the system's Python has Debian's jsonschema.
         let checked = Command::new("/usr/bin/python3")
@@ -44,7 +47,7 @@ fn every_route_answers_as_described() {
         let table = String::from_utf8(checked.stdout)?;
         ensure!(
             MANUAL.contains(&format!("---|\n{table}\n")),
-            "the routes in docs/api.md must be:\n{table}"
+            "the routes in docs/reference/api.md must be:\n{table}"
         );
         Ok(())
     });

@@ -60,7 +60,7 @@ plugin "docker" {
 }
 "#;
 
-/// The network is that of docs/cni.md.
+/// The network is that of docs/reference/cni.md.
 const JOB: &str = r#"
 job "shop" {
   group "shop" {

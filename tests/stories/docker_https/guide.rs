@@ -1,4 +1,4 @@
-//! The commands of docs/first-site.md, with its files.
+//! The commands of docs/guides/first-site.md, with its files.
 
 use std::fs;
 
@@ -8,7 +8,7 @@ use tests::https::{Pebble, import_caddy, set_names};
 
 use super::{QUARTER, ok};
 
-const GUIDE: &str = include_str!("../../../docs/first-site.md");
+const GUIDE: &str = include_str!("../../../docs/guides/first-site.md");
 const README: &str = include_str!("../../../README.md");
 const ADDRESS: &str = "198.18.0.84";
 

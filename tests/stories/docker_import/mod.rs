@@ -13,7 +13,7 @@ use tests::{all_answered, docker_api, in_lab, inspect_service, known, start_tall
 
 const SOON: Duration = Duration::from_secs(90);
 const IMPORT: &str = "netctl import swarm --with-registry-auth";
-/// The ports that docs/from-swarm.md suggests.
+/// The ports that docs/guides/from-swarm.md suggests.
 const BESIDE_SWARM: &str = "--listen-addr 0.0.0.0:12377 --gossip-port 17946";
 
 fn deploy(manager: &Host, docker: &str, variables: &str) -> Result<()> {

@@ -1,4 +1,4 @@
-//! Nodes behind NAT and in a cloud, as in docs/several-sites.md.
+//! Nodes behind NAT and in a cloud, as in docs/guides/several-sites.md.
 //!
 //! The manager n1 is in a cloud, and n2 has a public address. n3 and n4 are in one home, n5 in another. n1, n3 and n5
 //! have the same private address.

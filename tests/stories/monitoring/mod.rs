@@ -201,7 +201,7 @@ fn metrics_are_served_and_listed(n1: &Host) -> anyhow::Result<()> {
         .lines()
         .filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next())
     {
-        let manual = include_str!("../../../docs/monitoring.md");
+        let manual = include_str!("../../../docs/reference/monitoring.md");
         ensure!(manual.contains(&format!("`{name}`")), "the manual lacks {name}");
     }
     let api = n1.sh(&format!("curl -si http://{LISTEN}/v1/status"))?.stdout;

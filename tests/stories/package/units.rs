@@ -132,7 +132,7 @@ const COMPLETION: &str = r#"
 const SETTINGS: &str = r#"
     sed 's/^#\([a-z]\)/\1/' /etc/netd/config.toml >/tmp/all.toml
     netd --check --config /tmp/all.toml
-    test -s /usr/share/doc/netd/docs/configuration.md
+    test -s /usr/share/doc/netd/docs/reference/configuration.md
     /lib/systemd/systemd-sysctl --cat-config | grep gc_thresh3"#;
 
 const OPTIONAL_UNITS: &str = r#"

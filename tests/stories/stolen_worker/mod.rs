@@ -1,4 +1,4 @@
-//! The guarantees of docs/security.md for a confined worker. n3 is stolen, n2 is an honest worker.
+//! The guarantees of docs/reference/security.md for a confined worker. n3 is stolen, n2 is an honest worker.
 //!
 //! Each refused step also succeeds once: with more access, or with the keys of the node that has the right.
 

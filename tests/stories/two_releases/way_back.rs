@@ -97,7 +97,7 @@ fn a_cluster_that_never_finished_its_last_upgrade_is_upgraded_too() {
     });
 }
 
-/// The steps of docs/upgrades.md.
+/// The steps of docs/guides/upgrades.md.
 #[test]
 #[ignore = "needs old programs: cargo xtask test --old-release REV"]
 fn a_backup_leads_back_from_a_finished_upgrade() {
@@ -126,7 +126,7 @@ fn a_backup_leads_back_from_a_finished_upgrade() {
     });
 }
 
-/// In the order of docs/upgrades.md: the runner first.
+/// In the order of docs/guides/upgrades.md: the runner first.
 fn install(node: &Host, programs: Option<&Path>) -> anyhow::Result<()> {
     node.use_programs(programs)?;
     ensure!(node.stop_runner()? == 0, "netd-run failed on SIGTERM");

@@ -12,7 +12,14 @@ const POSTED_QUERIES: [&str; 2] = ["/logs", "}/preview"];
 
 /// The routes and their types come from the release's manual, which its own tests held against its daemon.
 pub(super) fn source(release_sources: &Path) -> anyhow::Result<String> {
-    let manual = read(&release_sources.join("docs/api.md"))?;
+    // Releases up to 0.4 keep all pages in one directory.
+    let docs = release_sources.join("docs");
+    let page = if docs.join("reference").is_dir() {
+        "reference/api.md"
+    } else {
+        "api.md"
+    };
+    let manual = read(&docs.join(page))?;
     let routes: String = manual.lines().filter_map(route).collect();
     Ok(format!(
         "{}\nroutes! {{\n{routes}}}\n",

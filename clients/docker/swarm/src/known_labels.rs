@@ -11,7 +11,7 @@ pub enum Labelled {
     Node,
 }
 
-/// The labels that users give to services. docs/labels.md describes each.
+/// The labels that users give to services. docs/reference/labels.md describes each.
 const OF_SERVICES: &[&str] = &[
     "netd.allow-from",
     "netd.allow-link-local",
@@ -161,7 +161,7 @@ mod tests {
 
     #[test]
     fn the_manual_lists_each_label() {
-        let page = include_str!("../../../../docs/labels.md");
+        let page = include_str!("../../../../docs/reference/labels.md");
         for label in [OF_SERVICES, OF_NETWORKS, OF_NODES].concat() {
             assert!(page.contains(&format!("`{label}`")), "{label}");
         }

@@ -1,4 +1,4 @@
-//! The DNS names that an endpoint's row may announce. docs/security.md has the rules for confined workers.
+//! The DNS names that an endpoint's row may announce. docs/reference/security.md has the rules for confined workers.
 
 #[cfg(test)]
 mod tests;

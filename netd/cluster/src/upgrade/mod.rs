@@ -88,7 +88,7 @@ pub fn admit(intent: &Intent, hostname: &str, version: Option<&str>) -> Result<(
         .collect();
     let mut hint = format!("upgrade netd on {hostname} to {}", steps.join(", then "));
     if steps.len() > 1 {
-        hint.push_str("; bring all older nodes to one release before the next, as docs/upgrades.md describes");
+        hint.push_str("; bring all older nodes to one release before the next, as docs/guides/upgrades.md describes");
     }
     Err(ApiError::new(Code::Unsupported, message, hint))
 }

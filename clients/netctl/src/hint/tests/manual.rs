@@ -90,7 +90,8 @@ async fn refusal(words: &[String], is_whole: bool) -> Option<String> {
 #[tokio::test]
 async fn every_command_of_the_manual_is_one() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap();
-    let pages = ["", "docs", "docs/design"].map(|folder| std::fs::read_dir(root.join(folder)).unwrap());
+    let pages = ["", "docs", "docs/guides", "docs/reference", "docs/design"]
+        .map(|folder| std::fs::read_dir(root.join(folder)).unwrap());
     let pages = pages.into_iter().flatten().map(|entry| entry.unwrap().path());
     let (mut seen, mut bad) = (0, Vec::new());
     for page in pages.filter(|path| path.extension().is_some_and(|end| end == "md")) {
