@@ -3,7 +3,15 @@
 /// A name in settings, and its log target. The names are the modules of release 0.1.
 const TARGETS: &[(&str, &str)] = &[
     ("netd::api", "netd_api"),
-    ("netd::api::serve", "netd_api::socket"),
+    ("netd::api", "netd_api::compat"),
+    ("netd::api", "netd_api::forward"),
+    ("netd::api", "netd_api::handlers"),
+    ("netd::api", "netd_api::http"),
+    ("netd::api", "netd_api::pipeline"),
+    ("netd::api", "netd_api::server"),
+    ("netd::api", "netd_leader"),
+    ("netd::api", "netd_peer"),
+    ("netd::api::serve", "netd_api::server::socket"),
     ("netd::custodian", "netd_manager::key_rotation"),
     ("netd::daemon", "netd_lifecycle"),
     ("netd::daemon::attach", "netd_agent::attach"),
@@ -82,6 +90,9 @@ mod tests {
             ),
             ("netd::dns::forward", "netd_agent::dns_server::forward", true),
             ("netd::dns::forward", "netd_agent::dns_server::serve", false),
+            ("netd::api=debug", "netd_leader::https::orders", true),
+            ("netd::api::answer=debug", "netd_api::http::answer", true),
+            ("netd::api::answer=debug", "netd_peer::node_stream", false),
             ("netd=debug", "netd_manager::store", true),
         ] {
             let targets: Targets = translate(filter).parse().unwrap();

@@ -147,12 +147,15 @@ async fn serve(config: Config) -> anyhow::Result<()> {
     ));
     let register = tokio::spawn(watch_task(
         "the register of volumes",
-        netd_api::keep_register(daemon.clone()),
+        netd_leader::volumes::controller::run(daemon.clone()),
     ));
-    let https = tokio::spawn(watch_task("the HTTPS controller", netd_api::keep_https(daemon.clone())));
+    let https = tokio::spawn(watch_task(
+        "the HTTPS controller",
+        netd_leader::https::controller::run(daemon.clone()),
+    ));
     let images = tokio::spawn(watch_task(
         "the image controller",
-        netd_api::keep_images(daemon.clone()),
+        netd_leader::images::controller::run(daemon.clone()),
     ));
     let ready = {
         let daemon = daemon.clone();

@@ -4,7 +4,12 @@ use axum::http::{HeaderMap, header::USER_AGENT};
 use model::{Release, ServiceSpec};
 use serde_json::Value;
 
-use crate::{feed::position::Position, labels::Selector, older_client, relay_wire, stream_query};
+use crate::{
+    compat::older_client,
+    feed::position::Position,
+    forward::{relay_wire, stream_query},
+    http::labels::Selector,
+};
 
 pub fn open(text: &str) {
     let _ = text.parse::<Position>();

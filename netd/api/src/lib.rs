@@ -2,94 +2,40 @@
 //!
 //! Handlers validate a request, call the daemon's subsystems and respond. They do not wait for convergence; clients
 //! poll `/v1/convergence` for that.
+//!
+//! A request passes these modules in order:
+//!
+//! 1. `server` accepts the connection and identifies the caller.
+//! 2. `routes` has the table of all routes.
+//! 3. `pipeline` checks the caller's role, applies limits and writes the audit log.
+//! 4. `forward` sends the request to another node, usually the leader, if the route requires that.
+//! 5. `handlers` respond. Watches are served by `feed`, and Prometheus by `metrics`.
+//!
+//! `http` has the types that these modules share, and `compat` the support for older releases.
 #![allow(clippy::disallowed_types, reason = "this crate is outside the deterministic core")]
 
-mod addresses;
-mod answer;
-mod assignments;
-mod attachments;
-mod audit;
-mod body;
-mod caller;
-mod change;
-mod cluster;
-mod cluster_upgrade;
-mod condition;
-mod data_writer;
-mod datapath;
-mod diagnosis;
-mod doctor;
-mod encryption;
-mod endpoints;
-mod exec;
+mod compat;
 mod feed;
-mod files;
-mod flows;
+mod forward;
 pub mod fuzz;
-mod guard;
-mod https;
-mod images;
-mod internal;
-mod labels;
-mod leader_problems;
-mod leader_route;
-mod leading;
-mod limits;
+mod handlers;
+mod http;
 mod metrics;
-mod networks;
-mod node_access;
-mod node_call;
-mod node_ref;
-mod node_stream;
-mod nodes;
-mod not_leader;
-mod older_client;
-mod older_leader;
-mod openapi;
-mod page;
-mod parameters;
-mod passed_headers;
-mod placement;
-mod policy;
-mod ports;
-mod recovery;
-mod relay;
-mod relay_wire;
-mod repeatable;
-mod route;
+mod pipeline;
 mod routes;
-mod service_update;
-mod services;
-mod settings;
-mod signature;
-mod socket;
-mod status;
-mod steps;
-mod stream_query;
-mod streams;
-mod subnets;
-mod task_check;
-mod task_files;
-mod tasks;
-mod trace;
-mod upgrade;
-mod version;
-mod volumes;
-mod watch;
-mod worker_access;
+mod server;
 
 use std::sync::Arc;
 
 use netd_lifecycle::Daemon;
 
 pub use feed::run_feeds;
-pub use https::keep_https;
-pub use images::keep_images;
+pub use forward::stream_query::query;
 pub use metrics::run_metrics;
-pub use node_stream::serve_streams;
 pub use routes::router;
-pub use socket::{listen, serve};
-pub use stream_query::query;
-pub use volumes::keep_register;
+pub use server::{
+    node_streams::serve_streams,
+    socket::{listen, serve},
+};
 
 pub type ApiState = Arc<Daemon>;

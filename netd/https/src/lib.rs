@@ -1,6 +1,6 @@
 //! Routes of HTTPS. A stock Caddy serves them, and the leader orders their certificates (docs/design/https.md).
 //!
-//! Only [`acme`] does input and output. The leader's loop is `https` in `netd-api`.
+//! Only [`acme`] does input and output. The leader's loop is `https` in `netd-leader`.
 
 pub mod acme;
 mod bundle;

@@ -1,4 +1,4 @@
-//! Holds an update back until its nodes have its pushed image. `images` in `netd-api` makes the copies.
+//! Holds an update back until its nodes have its pushed image. `images` in `netd-leader` makes the copies.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -6,7 +6,7 @@ use model::{ApiError, Code, Map, Shared};
 use serde::{Deserialize, Serialize};
 
 use super::position::Position;
-use crate::labels::Labels;
+use crate::http::labels::Labels;
 
 /// Size of a resource's history, in bytes.
 const HISTORY: usize = 4 << 20;

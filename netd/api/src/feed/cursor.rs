@@ -3,7 +3,7 @@
 use model::{Map, Shared};
 
 use super::change_log::{ChangeLog, Object};
-use crate::labels::Selector;
+use crate::http::labels::Selector;
 
 /// A chunk ends with the line that reaches this many bytes. hyper buffers 16 chunks for a slow reader.
 const CHUNK: usize = 8 << 10;

@@ -15,12 +15,10 @@ use serde::Serialize;
 
 use super::{
     change_log::{Change, ChangeLog, Object},
+    endpoint_info::endpoint,
     objects::{Sources, changed_nodes},
 };
-use crate::{
-    labels::{self, Labels},
-    watch::endpoint,
-};
+use crate::http::labels::{self, Labels};
 
 /// The action that leads from `old` to `new`, and the object's last value.
 fn action<T>(old: Option<T>, new: Option<T>) -> Option<(EventAction, T)> {

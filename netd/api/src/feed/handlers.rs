@@ -25,10 +25,12 @@ use super::{
 };
 use crate::{
     ApiState,
-    answer::{Answer, Fail, Lines},
-    labels::Selector,
-    page::FROM_SNAPSHOT,
-    parameters::Query,
+    http::{
+        answer::{Answer, Fail, Lines},
+        labels::Selector,
+        page::FROM_SNAPSHOT,
+        parameters::Query,
+    },
 };
 
 /// How long the leader holds a request for changes of tasks. Below the timeout of requests between nodes.

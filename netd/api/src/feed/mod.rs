@@ -4,6 +4,7 @@
 
 mod change_log;
 mod cursor;
+pub(crate) mod endpoint_info;
 mod events;
 mod follow;
 pub(crate) mod handlers;

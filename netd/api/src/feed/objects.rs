@@ -18,8 +18,11 @@ use model::{
 use netd_lifecycle::ClusterMember;
 use netd_manager::ReceivedReport;
 
-use super::change_log::{Change, Object};
-use crate::{labels, watch::endpoint};
+use super::{
+    change_log::{Change, Object},
+    endpoint_info::endpoint,
+};
+use crate::http::labels;
 
 /// This node's knowledge at one moment.
 #[derive(Clone, Default)]

@@ -11,7 +11,7 @@ use super::{
     change_log::{Batch, Change, ChangeLog},
     position::Position,
 };
-use crate::stream_query::from_manager;
+use crate::forward::stream_query::from_manager;
 
 pub(crate) const TASK_CHANGES: &str = "/internal/task-changes";
 /// Tasks in a page of a snapshot.

@@ -5,7 +5,7 @@ use super::{
     cursor::Cursor,
     journal::Journal,
 };
-use crate::labels::Labels;
+use crate::http::labels::Labels;
 
 /// An object of 1 KiB with one label.
 fn put(key: impl ToString, label: &str, version: u64) -> Change {

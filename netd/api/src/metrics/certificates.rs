@@ -1,10 +1,10 @@
 //! The certificates of HTTPS, from a manager's own log.
 
 use model::api::HttpsView;
+use netd_leader::https::{Stored, now};
 use netd_lifecycle::ClusterMember;
 
 use super::exposition::Exposition;
-use crate::https::{Stored, now};
 
 pub(super) fn write(out: &mut Exposition, c: &ClusterMember) {
     let Some(m) = c.manager_now() else { return };

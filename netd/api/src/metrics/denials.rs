@@ -10,7 +10,7 @@ use super::exposition::Exposition;
 const MAX_EDGES: usize = 200;
 
 pub(super) async fn write(out: &mut Exposition, c: &ClusterMember) {
-    let Ok(node) = crate::policy::views::read(c).await else {
+    let Ok(node) = crate::handlers::policy::views::read(c).await else {
         return;
     };
     let mut series = BTreeMap::<_, u64>::new();

@@ -8,7 +8,7 @@ use axum::{
 };
 use schemars::SchemaGenerator;
 
-use crate::signature::{Signature, SignaturePart};
+use crate::http::signature::{Signature, SignaturePart};
 
 #[derive(Default)]
 pub(crate) struct Exposition {

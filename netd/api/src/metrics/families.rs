@@ -11,7 +11,7 @@ use model::{
 use netd_lifecycle::{ClusterMember, Daemon};
 
 use super::exposition::Exposition;
-use crate::{cluster::quorum_of, services, status};
+use crate::handlers::{cluster::quorum_of, services, status};
 
 pub(super) fn daemon(out: &mut Exposition, d: &Daemon) {
     out.gauge("netd_build_info", "Release of netd.")

@@ -21,6 +21,7 @@ use kernel::netns::{self, Netns, NetnsId};
 use model::{EndpointId, api::CallerRole, error::chain};
 use netd_agent::dns_server;
 use netd_lifecycle::ClusterMember;
+use netd_peer::{Caller, NodeCall};
 use serde_json::{Value, json};
 use tokio::{
     net::TcpListener,
@@ -29,7 +30,10 @@ use tokio::{
 };
 
 use super::listener;
-use crate::{ApiState, answer::Fail, caller::Caller, node_call::NodeCall, node_ref};
+use crate::{
+    ApiState,
+    http::{answer::Fail, node_ref},
+};
 
 /// The key of this module's problem in `netctl status`.
 pub(super) const PROBLEM: &str = "metrics in tasks";

@@ -16,7 +16,7 @@ use netd_lifecycle::ClusterMember;
 use tokio::sync::Mutex;
 
 use super::exposition::Exposition;
-use crate::flows::reading;
+use crate::handlers::flows::reading;
 
 #[derive(Clone, Default)]
 pub(super) struct TrafficTotals(Arc<Mutex<Ledger>>);

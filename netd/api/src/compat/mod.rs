@@ -1,0 +1,4 @@
+//! Keeps the API working with clients and leaders of older releases.
+
+pub(crate) mod older_client;
+pub(crate) mod older_leader;

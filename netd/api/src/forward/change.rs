@@ -1,0 +1,137 @@
+//! Request ids of changes.
+
+use axum::{
+    extract::Request,
+    http::{
+        HeaderValue,
+        header::{IF_MATCH, IF_NONE_MATCH},
+        request::Parts,
+    },
+    middleware::Next,
+    response::Response,
+};
+use cluster::state::Command;
+use model::{
+    ApiError, Code,
+    api::{ClusterUpdate, REQUEST_HEADER},
+    settings::{Change, Key},
+};
+use netd_lifecycle::ClusterMember;
+use netd_manager::{Changed, Condition, Manager, store::ProposeError};
+use serde_json::Value;
+
+use super::not_leader::not_leader;
+use crate::http::answer::Fail;
+
+/// Runs a change on the leader. Refuses an id that was another request's.
+pub(crate) async fn bind_id(m: &Manager, id: u128, req: Request, next: Next) -> Result<Response, Fail> {
+    match m.settle_term().await {
+        Ok(()) => {}
+        Err(ProposeError::NotLeader { .. } | ProposeError::Unknown(_)) => return Ok(not_leader()),
+        // Handing over the lead must work on a full disk, which takes no command anyway.
+        Err(_) if m.store.status().disk_full => {}
+        Err(e) => return Err(Fail(e.into())),
+    }
+    let (head, body) = req.into_parts();
+    // The road to the leader has read and bounded the body.
+    let body = axum::body::to_bytes(body, usize::MAX).await;
+    let body = body.map_err(|e| ApiError::internal("reading the body", e))?;
+    // A paused leader may have been replaced. Against its old state the difference can be empty, and the change lost.
+    if writes_a_difference(head.uri.path(), &body) && !m.store.status().disk_full && m.settle().await.is_err() {
+        return Ok(not_leader());
+    }
+    let content = content(&head, &body);
+    let answer = m
+        .bind_request(id, &content, next.run(Request::from_parts(head, body.into())))
+        .await;
+    answer.ok_or_else(|| {
+        let message = format!("the id in {REQUEST_HEADER} was used for another request; nothing was changed");
+        let error = ApiError::new(Code::Conflict, message, "send a new id with each new request");
+        Fail(error.because("request_id_reused").about("request", "self"))
+    })
+}
+
+/// Whether the route's command is a patch between the fields that this manager knows and the wanted ones.
+fn writes_a_difference(path: &str, body: &[u8]) -> bool {
+    (path == "/v1/cluster/update" && !sets_whole_values(body))
+        || path.starts_with("/v1/addresses/")
+        || path.ends_with("/rekey")
+        || path.ends_with("/subnets")
+        || path.contains("/policy")
+}
+
+/// Most settings enter the log as they are, and need no extra round trip to the other managers.
+fn sets_whole_values(body: &[u8]) -> bool {
+    let is_whole = |change: Change| change.key != Key::DefaultAddrPool;
+    serde_json::from_slice::<ClusterUpdate>(body).is_ok_and(|update| {
+        update
+            .set
+            .iter()
+            .all(|(key, value)| Change::parse(key, value).is_ok_and(is_whole))
+    })
+}
+
+/// Everything that makes two requests the same. Blanks and the order of keys in the body do not count.
+fn content(head: &Parts, body: &[u8]) -> Vec<u8> {
+    let mut content = format!(
+        "{} {}?{}\n",
+        head.method,
+        head.uri.path(),
+        head.uri.query().unwrap_or_default()
+    )
+    .into_bytes();
+    let conditions = [IF_MATCH, IF_NONE_MATCH].map(|name| head.headers.get(name));
+    for condition in conditions {
+        content.extend(condition.map(HeaderValue::as_bytes).unwrap_or_default());
+        content.push(b'\n');
+    }
+    match serde_json::from_slice::<Value>(body) {
+        Ok(mut json) => {
+            json.sort_all_objects();
+            content.extend(json.to_string().bytes());
+        }
+        Err(_) => content.extend(body),
+    }
+    content
+}
+
+/// Proposes the command of `prepare`, unless the request is a repeat. All checks of the state belong into `prepare`.
+pub(crate) async fn commit(
+    c: &ClusterMember,
+    condition: &Condition,
+    prepare: impl Future<Output = Result<Command, Fail>>,
+) -> Result<Changed, Fail> {
+    c.manager()?.change(condition, prepare).await
+}
+
+/// The error for a repeat whose note was lost in a snapshot of release 0.1.
+pub(crate) fn note_lost(changed: &Changed) -> Fail {
+    let why = format!(
+        "revision {} has the change, but the answer is no longer known",
+        changed.revision
+    );
+    Fail(ApiError::internal("repeating a request", why))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_settings_that_are_written_as_a_difference_wait_for_the_other_managers() {
+        for (set, waits) in [
+            (r#""task-history-limit": "3""#, false),
+            (r#""task-history-limit": "3", "encryption": "on""#, true),
+            (r#""worker-access": "read""#, true),
+            (r#""default-addr-pool": "10.64.0.0/10""#, true),
+            ("unreadable", true),
+        ] {
+            let body = format!(r#"{{"set": {{{set}}}}}"#);
+            assert_eq!(
+                writes_a_difference("/v1/cluster/update", body.as_bytes()),
+                waits,
+                "{set}"
+            );
+        }
+    }
+}

@@ -1,0 +1,358 @@
+//! The runners' side of the API: the assignments of each, and their task reports.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use axum::extract::{Path, State};
+use cluster::{files::TaskContext, moves::Moves, rows::Facts, volumes};
+use model::{
+    Code, EndpointId, Intent, Name, NodeId, Release, ServiceSpec,
+    api::{
+        Assignment, Assignments, CallerRole, DockerNetwork, Done, EngineDescription, GenericResource, RunnerStatus,
+        TaskDetails, TaskStatus,
+    },
+    intent::{ObjectKey, Service},
+    spec::{DockerHealth, Limits, RestartBackoff},
+};
+use netd_agent::{
+    assignments::AssignmentWatch,
+    runner_presence::{RunnerGuard, RunnerName, Runners},
+    task_tracker::Withheld,
+};
+use netd_lifecycle::ClusterMember;
+use netd_peer::Caller;
+
+use super::data_writer;
+use crate::{
+    ApiState,
+    http::{
+        answer::{Answer, Fail, segment},
+        body::Body,
+    },
+};
+
+/// Interval of checks whether a task on another node has ended.
+const RECHECK: Duration = Duration::from_millis(100);
+
+/// One runner's watch. The runner counts as present until this is dropped.
+pub(crate) struct RunnerWatch {
+    runner: RunnerName,
+    /// A runner that gives no name may be one of release 0.1. It would ignore `run` and `limits`, and execute a
+    /// container's command on the host as root. It cannot parse a name with an underscore.
+    plain_tasks_only: bool,
+    /// A netd-run before 0.4 would keep a task running when it is cut off, and start one outside its partner's namespaces.
+    is_before_0_4: bool,
+    /// A netd-run before 0.5 would start a task without the unnamed volumes that netd keeps for it.
+    is_before_0_5: bool,
+    sent: Option<Assignments>,
+    /// Its slots that another runner has not released yet.
+    withheld: BTreeMap<EndpointId, RunnerName>,
+    /// The facts behind its tasks, while a change of them can start or stop one.
+    facts: Option<Arc<Facts>>,
+    /// Whether a slot waits for an endpoint to go whose row does not count.
+    awaits_detach: bool,
+    /// A caller that may only read is no runner.
+    presence: Option<RunnerGuard>,
+}
+
+impl RunnerWatch {
+    pub(crate) fn new(runners: &Runners, name: Option<Name>, caller: &Caller, release: Option<Release>) -> RunnerWatch {
+        let plain_tasks_only = name.is_none();
+        let runner = name.filter(|name| name.as_str() != ServiceSpec::DEFAULT_RUNNER);
+        RunnerWatch {
+            presence: caller
+                .may(CallerRole::Operate)
+                .then(|| runners.register(runner.clone())),
+            runner,
+            plain_tasks_only,
+            is_before_0_4: plain_tasks_only || release.is_some_and(|release| release < Release(0, 4)),
+            is_before_0_5: plain_tasks_only || release.is_some_and(|release| release < Release(0, 5)),
+            sent: None,
+            withheld: BTreeMap::new(),
+            facts: None,
+            awaits_detach: false,
+        }
+    }
+
+    pub(crate) fn has_sent(&self) -> bool {
+        self.sent.is_some()
+    }
+
+    /// Returns the next line if the runner's tasks have changed.
+    pub(crate) fn line(&mut self, c: Option<&ClusterMember>, assigned: &AssignmentWatch) -> Option<Vec<u8>> {
+        self.withheld.clear();
+        self.facts = None;
+        self.awaits_detach = false;
+        let intent = c.map(|c| c.intent());
+        let now = match c.zip(intent.as_deref()) {
+            // The intent is missing, or older than before the restart. That must not look like an empty assignment.
+            Some((_, intent)) if !assigned.allows(intent) => return None,
+            Some((c, intent)) => self.assignments(c, intent),
+            None => Assignments {
+                revision: 0,
+                node: NodeId(0),
+                tasks: Vec::new(),
+            },
+        };
+        if self
+            .sent
+            .as_ref()
+            .is_some_and(|sent| sent.tasks == now.tasks && sent.node == now.node)
+        {
+            return None;
+        }
+        if let Some(intent) = &intent {
+            assigned.record_sent(intent);
+        }
+        serde_json::to_vec(self.sent.insert(now)).ok()
+    }
+
+    /// Waits until a withheld slot may be free.
+    pub(crate) async fn released(&self, c: &ClusterMember) {
+        tokio::select! {
+            () = c.tasks().slot_released(&self.withheld) => {}
+            () = self.facts_changed(c), if self.facts.is_some() => {}
+            () = tokio::time::sleep(RECHECK), if self.awaits_detach => {}
+        }
+    }
+
+    async fn facts_changed(&self, c: &ClusterMember) {
+        loop {
+            tokio::time::sleep(RECHECK).await;
+            if self.facts.as_ref().is_none_or(|seen| !Arc::ptr_eq(seen, &c.facts())) {
+                return;
+            }
+        }
+    }
+
+    fn assignments(&mut self, c: &ClusterMember, intent: &Intent) -> Assignments {
+        let (mut tasks, facts) = (Vec::new(), c.facts());
+        let mut moves = Moves::new(intent, &facts);
+        let sent = self.sent.iter().flat_map(|sent| &sent.tasks);
+        let sent: BTreeMap<&EndpointId, &Assignment> = sent.map(|task| (&task.id, task)).collect();
+        let older_sharers = c.tasks().older_sharers(intent);
+        let mut too_new = None;
+        for (name, service, slot) in intent.tasks_on(c.me) {
+            let spec = service.template(slot).0;
+            let has_newer_name = name.is_newer() || spec.networks.iter().any(Name::is_newer);
+            let is_plain = !has_newer_name && spec.run.is_none() && spec.limits == Limits::default();
+            let needs_0_4 = spec.fields.stop_when_cut_off_ms.is_some() || spec.fields.joins.services().next().is_some();
+            if spec.runner != self.runner || (self.plain_tasks_only && !is_plain) || (self.is_before_0_4 && needs_0_4) {
+                continue;
+            }
+            let mut task = assignment(c.me, intent, name, service, slot);
+            task.details.data_writer = data_writer::describe(intent, name, service, slot, &older_sharers);
+            if self.is_before_0_5 && (task.details.keeps_unnamed_volumes || !task.details.unnamed_volumes.is_empty()) {
+                too_new.get_or_insert(task.id);
+                continue;
+            }
+            let had = sent.get(&task.id).copied();
+            let withheld = c.tasks().withheld(intent, &mut moves, &task.id, had.is_some());
+            if matches!(withheld, Some(Withheld::Behind(_))) {
+                self.facts = Some(facts.clone());
+            }
+            self.awaits_detach |= withheld == Some(Withheld::WrongAddress);
+            match withheld {
+                None => {}
+                Some(Withheld::Ended) if spec.job.is_none() => {
+                    // The runner that saw the end keeps the slot, and so its log. Any change could start it again.
+                    tasks.extend(had.cloned());
+                    continue;
+                }
+                Some(_) => continue,
+            }
+            match c.tasks().slot_holder(&task.id).filter(|holder| *holder != self.runner) {
+                Some(holder) => drop(self.withheld.insert(task.id, holder)),
+                None => tasks.push(task),
+            }
+        }
+        if let Some(presence) = &self.presence {
+            presence.set_withholding(too_new.map(|task| {
+                format!(
+                    "netd-run is older than 0.5, and would lose the unnamed volumes of {task}, so it gets no such task; \
+                     hint: upgrade netd-run, and restart it"
+                )
+            }));
+        }
+        Assignments {
+            revision: intent.revision,
+            node: c.me,
+            tasks,
+        }
+    }
+}
+
+fn assignment(me: NodeId, intent: &Intent, name: &Name, service: &Service, slot: u32) -> Assignment {
+    let (spec, generation) = service.template(slot);
+    let task = TaskContext {
+        intent,
+        service: name,
+        spec,
+        slot,
+        node: me,
+        run: None,
+    };
+    let ids = task.ids().map(Box::new);
+    let mut run = Box::new(spec.run().clone());
+    for mount in &mut run.mounts {
+        let further = mount.labels.values_mut().chain(mount.driver_options.values_mut());
+        let further = further.chain([&mut mount.target]).filter(|_| ids.is_some());
+        further
+            .chain([&mut mount.source])
+            .for_each(|text| *text = task.fill(text));
+    }
+    let address = intent.nodes.get(&me).and_then(|node| node.machine.address);
+    for name in &spec.fields.gateway_hosts {
+        run.hosts.entry(name.clone()).or_default().extend(address);
+    }
+    let mut details = details(&task);
+    add_unnamed_volumes(&task, service, &mut details);
+    Assignment {
+        id: EndpointId::task(name, slot),
+        service: name.clone(),
+        slot,
+        networks: spec.networks.clone(),
+        docker_networks: spec
+            .networks
+            .iter()
+            .filter_map(|name| docker_network(intent, spec, name))
+            .chain(spec.fields.default_bridge.clone().map(DockerNetwork::default_bridge))
+            .collect(),
+        command: spec.command.clone(),
+        env: filled(&spec.env, &task),
+        published: spec.job.is_none().then(|| spec.publish.clone()),
+        hostname: task.hostname(),
+        // Monitoring, restart and stop settings are not part of the template: the newest ones apply.
+        restart: cluster::job::restart_policy(&service.spec),
+        constant_delay: service.spec.policies().restart_backoff == RestartBackoff::Constant,
+        health: spec.health.clone(),
+        docker_health: DockerHealth::of(spec).map(Box::new),
+        // Only Docker's API and stack files set this field.
+        swarm_containers: spec.follows_swarm(),
+        history_limit: spec.follows_swarm().then_some(intent.settings.task_history_limit),
+        stop_grace_ms: service.spec.stop_grace_ms,
+        drain_timeout_ms: service.spec.drain_timeout_ms,
+        generation,
+        identity: format!("{}/{}", intent.cluster, service.index),
+        labels: service.spec.labels.clone(),
+        reserve: service.spec.placement.reserve,
+        limits: spec.limits,
+        run,
+        ids,
+        details: Box::new(details),
+    }
+}
+
+fn docker_network(intent: &Intent, spec: &ServiceSpec, name: &Name) -> Option<DockerNetwork> {
+    Some(DockerNetwork {
+        request: intent.fields.networks.get(name)?.docker_network.clone()?,
+        id: intent.meta(&ObjectKey::Network(name.clone())).id,
+        options: spec.fields.network_options.get(name).cloned().unwrap_or_default(),
+    })
+}
+
+fn details(task: &TaskContext<'_>) -> TaskDetails {
+    let (fields, mut details) = (&task.spec.fields, TaskDetails::default());
+    let spelling = task.spec.spelling(task.service);
+    details.spelling = (spelling != task.service.as_str()).then(|| spelling.to_owned());
+    details.unset_env.clone_from(&fields.unset_env);
+    details.gateway_hosts.clone_from(&fields.gateway_hosts);
+    if !fields.bind_options.is_empty() {
+        let all = task
+            .spec
+            .run()
+            .mounts
+            .iter()
+            .map(|m| fields.bind_options.get(&m.target).copied());
+        details.bind_options = all.map(Option::unwrap_or_default).collect();
+    }
+    details.network_options.clone_from(&fields.network_options);
+    details
+        .network_options
+        .retain(|name, _| docker_network(task.intent, task.spec, name).is_none());
+    details.invalid = task.check_settings().err().map(|e| e.message);
+    details.host_access.clone_from(&fields.host_access);
+    details.stop_when_cut_off_ms = fields.stop_when_cut_off_ms;
+    details.slow_start = fields.slow_start;
+    details.joins.clone_from(&fields.joins);
+    details.tmpfs_owners.clone_from(&fields.tmpfs_owners);
+    add_resources(task, &mut details);
+    details
+}
+
+/// The newest policy applies, also to a task that an update has not reached yet.
+fn add_unnamed_volumes(task: &TaskContext<'_>, service: &Service, details: &mut TaskDetails) {
+    // The additional task of a start-first update ends with the update, and so must its volumes.
+    if volumes::is_surge(service, task.slot) || !volumes::can_keep_unnamed(task.spec) {
+        return;
+    }
+    details.keeps_unnamed_volumes = volumes::keeps_unnamed(task.intent, &service.spec);
+    if let Some(recorded) = volumes::unnamed_of_slot(task.intent, task.service, task.slot) {
+        details.unnamed_volumes.clone_from(recorded);
+    }
+}
+
+fn add_resources(task: &TaskContext<'_>, details: &mut TaskDetails) {
+    let fields = &task.spec.fields;
+    let counts_gpus = fields.host_access.counted_gpus() > 0;
+    if fields.generic_resources.is_empty() && !counts_gpus {
+        return;
+    }
+    let engine =
+        EngineDescription::of(&task.intent.record(&ObjectKey::Node(task.node)).annotations).unwrap_or_default();
+    details.gpu_kind = counts_gpus.then(|| engine.gpu_kind().to_owned());
+    for (kind, count) in engine.reserved_by(fields) {
+        let GenericResource { count: all, mut names } = engine.resources.get(kind).cloned().unwrap_or_default();
+        if names.is_empty() && details.gpu_kind.as_deref() == Some(kind) {
+            // GPUs without names go by their indexes.
+            names.extend((0..all.min(u16::MAX.into())).map(|index| index.to_string()));
+        }
+        details
+            .resources
+            .insert(kind.to_owned(), GenericResource { count, names });
+    }
+}
+
+fn filled(env: &BTreeMap<String, String>, task: &TaskContext<'_>) -> BTreeMap<String, String> {
+    let own = env.iter().filter(|(k, _)| *k != ServiceSpec::RULES);
+    let pairs = own.map(|(k, v)| (k.clone(), task.fill(v)));
+    pairs.collect()
+}
+
+pub(crate) async fn task_status(
+    State(d): State<ApiState>,
+    path: Path<String>,
+    Body(status): Body<TaskStatus>,
+) -> Result<Answer<Done>, Fail> {
+    let id: EndpointId = segment(path)?;
+    d.cluster()?.record_task_report(id, status)?;
+    Ok(Answer(Done {}))
+}
+
+pub(crate) async fn runner_status(
+    State(d): State<ApiState>,
+    path: Path<String>,
+    Body(status): Body<RunnerStatus>,
+) -> Result<Answer<Done>, Fail> {
+    let name: Name = segment(path)?;
+    let runner = (name.as_str() != ServiceSpec::DEFAULT_RUNNER).then_some(name);
+    d.runners.set_problems(&runner, &status.problems);
+    Ok(Answer(Done {}))
+}
+
+pub(crate) async fn describe_engine(
+    State(d): State<ApiState>,
+    Body(engine): Body<EngineDescription>,
+) -> Result<Answer<Done>, Fail> {
+    let (bytes, most) = (engine.to_annotation().len(), EngineDescription::MAX_BYTES);
+    if bytes > most {
+        let message =
+            format!("the engine's labels, plug-ins, resources and devices have {bytes} bytes, more than {most}");
+        return Err(Fail::new(
+            Code::Invalid,
+            message,
+            "use fewer or shorter labels in daemon.json",
+        ));
+    }
+    d.runners.set_engine(engine);
+    Ok(Answer(Done {}))
+}

@@ -1,0 +1,218 @@
+//! The routes that show the register, and that choose or remove a copy.
+
+use axum::extract::{Path, State};
+use cluster::volumes::{self, VolumeChange};
+use model::{
+    Code, Intent, Name, NodeId,
+    api::{
+        ChangeAnswer, Done, LeftBehind, RecordedCopy, RemoveVolume, SlotHomes, UseVolume, VolumeAction,
+        check_volume_name,
+    },
+    register::CopyState,
+};
+use netd_leader::volumes::leader::Leader;
+
+use crate::{
+    ApiState,
+    http::{
+        answer::{Answer, Fail, segment},
+        body::Body,
+        node_ref,
+    },
+};
+
+pub(crate) async fn register(State(d): State<ApiState>) -> Result<Answer<Vec<RecordedCopy>>, Fail> {
+    let intent = d.cluster()?.manager()?.store.intent().borrow().clone();
+    let mut copies = volumes::recorded(&intent);
+    for shown in &mut copies {
+        // A project that is deployed anew must know which copies its removed services had left.
+        let left_by = volumes::copy(&intent, &shown.name, shown.node)
+            .into_iter()
+            .flat_map(|copy| copy.left_by.keys());
+        shown
+            .left_by
+            .extend(left_by.filter(|name| !intent.services.contains_key(*name)).cloned());
+    }
+    Ok(Answer(copies))
+}
+
+pub(crate) async fn left_behind(State(d): State<ApiState>) -> Result<Answer<Vec<LeftBehind>>, Fail> {
+    Ok(Answer(volumes::all_left_behind(&d.cluster()?.intent())))
+}
+
+pub(crate) async fn set_homes(
+    State(d): State<ApiState>,
+    path: Path<String>,
+    Body(SlotHomes { slots }): Body<SlotHomes>,
+) -> Result<Answer<ChangeAnswer>, Fail> {
+    let service: Name = segment(path)?;
+    let message = format!("the nodes with the volumes of {service} are recorded");
+    let revision = Leader::of(&d)?.record(VolumeChange::Homes { service, slots }).await?;
+    Ok(Answer(ChangeAnswer { revision, message }))
+}
+
+pub(crate) async fn choose(
+    State(d): State<ApiState>,
+    Path(name): Path<String>,
+    Body(request): Body<UseVolume>,
+) -> Result<Answer<ChangeAnswer>, Fail> {
+    check_volume_name(&name)?;
+    let leader = Leader::settled(&d).await?;
+    let node = node_ref::find(&leader.c, &request.node)?;
+    let (intent, host) = (leader.intent(), leader.hostname(node));
+    // Only netd-run reports volumes.
+    let copies = volumes::recorded(&intent).into_iter().filter(|copy| copy.name == name);
+    let has_other_runner = copies.flat_map(|copy| copy.services).any(|user| {
+        intent
+            .services
+            .get(&user)
+            .is_some_and(|service| service.spec.runner.is_some())
+    });
+    for volume in leader.m.store.with(|state| state.chosen_with(&name, node)) {
+        if volumes::copy(&intent, &volume, node).is_some_and(|copy| copy.state == CopyState::Incoming) {
+            let message = format!("the move of {volume} to {host} has not finished, so that copy may lack files");
+            return Err(Fail::new(
+                Code::Conflict,
+                message,
+                format!("netctl volume move {volume} {host}"),
+            ));
+        }
+        if !has_other_runner {
+            leader.require_copy(node, &volume).await?;
+        }
+    }
+    let message = format!("the tasks of {name} use its copy on {host}");
+    let change = VolumeChange::Choose { volume: name, node };
+    leader.rehearse(&change).await?;
+    Ok(Answer(ChangeAnswer {
+        revision: leader.record(change).await?,
+        message,
+    }))
+}
+
+pub(crate) async fn remove(
+    State(d): State<ApiState>,
+    Path(name): Path<String>,
+    Body(request): Body<RemoveVolume>,
+) -> Result<Answer<ChangeAnswer>, Fail> {
+    check_volume_name(&name)?;
+    let leader = Leader::settled(&d).await?;
+    let (node, host) = node_to_clear(&leader, &name, &request)?;
+    let intent = leader.intent();
+    let change = VolumeChange::Forget {
+        volume: name.clone(),
+        node,
+    };
+    leader.rehearse(&change).await?;
+    let state = volumes::copy(&intent, &name, node).map(|copy| copy.state);
+    let is_stale = matches!(state, Some(CopyState::Incoming | CopyState::Outdated));
+    let message = if request.forget {
+        if is_stale && intent.nodes.contains_key(&node) {
+            let message =
+                format!("a move has left this copy of {name}, and only its record keeps tasks off its old files");
+            return Err(Fail::new(
+                Code::Conflict,
+                message,
+                format!("netctl volume rm {name} --node {host}\nif the node is lost, first: netctl node rm {host}"),
+            ));
+        }
+        format!("no task waits for the volume {name} on {host}; its files are not deleted")
+    } else {
+        if state == Some(CopyState::Outdated) {
+            require_successor(&leader, &name, &host).await?;
+        } else if !is_stale {
+            refuse_while_needed(&intent, &name, node, &host)?;
+        }
+        let of_docker = match leader.require_copy(node, &name).await {
+            // An interrupted move or removal may have left files in the staging folder.
+            Err(e) if e.code == Code::NotFound && state.is_some() => false,
+            Err(e) if e.code == Code::Unavailable => {
+                return Err(Fail::new(
+                    Code::Conflict,
+                    e.message,
+                    format!("if that node is lost: netctl volume rm {name} --node {host} --forget"),
+                ));
+            }
+            kind => kind?,
+        };
+        leader.ask::<Done>(node, &name, of_docker, VolumeAction::Remove).await?;
+        format!("the volume {name} on {host} is deleted")
+    };
+    Ok(Answer(ChangeAnswer {
+        revision: leader.record(change).await?,
+        message,
+    }))
+}
+
+fn node_to_clear(leader: &Leader, name: &str, request: &RemoveVolume) -> Result<(NodeId, String), Fail> {
+    let intent = leader.intent();
+    let copies = Vec::from_iter(volumes::recorded(&intent).into_iter().filter(|copy| copy.name == name));
+    if let Some(text) = &request.node {
+        let has_left = |copy: &&RecordedCopy| {
+            !intent.nodes.contains_key(&copy.node)
+                && (copy.hostname == *text || NodeId::certain(text) == Some(copy.node))
+        };
+        return match (copies.iter().find(has_left), node_ref::find(&leader.c, text)) {
+            (Some(copy), member) if request.forget || member.is_err() => Ok((copy.node, copy.hostname.clone())),
+            (_, member) => member.map(|node| (node, leader.hostname(node))),
+        };
+    }
+    match Vec::from_iter(copies.iter().filter(|copy| copy.state == CopyState::Outdated))[..] {
+        [source] => Ok((source.node, source.hostname.clone())),
+        _ => Err(Fail::new(
+            Code::Invalid,
+            format!("which copy of {name} is meant? Only the source of one finished move needs no --node"),
+            format!("netctl volume ls\nnetctl volume rm {name} --node NODE"),
+        )),
+    }
+}
+
+/// The source of a move may be all that is left.
+async fn require_successor(leader: &Leader, name: &str, host: &str) -> Result<(), Fail> {
+    let copies = volumes::recorded(&leader.intent());
+    let mut found = Err("no other node has a current one".to_owned());
+    for copy in copies
+        .iter()
+        .filter(|copy| copy.name == name && copy.state == CopyState::Current)
+    {
+        found = leader
+            .require_copy(copy.node, name)
+            .await
+            .map(drop)
+            .map_err(|e| e.message);
+        if found.is_err() {
+            break;
+        }
+    }
+    found.map_err(|why| {
+        let hint = format!("to run on it, or before you delete it all the same: netctl volume use {name} {host}");
+        Fail::new(
+            Code::Conflict,
+            format!("{host} may have the last copy of {name}: {why}"),
+            hint,
+        )
+    })
+}
+
+/// A slot that waits or is scaled to 0 needs its copy as much as one that runs. That of a surplus replica may go.
+fn refuse_while_needed(intent: &Intent, name: &str, node: NodeId, host: &str) -> Result<(), Fail> {
+    let listed = volumes::copy(intent, name, node)
+        .into_iter()
+        .flat_map(|copy| &copy.users);
+    let listed = listed.filter_map(|(user, slots)| Some((user, intent.services.get(user)?, *slots.first()?)));
+    let waiting =
+        listed.filter(|(user, service, _)| service.problem.is_some() || !intent.placements.contains_key(*user));
+    let mut users = intent.tasks_on(node).chain(waiting);
+    match users.find(|(user, service, slot)| {
+        volumes::of_slot(intent, user, &service.spec, *slot)
+            .iter()
+            .any(|mount| mount.source == name)
+    }) {
+        Some((user, ..)) => Err(Fail::new(
+            Code::Conflict,
+            format!("{user} has its data in the volume {name} on {host}"),
+            format!("first: netctl service rm {user}"),
+        )),
+        None => Ok(()),
+    }
+}

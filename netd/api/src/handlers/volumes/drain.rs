@@ -1,0 +1,157 @@
+//! `/v1/volumes/prepare-drain`: finds all that stands against moving a node's data, before the first task stops.
+
+use std::collections::BTreeSet;
+
+use axum::extract::State;
+use cluster::volumes::{self, Group};
+use model::{
+    ApiError, Code, Intent, Name, NodeId,
+    api::{Done, PrepareDrain},
+    register::Users,
+    spec::Mode,
+    task_data,
+};
+use netd_leader::volumes::{
+    leader::{Leader, search_for},
+    move_plan::Source,
+    task_inventory,
+};
+
+use crate::{
+    ApiState,
+    http::{
+        answer::{Answer, Fail},
+        body::Body,
+        node_ref,
+    },
+};
+
+pub(crate) async fn prepare(
+    State(d): State<ApiState>,
+    Body(request): Body<PrepareDrain>,
+) -> Result<Answer<Done>, Fail> {
+    let leader = Leader::settled(&d).await?;
+    let node = node_ref::find(&leader.c, &request.node)?;
+
+    // In a task of its own, its commands take no ids from the client's request.
+    let checks = tokio::spawn(check_node(leader, node, request.ignore_binds));
+    checks
+        .await
+        .map_err(|e| ApiError::internal("preparing the drain", e))??;
+    Ok(Answer(Done {}))
+}
+
+async fn check_node(leader: Leader, node: NodeId, ignore_binds: bool) -> Result<(), ApiError> {
+    let mut slots = Users::new();
+    for (name, _, slot) in leader.intent().tasks_on(node) {
+        slots.entry(name.clone()).or_default().insert(slot);
+    }
+
+    let mut refusals = task_inventory::keep_before_stop(&leader, node, &slots).await?;
+    let intent = leader.intent();
+    let groups = groups_to_move(&intent, node);
+    let bind_refusals = refuse_binds(&leader, node, &slots, &groups, ignore_binds).await?;
+
+    // A trial move would name the same binds again.
+    let ignore_binds = ignore_binds || !bind_refusals.is_empty();
+    refusals.extend(bind_refusals);
+    for (volume, _) in &groups {
+        let mut moves = intent.register().moves.values();
+        let is_moving = moves.any(|open| open.failure.is_none() && open.volumes.contains(volume));
+        if !is_moving {
+            refusals.extend(try_move(&leader, volume, node, ignore_binds).await.err());
+        }
+    }
+
+    let outcome = format!(
+        "not all data on {} can move, so no task was stopped",
+        leader.hostname(node)
+    );
+    task_data::refuse_all(&outcome, &refusals)
+}
+
+async fn try_move(leader: &Leader, volume: &str, from: NodeId, ignore_binds: bool) -> Result<(), ApiError> {
+    let source = Source::examine(leader, volume, from, ignore_binds).await?;
+    source.to_any_node().await.map(drop)
+}
+
+/// Each group with one of its volumes. The volumes of global services stay, since each node has its own.
+fn groups_to_move(intent: &Intent, node: NodeId) -> Vec<(String, Group)> {
+    let mut groups: Vec<(String, Group)> = Vec::new();
+    for copy in volumes::recorded(intent).into_iter().filter(|copy| copy.node == node) {
+        let is_covered = groups.iter().any(|(_, group)| group.volumes.contains(&copy.name));
+        if !is_covered && copy.services.iter().any(|name| is_replicated(intent, name)) {
+            let group = Group::around(intent, [copy.name.clone()].into(), node);
+            groups.push((copy.name, group));
+        }
+    }
+    groups
+}
+
+fn is_replicated(intent: &Intent, name: &Name) -> bool {
+    intent
+        .services
+        .get(name)
+        .is_some_and(|service| service.spec.mode == Mode::Replicated)
+}
+
+/// Names the binds whose files the tasks would leave behind, and those that would keep a task waiting for the node.
+async fn refuse_binds(
+    leader: &Leader,
+    node: NodeId,
+    slots: &Users,
+    groups: &[(String, Group)],
+    ignore_binds: bool,
+) -> Result<Vec<ApiError>, ApiError> {
+    let intent = leader.intent();
+    let host = leader.hostname(node);
+
+    let mut refusals = Vec::new();
+    let mut binds = BTreeSet::new();
+    for (name, slots) in slots.iter().filter(|(name, _)| is_replicated(&intent, name)) {
+        // The move of a volume also gives its tasks' binds a new home.
+        let moves_with_volume = groups.iter().any(|(_, group)| group.slots.contains_key(name));
+        match pinning_bind(&intent, name, slots, node).filter(|_| !moves_with_volume) {
+            Some(path) => {
+                let message = format!("{name} stays with {path} on {host}, which netd does not copy");
+                let hint = format!(
+                    "share that path, or scale the service to 0 and copy it; then: netctl service update {name} --volumes move"
+                );
+                refusals.push(ApiError::new(Code::Conflict, message, hint));
+            }
+            None if ignore_binds => {}
+            None => {
+                let mounts = intent
+                    .services
+                    .get(name)
+                    .into_iter()
+                    .flat_map(|service| &service.spec.run().mounts);
+                let written = mounts.filter(|mount| task_data::is_data_bind(mount));
+                binds.extend(written.map(|mount| (name, mount.source.clone())));
+            }
+        }
+    }
+    if binds.is_empty() {
+        return Ok(refusals);
+    }
+
+    let paths = binds.iter().map(|(_, path)| path.clone()).collect();
+    let data = leader.data_on(node, &search_for(&paths)).await?;
+    let with_files = binds.iter().filter(|(_, path)| task_data::has_local_files(&data, path));
+    refusals.extend(with_files.map(|(name, path)| task_data::uncopied_bind(name, path, &host)));
+    Ok(refusals)
+}
+
+/// A bind for which one of these slots would wait for `node`.
+fn pinning_bind(intent: &Intent, name: &Name, slots: &BTreeSet<u32>, node: NodeId) -> Option<String> {
+    let spec = &intent.services.get(name)?.spec;
+    slots.iter().find_map(|&slot| {
+        let mut sources = volumes::of_slot(intent, name, spec, slot)
+            .into_iter()
+            .map(|mount| mount.source);
+        sources.find(|source| {
+            let copy = volumes::copy(intent, source, node).filter(|_| volumes::is_bind(source));
+            copy.is_some_and(|copy| volumes::lists(&copy.users, name, slot))
+        })
+    })
+}

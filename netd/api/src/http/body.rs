@@ -1,0 +1,259 @@
+//! JSON bodies of requests. An error names the field, the form that it needs, and an example.
+
+use std::{
+    borrow::Cow,
+    collections::BTreeMap,
+    sync::{Arc, Mutex, PoisonError},
+};
+
+use axum::{
+    body::Bytes,
+    extract::{FromRequest, Request},
+};
+use model::Code;
+use schemars::{JsonSchema, generate::SchemaSettings};
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use serde_path_to_error::Segment;
+
+use super::answer::{Fail, MAX_BODY};
+
+/// A JSON body, whatever its Content-Type. An empty one counts as `{}`.
+pub(crate) struct Body<T>(pub(crate) T);
+
+impl<T: DeserializeOwned + JsonSchema, S: Send + Sync> FromRequest<S> for Body<T> {
+    type Rejection = Fail;
+    async fn from_request(req: Request, state: &S) -> Result<Self, Fail> {
+        decode(&read(req, state).await?).map(Body)
+    }
+}
+
+/// Like [`Body`], with the JSON that shows which fields the client gave.
+pub(crate) struct BodyWithJson<T>(pub(crate) T, pub(crate) Value);
+
+impl<T: DeserializeOwned + JsonSchema, S: Send + Sync> FromRequest<S> for BodyWithJson<T> {
+    type Rejection = Fail;
+    async fn from_request(req: Request, state: &S) -> Result<Self, Fail> {
+        let bytes = read(req, state).await?;
+        Ok(BodyWithJson(decode(&bytes)?, decode(&bytes)?))
+    }
+}
+
+async fn read<S: Send + Sync>(req: Request, state: &S) -> Result<Bytes, Fail> {
+    Bytes::from_request(req, state).await.map_err(|e| {
+        Fail::new(
+            Code::Invalid,
+            format!("the body cannot be read: {e}"),
+            format!("at most {MAX_BODY} bytes of JSON"),
+        )
+    })
+}
+
+pub(crate) fn decode<T: DeserializeOwned + JsonSchema>(bytes: &[u8]) -> Result<T, Fail> {
+    let text = json_text(bytes)?;
+    let schema = schema_of::<T>();
+    let value: Value = serde_json::from_slice(text).map_err(|e| refusal("", &format!("is not JSON: {e}"), &schema))?;
+    // serde alone would read an array as the fields of a struct in their order.
+    check_types(&schema, &value, "")?;
+    serde_path_to_error::deserialize(&mut serde_json::Deserializer::from_slice(text))
+        .map_err(|e| invalid_value(&schema, &e))
+}
+
+fn json_text(bytes: &[u8]) -> Result<&[u8], Fail> {
+    match bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes) {
+        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [0, ..] | [_, 0, ..] => Err(Fail::new(
+            Code::Invalid,
+            "the body is UTF-16 or binary",
+            "send JSON in UTF-8",
+        )),
+        text if text.trim_ascii().is_empty() => Ok(b"{}"),
+        text => Ok(text),
+    }
+}
+
+/// The schema of `T` without references, made once.
+fn schema_of<T: JsonSchema>() -> Arc<Value> {
+    static MADE: Mutex<BTreeMap<Cow<'static, str>, Arc<Value>>> = Mutex::new(BTreeMap::new());
+    let make = || {
+        let settings = SchemaSettings::draft2020_12().with(|s| s.inline_subschemas = true);
+        Arc::new(settings.into_generator().into_root_schema_for::<T>().to_value())
+    };
+    let mut made = MADE.lock().unwrap_or_else(PoisonError::into_inner);
+    made.entry(T::schema_id()).or_insert_with(make).clone()
+}
+
+/// The alternatives of an enum or option, else the schema itself.
+fn forms(schema: &Value) -> Vec<&Value> {
+    match schema["oneOf"].as_array().or(schema["anyOf"].as_array()) {
+        Some(alternatives) => alternatives.iter().flat_map(forms).collect(),
+        None => vec![schema],
+    }
+}
+
+/// The JSON types that a schema allows; empty if it does not say.
+fn types(schema: &Value) -> Vec<&str> {
+    let named = forms(schema).into_iter().flat_map(|form| match &form["type"] {
+        Value::Array(several) => several.as_slice(),
+        one => std::slice::from_ref(one),
+    });
+    let mut types: Vec<&str> = named.map(Value::as_str).collect::<Option<_>>().unwrap_or_default();
+    types.dedup();
+    types
+}
+
+fn field<'s>(schema: &'s Value, name: &str) -> Option<&'s Value> {
+    let any = |form: &'s Value| form.get("additionalProperties").filter(|any| any.is_object());
+    forms(schema)
+        .into_iter()
+        .find_map(|form| form["properties"].get(name).or(any(form)))
+}
+
+fn items(schema: &Value) -> Option<&Value> {
+    forms(schema).into_iter().find_map(|form| form.get("items"))
+}
+
+fn check_types(schema: &Value, value: &Value, path: &str) -> Result<(), Fail> {
+    let found = match value {
+        Value::Null => "null",
+        Value::Bool(_) => "boolean",
+        Value::Number(n) if n.is_f64() => "number",
+        Value::Number(_) => "integer",
+        Value::String(_) => "string",
+        Value::Array(_) => "array",
+        Value::Object(_) => "object",
+    };
+    let allowed = types(schema);
+    if !(allowed.is_empty() || allowed.contains(&found) || (found == "integer" && allowed.contains(&"number"))) {
+        let why = format!("must be of type {}, not {found}", allowed.join(" or "));
+        return Err(refusal(path, &why, schema));
+    }
+    for (name, value) in value.as_object().into_iter().flatten() {
+        if let Some(schema) = field(schema, name) {
+            check_types(schema, value, &format!("{path}.{name}"))?;
+        }
+    }
+    if let (Some(list), Some(schema)) = (value.as_array(), items(schema)) {
+        for (index, value) in list.iter().enumerate() {
+            check_types(schema, value, &format!("{path}[{index}]"))?;
+        }
+    }
+    Ok(())
+}
+
+/// Blames the innermost field that the schema knows.
+fn invalid_value(mut schema: &Value, error: &serde_path_to_error::Error<serde_json::Error>) -> Fail {
+    let mut path = String::new();
+    for segment in error.path() {
+        let (Some(inner), step) = (match segment {
+            Segment::Seq { index } => (items(schema), format!("[{index}]")),
+            Segment::Map { key } | Segment::Enum { variant: key } => (field(schema, key), format!(".{key}")),
+            Segment::Unknown => break,
+        }) else {
+            break;
+        };
+        schema = inner;
+        path.push_str(&step);
+    }
+    // The path says more than serde's line and column.
+    let why = error.inner().to_string();
+    let why = why.rsplit_once(" at line ").map_or(why.as_str(), |(why, _)| why);
+    refusal(&path, &format!("is not valid: {why}"), schema)
+}
+
+fn refusal(path: &str, why: &str, schema: &Value) -> Fail {
+    let subject = path
+        .strip_prefix('.')
+        .map_or_else(|| "the body".to_owned(), |path| format!("field {path}"));
+    Fail::new(
+        Code::Invalid,
+        format!("{subject} {why}"),
+        format!("a value such as {}", example(schema)),
+    )
+}
+
+fn example(schema: &Value) -> Value {
+    let form = forms(schema).first().copied().unwrap_or(schema);
+    let given = [&form["examples"][0], &form["const"], &form["enum"][0]];
+    if let Some(given) = given.into_iter().find(|value| !value.is_null()) {
+        return given.clone();
+    }
+    match types(form).first().copied() {
+        Some("array") => json!([example(&form["items"])]),
+        Some("object") if form["additionalProperties"].is_object() => {
+            json!({ "key": example(&form["additionalProperties"]) })
+        }
+        _ if !schema["default"].is_null() => schema["default"].clone(),
+        Some("object") => {
+            let required = form["required"]
+                .as_array()
+                .into_iter()
+                .flatten()
+                .filter_map(Value::as_str);
+            required
+                .map(|name| (name, example(&form["properties"][name])))
+                .collect()
+        }
+        Some("boolean") => json!(true),
+        Some("integer" | "number") => json!(1),
+        _ => json!("text"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use model::ServiceSpec;
+
+    use super::*;
+
+    #[test]
+    fn an_error_names_field_form_and_example() {
+        for (body, message, hint) in [
+            ("[]", "the body must be of type object, not array", "{}"),
+            (
+                r#"{"restart":[]}"#,
+                "field restart must be of type object, not array",
+                "delay_ms",
+            ),
+            (
+                r#"{"health":{"probe":{"tcp":[80]}}}"#,
+                "field health.probe.tcp must be of type object",
+                r#"{"port":1}"#,
+            ),
+            (
+                r#"{"publish":["80:8080"]}"#,
+                "field publish[0] must be of type object, not string",
+                r#""target":8080"#,
+            ),
+            (
+                r#"{"env":["A=1"]}"#,
+                "field env must be of type object",
+                r#"{"key":"text"}"#,
+            ),
+            (
+                r#"{"command":"srv"}"#,
+                "field command must be of type array",
+                r#"["text"]"#,
+            ),
+            (r#"{"replicas":-1}"#, "field replicas is not valid", "such as 1"),
+            (
+                r#"{"replica":1}"#,
+                "the body is not valid: unknown field `replica`",
+                "{}",
+            ),
+            (r#"{"replicas":1,"replicas":2}"#, "duplicate field `replicas`", ""),
+            ("{'a':1}", "the body is not JSON", "{}"),
+            ("{\0}\0", "UTF-16", "UTF-8"),
+        ] {
+            let e = decode::<ServiceSpec>(body.as_bytes()).unwrap_err().0;
+            assert!(e.message.contains(message) && e.hint.contains(hint), "{body}: {e:?}");
+        }
+    }
+
+    #[test]
+    fn blanks_and_a_byte_order_mark_change_nothing() {
+        let whole = serde_json::to_string(&ServiceSpec::default()).unwrap();
+        for body in ["", "\r\n", "\u{feff}{}\r\n", &whole] {
+            assert_eq!(decode::<ServiceSpec>(body.as_bytes()).unwrap(), ServiceSpec::default());
+        }
+    }
+}

@@ -1,0 +1,92 @@
+//! The parameters and headers of lists.
+
+use std::{fmt::Display, num::NonZeroUsize, ops::Bound, str::FromStr};
+
+use axum::{
+    http::HeaderValue,
+    response::{IntoResponse, Response},
+};
+use model::{
+    BadValue,
+    api::{NEXT_HEADER, POSITION_HEADER, STALE_HEADER},
+};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::{
+    answer::Answer,
+    labels::Selector,
+    signature::{Signature, SignaturePart},
+};
+
+/// The value of `resume` that asks for a snapshot.
+pub(crate) const FROM_SNAPSHOT: &str = "0";
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct ListQuery {
+    /// Most objects in the answer; for tasks, slots. If more follow, the header `netd-next` has the value for `after`.
+    limit: Option<NonZeroUsize>,
+    /// The list begins after this name or id.
+    pub(crate) after: Option<String>,
+    /// Conditions that must all hold, separated by commas: `KEY`, `!KEY`, `KEY=VALUE`, `KEY!=VALUE`.
+    #[serde(default)]
+    #[schemars(with = "String")]
+    pub(crate) label: Selector,
+}
+
+impl ListQuery {
+    pub(crate) fn limit(&self) -> usize {
+        self.limit.map_or(usize::MAX, NonZeroUsize::get)
+    }
+
+    pub(crate) fn after<K: FromStr<Err = BadValue>>(&self) -> Result<Option<K>, BadValue> {
+        self.after.as_deref().map(str::parse).transpose()
+    }
+
+    /// The entries of the page, and its last key if more follow.
+    pub(crate) fn take<K: Display, V>(
+        &self,
+        mut entries: impl Iterator<Item = (K, V)>,
+    ) -> (Vec<(K, V)>, Option<String>) {
+        let page: Vec<_> = entries.by_ref().take(self.limit()).collect();
+        let more = page.len() == self.limit() && entries.next().is_some();
+        let next = page.last().filter(|_| more).map(|(key, _)| key.to_string());
+        (page, next)
+    }
+}
+
+pub(crate) fn range_after<K>(key: Option<K>) -> (Bound<K>, Bound<K>) {
+    (key.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded)
+}
+
+/// A part of a list. Its body is a plain array.
+pub(crate) struct Page<T> {
+    pub(crate) items: Vec<T>,
+    pub(crate) next: Option<String>,
+    /// The position to watch from, or the reason why the list is stale.
+    pub(crate) position: Result<String, String>,
+}
+
+impl<T: Serialize> IntoResponse for Page<T> {
+    fn into_response(self) -> Response {
+        let mut answer = Answer(self.items).into_response();
+        let position = match self.position {
+            Ok(position) => (POSITION_HEADER, position),
+            Err(why) => (STALE_HEADER, why),
+        };
+        for (name, value) in self.next.map(|next| (NEXT_HEADER, next)).into_iter().chain([position]) {
+            if let Ok(value) = HeaderValue::try_from(value) {
+                answer.headers_mut().insert(name, value);
+            }
+        }
+        answer
+    }
+}
+
+impl<T: JsonSchema> SignaturePart for Page<T> {
+    fn describe(signature: &mut Signature) {
+        Answer::<Vec<T>>::describe(signature);
+        signature.paged = true;
+    }
+}

@@ -1,0 +1,191 @@
+//! The audit log's entry for a request. It never holds a body.
+
+use std::time::Duration;
+
+use axum::{
+    Extension,
+    extract::{Request, State},
+    http::StatusCode,
+    response::Response,
+};
+use model::{
+    ApiError, Code,
+    api::{CallerRole, Done},
+};
+use netd_lifecycle::{AuditFile, AuditLog};
+use netd_manager::leader_client::NOT_LEADER;
+use netd_peer::{Caller, user_name};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use tracing_subscriber::fmt::{
+    format::Writer,
+    time::{FormatTime, SystemTime},
+};
+
+use crate::{
+    ApiState,
+    forward::leader_route::Access,
+    http::{
+        answer::{Answer, Fail},
+        body::Body,
+    },
+};
+
+/// An answer waits so long for its line, which then survives the death of netd.
+const WRITE_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// The file for a request; `None` for a permitted read of nothing secret.
+pub(crate) fn file_for(access: Access, caller: &Caller) -> Option<AuditFile> {
+    match access.path {
+        _ if !caller.may(access.role) => Some(AuditFile::Denied),
+        _ if access.role == CallerRole::Read || !access.on_socket => None,
+        "/v1/audit" => (!caller.is_root()).then_some(AuditFile::Denied),
+        "/v1/nodes/{id}/stream" | "/v1/trace/steps" | "/v1/volumes/search" | "/v1/volumes/search/local" => {
+            Some(AuditFile::Streams)
+        }
+        "/v1/tasks/{id}/status" | "/v1/runners/{name}/status" | "/v1/endpoints/{id}/health" => Some(AuditFile::Reports),
+        "/v1/networks/{name}/reservations" | "/v1/tasks/{id}/files" => Some(AuditFile::Endpoints),
+        path if path.starts_with("/v1/endpoints/") => Some(AuditFile::Endpoints),
+        _ => Some(AuditFile::Changes),
+    }
+}
+
+/// A request that a proxy has served without netd.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct AuditRecord {
+    /// The name of the proxy's socket.
+    via: String,
+    /// The method of the client's request.
+    method: String,
+    /// Its path, without any secret.
+    path: String,
+    /// The status of the answer, if there was one.
+    status: Option<u16>,
+    /// In RFC 3339. Default: now.
+    time: Option<String>,
+    /// The client's node. Default: this one.
+    node: Option<model::NodeId>,
+    /// The client's uid on that node.
+    uid: Option<u32>,
+    /// Its name. netd looks it up if `node` is absent.
+    user: Option<String>,
+    /// The client's process.
+    pid: Option<i32>,
+    /// The client's role.
+    role: Option<CallerRole>,
+    /// Links the line to those of other nodes.
+    request_id: Option<String>,
+}
+
+pub(crate) async fn record(
+    State(d): State<ApiState>,
+    Extension(proxy): Extension<Caller>,
+    Body(record): Body<AuditRecord>,
+) -> Result<Answer<Done>, Fail> {
+    if !proxy.is_root() {
+        let error = ApiError::new(
+            Code::Forbidden,
+            "only root may add to the audit log",
+            "the same as root",
+        );
+        return Err(Fail(error.because("role")));
+    }
+    let client = Caller {
+        user: match record.node {
+            Some(_) => record.user,
+            None => user_name(record.uid).await,
+        },
+        uid: record.uid,
+        pid: record.pid,
+        role: record.role,
+        request_id: record.request_id,
+        via: Some(record.via),
+        node: record.node.or(proxy.node),
+    };
+    let mut entry = AuditEntry::of(&d.audit, AuditFile::Changes, &client, &record.method, &record.path);
+    if let (Some(fields), Some(time)) = (&mut entry.fields, record.time) {
+        fields.time = format!("{time:.40}");
+    }
+    if let Some(status) = record.status {
+        entry.write(status).await;
+    }
+    Ok(Answer(Done {}))
+}
+
+#[derive(Serialize)]
+struct Fields {
+    time: String,
+    uid: Option<u32>,
+    user: Option<String>,
+    pid: Option<i32>,
+    role: Option<CallerRole>,
+    node: Option<model::NodeId>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    via: Option<String>,
+    method: String,
+    path: String,
+    request_id: Option<String>,
+    status: Option<u16>,
+}
+
+/// If dropped, it is written without a status: the client has hung up, and its change may still take effect.
+pub(crate) struct AuditEntry<'a> {
+    log: &'a AuditLog,
+    file: AuditFile,
+    fields: Option<Fields>,
+}
+
+impl<'a> AuditEntry<'a> {
+    pub(crate) fn begin(log: &'a AuditLog, file: AuditFile, caller: &Caller, req: &Request) -> AuditEntry<'a> {
+        let path = req.uri().path_and_query().map_or("", |path| path.as_str());
+        AuditEntry::of(log, file, caller, req.method().as_str(), path)
+    }
+
+    pub(crate) fn of(log: &'a AuditLog, file: AuditFile, caller: &Caller, method: &str, path: &str) -> AuditEntry<'a> {
+        let mut time = String::new();
+        let _ = SystemTime.format_time(&mut Writer::new(&mut time));
+        let shorten = |text: &str| format!("{text:.512}");
+        let fields = Some(Fields {
+            time,
+            uid: caller.uid,
+            user: caller.user.as_deref().map(shorten),
+            pid: caller.pid,
+            role: caller.role,
+            node: caller.node,
+            via: caller.via.as_deref().map(shorten),
+            method: shorten(method),
+            path: shorten(path),
+            request_id: caller.request_id.as_deref().map(shorten),
+            status: None,
+        });
+        AuditEntry { log, file, fields }
+    }
+
+    pub(crate) async fn finish(mut self, answer: Response) -> Response {
+        // A request that is sent on to another manager gets its entry there.
+        if answer.headers().contains_key(NOT_LEADER) {
+            self.fields = None;
+        }
+        self.write(answer.status().as_u16()).await;
+        answer
+    }
+
+    pub(crate) async fn write(mut self, status: u16) {
+        if let Some(mut fields) = self.fields.take() {
+            fields.status = Some(status);
+            let denied = status == StatusCode::MISDIRECTED_REQUEST
+                || (status == StatusCode::FORBIDDEN && self.file == AuditFile::Streams);
+            let file = if denied { AuditFile::Denied } else { self.file };
+            let _ = tokio::time::timeout(WRITE_TIMEOUT, self.log.append(file, &fields)).await;
+        }
+    }
+}
+
+impl Drop for AuditEntry<'_> {
+    fn drop(&mut self) {
+        if let Some(fields) = self.fields.take() {
+            drop(self.log.append(self.file, &fields));
+        }
+    }
+}

@@ -1,0 +1,138 @@
+//! Conditional requests (RFC 9110, section 13): `ETag`, `If-Match` and `If-None-Match`.
+//!
+//! A handler honours a header by taking its extractor. Every other change refuses the header.
+
+use axum::{
+    extract::{FromRequestParts, Request},
+    http::{
+        HeaderMap, HeaderName, HeaderValue, StatusCode,
+        header::{self, IF_MATCH, IF_NONE_MATCH},
+        request::Parts,
+    },
+    response::{IntoResponse, Response},
+};
+use model::{ApiError, Code};
+use netd_manager::Condition;
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use crate::http::{
+    answer::{Answer, Fail, MAX_BODY},
+    signature::{Signature, SignaturePart},
+};
+
+/// Longest value of `If-Match`, in bytes. Its tags enter the log.
+const MAX_TAGS: usize = 512;
+
+/// An entity tag and its object.
+pub(crate) struct Tagged<T>(pub(crate) String, pub(crate) T);
+
+impl<T: Serialize> IntoResponse for Tagged<T> {
+    fn into_response(self) -> Response {
+        ([(header::ETAG, format!("\"{}\"", self.0))], Answer(self.1)).into_response()
+    }
+}
+
+impl<T: JsonSchema> SignaturePart for Tagged<T> {
+    fn describe(signature: &mut Signature) {
+        Answer::<T>::describe(signature);
+        signature.etag = true;
+    }
+}
+
+pub(crate) struct IfMatch(pub(crate) Condition);
+pub(crate) struct IfNoneMatch(pub(crate) Condition);
+
+macro_rules! extractor {
+    ($type:ident, $header:ident) => {
+        impl<S: Sync> FromRequestParts<S> for $type {
+            type Rejection = Fail;
+            async fn from_request_parts(head: &mut Parts, _: &S) -> Result<Self, Fail> {
+                read(&head.headers, &$header).map($type)
+            }
+        }
+
+        impl SignaturePart for $type {
+            fn describe(signature: &mut Signature) {
+                signature.condition = Some($header);
+            }
+        }
+    };
+}
+
+extractor!(IfMatch, IF_MATCH);
+extractor!(IfNoneMatch, IF_NONE_MATCH);
+
+fn read(headers: &HeaderMap, name: &HeaderName) -> Result<Condition, Fail> {
+    let mut lines = headers.get_all(name).iter();
+    let condition = match (lines.next(), lines.next()) {
+        (None, _) => Some(Condition::None),
+        (Some(value), None) if value == "*" => Some(Condition::Strict),
+        (Some(value), None) if name == IF_MATCH => tags(value).map(Condition::Tags),
+        _ => None,
+    };
+    condition.ok_or_else(|| {
+        let form = if name == IF_MATCH {
+            "* or an ETag such as \"77\""
+        } else {
+            "*"
+        };
+        Fail::new(
+            Code::Invalid,
+            format!("the header {name} is not valid"),
+            format!("send it once, with {form}"),
+        )
+    })
+}
+
+/// Also takes tags without quotes, which shells like to remove.
+fn tags(value: &HeaderValue) -> Option<Vec<String>> {
+    let list = value.to_str().ok().filter(|list| list.len() <= MAX_TAGS)?;
+    let valid = |tag: &str| !tag.is_empty() && tag.bytes().all(|b| b.is_ascii_graphic() && b != b'"');
+    let tags = list.split(',').map(|tag| tag.trim().trim_matches('"'));
+    tags.map(|tag| valid(tag).then(|| tag.to_owned())).collect()
+}
+
+/// The middleware of each change, before the road to the leader. `honoured` is the header that the handler takes.
+pub(crate) async fn check<F: Future<Output = Response>>(
+    honoured: Option<HeaderName>,
+    mut req: Request,
+    next: impl FnOnce(Request) -> F,
+) -> Result<Response, Fail> {
+    for name in [IF_MATCH, IF_NONE_MATCH] {
+        if req.headers().contains_key(&name) && honoured.as_ref() != Some(&name) {
+            let message = format!("{} {} cannot honour the header {name}", req.method(), req.uri().path());
+            return Err(Fail::new(Code::Invalid, message, "send the request without it"));
+        }
+    }
+    let Some(name) = honoured else {
+        return Ok(next(req).await);
+    };
+    let condition = read(req.headers(), &name)?;
+    let failure = match condition {
+        Condition::Tags(_) => Some("changed"),
+        Condition::Strict if name == IF_NONE_MATCH => Some("exists"),
+        _ => None,
+    };
+    // `create` and `rm` of netctl 0.1 rely on 409 and 404 for their exit codes.
+    if condition == Condition::None && crate::compat::older_client::release(req.headers()) == Some(model::Release(0, 1))
+    {
+        req.headers_mut().insert(name, HeaderValue::from_static("*"));
+    }
+    with_status(next(req).await, failure).await
+}
+
+/// Gives a conflict the status 412 if its reason is the `failure` of the client's own condition, else 409.
+async fn with_status(answer: Response, failure: Option<&str>) -> Result<Response, Fail> {
+    if ![StatusCode::CONFLICT, StatusCode::PRECONDITION_FAILED].contains(&answer.status()) {
+        return Ok(answer);
+    }
+    let (mut head, body) = answer.into_parts();
+    let body = axum::body::to_bytes(body, MAX_BODY).await;
+    let body = body.map_err(|e| ApiError::internal("reading a refusal", e))?;
+    head.status = match serde_json::from_slice::<ApiError>(&body) {
+        Ok(e) if Some(e.reason.as_str()) == failure => StatusCode::PRECONDITION_FAILED,
+        _ => StatusCode::CONFLICT,
+    };
+    Ok(Response::from_parts(head, body.into()))
+}

@@ -1,0 +1,154 @@
+//! Limits of the socket: connections, watches, and the time for a body.
+
+use std::{
+    io::{self, ErrorKind},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use axum::{
+    body::{Body, HttpBody},
+    extract::Request,
+    http::{StatusCode, header},
+    response::{IntoResponse, Response},
+};
+use futures_util::{StreamExt, stream};
+use http_body_util::BodyExt;
+use model::{ApiError, Code};
+use netd_peer::Caller;
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore},
+    time::{Instant, timeout_at},
+};
+
+use crate::http::answer::Fail;
+
+/// Connections of one pool.
+const MAX_CONNECTIONS: usize = 1024;
+/// Watches among them. The rest stays free for short requests.
+const MAX_WATCHES: usize = 768;
+/// Further connections of one pool that wait for their refusal. netd closes any more without an answer.
+const MAX_REFUSALS: usize = 256;
+
+/// The time for a short body, and the longest pause in a long one.
+const BODY_TIMEOUT: Duration = Duration::from_secs(10);
+/// A body gets one more second for each so many bytes.
+const BODY_RATE: u64 = 64 << 10;
+
+/// Root, each role, and the users without a role have a pool each, so that none can lock out another.
+pub(crate) struct Pool {
+    connections: Arc<Semaphore>,
+    watches: Arc<Semaphore>,
+    refusals: Arc<Semaphore>,
+}
+
+/// An extension of requests on the socket: the terms on which their connection was accepted.
+#[derive(Clone)]
+pub(crate) enum Admission {
+    Served {
+        watches: Arc<Semaphore>,
+    },
+    /// The connection lasts only until its first request is refused.
+    Refused,
+}
+
+impl Pool {
+    pub(crate) fn for_caller(caller: &Caller) -> Pool {
+        Pool {
+            connections: Arc::new(Semaphore::new(caller.role.map_or(0, |_| MAX_CONNECTIONS))),
+            watches: Arc::new(Semaphore::new(MAX_WATCHES)),
+            refusals: Arc::new(Semaphore::new(MAX_REFUSALS)),
+        }
+    }
+
+    pub(crate) fn admit(&self) -> Option<(Admission, OwnedSemaphorePermit)> {
+        let watches = self.watches.clone();
+        match self.connections.clone().try_acquire_owned() {
+            Ok(permit) => Some((Admission::Served { watches }, permit)),
+            Err(_) => Some((Admission::Refused, self.refusals.clone().try_acquire_owned().ok()?)),
+        }
+    }
+}
+
+pub(crate) fn too_many_connections() -> Response {
+    too_many(MAX_CONNECTIONS, "connections", "too_many_connections")
+}
+
+fn too_many(limit: usize, what: &str, reason: &str) -> Response {
+    let error = ApiError::new(
+        Code::Unavailable,
+        format!("callers with this role already have {limit} {what} on the socket"),
+        "close some, or the same again in a second",
+    );
+    let headers = [(header::RETRY_AFTER, "1"), (header::CONNECTION, "close")];
+    (headers, Fail(error.because(reason))).into_response()
+}
+
+/// If the answer is a stream, it holds one of `watches` until it ends.
+pub(crate) fn count_watch(answer: Response, watches: Arc<Semaphore>) -> Response {
+    let content_type = answer.headers().get(header::CONTENT_TYPE);
+    if content_type.is_none_or(|t| t != "application/x-ndjson") {
+        return answer;
+    }
+    let Ok(permit) = watches.try_acquire_owned() else {
+        return too_many(MAX_WATCHES, "watches", "too_many_watches");
+    };
+    answer.map(|body| {
+        Body::new(body.map_frame(move |frame| {
+            let _held = &permit;
+            frame
+        }))
+    })
+}
+
+/// Makes a stalled body fail, whichever code reads it.
+#[derive(Default)]
+pub(crate) struct BodyTimer {
+    expired: Arc<AtomicBool>,
+}
+
+impl BodyTimer {
+    pub(crate) fn start(&self, req: Request) -> Request {
+        if req.body().is_end_stream() {
+            return req;
+        }
+        let started = Instant::now();
+        req.map(|body| {
+            let state = (body.into_data_stream(), 0, self.expired.clone());
+            Body::from_stream(stream::try_unfold(
+                state,
+                move |(mut chunks, received, expired)| async move {
+                    let earned = started + Duration::from_secs(received / BODY_RATE);
+                    let Ok(chunk) = timeout_at(earned.min(Instant::now()) + BODY_TIMEOUT, chunks.next()).await else {
+                        expired.store(true, Ordering::Relaxed);
+                        return Err(io::Error::from(ErrorKind::TimedOut));
+                    };
+                    let chunk = chunk.transpose().map_err(io::Error::other)?;
+                    Ok(chunk.map(|chunk| {
+                        let received = received + chunk.len() as u64;
+                        (chunk, (chunks, received, expired))
+                    }))
+                },
+            ))
+        })
+    }
+
+    /// The answer 408, if the body has stalled.
+    pub(crate) fn refusal(&self) -> Option<Response> {
+        self.expired.load(Ordering::Relaxed).then(|| {
+            let error = ApiError::new(
+                Code::Invalid,
+                format!(
+                    "the rest of the body did not arrive within {} s",
+                    BODY_TIMEOUT.as_secs()
+                ),
+                "send as many bytes as Content-Length says",
+            );
+            let close = [(header::CONNECTION, "close")];
+            (StatusCode::REQUEST_TIMEOUT, close, Fail(error.because("body_timeout"))).into_response()
+        })
+    }
+}

@@ -1,0 +1,98 @@
+//! The steps of every request before its handler, in their order.
+//!
+//! They share one middleware, because each layer of axum clones all layers below it for each request.
+
+use std::sync::Arc;
+
+use axum::{
+    extract::{DefaultBodyLimit, Request, State},
+    middleware::Next,
+    response::{IntoResponse, Response},
+};
+use model::Code;
+use netd_peer::CalledByNode;
+
+use super::{condition, guard, version};
+use crate::{
+    ApiState,
+    compat::older_client,
+    forward::{
+        leader_route::{self, Access, AnsweredBy},
+        named_node::{self, NODE_HEADER},
+    },
+    http::{
+        answer::{self, Fail, MAX_BODY},
+        parameters,
+        signature::Signature,
+    },
+};
+
+pub(crate) struct Steps {
+    pub(crate) daemon: ApiState,
+    pub(crate) access: Access,
+    /// `None` for a route between nodes.
+    pub(crate) signature: Option<Signature>,
+    pub(crate) vocabularies: older_client::Vocabularies,
+}
+
+pub(crate) async fn run(State(steps): State<Arc<Steps>>, req: Request, next: Next) -> Response {
+    netd_watchdog::watch_task(steps.access.path, run_steps(&steps, req, next)).await
+}
+
+async fn run_steps(steps: &Steps, mut req: Request, next: Next) -> Response {
+    DefaultBodyLimit::max(MAX_BODY).apply(&mut req);
+    let permitted = |req| async { steps.check_and_route(req, next).await.into_response() };
+    // The client's own node has marked a request that another node sends, and translates the answer.
+    let is_from_node = leader_route::is_passed_on(&req) || req.extensions().get::<CalledByNode>().is_some();
+    let older = if is_from_node {
+        None
+    } else {
+        older_client::mark(req.headers_mut())
+    };
+    let mut answer = guard::guard(&steps.daemon, steps.access, req, permitted).await;
+    if let (Some(release), Some(signature)) = (older, &steps.signature) {
+        answer = steps.vocabularies.translate(release, signature, answer);
+    }
+    version::add_headers(answer::text_to_json(answer).await)
+}
+
+impl Steps {
+    async fn check_and_route(&self, req: Request, next: Next) -> Result<Response, Fail> {
+        let names_node = req.headers().contains_key(NODE_HEADER);
+        let called = req.extensions().get::<CalledByNode>().is_some();
+        // Only a call reaches a route between nodes that every node answers itself.
+        if called && !self.access.on_socket && self.access.by == AnsweredBy::Here {
+            return Ok(next.run(req).await);
+        }
+        if names_node || called {
+            self.check_any_node(&req)?;
+        }
+        if names_node {
+            let is_text = self.signature.as_ref().is_some_and(|s| s.text);
+            return Box::pin(named_node::pass_on(&self.daemon, self.access.role, is_text, req)).await;
+        }
+        let route = |req| Box::pin(leader_route::route(&self.daemon, self.access, req, next));
+        if let Some(signature) = &self.signature {
+            if signature.query.is_none() {
+                parameters::refuse_any(&req)?;
+            }
+            if !req.method().is_safe() {
+                return condition::check(signature.condition.clone(), req, route).await;
+            }
+        }
+        Ok(route(req).await)
+    }
+
+    /// A relayed request must not name a node: it would go on as this manager's, past `worker-access`.
+    fn check_any_node(&self, req: &Request) -> Result<(), Fail> {
+        if self.signature.as_ref().is_some_and(|s| s.any_node) && !leader_route::is_passed_on(req) {
+            return Ok(());
+        }
+        let message = format!("{} {} cannot be sent to another node", req.method(), req.uri().path());
+        Err(Fail::new(
+            Code::Invalid,
+            message,
+            format!("send it without the header {NODE_HEADER}"),
+        ))
+    }
+}

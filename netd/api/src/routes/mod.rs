@@ -1,0 +1,347 @@
+//! The table of routes, each with the node that answers it and the role that it needs, and the features that they offer.
+
+mod openapi;
+mod route;
+
+use std::sync::Arc;
+
+use axum::{
+    Router,
+    extract::{DefaultBodyLimit, State},
+    middleware::from_fn_with_state,
+    routing::{MethodRouter, get, post},
+};
+use model::api::{
+    CallerRole::{Administer, Operate, Read},
+    Version,
+};
+use netd_manager::leader_client::{COMMAND_PATH, SETTLED_PATH};
+
+use self::route::{Route, route};
+use crate::{
+    ApiState, feed,
+    forward::{
+        leader_route::{
+            Access,
+            AnsweredBy::{self, AnyManager, Here, Leader, Reports, View},
+        },
+        stream_query::{STUCK, TROUBLE},
+        worker_access,
+    },
+    handlers::{
+        addresses, assignments, attachments, cluster, cluster_upgrade, datapath, diagnosis, doctor, encryption,
+        endpoints, exec,
+        files::{self, Configs, Secrets},
+        flows, https, images, internal, leader_problems, networks, node_access, nodes, placement, policy, ports,
+        recovery, service_update, services, settings, status, streams, subnets, task_files, tasks, trace,
+        volumes::{copies, drain, moves, search},
+        watch,
+    },
+    http::{
+        answer::{self, Answer, MAX_RESTORE},
+        signature::Signature,
+    },
+    metrics,
+    pipeline::{
+        audit,
+        steps::{self, Steps},
+        version,
+    },
+};
+
+/// What `/v1/version` announces. docs/reference/api.md lists each. Never remove one.
+#[rustfmt::skip]
+const FEATURES: &[&str] = &[
+    "openapi", "roles", "audit-log", "worker-forwarding", "if-match", "request-ids", "patch", "reasons", "paging",
+    "watches", "events", "runners", "runner-status", "containers", "task-history", "exec", "trace", "streams",
+    "node-header", "doctor", "proxies", "endpoint-health", "endpoint-weights", "sticky", "endpoint-aliases",
+    "reservations", "docker-endpoints", "ephemeral-endpoints", "undrain", "take-ports", "secrets", "configs",
+    "jobs", "flows", "metrics", "meta", "annotations", "network-labels", "service-aliases", "file-watches",
+    "watch-revisions",
+    "advertise", "addresses", "docker-networks", "ca-key",
+    "endpoint-dns", "literal-aliases",
+    "further-subnets", "prefer",
+    "port-ranges", "attachments", "devices",
+    "node-access",
+    "fixed-addresses", "small-subnets",
+    "encryption", "behind-nat",
+    "upgrade", "behaviour", "volumes", "volume-moves", "cut-off", "recovery", "verdicts", "log-level", "datapath",
+    "drain-delay", "read-metrics", "task-bytes", "https", "images", "policy", "status-summary",
+    "stay-all",
+];
+
+#[rustfmt::skip]
+fn on_socket() -> Vec<Route> {
+    vec![
+        route("GET /v1/version", Here, Read, versions, "Versions and features"),
+        route("GET /v1/openapi.json", Here, Read, description, "The OpenAPI description"),
+        route("GET /v1/healthz", Here, Read, status::healthz, "Whether netd is alive"),
+        route("GET /v1/readyz", Here, Read, status::readyz, "Whether its first plan is applied"),
+        route("GET /v1/status", Here, Read, status::status, "Everything that this node knows").on_any_node(),
+        route("GET /v1/status/summary", Here, Read, status::summary, "The same without a large cluster's healthy backends"),
+        route("GET /v1/convergence", Reports, Read, status::convergence, "The nodes that have a revision"),
+        route("GET /v1/metrics", Here, Read, metrics::scrape, "This node's metrics, for Prometheus").on_any_node(),
+        route("GET /v1/flows", Here, Read, flows::all, "Traffic counters of all nodes"),
+        route("GET /v1/flows/local", Here, Read, flows::local, "Traffic counters of this node").on_any_node(),
+        route("POST /v1/audit", Here, Administer, audit::record, "Add a line to the audit log, as root"),
+        route("GET /v1/log-level", Here, Read, diagnosis::log_level, "The level of this node's log").on_any_node(),
+        route("PUT /v1/log-level", Here, Administer, diagnosis::set_log_level, "Change it").on_any_node(),
+        route("GET /v1/datapath", Here, Read, datapath::choice, "This node's data path, and why").on_any_node(),
+        route("GET /v1/cluster/outages", Here, Read, diagnosis::outages, "Nodes that lack netd or netd-run"),
+        route("GET /v1/cluster/bypassed-rules", Reports, Read, datapath::bypassed, "Hosts' rules that eBPF bypasses"),
+        route("GET /v1/doctor", Here, Read, doctor::examine, "Check the hosts and the network between them"),
+        route("POST /v1/doctor/fix", Here, Administer, doctor::fix, "Apply the safe fixes on this node").on_any_node(),
+        route("POST /v1/cluster/init", Here, Administer, cluster::init, "Start a cluster"),
+        route("POST /v1/cluster/join", Here, Administer, cluster::join, "Join a cluster"),
+        route("POST /v1/cluster/advertise", Here, Administer, cluster::advertise, "Change this node's address"),
+        route("POST /v1/cluster/leave", Here, Administer, cluster::leave, "Leave the cluster"),
+        route("GET /v1/cluster/members", AnyManager, Read, cluster::members, "Members and their votes"),
+        route("GET /v1/cluster/token", View, Administer, cluster::token, "The token to join with"),
+        route("POST /v1/cluster/token", Leader, Administer, cluster::rotate_token, "Replace a token"),
+        route("POST /v1/cluster/renew", Here, Administer, cluster::renew, "Renew the certificate with a token"),
+        route("GET /v1/cluster/custody", Leader, Read, cluster::custody, "State of the CA and the keys"),
+        route("POST /v1/cluster/ca/rotate", Leader, Administer, cluster::rotate_ca, "Replace the CA"),
+        route("POST /v1/cluster/unlock", Here, Administer, cluster::unlock, "Unlock this manager"),
+        route("GET /v1/cluster/unlock-key", View, Administer, cluster::unlock_key, "The unlock key"),
+        route("POST /v1/cluster/unlock-key", Leader, Administer, cluster::rotate_unlock_key, "Replace the unlock key"),
+        route("GET /v1/cluster/quorum", AnyManager, Read, cluster::quorum, "Whether the managers can agree"),
+        route("POST /v1/cluster/transfer", Leader, Administer, cluster::transfer, "Hand over the lead"),
+        route("POST /v1/cluster/recover", Here, Administer, cluster::recover, "Continue as the only manager"),
+        route("POST /v1/cluster/backup", Leader, Administer, cluster::backup, "Make a backup"),
+        route("POST /v1/cluster/restore", Here, Administer, cluster::restore, "Restore a backup")
+            .body_limit(MAX_RESTORE),
+        route("POST /v1/cluster/restore/preview", Here, Administer, recovery::preview, "Age and content of a backup")
+            .body_limit(MAX_RESTORE),
+        route("GET /v1/cluster/recovery", Here, Read, recovery::show, "What the last restore has found"),
+        route("POST /v1/discover", Here, Administer, cluster::discover, "Look up managers in a registry"),
+        route("GET /v1/cluster", View, Read, settings::inspect, "Settings of the cluster"),
+        route("POST /v1/cluster/update", Leader, Administer, settings::update, "Change settings"),
+        route("GET /v1/cluster/upgrade", Here, Read, cluster_upgrade::inspect, "State of an upgrade").on_any_node(),
+        route("POST /v1/cluster/upgrade", Leader, Administer, cluster_upgrade::finish, "Finish an upgrade"),
+        route("GET /v1/cluster/encryption", Reports, Read, encryption::progress, "Progress of a switch of encryption"),
+        route("GET /v1/encryption", Here, Read, encryption::local, "This node's encrypted tunnels").on_any_node(),
+        route("POST /v1/trace", Here, Operate, trace::trace, "Send a probe and follow it"),
+        route("POST /v1/trace/steps", Here, Operate, trace::step, "One node's part in a trace").on_any_node(),
+        route("GET /v1/nodes", View, Read, nodes::list, "List nodes"),
+        route("GET /v1/nodes/{id}", View, Read, nodes::one, "One node"),
+        route("POST /v1/nodes/{id}", Leader, Administer, nodes::update, "Change availability, labels or task limit"),
+        route("DELETE /v1/nodes/{id}", Leader, Administer, nodes::remove, "Remove a node"),
+        route("POST /v1/nodes/{id}/role", Leader, Administer, nodes::role, "Promote or demote"),
+        route("POST /v1/nodes/{id}/rekey", Leader, Administer, encryption::rekey, "Replace its WireGuard key"),
+        route("GET /v1/nodes/{id}/access", View, Read, node_access::get, "What root on a node may do"),
+        route("PUT /v1/nodes/{id}/access", Leader, Administer, node_access::set, "Give a worker its own access"),
+        route("GET /v1/nodes/{id}/verdict", Here, Read, diagnosis::verdict, "Whether it serves, and why").on_any_node(),
+        route("GET /v1/nodes/{id}/tasks", Reports, Read, tasks::on, "Tasks of a node"),
+        route("POST /v1/nodes/{id}/stream", Here, Operate, streams::open, "Connect to a program on a node"),
+        route("GET /v1/addresses", Here, Read, addresses::list, "List the cluster's addresses"),
+        route("POST /v1/addresses/handover", Here, Operate, addresses::hand_over, "Pass on this node's addresses"),
+        route("DELETE /v1/addresses/{address}", Leader, Administer, addresses::remove, "Remove an address"),
+        route("GET /v1/addresses/{address}", Here, Read, addresses::one, "One address and its holder"),
+        route("PUT /v1/addresses/{address}", Leader, Administer, addresses::add, "Add or change an address"),
+        route("GET /v1/networks", View, Read, networks::list, "List networks"),
+        route("PUT /v1/networks/{name}", Leader, Operate, networks::create, "Create a network"),
+        route("GET /v1/networks/{name}", View, Read, networks::one, "One network"),
+        route("DELETE /v1/networks/{name}", Leader, Operate, networks::remove, "Remove a network"),
+        route("POST /v1/networks/{name}/subnets", Leader, Operate, subnets::add, "Add subnets"),
+        route("POST /v1/networks/{name}/policy", Leader, Operate, policy::changes::network, "Set modes of policy"),
+        route("GET /v1/policy", Here, Read, policy::views::all, "Rules, modes and the traffic of all nodes"),
+        route("POST /v1/policy/check", Here, Read, policy::views::check, "Whether a connection would pass"),
+        route("GET /v1/policy/local", Here, Read, policy::views::local, "The traffic of this node").on_any_node(),
+        route("POST /v1/policy/reset", Here, Operate, policy::views::reset, "Forget the counted traffic"),
+        route("POST /v1/policy/reset/local", Here, Operate, policy::views::reset_here, "The same on this node")
+            .on_any_node(),
+        route("POST /v1/policy/rules", Leader, Operate, policy::changes::rules, "Add and remove rules"),
+        route("GET /v1/volumes", Here, Read, search::list, "Volumes of all nodes"),
+        route("GET /v1/volumes/local", Here, Read, search::list_here, "Volumes of this node").on_any_node(),
+        route("POST /v1/volumes/search", Here, Operate, search::search, "Find volumes and paths on all nodes"),
+        route("POST /v1/volumes/search/local", Here, Operate, search::search_here, "The same on this node")
+            .on_any_node(),
+        route("POST /v1/volumes/declared", Here, Operate, search::declared, "The volumes that an image declares"),
+        route("GET /v1/volumes/register", Reports, Read, copies::register, "The copies that the log has recorded"),
+        route("GET /v1/volumes/left-behind", Here, Read, copies::left_behind, "Tasks that go on without their data"),
+        route("POST /v1/volumes/prepare-drain", Leader, Operate, drain::prepare, "Check that a node's data can move"),
+        route("POST /v1/volumes/{name}/move", Leader, Operate, moves::begin, "Begin a move"),
+        route("GET /v1/volumes/{name}/move", Leader, Read, moves::show, "Progress of a move"),
+        route("DELETE /v1/volumes/{name}/move", Leader, Operate, moves::cancel, "Cancel a move"),
+        route("POST /v1/volumes/{name}/use", Leader, Operate, copies::choose, "Send its tasks to one copy"),
+        route("POST /v1/volumes/{name}/remove", Leader, Operate, copies::remove, "Delete one copy"),
+        route("GET /v1/images", Here, Read, images::list, "Pushed images of all nodes"),
+        route("GET /v1/images/local", Here, Read, images::list_here, "Pushed images of this node").on_any_node(),
+        route("POST /v1/images/upload", Here, Operate, images::upload, "Send an image to one node"),
+        route("POST /v1/images/copies", Leader, Operate, images::copy, "Copy it to further nodes"),
+
+        route("GET /v1/https", Reports, Read, https::list, "Public names and their certificates"),
+        route("GET /v1/https/proxy", Reports, Read, https::proxy, "The revision that the proxy has loaded"),
+        route("POST /v1/https/rotate", Leader, Administer, https::rotate, "Replace all keys that netd has made"),
+        route("POST /v1/https/{name}/retry", Leader, Operate, https::retry, "Repeat a failed order sooner"),
+
+        route("GET /v1/secrets", Leader, Read, files::list::<Secrets>, "List secrets"),
+        route("PUT /v1/secrets/{name}", Leader, Operate, files::create::<Secrets>, "Create a secret")
+            .body_limit(files::MAX_BODY),
+        route("GET /v1/secrets/{name}", Leader, Read, files::one::<Secrets>, "One secret, without its content"),
+        route("PATCH /v1/secrets/{name}", Leader, Operate, files::label::<Secrets>, "Change its labels"),
+        route("DELETE /v1/secrets/{name}", Leader, Operate, files::remove::<Secrets>, "Remove a secret"),
+        route("GET /v1/configs", Leader, Read, files::list::<Configs>, "List configs"),
+        route("PUT /v1/configs/{name}", Leader, Operate, files::create::<Configs>, "Create a config")
+            .body_limit(files::MAX_BODY),
+        route("GET /v1/configs/{name}", Leader, Read, files::one::<Configs>, "One config, with its content"),
+        route("PATCH /v1/configs/{name}", Leader, Operate, files::label::<Configs>, "Change its labels"),
+        route("DELETE /v1/configs/{name}", Leader, Operate, files::remove::<Configs>, "Remove a config"),
+        route("GET /v1/services", View, Read, services::list, "List services"),
+        route("PUT /v1/services/{name}", Leader, Operate, services::create, "Create a service"),
+        route("GET /v1/services/{name}", View, Read, services::one, "One service"),
+        route("PATCH /v1/services/{name}", Leader, Operate, service_update::patch, "Change some fields"),
+        route("DELETE /v1/services/{name}", Leader, Operate, services::remove, "Remove a service"),
+        route("POST /v1/services/{name}/scale", Leader, Operate, services::scale, "Set the number of tasks"),
+        route("POST /v1/services/{name}/update", Leader, Operate, service_update::replace, "Replace the specification"),
+        route("POST /v1/services/{name}/rollback", Leader, Operate, services::rollback, "Restore the previous one"),
+        route("POST /v1/services/{name}/rebalance", Leader, Operate, placement::rebalance, "Spread tasks anew"),
+        route("POST /v1/services/{name}/preview", Leader, Operate, placement::preview, "Placement without a change"),
+        route("POST /v1/services/{name}/homes", Leader, Operate, copies::set_homes, "Say where its slots have data"),
+        route("GET /v1/services/{name}/tasks", Reports, Read, services::tasks, "Tasks of a service"),
+        route("GET /v1/services/{name}/ending", View, Read, services::ending, "Tasks that are still stopping"),
+        route("POST /v1/services/{name}/logs", Reports, Read, services::logs, "Output of its tasks"),
+        route("POST /v1/publish", Leader, Operate, ports::publish, "Publish a port"),
+        route("POST /v1/unpublish", Leader, Operate, ports::unpublish, "Withdraw a port"),
+        route("GET /v1/watch", Here, Read, watch::watch, "Follow changes"),
+        route("GET /v1/watch/services", View, Read, feed::handlers::services, "Follow services"),
+        route("GET /v1/watch/networks", View, Read, feed::handlers::networks, "Follow networks"),
+        route("GET /v1/watch/nodes", View, Read, feed::handlers::nodes, "Follow nodes"),
+        route("GET /v1/watch/secrets", View, Read, feed::handlers::secrets, "Follow secrets, without content"),
+        route("GET /v1/watch/configs", View, Read, feed::handlers::configs, "Follow configs, without content"),
+        route("GET /v1/watch/tasks", View, Read, feed::handlers::tasks, "Follow tasks"),
+        route("GET /v1/watch/task-history", View, Read, feed::handlers::task_history, "Follow the runs of containers"),
+        route("GET /v1/watch/jobs", View, Read, feed::handlers::jobs, "Follow the progress of jobs"),
+        route("GET /v1/watch/endpoints", View, Read, feed::handlers::endpoints, "Follow all nodes' endpoints"),
+        route("GET /v1/watch/events", View, Read, feed::handlers::events, "Follow events"),
+        route("GET /v1/tasks", Reports, Read, tasks::list, "List tasks"),
+        route("GET /v1/tasks/{id}/files", Here, Operate, task_files::for_runner, "Secrets and configs of a task"),
+        route("GET /v1/tasks/{id}", Reports, Read, tasks::one, "The tasks of one slot, newest first"),
+        route("POST /v1/tasks/{id}/logs", Reports, Read, tasks::logs, "Output of a task"),
+        route("POST /v1/tasks/{id}/exec", Here, Operate, exec::exec, "Run a command in a task of any node"),
+        route("PUT /v1/tasks/{id}/status", Here, Operate, assignments::task_status, "Report the state of a task"),
+        route("PUT /v1/runners/{name}/status", Here, Operate, assignments::runner_status, "Report a runner's problems"),
+        route("PUT /v1/engine", Here, Operate, assignments::describe_engine, "Describe this node's Docker engine"),
+        route("GET /v1/endpoints", Here, Read, endpoints::list, "List this node's endpoints"),
+        route("PUT /v1/endpoints/{id}", Here, Operate, endpoints::attach, "Attach a namespace"),
+        route("GET /v1/endpoints/{id}", Here, Read, endpoints::one, "One endpoint"),
+        route("DELETE /v1/endpoints/{id}", Here, Operate, endpoints::detach, "Detach it"),
+        route("POST /v1/endpoints/{id}/drain", Here, Operate, endpoints::drain, "Stop new flows, await the rest"),
+        route("DELETE /v1/endpoints/{id}/drain", Here, Operate, endpoints::undrain, "Take a drain back"),
+        route("PUT /v1/endpoints/{id}/health", Here, Operate, endpoints::health, "Report its health"),
+        route("PUT /v1/endpoints/{id}/weight", Here, Operate, endpoints::weight, "Set its share of new flows"),
+        route("PUT /v1/endpoints/{id}/aliases", Here, Operate, endpoints::aliases, "Set its DNS names"),
+        route("PUT /v1/endpoints/{id}/dns", Here, Operate, endpoints::dns, "Set its servers for foreign names"),
+        route("POST /v1/networks/{name}/reservations", Here, Operate, endpoints::reserve, "Hold an address"),
+        route("GET /v1/attachments", Here, Read, attachments::list, "List this node's attachments"),
+        route("PUT /v1/attachments/{id}", Here, Operate, attachments::create, "Attach a container with names and ports"),
+        route("GET /v1/attachments/{id}", Here, Read, attachments::check, "Check one attachment"),
+    ]
+}
+
+async fn versions(State(daemon): State<ApiState>) -> Answer<Version> {
+    version::version(&daemon, FEATURES)
+}
+
+async fn description() -> Answer<serde_json::Value> {
+    Answer(openapi::describe(&on_socket()))
+}
+
+fn between_nodes() -> Vec<(&'static str, AnsweredBy, MethodRouter<ApiState>)> {
+    vec![
+        (
+            COMMAND_PATH,
+            Leader,
+            post(internal::command).layer(DefaultBodyLimit::max(answer::MAX_COMMAND_BODY)),
+        ),
+        (SETTLED_PATH, Leader, get(internal::settled)),
+        (task_files::PATH, AnyManager, get(task_files::for_node)),
+        (worker_access::PATH, AnyManager, get(worker_access::get)),
+        (feed::TASK_CHANGES, Reports, get(feed::handlers::task_changes)),
+        (doctor::step::PATH, Here, post(doctor::step::answer)),
+        (leader_problems::PATH, Reports, get(leader_problems::get)),
+        (diagnosis::OUTAGES, Reports, get(diagnosis::outages_of_leader)),
+        (STUCK, Reports, get(internal::stuck)),
+        (TROUBLE, Reports, get(internal::task_trouble)),
+    ]
+}
+
+/// Every route. Those by which a client may change something come with their signature.
+fn all() -> impl Iterator<Item = (Access, MethodRouter<ApiState>, Option<Signature>)> {
+    let public = on_socket()
+        .into_iter()
+        .map(|route| (route.access, route.handler, Some(route.signature)));
+    let internal = between_nodes().into_iter().map(|(path, by, handler)| {
+        let role = if by == Leader { Administer } else { Read };
+        (
+            Access {
+                path,
+                by,
+                role,
+                on_socket: false,
+            },
+            handler,
+            None,
+        )
+    });
+    public.chain(internal)
+}
+
+/// The one router, for the socket and for other nodes.
+pub fn router(daemon: ApiState) -> Router {
+    let mut router = Router::new();
+    for (access, handler, signature) in all() {
+        let steps = Arc::new(Steps {
+            daemon: daemon.clone(),
+            access,
+            signature,
+            vocabularies: Default::default(),
+        });
+        router = router.route(access.path, handler.route_layer(from_fn_with_state(steps, steps::run)));
+    }
+    router
+        .fallback(|req| async { version::add_headers(answer::unknown_path(req).await) })
+        .method_not_allowed_fallback(|req| async { version::add_headers(answer::wrong_method(req).await) })
+        .with_state(daemon)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A worker's stream reaches these routes whatever `worker-access` says. None may change anything, or show a
+    /// secret other than those of that worker's tasks.
+    #[test]
+    fn workers_may_ask_for_these_routes_only() {
+        let open: Vec<&str> = all()
+            .filter(|(access, ..)| matches!(access.by, AnyManager | Reports))
+            .map(|(access, ..)| access.path)
+            .collect();
+        assert_eq!(
+            open,
+            [
+                "/v1/convergence",
+                "/v1/cluster/bypassed-rules",
+                "/v1/cluster/members",
+                "/v1/cluster/quorum",
+                "/v1/cluster/encryption",
+                "/v1/nodes/{id}/tasks",
+                "/v1/volumes/register",
+                "/v1/https",
+                "/v1/https/proxy",
+                "/v1/services/{name}/tasks",
+                "/v1/services/{name}/logs",
+                "/v1/tasks",
+                "/v1/tasks/{id}",
+                "/v1/tasks/{id}/logs",
+                task_files::PATH,
+                worker_access::PATH,
+                feed::TASK_CHANGES,
+                "/internal/problems",
+                diagnosis::OUTAGES,
+                STUCK,
+                TROUBLE
+            ]
+        );
+    }
+}

@@ -1,0 +1,210 @@
+//! Records the data of tasks that their specification does not show: their unnamed volumes, and what their binds are.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use cluster::volumes::{self, UnnamedUse, Use, VolumeChange, is_bind, is_surge};
+use model::{
+    ApiError, Code, EndpointId, Intent, Name, NodeId,
+    api::{KeptVolumes, RunnerRequest},
+    format,
+    intent::Service,
+    register::Users,
+    spec::{Mode, VolumePolicy},
+    task_data,
+};
+
+use super::{
+    leader::{Leader, NODE_TIMEOUT, search_for},
+    node_inventory::is_unbound,
+};
+
+/// The answers about so many tasks fit into one search and one command.
+const TASKS_AT_ONCE: usize = 100;
+
+/// What a node is asked about one of its tasks.
+#[derive(Clone)]
+pub(super) struct TaskQuestion {
+    service: Name,
+    slot: u32,
+    keeps_unnamed: bool,
+    binds: Vec<String>,
+}
+
+impl TaskQuestion {
+    /// Asks about all that `stay-all` covers, also if that policy is not in effect yet. `None`: there is nothing to ask.
+    ///
+    /// `is_own_policy` says that the service sets the policy itself, which matters for a job.
+    pub(super) fn for_stay_all(
+        intent: &Intent,
+        name: &Name,
+        service: &Service,
+        slot: u32,
+        is_own_policy: bool,
+    ) -> Option<TaskQuestion> {
+        let mut spec = service.template(slot).0.clone();
+        spec.fields.volumes = Some(VolumePolicy::Stay);
+        spec.fields.stay_all = true;
+        // Only netd-run answers, and an additional task of a start-first update has no data of its own.
+        if spec.runner.is_some() || is_surge(service, slot) {
+            return None;
+        }
+
+        let mut binds = Vec::new();
+        if volumes::is_tracked(intent, name, &spec) {
+            let sources = volumes::of_slot(intent, name, &spec, slot)
+                .into_iter()
+                .map(|mount| mount.source);
+            binds.extend(sources.filter(|source| is_bind(source)));
+        }
+        let keeps_unnamed = volumes::can_keep_unnamed(&spec) && (spec.job.is_none() || is_own_policy);
+        (keeps_unnamed || !binds.is_empty()).then(|| TaskQuestion {
+            service: name.clone(),
+            slot,
+            keeps_unnamed,
+            binds,
+        })
+    }
+
+    fn id(&self) -> EndpointId {
+        EndpointId::task(&self.service, self.slot)
+    }
+}
+
+/// Makes `node` keep the unnamed volumes of these tasks, and records them and the tasks' binds in the log.
+pub(super) async fn record(leader: &Leader, node: NodeId, tasks: &[TaskQuestion]) -> Result<(), ApiError> {
+    for tasks in tasks.chunks(TASKS_AT_ONCE) {
+        let unnamed = keep_unnamed(leader, node, tasks).await?;
+        let paths = tasks.iter().flat_map(|task| task.binds.iter().cloned());
+        let sources = BTreeSet::from_iter(unnamed.iter().map(|found| found.volume.clone()).chain(paths));
+        if sources.is_empty() {
+            continue;
+        }
+
+        let data = leader.data_on(node, &search_for(&sources)).await?;
+        let unbound = sources
+            .into_iter()
+            .filter(|source| match data.paths.get(source) {
+                Some(store) => store.external,
+                None => data.volume(source).is_some_and(is_unbound),
+            })
+            .collect();
+
+        let mut binds = Vec::new();
+        for task in tasks {
+            let existing = task.binds.iter().filter(|path| data.paths.contains_key(*path));
+            binds.extend(existing.map(|path| Use {
+                service: task.service.clone(),
+                slot: task.slot,
+                volume: path.clone(),
+                writes: true,
+            }));
+        }
+
+        tracing::debug!(%node, ?unnamed, ?binds, ?unbound, "recording the data of tasks");
+        let change = VolumeChange::Inventory {
+            node,
+            unnamed,
+            binds,
+            unbound,
+        };
+        leader.record(change).await?;
+    }
+    Ok(())
+}
+
+async fn keep_unnamed(leader: &Leader, node: NodeId, tasks: &[TaskQuestion]) -> Result<Vec<UnnamedUse>, ApiError> {
+    let asked = tasks.iter().filter(|task| task.keeps_unnamed);
+    let asked = BTreeMap::from_iter(asked.map(|task| (task.id(), task)));
+    if asked.is_empty() {
+        return Ok(Vec::new());
+    }
+
+    let request = RunnerRequest::KeepUnnamedVolumes {
+        tasks: asked.keys().cloned().collect(),
+    };
+    let (mut kept, _): (KeptVolumes, _) = leader
+        .ask_runner(node, "/v1/volumes/keep", &request, NODE_TIMEOUT)
+        .await?;
+
+    // A node's word counts only for the tasks that it was asked about.
+    let mut found = Vec::new();
+    for (id, task) in asked {
+        let of_task = kept.remove(&id).unwrap_or_default();
+        found.extend(of_task.into_iter().map(|(target, volume)| UnnamedUse {
+            service: task.service.clone(),
+            slot: task.slot,
+            target,
+            volume,
+        }));
+    }
+    Ok(found)
+}
+
+/// Keeps the unnamed volumes of slots that are about to stop for a move or a drain, whatever their policy.
+///
+/// Returns a refusal for each volume with files that netd cannot keep.
+pub async fn keep_before_stop(leader: &Leader, node: NodeId, slots: &Users) -> Result<Vec<ApiError>, ApiError> {
+    let intent = leader.intent();
+    let can_record = format::of(&intent) >= task_data::RELEASE;
+
+    let mut questions = Vec::new();
+    let mut unkept = Vec::new();
+    for (name, slots) in slots {
+        // A job's unnamed volumes end with its run anyway, unless its policy has had them recorded.
+        let Some(service) = intent.services.get(name).filter(|service| service.spec.job.is_none()) else {
+            continue;
+        };
+        let regular = slots.iter().filter(|slot| !is_surge(service, **slot));
+        for &slot in regular {
+            if can_record && volumes::can_keep_unnamed(service.template(slot).0) {
+                questions.push(TaskQuestion {
+                    service: name.clone(),
+                    slot,
+                    keeps_unnamed: true,
+                    binds: Vec::new(),
+                });
+            } else if service.spec.runner.is_none() && !unkept.contains(&name) {
+                unkept.push(name);
+            }
+        }
+    }
+
+    record(leader, node, &questions).await?;
+    refuse_unkept(leader, &intent, node, unkept).await
+}
+
+async fn refuse_unkept(
+    leader: &Leader,
+    intent: &Intent,
+    node: NodeId,
+    names: Vec<&Name>,
+) -> Result<Vec<ApiError>, ApiError> {
+    let specs = names
+        .into_iter()
+        .filter_map(|name| Some((name, &intent.services.get(name)?.spec)));
+    let specs =
+        Vec::from_iter(specs.filter(|(_, spec)| {
+            spec.run().image.is_some() || spec.run().mounts.iter().any(task_data::is_unnamed_volume)
+        }));
+    if specs.is_empty() {
+        return Ok(Vec::new());
+    }
+
+    let host = leader.hostname(node);
+    let data = leader.data_on(node, &search_for(&["*".to_owned()].into())).await?;
+    let mut refusals = Vec::new();
+    for (name, spec) in specs {
+        for target in task_data::unnamed_targets_with_files(name, spec, &data) {
+            refusals.push(if spec.mode == Mode::Replicated && spec.replicas > volumes::MAX_SLOTS {
+                let message = format!(
+                    "{name} has files in an unnamed volume at {target} on {host}, and netd keeps none for more than {} replicas",
+                    volumes::MAX_SLOTS
+                );
+                ApiError::new(Code::Conflict, message, "if they may be lost, mount a tmpfs there")
+            } else {
+                task_data::unrecordable(name, &target, &host)
+            });
+        }
+    }
+    Ok(refusals)
+}
