@@ -111,7 +111,7 @@ fn build() -> anyhow::Result<PathBuf> {
         }
     }
     let status = command
-        .args(["build", "--quiet", "--workspace", "--bins"])
+        .args(["build", "--quiet", "--workspace", "--exclude=netd-all", "--bins"])
         .current_dir(env!("CARGO_MANIFEST_DIR"))
         .status()
         .context("running cargo build")?;

@@ -1,14 +1,15 @@
 //! `cargo xtask bench`: builds what a benchmark needs, then starts the program of `tests/bench` with the same flags.
 
-use std::fs;
 use std::process::Command;
 
-use anyhow::{Context, ensure};
+use anyhow::ensure;
 use clap::ValueEnum;
 
-use crate::build::{self, Profile};
+use crate::arch::Arch;
+use crate::build;
 use crate::packages;
 use crate::process;
+use crate::shipped;
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Name {
@@ -216,21 +217,12 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
     } else {
         &["bench"]
     };
-    let folder = build::programs_and_examples(Profile::Dist, &[build::LAB, tools].concat(), examples)?;
-    // The benchmark measures the programs of the packages, and finds them beside itself.
-    let programs: Vec<&str> = programs
-        .iter()
-        .copied()
-        .filter(|name| !build::LAB.contains(name))
-        .collect();
-    if !programs.is_empty() {
-        let shipped = crate::shipped::programs(&programs, crate::arch::Arch::of_this_machine()?)?;
-        for name in programs {
-            let link = folder.join(name);
-            let _ = fs::remove_file(&link);
-            fs::hard_link(shipped.join(name), &link).with_context(|| format!("making {}", link.display()))?;
-        }
-    }
+
+    // The benchmark measures the programs of the packages, and finds them beside itself. Its own tools are part of the
+    // same build, so that they reuse the libraries which `cargo xtask package` has compiled.
+    let programs = [programs, build::LAB, tools].concat();
+    let folder = shipped::programs_and_examples(&programs, examples, Arch::of_this_machine()?)?;
+
     // The first two words are this program and the verb.
     let flags = std::env::args_os().skip(2);
     Err(process::exec(Command::new(folder.join("bench")).args(flags)))

@@ -9,6 +9,12 @@ use anyhow::Context;
 use crate::packages;
 use crate::process::{at_low_priority, succeed};
 
+/// The packages that a build selects.
+///
+/// With the whole workspace, a dependency has the same features whichever programs are built, so it compiles once.
+/// `netd-all` only repeats the programs of other packages.
+pub(crate) const WORKSPACE: &[&str] = &["--workspace", "--exclude=netd-all"];
+
 /// The lab's own programs.
 pub const LAB: &[&str] = &["lab-anchor", "lab-tool"];
 /// The programs of a lab whose tasks are processes.
@@ -109,19 +115,13 @@ fn in_workspace(mut command: Command) -> Command {
 
 /// Builds programs and returns their directory.
 pub(crate) fn programs(profile: Profile, programs: &[&str]) -> anyhow::Result<PathBuf> {
-    programs_and_examples(profile, programs, &[])
-}
-
-/// Like [`programs`], and also builds examples into the subdirectory `examples`.
-pub(crate) fn programs_and_examples(profile: Profile, programs: &[&str], examples: &[&str]) -> anyhow::Result<PathBuf> {
-    // With `--workspace` a dependency has the same features whichever programs are built, so it compiles once.
     succeed(
         cargo()
-            .args(["build", "--locked", "--workspace", "--profile", profile.name()])
+            .args(["build", "--locked", "--profile", profile.name()])
+            .args(WORKSPACE)
             .arg("--target-dir")
             .arg(profile.target_dir()?)
-            .args(programs.iter().flat_map(|program| ["--bin", program]))
-            .args(examples.iter().flat_map(|example| ["--example", example])),
+            .args(programs.iter().flat_map(|program| ["--bin", program])),
     )?;
     profile.output()
 }

@@ -3,12 +3,17 @@
 use std::path::PathBuf;
 
 use crate::arch::Arch;
-use crate::build::{Profile, cargo};
+use crate::build::{Profile, WORKSPACE, cargo};
 use crate::cross;
 use crate::process::succeed;
 
 /// Builds programs and returns their directory.
 pub(crate) fn programs(programs: &[&str], arch: Arch) -> anyhow::Result<PathBuf> {
+    programs_and_examples(programs, &[], arch)
+}
+
+/// Like [`programs`], and also builds examples into the subdirectory `examples`.
+pub(crate) fn programs_and_examples(programs: &[&str], examples: &[&str], arch: Arch) -> anyhow::Result<PathBuf> {
     // With --target, the flags do not reach procedural macros, which cannot be static.
     let target = arch.rust_target();
     let mut flags = std::env::var("RUSTFLAGS").unwrap_or_default();
@@ -23,9 +28,11 @@ pub(crate) fn programs(programs: &[&str], arch: Arch) -> anyhow::Result<PathBuf>
     succeed(
         cargo
             .args(["build", "--locked", "--profile", Profile::Dist.name()])
+            .args(WORKSPACE)
             .args(["--target", &target, "--target-dir"])
             .arg(&target_dir)
             .args(programs.iter().flat_map(|program| ["--bin", program]))
+            .args(examples.iter().flat_map(|example| ["--example", example]))
             .env("RUSTFLAGS", format!("{flags} -C target-feature=+crt-static")),
     )?;
     Ok(target_dir.join(target).join(Profile::Dist.folder()))

@@ -207,7 +207,7 @@ pub(crate) fn everything() -> anyhow::Result<Vec<Suite>> {
 pub(crate) fn everything_at_low_priority() -> anyhow::Result<Vec<Suite>> {
     from_cargo(
         build::cargo_at_low_priority(),
-        &["build", "--workspace", "--bins", "--tests"],
+        &[&["build", "--bins", "--tests"], build::WORKSPACE].concat(),
     )
 }
 
@@ -235,7 +235,7 @@ pub(crate) fn doc_tests() -> anyhow::Result<()> {
 }
 
 fn built(targets: &[&str]) -> anyhow::Result<Vec<Suite>> {
-    from_cargo(build::cargo(), &[&["build", "--workspace"], targets].concat())
+    from_cargo(build::cargo(), &[&["build"], build::WORKSPACE, targets].concat())
 }
 
 /// Runs cargo, and returns the suites of the test programs that it built.

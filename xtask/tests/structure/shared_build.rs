@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::process::Command;
 
-use crate::packages::repository;
+use crate::packages::{self, repository};
 
 /// The packages that cargo compiles for a selection, each with its features.
 fn compiled(selection: &[&str]) -> BTreeSet<String> {
@@ -40,4 +40,23 @@ fn xtask_needs_neither_tokio_nor_the_model() {
     let has = |name: &str| compiled.iter().any(|line| line.starts_with(&format!("{name} v")));
     assert!(has("clap"));
     assert!(!has("tokio") && !has("netd-model"), "{compiled:#?}");
+}
+
+#[test]
+fn netd_all_installs_every_program_of_the_daemon_and_the_clients() {
+    let mut installed = BTreeSet::new();
+    let mut programs = BTreeSet::new();
+    for package in packages::all() {
+        for target in package.targets.iter().filter(|target| target.kind == ["bin"]) {
+            let source = target.src_path.canonicalize().unwrap();
+            if package.name == "netd-all" {
+                installed.insert(source);
+            } else if package.name.starts_with("net") {
+                programs.insert(source);
+            }
+        }
+    }
+
+    assert!(!programs.is_empty());
+    assert_eq!(installed, programs, "list each program in dist/cargo/Cargo.toml");
 }

@@ -2,8 +2,8 @@
 
 use std::fs;
 
+use crate::cni::HostInterface;
 use model::EndpointId;
-use netd_cni::cni::HostInterface;
 
 /// Returns `None` with IPVS, where that end is in the network's own namespace.
 ///

@@ -73,7 +73,8 @@ struct Cli {
     all_group: Option<u32>,
 }
 
-fn main() -> anyhow::Result<()> {
+/// Runs the program with the arguments and the environment of this process.
+pub fn main() -> anyhow::Result<()> {
     kernel::nss::avoid_modules_if_static();
     netd_startup::man::answer::<Cli>("8");
     netd_startup::log::init();

@@ -45,8 +45,9 @@ struct Cli {
     state_dir: PathBuf,
 }
 
+/// Runs the program with the arguments and the environment of this process.
 #[tokio::main(flavor = "current_thread")]
-async fn main() -> anyhow::Result<()> {
+pub async fn main() -> anyhow::Result<()> {
     netd_startup::man::answer::<Cli>("8");
     let cli = Cli::parse();
     netd_startup::log::init();

@@ -9,16 +9,16 @@ use std::{
     process::ExitCode,
 };
 
-use clap::Parser;
-use model::{ApiError, Code, Name, hint};
-use netd_cni::{
+use crate::{
     cni::{self, Call, ErrorCode, Failure},
     input::parse_json,
     netavark::{self, Container, Network},
 };
+use clap::Parser;
+use model::{ApiError, Code, Name, hint};
 use serde_json::{Value, json};
 
-use crate::daemon::{Daemon, with_retries};
+use self::daemon::{Daemon, with_retries};
 
 /// In bytes. All 65,535 ports of both protocols fit.
 const MAX_INPUT: u64 = 16 << 20;
@@ -46,8 +46,9 @@ enum Cli {
     Info,
 }
 
+/// Runs the program with the arguments and the environment of this process.
 #[tokio::main(flavor = "current_thread")]
-async fn main() -> ExitCode {
+pub async fn main() -> ExitCode {
     let answer = if env::var_os("CNI_COMMAND").is_some_and(|command| !command.is_empty()) {
         let input = read_input();
         let config = input.clone().unwrap_or_default();

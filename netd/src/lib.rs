@@ -34,7 +34,8 @@ struct Args {
     check: bool,
 }
 
-fn main() -> ExitCode {
+/// Runs the program with the arguments and the environment of this process.
+pub fn main() -> ExitCode {
     kernel::nss::avoid_modules_if_static();
     netd_startup::man::answer::<Args>("8");
     // A task's query must not be able to end the daemon. netd reopens the socket whose handler has panicked.

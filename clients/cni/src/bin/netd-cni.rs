@@ -1,0 +1,5 @@
+//! The entry point of `netd-cni`. The code is in the library, so that the package `netd-all` can install it too.
+
+fn main() -> std::process::ExitCode {
+    netd_cni::main()
+}
