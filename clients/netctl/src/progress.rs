@@ -7,6 +7,7 @@ use std::{
 };
 
 use indicatif::{ProgressBar, ProgressStyle};
+use netd_util::IgnorePoison;
 use tokio::task::JoinHandle;
 
 use crate::output::{self, Format, Output};
@@ -87,7 +88,7 @@ fn spinner() -> ProgressBar {
 }
 
 fn lock(shown: &Mutex<Shown>) -> MutexGuard<'_, Shown> {
-    shown.lock().unwrap_or_else(|e| e.into_inner())
+    shown.lock().ignore_poison()
 }
 
 impl Drop for Progress {

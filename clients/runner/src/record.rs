@@ -6,12 +6,13 @@ use std::{
     net::IpAddr,
     os::unix::fs::{DirBuilderExt, OpenOptionsExt},
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
     time::{Duration, Instant},
 };
 
 use anyhow::Context as _;
 use model::{EndpointId, api::TaskStatus};
+use netd_util::IgnorePoison;
 use nix::fcntl::{Flock, FlockArg};
 use serde::{Deserialize, Serialize};
 
@@ -132,7 +133,7 @@ impl RecordStore {
     }
 
     fn lock_problems(&self) -> MutexGuard<'_, Problems> {
-        self.problems.lock().unwrap_or_else(PoisonError::into_inner)
+        self.problems.lock().ignore_poison()
     }
 
     /// The files that could not be written or read, for the node's problems.

@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, VecDeque},
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -12,6 +12,7 @@ use model::{
 };
 use netd_client::Client;
 use netd_sync::watch;
+use netd_util::IgnorePoison;
 use tokio::sync::Notify;
 
 /// Reports of one task that wait while netd is away; older ones are dropped.
@@ -100,9 +101,7 @@ impl Reports {
 
     fn with<T>(&self, f: impl FnOnce(&mut Waiting) -> T) -> T {
         // A panic under the lock would leave the queues consistent.
-        netd_sync::without_reentry("the waiting reports", || {
-            f(&mut self.waiting.lock().unwrap_or_else(PoisonError::into_inner))
-        })
+        netd_sync::without_reentry("the waiting reports", || f(&mut self.waiting.lock().ignore_poison()))
     }
 }
 

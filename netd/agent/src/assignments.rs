@@ -6,10 +6,11 @@
 use std::{
     io,
     path::{Path, PathBuf},
-    sync::{Mutex, PoisonError},
+    sync::Mutex,
 };
 
 use model::Intent;
+use netd_util::IgnorePoison;
 use serde::{Deserialize, Serialize};
 
 /// In the run directory. A reboot clears it, but then no task runs and any intent is safe.
@@ -54,7 +55,7 @@ impl AssignmentWatch {
 
     /// Whether the intent is new enough for a runner. Revisions of another cluster are not compared.
     pub fn allows(&self, intent: &Intent) -> bool {
-        let newest = self.newest.lock().unwrap_or_else(PoisonError::into_inner);
+        let newest = self.newest.lock().ignore_poison();
         intent.revision > 0 && (newest.cluster != intent.cluster || newest.revision <= intent.revision)
     }
 
@@ -64,7 +65,7 @@ impl AssignmentWatch {
             cluster: intent.cluster.clone(),
             revision: intent.revision,
         };
-        let mut newest = self.newest.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut newest = self.newest.lock().ignore_poison();
         if *newest == now {
             return;
         }

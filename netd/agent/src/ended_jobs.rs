@@ -10,7 +10,7 @@ use std::{
     collections::BTreeMap,
     io,
     path::{Path, PathBuf},
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{Mutex, MutexGuard},
 };
 
 use cluster::job;
@@ -19,6 +19,7 @@ use model::{
     api::{TaskState, TaskStatus},
     intent::{JobProgress, Service},
 };
+use netd_util::IgnorePoison;
 use serde::{Deserialize, Serialize};
 
 use crate::{local_tasks::is_placed_on, task_history_file::interrupted};
@@ -89,7 +90,7 @@ impl EndedJobs {
     }
 
     fn lock(&self) -> MutexGuard<'_, Stored> {
-        self.stored.lock().unwrap_or_else(PoisonError::into_inner)
+        self.stored.lock().ignore_poison()
     }
 
     /// The last report of a slot that has ended here, and has not been asked to run again.

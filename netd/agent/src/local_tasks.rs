@@ -7,7 +7,8 @@ use model::{
     api::{TaskState, TaskStatus},
     intent::{JobProgress, Placed},
 };
-use netd_rpc::task_reports::{PastTasks, follows, unix_s};
+use netd_rpc::task_reports::{PastTasks, follows};
+use netd_util::clock::unix_secs;
 
 use crate::task_history_file::History;
 
@@ -100,7 +101,7 @@ impl LocalTasks {
         }
         status.message = status.message.chars().take(MAX_MESSAGE_LENGTH).collect();
         // Prefer the runner's timestamp, which survives a restart of netd.
-        status.at = match (status.at, unix_s()) {
+        status.at = match (status.at, unix_secs()) {
             (0, now) => now,
             (reported, now) => reported.min(now),
         };
@@ -262,7 +263,7 @@ mod tests {
         assert_eq!(at(&tasks), 1000, "the same state");
         let mut tasks = LocalTasks::default();
         tasks.record(&id, reported(u64::MAX), 5).unwrap();
-        assert!(at(&tasks) <= unix_s(), "not in the future");
+        assert!(at(&tasks) <= unix_secs(), "not in the future");
     }
 
     #[test]

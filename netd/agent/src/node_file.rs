@@ -2,13 +2,10 @@
 //!
 //! An older netd would rebuild the plain tunnel. It cannot start without this file, and cannot read one with the record.
 
-use std::{
-    io,
-    path::Path,
-    sync::{Mutex, PoisonError},
-};
+use std::{io, path::Path, sync::Mutex};
 
 use model::encryption::EncryptionPhase;
+use netd_util::IgnorePoison;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 
@@ -63,7 +60,7 @@ pub(crate) fn address<T: DeserializeOwned>(state_dir: &Path) -> io::Result<T> {
 }
 
 pub(crate) fn save_address(state_dir: &Path, address: &impl Serialize) -> io::Result<()> {
-    let _turn = WRITING.lock().unwrap_or_else(PoisonError::into_inner);
+    let _turn = WRITING.lock().ignore_poison();
     let file = NodeFile {
         address: serde_json::to_value(address)?,
         encryption: encryption(state_dir),
@@ -81,7 +78,7 @@ pub fn encryption(state_dir: &Path) -> Option<EncryptionRecord> {
 }
 
 pub fn save_encryption(state_dir: &Path, record: Option<EncryptionRecord>) -> io::Result<()> {
-    let _turn = WRITING.lock().unwrap_or_else(PoisonError::into_inner);
+    let _turn = WRITING.lock().ignore_poison();
     let mut file = NodeFile::read(state_dir)?;
     file.encryption = record;
     file.write(state_dir)

@@ -8,11 +8,12 @@ use std::{
     collections::BTreeMap,
     fs, io,
     path::{Path, PathBuf},
-    sync::{Mutex, PoisonError},
+    sync::Mutex,
 };
 
 use model::{Intent, Name, Release, data_sharing, format};
 use netd_config::failures;
+use netd_util::IgnorePoison;
 
 /// In the state folder.
 pub const FILE: &str = "older-sharers.json";
@@ -53,7 +54,7 @@ impl OlderSharers {
 
     /// Returns the list. Takes and stores it first if this is the first intent of a cluster in an older format.
     pub(crate) fn services(&self, intent: &Intent) -> Services {
-        let mut list = self.list.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut list = self.list.lock().ignore_poison();
 
         let is_older_cluster = intent.revision > 0 && format::of(intent) < Release(0, 5);
         if matches!(*list, List::NotTaken) && is_older_cluster {
@@ -75,7 +76,7 @@ impl OlderSharers {
     }
 
     pub(crate) fn problem(&self) -> Option<String> {
-        let list = self.list.lock().unwrap_or_else(PoisonError::into_inner);
+        let list = self.list.lock().ignore_poison();
         let List::Unreadable(error) = &*list else {
             return None;
         };

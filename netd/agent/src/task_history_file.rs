@@ -10,7 +10,7 @@ use model::{
     EndpointId,
     api::{TaskState, TaskStatus},
 };
-use netd_rpc::task_reports::unix_s;
+use netd_util::clock::unix_secs;
 use serde::{Deserialize, Serialize};
 
 /// In the state folder.
@@ -58,7 +58,7 @@ pub(crate) fn interrupted(status: TaskStatus) -> TaskStatus {
         message: "its node restarted".to_owned(),
         pid: None,
         health: None,
-        at: unix_s(),
+        at: unix_secs(),
         ..status
     }
 }

@@ -4,11 +4,13 @@ use std::{
     collections::BTreeMap,
     fmt::Display,
     sync::{
-        Mutex, MutexGuard, PoisonError,
+        Mutex, MutexGuard,
         atomic::{AtomicUsize, Ordering},
     },
     time::{Duration, Instant},
 };
+
+use netd_util::IgnorePoison;
 
 /// A failure is shown until its work succeeds, or for so long if nothing tries again.
 const SHOWN: Duration = Duration::from_secs(300);
@@ -31,7 +33,7 @@ fn register() -> MutexGuard<'static, Register> {
         failures: BTreeMap::new(),
         writes: Vec::new(),
     });
-    REGISTER.lock().unwrap_or_else(PoisonError::into_inner)
+    REGISTER.lock().ignore_poison()
 }
 
 /// Records the result of some work, and logs a new failure. `work` completes the words "cannot ...".

@@ -13,6 +13,7 @@ use std::{
 
 use model::ids::NodeId;
 use netd_config::write_atomic;
+use netd_util::IgnorePoison;
 use ring::{
     aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey},
     digest::{SHA256, digest},
@@ -214,11 +215,11 @@ impl Vault {
 
     fn lock(&self) -> MutexGuard<'_, VaultState> {
         // No code panics while it holds the lock.
-        self.state.lock().unwrap_or_else(|e| e.into_inner())
+        self.state.lock().ignore_poison()
     }
 
     fn change(&self) -> MutexGuard<'_, ()> {
-        self.change.lock().unwrap_or_else(|e| e.into_inner())
+        self.change.lock().ignore_poison()
     }
 
     /// The node's identity, if the vault is locked.

@@ -1,13 +1,14 @@
 //! Work that runs for as long as this node leads.
 
 use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
     time::Duration,
 };
 
 use model::intent::Role;
 use netd_lifecycle::{ClusterMember, Daemon};
 use netd_manager::{Leader, Manager};
+use netd_util::IgnorePoison;
 use tokio::time::sleep;
 
 /// Pause while a manager starts or stops, and before work that has failed begins again.
@@ -64,11 +65,11 @@ pub(crate) struct Board<T>(Mutex<T>);
 
 impl<T: Default + Send + 'static> Board<T> {
     pub(crate) fn of(c: &ClusterMember) -> Arc<Board<T>> {
-        let mut state = c.api_state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = c.api_state.lock().ignore_poison();
         state.get_or_insert_default::<Arc<Board<T>>>().clone()
     }
 
     pub(crate) fn lock(&self) -> MutexGuard<'_, T> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().ignore_poison()
     }
 }

@@ -11,6 +11,7 @@ use cluster::state::Command;
 use model::{ApiError, NodeId, api::NodeHealth, intent::Role};
 use netd_agent::address::NodeAddress;
 use netd_rpc::NodeAddresses;
+use netd_util::IgnorePoison;
 
 use crate::{
     discover::{self, DiscoverContext},
@@ -31,7 +32,7 @@ async fn discover_addresses(source: &str, context: &DiscoverContext, port: u16) 
 impl ClusterMember {
     pub(crate) fn addressing(&self) -> MutexGuard<'_, NodeAddress> {
         // A panic under the lock would leave the value consistent.
-        self.addressing.lock().unwrap_or_else(|e| e.into_inner())
+        self.addressing.lock().ignore_poison()
     }
 
     /// Recomputes and publishes this node's addresses whenever the host's addresses or the tunnels' family change.

@@ -6,11 +6,12 @@ use std::{
     io::{self, ErrorKind, Write},
     os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt},
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
     time::Duration,
 };
 
 use netd_config::Config;
+use netd_util::IgnorePoison;
 use serde::Serialize;
 use tokio::sync::{mpsc, oneshot};
 
@@ -51,7 +52,7 @@ struct Losses(Mutex<BTreeMap<AuditFile, (u64, String)>>);
 
 impl Losses {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<AuditFile, (u64, String)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().ignore_poison()
     }
 
     fn add(&self, file: AuditFile, count: u64, cause: String) {

@@ -15,6 +15,7 @@ use std::{
 use model::{Intent, intent::IntentDelta};
 use netd_manager::Manager;
 use netd_sync::watch;
+use netd_util::IgnorePoison;
 
 /// The snapshot.
 pub(crate) const SNAPSHOT: &str = "intent.json";
@@ -119,7 +120,7 @@ pub(crate) async fn keep_intent_saved(
             let disk = disk.clone();
             let done = tokio::task::spawn_blocking(move || {
                 // After a panic, the next write is a full one.
-                disk.lock().unwrap_or_else(|e| e.into_inner()).write(&now)
+                disk.lock().ignore_poison().write(&now)
             });
             if let Ok(Err(e)) = done.await {
                 tracing::warn!("cannot save the last view: {e}");

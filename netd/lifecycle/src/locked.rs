@@ -21,6 +21,7 @@ use netd_config::Config;
 use netd_identity::LockedNode;
 use netd_rpc::NodeAddresses;
 use netd_sync::watch;
+use netd_util::IgnorePoison;
 use tokio::task::JoinSet;
 
 use crate::intent_file;
@@ -96,7 +97,7 @@ impl LockedManager {
                 loop {
                     let views = {
                         let status = reconciled.borrow().clone();
-                        let endpoints = endpoints.lock().unwrap_or_else(|e| e.into_inner());
+                        let endpoints = endpoints.lock().ignore_poison();
                         name_table::served_namespaces(
                             endpoints.all(),
                             &netd_agent::endpoints::Scope::All,

@@ -8,6 +8,7 @@ use std::{
 
 use model::{ApiError, Code, api::ClusterUnlock};
 use netd_identity::{Credentials, IdentityError, LockedNode, UnlockKey};
+use netd_util::IgnorePoison;
 
 use crate::{Daemon, locked::LockedManager, member::ClusterMember};
 
@@ -42,7 +43,7 @@ impl Daemon {
                     .about("node", "self"),
             );
         }
-        let limiter = || self.unlock_limiter.lock().unwrap_or_else(|e| e.into_inner());
+        let limiter = || self.unlock_limiter.lock().ignore_poison();
         if !limiter().open(Instant::now(), LOCAL_CLIENT) {
             return Err(ApiError::new(
                 Code::Unavailable,

@@ -7,6 +7,7 @@ use cluster::{
     state::Command,
 };
 use model::{ApiError, NodeId, Vni};
+use netd_util::clock::unix_secs;
 use tokio::sync::MutexGuard;
 
 use crate::{AGAIN, Manager};
@@ -81,7 +82,7 @@ impl Manager {
                 .map(|node| (node.id, node.applied))
                 .collect(),
         };
-        let unix_ms = netd_rpc::task_reports::unix_s() * 1000;
+        let unix_ms = unix_secs() * 1000;
         self.store.with(|state| {
             state
                 .vip_in_the_way(command, unix_ms)

@@ -3,7 +3,7 @@
 //! The leader checks before it proposes. `State::apply` cannot, because the entries of existing logs must keep their outcome.
 
 use std::sync::{
-    Arc, Mutex, PoisonError,
+    Arc, Mutex,
     atomic::{AtomicUsize, Ordering},
 };
 
@@ -12,6 +12,7 @@ use model::{
     Annotations, ApiError, Code, Intent, ServiceSpec,
     intent::{ObjectRecord, Service},
 };
+use netd_util::IgnorePoison;
 
 /// In bytes of JSON. A node gets the whole intent in one message, and a service in an update is in it three times.
 const LIMIT: usize = netd_rpc::MAX_DOWN / 4;
@@ -53,7 +54,7 @@ impl AnnotationQuota {
         if bytes == 0 {
             return Ok(None);
         }
-        let mut stored = self.stored.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut stored = self.stored.lock().ignore_poison();
         // In this order, a command that ends meanwhile is in at least one of the two.
         let taken = self.reserved.load(Ordering::SeqCst) + stored.count(newest());
         if taken + bytes > LIMIT {

@@ -6,6 +6,7 @@ use cluster::state::{InitCluster, NewNode, Secret, wall_clock};
 use ipnet::{IpNet, Ipv6Net};
 use model::{ApiError, ClusterSettings, NetworkSpec, NodeId, intent::Role};
 use netd_identity::{ClusterSecrets, Credentials, Csr, NodeKey, Subject, UnlockKey};
+use netd_util::clock::unix_ms;
 
 pub struct FirstCommand {
     /// The first entry of the log.
@@ -66,7 +67,7 @@ pub fn found(
             .to_map()?
             .into_iter()
             .filter_map(|(k, v)| Some((k, Secret(v?))))
-            .chain([wall_clock(crate::wall_clock::unix_ms())])
+            .chain([wall_clock(unix_ms())])
             .collect(),
     };
     let unlock = secrets.unlock;

@@ -14,7 +14,8 @@ use model::{
     api::{TaskState, TaskStatus, TaskView},
     intent::SlotSet,
 };
-use netd_rpc::task_reports::{PastTasks, unix_s};
+use netd_rpc::task_reports::PastTasks;
+use netd_util::clock::unix_secs;
 
 /// Maximum task ends synthesised for one placement change.
 const MADE: usize = 10_000;
@@ -118,7 +119,7 @@ impl ClusterTasks {
             hostname: host(&intent).or_else(|| host(before)).unwrap_or_default(),
             status: TaskStatus {
                 message,
-                at: unix_s(),
+                at: unix_secs(),
                 ..TaskStatus::of(state)
             },
             made: true,
@@ -277,7 +278,7 @@ impl ClusterTasks {
                     let id = EndpointId::task(name, slot);
                     let told = reported(*node, &id);
                     let mut status = told.unwrap_or_else(|| TaskStatus {
-                        at: unix_s().saturating_sub(placed_s.as_secs()),
+                        at: unix_secs().saturating_sub(placed_s.as_secs()),
                         ..TaskStatus::of(TaskState::Assigned)
                     });
                     if status.exhausted
@@ -380,7 +381,7 @@ fn shown(name: &Name, slot: u32, node: NodeId, hostname: &str, s: &TaskStatus, d
         state: s.state,
         since_s: match s.at {
             0 => 0,
-            at => unix_s().saturating_sub(at),
+            at => unix_secs().saturating_sub(at),
         },
         message: s.message.clone(),
         addresses: Vec::new(),
@@ -489,7 +490,7 @@ mod tests {
         assert_eq!(told(&b, &reported), [(2, true, Assigned, 0), (1, false, Orphaned, 0)]);
         // The node was only presumed lost, and reports the real end.
         let past = |s: TaskStatus| PastTasks::from([("web.1".parse().unwrap(), vec![s])]);
-        b.ended(NodeId(1), &past(status(Shutdown, 0, unix_s() + 1)));
+        b.ended(NodeId(1), &past(status(Shutdown, 0, unix_secs() + 1)));
         assert_eq!(told(&b, &reported), [(2, true, Assigned, 0), (1, false, Shutdown, 0)]);
         b.place(
             &Arc::new(Intent {

@@ -6,6 +6,7 @@ use std::{
 };
 
 use model::ApiError;
+use netd_util::IgnorePoison;
 
 /// A problem for each step. A step's name completes "the leader cannot".
 #[derive(Default)]
@@ -25,6 +26,6 @@ impl FailedSteps {
     }
 
     pub(crate) fn problems(&self) -> MutexGuard<'_, BTreeMap<&'static str, String>> {
-        self.0.lock().unwrap_or_else(|e| e.into_inner())
+        self.0.lock().ignore_poison()
     }
 }

@@ -19,6 +19,7 @@ use model::{
     intent::{Intent, Role},
 };
 use netd_identity::{ClusterSecrets, IdentityError, Root, UnlockKey, Vault};
+use netd_util::IgnorePoison;
 use netd_watchdog::with_keepalive;
 
 use crate::{Manager, store::Store};
@@ -47,7 +48,7 @@ pub(crate) struct LastRead(Mutex<Option<(u64, Arc<ClusterSecrets>)>>);
 impl LastRead {
     /// Returns the secrets, decoding them only if they have changed.
     pub(crate) fn now(&self, store: &Store) -> Result<Arc<ClusterSecrets>, ApiError> {
-        let mut last = self.0.lock().unwrap_or_else(|e| e.into_inner());
+        let mut last = self.0.lock().ignore_poison();
         let read = store.with(|s: &State| match &*last {
             Some((at, secrets)) if *at == s.secrets_at() => Ok((*at, secrets.clone())),
             _ => ClusterSecrets::from_map(|name| s.secret(name)).map(|new| (s.secrets_at(), Arc::new(new))),

@@ -24,6 +24,7 @@ use model::{ApiError, Code, Intent, NodeId};
 use netd_identity::{IdentityError, PeerId, Tls, admit_manager};
 use netd_rpc::{CHANGE_TIMEOUT, HANDSHAKE, MAX_DOWN, frame, message::ToManager};
 use netd_sync::watch;
+use netd_util::IgnorePoison;
 use netd_watchdog::with_keepalive;
 use tokio::{net::TcpStream, time::timeout};
 use tower::ServiceExt;
@@ -81,7 +82,7 @@ impl LeaderClient {
     }
 
     fn idle(&self) -> MutexGuard<'_, BTreeMap<SocketAddr, Vec<Sender>>> {
-        self.idle.lock().unwrap_or_else(|e| e.into_inner())
+        self.idle.lock().ignore_poison()
     }
 
     /// Drops the connections after this node's address changed.

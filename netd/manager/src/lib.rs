@@ -72,6 +72,7 @@ use netd_rpc::{
     message::{NodeAnswer, NodeQuery},
 };
 use netd_sync::watch;
+use netd_util::IgnorePoison;
 use netd_watchdog::{watch_controller, watch_task};
 use raft_transport::RaftTransportConfig;
 use store::{ProposeError, Store};
@@ -233,7 +234,7 @@ impl Manager {
     }
 
     fn running(&self) -> MutexGuard<'_, JoinSet<()>> {
-        self.running.lock().unwrap_or_else(|e| e.into_inner())
+        self.running.lock().ignore_poison()
     }
 
     /// Closes the port, the streams and the log.

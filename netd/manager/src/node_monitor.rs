@@ -16,6 +16,7 @@ use cluster::{
     view,
 };
 use model::{ApiError, Code, Intent, NodeId, intent::Machine};
+use netd_util::IgnorePoison;
 
 use crate::{
     Manager, cluster_tasks::ClusterTasks, dispatcher::Leader, jobs, placement_log, raft_transport, removed_networks,
@@ -218,9 +219,7 @@ impl Manager {
 
     pub(crate) fn with_board<T>(&self, f: impl FnOnce(&mut ClusterTasks) -> T) -> T {
         // A panic under the lock would leave the board consistent.
-        netd_sync::without_reentry("the task board", || {
-            f(&mut self.board.lock().unwrap_or_else(|e| e.into_inner()))
-        })
+        netd_sync::without_reentry("the task board", || f(&mut self.board.lock().ignore_poison()))
     }
 }
 

@@ -17,6 +17,7 @@ use netd_rpc::{
     IntentWatch,
     message::{NodeAnswer, NodeQuery},
 };
+use netd_util::IgnorePoison;
 
 use crate::{ASK, Manager, store::ProposeError};
 
@@ -69,7 +70,7 @@ impl Manager {
     }
 
     fn members(&self) -> MutexGuard<'_, Members> {
-        self.members.lock().unwrap_or_else(|e| e.into_inner())
+        self.members.lock().ignore_poison()
     }
 
     /// Promotes a node in the log, which assigns its Raft id. Membership follows in the background. Returns the

@@ -7,9 +7,10 @@ use std::{
     cell::Cell,
     collections::{BTreeMap, btree_map::Entry},
     ops::RangeInclusive,
-    sync::{Mutex, MutexGuard, PoisonError, atomic::AtomicU64},
+    sync::{Mutex, MutexGuard, atomic::AtomicU64},
 };
 
+use netd_util::IgnorePoison;
 use ring::digest::{SHA256, digest};
 
 tokio::task_local! {
@@ -100,7 +101,7 @@ impl OpenRequests {
     }
 
     fn handlers(&self) -> MutexGuard<'_, BTreeMap<u128, (u128, usize)>> {
-        self.handlers.lock().unwrap_or_else(PoisonError::into_inner)
+        self.handlers.lock().ignore_poison()
     }
 }
 

@@ -19,6 +19,7 @@ use model::{
     intent::{PortKey, Service},
     spec::Condition,
 };
+use netd_util::IgnorePoison;
 use netd_watchdog::with_keepalive;
 use tokio::time::sleep_until;
 
@@ -170,7 +171,7 @@ pub(crate) struct StuckServices(Mutex<BTreeMap<Name, String>>);
 
 impl StuckServices {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<Name, String>> {
-        self.0.lock().unwrap_or_else(|e| e.into_inner())
+        self.0.lock().ignore_poison()
     }
 
     /// Records the result of a step.

@@ -6,6 +6,7 @@ use model::{
     EndpointId, Intent, Name,
     api::{TaskState, TaskStatus},
 };
+use netd_util::text::and_more_in_parens;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster_tasks::ReportedTasks;
@@ -24,10 +25,7 @@ impl TaskTrouble {
     /// The reason, for display.
     pub fn reason(&self) -> Option<String> {
         let first = self.failing.as_ref()?;
-        Some(match self.more {
-            0 => first.clone(),
-            n => format!("{first} (and {n} more)"),
-        })
+        Some(and_more_in_parens(first, self.more as usize))
     }
 }
 

@@ -2,12 +2,10 @@
 //!
 //! Log time runs evenly within a term. So one entry a term is enough, and another if the clock is set.
 
-use std::{
-    sync::PoisonError,
-    time::{Instant, SystemTime, UNIX_EPOCH},
-};
+use std::time::Instant;
 
 use cluster::state::{Applied, Command, wall_clock};
+use netd_util::{IgnorePoison, clock::unix_ms};
 
 use crate::{Manager, store::ProposeError};
 
@@ -29,11 +27,6 @@ impl ClockReading {
     }
 }
 
-pub(crate) fn unix_ms() -> u64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
-}
-
 impl Manager {
     /// Proposes a command to this manager's own log, after the time if the command needs it.
     pub async fn propose_here(&self, request: u128, command: Command) -> Result<(u64, Applied), ProposeError> {
@@ -49,7 +42,7 @@ impl Manager {
     }
 
     async fn write_clock(&self) -> Result<(), ProposeError> {
-        let written = || self.wall_clock.lock().unwrap_or_else(PoisonError::into_inner);
+        let written = || self.wall_clock.lock().ignore_poison();
         let term = self.store.watch_status().borrow().term;
         let now = ClockReading {
             term,

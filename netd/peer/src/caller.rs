@@ -4,7 +4,7 @@ use std::{
     collections::BTreeMap,
     io,
     os::fd::AsFd,
-    sync::{Mutex, PoisonError},
+    sync::Mutex,
     time::{Duration, Instant},
 };
 
@@ -14,6 +14,7 @@ use futures_util::{
     future::{BoxFuture, Shared},
 };
 use model::{NodeId, api::CallerRole};
+use netd_util::IgnorePoison;
 use nix::unistd::{User, geteuid};
 use serde::{Deserialize, Serialize};
 use tokio::net::UnixStream;
@@ -109,7 +110,7 @@ impl Caller {
 
 pub async fn user_name(uid: Option<u32>) -> Option<String> {
     static NAMES: Mutex<UserNames> = Mutex::new(UserNames(BTreeMap::new()));
-    let lookup = NAMES.lock().unwrap_or_else(PoisonError::into_inner).get(uid?);
+    let lookup = NAMES.lock().ignore_poison().get(uid?);
     lookup.await
 }
 

@@ -1,9 +1,6 @@
 //! Task states and log lines, as nodes report them to managers.
 
-use std::{
-    collections::BTreeMap,
-    time::{SystemTime, UNIX_EPOCH},
-};
+use std::collections::BTreeMap;
 
 use model::{
     EndpointId,
@@ -50,12 +47,4 @@ pub fn follows(before: &TaskStatus, next: &TaskStatus) -> bool {
     let begins = before.state.is_end() && next.state < TaskState::Running;
     let resumes = (before.state, next.state) == (TaskState::Shutdown, TaskState::Running);
     !same || begins || resumes || before.state == next.state || before.state.may_become(next.state)
-}
-
-/// Seconds since 1970.
-pub fn unix_s() -> u64 {
-    SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .unwrap_or_default()
-        .as_secs()
 }

@@ -2,9 +2,10 @@
 
 use std::{
     io::{self, IsTerminal},
-    sync::{Mutex, OnceLock, PoisonError},
+    sync::{Mutex, OnceLock},
 };
 
+use netd_util::IgnorePoison;
 use tracing_subscriber::{
     EnvFilter, Layer, Registry, filter::ParseError, fmt, layer::SubscriberExt, reload, util::SubscriberInitExt,
 };
@@ -59,13 +60,13 @@ pub fn adjustable(level: &str, parse: ParseLevel) -> Result<reload::Layer<EnvFil
 pub fn level() -> String {
     ADJUSTABLE
         .get()
-        .map(|log| log.level.lock().unwrap_or_else(PoisonError::into_inner).clone())
+        .map(|log| log.level.lock().ignore_poison().clone())
         .unwrap_or_default()
 }
 
 pub fn set_level(level: &str) -> Result<(), Box<dyn std::error::Error>> {
     let log = ADJUSTABLE.get().ok_or("this program's level is fixed")?;
-    let mut current = log.level.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut current = log.level.lock().ignore_poison();
     log.handle.reload((log.parse)(level)?)?;
     level.clone_into(&mut current);
     Ok(())

@@ -12,9 +12,10 @@
 use std::{
     fmt,
     ops::Deref,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
 };
 
+use netd_util::IgnorePoison;
 use tokio::sync::watch as tokio_watch;
 pub use tokio::sync::watch::error;
 
@@ -86,7 +87,7 @@ impl<T> Sender<T> {
     #[track_caller]
     fn as_only_writer<R>(&self, write: impl FnOnce() -> R) -> R {
         without_reentry("a watch channel's update", || {
-            let _writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
+            let _writer = self.writer.lock().ignore_poison();
             write()
         })
     }

@@ -212,7 +212,7 @@ fn it_invents_no_history() {
         n1.start_netd()?;
         let end = TaskStatus {
             message: "invented".to_owned(),
-            at: netd_rpc::task_reports::unix_s(),
+            at: std::time::UNIX_EPOCH.elapsed().unwrap().as_secs(),
             ..TaskStatus::of(TaskState::Failed)
         };
         let report = NodeReport {

@@ -2,12 +2,13 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
 };
 
 use model::api::{FileInfo, FileKind, Payload};
 use netd_client::Client;
 use netd_swarm::{Error, Result, file};
+use netd_util::IgnorePoison;
 
 use crate::mirror::Mirror;
 
@@ -20,7 +21,7 @@ pub(crate) struct ConfigContents(Arc<Mutex<BTreeMap<Key, Arc<Payload>>>>);
 
 impl ConfigContents {
     pub(crate) async fn get(&self, netd: &Client, mirror: &Mirror, config: &FileInfo) -> Result<Arc<Payload>> {
-        let known = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = || self.0.lock().ignore_poison();
         let key = (config.name.clone(), config.meta.id.clone());
         if let Some(data) = known().get(&key) {
             return Ok(data.clone());

@@ -2,11 +2,12 @@
 
 use std::{
     collections::VecDeque,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
 };
 
 use model::api::NodeInfo;
 use netd_swarm::node;
+use netd_util::IgnorePoison;
 
 use crate::mirror::{Cluster, Kind};
 
@@ -41,6 +42,6 @@ impl DepartedNodes {
     }
 
     fn lock(&self) -> MutexGuard<'_, VecDeque<NodeInfo>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().ignore_poison()
     }
 }

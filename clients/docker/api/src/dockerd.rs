@@ -3,12 +3,13 @@
 use std::{
     ops::RangeInclusive,
     path::Path,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     time::{Duration, Instant},
 };
 
 use kernel::socket_activation::SocketActivation;
 use netd_swarm::{Error, Result};
+use netd_util::IgnorePoison;
 use serde_json::Value;
 use tokio::{net::UnixStream, time::timeout};
 
@@ -73,7 +74,7 @@ impl Dockerd {
 
     /// Never waits: an old value is renewed in the background. `None` until dockerd answers, also after a failure.
     pub(crate) fn known_versions(&self) -> Option<Versions> {
-        let mut known = self.versions.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.versions.lock().ignore_poison();
         if known.asked.is_none_or(|at| at.elapsed() > VERSIONS_MAX_AGE) {
             known.asked = Some(Instant::now());
             let dockerd = self.clone();
@@ -91,7 +92,7 @@ impl Dockerd {
     }
 
     fn remember(&self, versions: Option<Versions>) {
-        self.versions.lock().unwrap_or_else(PoisonError::into_inner).last = versions;
+        self.versions.lock().ignore_poison().last = versions;
     }
 
     async fn call(&self, request: Request) -> Result<Value> {
@@ -116,7 +117,7 @@ impl Dockerd {
             )
         })?;
         let newest = response.headers.get("Api-Version").and_then(Version::parse);
-        let mut known = self.versions.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.versions.lock().ignore_poison();
         known
             .last
             .take_if(|last| newest.is_some_and(|newest| newest != *last.end()));

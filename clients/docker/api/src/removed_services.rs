@@ -2,11 +2,12 @@
 
 use std::{
     collections::BTreeSet,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
 };
 
 use model::api::{NodeHealth, ServiceInfo};
 use netd_swarm::{Filters, Result, task::RemovedService};
+use netd_util::IgnorePoison;
 use serde_json::Value;
 
 use crate::mirror::Cluster;
@@ -31,7 +32,7 @@ impl RemovedServices {
 
     /// A task has stopped when its endpoint is gone, or belongs to the task of a new service.
     fn stopping(&self, cluster: &Cluster) -> MutexGuard<'_, Vec<RemovedService>> {
-        let mut services = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut services = self.0.lock().ignore_poison();
         if services.is_empty() {
             return services;
         }

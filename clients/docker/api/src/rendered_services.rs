@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
 };
 
 use model::{
@@ -10,6 +10,7 @@ use model::{
     api::{FileKind, ServiceInfo},
 };
 use netd_swarm::{network, service};
+use netd_util::IgnorePoison;
 use serde_json::Value;
 
 use crate::mirror::{Cluster, Mirror};
@@ -42,7 +43,7 @@ impl RenderedServices {
     /// Calls `read` with the mirror's newest version and its texts.
     pub(crate) fn with<T>(&self, mirror: &Mirror, read: impl FnOnce(&Cluster, &mut Texts) -> T) -> T {
         netd_sync::without_reentry("the rendered services", || {
-            let mut texts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut texts = self.0.lock().ignore_poison();
             let cluster = mirror.last();
             texts.advance(cluster.clone());
             read(&cluster, &mut texts)

@@ -8,7 +8,7 @@
 
 use std::{
     collections::{BTreeSet, VecDeque},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
 };
 
 use model::Name;
@@ -17,6 +17,7 @@ use netd_swarm::{
     Filters, json,
     service::{self, Deployment},
 };
+use netd_util::IgnorePoison;
 use serde_json::Value;
 
 use crate::mirror::Cluster;
@@ -104,7 +105,7 @@ impl StackDeployments {
     }
 
     fn lock(&self) -> MutexGuard<'_, VecDeque<Progress>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().ignore_poison()
     }
 }
 

@@ -2,12 +2,13 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
 };
 
 use bytes::Bytes;
 use model::NodeId;
 use netd_swarm::{Filters, Result};
+use netd_util::IgnorePoison;
 
 use crate::{
     mirror::{Cluster, Mirror},
@@ -34,7 +35,7 @@ struct List {
 impl TaskLists {
     /// `filters` must name `service` alone, and no node.
     pub(crate) fn get(&self, mirror: &Mirror, service: &str, filters: &Filters) -> Result<Bytes> {
-        let mut lists = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut lists = self.0.lock().ignore_poison();
         lists.advance(mirror.last());
         lists.get(service, filters)
     }

@@ -6,12 +6,13 @@ use std::{
     io,
     net::Ipv4Addr,
     path::{Path, PathBuf},
-    sync::{Mutex, PoisonError},
+    sync::Mutex,
     time::{Duration, SystemTime},
 };
 
 use anyhow::Context;
 use model::{ApiError, Code, Name, api::Reservation, row::Aliases};
+use netd_util::IgnorePoison;
 use serde::{Deserialize, Serialize};
 
 /// Begins the ids of the driver's endpoints in netd.
@@ -101,7 +102,7 @@ impl Store {
     }
 
     pub(crate) fn read<T>(&self, look: impl FnOnce(&State) -> T) -> T {
-        look(&self.state.lock().unwrap_or_else(PoisonError::into_inner))
+        look(&self.state.lock().ignore_poison())
     }
 
     pub(crate) fn endpoint(&self, id: &str) -> Option<Endpoint> {
@@ -110,7 +111,7 @@ impl Store {
 
     /// The change stays in memory even if the write fails, so that removals work on a full disk.
     pub(crate) fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> Result<T, ApiError> {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock().ignore_poison();
         let result = change(&mut state);
         self.save(&state).map(|()| result).map_err(|e| {
             let file = self.file.display();

@@ -1,15 +1,13 @@
 //! The body of a request or a response.
 
-use std::{
-    io,
-    sync::{Mutex, PoisonError},
-};
+use std::{io, sync::Mutex};
 
 use bytes::{Bytes, BytesMut};
 use futures_util::{
     Stream, StreamExt, TryStreamExt,
     stream::{self, BoxStream},
 };
+use netd_util::IgnorePoison;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use crate::head::{Headers, too_large};
@@ -37,7 +35,7 @@ pub enum Body {
 }
 
 pub(crate) fn unlocked<T>(mutex: Mutex<T>) -> T {
-    mutex.into_inner().unwrap_or_else(PoisonError::into_inner)
+    mutex.into_inner().ignore_poison()
 }
 
 impl Default for Body {

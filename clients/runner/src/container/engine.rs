@@ -6,7 +6,7 @@ use std::{
     hash::{BuildHasher, RandomState},
     io,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    sync::{Arc, Mutex, MutexGuard, Weak},
     time::Duration,
 };
 
@@ -16,6 +16,7 @@ use model::{
 };
 use netd_client::Client;
 use netd_sync::watch;
+use netd_util::IgnorePoison;
 use tokio::{
     sync::{Notify, Semaphore},
     time::Instant,
@@ -153,7 +154,7 @@ impl Engine {
     }
 
     pub(super) fn state(&self) -> MutexGuard<'_, EngineState> {
-        self.shared.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.shared.state.lock().ignore_poison()
     }
 
     /// The folder of a container's files.

@@ -13,6 +13,7 @@ use model::{
     api::{Done, VolumeAction, VolumeFacts, archive_frame},
     spec::MountKind,
 };
+use netd_util::IgnorePoison;
 use serde_json::{Value, json};
 use tokio::{
     io::{AsyncBufRead, AsyncWrite, AsyncWriteExt, BufReader},
@@ -31,7 +32,7 @@ struct Lock(String);
 
 impl Drop for Lock {
     fn drop(&mut self) {
-        LOCKED.lock().unwrap_or_else(|e| e.into_inner()).remove(&self.0);
+        LOCKED.lock().ignore_poison().remove(&self.0);
     }
 }
 
@@ -175,10 +176,7 @@ impl Volume {
     }
 
     fn lock(&self) -> Result<Lock, ApiError> {
-        let is_new = LOCKED
-            .lock()
-            .unwrap_or_else(|e| e.into_inner())
-            .insert(self.name.clone());
+        let is_new = LOCKED.lock().ignore_poison().insert(self.name.clone());
         is_new
             .then(|| Lock(self.name.clone()))
             .ok_or_else(|| self.in_use("an earlier move or removal"))

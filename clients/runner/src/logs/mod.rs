@@ -18,6 +18,7 @@ use std::{
 
 use anyhow::Context as _;
 use model::{EndpointId, stamps};
+use netd_util::IgnorePoison;
 
 /// The log folder.
 #[derive(Debug, Clone)]
@@ -62,7 +63,7 @@ impl Logs {
 
     fn known(&self) -> MutexGuard<'_, Known> {
         // After a panic under the lock, the lengths would simply be read again.
-        self.0.known.lock().unwrap_or_else(|e| e.into_inner())
+        self.0.known.lock().ignore_poison()
     }
 
     /// Starts tracking the log of a new or adopted task.

@@ -9,12 +9,13 @@ use std::{
     io,
     path::PathBuf,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Mutex, MutexGuard,
         atomic::{AtomicUsize, Ordering::Relaxed},
     },
     time::{Duration, Instant},
 };
 
+use netd_util::IgnorePoison;
 use ring::rand::{SecureRandom, SystemRandom};
 use tokio::{
     sync::{OnceCell, Semaphore},
@@ -89,7 +90,7 @@ struct QueryMode {
 }
 
 fn lock<T>(m: &Mutex<T>) -> MutexGuard<'_, T> {
-    m.lock().unwrap_or_else(PoisonError::into_inner)
+    m.lock().ignore_poison()
 }
 
 /// One client's wait for a shared query. The query is removed once it is answered or its last waiter is gone, even by

@@ -10,6 +10,7 @@ use dns::NameTable;
 use model::Vni;
 use netd_config::Config;
 use netd_sync::watch;
+use netd_util::IgnorePoison;
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::kernel_names::{KernelNames, Namespaces};
@@ -50,7 +51,7 @@ impl KernelNamesDriver {
     ) -> Option<T> {
         let (names, report) = (self.names.clone(), self.report.clone());
         let run = move || {
-            let mut names = names.lock().unwrap_or_else(|e| e.into_inner());
+            let mut names = names.lock().ignore_poison();
             let result = f(&mut names);
             let (counter, problem) = (names.status().kernel_answers, names.problem());
             report.send_modify(|report| {

@@ -4,9 +4,11 @@ use std::{
     fs,
     os::unix::fs::MetadataExt,
     path::PathBuf,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     time::{Duration, Instant},
 };
+
+use netd_util::IgnorePoison;
 
 use super::resolv_conf::ResolvConf;
 
@@ -50,7 +52,7 @@ impl Resolvers {
 
     /// Returns the current configuration, or the last one if the file is unreadable.
     pub(super) fn get(&self, now: Instant) -> Arc<ResolvConf> {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock().ignore_poison();
         if state
             .checked_at
             .is_some_and(|at| now.saturating_duration_since(at) < CHECK_INTERVAL)

@@ -6,10 +6,11 @@ use std::{
     net::UdpSocket,
     os::fd::AsRawFd as _,
     panic::{AssertUnwindSafe, catch_unwind},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
 };
 
 use kernel::datagrams::{BATCH, DatagramBatch};
+use netd_util::IgnorePoison;
 use nix::{
     errno::Errno,
     sys::{
@@ -150,7 +151,7 @@ fn readable(socket: &UdpSocket) -> EpollEvent {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock().ignore_poison()
 }
 
 #[cfg(test)]

@@ -12,13 +12,14 @@ use kernel::{
     sockdiag::{self, ListeningPorts},
 };
 use model::EndpointId;
+use netd_util::IgnorePoison;
 
 use super::Endpoints;
 use crate::dns_address::ADDRESS;
 
 /// Stores each namespace's listening ports in its endpoints. Those of an unreadable namespace keep their last ports.
 pub async fn refresh(endpoints: &Mutex<Endpoints>) {
-    let table = || endpoints.lock().unwrap_or_else(|e| e.into_inner());
+    let table = || endpoints.lock().ignore_poison();
     let mut by_path: BTreeMap<PathBuf, Vec<EndpointId>> = BTreeMap::new();
     for (id, e) in table().all().iter().filter(|(_, e)| !e.ended) {
         by_path.entry(e.netns.clone()).or_default().push(id.clone());

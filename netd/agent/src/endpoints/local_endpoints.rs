@@ -7,6 +7,7 @@ use std::{
 
 use model::{ApiError, Code, EndpointId, Vni};
 use netd_sync::watch;
+use netd_util::IgnorePoison;
 
 use super::{Endpoint, Endpoints};
 
@@ -51,7 +52,7 @@ impl LocalEndpoints {
 
     /// The locks that somebody holds or waits for.
     fn asking_locks(&self) -> MutexGuard<'_, AskingLocks> {
-        let mut locks = self.asking.lock().unwrap_or_else(|e| e.into_inner());
+        let mut locks = self.asking.lock().ignore_poison();
         locks.retain(|_, lock| Arc::strong_count(lock) > 1);
         locks
     }
@@ -59,7 +60,7 @@ impl LocalEndpoints {
     /// Never held over an await.
     pub(crate) fn table(&self) -> MutexGuard<'_, Endpoints> {
         // A panic under the lock would leave the table consistent.
-        self.table.lock().unwrap_or_else(|e| e.into_inner())
+        self.table.lock().ignore_poison()
     }
 
     pub(crate) fn notify_changed(&self) {

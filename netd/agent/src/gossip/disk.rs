@@ -5,13 +5,14 @@ use std::{
     io::ErrorKind,
     os::unix::fs::{DirBuilderExt, FileExt},
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     time::SystemTime,
 };
 
 use cluster::gossip::{Counters, Reservation, SavedView};
 use netd_config::{failures, write_atomic};
 use netd_sync::watch;
+use netd_util::IgnorePoison;
 
 use super::GossipError;
 
@@ -155,7 +156,7 @@ impl GossipDisk {
 
     /// Deletes the view, because this node is giving up its identity.
     pub(super) fn delete_view(&self) {
-        *self.is_deleted.lock().unwrap_or_else(PoisonError::into_inner) = true;
+        *self.is_deleted.lock().ignore_poison() = true;
         let _ = fs::remove_file(self.dir.join(VIEW));
     }
 }
@@ -168,7 +169,7 @@ fn write_views(path: &Path, queue: &watch::Sender<ViewQueue>, is_deleted: &Mutex
             queue.is_writing = next.is_some();
         });
         let Some(view) = next else { return };
-        let is_deleted = is_deleted.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_deleted = is_deleted.lock().ignore_poison();
         if !*is_deleted {
             let written = encode_view(&view)
                 .map_err(std::io::Error::other)

@@ -48,6 +48,7 @@ use model::{
 };
 use netd_identity::{IdentityError, LockedNode, NodeKey, Tls, random};
 use netd_sync::watch;
+use netd_util::IgnorePoison;
 use tokio::{
     net::{TcpListener, TcpStream, UdpSocket},
     sync::{Notify, mpsc},
@@ -126,7 +127,7 @@ struct GossipShared {
 impl GossipShared {
     fn lock(&self) -> MutexGuard<'_, GossipNode> {
         // A panic under the lock would leave the tables consistent.
-        let wait = || self.core.lock().unwrap_or_else(|e| e.into_inner());
+        let wait = || self.core.lock().ignore_poison();
         long_work::run(self.long_steps.load(Ordering::Relaxed) > 0, wait)
     }
 
@@ -147,7 +148,7 @@ struct Tasks(Mutex<Vec<JoinHandle<()>>>);
 
 impl Tasks {
     fn abort_all(&self) -> Vec<JoinHandle<()>> {
-        let all = std::mem::take(&mut *self.0.lock().unwrap_or_else(|e| e.into_inner()));
+        let all = std::mem::take(&mut *self.0.lock().ignore_poison());
         for t in &all {
             t.abort();
         }

@@ -5,7 +5,7 @@ use std::{
     io,
     net::{IpAddr, SocketAddr, UdpSocket},
     sync::{
-        Mutex, MutexGuard, PoisonError,
+        Mutex, MutexGuard,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -21,6 +21,7 @@ use cluster::{
 use kernel::underlay::allow_fragments;
 use model::NodeId;
 use netd_identity::random;
+use netd_util::IgnorePoison;
 use netd_witness::wire::{self, Answer, Nonce};
 use serde::{Deserialize, Serialize};
 use tokio::{sync::oneshot, time::timeout};
@@ -80,7 +81,7 @@ pub(crate) struct TunnelEnd {
 
 /// A panic under any of these locks would leave the value consistent.
 pub(super) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock().ignore_poison()
 }
 
 /// The questions that wait for a datagram.

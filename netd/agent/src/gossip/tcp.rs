@@ -17,6 +17,7 @@ use cluster::{
 use model::ids::NodeId;
 use netd_identity::{IdentityError, PeerId, Tls, admit_node};
 use netd_rpc::{frame, node_stream};
+use netd_util::IgnorePoison;
 use tokio::{
     io::{AsyncRead, AsyncWrite, AsyncWriteExt},
     net::{TcpListener, TcpStream},
@@ -322,9 +323,7 @@ impl GossipShared {
             cert_generation: *self.tls.replaced().borrow(),
         };
         // A panic under the lock would leave the map consistent.
-        netd_sync::without_reentry("gossip's connections", || {
-            f(&mut self.pool.lock().unwrap_or_else(|e| e.into_inner()), now)
-        })
+        netd_sync::without_reentry("gossip's connections", || f(&mut self.pool.lock().ignore_poison(), now))
     }
 }
 

@@ -17,14 +17,12 @@ mod task_mirror;
 mod tests;
 mod writer;
 
-use std::{
-    sync::{Arc, PoisonError},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use model::{ApiError, api::FileKind};
 use netd_lifecycle::ClusterMember;
 use netd_sync::watch;
+use netd_util::IgnorePoison;
 use tokio::sync::{Mutex, Notify, OwnedMutexGuard};
 
 use self::{
@@ -212,7 +210,7 @@ impl Feeds {
                 writer,
             }
         };
-        let mut state = c.api_state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = c.api_state.lock().ignore_poison();
         state
             .get_or_insert_with(|| Feeds(Arc::new(Resource::ALL.map(feed))))
             .clone()

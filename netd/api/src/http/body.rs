@@ -3,7 +3,7 @@
 use std::{
     borrow::Cow,
     collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
 };
 
 use axum::{
@@ -11,6 +11,7 @@ use axum::{
     extract::{FromRequest, Request},
 };
 use model::Code;
+use netd_util::IgnorePoison;
 use schemars::{JsonSchema, generate::SchemaSettings};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -78,7 +79,7 @@ fn schema_of<T: JsonSchema>() -> Arc<Value> {
         let settings = SchemaSettings::draft2020_12().with(|s| s.inline_subschemas = true);
         Arc::new(settings.into_generator().into_root_schema_for::<T>().to_value())
     };
-    let mut made = MADE.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut made = MADE.lock().ignore_poison();
     made.entry(T::schema_id()).or_insert_with(make).clone()
 }
 

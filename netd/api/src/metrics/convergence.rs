@@ -1,11 +1,12 @@
 //! Times each revision from its arrival on this node until the kernel holds it.
 
 use std::{
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     time::Instant,
 };
 
 use netd_lifecycle::ClusterMember;
+use netd_util::IgnorePoison;
 
 use super::exposition::Exposition;
 
@@ -25,7 +26,7 @@ struct Histogram {
 
 impl ConvergenceTimes {
     pub(super) fn of(c: &ClusterMember) -> Self {
-        let mut state = c.api_state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = c.api_state.lock().ignore_poison();
         state.get_or_insert_default::<Self>().clone()
     }
 
@@ -42,7 +43,7 @@ impl ConvergenceTimes {
     }
 
     fn record(&self, seconds: f64) {
-        let mut histogram = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut histogram = self.0.lock().ignore_poison();
         for (bucket, bound) in histogram.buckets.iter_mut().zip(BOUNDS) {
             *bucket += u64::from(seconds <= bound);
         }
@@ -51,7 +52,7 @@ impl ConvergenceTimes {
     }
 
     pub(super) fn write(&self, out: &mut Exposition) {
-        let histogram = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let histogram = self.0.lock().ignore_poison();
         let help = "Time from the arrival of a revision until this node's kernel holds it.";
         out.family("netd_convergence_seconds", "histogram", help);
         for (bucket, bound) in histogram.buckets.iter().zip(BOUNDS) {

@@ -3,16 +3,14 @@
 //! The kernel's counters go with their backends. Prometheus would take a sum that falls for a reset, and show a burst.
 //! So this module adds up the increases between readings.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, PoisonError},
-};
+use std::{collections::BTreeMap, sync::Arc};
 
 use model::{
     Name,
     api::{FlowCounts, FlowKey, FlowRow},
 };
 use netd_lifecycle::ClusterMember;
+use netd_util::IgnorePoison;
 use tokio::sync::Mutex;
 
 use super::exposition::Exposition;
@@ -56,7 +54,7 @@ impl Ledger {
 
 impl TrafficTotals {
     pub(super) fn of(c: &ClusterMember) -> Self {
-        let mut state = c.api_state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = c.api_state.lock().ignore_poison();
         state.get_or_insert_default::<Self>().clone()
     }
 

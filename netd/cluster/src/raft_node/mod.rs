@@ -25,6 +25,8 @@ use std::{
     time::Duration,
 };
 
+use netd_util::IgnorePoison;
+
 pub use crate::raft::FOUNDER;
 use crate::{
     fault_injection::{self, Mutant},
@@ -269,7 +271,7 @@ impl<D: Disk> RaftNode<D> {
     }
 
     pub fn read(&self) -> RwLockReadGuard<'_, State> {
-        self.state.read().unwrap_or_else(|e| e.into_inner())
+        self.state.read().ignore_poison()
     }
 
     /// Sets when snapshots are made, from now on.

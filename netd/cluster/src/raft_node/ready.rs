@@ -2,6 +2,8 @@
 
 use std::{sync::Arc, time::Duration};
 
+use netd_util::IgnorePoison;
+
 use super::{Output, RaftNode, RaftNodeError, SNAPSHOT_AGAIN, SnapshotTransfer};
 use crate::{
     fault_injection::{self, Mutant},
@@ -88,7 +90,7 @@ impl<D: Disk> RaftNode<D> {
         if let Some(s) = &ready.snapshot {
             let state = State::decode(&s.data)?;
             self.log.install(s, ready.hard)?;
-            let mut shared = self.state.write().unwrap_or_else(|e| e.into_inner());
+            let mut shared = self.state.write().ignore_poison();
             if fault_injection::on(Mutant::KeepOldState) {
                 shared.pass(s.index)
             } else {
@@ -108,7 +110,7 @@ impl<D: Disk> RaftNode<D> {
             return Ok(None);
         }
         let shared = Arc::clone(&self.state);
-        let mut state = shared.write().unwrap_or_else(|e| e.into_inner());
+        let mut state = shared.write().ignore_poison();
         let mut members = false;
         for e in entries {
             match &e.body {

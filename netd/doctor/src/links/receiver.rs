@@ -3,12 +3,13 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{Mutex, MutexGuard},
     time::{Duration, Instant},
 };
 
 use kernel::underlay::{DatagramTap, Seen};
 use model::{ApiError, Code, NodeId};
+use netd_util::IgnorePoison;
 use serde::{Deserialize, Serialize};
 
 use super::probe::{self, Probe};
@@ -56,7 +57,7 @@ impl Run {
 
 fn runs() -> MutexGuard<'static, BTreeMap<u64, Run>> {
     static RUNS: Mutex<BTreeMap<u64, Run>> = Mutex::new(BTreeMap::new());
-    RUNS.lock().unwrap_or_else(PoisonError::into_inner)
+    RUNS.lock().ignore_poison()
 }
 
 pub fn start(run: u64) -> Result<(), ApiError> {

@@ -17,6 +17,7 @@ use model::{
     register::VolumeMove,
 };
 use netd_peer::{NodeStream, read_available};
+use netd_util::IgnorePoison;
 use tokio::{
     io::{AsyncWriteExt, BufReader, split},
     time::sleep,
@@ -40,9 +41,7 @@ pub struct Progress {
 }
 
 fn with_progress<T>(act: impl FnOnce(&mut BTreeMap<u64, Progress>) -> T) -> T {
-    netd_sync::without_reentry("the progress of moves", || {
-        act(&mut PROGRESS.lock().unwrap_or_else(|e| e.into_inner()))
-    })
+    netd_sync::without_reentry("the progress of moves", || act(&mut PROGRESS.lock().ignore_poison()))
 }
 
 pub fn progress(open: &VolumeMove) -> Option<Progress> {

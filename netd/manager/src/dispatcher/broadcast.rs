@@ -15,6 +15,7 @@ use cluster::seal::GossipKey;
 use model::{error::ApiError, intent::Intent};
 use netd_rpc::{CompactDelta, frame, message::ToNode};
 use netd_sync::watch;
+use netd_util::IgnorePoison;
 
 use super::backend::DispatcherBackend;
 
@@ -30,7 +31,7 @@ type Frames = Mutex<BTreeMap<u64, Arc<[u8]>>>;
 
 fn encode_once(frames: &Frames, from: u64, message: impl FnOnce() -> ToNode) -> Result<Arc<[u8]>> {
     // Held during encoding, since the waiters want the same frame.
-    let mut frames = frames.lock().unwrap_or_else(|e| e.into_inner());
+    let mut frames = frames.lock().ignore_poison();
     if let Some(frame) = frames.get(&from) {
         return Ok(frame.clone());
     }
@@ -82,7 +83,7 @@ impl IntentBroadcast {
 
     #[cfg(test)]
     pub(super) fn encoded(&self) -> usize {
-        self.frames.lock().unwrap_or_else(|e| e.into_inner()).len()
+        self.frames.lock().ignore_poison().len()
     }
 }
 

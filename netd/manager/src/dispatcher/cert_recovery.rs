@@ -16,6 +16,7 @@ use model::{
 };
 use netd_identity::{Csr, IdentityError, TokenLimiter, former};
 use netd_rpc::message::{JoinAnswer, ReturnRequest};
+use netd_util::IgnorePoison;
 use ring::signature::{ED25519, UnparsedPublicKey};
 
 use super::Dispatcher;
@@ -32,7 +33,7 @@ impl Dispatcher {
         from: IpAddr,
         gate: &Mutex<TokenLimiter>,
     ) -> Result<JoinAnswer, ApiError> {
-        let gate = || gate.lock().unwrap_or_else(|e| e.into_inner());
+        let gate = || gate.lock().ignore_poison();
         if !gate().open(Instant::now(), from) {
             return Err(ApiError::new(
                 Code::Unavailable,

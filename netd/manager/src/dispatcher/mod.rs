@@ -36,6 +36,7 @@ use netd_rpc::{
     task_reports::follows,
 };
 use netd_sync::watch;
+use netd_util::IgnorePoison;
 use report_filter::ReportFilter;
 use tokio::{
     io::DuplexStream,
@@ -384,7 +385,7 @@ impl LocalDispatcher for Dispatcher {
 
 fn lock(state: &Mutex<DispatcherState>) -> MutexGuard<'_, DispatcherState> {
     // A panic under the lock would leave the maps consistent.
-    state.lock().unwrap_or_else(|e| e.into_inner())
+    state.lock().ignore_poison()
 }
 
 fn bump(changed: &watch::Sender<u64>) {

@@ -18,6 +18,7 @@ use netd_rpc::{
     HANDSHAKE, MAX_HANDSHAKES, MAX_JOIN, MAX_STREAMS, frame,
     message::{JoinAnswer, JoinRequest, ListAnswer, Opening, ToManager},
 };
+use netd_util::IgnorePoison;
 use tokio::{
     net::{TcpListener, TcpStream},
     sync::Semaphore,
@@ -127,7 +128,7 @@ impl Dispatcher {
 
     /// Returns the role that a token grants. Wrong tokens count towards the rate limit.
     fn let_in(&self, secret: &[u8], from: IpAddr, gate: &Mutex<TokenLimiter>) -> std::result::Result<Role, ApiError> {
-        let gate = || gate.lock().unwrap_or_else(|e| e.into_inner());
+        let gate = || gate.lock().ignore_poison();
         if !gate().open(Instant::now(), from) {
             return Err(ApiError::new(
                 Code::Unavailable,

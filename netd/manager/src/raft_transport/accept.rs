@@ -8,6 +8,7 @@ use std::{
 use cluster::raft::Message;
 use model::ApiError;
 use netd_identity::PeerId;
+use netd_util::IgnorePoison;
 use tokio::{io::AsyncWrite, net::TcpStream, sync::oneshot, task::JoinSet};
 use tokio_rustls::server::TlsStream;
 
@@ -53,11 +54,7 @@ impl RaftTransport {
             return refuse(shared, &mut wr, &e).await;
         }
         let (tx, mut ended) = oneshot::channel();
-        shared
-            .accepted
-            .lock()
-            .unwrap_or_else(|e| e.into_inner())
-            .insert(from, tx);
+        shared.accepted.lock().ignore_poison().insert(from, tx);
         let mut out = Vec::new();
         let mut coming = None;
         loop {

@@ -11,6 +11,7 @@ use cluster::{raft::Message, recovery::EPOCH};
 use netd_identity::IdentityError;
 use netd_rpc::{IDLE, frame, message::ToManager};
 use netd_sync::watch;
+use netd_util::Backoff;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::TcpStream,
@@ -40,9 +41,9 @@ const SILENT: Duration = Duration::from_secs(5);
 const UNDER_WAY: usize = 4;
 
 pub(super) async fn run(shared: Arc<TransportShared>, peer: Arc<OtherManager>) {
-    let mut pause = BACKOFF_MIN;
+    let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
     loop {
-        let ended = once(&shared, &peer, &mut pause).await;
+        let ended = once(&shared, &peer, &mut backoff).await;
         if ended.is_ok() {
             // Reconnect with the new certificate before the old one expires.
             continue;
@@ -64,13 +65,12 @@ pub(super) async fn run(shared: Arc<TransportShared>, peer: Arc<OtherManager>) {
             shared.lost(peer.raft, dropped.unwrap_or(Dropped { snapshot: false }));
         }
         // Jitter keeps two managers from missing each other repeatedly.
-        sleep(pause.mul_f64(0.5 + rand::random::<f64>() / 2.0)).await;
-        pause = (pause * 2).min(BACKOFF_MAX);
+        sleep(backoff.next_delay().mul_f64(0.5 + rand::random::<f64>() / 2.0)).await;
     }
 }
 
 /// Runs one stream. Returns `Ok` if it ended because this node's certificate was renewed.
-async fn once(shared: &TransportShared, peer: &OtherManager, pause: &mut Duration) -> Result<()> {
+async fn once(shared: &TransportShared, peer: &OtherManager, backoff: &mut Backoff) -> Result<()> {
     let replaced = shared.tls.replaced();
     let connected = timeout(CONNECT, async {
         let tcp = TcpStream::connect(peer.addr).await?;
@@ -99,7 +99,7 @@ async fn once(shared: &TransportShared, peer: &OtherManager, pause: &mut Duratio
         begun: Instant::now(),
         sending: None,
     }
-    .talk(stream, replaced, pause)
+    .talk(stream, replaced, backoff)
     .await
 }
 
@@ -135,7 +135,7 @@ impl Link<'_> {
         &mut self,
         stream: impl AsyncRead + AsyncWrite + Send + 'static,
         mut replaced: watch::Receiver<u64>,
-        pause: &mut Duration,
+        backoff: &mut Backoff,
     ) -> Result<()> {
         let (rd, wr) = tokio::io::split(stream);
         self.peer.out().open(Box::new(wr));
@@ -160,7 +160,7 @@ impl Link<'_> {
                     if let Frame::Pong { .. } = f {
                         heard = Instant::now();
                     }
-                    self.take(f, pause)?;
+                    self.take(f, backoff)?;
                 }
                 _ = ping.tick() => {
                     if heard.elapsed() > SILENT {
@@ -221,7 +221,7 @@ impl Link<'_> {
         Ok(())
     }
 
-    fn take(&mut self, f: Frame, pause: &mut Duration) -> Result<()> {
+    fn take(&mut self, f: Frame, backoff: &mut Backoff) -> Result<()> {
         match f {
             Frame::Pong {
                 sent,
@@ -229,7 +229,7 @@ impl Link<'_> {
                 last_index,
                 applied,
             } => {
-                *pause = BACKOFF_MIN;
+                backoff.reset();
                 let sample = Duration::from_micros(self.clock().saturating_sub(sent));
                 let (smooth, first) = {
                     let mut view = self.peer.view();
@@ -263,7 +263,7 @@ impl Link<'_> {
                 }
             }
             Frame::Refused { revision, why } => {
-                *pause = REFUSED;
+                backoff.set_next(REFUSED);
                 if revision / EPOCH > self.shared.intent.borrow().revision / EPOCH {
                     self.shared.superseded.send_replace(Some(self.peer.addr));
                 }

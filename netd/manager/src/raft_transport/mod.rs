@@ -31,6 +31,7 @@ use model::{
 };
 use netd_identity::{IdentityError, PeerId, Tls, admit_manager};
 use netd_sync::watch;
+use netd_util::IgnorePoison;
 use queue::Queue;
 use tokio::{sync::Notify, task::JoinHandle};
 use writer::StreamWriter;
@@ -98,11 +99,11 @@ struct OtherManager {
 impl OtherManager {
     fn queue(&self) -> MutexGuard<'_, Queue> {
         // A panic under the lock would leave the queue consistent.
-        self.queue.lock().unwrap_or_else(|e| e.into_inner())
+        self.queue.lock().ignore_poison()
     }
 
     fn out(&self) -> MutexGuard<'_, StreamWriter> {
-        self.out.lock().unwrap_or_else(|e| e.into_inner())
+        self.out.lock().ignore_poison()
     }
 
     /// Queues a message, and writes it at once if that does not block.
@@ -123,7 +124,7 @@ impl OtherManager {
     }
 
     fn view(&self) -> MutexGuard<'_, PeerView> {
-        self.view.lock().unwrap_or_else(|e| e.into_inner())
+        self.view.lock().ignore_poison()
     }
 }
 
@@ -232,7 +233,7 @@ impl RaftTransport {
 
 impl TransportShared {
     fn table(&self) -> MutexGuard<'_, PeerTable> {
-        self.peers.lock().unwrap_or_else(|e| e.into_inner())
+        self.peers.lock().ignore_poison()
     }
 
     /// Begins and ends links, so that there is one to every other manager of the intent.
@@ -277,7 +278,7 @@ impl TransportShared {
         for (_, (_, task)) in std::mem::take(&mut *self.table()) {
             task.abort();
         }
-        self.accepted.lock().unwrap_or_else(|e| e.into_inner()).clear();
+        self.accepted.lock().ignore_poison().clear();
     }
 
     fn lost(&self, raft: u64, dropped: queue::Dropped) {

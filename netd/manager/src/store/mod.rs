@@ -30,6 +30,7 @@ use driver::{StoreRequest, StoreShared, StoreThread};
 use files::LogFiles;
 use model::{Code, Intent};
 use netd_sync::watch;
+use netd_util::{IgnorePoison, clock::unix_ms};
 use netd_watchdog::with_keepalive;
 use tokio::sync::oneshot;
 
@@ -170,7 +171,7 @@ impl Store {
         let found = salvage(Store::files(dir)?, &log_key, driver::random()?)?;
         let mut state = found.ok_or_else(|| StoreError::Missing(dir.display().to_string()))?;
         let restart = cluster::state::Restart {
-            at_ms: std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64,
+            at_ms: unix_ms(),
             ..Default::default()
         };
         let (_, id) = state.alone(me, restart).map_err(StoreError::Refused)?;
@@ -325,9 +326,7 @@ impl Store {
     ///
     /// The state is too large to copy for each reader, so `f` runs under its lock, and must not call this method again.
     pub fn with<T>(&self, f: impl FnOnce(&State) -> T) -> T {
-        netd_sync::without_reentry("the managers' state", || {
-            f(&self.shared.state.read().unwrap_or_else(|e| e.into_inner()))
-        })
+        netd_sync::without_reentry("the managers' state", || f(&self.shared.state.read().ignore_poison()))
     }
 
     /// Term, leader, indices, voters.
@@ -356,7 +355,7 @@ impl Store {
     /// Stops the thread and closes the files. Acknowledged writes are already durable; pending ones get no answer.
     pub async fn shutdown(&self) {
         let _ = self.asks.send(StoreRequest::Stop);
-        let thread = self.thread.lock().unwrap_or_else(|e| e.into_inner()).take();
+        let thread = self.thread.lock().ignore_poison().take();
         if let Some(thread) = thread {
             let _ = tokio::task::spawn_blocking(move || thread.join()).await;
         }

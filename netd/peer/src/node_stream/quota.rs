@@ -1,11 +1,9 @@
 //! Bounds the streams that begin at, pass through or end at this node.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Mutex, PoisonError},
-};
+use std::{collections::BTreeMap, sync::Mutex};
 
 use model::{ApiError, Code, NodeId};
+use netd_util::IgnorePoison;
 
 /// Streams of one node's clients.
 const MAX_PER_NODE: usize = 128;
@@ -19,7 +17,7 @@ pub(super) struct Permit(NodeId);
 
 impl Permit {
     pub(super) fn take(from: NodeId, me: NodeId) -> Result<Permit, ApiError> {
-        let mut open = OPEN.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = OPEN.lock().ignore_poison();
         let full = if open.get(&from) >= Some(&MAX_PER_NODE) {
             format!("the clients of node {from} already have {MAX_PER_NODE} streams")
         } else if from != me && open.values().sum::<usize>() >= MAX_STREAMS {
@@ -34,7 +32,7 @@ impl Permit {
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        let mut open = OPEN.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = OPEN.lock().ignore_poison();
         if let Some(count @ 2..) = open.remove(&self.0) {
             open.insert(self.0, count - 1);
         }

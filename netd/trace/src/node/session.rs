@@ -4,7 +4,7 @@ use std::{
     collections::BTreeMap,
     io,
     net::{IpAddr, SocketAddr},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
     time::{Duration, Instant},
 };
 
@@ -14,6 +14,7 @@ use kernel::{
 };
 use model::{ApiError, Code, row::Datapath};
 use netd_agent::Agent;
+use netd_util::IgnorePoison;
 use tokio::{
     net::TcpStream,
     sync::{Semaphore, SemaphorePermit},
@@ -58,7 +59,7 @@ pub(super) struct Session {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock().ignore_poison()
 }
 
 pub(super) async fn open(agent: Arc<Agent>, watch: Watch) -> Result<(), ApiError> {

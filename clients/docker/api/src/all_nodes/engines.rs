@@ -3,7 +3,6 @@
 use std::{
     io,
     path::{Path, PathBuf},
-    sync::PoisonError,
     time::Duration,
 };
 
@@ -16,6 +15,7 @@ use model::{
     api::{NodeHealth, NodeInfo, REQUEST_HEADER},
 };
 use netd_swarm::{Error, Result};
+use netd_util::IgnorePoison;
 use serde_json::{Value, json};
 use tokio::{net::UnixStream, time::timeout};
 
@@ -162,9 +162,7 @@ impl<'a> Engines<'a> {
         }
         let response = http::exchange(UnixStream::connect(self.netd_socket).await?, request).await?;
         match response.body {
-            Body::Raw(stream) if response.status == 101 => {
-                tunnel::connect(stream.into_inner().unwrap_or_else(PoisonError::into_inner)).map(Ok)
-            }
+            Body::Raw(stream) if response.status == 101 => tunnel::connect(stream.into_inner().ignore_poison()).map(Ok),
             body => Ok(Err(serde_json::from_slice(&body.collect(MAX_REFUSAL).await?)?)),
         }
     }

@@ -1,13 +1,11 @@
 //! Finds the node of a container or of an exec instance.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Mutex, PoisonError},
-};
+use std::{collections::BTreeMap, sync::Mutex};
 
 use futures_util::StreamExt;
 use model::NodeId;
 use netd_swarm::{Error, Result};
+use netd_util::IgnorePoison;
 use serde_json::Value;
 
 use super::engines::{ASK_TIMEOUT, Engines, Node};
@@ -29,7 +27,7 @@ pub(super) struct Locations(Mutex<BTreeMap<String, Option<NodeId>>>);
 impl Locations {
     /// An id stays with this node or the first that had it, so that another cannot draw its requests by listing it.
     pub(super) fn remember(&self, object: &Value, node: &Node) {
-        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.0.lock().ignore_poison();
         if known.len() >= CAPACITY {
             known.clear();
         }
@@ -40,7 +38,7 @@ impl Locations {
     }
 
     fn recall<'a>(&self, nodes: &'a [Node], name: &str) -> Option<Location<'a>> {
-        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.0.lock().ignore_poison();
         let (id, home) = known
             .range(name.to_owned()..)
             .next()

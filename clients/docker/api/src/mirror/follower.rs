@@ -4,7 +4,7 @@
 //! watch at the last position, which costs only the changes.
 
 use std::{
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -14,6 +14,7 @@ use model::{
 };
 use netd_client::{Client, WatchEvent};
 use netd_sync::watch;
+use netd_util::IgnorePoison;
 use serde::de::DeserializeOwned;
 use tokio::time::{sleep, timeout};
 
@@ -38,7 +39,7 @@ impl Shared {
     fn change(&self, edit: impl FnOnce(&mut Cluster)) {
         // The observer writes to a channel of its own, so it cannot run within an update of this one.
         netd_sync::without_reentry("the mirror", || {
-            let _changing = self.changing.lock().unwrap_or_else(PoisonError::into_inner);
+            let _changing = self.changing.lock().ignore_poison();
             let before = self.cluster.borrow();
             let mut now = Cluster::clone(&before);
             edit(&mut now);

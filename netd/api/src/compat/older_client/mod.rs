@@ -9,7 +9,7 @@ mod vocabulary;
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
 };
 
 use axum::{
@@ -19,6 +19,7 @@ use axum::{
 };
 use futures_util::{StreamExt, TryStreamExt, stream};
 use model::{Release, format::CURRENT};
+use netd_util::IgnorePoison;
 use schemars::JsonSchema;
 use serde_json::Value;
 use vocabulary::Vocabulary;
@@ -100,7 +101,7 @@ impl Vocabularies {
 
     fn get(&self, release: Release, signature: &Signature) -> Option<Arc<Vocabulary>> {
         let make = || Vocabulary::of(signature.answer?, release).map(Arc::new);
-        let mut made = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut made = self.0.lock().ignore_poison();
         made.entry(release).or_insert_with(make).clone()
     }
 }

@@ -1,0 +1,14 @@
+//! Small helpers that the daemon and its clients share. This package has no dependencies.
+//!
+//! - [`Backoff`] computes the delays between retries.
+//! - [`IgnorePoison`] takes a lock even if an earlier holder panicked.
+//! - [`text`] shortens lists for messages.
+//! - [`clock`] reads the wall clock. Deterministic packages may use everything but this.
+
+mod backoff;
+pub mod clock;
+mod poison;
+pub mod text;
+
+pub use backoff::Backoff;
+pub use poison::IgnorePoison;
