@@ -17,12 +17,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use cluster::{
-    raft::{ConfChange, ConfStep, Message},
-    state::{Command, InitCluster, NewNode, NodeUpdate},
-};
+use cluster::state::{Command, ConfChange, ConfStep, InitCluster, NewNode, NodeUpdate};
 use model::{ClusterSettings, Name, NetworkSpec, NodeId, ServiceSpec, intent::Role, spec::PlacementSpec};
 use netd_manager::store::{ProposeError, RaftSender, Store};
+use netd_raft::peer::Message;
 use tokio::task::JoinSet;
 
 type Result<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;

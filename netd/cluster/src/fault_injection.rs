@@ -106,13 +106,14 @@ std::thread_local! {
 
 /// Whether a fault is on, in this thread.
 #[cfg(feature = "mutants")]
-pub(crate) fn on(m: Mutant) -> bool {
+pub fn on(m: Mutant) -> bool {
     ON.get() == Some(m)
 }
 
 /// Always `false` without the feature.
 #[cfg(not(feature = "mutants"))]
-pub(crate) const fn on(_: Mutant) -> bool {
+#[inline]
+pub const fn on(_: Mutant) -> bool {
     false
 }
 

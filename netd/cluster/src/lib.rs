@@ -1,4 +1,4 @@
-//! The cluster's pure core: the replicated state machine with Raft and its log, placement, rollouts, and gossip's rows
+//! The cluster's pure core: the replicated state machine, placement, rollouts, and gossip's rows
 //! and membership.
 //!
 //! It uses no clock, socket, thread or ambient randomness. Time, entropy and bytes come in as arguments; decisions and
@@ -15,7 +15,6 @@ pub mod gossip;
 pub mod ipam;
 pub mod job;
 pub mod key_rotation;
-pub mod log;
 pub mod membership;
 pub mod moves;
 pub mod nat;
@@ -23,9 +22,6 @@ pub mod node_monitor;
 pub mod outage;
 pub mod placement;
 pub mod port_set;
-pub mod raft;
-pub mod raft_members;
-pub mod raft_node;
 pub mod recovery;
 pub mod rollout;
 pub mod rows;

@@ -7,7 +7,6 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-use cluster::{log::LogError, raft_node::RaftNodeError};
 use model::{ApiError, Intent, intent::Role};
 use netd_config::Config;
 use netd_identity::{LOG_KEY, Vault};
@@ -15,6 +14,7 @@ use netd_manager::{
     FirstCommand, RaftTransport,
     store::{RaftSender, Store, StoreError},
 };
+use netd_raft::{log::LogError, node::RaftNodeError};
 
 use crate::intent_file;
 

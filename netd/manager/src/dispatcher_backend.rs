@@ -9,13 +9,13 @@ use std::{
 use cluster::{
     addresses::AddressRequest,
     nat,
-    raft::Message,
     state::{Applied, Command, NewNode, State},
     upgrade,
 };
 use futures_util::future::BoxFuture;
 use model::{ApiError, Code, Intent, NodeId, Vni, api::NodeHealth, intent::Role};
 use netd_identity::{CertificateSigner, ClusterSecrets, Csr, Issued, PeerId, Subject, admit_manager};
+use netd_raft::peer::Message;
 use netd_rpc::IntentWatch;
 use netd_sync::watch;
 
@@ -236,15 +236,15 @@ impl Inbox for Store {
     }
 
     fn unreachable(&self, raft: u64) {
-        self.input(cluster::raft_node::Input::Unreachable { id: raft });
+        self.input(netd_raft::node::Input::Unreachable { id: raft });
     }
 
     fn snapshot_sent(&self, raft: u64, arrived: bool) {
-        self.input(cluster::raft_node::Input::SnapshotSent { id: raft, arrived });
+        self.input(netd_raft::node::Input::SnapshotSent { id: raft, arrived });
     }
 
     fn round_trip(&self, raft: u64, took: std::time::Duration) {
-        self.input(cluster::raft_node::Input::RoundTrip { id: raft, took });
+        self.input(netd_raft::node::Input::RoundTrip { id: raft, took });
     }
 
     fn standing(&self) -> Standing {

@@ -5,8 +5,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use cluster::{raft_members, raft_node::Input};
 use model::{ApiError, Code, Intent, NodeId, intent::Node};
+use netd_raft::{membership, node::Input};
 use netd_sync::watch;
 
 use crate::{Manager, dispatcher::Leader};
@@ -132,7 +132,7 @@ impl Manager {
     }
 
     fn successor(&self) -> Option<u64> {
-        raft_members::successor(&self.store.status())
+        membership::successor(&self.store.status())
     }
 
     /// Transfers leadership to `to`, or to any suitable voter.

@@ -51,7 +51,6 @@ use std::{
 };
 
 use cluster::{
-    raft_members::Members,
     rows::Facts,
     state::{Applied, Command},
 };
@@ -67,6 +66,7 @@ use model::{
     api::{Convergence, MAX_TASKS, NodeHealth, NodeProgress, TaskView},
 };
 use netd_identity::Tls;
+use netd_raft::membership::Members;
 use netd_rpc::{
     IntentWatch, NodeAddresses,
     message::{NodeAnswer, NodeQuery},

@@ -1,4 +1,4 @@
-//! Promotes and demotes managers, and makes the changes that [`cluster::raft_members`] decides.
+//! Promotes and demotes managers, and makes the changes that [`netd_raft::membership`] decides.
 
 use std::{
     collections::BTreeSet,
@@ -7,12 +7,12 @@ use std::{
 };
 
 use cluster::{
-    raft_members::{Demotion, DemotionStep, ManagersView, Members, RETRY_PAUSE},
     state::{Applied, Command},
     upgrade,
     view::node_row,
 };
 use model::{ApiError, Code, Intent, NodeId, api::NodeHealth, intent::Role};
+use netd_raft::membership::{Demotion, DemotionStep, ManagersView, Members, RETRY_PAUSE};
 use netd_rpc::{
     IntentWatch,
     message::{NodeAnswer, NodeQuery},

@@ -3,8 +3,8 @@
 
 use std::time::{Duration, Instant, SystemTime};
 
-use cluster::raft::MessageKind;
 use fuzz::{FuzzTarget, drive};
+use netd_raft::peer::MessageKind;
 
 /// Time per target; `NETD_FUZZ_MS` overrides it.
 const EACH: Duration = Duration::from_millis(400);

@@ -2,7 +2,7 @@
 
 use std::{cell::RefCell, collections::BTreeMap, io, rc::Rc};
 
-use cluster::log::Disk;
+use netd_raft::log::Disk;
 use serde::{Deserialize, Serialize};
 
 /// The unsynced writes that survive a crash.

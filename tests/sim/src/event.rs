@@ -5,11 +5,10 @@ use std::{cmp::Ordering, rc::Rc};
 use cluster::{
     gossip::{Comparison, TcpMessage},
     membership::PingOutcome,
-    raft::Message,
-    raft_node::RequestError,
     state::{Command, RequestOutcome},
 };
 use model::{NodeId, intent::IntentDelta};
+use netd_raft::{node::RequestError, peer::Message};
 
 #[derive(Debug, Clone)]
 pub(crate) enum ClientRequest {

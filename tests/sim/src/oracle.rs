@@ -7,13 +7,13 @@ use std::{
 
 use cluster::{
     ipam::{BLOCK_REST_MS, REST_MS},
-    raft::{Entry, EntryBody, Message, MessageKind},
     state::{Applied, Command, Envelope, RequestOutcome, State, TOKEN_WORKER},
 };
 use model::{
     Intent, Name, NodeId, Vni,
     intent::{Availability, Role, Vip},
 };
+use netd_raft::peer::{Entry, EntryBody, Message, MessageKind};
 
 use crate::rng::mix;
 

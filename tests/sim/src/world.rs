@@ -21,11 +21,11 @@ use std::{
 use cluster::{
     fences::FenceId,
     gossip::ROWS_TAG,
-    raft_node::Input,
     state::{Command, InitCluster, NewNode, Secret, TOKEN_WORKER},
 };
 use ipnet::{Ipv4Net, Ipv6Net};
 use model::{ClusterSettings, NetworkSpec, NodeId, intent::Role};
+use netd_raft::node::Input;
 
 use self::{
     agent::CLUSTER,

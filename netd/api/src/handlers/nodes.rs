@@ -281,7 +281,7 @@ pub(crate) async fn role(
     let done = match (m.took_effect(), req.role) {
         (Some(revision), _) => Ok(revision),
         (None, Role::Manager) => m.promote(id).await,
-        (None, Role::Worker) if cluster::raft_members::must_hand_over(&c.intent(), c.me, id) => {
+        (None, Role::Worker) if netd_raft::membership::must_hand_over(&c.intent(), c.me, id) => {
             // The leader cannot remove itself; its successor does that.
             m.transfer(&c.intent(), None).await?;
             return Ok(not_leader().into());

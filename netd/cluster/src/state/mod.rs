@@ -6,6 +6,7 @@
 mod annotations;
 mod avoided_nodes;
 mod command;
+mod conf_change;
 mod ended_slots;
 pub mod etag;
 pub mod extended_syntax;
@@ -75,6 +76,7 @@ pub use command::{
     Applied, CodecError, Command, Envelope, InitCluster, JobEnds, MAX_COMMAND, NewNode, NodeUpdate, Retired,
     RolloutEnd, Secret,
 };
+pub use conf_change::{ConfChange, ConfStep, FOUNDER};
 pub use files::check_file;
 pub use further_subnets::check_subnet_count;
 pub use host_access::check_host_access;

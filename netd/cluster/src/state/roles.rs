@@ -7,11 +7,12 @@ use model::{
     intent::{Availability, Node, Role},
 };
 
-use super::{Applied, Cause, CommandRefusal, NewNode, Restart, State, nodes::check_node};
+use super::{
+    Applied, Cause, CommandRefusal, ConfChange, ConfStep, FOUNDER, NewNode, Restart, State, nodes::check_node,
+};
 use crate::{
     fault_injection::{self, Mutant},
     ipam::{BLOCK_REST_MS, REST_MS},
-    raft::{ConfChange, ConfStep, FOUNDER},
     recovery::EPOCH,
 };
 

@@ -5,9 +5,9 @@ use std::{
     io::{Error, ErrorKind, Result},
 };
 
-use cluster::raft::Message;
 use model::ApiError;
 use netd_identity::PeerId;
+use netd_raft::peer::Message;
 use netd_util::IgnorePoison;
 use tokio::{io::AsyncWrite, net::TcpStream, sync::oneshot, task::JoinSet};
 use tokio_rustls::server::TlsStream;

@@ -5,8 +5,8 @@ use std::{
     time::Duration,
 };
 
-use cluster::raft::{Conf, Entry, EntryBody, Message, MessageKind, Snapshot};
 use futures_util::FutureExt;
+use netd_raft::peer::{Conf, Entry, EntryBody, Message, MessageKind, Snapshot};
 use netd_rpc::frame;
 
 use super::{

@@ -7,8 +7,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use cluster::{raft::Message, recovery::EPOCH};
+use cluster::recovery::EPOCH;
 use netd_identity::IdentityError;
+use netd_raft::peer::Message;
 use netd_rpc::{IDLE, frame, message::ToManager};
 use netd_sync::watch;
 use netd_util::Backoff;

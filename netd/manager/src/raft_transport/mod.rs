@@ -24,12 +24,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use cluster::raft::Message;
 use model::{
     ids::NodeId,
     intent::{Intent, Role},
 };
 use netd_identity::{IdentityError, PeerId, Tls, admit_manager};
+use netd_raft::peer::Message;
 use netd_sync::watch;
 use netd_util::IgnorePoison;
 use queue::Queue;

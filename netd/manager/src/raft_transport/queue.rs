@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use cluster::raft::Message;
+use netd_raft::peer::Message;
 
 use crate::store::octets;
 

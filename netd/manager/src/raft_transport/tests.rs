@@ -2,9 +2,9 @@
 
 use std::sync::mpsc;
 
-use cluster::raft::{Conf, MessageKind, Snapshot};
 use model::intent::{Availability, Node};
 use netd_identity::{CERTIFICATE_LIFE, ClusterSecrets, Credentials, Csr, NodeKey, Subject};
+use netd_raft::peer::{Conf, MessageKind, Snapshot};
 use netd_rpc::{frame, message::ToManager};
 use tokio::{net::TcpListener, time::timeout};
 

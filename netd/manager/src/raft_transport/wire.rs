@@ -2,8 +2,8 @@
 
 use std::io::{Error, ErrorKind, Result};
 
-use cluster::raft::Message;
 use model::ApiError;
+use netd_raft::peer::Message;
 use netd_rpc::{IDLE, frame};
 use serde::{Deserialize, Serialize};
 use tokio::{

@@ -119,7 +119,7 @@ impl StreamWriter {
 mod tests {
     use std::future::poll_fn;
 
-    use cluster::raft::{Message, MessageKind};
+    use netd_raft::peer::{Message, MessageKind};
     use tokio::io::AsyncWriteExt;
 
     use super::*;

@@ -10,13 +10,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use cluster::{
-    log::Disk,
-    raft::{Conf, ConfChange, Message, MessageKind},
-    raft_node::{FOUNDER, Input, Limits, MemberStatus, Options, Output, RaftNode, RaftNodeError, RequestError, Status},
-    state::{Command, RequestOutcome, State},
-};
+use cluster::state::{Command, ConfChange, FOUNDER, RequestOutcome, State};
 use model::Intent;
+use netd_raft::{
+    log::Disk,
+    node::{Input, Limits, MemberStatus, Options, Output, RaftNode, RaftNodeError, RequestError, Status},
+    peer::{Conf, Message, MessageKind},
+};
 use netd_sync::watch;
 use tokio::sync::oneshot;
 

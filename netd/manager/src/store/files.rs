@@ -8,7 +8,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use cluster::log::Disk;
+use netd_raft::log::Disk;
 use nix::fcntl::{Flock, FlockArg};
 
 /// Suffix of a file that is still being created.

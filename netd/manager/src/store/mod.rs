@@ -20,15 +20,17 @@ use std::{
     time::Duration,
 };
 
-use cluster::{
-    log::Disk,
-    raft::{Conf, ConfChange, Entry, EntryBody, Message},
-    raft_node::{Input, RaftNodeError, Status, salvage},
-    state::{Applied, CodecError, Command, CommandRefusal, InitCluster, NewNode, RequestOutcome, State},
+use cluster::state::{
+    Applied, CodecError, Command, CommandRefusal, ConfChange, InitCluster, NewNode, RequestOutcome, State,
 };
 use driver::{StoreRequest, StoreShared, StoreThread};
 use files::LogFiles;
 use model::{Code, Intent};
+use netd_raft::{
+    log::Disk,
+    node::{Input, RaftNodeError, Status, salvage},
+    peer::{Conf, Entry, EntryBody, Message},
+};
 use netd_sync::watch;
 use netd_util::{IgnorePoison, clock::unix_ms};
 use netd_watchdog::with_keepalive;

@@ -1,6 +1,6 @@
 //! Keeps a manager that cannot serve from leading.
 
-use cluster::raft::{Message, MessageKind};
+use netd_raft::peer::{Message, MessageKind};
 
 /// Sends messages to other managers. Must not block.
 pub type RaftSender = Box<dyn FnMut(Message) + Send>;

@@ -6,8 +6,9 @@ use std::{
     sync::atomic::AtomicBool,
 };
 
-use cluster::{log::LogError, state::Secret};
+use cluster::state::Secret;
 use model::{Name, NodeId, ServiceSpec, intent::Role};
+use netd_raft::log::LogError;
 
 use super::{driver, *};
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use cluster::raft::{Conf, EntryBody, Message, MessageKind, Options, RaftPeer, Snapshot, Start};
+use netd_raft::peer::{Conf, EntryBody, Message, MessageKind, Options, RaftPeer, Snapshot, Start};
 
 use super::{join, pieces, sure};
 

@@ -2,9 +2,9 @@
 
 use std::{cell::RefCell, collections::BTreeMap, io, rc::Rc};
 
-use cluster::{
+use netd_raft::{
     log::{Disk, Log, Options},
-    raft::{Conf, Entry, EntryBody, HardState, Snapshot},
+    peer::{Conf, Entry, EntryBody, HardState, Snapshot},
 };
 
 use super::{join, pieces, sure};

@@ -1,7 +1,8 @@
 //! Executes the acts of a script.
 
-use cluster::{raft_node::Input, state::Command};
+use cluster::state::Command;
 use model::{NodeId, intent::Role};
+use netd_raft::node::Input;
 
 use super::{
     World,

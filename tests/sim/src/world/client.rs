@@ -2,10 +2,7 @@
 
 use std::collections::VecDeque;
 
-use cluster::{
-    raft_node::RequestError,
-    state::{Applied, Command, Secret, TOKEN_WORKER},
-};
+use cluster::state::{Applied, Command, Secret, TOKEN_WORKER};
 use model::{
     Name, NetworkSpec, NodeId, PortSpec, ServiceSpec,
     fields::{NetworkFields, ObjectPatch, Patch},
@@ -14,6 +11,7 @@ use model::{
     settings::{Change, Key, Value},
     spec::{Order, RollingUpdate},
 };
+use netd_raft::node::RequestError;
 
 use super::World;
 use crate::{

@@ -6,12 +6,12 @@ use std::{
     time::Duration,
 };
 
-use cluster::{
-    log::{self, LogError},
-    raft::MessageKind,
-    raft_node::{Input, Limits, Options, Output, RaftNode, RaftNodeError},
-};
 use model::{Intent, NodeId};
+use netd_raft::{
+    log::{self, LogError},
+    node::{Input, Limits, Options, Output, RaftNode, RaftNodeError},
+    peer::MessageKind,
+};
 
 use super::{
     World,

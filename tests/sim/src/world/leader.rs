@@ -2,8 +2,9 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use cluster::{fences::FenceTimers, key_rotation::Holding, raft_node::Input, rollout::Rollouts};
+use cluster::{fences::FenceTimers, key_rotation::Holding, rollout::Rollouts};
 use model::NodeId;
+use netd_raft::node::Input;
 
 use super::{World, node_monitor::MonitorState, raft_members::MembersState};
 use crate::oracle::Check;

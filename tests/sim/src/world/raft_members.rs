@@ -1,11 +1,12 @@
-//! Drives [`cluster::raft_members`] on the leader. The administrator repeats a demotion until it succeeds or is cancelled.
+//! Drives [`netd_raft::membership`] on the leader. The administrator repeats a demotion until it succeeds or is cancelled.
 
-use cluster::{
-    raft::{Conf, ConfChange},
-    raft_members::{Demotion, DemotionStep, ManagersView, Members, must_hand_over, successor},
-    raft_node::{Input, RequestError, Status},
-};
+use cluster::state::ConfChange;
 use model::{Intent, NodeId};
+use netd_raft::{
+    membership::{Demotion, DemotionStep, ManagersView, Members, must_hand_over, successor},
+    node::{Input, RequestError, Status},
+    peer::Conf,
+};
 
 use super::{
     World,

@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
-use cluster::{raft_node::RaftNode, state::Command};
+use cluster::state::Command;
 use model::{Intent, NodeId, intent::IntentDelta};
+use netd_raft::node::RaftNode;
 
 use super::{
     World,

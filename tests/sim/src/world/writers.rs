@@ -6,10 +6,10 @@ use std::{collections::BTreeMap, time::Duration};
 
 use cluster::{
     fences::{self, FenceId},
-    raft_node::Input,
     state::Command,
 };
 use model::{Intent, Name, NodeId};
+use netd_raft::node::Input;
 
 use super::{
     World,

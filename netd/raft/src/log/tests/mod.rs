@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use proptest::prelude::*;
 
 use super::*;
-use crate::raft::EntryBody;
+use crate::peer::EntryBody;
 use sim::{Kept, Sim};
 
 const KEY: [u8; 32] = [3; 32];
@@ -185,8 +185,8 @@ fn check_recovery(ops: &[Op], stop: u64, kept: Kept) {
     };
     let errors: Vec<String> = allowed.iter().filter_map(|m| same(&recovered.start, m).err()).collect();
     assert!(errors.len() < allowed.len(), "{}: {errors:?}", what());
-    crate::raft::RaftPeer::new(
-        &crate::raft::Options {
+    crate::peer::RaftPeer::new(
+        &crate::peer::Options {
             id: 1,
             election_ticks: 10,
             heartbeat_ticks: 1,

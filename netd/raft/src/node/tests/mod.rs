@@ -6,13 +6,11 @@ mod story;
 
 use std::{cell::RefCell, collections::BTreeMap, io, rc::Rc};
 
+use cluster::state::{Applied, Command, ConfChange, ConfStep, InitCluster, NewNode};
 use model::intent::Role;
 
 use super::*;
-use crate::{
-    raft::{ConfChange, ConfStep, Message},
-    state::{Applied, Command, InitCluster, NewNode},
-};
+use crate::peer::Message;
 
 const KEY: [u8; 32] = [9; 32];
 
@@ -189,7 +187,7 @@ impl Net {
                 continue;
             }
             let (from, to) = (message.from, message.to);
-            if message.kind == raft::MessageKind::Vote {
+            if message.kind == peer::MessageKind::Vote {
                 self.elections += 1;
             }
             if self.cut.contains(&from) || self.cut.contains(&to) {

@@ -2,14 +2,16 @@
 
 use std::{sync::Arc, time::Duration};
 
+use cluster::{
+    fault_injection::{self, Mutant},
+    state::{ConfChange, Envelope, State},
+};
 use netd_util::IgnorePoison;
 
 use super::{Output, RaftNode, RaftNodeError, SNAPSHOT_AGAIN, SnapshotTransfer};
 use crate::{
-    fault_injection::{self, Mutant},
     log::{Disk, LogError},
-    raft::{ConfChange, Entry, EntryBody, Message, MessageKind, RaftError, Ready, Snapshot},
-    state::{Envelope, State},
+    peer::{Entry, EntryBody, Message, MessageKind, RaftError, Ready, Snapshot},
 };
 
 /// Maximum bytes of entries merged into one message.

@@ -5,12 +5,15 @@ use std::{
     time::Duration,
 };
 
+use cluster::{
+    fault_injection::{self, Mutant},
+    state::{Command, Envelope, RequestOutcome},
+};
+
 use super::{Output, RaftNode, RequestError};
 use crate::{
-    fault_injection::{self, Mutant},
     log::Disk,
-    raft::{Conf, RaftError},
-    state::{Command, Envelope, RequestOutcome},
+    peer::{Conf, RaftError},
 };
 
 /// Most proposals that wait; more are refused as overload.

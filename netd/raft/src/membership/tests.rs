@@ -1,7 +1,7 @@
 use model::intent::{Availability, Node};
 
 use super::*;
-use crate::raft_node::MemberStatus;
+use crate::node::MemberStatus;
 
 fn intent(raft: &[u64]) -> Intent {
     let mut i = Intent::default();

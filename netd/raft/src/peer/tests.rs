@@ -1,5 +1,6 @@
 use std::collections::BTreeMap;
 
+use cluster::state::ConfStep;
 use proptest::prelude::*;
 
 use super::*;

@@ -25,14 +25,15 @@ use std::{
     time::Duration,
 };
 
+use cluster::{
+    fault_injection::{self, Mutant},
+    state::{FOUNDER, State},
+};
 use netd_util::IgnorePoison;
 
-pub use crate::raft::FOUNDER;
 use crate::{
-    fault_injection::{self, Mutant},
     log::{self, Disk, Log},
-    raft::{self, Conf, HardState, RaftError, RaftPeer, Ready, Snapshot, Start},
-    state::State,
+    peer::{self, Conf, HardState, RaftError, RaftPeer, Ready, Snapshot, Start},
 };
 pub use members::MAX_LAG;
 use pace::Pace;
@@ -216,7 +217,7 @@ impl<D: Disk> RaftNode<D> {
             None => State::default(),
         };
         let [a, b, c, d, e, f, g, h, ..] = seed;
-        let options = raft::Options {
+        let options = peer::Options {
             id,
             election_ticks: ELECTION_TICKS,
             heartbeat_ticks: 1,
@@ -353,7 +354,7 @@ impl<D: Disk> RaftNode<D> {
         }
     }
 
-    fn message(&mut self, now: Duration, from: u64, message: &raft::Message) -> Result<(), RaftError> {
+    fn message(&mut self, now: Duration, from: u64, message: &peer::Message) -> Result<(), RaftError> {
         let refused = |why| Err(RaftError::BadMessage { from, why });
         if message.from != from {
             return refused("it names another manager as its sender");

@@ -9,12 +9,12 @@ use std::{
     time::Duration,
 };
 
+use cluster::state::{Command, ConfChange, ConfStep};
 use model::{ApiError, Code, Intent, NodeId, intent::Role};
 
 use crate::{
-    raft::{Conf, ConfChange, ConfStep},
-    raft_node::{MAX_LAG, Status},
-    state::Command,
+    node::{MAX_LAG, Status},
+    peer::Conf,
 };
 
 /// Pause after a membership change that failed.

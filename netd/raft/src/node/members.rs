@@ -2,14 +2,15 @@
 
 use std::time::Duration;
 
+use cluster::state::{ConfChange, ConfStep, MAX_MANAGERS};
+
 use super::{
     HEARTBEAT, MemberStatus, Output, RaftNode, RequestError, SNAPSHOT_PATIENCE, SnapshotTransfer, Status,
     pending_requests::MembershipChange, pending_requests::unanswered,
 };
 use crate::{
     log::Disk,
-    raft::{Conf, ConfChange, ConfStep, RaftError},
-    state::MAX_MANAGERS,
+    peer::{Conf, RaftError},
 };
 
 /// Maximum lag, in entries, at which a learner may become a voter. A manager writes that many in a moment.

@@ -3,9 +3,10 @@
 //! A membership change travels in an entry's `context`, in our own encoding. The library also writes protobuf into
 //! `data` but never reads it, so `data` is dropped.
 
+use cluster::state::{ConfChange, ConfStep};
 use raft::eraftpb as pb;
 
-use super::message::{Conf, ConfChange, ConfStep, Entry, EntryBody, HardState, Message, MessageKind, Snapshot};
+use super::message::{Conf, Entry, EntryBody, HardState, Message, MessageKind, Snapshot};
 
 pub(super) fn conf_context(change: &ConfChange) -> Option<Vec<u8>> {
     postcard::to_allocvec(change).ok()

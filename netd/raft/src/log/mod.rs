@@ -20,10 +20,9 @@ use std::{
     sync::Arc,
 };
 
-use crate::{
-    fault_injection::{self, Mutant},
-    raft::{Conf, Entry, HardState, Snapshot, Start},
-};
+use cluster::fault_injection::{self, Mutant};
+
+use crate::peer::{Conf, Entry, HardState, Snapshot, Start};
 pub use disk::Disk;
 use fold::{Fold, Record};
 use seal::Sealer;

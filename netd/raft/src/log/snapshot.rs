@@ -4,7 +4,7 @@
 //! chunk number and chunk count, so chunks cannot be swapped, repeated or dropped.
 
 use super::{LogError, seal::Sealer};
-use crate::raft::Snapshot;
+use crate::peer::Snapshot;
 
 const FORMAT: u32 = 1;
 const MAGIC: [u8; 8] = *b"netdsnap";

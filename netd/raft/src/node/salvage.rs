@@ -1,10 +1,11 @@
 //! Recovers the state from one manager's disk when the others are lost.
 
+use cluster::state::{Envelope, State};
+
 use super::RaftNodeError;
 use crate::{
     log::{self, Disk, Log},
-    raft::EntryBody,
-    state::{Envelope, State},
+    peer::EntryBody,
 };
 
 /// Applies every entry, committed or not: any of them may have been acknowledged without this manager knowing. Returns

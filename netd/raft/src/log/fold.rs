@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::raft::{Conf, Entry, HardState, Snapshot, Start};
+use crate::peer::{Conf, Entry, HardState, Snapshot, Start};
 
 /// A record's body.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

@@ -1,6 +1,7 @@
 //! Our own types for Raft's messages and entries. They keep bytes from the network or disk away from the library's
 //! protobuf parser (RUSTSEC-2024-0437), and make the library replaceable.
 
+use cluster::state::ConfChange;
 use serde::{Deserialize, Serialize};
 
 /// An entry of the log.
@@ -21,22 +22,6 @@ pub enum EntryBody {
     Command(Vec<u8>),
     /// A change of voters.
     Conf(ConfChange),
-}
-
-/// A membership change. Several steps enter joint consensus; an empty change leaves it.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct ConfChange {
-    /// Steps, carried out at once.
-    pub steps: Vec<(ConfStep, u64)>,
-}
-
-/// A member's new status.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ConfStep {
-    Voter,
-    /// It gets the log and does not vote.
-    Learner,
-    Remove,
 }
 
 /// Raft's membership. Stored in a log's first record and in every snapshot.

@@ -14,19 +14,16 @@ mod tests;
 
 use std::sync::Arc;
 
+use cluster::{
+    fault_injection::{self, Mutant},
+    state::ConfChange,
+};
 use raft::{RawNode, StateRole};
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
-use crate::fault_injection::{self, Mutant};
 use memory_log::MemoryLog;
-pub use message::{
-    Conf, ConfChange, ConfStep, Entry, EntryBody, HardState, Message, MessageError, MessageKind, Snapshot,
-};
+pub use message::{Conf, Entry, EntryBody, HardState, Message, MessageError, MessageKind, Snapshot};
 pub use status::{Progress, RaftStatus};
-
-/// Raft id of the manager that founds a cluster, and the first id that the log gives out. A log that begins at index 1
-/// began with this manager as its only voter.
-pub const FOUNDER: u64 = 1;
 
 #[derive(Debug, Clone)]
 pub struct Options {

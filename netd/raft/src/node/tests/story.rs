@@ -132,7 +132,7 @@ fn a_removed_manager_is_heard_no_more() {
     };
     net.propose(1, 60, demote).unwrap();
     let message = Box::new(Message {
-        kind: raft::MessageKind::Vote,
+        kind: peer::MessageKind::Vote,
         from: 3,
         to: 1,
         term: 99,
@@ -177,7 +177,7 @@ fn a_full_disk_stops_changes_until_there_is_room() {
             1000 + n,
             Command::SetSecrets(BTreeMap::from([(
                 "x".into(),
-                Some(crate::state::Secret(vec![1; 4000])),
+                Some(cluster::state::Secret(vec![1; 4000])),
             )])),
         );
         match net.answer(1000 + n) {

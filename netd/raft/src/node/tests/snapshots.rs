@@ -18,7 +18,7 @@ impl Net {
     /// Stalls the leader by filling its current segment on a full disk.
     fn stall(&mut self) {
         self.disks[&1].0.borrow_mut().full = true;
-        let secret = || Some(crate::state::Secret(vec![1; 4000]));
+        let secret = || Some(cluster::state::Secret(vec![1; 4000]));
         for request in 1000..1100 {
             if self.managers[&1].is_stalled() {
                 return;
@@ -39,7 +39,7 @@ fn one_that_is_far_behind_gets_a_snapshot() {
     let now = net.now;
     let mut sent = false;
     net.until("it has caught up", |n| {
-        if n.wire.iter().any(|w| w.1.kind == raft::MessageKind::Snapshot) {
+        if n.wire.iter().any(|w| w.1.kind == peer::MessageKind::Snapshot) {
             sent = true;
         }
         if n.managers[&1].status(n.now).members.iter().any(|m| m.snapshot) && n.now > now + Duration::from_secs(2) {
@@ -58,7 +58,7 @@ fn one_that_is_far_behind_gets_a_snapshot() {
 fn a_full_disk_does_not_hide_what_became_of_a_snapshot() {
     for arrived in [false, true] {
         let mut net = Net::one_far_behind();
-        let is_snapshot = |m: &(Duration, Message)| m.1.kind == raft::MessageKind::Snapshot;
+        let is_snapshot = |m: &(Duration, Message)| m.1.kind == peer::MessageKind::Snapshot;
         net.until("a snapshot is sent", |n| n.wire.iter().any(is_snapshot));
         if !arrived {
             net.wire.retain(|m| !is_snapshot(m));

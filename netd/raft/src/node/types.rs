@@ -1,9 +1,10 @@
 use std::time::Duration;
 
+use cluster::state::{CodecError, Command, ConfChange, RequestOutcome, SnapshotError};
+
 use crate::{
     log::{self, LogError},
-    raft::{Conf, ConfChange, Message, RaftError},
-    state::{CodecError, Command, RequestOutcome, SnapshotError},
+    peer::{Conf, Message, RaftError},
 };
 
 #[derive(Debug, Clone, Default)]
