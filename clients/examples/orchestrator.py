@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""A runner for netd in Python's standard library. docs/reference/api.md explains each request.
+"""A runner for netd in Python's standard library. docs/guides/api.md explains each request.
 
     orchestrator.py NAME
 

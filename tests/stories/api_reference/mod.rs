@@ -13,6 +13,7 @@ use tests::managers::fresh;
 use tests::{SERVICE, in_cluster, in_lab, known, running};
 
 const MANUAL: &str = include_str!("../../../docs/reference/api.md");
+const GUIDE: &str = include_str!("../../../docs/guides/api.md");
 const SOON: Duration = Duration::from_secs(30);
 
 fn in_repository(path: &str) -> String {
@@ -56,7 +57,7 @@ fn every_route_answers_as_described() {
 #[test]
 fn the_manual_s_examples_print_what_it_shows() {
     in_cluster("manual", 2, |lab| {
-        let blocks = MANUAL
+        let blocks = GUIDE
             .split("```console\n")
             .skip(1)
             .filter_map(|rest| rest.split("```").next());

@@ -51,7 +51,7 @@ fn story(lab: &Lab) -> Result<()> {
     ensure!(refused.stderr.contains("which netd does not run"), "{refused:?}");
     let refused = n1.netctl(&format!("service create two --image {image} --with-registry-auth --volumes stay --mount type=volume,source=shop_data,target=/data"))?;
     ensure!(refused.stderr.contains("writes to the volume"), "{refused:?}");
-    // The steps of docs/reference/compose.md, "Moving from Compose".
+    // The steps of docs/guides/compose.md, "Moving from Compose".
     scene.deploy("--dry-run --share-data")?.ok()?;
     scene
         .shell("docker update --restart no $(docker compose ps -aq)")?

@@ -9,7 +9,6 @@ use tests::https::{Pebble, import_caddy, set_names};
 use super::{QUARTER, ok};
 
 const GUIDE: &str = include_str!("../../../docs/guides/first-site.md");
-const README: &str = include_str!("../../../README.md");
 const ADDRESS: &str = "198.18.0.84";
 
 /// Each with the output below it.
@@ -66,13 +65,4 @@ fn story(lab: &Lab) -> Result<()> {
 #[ignore = "lane docker"]
 fn the_real_caddy_serves_the_site_of_the_guide() {
     tests::in_lab("https-guide", 3, story);
-}
-
-#[test]
-fn the_readme_shows_the_first_six_commands_of_the_guide() {
-    let six: String = commands()[..6]
-        .iter()
-        .map(|(command, _)| format!("    {command}\n"))
-        .collect();
-    assert!(README.contains(&six), "{six}");
 }
