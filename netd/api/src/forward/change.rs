@@ -1,4 +1,4 @@
-//! Request ids of changes.
+//! Runs a write on the leader: confirms the lead if the route requires it, and applies each request id only once.
 
 use axum::{
     extract::Request,
@@ -23,8 +23,42 @@ use serde_json::Value;
 use super::not_leader::not_leader;
 use crate::http::answer::Fail;
 
+/// Whether the leader asks a majority to confirm its lead before it runs the handler of a write.
+///
+/// A leader that was paused may have been replaced without knowing it. If a handler computes its command as the
+/// difference between the stored and the wanted fields, that difference can be empty against the outdated state,
+/// and the client's change is acknowledged but lost. Confirming costs a round trip to the other managers.
+///
+/// This type has no default, so that the author of each route must decide.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Leadership {
+    /// The lead is confirmed first. Every route whose command is such a difference needs this.
+    Confirmed,
+    /// The body is a [`ClusterUpdate`]. The lead is confirmed unless all of its settings enter the log as they are.
+    ConfirmedBySetting,
+    /// The handler runs without confirmation. This suits reads, commands that do not depend on this manager's
+    /// state or that the log checks again, and handlers that confirm the lead themselves.
+    Assumed,
+}
+
+impl Leadership {
+    fn needs_confirmation(self, body: &[u8]) -> bool {
+        match self {
+            Leadership::Confirmed => true,
+            Leadership::ConfirmedBySetting => !sets_whole_values(body),
+            Leadership::Assumed => false,
+        }
+    }
+}
+
 /// Runs a change on the leader. Refuses an id that was another request's.
-pub(crate) async fn bind_id(m: &Manager, id: u128, req: Request, next: Next) -> Result<Response, Fail> {
+pub(crate) async fn bind_id(
+    m: &Manager,
+    leadership: Leadership,
+    id: u128,
+    req: Request,
+    next: Next,
+) -> Result<Response, Fail> {
     match m.settle_term().await {
         Ok(()) => {}
         Err(ProposeError::NotLeader { .. } | ProposeError::Unknown(_)) => return Ok(not_leader()),
@@ -36,8 +70,7 @@ pub(crate) async fn bind_id(m: &Manager, id: u128, req: Request, next: Next) -> 
     // The road to the leader has read and bounded the body.
     let body = axum::body::to_bytes(body, usize::MAX).await;
     let body = body.map_err(|e| ApiError::internal("reading the body", e))?;
-    // A paused leader may have been replaced. Against its old state the difference can be empty, and the change lost.
-    if writes_a_difference(head.uri.path(), &body) && !m.store.status().disk_full && m.settle().await.is_err() {
+    if leadership.needs_confirmation(&body) && !m.store.status().disk_full && m.settle().await.is_err() {
         return Ok(not_leader());
     }
     let content = content(&head, &body);
@@ -49,15 +82,6 @@ pub(crate) async fn bind_id(m: &Manager, id: u128, req: Request, next: Next) -> 
         let error = ApiError::new(Code::Conflict, message, "send a new id with each new request");
         Fail(error.because("request_id_reused").about("request", "self"))
     })
-}
-
-/// Whether the route's command is a patch between the fields that this manager knows and the wanted ones.
-fn writes_a_difference(path: &str, body: &[u8]) -> bool {
-    (path == "/v1/cluster/update" && !sets_whole_values(body))
-        || path.starts_with("/v1/addresses/")
-        || path.ends_with("/rekey")
-        || path.ends_with("/subnets")
-        || path.contains("/policy")
 }
 
 /// Most settings enter the log as they are, and need no extra round trip to the other managers.
@@ -128,7 +152,7 @@ mod tests {
         ] {
             let body = format!(r#"{{"set": {{{set}}}}}"#);
             assert_eq!(
-                writes_a_difference("/v1/cluster/update", body.as_bytes()),
+                Leadership::ConfirmedBySetting.needs_confirmation(body.as_bytes()),
                 waits,
                 "{set}"
             );

@@ -25,7 +25,7 @@ use netd_manager::{
 };
 
 use super::{
-    change,
+    change::{self, Leadership},
     not_leader::{elsewhere, not_leader},
     passed_headers, relay,
     relay_wire::{AnsweredAt, Relayed},
@@ -66,7 +66,7 @@ pub(crate) enum AnsweredBy {
     /// The leader, from the reports in its memory. Workers may ask.
     Reports,
     /// The leader. Workers may ask as far as `worker-access` allows.
-    Leader,
+    Leader(Leadership),
 }
 
 /// A route's declaration.
@@ -97,7 +97,7 @@ impl Access {
         use AnsweredBy::{AnyManager, Leader, Reports, View};
         match origin {
             Origin::Socket => self.on_socket,
-            Origin::Manager => matches!(self.by, Leader | Reports),
+            Origin::Manager => matches!(self.by, Leader(_) | Reports),
             // A worker answers the other views itself. Some are streams, which the relay would buffer without end.
             Origin::Relay if self.by == View => self.on_socket && self.role > CallerRole::Read,
             Origin::Relay => self.on_socket && self.by != AnsweredBy::Here,
@@ -188,8 +188,13 @@ async fn to_leader(
         match now {
             Leader::Me => {
                 let (request, next) = (req.rebuild(), next.clone());
-                let answer = if access.by == AnsweredBy::Leader && access.on_socket && !req.method.is_safe() {
-                    change::bind_id(m, req.id, request, next).await.into_response()
+                let answer = if let AnsweredBy::Leader(leadership) = access.by
+                    && access.on_socket
+                    && !req.method.is_safe()
+                {
+                    change::bind_id(m, leadership, req.id, request, next)
+                        .await
+                        .into_response()
                 } else {
                     next.run(request).await
                 };
@@ -337,7 +342,7 @@ mod tests {
             (AnsweredBy::View, false, false),
             (AnsweredBy::AnyManager, false, true),
             (AnsweredBy::Reports, true, true),
-            (AnsweredBy::Leader, true, false),
+            (AnsweredBy::Leader(Leadership::Assumed), true, false),
         ] {
             for on_socket in [false, true] {
                 let admitted = [Origin::Socket, Origin::Manager, Origin::Stream, Origin::Relay].map(|o| {

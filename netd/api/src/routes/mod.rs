@@ -1,4 +1,7 @@
-//! The table of routes, each with the node that answers it and the role that it needs, and the features that they offer.
+//! The table of routes, and the features that they offer.
+//!
+//! Each route declares the node that answers it and the role that it needs. A route of the leader also declares
+//! whether the leader first confirms its lead; see [`Leadership`](crate::forward::change::Leadership).
 
 mod openapi;
 mod route;
@@ -21,6 +24,7 @@ use self::route::{Route, route};
 use crate::{
     ApiState, feed,
     forward::{
+        change::Leadership::{Assumed, Confirmed, ConfirmedBySetting},
         leader_route::{
             Access,
             AnsweredBy::{self, AnyManager, Here, Leader, Reports, View},
@@ -97,17 +101,18 @@ fn on_socket() -> Vec<Route> {
         route("POST /v1/cluster/leave", Here, Administer, cluster::leave, "Leave the cluster"),
         route("GET /v1/cluster/members", AnyManager, Read, cluster::members, "Members and their votes"),
         route("GET /v1/cluster/token", View, Administer, cluster::token, "The token to join with"),
-        route("POST /v1/cluster/token", Leader, Administer, cluster::rotate_token, "Replace a token"),
+        route("POST /v1/cluster/token", Leader(Assumed), Administer, cluster::rotate_token, "Replace a token"),
         route("POST /v1/cluster/renew", Here, Administer, cluster::renew, "Renew the certificate with a token"),
-        route("GET /v1/cluster/custody", Leader, Read, cluster::custody, "State of the CA and the keys"),
-        route("POST /v1/cluster/ca/rotate", Leader, Administer, cluster::rotate_ca, "Replace the CA"),
+        route("GET /v1/cluster/custody", Leader(Assumed), Read, cluster::custody, "State of the CA and the keys"),
+        route("POST /v1/cluster/ca/rotate", Leader(Assumed), Administer, cluster::rotate_ca, "Replace the CA"),
         route("POST /v1/cluster/unlock", Here, Administer, cluster::unlock, "Unlock this manager"),
         route("GET /v1/cluster/unlock-key", View, Administer, cluster::unlock_key, "The unlock key"),
-        route("POST /v1/cluster/unlock-key", Leader, Administer, cluster::rotate_unlock_key, "Replace the unlock key"),
+        route("POST /v1/cluster/unlock-key", Leader(Assumed), Administer, cluster::rotate_unlock_key,
+            "Replace the unlock key"),
         route("GET /v1/cluster/quorum", AnyManager, Read, cluster::quorum, "Whether the managers can agree"),
-        route("POST /v1/cluster/transfer", Leader, Administer, cluster::transfer, "Hand over the lead"),
+        route("POST /v1/cluster/transfer", Leader(Assumed), Administer, cluster::transfer, "Hand over the lead"),
         route("POST /v1/cluster/recover", Here, Administer, cluster::recover, "Continue as the only manager"),
-        route("POST /v1/cluster/backup", Leader, Administer, cluster::backup, "Make a backup"),
+        route("POST /v1/cluster/backup", Leader(Assumed), Administer, cluster::backup, "Make a backup"),
         route("POST /v1/cluster/restore", Here, Administer, cluster::restore, "Restore a backup")
             .body_limit(MAX_RESTORE),
         route("POST /v1/cluster/restore/preview", Here, Administer, recovery::preview, "Age and content of a backup")
@@ -115,42 +120,46 @@ fn on_socket() -> Vec<Route> {
         route("GET /v1/cluster/recovery", Here, Read, recovery::show, "What the last restore has found"),
         route("POST /v1/discover", Here, Administer, cluster::discover, "Look up managers in a registry"),
         route("GET /v1/cluster", View, Read, settings::inspect, "Settings of the cluster"),
-        route("POST /v1/cluster/update", Leader, Administer, settings::update, "Change settings"),
+        route("POST /v1/cluster/update", Leader(ConfirmedBySetting), Administer, settings::update, "Change settings"),
         route("GET /v1/cluster/upgrade", Here, Read, cluster_upgrade::inspect, "State of an upgrade").on_any_node(),
-        route("POST /v1/cluster/upgrade", Leader, Administer, cluster_upgrade::finish, "Finish an upgrade"),
+        route("POST /v1/cluster/upgrade", Leader(Assumed), Administer, cluster_upgrade::finish, "Finish an upgrade"),
         route("GET /v1/cluster/encryption", Reports, Read, encryption::progress, "Progress of a switch of encryption"),
         route("GET /v1/encryption", Here, Read, encryption::local, "This node's encrypted tunnels").on_any_node(),
         route("POST /v1/trace", Here, Operate, trace::trace, "Send a probe and follow it"),
         route("POST /v1/trace/steps", Here, Operate, trace::step, "One node's part in a trace").on_any_node(),
         route("GET /v1/nodes", View, Read, nodes::list, "List nodes"),
         route("GET /v1/nodes/{id}", View, Read, nodes::one, "One node"),
-        route("POST /v1/nodes/{id}", Leader, Administer, nodes::update, "Change availability, labels or task limit"),
-        route("DELETE /v1/nodes/{id}", Leader, Administer, nodes::remove, "Remove a node"),
-        route("POST /v1/nodes/{id}/role", Leader, Administer, nodes::role, "Promote or demote"),
-        route("POST /v1/nodes/{id}/rekey", Leader, Administer, encryption::rekey, "Replace its WireGuard key"),
+        route("POST /v1/nodes/{id}", Leader(Assumed), Administer, nodes::update,
+            "Change availability, labels or task limit"),
+        route("DELETE /v1/nodes/{id}", Leader(Assumed), Administer, nodes::remove, "Remove a node"),
+        route("POST /v1/nodes/{id}/role", Leader(Assumed), Administer, nodes::role, "Promote or demote"),
+        route("POST /v1/nodes/{id}/rekey", Leader(Confirmed), Administer, encryption::rekey,
+            "Replace its WireGuard key"),
         route("GET /v1/nodes/{id}/access", View, Read, node_access::get, "What root on a node may do"),
-        route("PUT /v1/nodes/{id}/access", Leader, Administer, node_access::set, "Give a worker its own access"),
+        route("PUT /v1/nodes/{id}/access", Leader(Assumed), Administer, node_access::set,
+            "Give a worker its own access"),
         route("GET /v1/nodes/{id}/verdict", Here, Read, diagnosis::verdict, "Whether it serves, and why").on_any_node(),
         route("GET /v1/nodes/{id}/tasks", Reports, Read, tasks::on, "Tasks of a node"),
         route("POST /v1/nodes/{id}/stream", Here, Operate, streams::open, "Connect to a program on a node"),
         route("GET /v1/addresses", Here, Read, addresses::list, "List the cluster's addresses"),
         route("POST /v1/addresses/handover", Here, Operate, addresses::hand_over, "Pass on this node's addresses"),
-        route("DELETE /v1/addresses/{address}", Leader, Administer, addresses::remove, "Remove an address"),
+        route("DELETE /v1/addresses/{address}", Leader(Confirmed), Administer, addresses::remove, "Remove an address"),
         route("GET /v1/addresses/{address}", Here, Read, addresses::one, "One address and its holder"),
-        route("PUT /v1/addresses/{address}", Leader, Administer, addresses::add, "Add or change an address"),
+        route("PUT /v1/addresses/{address}", Leader(Confirmed), Administer, addresses::add, "Add or change an address"),
         route("GET /v1/networks", View, Read, networks::list, "List networks"),
-        route("PUT /v1/networks/{name}", Leader, Operate, networks::create, "Create a network"),
+        route("PUT /v1/networks/{name}", Leader(Assumed), Operate, networks::create, "Create a network"),
         route("GET /v1/networks/{name}", View, Read, networks::one, "One network"),
-        route("DELETE /v1/networks/{name}", Leader, Operate, networks::remove, "Remove a network"),
-        route("POST /v1/networks/{name}/subnets", Leader, Operate, subnets::add, "Add subnets"),
-        route("POST /v1/networks/{name}/policy", Leader, Operate, policy::changes::network, "Set modes of policy"),
+        route("DELETE /v1/networks/{name}", Leader(Assumed), Operate, networks::remove, "Remove a network"),
+        route("POST /v1/networks/{name}/subnets", Leader(Confirmed), Operate, subnets::add, "Add subnets"),
+        route("POST /v1/networks/{name}/policy", Leader(Confirmed), Operate, policy::changes::network,
+            "Set modes of policy"),
         route("GET /v1/policy", Here, Read, policy::views::all, "Rules, modes and the traffic of all nodes"),
         route("POST /v1/policy/check", Here, Read, policy::views::check, "Whether a connection would pass"),
         route("GET /v1/policy/local", Here, Read, policy::views::local, "The traffic of this node").on_any_node(),
         route("POST /v1/policy/reset", Here, Operate, policy::views::reset, "Forget the counted traffic"),
         route("POST /v1/policy/reset/local", Here, Operate, policy::views::reset_here, "The same on this node")
             .on_any_node(),
-        route("POST /v1/policy/rules", Leader, Operate, policy::changes::rules, "Add and remove rules"),
+        route("POST /v1/policy/rules", Leader(Confirmed), Operate, policy::changes::rules, "Add and remove rules"),
         route("GET /v1/volumes", Here, Read, search::list, "Volumes of all nodes"),
         route("GET /v1/volumes/local", Here, Read, search::list_here, "Volumes of this node").on_any_node(),
         route("POST /v1/volumes/search", Here, Operate, search::search, "Find volumes and paths on all nodes"),
@@ -159,50 +168,58 @@ fn on_socket() -> Vec<Route> {
         route("POST /v1/volumes/declared", Here, Operate, search::declared, "The volumes that an image declares"),
         route("GET /v1/volumes/register", Reports, Read, copies::register, "The copies that the log has recorded"),
         route("GET /v1/volumes/left-behind", Here, Read, copies::left_behind, "Tasks that go on without their data"),
-        route("POST /v1/volumes/prepare-drain", Leader, Operate, drain::prepare, "Check that a node's data can move"),
-        route("POST /v1/volumes/{name}/move", Leader, Operate, moves::begin, "Begin a move"),
-        route("GET /v1/volumes/{name}/move", Leader, Read, moves::show, "Progress of a move"),
-        route("DELETE /v1/volumes/{name}/move", Leader, Operate, moves::cancel, "Cancel a move"),
-        route("POST /v1/volumes/{name}/use", Leader, Operate, copies::choose, "Send its tasks to one copy"),
-        route("POST /v1/volumes/{name}/remove", Leader, Operate, copies::remove, "Delete one copy"),
+        route("POST /v1/volumes/prepare-drain", Leader(Assumed), Operate, drain::prepare,
+            "Check that a node's data can move"),
+        route("POST /v1/volumes/{name}/move", Leader(Assumed), Operate, moves::begin, "Begin a move"),
+        route("GET /v1/volumes/{name}/move", Leader(Assumed), Read, moves::show, "Progress of a move"),
+        route("DELETE /v1/volumes/{name}/move", Leader(Assumed), Operate, moves::cancel, "Cancel a move"),
+        route("POST /v1/volumes/{name}/use", Leader(Assumed), Operate, copies::choose, "Send its tasks to one copy"),
+        route("POST /v1/volumes/{name}/remove", Leader(Assumed), Operate, copies::remove, "Delete one copy"),
         route("GET /v1/images", Here, Read, images::list, "Pushed images of all nodes"),
         route("GET /v1/images/local", Here, Read, images::list_here, "Pushed images of this node").on_any_node(),
         route("POST /v1/images/upload", Here, Operate, images::upload, "Send an image to one node"),
-        route("POST /v1/images/copies", Leader, Operate, images::copy, "Copy it to further nodes"),
+        route("POST /v1/images/copies", Leader(Assumed), Operate, images::copy, "Copy it to further nodes"),
 
         route("GET /v1/https", Reports, Read, https::list, "Public names and their certificates"),
         route("GET /v1/https/proxy", Reports, Read, https::proxy, "The revision that the proxy has loaded"),
-        route("POST /v1/https/rotate", Leader, Administer, https::rotate, "Replace all keys that netd has made"),
-        route("POST /v1/https/{name}/retry", Leader, Operate, https::retry, "Repeat a failed order sooner"),
+        route("POST /v1/https/rotate", Leader(Assumed), Administer, https::rotate,
+            "Replace all keys that netd has made"),
+        route("POST /v1/https/{name}/retry", Leader(Assumed), Operate, https::retry, "Repeat a failed order sooner"),
 
-        route("GET /v1/secrets", Leader, Read, files::list::<Secrets>, "List secrets"),
-        route("PUT /v1/secrets/{name}", Leader, Operate, files::create::<Secrets>, "Create a secret")
+        route("GET /v1/secrets", Leader(Assumed), Read, files::list::<Secrets>, "List secrets"),
+        route("PUT /v1/secrets/{name}", Leader(Assumed), Operate, files::create::<Secrets>, "Create a secret")
             .body_limit(files::MAX_BODY),
-        route("GET /v1/secrets/{name}", Leader, Read, files::one::<Secrets>, "One secret, without its content"),
-        route("PATCH /v1/secrets/{name}", Leader, Operate, files::label::<Secrets>, "Change its labels"),
-        route("DELETE /v1/secrets/{name}", Leader, Operate, files::remove::<Secrets>, "Remove a secret"),
-        route("GET /v1/configs", Leader, Read, files::list::<Configs>, "List configs"),
-        route("PUT /v1/configs/{name}", Leader, Operate, files::create::<Configs>, "Create a config")
+        route("GET /v1/secrets/{name}", Leader(Assumed), Read, files::one::<Secrets>,
+            "One secret, without its content"),
+        route("PATCH /v1/secrets/{name}", Leader(Assumed), Operate, files::label::<Secrets>, "Change its labels"),
+        route("DELETE /v1/secrets/{name}", Leader(Assumed), Operate, files::remove::<Secrets>, "Remove a secret"),
+        route("GET /v1/configs", Leader(Assumed), Read, files::list::<Configs>, "List configs"),
+        route("PUT /v1/configs/{name}", Leader(Assumed), Operate, files::create::<Configs>, "Create a config")
             .body_limit(files::MAX_BODY),
-        route("GET /v1/configs/{name}", Leader, Read, files::one::<Configs>, "One config, with its content"),
-        route("PATCH /v1/configs/{name}", Leader, Operate, files::label::<Configs>, "Change its labels"),
-        route("DELETE /v1/configs/{name}", Leader, Operate, files::remove::<Configs>, "Remove a config"),
+        route("GET /v1/configs/{name}", Leader(Assumed), Read, files::one::<Configs>, "One config, with its content"),
+        route("PATCH /v1/configs/{name}", Leader(Assumed), Operate, files::label::<Configs>, "Change its labels"),
+        route("DELETE /v1/configs/{name}", Leader(Assumed), Operate, files::remove::<Configs>, "Remove a config"),
         route("GET /v1/services", View, Read, services::list, "List services"),
-        route("PUT /v1/services/{name}", Leader, Operate, services::create, "Create a service"),
+        route("PUT /v1/services/{name}", Leader(Assumed), Operate, services::create, "Create a service"),
         route("GET /v1/services/{name}", View, Read, services::one, "One service"),
-        route("PATCH /v1/services/{name}", Leader, Operate, service_update::patch, "Change some fields"),
-        route("DELETE /v1/services/{name}", Leader, Operate, services::remove, "Remove a service"),
-        route("POST /v1/services/{name}/scale", Leader, Operate, services::scale, "Set the number of tasks"),
-        route("POST /v1/services/{name}/update", Leader, Operate, service_update::replace, "Replace the specification"),
-        route("POST /v1/services/{name}/rollback", Leader, Operate, services::rollback, "Restore the previous one"),
-        route("POST /v1/services/{name}/rebalance", Leader, Operate, placement::rebalance, "Spread tasks anew"),
-        route("POST /v1/services/{name}/preview", Leader, Operate, placement::preview, "Placement without a change"),
-        route("POST /v1/services/{name}/homes", Leader, Operate, copies::set_homes, "Say where its slots have data"),
+        route("PATCH /v1/services/{name}", Leader(Assumed), Operate, service_update::patch, "Change some fields"),
+        route("DELETE /v1/services/{name}", Leader(Assumed), Operate, services::remove, "Remove a service"),
+        route("POST /v1/services/{name}/scale", Leader(Assumed), Operate, services::scale, "Set the number of tasks"),
+        route("POST /v1/services/{name}/update", Leader(Assumed), Operate, service_update::replace,
+            "Replace the specification"),
+        route("POST /v1/services/{name}/rollback", Leader(Assumed), Operate, services::rollback,
+            "Restore the previous one"),
+        route("POST /v1/services/{name}/rebalance", Leader(Assumed), Operate, placement::rebalance,
+            "Spread tasks anew"),
+        route("POST /v1/services/{name}/preview", Leader(Assumed), Operate, placement::preview,
+            "Placement without a change"),
+        route("POST /v1/services/{name}/homes", Leader(Assumed), Operate, copies::set_homes,
+            "Say where its slots have data"),
         route("GET /v1/services/{name}/tasks", Reports, Read, services::tasks, "Tasks of a service"),
         route("GET /v1/services/{name}/ending", View, Read, services::ending, "Tasks that are still stopping"),
         route("POST /v1/services/{name}/logs", Reports, Read, services::logs, "Output of its tasks"),
-        route("POST /v1/publish", Leader, Operate, ports::publish, "Publish a port"),
-        route("POST /v1/unpublish", Leader, Operate, ports::unpublish, "Withdraw a port"),
+        route("POST /v1/publish", Leader(Assumed), Operate, ports::publish, "Publish a port"),
+        route("POST /v1/unpublish", Leader(Assumed), Operate, ports::unpublish, "Withdraw a port"),
         route("GET /v1/watch", Here, Read, watch::watch, "Follow changes"),
         route("GET /v1/watch/services", View, Read, feed::handlers::services, "Follow services"),
         route("GET /v1/watch/networks", View, Read, feed::handlers::networks, "Follow networks"),
@@ -251,10 +268,10 @@ fn between_nodes() -> Vec<(&'static str, AnsweredBy, MethodRouter<ApiState>)> {
     vec![
         (
             COMMAND_PATH,
-            Leader,
+            Leader(Assumed),
             post(internal::command).layer(DefaultBodyLimit::max(answer::MAX_COMMAND_BODY)),
         ),
-        (SETTLED_PATH, Leader, get(internal::settled)),
+        (SETTLED_PATH, Leader(Assumed), get(internal::settled)),
         (task_files::PATH, AnyManager, get(task_files::for_node)),
         (worker_access::PATH, AnyManager, get(worker_access::get)),
         (feed::TASK_CHANGES, Reports, get(feed::handlers::task_changes)),
@@ -272,7 +289,7 @@ fn all() -> impl Iterator<Item = (Access, MethodRouter<ApiState>, Option<Signatu
         .into_iter()
         .map(|route| (route.access, route.handler, Some(route.signature)));
     let internal = between_nodes().into_iter().map(|(path, by, handler)| {
-        let role = if by == Leader { Administer } else { Read };
+        let role = if matches!(by, Leader(_)) { Administer } else { Read };
         (
             Access {
                 path,
@@ -308,6 +325,31 @@ pub fn router(daemon: ApiState) -> Router {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_routes_that_write_a_difference_confirm_the_lead() {
+        let mut confirming = Vec::new();
+        for route in on_socket() {
+            if let Leader(leadership) = route.access.by
+                && leadership != Assumed
+            {
+                assert!(!route.method.is_safe(), "only writes confirm the lead");
+                confirming.push(format!("{} {}: {leadership:?}", route.method, route.access.path));
+            }
+        }
+        assert_eq!(
+            confirming,
+            [
+                "POST /v1/cluster/update: ConfirmedBySetting",
+                "POST /v1/nodes/{id}/rekey: Confirmed",
+                "DELETE /v1/addresses/{address}: Confirmed",
+                "PUT /v1/addresses/{address}: Confirmed",
+                "POST /v1/networks/{name}/subnets: Confirmed",
+                "POST /v1/networks/{name}/policy: Confirmed",
+                "POST /v1/policy/rules: Confirmed",
+            ]
+        );
+    }
 
     /// A worker's stream reaches these routes whatever `worker-access` says. None may change anything, or show a
     /// secret other than those of that worker's tasks.

@@ -123,7 +123,7 @@ fn answered_by(by: AnsweredBy) -> &'static str {
         AnsweredBy::Here => "node",
         AnsweredBy::View => "view",
         AnsweredBy::AnyManager => "manager",
-        AnsweredBy::Reports | AnsweredBy::Leader => "leader",
+        AnsweredBy::Reports | AnsweredBy::Leader(_) => "leader",
     }
 }
 
