@@ -1,74 +1,70 @@
-//! Work that runs for as long as this node leads.
+//! Runs a controller for as long as this node is the Raft leader.
 
 use std::{
     sync::{Arc, Mutex, MutexGuard},
     time::Duration,
 };
 
-use model::intent::Role;
+use model::{Intent, NodeId, intent::Role};
 use netd_lifecycle::{ClusterMember, Daemon};
 use netd_manager::{Leader, Manager};
 use netd_util::IgnorePoison;
 use tokio::time::sleep;
 
-/// Pause while a manager starts or stops, and before work that has failed begins again.
-const AGAIN: Duration = Duration::from_secs(1);
+/// The pause while a manager starts or stops, and before work that has ended begins again.
+const RESTART_DELAY: Duration = Duration::from_secs(1);
 
-/// Starts `work` at each election of this node, on a log with all earlier changes. Drops it when the lead ends.
+/// Starts `work` each time this node becomes the leader, and cancels it when the node loses the lead.
+///
+/// `work` starts only after this manager has applied all changes of earlier leaders. If it returns while the node
+/// still leads, it is started again. This function runs until it is dropped.
 pub(crate) async fn while_leading<F: Future<Output = ()>>(
-    d: &Arc<Daemon>,
+    daemon: &Daemon,
     work: impl Fn(Arc<ClusterMember>, Arc<Manager>) -> F,
 ) {
-    let mut membership = d.cluster_changes();
-    membership.mark_changed();
-    while membership.changed().await.is_ok() {
-        let member = membership.borrow_and_update().clone();
-        if let Some(c) = member {
-            tokio::select! {
-                () = follow(&c, &work) => {}
-                _ = membership.changed() => membership.mark_changed(),
-            }
-        }
-    }
+    daemon.while_member(|member| follow_elections(member, &work)).await;
 }
 
-async fn follow<F: Future<Output = ()>>(c: &Arc<ClusterMember>, work: impl Fn(Arc<ClusterMember>, Arc<Manager>) -> F) {
-    let mut intents = c.intent_changes();
-    let is_manager =
-        |intent: &Arc<model::Intent>| intent.nodes.get(&c.me).is_some_and(|node| node.role == Role::Manager);
-    while intents.wait_for(is_manager).await.is_ok() {
-        let Some(m) = c.manager_now() else {
-            sleep(AGAIN).await;
+async fn follow_elections<F: Future<Output = ()>>(
+    member: Arc<ClusterMember>,
+    work: impl Fn(Arc<ClusterMember>, Arc<Manager>) -> F,
+) {
+    let mut intents = member.intent_changes();
+    while intents.wait_for(|intent| is_manager(intent, member.me)).await.is_ok() {
+        let Some(manager) = member.manager_now() else {
+            sleep(RESTART_DELAY).await;
             continue;
         };
-        let mut leader = m.leader();
-        let now = leader.borrow_and_update().clone();
+
+        let mut leader_changes = manager.leader();
+        let leader = leader_changes.borrow_and_update().clone();
         let term = async {
-            match now {
+            match leader {
                 Leader::Other { .. } => std::future::pending().await,
-                Leader::Me if m.settle_term().await.is_ok() => Box::pin(work(c.clone(), m.clone())).await,
-                // A manager that has stopped stays without a leader for ever.
+                Leader::Me if manager.settle_term().await.is_ok() => {
+                    Box::pin(work(member.clone(), manager.clone())).await
+                }
+                // A manager that has stopped never reports a leader again, so poll instead of waiting for one.
                 Leader::Me | Leader::Nobody => {}
             }
-            sleep(AGAIN).await;
+            sleep(RESTART_DELAY).await;
         };
         tokio::select! {
             () = term => {}
-            _ = leader.changed() => {}
+            _ = leader_changes.changed() => {}
         }
     }
 }
 
-/// What such work tells the handlers. Each type has one for each membership.
+fn is_manager(intent: &Intent, node: NodeId) -> bool {
+    intent.nodes.get(&node).is_some_and(|node| node.role == Role::Manager)
+}
+
+/// State that a controller shares with its background tasks and with the API's handlers.
 #[derive(Default)]
-pub(crate) struct Board<T>(Mutex<T>);
+pub(crate) struct SharedState<T>(Mutex<T>);
 
-impl<T: Default + Send + 'static> Board<T> {
-    pub(crate) fn of(c: &ClusterMember) -> Arc<Board<T>> {
-        let mut state = c.api_state.lock().ignore_poison();
-        state.get_or_insert_default::<Arc<Board<T>>>().clone()
-    }
-
+impl<T> SharedState<T> {
     pub(crate) fn lock(&self) -> MutexGuard<'_, T> {
         self.0.lock().ignore_poison()
     }

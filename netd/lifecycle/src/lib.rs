@@ -19,6 +19,7 @@ mod leave;
 mod locked;
 mod log_dir;
 mod member;
+mod membership;
 mod reachability;
 mod recover;
 mod renew;
@@ -49,6 +50,7 @@ use tokio::sync::mpsc;
 pub use audit_log::{AuditFile, AuditLog};
 pub use backup::{backup, preview_backup};
 pub use member::ClusterMember;
+pub use membership::MemberLocal;
 
 /// The parts above this one, which the program plugs in.
 #[derive(Clone, Copy)]

@@ -50,8 +50,8 @@ pub struct ClusterMember {
     /// The intent, with manager addresses updated from gossip.
     pub(crate) reachable_intent: watch::Sender<Arc<Intent>>,
     announcer: Mutex<Option<Announcer>>,
-    /// State that the API keeps for as long as this membership runs, by type.
-    pub api_state: Mutex<axum::http::Extensions>,
+    /// Keeps this membership's value of each [`MemberLocal`](crate::MemberLocal) alive.
+    pub(crate) locals: Mutex<Vec<Arc<dyn Send + Sync>>>,
 }
 
 impl std::ops::Deref for ClusterMember {
@@ -141,7 +141,7 @@ impl ClusterMember {
             addressing: Mutex::new(addressing),
             reachable_intent: watch::Sender::new(agent.intent()),
             announcer: Mutex::new(announcer),
-            api_state: Mutex::default(),
+            locals: Mutex::default(),
             agent,
         });
         if let (Some(log), Some(listener)) = (log, listener) {

@@ -20,9 +20,8 @@ mod writer;
 use std::{sync::Arc, time::Duration};
 
 use model::{ApiError, api::FileKind};
-use netd_lifecycle::ClusterMember;
+use netd_lifecycle::{ClusterMember, MemberLocal};
 use netd_sync::watch;
-use netd_util::IgnorePoison;
 use tokio::sync::{Mutex, Notify, OwnedMutexGuard};
 
 use self::{
@@ -194,6 +193,8 @@ impl Feed {
     }
 }
 
+static FEEDS: MemberLocal<[Feed; Resource::ALL.len()]> = MemberLocal::new();
+
 /// The feeds of one membership in a cluster.
 #[derive(Clone)]
 struct Feeds(Arc<[Feed; Resource::ALL.len()]>);
@@ -210,10 +211,7 @@ impl Feeds {
                 writer,
             }
         };
-        let mut state = c.api_state.lock().ignore_poison();
-        state
-            .get_or_insert_with(|| Feeds(Arc::new(Resource::ALL.map(feed))))
-            .clone()
+        Feeds(FEEDS.get_or_init(c, || Resource::ALL.map(feed)))
     }
 
     fn get(&self, resource: Resource) -> &Feed {

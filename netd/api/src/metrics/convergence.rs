@@ -5,7 +5,7 @@ use std::{
     time::Instant,
 };
 
-use netd_lifecycle::ClusterMember;
+use netd_lifecycle::{ClusterMember, MemberLocal};
 use netd_util::IgnorePoison;
 
 use super::exposition::Exposition;
@@ -26,8 +26,8 @@ struct Histogram {
 
 impl ConvergenceTimes {
     pub(super) fn of(c: &ClusterMember) -> Self {
-        let mut state = c.api_state.lock().ignore_poison();
-        state.get_or_insert_default::<Self>().clone()
+        static HISTOGRAM: MemberLocal<Mutex<Histogram>> = MemberLocal::new();
+        Self(HISTOGRAM.get(c))
     }
 
     /// Revisions that arrive during a wait count as one, from the end of that wait.

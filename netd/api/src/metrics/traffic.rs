@@ -9,8 +9,7 @@ use model::{
     Name,
     api::{FlowCounts, FlowKey, FlowRow},
 };
-use netd_lifecycle::ClusterMember;
-use netd_util::IgnorePoison;
+use netd_lifecycle::{ClusterMember, MemberLocal};
 use tokio::sync::Mutex;
 
 use super::exposition::Exposition;
@@ -54,8 +53,8 @@ impl Ledger {
 
 impl TrafficTotals {
     pub(super) fn of(c: &ClusterMember) -> Self {
-        let mut state = c.api_state.lock().ignore_poison();
-        state.get_or_insert_default::<Self>().clone()
+        static LEDGER: MemberLocal<Mutex<Ledger>> = MemberLocal::new();
+        Self(LEDGER.get(c))
     }
 
     /// Returns whether the kernel could be read.

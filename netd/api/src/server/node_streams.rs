@@ -21,20 +21,10 @@ const MAX_CONNECTIONS: usize = 1024;
 
 /// Serves the streams of every cluster that this node enters. Runs until it is dropped.
 pub async fn serve_streams(d: ApiState) {
-    let mut membership = d.cluster_changes();
-    membership.mark_changed();
-    while membership.changed().await.is_ok() {
-        let member = membership.borrow_and_update().clone();
-        if let Some(c) = member {
-            tokio::select! {
-                () = accept(&d, &c) => {}
-                _ = membership.changed() => membership.mark_changed(),
-            }
-        }
-    }
+    d.while_member(|c| accept(&d, c)).await;
 }
 
-async fn accept(d: &ApiState, c: &Arc<ClusterMember>) {
+async fn accept(d: &ApiState, c: Arc<ClusterMember>) {
     let (mut incoming, mut open) = (c.gossip.incoming_streams(), JoinSet::new());
     while let Some(stream) = incoming.recv().await {
         while open.try_join_next().is_some() {}

@@ -8,7 +8,7 @@ use std::{
 
 use model::{ApiError, Intent, Name, api::HttpsView, hint, https::PROXY};
 use netd_https::{Bundle, OrderRecord, Routes, has_routes, proxy};
-use netd_lifecycle::{ClusterMember, Daemon};
+use netd_lifecycle::{ClusterMember, Daemon, MemberLocal};
 use netd_manager::Manager;
 use tokio::{
     task::JoinSet,
@@ -20,7 +20,7 @@ use super::{
     proxy_tasks::{self, ProxyTask},
     stored::{Stored, now, write_secret},
 };
-use crate::leading::{Board, while_leading};
+use crate::leading::{SharedState, while_leading};
 
 /// Least and most time between two rounds.
 const ROUNDS_APART: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(1));
@@ -37,6 +37,8 @@ struct Loaded {
     failure: Option<String>,
 }
 
+static STATE: MemberLocal<SharedState<Proxy>> = MemberLocal::new();
+
 #[derive(Default)]
 struct Proxy {
     /// Why its service is not as it should be.
@@ -47,7 +49,7 @@ struct Proxy {
 /// Runs until it is dropped.
 pub async fn run(d: Arc<Daemon>) {
     while_leading(&d, |c, m| async move {
-        *Board::of(&c).lock() = Proxy::default();
+        *STATE.get(&c).lock() = Proxy::default();
         tokio::join!(keep_service(&c, &m), keep_files(&c, &m));
     })
     .await;
@@ -55,7 +57,7 @@ pub async fn run(d: Arc<Daemon>) {
 
 /// On the leader.
 pub fn views(c: &ClusterMember, m: &Manager) -> Vec<HttpsView> {
-    let (stored, board) = (Stored::read(m), Board::<Proxy>::of(c));
+    let (stored, board) = (Stored::read(m), STATE.get(c));
     let (routes, tasks) = (stored.routes(), proxy_tasks::ready(c, m, &stored.intent));
     let state = board.lock();
     let bundle = |task| state.tasks.get(task)?.bundle.as_ref();
@@ -74,7 +76,7 @@ pub fn views(c: &ClusterMember, m: &Manager) -> Vec<HttpsView> {
 
 /// On the leader: the newest revision that all ready tasks have loaded.
 pub fn loaded_revision(c: &ClusterMember, m: &Manager) -> u64 {
-    let (intent, board) = (c.intent(), Board::<Proxy>::of(c));
+    let (intent, board) = (c.intent(), STATE.get(c));
     let revision = |task| Some(board.lock().tasks.get(&task)?.bundle.as_ref()?.revision);
     let all = proxy_tasks::ready(c, m, &intent)
         .into_iter()
@@ -84,7 +86,7 @@ pub fn loaded_revision(c: &ClusterMember, m: &Manager) -> u64 {
 
 /// On the leader.
 pub fn proxy_problem(c: &ClusterMember) -> Option<String> {
-    trouble(&Board::of(c).lock(), &c.intent())
+    trouble(&STATE.get(c).lock(), &c.intent())
 }
 
 fn trouble(state: &Proxy, intent: &Intent) -> Option<String> {
@@ -123,7 +125,7 @@ fn trouble(state: &Proxy, intent: &Intent) -> Option<String> {
 }
 
 async fn keep_service(c: &ClusterMember, m: &Manager) {
-    let (board, mut intents, mut pause) = (Board::<Proxy>::of(c), m.store.intent(), RETRY.0);
+    let (board, mut intents, mut pause) = (STATE.get(c), m.store.intent(), RETRY.0);
     loop {
         let before = intents.borrow_and_update().clone();
         let failure = Box::pin(proxy_service::reconcile(c, m)).await.err();
@@ -214,7 +216,7 @@ impl Keeper {
 
     /// Returns whether the proxy answers challenges.
     fn start_loads(&mut self, c: &Arc<ClusterMember>, m: &Manager) -> bool {
-        let (board, tasks) = (Board::<Proxy>::of(c), proxy_tasks::ready(c, m, &self.intent));
+        let (board, tasks) = (STATE.get(c), proxy_tasks::ready(c, m, &self.intent));
         let mut state = board.lock();
         state
             .tasks
@@ -278,7 +280,7 @@ impl Keeper {
 }
 
 async fn load(c: Arc<ClusterMember>, task: ProxyTask, bundle: Arc<Bundle>, failures: u32) {
-    let (result, board) = (proxy_tasks::load(&c, &task, &bundle).await, Board::<Proxy>::of(&c));
+    let (result, board) = (proxy_tasks::load(&c, &task, &bundle).await, STATE.get(&c));
     let Err(e) = result else {
         board.lock().tasks.insert(
             task,

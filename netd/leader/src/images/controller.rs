@@ -16,7 +16,7 @@ use netd_images::{
     copies::{Copies, Demand, Member, Step},
     transfer,
 };
-use netd_lifecycle::{ClusterMember, Daemon};
+use netd_lifecycle::{ClusterMember, Daemon, MemberLocal};
 use netd_manager::{ImageGate, ImageGates, Manager};
 use netd_peer::{Caller, NodeCall, NodeStream};
 use tokio::{
@@ -26,7 +26,7 @@ use tokio::{
 };
 
 use super::mixed_tags;
-use crate::leading::{Board, while_leading};
+use crate::leading::{SharedState, while_leading};
 
 /// Least and most time between two rounds.
 const ROUNDS_APART: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(1));
@@ -42,6 +42,8 @@ struct Push {
     version: u64,
     is_planned: bool,
 }
+
+static STATE: MemberLocal<SharedState<Images>> = MemberLocal::new();
 
 #[derive(Default)]
 struct Images {
@@ -68,13 +70,13 @@ pub fn question(d: &Arc<Daemon>, caller: &Caller) -> NodeCall {
 
 /// On the leader.
 pub fn problems(c: &ClusterMember) -> Vec<String> {
-    let of_copies = Board::<Images>::of(c).lock().copies.problems();
+    let of_copies = STATE.get(c).lock().copies.problems();
     [of_copies, mixed_tags::problems(c)].concat()
 }
 
 /// Has the image copied although no service names it yet.
 pub fn want(c: &ClusterMember, image: &str, uploaded: bool) -> Result<ImageCopies, ApiError> {
-    let board = Board::<Images>::of(c);
+    let board = STATE.get(c);
     let images = &mut *board.lock();
     if let Some(push) = images.pushes.get_mut(image).filter(|_| !uploaded) {
         push.asked = Instant::now();
@@ -104,7 +106,7 @@ pub fn want(c: &ClusterMember, image: &str, uploaded: bool) -> Result<ImageCopie
 }
 
 async fn copy_all(d: &Arc<Daemon>, c: &Arc<ClusterMember>, m: &Manager) {
-    let (board, pushed) = (Board::<Images>::of(c), Arc::new(Notify::new()));
+    let (board, pushed) = (STATE.get(c), Arc::new(Notify::new()));
     *board.lock() = Images {
         pushed: pushed.clone(),
         ..Images::default()
@@ -237,7 +239,7 @@ fn gates(intent: &Intent, copies: &Copies, before: &ImageGates) -> ImageGates {
 }
 
 async fn take(d: Arc<Daemon>, c: Arc<ClusterMember>, step: Step, began: Instant) {
-    let board = Board::<Images>::of(&c);
+    let board = STATE.get(&c);
     let told = |e: ApiError| format!("{:.300}", e.message.replace(char::is_control, " "));
     match step {
         Step::Ask(node) => {

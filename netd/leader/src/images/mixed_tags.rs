@@ -12,12 +12,12 @@ use model::{
     intent::Service,
     pushed_image,
 };
-use netd_lifecycle::ClusterMember;
+use netd_lifecycle::{ClusterMember, MemberLocal};
 use netd_manager::Manager;
 use netd_peer::NodeCall;
 use tokio::time::sleep;
 
-use crate::leading::Board;
+use crate::leading::SharedState;
 
 /// Least time between two looks.
 const PAUSE: Duration = Duration::from_secs(3);
@@ -26,6 +26,8 @@ const MAX_NAMED: usize = 3;
 
 /// Running tasks, with their process ids.
 type Tasks = BTreeMap<EndpointId, Option<u32>>;
+
+static STATE: MemberLocal<SharedState<Versions>> = MemberLocal::new();
 
 /// For each node, its tasks when it was asked, and its answer.
 #[derive(Default)]
@@ -69,7 +71,7 @@ fn running(m: &Manager, intent: &Intent) -> BTreeMap<NodeId, Tasks> {
 
 /// Asks a node only after one of its tasks has started or ended.
 pub(super) async fn watch(c: &ClusterMember, m: &Manager, question: NodeCall) {
-    let (board, mut reports) = (Board::<Versions>::of(c), m.dispatcher.changed());
+    let (board, mut reports) = (STATE.get(c), m.dispatcher.changed());
     loop {
         sleep(PAUSE).await;
         reports.mark_unchanged();
@@ -93,7 +95,7 @@ pub(super) async fn watch(c: &ClusterMember, m: &Manager, question: NodeCall) {
 }
 
 pub(super) fn problems(c: &ClusterMember) -> Vec<String> {
-    let (intent, board) = (c.intent(), Board::<Versions>::of(c));
+    let (intent, board) = (c.intent(), STATE.get(c));
     let now = c.leading().map(|m| running(&m, &intent)).unwrap_or_default();
     let versions = board.lock();
     let mut problems = Vec::new();

@@ -21,6 +21,7 @@ use super::{
     questions::{BUSY, Job, Question, ask},
     transfer,
 };
+use crate::leading::while_leading;
 
 /// A manager notices so soon that it leads.
 const CALM: Duration = Duration::from_secs(1);
@@ -31,20 +32,10 @@ const MAX_MOVES: usize = 8;
 
 /// Runs in every cluster that this node enters, until it is dropped.
 pub async fn run(d: Arc<Daemon>) {
-    let mut membership = d.cluster_changes();
-    membership.mark_changed();
-    while membership.changed().await.is_ok() {
-        let member = membership.borrow_and_update().clone();
-        if let Some(c) = member {
-            tokio::select! {
-                () = follow(&d, &c) => {}
-                _ = membership.changed() => membership.mark_changed(),
-            }
-        }
-    }
+    while_leading(&d, |c, _| follow(&d, c)).await;
 }
 
-async fn follow(d: &Arc<Daemon>, c: &ClusterMember) {
+async fn follow(d: &Arc<Daemon>, c: Arc<ClusterMember>) {
     let (mut changes, mut keeper, mut changed) = (c.intent_changes(), Keeper::default(), Instant::now());
     loop {
         let has_work = c.role() == Role::Manager && has_volumes(&c.intent());
