@@ -1,5 +1,20 @@
-//! The leader's controllers for volumes, HTTPS and pushed images.
+//! The controllers that run on the Raft leader and need to call other nodes.
+//!
+//! A controller is a loop that compares the *intent*, which is the desired state in the Raft log, with what the
+//! nodes report, and acts on the difference. `netd` starts each one on every node, where it waits in
+//! `leading::while_leading` until that node is elected. The handlers of `netd-api` read the controllers' status.
+//!
+//! - [`volumes`] records which node has which volume, and moves volumes between nodes.
+//! - [`https`] runs the HTTPS proxy and orders its certificates.
+//! - [`images`] copies pushed images to the nodes that need them.
+//! - [`task_check`] and [`network_check`] validate a service or network against the hosts before it enters the
+//!   log. The API uses them for clients' requests, and the HTTPS controller for the proxy.
+//!
+//! Each of the first three has a module `controller` with the loop, and a module `plan` with decisions that need
+//! no clock and no I/O.
 
+#[cfg(test)]
+mod fixtures;
 pub mod https;
 pub mod images;
 mod leading;

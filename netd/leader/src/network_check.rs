@@ -1,4 +1,6 @@
-//! The checks of a new network or subnet that the log cannot make.
+//! Checks a new network or subnet against the hosts' addresses and routes, which the Raft log does not hold.
+//!
+//! The API calls this module on the leader for clients' networks, and the HTTPS controller for the proxy's.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,22 +22,26 @@ use netd_lifecycle::ClusterMember;
 use tokio::time::{Instant, timeout_at};
 
 /// How long a new network or subnet waits for the tasks on a removed one. It covers the default stop grace.
-const MAKING_ROOM: Duration = Duration::from_secs(15);
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Checks a new network against the hosts' addresses and routes.
-pub async fn creation(c: &ClusterMember, name: &Name, mut spec: NetworkSpec) -> Result<Command, ApiError> {
+/// Checks a new network against the hosts, and returns the command that creates it.
+pub async fn prepare_creation(member: &ClusterMember, name: &Name, mut spec: NetworkSpec) -> Result<Command, ApiError> {
+    // The log stores some options beside the specification, so move them into a patch of fields.
     let mut fields = NetworkFields::default();
     let modes = policy::labels::of_network(&spec.labels)?;
     // A repeated request must not undo a later change of the modes.
-    if !c.intent().networks.contains_key(name) || c.intent().fields.is_removed(name) {
-        (fields.policy_in, fields.policy_out) = (modes.policy_in, modes.policy_out);
+    if !member.intent().networks.contains_key(name) || member.intent().fields.is_removed(name) {
+        fields.policy_in = modes.policy_in;
+        fields.policy_out = modes.policy_out;
     }
+
     fields.docker_network = spec.docker_network.take();
     fields.encrypted = std::mem::take(&mut spec.encrypted);
     if fields.encrypted {
-        refuse_plain_namesake(&c.intent(), name)?;
+        refuse_existing_unencrypted(&member.intent(), name)?;
     }
-    let asked: Vec<IpNet> = spec.subnets().collect();
+
+    let requested: Vec<IpNet> = spec.subnets().collect();
     fields.further_subnets = std::mem::take(&mut spec.further_subnets);
     check_subnet_count(name, &fields.further_subnets).map_err(ApiError::from)?;
     fields.ipam = std::mem::take(&mut spec.ipam);
@@ -43,9 +49,10 @@ pub async fn creation(c: &ClusterMember, name: &Name, mut spec: NetworkSpec) -> 
         .subnet
         .is_some_and(|subnet| subnet.prefix_len() > LONGEST_WITH_POOLS);
     let fields = ObjectPatch::Network(name.clone(), Patch::between(&NetworkFields::default(), &fields));
-    make_room(c, name, &asked, spec.vni).await?;
+
+    clear_removed_networks(member, name, &requested, spec.vni).await?;
     let hint = format!("netctl network create {name}\nit takes a free subnet");
-    let avoid = check_hosts(c, &asked, &hint).await?;
+    let avoid = check_hosts(member, &requested, &hint).await?;
     Ok(Command::CreateNetwork {
         name: name.clone(),
         spec,
@@ -55,8 +62,10 @@ pub async fn creation(c: &ClusterMember, name: &Name, mut spec: NetworkSpec) -> 
     .annotated(BTreeMap::new()))
 }
 
-/// The log compares only subnets and the like, and would call such a network unchanged.
-fn refuse_plain_namesake(intent: &Intent, name: &Name) -> Result<(), ApiError> {
+/// Refuses a request for an encrypted network if an unencrypted one has that name.
+///
+/// The log compares only subnets and the like, and would report the network as unchanged.
+fn refuse_existing_unencrypted(intent: &Intent, name: &Name) -> Result<(), ApiError> {
     let fields = intent.fields.network(name);
     if !intent.networks.contains_key(name) || fields.removed || fields.encrypted {
         return Ok(());
@@ -69,48 +78,70 @@ fn refuse_plain_namesake(intent: &Intent, name: &Name) -> Result<(), ApiError> {
     )
 }
 
-/// Refuses subnets that overlap an address or a route of a host. Returns all of those.
-pub async fn check_hosts(c: &ClusterMember, asked: &[IpNet], hint: &str) -> Result<BTreeSet<IpNet>, ApiError> {
+/// Refuses subnets that overlap an address or a route of a host, with `hint` in the error.
+///
+/// Returns all addresses and routes of the hosts, which an automatically chosen subnet must avoid.
+pub async fn check_hosts(member: &ClusterMember, requested: &[IpNet], hint: &str) -> Result<BTreeSet<IpNet>, ApiError> {
     let in_use = |subnet: &IpNet, why: String| {
         let error = ApiError::new(Code::Conflict, format!("subnet {subnet} {why}"), hint);
         error.because("in_use").about("subnet", *subnet)
     };
-    let members = addresses(c);
-    for subnet in asked {
-        if let Some((address, node)) = members.iter().find(|(a, _)| subnet.contains(*a)) {
+
+    let members = member_addresses(member);
+    for subnet in requested {
+        if let Some((address, node)) = members.iter().find(|(address, _)| subnet.contains(*address)) {
             let why = format!("has the address {address} of node {node} in it: members would not reach that node");
             return Err(in_use(subnet, why));
         }
     }
+
     // Ask every live node for its routes: an overlapping network would cut that host off from the subnet.
-    let routes = c.manager()?.host_routes().await?;
-    for subnet in asked {
+    let routes = member.manager()?.host_routes().await?;
+    for subnet in requested {
         if let Some((node, route)) = routes.iter().find(|(_, route)| overlaps(subnet, route)) {
             return Err(in_use(subnet, format!("overlaps {route}, which node {node} routes")));
         }
     }
+
     let routes = routes.into_iter().map(|(_, route)| route);
     // Offline nodes cannot be asked, but their addresses are known.
     Ok(routes.chain(members.into_keys().map(IpNet::from)).collect())
 }
 
-/// Waits for the removed networks that still hold the name, a subnet or the VNI. Then their tasks lose them.
-pub async fn make_room(c: &ClusterMember, name: &Name, asked: &[IpNet], vni: Option<Vni>) -> Result<(), ApiError> {
-    let intent = c.intent();
-    let until = Instant::now() + MAKING_ROOM;
-    for (old, network) in intent.networks.iter().filter(|(old, _)| intent.fields.is_removed(old)) {
-        let shares_subnet = network.subnets().any(|held| asked.iter().any(|a| overlaps(a, &held)));
-        if old != name && !shares_subnet && vni != Some(network.vni) {
+/// Waits until no removed network holds the name, one of the `requested` subnets or the VNI.
+///
+/// A removed network stays in the log while its tasks stop. After a timeout it is deleted anyway, and the
+/// remaining tasks lose it.
+pub async fn clear_removed_networks(
+    member: &ClusterMember,
+    name: &Name,
+    requested: &[IpNet],
+    vni: Option<Vni>,
+) -> Result<(), ApiError> {
+    let intent = member.intent();
+    let deadline = Instant::now() + REMOVAL_TIMEOUT;
+    for (removed, network) in intent
+        .networks
+        .iter()
+        .filter(|(removed, _)| intent.fields.is_removed(removed))
+    {
+        let shares_subnet = network
+            .subnets()
+            .any(|existing| requested.iter().any(|subnet| overlaps(subnet, &existing)));
+        if removed != name && !shares_subnet && vni != Some(network.vni) {
             continue;
         }
-        let mut changes = c.intent_changes();
-        if timeout_at(until, changes.wait_for(|now| !now.fields.is_removed(old)))
+
+        let mut changes = member.intent_changes();
+        if timeout_at(deadline, changes.wait_for(|intent| !intent.fields.is_removed(removed)))
             .await
             .is_err()
         {
-            let (m, intent, old) = (c.manager()?, intent.clone(), old.clone());
-            // In a task of its own, the command does not count as this request's.
-            let deleted = tokio::spawn(async move { m.delete_removed_network(&intent, &old).await });
+            let manager = member.manager()?;
+            let intent = intent.clone();
+            let removed = removed.clone();
+            // The client's request id is task-local. Spawning keeps this command from using it.
+            let deleted = tokio::spawn(async move { manager.delete_removed_network(&intent, &removed).await });
             deleted
                 .await
                 .map_err(|e| ApiError::internal("deleting a removed network", e))??;
@@ -120,17 +151,19 @@ pub async fn make_room(c: &ClusterMember, name: &Name, asked: &[IpNet], vni: Opt
 }
 
 /// Maps each member address known from the log or gossip to its node's name.
-fn addresses(c: &ClusterMember) -> BTreeMap<IpAddr, String> {
-    let facts = c.facts();
-    let mut out = BTreeMap::new();
-    for (id, node) in &c.intent().nodes {
-        let rpc = node.rpc.as_ref().and_then(|a| a.parse::<SocketAddr>().ok());
-        let row = view::node_row(&facts, *id);
-        let of_row = row.into_iter().flat_map(|r| [r.datapath_addr, r.gossip.ip()]);
-        let all = rpc.map(|a| a.ip()).into_iter().chain(of_row);
-        out.extend(all.map(|a| (a, node.hostname.clone())));
+fn member_addresses(member: &ClusterMember) -> BTreeMap<IpAddr, String> {
+    let facts = member.facts();
+    let mut hostnames = BTreeMap::new();
+    for (id, node) in &member.intent().nodes {
+        if let Some(rpc) = node.rpc.as_ref().and_then(|text| text.parse::<SocketAddr>().ok()) {
+            hostnames.insert(rpc.ip(), node.hostname.clone());
+        }
+        if let Some(row) = view::node_row(&facts, *id) {
+            hostnames.insert(row.datapath_addr, node.hostname.clone());
+            hostnames.insert(row.gossip.ip(), node.hostname.clone());
+        }
     }
-    out
+    hostnames
 }
 
 fn overlaps(a: &IpNet, b: &IpNet) -> bool {

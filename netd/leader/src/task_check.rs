@@ -1,4 +1,7 @@
-//! Checks how a service's tasks run before it enters the log, and pins its image.
+//! Checks that a service's tasks can run before the service enters the log, and pins its image to a digest.
+//!
+//! Images, commands and mounts exist on the nodes, so the leader sends them a [`TaskCheck`]. The API calls this
+//! module for clients' services, and the HTTPS controller for the proxy.
 
 use cluster::{
     state::{check_host_access, check_run, extended_syntax},
@@ -25,119 +28,131 @@ impl CheckQuery {
     }
 }
 
-/// For a `PUT`. If the service exists, the request is a repeat or a conflict, and no node is asked.
+/// Checks a service that is to be created, and pins its image in `spec`.
+///
+/// If the service exists already as `current`, the request is a repeat or a conflict, and no node is asked.
+/// `spec` then takes over the stored digest and platforms, so that a repeat compares as equal.
 pub async fn before_create(
-    c: &ClusterMember,
+    member: &ClusterMember,
     name: &Name,
     spec: &mut ServiceSpec,
-    had: Option<&ServiceSpec>,
+    current: Option<&ServiceSpec>,
     query: CheckQuery,
 ) -> Result<(), ApiError> {
-    let Some(had) = had else {
-        return before_update(c, name, spec, &ServiceSpec::default(), query).await;
+    let Some(current) = current else {
+        return before_update(member, name, spec, &ServiceSpec::default(), query).await;
     };
-    if let Some(pinned) = had.run().image.as_ref().filter(|image| pins(image, spec)) {
+
+    if let Some(pinned) = current.run().image.as_ref().filter(|image| is_pinned_form(image, spec)) {
         spec.run_mut().image = Some(pinned.clone());
     }
-    if spec.run().image == had.run().image && spec.fields.platforms.is_empty() {
-        spec.fields.platforms.clone_from(&had.fields.platforms);
+    if spec.run().image == current.run().image && spec.fields.platforms.is_empty() {
+        spec.fields.platforms.clone_from(&current.fields.platforms);
     }
     Ok(())
 }
 
+/// Checks a `spec` that is to replace `current`, pins its image, and records the image's platforms.
+///
+/// Asks no node if the parts of the specification that nodes check are unchanged.
 pub async fn before_update(
-    c: &ClusterMember,
+    member: &ClusterMember,
     name: &Name,
     spec: &mut ServiceSpec,
-    had: &ServiceSpec,
+    current: &ServiceSpec,
     query: CheckQuery,
 ) -> Result<(), ApiError> {
-    if let Some(image) = spec
-        .run()
-        .image
-        .as_ref()
-        .filter(|image| image.starts_with(model::pushed_image::PREFIX))
+    if let Some(image) = &spec.run().image
+        && image.starts_with(pushed_image::PREFIX)
     {
-        check_name(&c.intent(), image)?;
+        check_pushed_image(&member.intent(), image)?;
     }
-    host_access(c, name, spec)?;
-    let mut task = question(spec);
-    if !spec.has_tasks() || task == TaskCheck::default() || (had.has_tasks() && task == question(had)) {
+    check_new_host_access(member, name, spec)?;
+
+    let mut check = build_check(spec);
+    if !spec.has_tasks() || check == TaskCheck::default() {
         return Ok(());
     }
+    let is_unchanged = current.has_tasks() && check == build_check(current);
+    if is_unchanged {
+        return Ok(());
+    }
+
     if query.check_mounts == Some(false) {
         check_run(&extended_syntax::reduced(spec)).map_err(ApiError::from)?;
-        task = without_binds(&task);
+        check = without_binds(&check);
     } else {
         check_run(&extended_syntax::without_templates(spec)).map_err(ApiError::from)?;
     }
-    let m = c.manager()?;
-    task.skip_image = query.resolve_image == Some(false);
-    let wants_platforms = !task.skip_image && spec.run().image != had.run().image;
-    task.wants_platforms = wants_platforms;
-    let resolved = m.check_task(name, spec, task).await?;
+
+    let manager = member.manager()?;
+    check.skip_image = query.resolve_image == Some(false);
+    let wants_platforms = !check.skip_image && spec.run().image != current.run().image;
+    check.wants_platforms = wants_platforms;
+    let resolved = manager.check_task(name, spec, check).await?;
+
     // A node may add a digest, but not name another image.
-    if let Some(pinned) = resolved.pinned.filter(|image| pins(image, spec)) {
+    if let Some(pinned) = resolved.pinned.filter(|image| is_pinned_form(image, spec)) {
         spec.run_mut().image = Some(pinned);
     }
+
     // The former image's platforms say nothing about this one.
-    let stale = spec.run().image != had.run().image
-        && spec.fields.platforms == had.fields.platforms
-        && model::pushed_image::of_spec(spec).is_none();
-    if wants_platforms && (stale || !resolved.platforms.is_empty()) {
+    let has_stale_platforms = spec.run().image != current.run().image
+        && spec.fields.platforms == current.fields.platforms
+        && pushed_image::of_spec(spec).is_none();
+    if wants_platforms && (has_stale_platforms || !resolved.platforms.is_empty()) {
         spec.fields.platforms = resolved.platforms;
     }
     Ok(())
 }
 
 /// Checks devices and privileges, unless the service has the same already.
-pub fn host_access(c: &ClusterMember, name: &Name, spec: &ServiceSpec) -> Result<(), ApiError> {
-    let (m, access) = (c.manager()?, &spec.fields.host_access);
-    let intent = m.store.intent().borrow().clone();
-    if access.is_empty()
-        || intent
-            .services
-            .get(name)
-            .is_some_and(|had| had.spec.fields.host_access == *access)
-    {
+pub fn check_new_host_access(member: &ClusterMember, name: &Name, spec: &ServiceSpec) -> Result<(), ApiError> {
+    let intent = member.manager()?.store.intent().borrow().clone();
+    let access = &spec.fields.host_access;
+    let current = intent
+        .services
+        .get(name)
+        .map(|service| &service.spec.fields.host_access);
+    if access.is_empty() || current == Some(access) {
         return Ok(());
     }
     check_host_access(&intent, name, spec)
 }
 
-fn question(spec: &ServiceSpec) -> TaskCheck {
-    let mut task = TaskCheck {
+/// Extracts the parts of `spec` that a node checks.
+fn build_check(spec: &ServiceSpec) -> TaskCheck {
+    let mut check = TaskCheck {
         run: Box::new(spec.run().clone()),
         limits: spec.limits,
         ..TaskCheck::default()
     };
-    for mount in &mut task.run.mounts {
-        // The runner creates it, so any existing source will do for the check.
-        if spec
-            .fields
-            .bind_options
-            .get(&mount.target)
-            .is_some_and(|options| options.create_source)
-        {
+
+    for mount in &mut check.run.mounts {
+        let options = spec.fields.bind_options.get(&mount.target);
+        if options.is_some_and(|options| options.create_source) {
+            // The runner will create the source, so any existing path will do for the check.
             mount.source = "/".into();
         }
     }
-    if task.run.image.is_some() {
-        task.command.clone_from(&spec.command);
-        task.env
+
+    if check.run.image.is_some() {
+        check.command.clone_from(&spec.command);
+        check
+            .env
             .extend(spec.env.get("PATH").map(|path| ("PATH".to_owned(), path.clone())));
     }
-    task
+    check
 }
 
 /// Whether `pinned` is the image of `spec` with a digest.
-fn pins(pinned: &str, spec: &ServiceSpec) -> bool {
-    let rest = spec.run().image.as_deref().and_then(|image| pinned.strip_prefix(image));
-    rest.is_some_and(|rest| rest.starts_with('@') || rest.starts_with(":latest@"))
+fn is_pinned_form(pinned: &str, spec: &ServiceSpec) -> bool {
+    let suffix = spec.run().image.as_deref().and_then(|image| pinned.strip_prefix(image));
+    suffix.is_some_and(|suffix| suffix.starts_with('@') || suffix.starts_with(":latest@"))
 }
 
 /// Refuses a name below `netd.invalid` that no node could ever get.
-pub fn check_name(intent: &Intent, image: &str) -> Result<(), ApiError> {
+pub fn check_pushed_image(intent: &Intent, image: &str) -> Result<(), ApiError> {
     pushed_image::require_digest(image)?;
     upgrade::require(intent, Release(0, 4), "a pushed image")
 }

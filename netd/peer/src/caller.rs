@@ -1,4 +1,7 @@
-//! The sender of a request, and its role.
+//! Identifies the sender of an API request, for authorisation and for the audit log.
+//!
+//! The node whose Unix socket takes a request derives the [`Caller`] from the peer's credentials. The caller then
+//! travels with the request or stream to other nodes.
 
 use std::{
     collections::BTreeMap,
@@ -23,17 +26,18 @@ use tokio::net::UnixStream;
 pub const CALLER_HEADER: &str = "netd-caller";
 
 /// A proxy that runs as root names its own client in this header, as JSON.
-const FOR_HEADER: &str = "netd-for";
+const PROXIED_CLIENT_HEADER: &str = "netd-for";
 
-/// An extension of every request that reaches a handler.
+/// The sender of a request. Every request that reaches a handler has one among its extensions.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Caller {
     pub uid: Option<u32>,
     pub user: Option<String>,
     /// The process that connected, if it is visible in netd's pid namespace.
     pub pid: Option<i32>,
+    /// What the caller may do; `None` permits nothing.
     pub role: Option<CallerRole>,
-    /// As the client wrote it. Between nodes `netd-request` is a number.
+    /// The request id as the client wrote it. Between nodes, the header `netd-request` holds a number instead.
     pub request_id: Option<String>,
     /// The socket of the proxy that took the request.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -44,7 +48,8 @@ pub struct Caller {
 }
 
 impl Caller {
-    /// The leader acts in its own name. A client's request was authorised and audited when it came.
+    /// Returns the caller for requests that the leader makes in its own name. If a client caused them, its request
+    /// was authorised and audited on arrival.
     pub fn leader() -> Caller {
         Caller {
             role: Some(CallerRole::Operate),
@@ -52,7 +57,9 @@ impl Caller {
         }
     }
 
-    /// The credentials that the peer had when it connected. `roles` has the role of each gid.
+    /// Identifies a client of the Unix socket by the credentials that it had when it connected.
+    ///
+    /// Root may administer. Anyone else gets the highest role that `roles` assigns to one of their group ids.
     pub fn on_socket(stream: &UnixStream, roles: &BTreeMap<u32, CallerRole>) -> io::Result<Caller> {
         let peer = stream.peer_cred()?;
         let mut caller = Caller {
@@ -70,12 +77,14 @@ impl Caller {
         Ok(caller)
     }
 
-    /// The caller as another node describes it, with the role `unnamed` if it does not. `node` is from its certificate.
-    pub fn behind(node: NodeId, headers: &HeaderMap, unnamed: CallerRole) -> Caller {
+    /// Reads the caller of a request that `node` has forwarded. `node` must come from the peer's certificate.
+    ///
+    /// Without [`CALLER_HEADER`] the caller gets `default_role`. With an unreadable one it gets no role.
+    pub fn forwarded_by(node: NodeId, headers: &HeaderMap, default_role: CallerRole) -> Caller {
         let mut caller = match headers.get(CALLER_HEADER) {
             Some(json) => serde_json::from_slice(json.as_bytes()).unwrap_or_default(),
             None => Caller {
-                role: Some(unnamed),
+                role: Some(default_role),
                 ..Caller::default()
             },
         };
@@ -83,33 +92,46 @@ impl Caller {
         caller
     }
 
-    /// Takes the uid and pid of a proxy's client. The role stays, and other users than root stay themselves.
+    /// Replaces a proxy's uid and pid with those of the client that it names, and removes that header.
+    ///
+    /// Only root may speak for another user. The role remains the proxy's.
     pub async fn adopt_proxied(&mut self, headers: &mut HeaderMap) {
-        let header = headers.remove(FOR_HEADER).filter(|_| self.is_root());
+        let header = headers.remove(PROXIED_CLIENT_HEADER);
+        if !self.is_root() {
+            return;
+        }
         let Some(client) = header.and_then(|json| serde_json::from_slice::<Caller>(json.as_bytes()).ok()) else {
             return;
         };
-        (self.uid, self.pid) = (client.uid, client.pid);
+
+        self.uid = client.uid;
+        self.pid = client.pid;
         self.via = client.via.map(|via| format!("{via:.512}"));
         self.user = user_name(client.uid).await;
     }
 
+    /// Encodes the caller as the value of [`CALLER_HEADER`].
     pub fn to_header(&self) -> HeaderValue {
         let json = serde_json::to_vec(self).unwrap_or_default();
         HeaderValue::from_bytes(&json).unwrap_or(HeaderValue::from_static("{}"))
     }
 
+    /// Whether the caller is root, or the user that netd runs as.
     pub fn is_root(&self) -> bool {
         self.uid.is_some_and(|uid| uid == 0 || uid == geteuid().as_raw())
     }
 
+    /// Whether the caller has at least `role`.
     pub fn may(&self, role: CallerRole) -> bool {
         self.role >= Some(role)
     }
 }
 
+/// Looks up a user's name. Returns `None` if it is unknown, or not available in time.
 pub async fn user_name(uid: Option<u32>) -> Option<String> {
-    static NAMES: Mutex<UserNames> = Mutex::new(UserNames(BTreeMap::new()));
+    static NAMES: Mutex<UserNames> = Mutex::new(UserNames {
+        lookups: BTreeMap::new(),
+    });
     let lookup = NAMES.lock().ignore_poison().get(uid?);
     lookup.await
 }
@@ -117,26 +139,30 @@ pub async fn user_name(uid: Option<u32>) -> Option<String> {
 type NameLookup = Shared<BoxFuture<'static, Option<String>>>;
 
 /// A cache of user names. A lookup may ask a directory server, so it runs in a thread, once for all who wait.
-struct UserNames(BTreeMap<u32, (Instant, NameLookup)>);
+struct UserNames {
+    /// The lookup for each uid, with the time at which it started.
+    lookups: BTreeMap<u32, (Instant, NameLookup)>,
+}
 
 impl UserNames {
-    /// Further users stay without a name until an entry expires.
+    /// The most cached users. Further ones, except root, stay without a name until an entry expires.
     const CAPACITY: usize = 64;
     const LIFETIME: Duration = Duration::from_secs(60);
     /// After this long, requests go on without the name.
     const TIMEOUT: Duration = Duration::from_millis(500);
 
+    /// Starts or joins the lookup of `uid`. The future does not borrow the cache, so await it without the lock.
     fn get(&mut self, uid: u32) -> impl Future<Output = Option<String>> + use<> {
-        let hangs = |lookup: &NameLookup| lookup.clone().now_or_never().is_none();
-        self.0
-            .retain(|_, (started, lookup)| started.elapsed() < Self::LIFETIME || hangs(lookup));
-        if uid == 0 || self.0.len() < Self::CAPACITY {
-            self.0.entry(uid).or_insert_with(|| {
-                let lookup = tokio::task::spawn_blocking(move || Some(User::from_uid(uid.into()).ok()??.name));
-                (Instant::now(), lookup.map(Result::unwrap_or_default).boxed().shared())
-            });
+        // An unfinished lookup never expires, so a hung directory server blocks at most one thread for each uid.
+        self.lookups
+            .retain(|_, (started, lookup)| started.elapsed() < Self::LIFETIME || is_pending(lookup));
+        if uid == 0 || self.lookups.len() < Self::CAPACITY {
+            self.lookups
+                .entry(uid)
+                .or_insert_with(|| (Instant::now(), start_lookup(uid)));
         }
-        let entry = self.0.get(&uid).cloned();
+
+        let entry = self.lookups.get(&uid).cloned();
         async move {
             let (started, lookup) = entry?;
             tokio::time::timeout_at((started + Self::TIMEOUT).into(), lookup)
@@ -144,4 +170,16 @@ impl UserNames {
                 .ok()?
         }
     }
+}
+
+fn start_lookup(uid: u32) -> NameLookup {
+    let lookup = tokio::task::spawn_blocking(move || {
+        let user = User::from_uid(uid.into()).ok().flatten()?;
+        Some(user.name)
+    });
+    lookup.map(Result::unwrap_or_default).boxed().shared()
+}
+
+fn is_pending(lookup: &NameLookup) -> bool {
+    lookup.clone().now_or_never().is_none()
 }

@@ -88,7 +88,7 @@ pub async fn query(router: Router, node: NodeId, query: String) -> (u16, String)
     let answer = async {
         let request = relay_wire::decode_request(&query).or_else(|| request(&query));
         let mut request = request.ok_or_else(|| not_offered(&query))?;
-        let caller = Caller::behind(node, request.headers(), CallerRole::Read);
+        let caller = Caller::forwarded_by(node, request.headers(), CallerRole::Read);
         request.extensions_mut().insert(caller);
         let relayed = request.extensions().get::<Relayed>().is_some();
         let Ok(answer) = router.oneshot(request).await;

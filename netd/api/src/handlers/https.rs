@@ -23,7 +23,7 @@ use crate::{
 
 pub(crate) async fn list(State(d): State<ApiState>) -> Result<Answer<Vec<HttpsView>>, Fail> {
     let c = d.cluster()?;
-    Ok(Answer(controller::views(&c, &*c.manager()?)))
+    Ok(Answer(controller::route_views(&c, &*c.manager()?)))
 }
 
 pub(crate) async fn proxy(State(d): State<ApiState>) -> Result<Answer<ProxyView>, Fail> {
@@ -36,8 +36,10 @@ pub(crate) async fn proxy(State(d): State<ApiState>) -> Result<Answer<ProxyView>
 pub(crate) async fn retry(State(d): State<ApiState>, Path(name): Path<String>) -> Result<Answer<HttpsView>, Fail> {
     let (c, name) = (d.cluster()?, parse_name(&name)?);
     let m = c.manager()?;
-    orders::update(&m, &name, OrderRecord::hurry).await?;
-    let view = controller::views(&c, &m).into_iter().find(|view| view.name == name);
+    orders::update_record(&m, &name, OrderRecord::hurry).await?;
+    let view = controller::route_views(&c, &m)
+        .into_iter()
+        .find(|view| view.name == name);
     view.map(Answer).ok_or_else(|| {
         Fail::new(
             Code::NotFound,

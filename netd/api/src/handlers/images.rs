@@ -13,7 +13,7 @@ use model::{
     spec::image::runs_on,
 };
 use netd_agent::runner_socket;
-use netd_leader::{images::controller, task_check::check_name};
+use netd_leader::{images::controller, task_check::check_pushed_image};
 use netd_lifecycle::ClusterMember;
 use netd_peer::{Caller, NodeStream};
 
@@ -42,7 +42,7 @@ pub(crate) async fn list(
 ) -> Result<Answer<ImageList>, Fail> {
     let intent = d.cluster()?.intent();
     let (mut images, mut gaps) = (BTreeMap::<String, ImageView>::new(), Vec::new());
-    let answers = controller::question(&d, &caller)
+    let answers = controller::list_images_call(&d, &caller)
         .on_each::<NodeImages>(intent.nodes.keys().copied().collect())
         .await;
     for (node, answer) in intent.nodes.values().zip(answers.into_values()) {
@@ -87,7 +87,7 @@ pub(crate) async fn upload(
     Body(push): Body<ImagePush>,
 ) -> Result<Switched<ImageTransfer>, Fail> {
     let c = d.cluster()?;
-    check_name(&c.intent(), &push.name)?;
+    check_pushed_image(&c.intent(), &push.name)?;
     if c.intent().is_confined(c.me) {
         return Err(Fail::new(
             Code::Forbidden,
@@ -164,6 +164,6 @@ pub(crate) async fn copy(
 ) -> Result<Answer<ImageCopies>, Fail> {
     let c = d.cluster()?;
     c.manager()?;
-    check_name(&c.intent(), &request.name)?;
-    Ok(Answer(controller::want(&c, &request.name, request.uploaded)?))
+    check_pushed_image(&c.intent(), &request.name)?;
+    Ok(Answer(controller::request_copies(&c, &request.name, request.uploaded)?))
 }

@@ -16,7 +16,7 @@ use model::{
     https::PROXY,
     intent::{Network, ObjectKey},
 };
-use netd_leader::network_check::creation;
+use netd_leader::network_check::prepare_creation;
 use netd_lifecycle::ClusterMember;
 use netd_manager::Changed;
 use tokio::time::{Instant, timeout_at};
@@ -135,7 +135,7 @@ pub(crate) async fn create(
         .map(|subnet| format!(", {subnet}"))
         .collect();
     let (changed, top_level) = tokio::join!(
-        commit(&c, &condition, creation(&c, &name, spec).err_into()),
+        commit(&c, &condition, prepare_creation(&c, &name, spec).err_into()),
         c.names().server().is_top_level(&name)
     );
     let Changed { revision, applied, .. } = changed?;

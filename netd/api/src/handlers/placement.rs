@@ -53,7 +53,7 @@ pub(crate) async fn preview(
             netd_leader::volumes::stay_all::preview(&d.cluster()?.intent(), &name, &mut spec)?;
             policy::admission::admit(&d.cluster()?.intent(), &name, &mut spec)?;
             crate::handlers::https::preview(&*d.cluster()?.manager()?, &name, &mut spec).await?;
-            task_check::host_access(&*d.cluster()?, &name, &spec)?;
+            task_check::check_new_host_access(&*d.cluster()?, &name, &spec)?;
             Proposal::Spec(spec)
         }
         Preview::Replicas(n) => Proposal::Replicas(n),

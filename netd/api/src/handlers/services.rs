@@ -242,7 +242,7 @@ pub(crate) async fn rollback(
         if let Some(service) = intent.services.get(&name)
             && let Some(previous) = &service.previous
         {
-            task_check::host_access(&c, &name, previous)?;
+            task_check::check_new_host_access(&c, &name, previous)?;
             https::admit_rollback(&*c.manager()?, &name, previous).await?;
             c.manager()?.new_ports_free(&name, previous, &service.spec).await?;
             stay_all::prepare_service(&d, &name, service, previous).await?;

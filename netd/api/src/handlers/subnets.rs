@@ -10,7 +10,7 @@ use model::{
     api::{AddSubnets, ChangeAnswer},
     fields::{ObjectPatch, Patch},
 };
-use netd_leader::network_check::{check_hosts, make_room};
+use netd_leader::network_check::{check_hosts, clear_removed_networks};
 use netd_lifecycle::ClusterMember;
 use netd_manager::Changed;
 
@@ -61,7 +61,7 @@ async fn addition(c: &ClusterMember, name: &Name, asked: &[IpNet]) -> Result<Com
     let mut known: BTreeSet<IpNet> = network.subnets().collect();
     let mut added = asked.to_vec();
     added.retain(|subnet| known.insert(*subnet));
-    make_room(c, name, &added, None).await?;
+    clear_removed_networks(c, name, &added, None).await?;
     check_hosts(c, &added, "give a subnet that no host uses").await?;
     // The log refuses the patch if another subnet was added since this reading.
     let old = intent.fields.network(name);

@@ -64,7 +64,7 @@ pub(crate) async fn guard<F: Future<Output = Response>>(
 /// A request from netd itself has its role as an extension. One of unknown origin has no role.
 fn identify(d: &ApiState, req: &Request) -> Caller {
     if let Some(Forwarded(peer)) = req.extensions().get() {
-        return Caller::behind(peer.node, req.headers(), CallerRole::Administer);
+        return Caller::forwarded_by(peer.node, req.headers(), CallerRole::Administer);
     }
     let mut caller = req.extensions().get::<Caller>().cloned().unwrap_or_else(|| Caller {
         role: req.extensions().get().copied(),

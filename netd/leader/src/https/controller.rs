@@ -1,4 +1,7 @@
-//! The leader's loops: one keeps the proxy's service, the other its files and the certificates.
+//! The HTTPS controller: two loops on the leader, and the status that the API shows of them.
+//!
+//! One loop keeps the service `netd-proxy` in line with the routes and settings. The other orders certificates,
+//! and loads a *bundle*, which is Caddy's configuration with all certificates, into each task of that service.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -6,305 +9,269 @@ use std::{
     time::Duration,
 };
 
-use model::{ApiError, Intent, Name, api::HttpsView, hint, https::PROXY};
-use netd_https::{Bundle, OrderRecord, Routes, has_routes, proxy};
+use model::{ApiError, Intent, Name, ServiceSpec, api::HttpsView, hint, https::PROXY};
+use netd_https::{Authority, Bundle, OrderRecord, Routes, acme::AccountKey, has_routes, proxy};
 use netd_lifecycle::{ClusterMember, Daemon, MemberLocal};
 use netd_manager::Manager;
+use netd_util::Backoff;
 use tokio::{
     task::JoinSet,
     time::{sleep, timeout},
 };
 
 use super::{
-    orders, proxy_service,
+    orders,
+    plan::{LoadState, ProxyState},
+    proxy_service,
     proxy_tasks::{self, ProxyTask},
     stored::{Stored, now, write_secret},
 };
 use crate::leading::{SharedState, while_leading};
 
-/// Least and most time between two rounds.
-const ROUNDS_APART: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(1));
-/// The first pause after a failure, and the longest. A try to start the proxy may ask a registry.
-const RETRY: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(60));
-const MAX_ORDERS: usize = 4;
-const MAX_LOADS: usize = 16;
+/// The pause after each round, which batches a burst of changes.
+const MIN_ROUND_INTERVAL: Duration = Duration::from_millis(200);
+/// How often tasks and due dates are checked while there are routes.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
+/// The longest pause between attempts to set up the proxy. Each attempt may query an image registry.
+const MAX_SETUP_DELAY: Duration = Duration::from_secs(60);
+/// The longest pause between attempts to load a bundle into one task.
+const MAX_LOAD_DELAY: Duration = Duration::from_secs(10);
+const MAX_CONCURRENT_ORDERS: usize = 4;
 
-#[derive(Default)]
-struct Loaded {
-    bundle: Option<Arc<Bundle>>,
-    is_loading: bool,
-    failures: u32,
-    failure: Option<String>,
-}
+static STATE: MemberLocal<SharedState<ProxyState>> = MemberLocal::new();
 
-static STATE: MemberLocal<SharedState<Proxy>> = MemberLocal::new();
-
-#[derive(Default)]
-struct Proxy {
-    /// Why its service is not as it should be.
-    failure: Option<String>,
-    tasks: BTreeMap<ProxyTask, Loaded>,
-}
-
-/// Runs until it is dropped.
-pub async fn run(d: Arc<Daemon>) {
-    while_leading(&d, |c, m| async move {
-        *STATE.get(&c).lock() = Proxy::default();
-        tokio::join!(keep_service(&c, &m), keep_files(&c, &m));
+/// Runs the controller whenever this node leads, until the future is dropped.
+pub async fn run(daemon: Arc<Daemon>) {
+    while_leading(&daemon, |member, manager| async move {
+        *STATE.get(&member).lock() = ProxyState::default();
+        tokio::join!(maintain_service(&member, &manager), maintain_bundles(&member, &manager));
     })
     .await;
 }
 
-/// On the leader.
-pub fn views(c: &ClusterMember, m: &Manager) -> Vec<HttpsView> {
-    let (stored, board) = (Stored::read(m), STATE.get(c));
-    let (routes, tasks) = (stored.routes(), proxy_tasks::ready(c, m, &stored.intent));
-    let state = board.lock();
-    let bundle = |task| state.tasks.get(task)?.bundle.as_ref();
-    let mut views = routes.views(now(), |name, route| {
-        !tasks.is_empty()
-            && tasks
-                .iter()
-                .all(|task| bundle(task).is_some_and(|bundle| bundle.serves(name, route)))
-    });
-    let trouble = trouble(&state, &stored.intent);
+/// Returns the status of each public name. Only the leader knows whether a name is served.
+pub fn route_views(member: &ClusterMember, manager: &Manager) -> Vec<HttpsView> {
+    let stored = Stored::read(manager);
+    let routes = stored.routes();
+    let tasks = proxy_tasks::find_ready(member, manager, &stored.intent);
+
+    let shared = STATE.get(member);
+    let state = shared.lock();
+    let mut views = routes.views(now(), |name, route| state.all_serve(&tasks, name, route));
+    let problem = state.problem(&stored.intent);
     for view in views.iter_mut().filter(|view| !view.served && view.problem.is_none()) {
-        view.problem.clone_from(&trouble);
+        view.problem.clone_from(&problem);
     }
     views
 }
 
-/// On the leader: the newest revision that all ready tasks have loaded.
-pub fn loaded_revision(c: &ClusterMember, m: &Manager) -> u64 {
-    let (intent, board) = (c.intent(), STATE.get(c));
-    let revision = |task| Some(board.lock().tasks.get(&task)?.bundle.as_ref()?.revision);
-    let all = proxy_tasks::ready(c, m, &intent)
-        .into_iter()
-        .map(|task| revision(task).unwrap_or(0));
-    all.min().unwrap_or(intent.revision)
+/// Returns the newest revision of the log that all ready tasks have loaded. Call it on the leader.
+pub fn loaded_revision(member: &ClusterMember, manager: &Manager) -> u64 {
+    let intent = member.intent();
+    let tasks = proxy_tasks::find_ready(member, manager, &intent);
+    STATE
+        .get(member)
+        .lock()
+        .oldest_revision(&tasks)
+        .unwrap_or(intent.revision)
 }
 
-/// On the leader.
-pub fn proxy_problem(c: &ClusterMember) -> Option<String> {
-    trouble(&STATE.get(c).lock(), &c.intent())
+/// Describes what is wrong with the proxy as a whole, if anything. Call it on the leader.
+pub fn proxy_problem(member: &ClusterMember) -> Option<String> {
+    STATE.get(member).lock().problem(&member.intent())
 }
 
-fn trouble(state: &Proxy, intent: &Intent) -> Option<String> {
-    let of_service = || {
-        let rollout = &proxy::find(intent)?.rollout;
-        if intent
-            .placements
-            .get(&proxy::name())
-            .is_none_or(|placed| placed.is_empty())
-        {
-            return Some(format!(
-                "no active node may run {PROXY}; try: netctl cluster update https-constraints=EXPR"
-            ));
-        }
-        // A changed setting is about to resume it.
-        if proxy::wanted(intent).is_ok_and(|wanted| proxy::find(intent).is_some_and(|had| had.spec != wanted)) {
-            return None;
-        }
-        let paused = rollout
-            .as_ref()
-            .filter(|rollout| rollout.is_open() && !rollout.is_moving())?;
-        Some(format!(
-            "the update of {PROXY} is paused: {}; hint: read the logs of {PROXY} and mend the cause, or change https-constraints; then run netctl service restart {PROXY}",
-            paused.message
-        ))
-    };
-    // A task that was just ending fails once.
-    let of_tasks = || {
-        state
-            .tasks
-            .values()
-            .filter(|task| task.failures > 1)
-            .find_map(|task| task.failure.clone())
-    };
-    state.failure.clone().or_else(of_service).or_else(of_tasks)
-}
-
-async fn keep_service(c: &ClusterMember, m: &Manager) {
-    let (board, mut intents, mut pause) = (STATE.get(c), m.store.intent(), RETRY.0);
+/// Reconciles the proxy's service after each change of the log, and retries failures.
+async fn maintain_service(member: &ClusterMember, manager: &Manager) {
+    let state = STATE.get(member);
+    let mut intents = manager.store.intent();
+    let mut backoff = Backoff::new(RETRY_DELAY, MAX_SETUP_DELAY);
     loop {
-        let before = intents.borrow_and_update().clone();
-        let failure = Box::pin(proxy_service::reconcile(c, m)).await.err();
-        board.lock().failure = failure
-            .as_ref()
-            .map(|e| hint::inline(&format!("the leader cannot set up {PROXY}: {}", e.message), &e.hint));
-        if failure.is_some() {
-            let inputs = |intent: &Intent| (has_routes(intent), proxy::wanted(intent).ok());
-            let tried = inputs(&before);
-            if timeout(pause, intents.wait_for(|intent| inputs(intent) != tried))
-                .await
-                .is_ok()
-            {
-                board.lock().failure = None;
+        let intent = intents.borrow_and_update().clone();
+        match Box::pin(proxy_service::reconcile(member, manager)).await {
+            Ok(()) => {
+                state.lock().failure = None;
+                if intents.changed().await.is_err() {
+                    return;
+                }
+                backoff.reset();
             }
-            pause = (pause * 2).min(RETRY.1);
-        } else if intents.changed().await.is_ok() {
-            pause = RETRY.0;
-        } else {
-            return;
+            Err(error) => {
+                let message = format!("the leader cannot set up {PROXY}: {}", error.message);
+                state.lock().failure = Some(hint::inline(&message, &error.hint));
+
+                // Only a change that concerns the proxy ends the pause early.
+                let failed_inputs = service_inputs(&intent);
+                let inputs_changed = intents.wait_for(|intent| service_inputs(intent) != failed_inputs);
+                if timeout(backoff.next_delay(), inputs_changed).await.is_ok() {
+                    state.lock().failure = None;
+                }
+            }
         }
-        sleep(ROUNDS_APART.0).await;
+        sleep(MIN_ROUND_INTERVAL).await;
     }
 }
 
-async fn keep_files(c: &Arc<ClusterMember>, m: &Arc<Manager>) {
-    let (mut intents, mut keeper) = (m.store.intent(), Keeper::default());
+/// Returns whether the proxy is needed, and the specification that it should have.
+fn service_inputs(intent: &Intent) -> (bool, Option<ServiceSpec>) {
+    (has_routes(intent), proxy::wanted(intent).ok())
+}
+
+/// Keeps the bundle of each task current, and orders the certificates that are due.
+async fn maintain_bundles(member: &Arc<ClusterMember>, manager: &Arc<Manager>) {
+    let mut intents = manager.store.intent();
+    let mut controller = BundleController::default();
     loop {
         intents.mark_unchanged();
-        keeper.read(m);
-        let has_work = !keeper.routes.by_name.is_empty();
-        if keeper.start_loads(c, m) {
-            keeper.start_orders(m);
+        controller.read_log(manager);
+        let has_routes = !controller.routes.by_name.is_empty();
+        let answers_challenges = controller.start_loads(member, manager);
+        if answers_challenges {
+            controller.start_orders(manager);
         }
-        keeper.forget_a_name(m).await;
-        sleep(ROUNDS_APART.0).await;
+        controller.remove_one_obsolete_record(manager).await;
+
+        sleep(MIN_ROUND_INTERVAL).await;
         tokio::select! {
             changed = intents.changed() => if changed.is_err() { return },
-            Some(_) = keeper.loads.join_next() => {}
-            Some(Ok(name)) = keeper.orders.join_next() => drop(keeper.ordering.remove(&name)),
-            () = sleep(ROUNDS_APART.1), if has_work => {}
+            Some(_) = controller.loads.join_next() => {}
+            Some(Ok(name)) = controller.orders.join_next() => {
+                controller.names_being_ordered.remove(&name);
+            }
+            () = sleep(POLL_INTERVAL), if has_routes => {}
         }
     }
 }
 
 #[derive(Default)]
-struct Keeper {
-    /// The revision and the last change of the secrets that the next four fields are derived from.
-    seen: (u64, u64),
+struct BundleController {
+    /// The intent's revision and the last change of the secrets. The next four fields are derived from that state.
+    log_version: (u64, u64),
     intent: Arc<Intent>,
     routes: Routes,
-    /// By the networks of a task.
+    /// A cache of bundles, by the networks that a task is attached to.
     bundles: BTreeMap<Vec<Name>, Arc<Bundle>>,
-    /// Names without a route, by the time at which their records can go.
+    /// Names that have an order record but no route, sorted by the Unix time at which the record may be removed.
     unrouted: BTreeSet<(u64, String)>,
     loads: JoinSet<()>,
+    /// The running orders. Each returns its name.
     orders: JoinSet<String>,
-    ordering: BTreeSet<String>,
+    names_being_ordered: BTreeSet<String>,
 }
 
-impl Keeper {
-    fn read(&mut self, m: &Manager) {
-        let version = m.store.with(|state| (state.intent().revision, state.secrets_at()));
-        if std::mem::replace(&mut self.seen, version) == version {
+impl BundleController {
+    /// Reads the routes again if the log has changed.
+    fn read_log(&mut self, manager: &Manager) {
+        let version = manager
+            .store
+            .with(|state| (state.intent().revision, state.secrets_at()));
+        if version == self.log_version {
             return;
         }
-        let stored = Stored::read(m);
+        self.log_version = version;
+
+        let stored = Stored::read(manager);
         self.routes = stored.routes();
-        let unrouted = stored
+        self.unrouted = stored
             .records()
-            .filter(|(name, _)| !self.routes.by_name.contains_key(*name));
-        self.unrouted = unrouted
+            .filter(|(name, _)| !self.routes.by_name.contains_key(*name))
             .map(|(name, record)| (record.obsolete_at(name), name.to_owned()))
             .collect();
         self.intent = stored.intent;
         self.bundles.clear();
     }
 
-    fn bundle(&mut self, networks: &[Name]) -> Result<Arc<Bundle>, ApiError> {
-        if !self.bundles.contains_key(networks) {
-            self.bundles.insert(
-                networks.to_vec(),
-                Bundle::new(&self.intent, &self.routes, networks)?.into(),
-            );
+    fn bundle_for(&mut self, networks: &[Name]) -> Result<Arc<Bundle>, ApiError> {
+        if let Some(bundle) = self.bundles.get(networks) {
+            return Ok(bundle.clone());
         }
-        Ok(self.bundles[networks].clone())
+        let bundle = Arc::new(Bundle::new(&self.intent, &self.routes, networks)?);
+        self.bundles.insert(networks.to_vec(), bundle.clone());
+        Ok(bundle)
     }
 
-    /// Returns whether the proxy answers challenges.
-    fn start_loads(&mut self, c: &Arc<ClusterMember>, m: &Manager) -> bool {
-        let (board, tasks) = (STATE.get(c), proxy_tasks::ready(c, m, &self.intent));
-        let mut state = board.lock();
-        state
-            .tasks
-            .retain(|task, loaded| loaded.is_loading || tasks.contains(task));
+    /// Starts a load for each task whose bundle is outdated. Returns whether the proxy answers ACME challenges.
+    fn start_loads(&mut self, member: &Arc<ClusterMember>, manager: &Manager) -> bool {
+        let tasks = proxy_tasks::find_ready(member, manager, &self.intent);
+        let shared = STATE.get(member);
+        let mut state = shared.lock();
+        state.tasks.retain(|task, load| load.is_loading || tasks.contains(task));
+
         for task in &tasks {
             let Some(networks) = &task.networks else { continue };
-            let loaded = state.tasks.entry(task.clone()).or_default();
-            match self.bundle(networks) {
-                _ if loaded.is_loading || self.loads.len() >= MAX_LOADS => {}
-                Ok(bundle)
-                    if loaded.failures == 0 && loaded.bundle.as_ref().is_some_and(|had| had.tar == bundle.tar) =>
-                {
-                    loaded.bundle = Some(bundle)
-                }
+            let load = state.tasks.entry(task.clone()).or_default();
+            let wanted = self.bundle_for(networks);
+            if load.must_wait(self.loads.len()) {
+                continue;
+            }
+            match wanted {
+                // The files are the same, so the task has the newer revision without a reload.
+                Ok(bundle) if load.has_files_of(&bundle) => load.bundle = Some(bundle),
                 Ok(bundle) => {
-                    loaded.is_loading = true;
-                    self.loads.spawn(load(c.clone(), task.clone(), bundle, loaded.failures));
+                    load.is_loading = true;
+                    self.loads
+                        .spawn(load_and_record(member.clone(), task.clone(), bundle, load.failures));
                 }
-                Err(e) => state.failure = Some(e.message),
+                Err(error) => state.failure = Some(error.message),
             }
         }
-        // A task that the leader cannot reach must not stop the renewals of the others.
-        let answers = |loaded: &Loaded| {
-            loaded
-                .bundle
-                .as_ref()
-                .is_some_and(|bundle| bundle.answers_challenges(&self.routes))
-        };
-        state.tasks.values().any(answers)
-            && state
-                .tasks
-                .values()
-                .all(|loaded| answers(loaded) || loaded.failures > 0)
+        state.answers_challenges(&self.routes)
     }
 
-    fn start_orders(&mut self, m: &Arc<Manager>) {
+    fn start_orders(&mut self, manager: &Arc<Manager>) {
         let (Some(authority), Some(key)) = (&self.routes.authority, &self.routes.account) else {
             return;
         };
         for (name, route) in &self.routes.by_name {
-            let is_due = self.routes.due_at(route).is_some_and(|at| at <= now());
-            if is_due && self.ordering.len() < MAX_ORDERS && self.ordering.insert(name.clone()) {
-                let (m, name, authority, key) = (m.clone(), name.clone(), authority.clone(), key.clone());
-                self.orders.spawn(async move {
-                    if let Err(e) = orders::attempt(&m, &name, &authority, &key).await {
-                        tracing::warn!("the log does not take the order for {name}: {}", e.message);
-                        sleep(RETRY.0).await;
-                    }
-                    name
-                });
+            let is_due = self.routes.due_at(route).is_some_and(|due_at| due_at <= now());
+            let has_capacity = self.names_being_ordered.len() < MAX_CONCURRENT_ORDERS;
+            if is_due && has_capacity && self.names_being_ordered.insert(name.clone()) {
+                self.orders
+                    .spawn(run_order(manager.clone(), name.clone(), authority.clone(), key.clone()));
             }
         }
     }
 
-    async fn forget_a_name(&mut self, m: &Manager) {
-        if let Some((_, name)) = self.unrouted.first().filter(|(at, _)| *at <= now()) {
-            // The next round tries again.
-            let _ = write_secret(m, format!("{}{name}", OrderRecord::SECRET), None).await;
+    async fn remove_one_obsolete_record(&mut self, manager: &Manager) {
+        if let Some((obsolete_at, name)) = self.unrouted.first()
+            && *obsolete_at <= now()
+        {
+            // After a failure, the next round tries again.
+            let _ = write_secret(manager, format!("{}{name}", OrderRecord::SECRET), None).await;
         }
     }
 }
 
-async fn load(c: Arc<ClusterMember>, task: ProxyTask, bundle: Arc<Bundle>, failures: u32) {
-    let (result, board) = (proxy_tasks::load(&c, &task, &bundle).await, STATE.get(&c));
-    let Err(e) = result else {
-        board.lock().tasks.insert(
-            task,
-            Loaded {
-                bundle: Some(bundle),
-                ..Loaded::default()
-            },
-        );
+/// Orders a certificate for `name`. Returns `name` once another order for it may start.
+async fn run_order(manager: Arc<Manager>, name: String, authority: Authority, key: AccountKey) -> String {
+    if let Err(error) = orders::attempt_order(&manager, &name, &authority, &key).await {
+        tracing::warn!("the log does not take the order for {name}: {}", error.message);
+        sleep(RETRY_DELAY).await;
+    }
+    name
+}
+
+/// Loads `bundle` into `task`, and records the result in [`STATE`].
+async fn load_and_record(member: Arc<ClusterMember>, task: ProxyTask, bundle: Arc<Bundle>, earlier_failures: u32) {
+    let result = proxy_tasks::load_bundle(&member, &task, &bundle).await;
+    let state = STATE.get(&member);
+    let Err(error) = result else {
+        state.lock().tasks.insert(task, LoadState::loaded(bundle));
         return;
     };
-    let why = hint::inline(
-        &format!("{PROXY} on {} cannot load its routes: {}", task.hostname, e.message),
-        &e.hint,
-    );
-    tracing::warn!("{why}");
-    board
-        .lock()
-        .tasks
-        .entry(task.clone())
-        .and_modify(|loaded| (loaded.failures, loaded.failure) = (failures + 1, Some(why)));
-    sleep(RETRY.0 * failures.min(5)).await;
-    board
-        .lock()
-        .tasks
-        .entry(task)
-        .and_modify(|loaded| loaded.is_loading = false);
+
+    let message = format!("{PROXY} on {} cannot load its routes: {}", task.hostname, error.message);
+    let failure = hint::inline(&message, &error.hint);
+    tracing::warn!("{failure}");
+    if let Some(load) = state.lock().tasks.get_mut(&task) {
+        load.failures = earlier_failures + 1;
+        load.last_failure = Some(failure);
+    }
+
+    // The task counts as loading during this pause, which delays the next attempt.
+    sleep((RETRY_DELAY * earlier_failures).min(MAX_LOAD_DELAY)).await;
+    if let Some(load) = state.lock().tasks.get_mut(&task) {
+        load.is_loading = false;
+    }
 }

@@ -1,7 +1,10 @@
-//! Finds the running tasks of the proxy, and gives one new files.
+//! Finds the running tasks of the proxy, and loads a new configuration into one without restarting it.
+//!
+//! The HTTPS controller calls both. A load goes through netd-run, the task runner on the task's node.
 
 use std::{io, time::Duration};
 
+use cluster::rows::Facts;
 use model::{
     ApiError, Code, EndpointId, EndpointState, Intent, Name, NodeId, RowBody, RowKey,
     api::{Done, Exec, ExecFrame, RunnerRequest, TaskState},
@@ -16,107 +19,131 @@ use tokio::{
     time::timeout,
 };
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const LOAD_TIMEOUT: Duration = Duration::from_secs(30);
+/// The path under which a load appears in the audit log of the task's node.
+const AUDIT_PATH: &str = "/v1/https";
 
-/// One run of a task that gets new connections.
+/// A task of the proxy that receives new connections.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct ProxyTask {
-    node: NodeId,
+    pub(super) node: NodeId,
     pub(super) hostname: String,
-    id: EndpointId,
-    pid: Option<u32>,
-    /// `None` if it is about to be replaced, or its node does not report it.
+    pub(super) id: EndpointId,
+    /// Makes a restarted task differ from its earlier run.
+    pub(super) pid: Option<u32>,
+    /// The task's networks; `None` if the task is about to be replaced, or its node does not report it.
     pub(super) networks: Option<Vec<Name>>,
 }
 
-/// Only tasks that the log has placed, so that no other node can ask for the keys.
-pub(super) fn ready(c: &ClusterMember, m: &Manager, intent: &Intent) -> Vec<ProxyTask> {
+/// Returns the proxy's tasks that are on reachable nodes and have a ready endpoint.
+///
+/// Only tasks that the log has placed count, so that no node obtains private keys by claiming to run the proxy.
+pub(super) fn find_ready(member: &ClusterMember, manager: &Manager, intent: &Intent) -> Vec<ProxyTask> {
     let Some(service) = proxy::find(intent) else {
         return Vec::new();
     };
-    let (facts, reports, mut tasks) = (c.facts(), m.dispatcher.snapshot(), Vec::new());
-    let placed = intent
-        .placements
-        .get(&proxy::name())
-        .into_iter()
-        .flat_map(|placed| placed.iter());
-    for (&node, slots) in placed.filter(|(node, _)| cluster::view::is_reached(&facts, **node)) {
+    let facts = member.facts();
+    let reports = manager.dispatcher.snapshot();
+
+    let mut tasks = Vec::new();
+    for (&node, slots) in intent.placements.get(&proxy::name()).into_iter().flatten() {
+        if !cluster::view::is_reached(&facts, node) {
+            continue;
+        }
+        let hostname = intent.nodes.get(&node).map_or("", |node| &node.hostname);
         for slot in slots.iter() {
             let id = EndpointId::task(&proxy::name(), slot);
-            let row = facts
-                .rows
-                .get(&node)
-                .and_then(|rows| rows.get(&RowKey::Endpoint(id.clone())));
-            if !row.is_some_and(|row| matches!(&row.body, RowBody::Endpoint(e) if e.state == EndpointState::Ready)) {
+            if !is_endpoint_ready(&facts, node, &id) {
                 continue;
             }
-            let ((spec, generation), status) = (
-                service.template(slot),
-                reports.get(&node).and_then(|received| received.report.tasks.get(&id)),
-            );
-            let current = status.filter(|status| status.state == TaskState::Running && status.generation == generation);
+
+            let (spec, generation) = service.template(slot);
+            let current_run = reports
+                .get(&node)
+                .and_then(|received| received.report.tasks.get(&id))
+                .filter(|status| status.state == TaskState::Running && status.generation == generation);
             tasks.push(ProxyTask {
                 node,
-                hostname: intent
-                    .nodes
-                    .get(&node)
-                    .map(|node| node.hostname.clone())
-                    .unwrap_or_default(),
+                hostname: hostname.to_owned(),
                 id,
-                pid: current.and_then(|status| status.pid),
-                networks: current.map(|_| spec.networks.clone()),
+                pid: current_run.and_then(|status| status.pid),
+                networks: current_run.map(|_| spec.networks.clone()),
             });
         }
     }
     tasks
 }
 
-/// Caddy ignores a configuration that it has already, and keeps the old one if it refuses the new.
-pub(super) async fn load(c: &ClusterMember, task: &ProxyTask, bundle: &Bundle) -> Result<(), ApiError> {
-    let steps = async {
-        let request = RunnerRequest::RewriteSecret {
-            task: task.id.clone(),
-            path: proxy::BUNDLE.into(),
-            bytes: bundle.tar.len(),
-        };
-        let mut stream = NodeStream::to_runner(c, task.node, Caller::leader(), "/v1/https", &request).await?;
-        stream.io.write_all(&bundle.tar).await.map_err(broken)?;
-        stream.io.flush().await.map_err(broken)?;
-        let Done {} = read_answer(&mut stream.io).await.map_err(broken)??;
-
-        let request = RunnerRequest::Exec {
-            task: task.id.clone(),
-            exec: Exec {
-                command: proxy::command("reload"),
-                ..Exec::default()
-            },
-        };
-        let mut stream = NodeStream::to_runner(c, task.node, Caller::leader(), "/v1/https", &request).await?;
-        match failure(&mut stream.io).await.map_err(broken)? {
-            Some(why) => Err(ApiError::new(Code::Unavailable, why, "netctl service logs netd-proxy")),
-            None => Ok(()),
-        }
-    };
-    timeout(PATIENCE, steps).await.unwrap_or_else(|e| Err(broken(e.into())))
+fn is_endpoint_ready(facts: &Facts, node: NodeId, id: &EndpointId) -> bool {
+    let key = RowKey::Endpoint(id.clone());
+    let row = facts.rows.get(&node).and_then(|rows| rows.get(&key));
+    row.is_some_and(|row| matches!(&row.body, RowBody::Endpoint(endpoint) if endpoint.state == EndpointState::Ready))
 }
 
-/// Waits for the end of a command. Returns its last line if it has failed.
-async fn failure(frames: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<String>> {
-    let mut last = String::new();
+/// Writes `bundle` into the task's secret file, and makes Caddy reload it.
+///
+/// This is safe to repeat: Caddy ignores a configuration that it has already, and keeps the old one if it refuses
+/// the new one.
+pub(super) async fn load_bundle(member: &ClusterMember, task: &ProxyTask, bundle: &Bundle) -> Result<(), ApiError> {
+    let load = async {
+        write_bundle(member, task, bundle).await?;
+        reload_caddy(member, task).await
+    };
+    timeout(LOAD_TIMEOUT, load)
+        .await
+        .map_err(|elapsed| broken(elapsed.into()))?
+}
+
+async fn write_bundle(member: &ClusterMember, task: &ProxyTask, bundle: &Bundle) -> Result<(), ApiError> {
+    let request = RunnerRequest::RewriteSecret {
+        task: task.id.clone(),
+        path: proxy::BUNDLE.into(),
+        bytes: bundle.tar.len(),
+    };
+    let mut stream = NodeStream::to_runner(member, task.node, Caller::leader(), AUDIT_PATH, &request).await?;
+    stream.io.write_all(&bundle.tar).await.map_err(broken)?;
+    stream.io.flush().await.map_err(broken)?;
+    let Done {} = read_answer(&mut stream.io).await.map_err(broken)??;
+    Ok(())
+}
+
+async fn reload_caddy(member: &ClusterMember, task: &ProxyTask) -> Result<(), ApiError> {
+    let request = RunnerRequest::Exec {
+        task: task.id.clone(),
+        exec: Exec {
+            command: proxy::command("reload"),
+            ..Exec::default()
+        },
+    };
+    let mut stream = NodeStream::to_runner(member, task.node, Caller::leader(), AUDIT_PATH, &request).await?;
+    match wait_for_exit(&mut stream.io).await.map_err(broken)? {
+        Some(why) => Err(ApiError::new(Code::Unavailable, why, "netctl service logs netd-proxy")),
+        None => Ok(()),
+    }
+}
+
+/// Reads the output of `caddy reload` until it ends. Returns the reason for its failure, or `None` on success.
+async fn wait_for_exit(frames: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<String>> {
+    let mut last_stderr_line = String::new();
     loop {
         let mut head = [0; 8];
         frames.read_exact(&mut head).await?;
         let (kind, length) = ExecFrame::decode_head(head)?;
         let mut payload = vec![0; length];
         frames.read_exact(&mut payload).await?;
+
         match ExecFrame::decode(kind, payload)? {
             ExecFrame::Stderr(text) => {
                 if let Some(line) = String::from_utf8_lossy(&text).trim().lines().last() {
-                    last = format!(": {line:.400}");
+                    last_stderr_line = format!(": {line:.400}");
                 }
             }
             ExecFrame::Exit(0) => return Ok(None),
-            ExecFrame::Exit(status) => return Ok(Some(format!("caddy reload ended with status {status}{last}"))),
+            ExecFrame::Exit(status) => {
+                return Ok(Some(format!(
+                    "caddy reload ended with status {status}{last_stderr_line}"
+                )));
+            }
             ExecFrame::Error(why) => return Ok(Some(why)),
             _ => {}
         }

@@ -1,4 +1,7 @@
-//! What a manager's log holds about HTTPS.
+//! Reads and writes what the Raft log holds about HTTPS.
+//!
+//! The routes are part of the services' specifications. Certificates that users supply are ordinary secrets. The
+//! ACME account and the ordered certificates are secrets of the managers, whose names begin with `https.`.
 
 use std::{
     collections::BTreeMap,
@@ -25,10 +28,12 @@ pub fn now() -> u64 {
         .as_secs()
 }
 
-/// A copy, so that reading certificates does not hold up the log.
+/// A snapshot of the log's HTTPS data. It is a copy, so that parsing certificates does not block the log.
 pub struct Stored {
     pub intent: Arc<Intent>,
+    /// The users' secrets and configs.
     pub(super) files: Files,
+    /// The managers' secrets that concern HTTPS.
     secrets: BTreeMap<String, Secret>,
 }
 
@@ -43,48 +48,58 @@ impl Secrets for Stored {
 }
 
 impl Stored {
-    pub fn read(m: &Manager) -> Stored {
-        m.store.with(|state| {
-            let own = state.secrets().iter().filter(|(name, _)| name.starts_with("https."));
+    /// Takes a snapshot of this manager's log.
+    pub fn read(manager: &Manager) -> Stored {
+        manager.store.with(|state| {
+            let https_secrets = state.secrets().iter().filter(|(name, _)| name.starts_with("https."));
             Stored {
                 intent: state.intent(),
                 files: state.files().clone(),
-                secrets: own.map(|(name, secret)| (name.clone(), secret.clone())).collect(),
+                secrets: https_secrets
+                    .map(|(name, secret)| (name.clone(), secret.clone()))
+                    .collect(),
             }
         })
     }
 
+    /// Returns all public names with their services and certificates.
     pub fn routes(&self) -> Routes {
         Routes::read(&self.intent, self)
     }
 
-    /// With those of names that have no route any more.
+    /// Returns the order record of each name, including names that no longer have a route.
     pub(super) fn records(&self) -> impl Iterator<Item = (&str, OrderRecord)> {
         self.secrets
             .iter()
             .filter_map(|(key, json)| Some((key.strip_prefix(OrderRecord::SECRET)?, OrderRecord::decode(&json.0))))
     }
 
-    /// Gives a task of the proxy the newest routes and certificates, in the place of its secret.
-    pub fn insert_bundle(m: &Manager, task: &EndpointId, files: &mut TaskFiles) -> Result<(), ApiError> {
+    /// Replaces the placeholder secret in the `files` of a proxy task with the current configuration and
+    /// certificates. Leaves the files of any other task unchanged.
+    pub fn insert_bundle(manager: &Manager, task: &EndpointId, files: &mut TaskFiles) -> Result<(), ApiError> {
         let Some((_, slot)) = task.slot().filter(|(service, _)| *service == proxy::name()) else {
             return Ok(());
         };
-        let stored = Stored::read(m);
+
+        let stored = Stored::read(manager);
         let file = files.files.iter_mut().find(|file| file.path == proxy::BUNDLE);
         if let Some((service, file)) = proxy::find(&stored.intent).zip(file) {
-            file.data.0 = Bundle::new(&stored.intent, &stored.routes(), &service.template(slot).0.networks)?.tar;
+            let (spec, _) = service.template(slot);
+            file.data.0 = Bundle::new(&stored.intent, &stored.routes(), &spec.networks)?.tar;
         }
         Ok(())
     }
 }
 
-/// Writes to this manager's own log only, so a deposed leader overwrites nothing. `None` removes the secret.
-pub(super) async fn write_secret(m: &Manager, name: String, content: Option<Vec<u8>>) -> Result<(), ApiError> {
-    m.propose_here(
-        rand::random(),
-        Command::SetSecrets([(name, content.map(Secret))].into()),
-    )
-    .await?;
+/// Sets a secret of the managers, or removes it if `content` is `None`.
+///
+/// The command is never forwarded to another manager, so a deposed leader overwrites nothing.
+pub(super) async fn write_secret(manager: &Manager, name: String, content: Option<Vec<u8>>) -> Result<(), ApiError> {
+    manager
+        .propose_here(
+            rand::random(),
+            Command::SetSecrets([(name, content.map(Secret))].into()),
+        )
+        .await?;
     Ok(())
 }

@@ -1,4 +1,8 @@
-//! The leader's loop that copies pushed images. They pass through it, since workers accept no streams from each other.
+//! The leader's loop that copies pushed images to the nodes that need them.
+//!
+//! Each round passes the needed images and the live nodes to the scheduler [`Copies`], and runs the steps that it
+//! returns: listing a node's images, or copying one. The bytes pass through the leader, since workers accept no
+//! streams from each other. The round also tells the manager which rollouts must wait for their image.
 
 use std::{
     collections::BTreeMap,
@@ -17,7 +21,7 @@ use netd_images::{
     transfer,
 };
 use netd_lifecycle::{ClusterMember, Daemon, MemberLocal};
-use netd_manager::{ImageGate, ImageGates, Manager};
+use netd_manager::Manager;
 use netd_peer::{Caller, NodeCall, NodeStream};
 use tokio::{
     sync::Notify,
@@ -25,257 +29,232 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::mixed_tags;
+use super::{mixed_tags, plan};
 use crate::leading::{SharedState, while_leading};
 
-/// Least and most time between two rounds.
-const ROUNDS_APART: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(1));
-/// How long an image is copied after its push, if no service names it.
-const AFTER_PUSH: Duration = Duration::from_secs(120);
+/// The pause after each round, which batches a burst of changes.
+const MIN_ROUND_INTERVAL: Duration = Duration::from_millis(100);
+/// How often a round runs without an event, while any image is needed.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a node may take to list its images.
+const LIST_TIMEOUT: Duration = Duration::from_secs(12);
+/// How long after a client's last request an image is still copied, if no service uses it.
+const PUSH_LIFETIME: Duration = Duration::from_secs(120);
 const MAX_PUSHES: usize = 256;
-/// A node that only seems to be at work must not hold its streams for ever.
-const LONGEST_COPY: Duration = Duration::from_secs(2 * 3600);
+/// Bounds one copy, so that a node that only pretends to make progress cannot hold its streams for ever.
+const COPY_TIMEOUT: Duration = Duration::from_secs(2 * 3600);
 
+/// An image that a client has uploaded, and wants copied before a service uses it.
 struct Push {
-    asked: Instant,
-    /// Changes with each upload.
+    last_requested: Instant,
+    /// A random number for each upload. A change makes the scheduler ask the nodes again.
     version: u64,
+    /// Whether a round has passed this upload to the scheduler.
     is_planned: bool,
 }
 
-static STATE: MemberLocal<SharedState<Images>> = MemberLocal::new();
+static STATE: MemberLocal<SharedState<ImageState>> = MemberLocal::new();
 
 #[derive(Default)]
-struct Images {
+struct ImageState {
     copies: Copies,
+    /// The recent pushes, by the image's name.
     pushes: BTreeMap<String, Push>,
+    /// Wakes the loop after a push.
     pushed: Arc<Notify>,
 }
 
-/// Runs until it is dropped.
-pub async fn run(d: Arc<Daemon>) {
-    let d = &d;
-    while_leading(d, |c, m| async move {
+impl ImageState {
+    /// Forgets the expired pushes, and adds the others to `demands`.
+    fn add_pushes(&mut self, demands: &mut BTreeMap<String, Demand>) {
+        self.pushes
+            .retain(|_, push| push.last_requested.elapsed() < PUSH_LIFETIME);
+        for (image, push) in &mut self.pushes {
+            // The combined version changes with an upload as well as with an update of a service.
+            demands.entry(image.clone()).or_default().version ^= push.version;
+            push.is_planned = true;
+        }
+    }
+}
+
+/// Runs the controller whenever this node leads, until the future is dropped.
+pub async fn run(daemon: Arc<Daemon>) {
+    let daemon = &daemon;
+    while_leading(daemon, |member, manager| async move {
         tokio::join!(
-            copy_all(d, &c, &m),
-            mixed_tags::watch(&c, &m, question(d, &Caller::leader()))
+            run_rounds(daemon, &member, &manager),
+            mixed_tags::track_images(&member, &manager, list_images_call(daemon, &Caller::leader()))
         );
     })
     .await;
 }
 
-pub fn question(d: &Arc<Daemon>, caller: &Caller) -> NodeCall {
-    NodeCall::get(d, caller, "/v1/images/local").timeout(Duration::from_secs(12))
+/// Builds the call that asks a node for its images.
+pub fn list_images_call(daemon: &Arc<Daemon>, caller: &Caller) -> NodeCall {
+    NodeCall::get(daemon, caller, "/v1/images/local").timeout(LIST_TIMEOUT)
 }
 
-/// On the leader.
-pub fn problems(c: &ClusterMember) -> Vec<String> {
-    let of_copies = STATE.get(c).lock().copies.problems();
-    [of_copies, mixed_tags::problems(c)].concat()
+/// Describes failed copies, lost images and mixed tags. Call it on the leader.
+pub fn problems(member: &ClusterMember) -> Vec<String> {
+    let copy_problems = STATE.get(member).lock().copies.problems();
+    [copy_problems, mixed_tags::problems(member)].concat()
 }
 
-/// Has the image copied although no service names it yet.
-pub fn want(c: &ClusterMember, image: &str, uploaded: bool) -> Result<ImageCopies, ApiError> {
-    let board = STATE.get(c);
-    let images = &mut *board.lock();
-    if let Some(push) = images.pushes.get_mut(image).filter(|_| !uploaded) {
-        push.asked = Instant::now();
-        return Ok(if push.is_planned {
-            images.copies.of_image(image)
-        } else {
-            ImageCopies::default()
-        });
+/// Asks for copies of `image` although no service uses it yet, and returns their progress.
+///
+/// A client polls this. It sets `uploaded` in its first request after an upload, which outdates what the nodes
+/// have reported about the image.
+pub fn request_copies(member: &ClusterMember, image: &str, uploaded: bool) -> Result<ImageCopies, ApiError> {
+    let shared = STATE.get(member);
+    let state = &mut *shared.lock();
+    if !uploaded && let Some(push) = state.pushes.get_mut(image) {
+        push.last_requested = Instant::now();
+        if !push.is_planned {
+            return Ok(ImageCopies::default());
+        }
+        return Ok(state.copies.of_image(image));
     }
-    if images.pushes.len() >= MAX_PUSHES {
+
+    if state.pushes.len() >= MAX_PUSHES {
         return Err(ApiError::new(
             Code::Unavailable,
             format!("{MAX_PUSHES} images are being pushed"),
             "the same again in two minutes",
         ));
     }
-    images.pushes.insert(
-        image.to_owned(),
-        Push {
-            asked: Instant::now(),
-            version: rand::random(),
-            is_planned: false,
-        },
-    );
-    images.pushed.notify_one();
+    let push = Push {
+        last_requested: Instant::now(),
+        version: rand::random(),
+        is_planned: false,
+    };
+    state.pushes.insert(image.to_owned(), push);
+    state.pushed.notify_one();
     Ok(ImageCopies::default())
 }
 
-async fn copy_all(d: &Arc<Daemon>, c: &Arc<ClusterMember>, m: &Manager) {
-    let (board, pushed) = (STATE.get(c), Arc::new(Notify::new()));
-    *board.lock() = Images {
+async fn run_rounds(daemon: &Arc<Daemon>, member: &Arc<ClusterMember>, manager: &Manager) {
+    let shared = STATE.get(member);
+    let pushed = Arc::new(Notify::new());
+    *shared.lock() = ImageState {
         pushed: pushed.clone(),
-        ..Images::default()
+        ..ImageState::default()
     };
-    let (began, mut intents, mut jobs) = (Instant::now(), m.store.intent(), JoinSet::new());
+
+    let started = Instant::now();
+    let mut intents = manager.store.intent();
+    let mut jobs = JoinSet::new();
     loop {
         while jobs.try_join_next().is_some() {}
         let intent = intents.borrow_and_update().clone();
-        let mut demands = demands(&intent);
-        let (steps, has_work) = {
-            let images = &mut *board.lock();
-            images.pushes.retain(|_, push| push.asked.elapsed() < AFTER_PUSH);
-            for (image, push) in &mut images.pushes {
-                demands.entry(image.clone()).or_default().version ^= push.version;
-                push.is_planned = true;
-            }
-            let has_work = !demands.is_empty();
+        let mut demands = plan::image_demands(&intent);
+
+        let has_work;
+        let steps = {
+            let mut state = shared.lock();
+            state.add_pushes(&mut demands);
+            has_work = !demands.is_empty();
             let members = if has_work {
-                members(c, m, &intent)
+                live_members(member, manager, &intent)
             } else {
                 BTreeMap::new()
             };
-            let steps = images.copies.plan(began.elapsed(), members, demands);
-            let gates = gates(&intent, &images.copies, &m.image_gates.borrow());
-            m.image_gates
-                .send_if_modified(|old| std::mem::replace(old, gates.clone()) != gates);
-            (steps, has_work)
+            let steps = state.copies.plan(started.elapsed(), members, demands);
+            publish_gates(manager, &intent, &state.copies);
+            steps
         };
         for step in steps {
-            jobs.spawn(take(d.clone(), c.clone(), step, began));
+            jobs.spawn(run_step(daemon.clone(), member.clone(), step, started));
         }
-        sleep(ROUNDS_APART.0).await;
+
+        sleep(MIN_ROUND_INTERVAL).await;
         tokio::select! {
             changed = intents.changed() => if changed.is_err() { return },
             () = pushed.notified() => {}
             Some(_) = jobs.join_next() => {}
-            () = sleep(ROUNDS_APART.1), if has_work => {}
+            () = sleep(POLL_INTERVAL), if has_work => {}
         }
     }
 }
 
-fn demands(intent: &Intent) -> BTreeMap<String, Demand> {
-    let mut demands = BTreeMap::<String, Demand>::new();
-    for (name, service) in &intent.services {
-        for image in pushed_image::of_service(service) {
-            let demand = demands.entry(image.to_owned()).or_default();
-            demand.version = demand.version.max(service.changed);
-            let is_image = |spec| pushed_image::of_spec(spec) == Some(image);
-            let placed = intent.placements.get(name).into_iter().flat_map(|placed| placed.iter());
-            let is_open = service.rollout.as_ref().is_some_and(|rollout| rollout.is_open());
-            for (node, slots) in placed {
-                if is_image(&service.spec) || (is_open && slots.iter().any(|slot| is_image(service.template(slot).0))) {
-                    demand.nodes.insert(*node);
-                    demand.service.get_or_insert_with(|| name.to_string());
-                }
-            }
-        }
-    }
-    let of_proxy = intent
-        .fields
-        .cluster
-        .https_image
-        .iter()
-        .filter(|image| pushed_image::digest(image).is_some());
-    for image in of_proxy {
-        demands.entry(image.clone()).or_default();
-    }
-    demands
+/// Tells the manager's rollouts which nodes have their new image.
+fn publish_gates(manager: &Manager, intent: &Intent, copies: &Copies) {
+    let gates = plan::rollout_gates(intent, copies, &manager.image_gates.borrow());
+    manager
+        .image_gates
+        .send_if_modified(|old| std::mem::replace(old, gates.clone()) != gates);
 }
 
-fn members(c: &ClusterMember, m: &Manager, intent: &Intent) -> BTreeMap<NodeId, Member> {
-    let (facts, reports) = (c.facts(), m.dispatcher.snapshot());
+/// Describes this node and all other ready nodes for the scheduler.
+fn live_members(member: &ClusterMember, manager: &Manager, intent: &Intent) -> BTreeMap<NodeId, Member> {
+    let facts = member.facts();
+    let reports = manager.dispatcher.snapshot();
+
     let living = intent
         .nodes
         .iter()
-        .filter(|(id, _)| **id == c.me || facts.health.get(id) == Some(&NodeHealth::Ready));
+        .filter(|(id, _)| **id == member.me || facts.health.get(id) == Some(&NodeHealth::Ready));
     living
         .map(|(id, node)| {
             let mut tasks = reports
                 .get(id)
                 .into_iter()
                 .flat_map(|received| received.report.tasks.values());
-            let member = Member {
+            let summary = Member {
                 hostname: node.hostname.clone(),
                 architecture: node.machine.arch.clone(),
                 is_manager: node.role == Role::Manager,
                 is_confined: intent.is_confined(*id),
                 waits: tasks.any(|task| task.state < TaskState::Running && task.message.contains(pushed_image::PREFIX)),
             };
-            (*id, member)
+            (*id, summary)
         })
         .collect()
 }
 
-fn gates(intent: &Intent, copies: &Copies, before: &ImageGates) -> ImageGates {
-    let updated = intent
-        .services
-        .iter()
-        .filter(|(_, service)| service.rollout.as_ref().is_some_and(|r| r.is_moving()));
-    updated
-        .filter_map(|(name, service)| {
-            let (image, nodes) = (
-                pushed_image::of_spec(&service.spec)?,
-                intent.placements.get(name)?.keys().copied(),
-            );
-            let of = (service.changed, image.to_owned());
-            // A gate that closes restarts the update's monitoring, so a mere doubt does not close it.
-            let former = before.get(name).filter(|gate| gate.of == of);
-            let still_holds =
-                |node| former.is_some_and(|gate| gate.holders.contains(&node)) && !copies.lacks(image, node);
-            let gate = ImageGate {
-                of,
-                holders: nodes
-                    .clone()
-                    .filter(|node| copies.holds(image, *node) || still_holds(*node))
-                    .collect(),
-                failing: nodes
-                    .clone()
-                    .filter(|node| copies.obstacle(image, *node).is_some())
-                    .collect(),
-                progress: match nodes.clone().find_map(|node| copies.obstacle(image, node)) {
-                    _ if copies.is_lost(image) => vec!["no living node lists it".to_owned()],
-                    Some(why) => vec![why.to_owned()],
-                    None => copies.progress(),
-                },
-            };
-            Some((name.clone(), gate))
-        })
-        .collect()
-}
-
-async fn take(d: Arc<Daemon>, c: Arc<ClusterMember>, step: Step, began: Instant) {
-    let board = STATE.get(&c);
-    let told = |e: ApiError| format!("{:.300}", e.message.replace(char::is_control, " "));
+/// Runs one step, and reports its result to the scheduler, whose clock counts from `started`.
+async fn run_step(daemon: Arc<Daemon>, member: Arc<ClusterMember>, step: Step, started: Instant) {
+    let state = STATE.get(&member);
     match step {
         Step::Ask(node) => {
-            let answer = question(&d, &Caller::leader()).on(node).await;
-            board.lock().copies.answered(node, answer.map_err(told));
+            let images = list_images_call(&daemon, &Caller::leader()).on(node).await;
+            state.lock().copies.answered(node, images.map_err(sanitize_error));
         }
         Step::Copy { image, from, to } => {
-            let copied = timeout(
-                LONGEST_COPY,
-                copy(&c, &image, from, to, |bytes| board.lock().copies.count_bytes(to, bytes)),
-            )
-            .await;
-            let result = copied.unwrap_or_else(|e| Err(transfer::broken(e.into()))).map_err(told);
+            let copy = copy_image(&member, &image, from, to, |bytes| {
+                state.lock().copies.count_bytes(to, bytes)
+            });
+            let result = timeout(COPY_TIMEOUT, copy)
+                .await
+                .unwrap_or_else(|elapsed| Err(transfer::broken(elapsed.into())))
+                .map_err(sanitize_error);
             tracing::info!(image, %from, %to, ?result, "the copy of an image has ended");
-            board.lock().copies.copied(began.elapsed(), to, result);
+            state.lock().copies.copied(started.elapsed(), to, result);
         }
     }
 }
 
-async fn copy(
-    c: &ClusterMember,
+/// Reduces another node's error to one short line that is safe to print.
+fn sanitize_error(error: ApiError) -> String {
+    format!("{:.300}", error.message.replace(char::is_control, " "))
+}
+
+/// Relays `image` from one node's netd-run to another's. Calls `progress` with the size of each relayed part.
+async fn copy_image(
+    member: &ClusterMember,
     image: &str,
     from: NodeId,
     to: NodeId,
     progress: impl Fn(u64),
 ) -> Result<(), ApiError> {
-    const PATH: &str = "/v1/images/copies";
-    let (send, receive) = (
-        RunnerRequest::SendImage { name: image.into() },
-        RunnerRequest::ReceiveImage { name: image.into() },
-    );
-    let sender = NodeStream::to_runner(c, from, Caller::leader(), PATH, &send).await;
+    const AUDIT_PATH: &str = "/v1/images/copies";
+    let send = RunnerRequest::SendImage { name: image.into() };
+    let receive = RunnerRequest::ReceiveImage { name: image.into() };
+
+    let sender = NodeStream::to_runner(member, from, Caller::leader(), AUDIT_PATH, &send).await;
     let mut sender = sender.map_err(|e| ApiError {
         message: format!("its source, node {from}: {}", e.message),
         ..e
     })?;
-    let mut receiver = NodeStream::to_runner(c, to, Caller::leader(), PATH, &receive).await?;
+    let mut receiver = NodeStream::to_runner(member, to, Caller::leader(), AUDIT_PATH, &receive).await?;
     transfer::relay(&mut sender.io, &mut receiver.io, progress).await
 }

@@ -1,4 +1,7 @@
 //! Finds services whose tasks run different images under one tag, as after a rebuild on one node.
+//!
+//! The image controller runs [`track_images`], which asks the nodes for the checksums of their running images.
+//! [`problems`] compares those when the cluster's status is requested.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,131 +22,163 @@ use tokio::time::sleep;
 
 use crate::leading::SharedState;
 
-/// Least time between two looks.
-const PAUSE: Duration = Duration::from_secs(3);
-/// Nodes that a problem names for each version.
+const MIN_ROUND_INTERVAL: Duration = Duration::from_secs(3);
+/// The most images that a problem names, and the most nodes for each image.
 const MAX_NAMED: usize = 3;
 
-/// Running tasks, with their process ids.
+/// A node's running tasks. Their process ids reveal a restart.
 type Tasks = BTreeMap<EndpointId, Option<u32>>;
+/// Host names, by the checksum of the image that they run.
+type HostsByImage<'a> = BTreeMap<&'a str, BTreeSet<&'a str>>;
 
-static STATE: MemberLocal<SharedState<Versions>> = MemberLocal::new();
-
-/// For each node, its tasks when it was asked, and its answer.
-#[derive(Default)]
-struct Versions(BTreeMap<NodeId, (Tasks, NodeImages)>);
-
-fn mere_tag(service: &Service) -> Option<&str> {
-    let is_steady = service.spec.runner.is_none() && service.rollout.as_ref().is_none_or(|rollout| !rollout.is_open());
-    let image = service.spec.run().image.as_deref().filter(|_| is_steady)?;
-    (!image.contains('@') && pushed_image::digest(image).is_none()).then_some(image)
+/// The images that a node has reported. They count only while the node runs the same `tasks`.
+struct Inventory {
+    tasks: Tasks,
+    images: NodeImages,
 }
 
-fn tagged(intent: &Intent) -> BTreeMap<&Name, &str> {
-    let has_several = |name| {
-        intent
-            .placements
-            .get(name)
-            .is_some_and(|placed| placed.values().map(|slots| slots.len()).sum::<u32>() > 1)
-    };
-    let tags = intent
-        .services
-        .iter()
-        .filter_map(|(name, service)| Some((name, mere_tag(service)?)));
-    tags.filter(|(name, _)| has_several(*name)).collect()
-}
+static INVENTORIES: MemberLocal<SharedState<BTreeMap<NodeId, Inventory>>> = MemberLocal::new();
 
-fn running(m: &Manager, intent: &Intent) -> BTreeMap<NodeId, Tasks> {
-    let (services, mut all) = (tagged(intent), BTreeMap::<_, Tasks>::new());
-    if services.is_empty() {
-        return all;
-    }
-    for (node, received) in m.dispatcher.snapshot() {
-        for (id, task) in received.report.tasks.iter() {
-            if task.state == TaskState::Running && id.slot().is_some_and(|(service, _)| services.contains_key(&service))
-            {
-                all.entry(node).or_default().insert(id.clone(), task.pid);
+/// Keeps the inventories current. Asks a node again only after one of its tasks has started or ended.
+pub(super) async fn track_images(member: &ClusterMember, manager: &Manager, list_images: NodeCall) {
+    let inventories = INVENTORIES.get(member);
+    let mut reports = manager.dispatcher.changed();
+    loop {
+        sleep(MIN_ROUND_INTERVAL).await;
+        reports.mark_unchanged();
+
+        let mut to_ask = running_tasks(manager, &member.intent());
+        {
+            let mut inventories = inventories.lock();
+            inventories.retain(|node, inventory| to_ask.get(node) == Some(&inventory.tasks));
+            to_ask.retain(|node, _| !inventories.contains_key(node));
+        }
+
+        for (node, response) in list_images.on_each(to_ask.keys().copied().collect()).await {
+            let images = match response {
+                Ok(images) => images,
+                Err(error) if error.retryable => continue,
+                // An older release lacks the route, so asking again would not help.
+                Err(_) => NodeImages::default(),
+            };
+            if let Some(tasks) = to_ask.remove(&node) {
+                inventories.lock().insert(node, Inventory { tasks, images });
             }
         }
-    }
-    all
-}
 
-/// Asks a node only after one of its tasks has started or ended.
-pub(super) async fn watch(c: &ClusterMember, m: &Manager, question: NodeCall) {
-    let (board, mut reports) = (STATE.get(c), m.dispatcher.changed());
-    loop {
-        sleep(PAUSE).await;
-        reports.mark_unchanged();
-        let mut changed = running(m, &c.intent());
-        board
-            .lock()
-            .0
-            .retain(|node, (tasks, _)| changed.get(node) == Some(tasks) && changed.remove(node).is_some());
-        for (node, answer) in question.on_each(changed.keys().copied().collect()).await {
-            // An older release has no answer, now or later.
-            let answer = answer.or_else(|e| if e.retryable { Err(e) } else { Ok(NodeImages::default()) });
-            board
-                .lock()
-                .0
-                .extend(changed.remove(&node).zip(answer.ok()).map(|entry| (node, entry)));
-        }
         if reports.changed().await.is_err() {
             return;
         }
     }
 }
 
-pub(super) fn problems(c: &ClusterMember) -> Vec<String> {
-    let (intent, board) = (c.intent(), STATE.get(c));
-    let now = c.leading().map(|m| running(&m, &intent)).unwrap_or_default();
-    let versions = board.lock();
+/// Describes each service that runs several images under its tag. Returns nothing unless this node leads.
+pub(super) fn problems(member: &ClusterMember) -> Vec<String> {
+    let intent = member.intent();
+    let running = member
+        .leading()
+        .map(|manager| running_tasks(&manager, &intent))
+        .unwrap_or_default();
+    let shared = INVENTORIES.get(member);
+    let inventories = shared.lock();
+
     let mut problems = Vec::new();
-    for (service, tag) in tagged(&intent) {
-        // Each architecture has an image of its own.
-        let mut found = BTreeMap::<&str, BTreeMap<&str, BTreeSet<&str>>>::new();
-        for (id, slots) in intent
-            .placements
-            .get(service)
-            .into_iter()
-            .flat_map(|placed| placed.iter())
-        {
-            let current = versions.0.get(id).filter(|(tasks, _)| now.get(id) == Some(tasks));
-            let Some(((tasks, images), node)) = current.zip(intent.nodes.get(id)) else {
-                continue;
-            };
-            // A task that is still stopping may have the former image.
-            if tasks
-                .keys()
-                .filter_map(EndpointId::slot)
-                .any(|(name, slot)| name == *service && !slots.contains(slot))
-            {
-                continue;
-            }
-            for checksum in images.running.get(service.as_str()).into_iter().flatten() {
-                found
-                    .entry(&node.machine.arch)
-                    .or_default()
-                    .entry(checksum)
-                    .or_default()
-                    .insert(&node.hostname);
-            }
-        }
-        if let Some(mixed) = found.values().find(|versions| versions.len() > 1) {
-            let places = mixed
-                .values()
-                .take(MAX_NAMED)
-                .map(|nodes| Vec::from_iter(nodes.iter().take(MAX_NAMED).copied()).join(" and "));
-            let message = format!(
-                "{service}: its tasks run {} different images named {tag}: one on {}",
-                mixed.len(),
-                Vec::from_iter(places).join(", one on ")
-            );
-            problems.push(hint::inline(
-                &message,
-                &format!("netctl service update {service} --push"),
-            ));
+    for (service, tag) in services_to_compare(&intent) {
+        if let Some(images) = find_mixed_images(&intent, service, &inventories, &running) {
+            problems.push(describe_problem(service, tag, &images));
         }
     }
     problems
+}
+
+/// Returns the images of `service` on the first CPU architecture that has several. Images of different
+/// architectures always differ.
+fn find_mixed_images<'a>(
+    intent: &'a Intent,
+    service: &Name,
+    inventories: &'a BTreeMap<NodeId, Inventory>,
+    running: &BTreeMap<NodeId, Tasks>,
+) -> Option<HostsByImage<'a>> {
+    let mut by_architecture = BTreeMap::<&str, HostsByImage>::new();
+    for (id, slots) in intent.placements.get(service)? {
+        let (Some(inventory), Some(node)) = (inventories.get(id), intent.nodes.get(id)) else {
+            continue;
+        };
+        if running.get(id) != Some(&inventory.tasks) {
+            continue;
+        }
+
+        // A task that has lost its slot is still stopping, and may have the previous image.
+        let mut running_slots = inventory.tasks.keys().filter_map(EndpointId::slot);
+        if running_slots.any(|(name, slot)| name == *service && !slots.contains(slot)) {
+            continue;
+        }
+
+        for checksum in inventory.images.running.get(service.as_str()).into_iter().flatten() {
+            let images = by_architecture.entry(&node.machine.arch).or_default();
+            images.entry(checksum).or_default().insert(&node.hostname);
+        }
+    }
+    by_architecture.into_values().find(|images| images.len() > 1)
+}
+
+fn describe_problem(service: &Name, tag: &str, images: &HostsByImage) -> String {
+    let places = images
+        .values()
+        .take(MAX_NAMED)
+        .map(|hosts| Vec::from_iter(hosts.iter().take(MAX_NAMED).copied()).join(" and "));
+    let message = format!(
+        "{service}: its tasks run {} different images named {tag}: one on {}",
+        images.len(),
+        Vec::from_iter(places).join(", one on ")
+    );
+    hint::inline(&message, &format!("netctl service update {service} --push"))
+}
+
+/// Returns each node's running tasks of the [`services_to_compare`].
+fn running_tasks(manager: &Manager, intent: &Intent) -> BTreeMap<NodeId, Tasks> {
+    let services = services_to_compare(intent);
+    let mut running = BTreeMap::<_, Tasks>::new();
+    if services.is_empty() {
+        return running;
+    }
+
+    for (node, received) in manager.dispatcher.snapshot() {
+        for (id, task) in received.report.tasks.iter() {
+            if task.state == TaskState::Running && id.slot().is_some_and(|(service, _)| services.contains_key(&service))
+            {
+                running.entry(node).or_default().insert(id.clone(), task.pid);
+            }
+        }
+    }
+    running
+}
+
+/// Returns the services that have several tasks and an [`unpinned_tag`], with that tag.
+fn services_to_compare(intent: &Intent) -> BTreeMap<&Name, &str> {
+    intent
+        .services
+        .iter()
+        .filter_map(|(name, service)| Some((name, unpinned_tag(service)?)))
+        .filter(|(name, _)| count_slots(intent, name) > 1)
+        .collect()
+}
+
+fn count_slots(intent: &Intent, service: &Name) -> u32 {
+    intent
+        .placements
+        .get(service)
+        .map_or(0, |placed| placed.values().map(|slots| slots.len()).sum())
+}
+
+/// Returns the service's image if no digest pins it.
+///
+/// Returns `None` during a rollout, when different images are expected, and for a runner other than netd-run.
+fn unpinned_tag(service: &Service) -> Option<&str> {
+    let is_updating = service.rollout.as_ref().is_some_and(|rollout| rollout.is_open());
+    if is_updating || service.spec.runner.is_some() {
+        return None;
+    }
+    let image = service.spec.run().image.as_deref();
+    image.filter(|image| !image.contains('@') && pushed_image::digest(image).is_none())
 }

@@ -1,4 +1,7 @@
-//! The leader's loop that keeps the register true, and carries out the moves in it.
+//! The leader's loop that keeps the register of volumes up to date, and runs the moves that it lists.
+//!
+//! The *register* is the Raft log's record of which node has a copy of which volume. A round never waits for a
+//! node. It starts background jobs, which ask the nodes and write their findings to the log.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,7 +13,7 @@ use cluster::{
     view::forwards,
     volumes::{self, Use},
 };
-use model::{Intent, NodeId, api::TaskState, intent::Role};
+use model::{Intent, api::TaskState, intent::Role};
 use netd_lifecycle::{ClusterMember, Daemon};
 use tokio::time::sleep;
 
@@ -18,44 +21,56 @@ use super::{
     inventory_rounds::{InventoryRounds, needs_inventory},
     leader::Leader,
     node_inventory,
-    questions::{BUSY, Job, Question, ask},
+    plan::{self, CopiesToCheck, PendingChecks},
+    polling::{Job, NodePoller, TASK_POLL_DELAY},
     transfer,
 };
 use crate::leading::while_leading;
 
-/// A manager notices so soon that it leads.
-const CALM: Duration = Duration::from_secs(1);
-/// A change of the log keeps the rounds frequent for so long.
-const AFTER_CHANGE: Duration = Duration::from_secs(30);
-/// Moves beyond this number wait. Each takes two of the leader's streams.
-const MAX_MOVES: usize = 8;
+/// The pause after each round. Rounds run at this pace while a task is about to start on a new volume.
+const MIN_ROUND_INTERVAL: Duration = Duration::from_millis(100);
+/// The additional pause at other times.
+const IDLE_DELAY: Duration = Duration::from_secs(1);
+/// How long after a change of the log the rounds may stay at the fast pace.
+const FAST_PERIOD: Duration = Duration::from_secs(30);
+/// The first delay before a node is asked again about its [`CopiesToCheck`].
+const COPY_POLL_DELAY: Duration = Duration::from_secs(2);
 
-/// Runs in every cluster that this node enters, until it is dropped.
-pub async fn run(d: Arc<Daemon>) {
-    while_leading(&d, |c, _| follow(&d, c)).await;
+/// Runs the controller whenever this node leads, until the future is dropped.
+pub async fn run(daemon: Arc<Daemon>) {
+    while_leading(&daemon, |member, _| run_rounds(&daemon, member)).await;
 }
 
-async fn follow(d: &Arc<Daemon>, c: Arc<ClusterMember>) {
-    let (mut changes, mut keeper, mut changed) = (c.intent_changes(), Keeper::default(), Instant::now());
+async fn run_rounds(daemon: &Arc<Daemon>, member: Arc<ClusterMember>) {
+    let mut intents = member.intent_changes();
+    let mut controller = Controller::default();
+    let mut last_change = Instant::now();
     loop {
-        let has_work = c.role() == Role::Manager && has_volumes(&c.intent());
-        match c.leading().filter(|_| has_work).and_then(|_| Leader::of(d).ok()) {
-            Some(leader) => keeper.round(&leader),
-            None => keeper = Keeper::default(),
+        let has_work = member.role() == Role::Manager && has_volumes(&member.intent());
+        if has_work
+            && member.leading().is_some()
+            && let Ok(leader) = Leader::of(daemon)
+        {
+            controller.run_round(&leader);
+        } else {
+            // Dropping the old state cancels its jobs.
+            controller = Controller::default();
         }
-        sleep(BUSY).await;
-        let is_calm =
-            (keeper.unrecorded.is_empty() && keeper.inventories.is_idle()) || changed.elapsed() > AFTER_CHANGE;
+
+        sleep(MIN_ROUND_INTERVAL).await;
+        let is_urgent = controller.awaits_tasks() && last_change.elapsed() <= FAST_PERIOD;
+        let delay = if is_urgent { Duration::ZERO } else { IDLE_DELAY };
         tokio::select! {
-            result = changes.changed() => match result {
-                Ok(()) => changed = Instant::now(),
+            result = intents.changed() => match result {
+                Ok(()) => last_change = Instant::now(),
                 Err(_) => return,
             },
-            () = sleep(if is_calm { CALM } else { Duration::ZERO }), if has_work => {}
+            () = sleep(delay), if has_work => {}
         }
     }
 }
 
+/// Whether the register lists a volume, or a service has data that belongs there.
 fn has_volumes(intent: &Intent) -> bool {
     !intent.register().volumes.is_empty()
         || intent.services.iter().any(|(name, service)| {
@@ -64,94 +79,93 @@ fn has_volumes(intent: &Intent) -> bool {
 }
 
 #[derive(Default)]
-struct Keeper {
-    /// The revision that the next two fields are derived from.
+struct Controller {
+    /// The revision of the log that `pending` is derived from.
     revision: u64,
-    unrecorded: BTreeMap<NodeId, Vec<Use>>,
-    /// Each node's idle copies, and those that its host had under a former id.
-    doubtful: BTreeMap<NodeId, [BTreeSet<String>; 2]>,
-    uses: BTreeMap<NodeId, Question<Vec<(Use, TaskState)>>>,
-    rechecks: BTreeMap<NodeId, Question<[BTreeSet<String>; 2]>>,
+    pending: PendingChecks,
+    use_poller: NodePoller<Vec<(Use, TaskState)>>,
+    copy_poller: NodePoller<CopiesToCheck>,
     inventories: InventoryRounds,
-    /// By the revision that began each.
+    /// The running moves, by the revision that began each.
     moves: BTreeMap<u64, Job>,
 }
 
-impl Keeper {
-    fn round(&mut self, leader: &Leader) {
+impl Controller {
+    /// Whether some task's volumes are still to be recorded.
+    fn awaits_tasks(&self) -> bool {
+        !self.pending.uses.is_empty() || !self.inventories.is_idle()
+    }
+
+    fn run_round(&mut self, leader: &Leader) {
         let intent = leader.intent();
         if self.revision != intent.revision {
-            self.derive(&intent);
+            self.revision = intent.revision;
+            self.pending = plan::pending_checks(&intent);
+            self.use_poller.retain(|node| self.pending.uses.contains_key(node));
+            self.copy_poller.retain(|node| self.pending.copies.contains_key(node));
         }
+
         self.inventories.run_round(leader, &intent);
-        self.ask_about_uses(leader);
-        self.ask_about_copies(leader, &intent);
-        let mut running = std::mem::take(&mut self.moves);
-        let mut open = Vec::from_iter(
-            intent
-                .register()
-                .moves
-                .iter()
-                .filter(|(_, open)| open.failure.is_none()),
-        );
-        open.sort_by_key(|(_, open)| open.revision);
-        for (name, open) in open.into_iter().take(MAX_MOVES) {
-            let job = running.remove(&open.revision).filter(|job| !job.is_finished());
-            let start = || Job::start(transfer::run(leader.clone(), name.clone(), open.clone()));
-            self.moves.insert(open.revision, job.unwrap_or_else(start));
-        }
+        self.poll_uses(leader);
+        self.poll_copies(leader, &intent);
+        self.run_moves(leader, &intent);
     }
 
-    fn derive(&mut self, intent: &Intent) {
-        self.revision = intent.revision;
-        // The surviving nodes may know of newer copies than a restored log, so no record may get newer than theirs.
-        let (unrecorded, idle) = match intent.fields.cluster.awaits_survivors {
-            true => Default::default(),
-            false => (volumes::unrecorded(intent), volumes::idle_copies(intent)),
-        };
-        self.unrecorded = unrecorded;
-        self.doubtful.clear();
-        for (kind, by_node) in [idle, volumes::orphans(intent)].into_iter().enumerate() {
-            for (node, names) in by_node {
-                self.doubtful.entry(node).or_default()[kind] = names;
-            }
-        }
-        self.uses.retain(|node, _| self.unrecorded.contains_key(node));
-        self.rechecks.retain(|node, _| self.doubtful.contains_key(node));
-    }
+    /// Asks each live node about the unrecorded volumes of its started tasks.
+    fn poll_uses(&mut self, leader: &Leader) {
+        let facts = leader.member.facts();
+        let services = BTreeSet::from_iter(self.pending.uses.values().flatten().map(|used| &used.service));
 
-    fn ask_about_uses(&mut self, leader: &Leader) {
-        let facts = leader.c.facts();
-        let services = BTreeSet::from_iter(self.unrecorded.values().flatten().map(|used| &used.service));
+        // A slot can have several tasks on one node. The least advanced of the started ones counts.
         let mut states = BTreeMap::new();
         for service in services {
-            let tasks = leader.m.tasks(service, &facts).into_iter();
-            for task in tasks.filter(|task| (TaskState::Starting..TaskState::Rejected).contains(&task.state)) {
-                let state = states.entry((service, task.slot, task.node)).or_insert(task.state);
-                *state = task.state.min(*state);
+            for task in leader.manager.tasks(service, &facts) {
+                if plan::has_started(task.state) {
+                    let state = states.entry((service, task.slot, task.node)).or_insert(task.state);
+                    *state = task.state.min(*state);
+                }
             }
         }
-        for (&node, uses) in &self.unrecorded {
-            let begun = Vec::from_iter(
-                uses.iter()
-                    .filter_map(|used| Some((used.clone(), *states.get(&(&used.service, used.slot, node))?))),
-            );
-            if !begun.is_empty() && forwards(&facts, node) {
-                let leader = leader.clone();
-                ask(&mut self.uses, node, begun, BUSY * 2, |begun| {
-                    Job::start(async move { node_inventory::record_uses(&leader, node, &begun).await })
-                });
+
+        for (&node, uses) in &self.pending.uses {
+            let mut started = Vec::new();
+            for used in uses {
+                if let Some(&state) = states.get(&(&used.service, used.slot, node)) {
+                    started.push((used.clone(), state));
+                }
             }
+            if started.is_empty() || !forwards(&facts, node) {
+                continue;
+            }
+
+            let leader = leader.clone();
+            self.use_poller.poll(node, started, TASK_POLL_DELAY, |started| {
+                Job::start(async move { node_inventory::record_uses(&leader, node, &started).await })
+            });
         }
     }
 
-    fn ask_about_copies(&mut self, leader: &Leader, intent: &Arc<Intent>) {
-        let facts = leader.c.facts();
-        for (&node, names) in self.doubtful.iter().filter(|(node, _)| forwards(&facts, **node)) {
-            let (leader, intent) = (leader.clone(), intent.clone());
-            ask(&mut self.rechecks, node, names.clone(), CALM * 2, |[idle, sought]| {
-                Job::start(async move { node_inventory::recheck(&leader, &intent, node, idle, sought).await })
+    /// Asks each live node about the copies that may have disappeared or reappeared there.
+    fn poll_copies(&mut self, leader: &Leader, intent: &Arc<Intent>) {
+        let facts = leader.member.facts();
+        for (&node, copies) in self.pending.copies.iter().filter(|(node, _)| forwards(&facts, **node)) {
+            let leader = leader.clone();
+            let intent = intent.clone();
+            self.copy_poller.poll(node, copies.clone(), COPY_POLL_DELAY, |copies| {
+                Job::start(async move { node_inventory::check_copies(&leader, &intent, node, &copies).await })
             });
+        }
+    }
+
+    /// Starts a job for each due move that has no running one, and cancels the jobs of all other moves.
+    fn run_moves(&mut self, leader: &Leader, intent: &Intent) {
+        let mut previous_jobs = std::mem::take(&mut self.moves);
+        for (name, volume_move) in plan::due_moves(intent.register()) {
+            let job = match previous_jobs.remove(&volume_move.revision) {
+                Some(job) if !job.is_finished() => job,
+                _ => Job::start(transfer::run_move(leader.clone(), name.clone(), volume_move.clone())),
+            };
+            self.moves.insert(volume_move.revision, job);
         }
     }
 }

@@ -1,7 +1,8 @@
-//! Takes the inventory of each new task that has the policy `stay-all`.
+//! Schedules an inventory of each new task that has the policy `stay-all`, as part of the volume controller.
 //!
-//! Only a node can tell which volumes an image declares and what a bind's source is. The leader asks once for each
-//! task, and remembers that in memory. A new leader therefore asks again.
+//! Under that policy a task stays with all its data, including unnamed volumes and binds. Only its node can tell
+//! which volumes the image declares and what a bind's source is; `task_inventory` asks it. The leader does that
+//! once for each task, and remembers it only in memory. A new leader therefore asks again.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,8 +15,9 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
 use super::{
     leader::Leader,
-    questions::{BUSY, Job, Question, ask},
-    task_inventory::{self, TaskQuestion},
+    plan::has_started,
+    polling::{Job, NodePoller, TASK_POLL_DELAY},
+    task_inventory::{self, TaskQuery},
 };
 
 /// One slot on one node, made from one version of its service.
@@ -26,17 +28,24 @@ struct Run {
     generation: u64,
 }
 
-/// The tasks of one node that have begun, each with its service and its present state.
-type BegunTasks = Vec<(Name, Run, TaskState)>;
+/// A run that its node has started.
+#[derive(Clone, PartialEq)]
+struct StartedTask {
+    service: Name,
+    run: Run,
+    state: TaskState,
+}
 
+/// Tracks which runs have had their inventory.
 pub(super) struct InventoryRounds {
-    /// The intent that `open` was derived from.
-    seen: Arc<Intent>,
+    /// The intent that `pending` was derived from.
+    last_intent: Arc<Intent>,
     /// The runs that still need an inventory. No entry is empty.
-    open: BTreeMap<Name, BTreeSet<Run>>,
+    pending: BTreeMap<Name, BTreeSet<Run>>,
     done: BTreeMap<Name, BTreeSet<Run>>,
-    questions: BTreeMap<NodeId, Question<BegunTasks>>,
+    poller: NodePoller<Vec<StartedTask>>,
     finished_sender: UnboundedSender<(Name, Run)>,
+    /// Receives the runs whose inventory a background job has completed.
     finished: UnboundedReceiver<(Name, Run)>,
 }
 
@@ -44,10 +53,10 @@ impl Default for InventoryRounds {
     fn default() -> InventoryRounds {
         let (finished_sender, finished) = unbounded_channel();
         InventoryRounds {
-            seen: Arc::default(),
-            open: BTreeMap::new(),
+            last_intent: Arc::default(),
+            pending: BTreeMap::new(),
             done: BTreeMap::new(),
-            questions: BTreeMap::new(),
+            poller: NodePoller::default(),
             finished_sender,
             finished,
         }
@@ -55,32 +64,36 @@ impl Default for InventoryRounds {
 }
 
 impl InventoryRounds {
+    /// Whether no run awaits its inventory.
     pub(super) fn is_idle(&self) -> bool {
-        self.open.is_empty()
+        self.pending.is_empty()
     }
 
+    /// Collects the finished inventories, follows the changes of `intent`, and starts the inventories that are due.
     pub(super) fn run_round(&mut self, leader: &Leader, intent: &Arc<Intent>) {
-        // The surviving nodes may know of newer copies than a restored log, so no record may get newer than theirs.
+        // After a restore from a backup, the surviving nodes may know of newer copies than the log. Until they have
+        // reported, no record may become newer than theirs.
         if intent.fields.cluster.awaits_survivors {
             return;
         }
 
         while let Ok((name, run)) = self.finished.try_recv() {
-            if self.open.get_mut(&name).is_some_and(|open| open.remove(&run)) {
+            if self.pending.get_mut(&name).is_some_and(|pending| pending.remove(&run)) {
                 self.done.entry(name).or_default().insert(run);
             }
         }
-        if self.seen.revision != intent.revision {
-            self.follow_changes(intent);
+        if self.last_intent.revision != intent.revision {
+            self.update_pending(intent);
         }
-        self.open.retain(|_, runs| !runs.is_empty());
+        self.pending.retain(|_, runs| !runs.is_empty());
 
-        self.ask_about_begun_tasks(leader, intent);
+        self.poll_started_tasks(leader, intent);
     }
 
-    /// Costs only as much as the services that have changed, since a whole large cluster may have this policy.
-    fn follow_changes(&mut self, intent: &Arc<Intent>) {
-        let before = std::mem::replace(&mut self.seen, intent.clone());
+    /// Recomputes the pending runs. It visits only the services that have changed, since all services of a large
+    /// cluster may have this policy.
+    fn update_pending(&mut self, intent: &Arc<Intent>) {
+        let before = std::mem::replace(&mut self.last_intent, intent.clone());
         let mut changed = BTreeSet::from_iter(before.services.diff(&intent.services).map(|(name, ..)| name));
         changed.extend(before.placements.diff(&intent.placements).map(|(name, ..)| name));
         if before.fields.cluster.stay_all != intent.fields.cluster.stay_all {
@@ -90,8 +103,9 @@ impl InventoryRounds {
         // A volume that was forgotten while its task runs must be recorded again.
         let unnamed_before = &before.fields.cluster.unnamed_volumes;
         for (name, old, new) in unnamed_before.diff(&intent.fields.cluster.unnamed_volumes) {
-            let [old, new] = [old, new].map(|slots| slots.map_or(0, |slots| slots.values().flatten().count()));
-            if new < old {
+            let old_count = old.map_or(0, |slots| slots.values().flatten().count());
+            let new_count = new.map_or(0, |slots| slots.values().flatten().count());
+            if new_count < old_count {
                 self.done.remove(name);
                 changed.insert(name);
             }
@@ -103,76 +117,87 @@ impl InventoryRounds {
                 _ => BTreeSet::new(),
             };
             let done = &self.done.remove(name).unwrap_or_default() & &runs;
-            self.open.insert(name.clone(), &runs - &done);
+            self.pending.insert(name.clone(), &runs - &done);
             if !done.is_empty() {
                 self.done.insert(name.clone(), done);
             }
         }
     }
 
-    fn ask_about_begun_tasks(&mut self, leader: &Leader, intent: &Intent) {
-        let facts = leader.c.facts();
-        let mut begun = BTreeMap::<NodeId, Vec<_>>::new();
-        for (name, open) in &self.open {
-            for task in leader.m.tasks(name, &facts) {
+    fn poll_started_tasks(&mut self, leader: &Leader, intent: &Intent) {
+        let facts = leader.member.facts();
+        let mut started = BTreeMap::<NodeId, Vec<_>>::new();
+        for (name, pending) in &self.pending {
+            for task in leader.manager.tasks(name, &facts) {
                 let run = Run {
                     slot: task.slot,
                     node: task.node,
                     generation: task.generation,
                 };
-                let has_begun = (TaskState::Starting..TaskState::Rejected).contains(&task.state);
-                if has_begun && open.contains(&run) && forwards(&facts, run.node) {
-                    begun.entry(run.node).or_default().push((name.clone(), run, task.state));
+                if has_started(task.state) && pending.contains(&run) && forwards(&facts, run.node) {
+                    started.entry(run.node).or_default().push(StartedTask {
+                        service: name.clone(),
+                        run,
+                        state: task.state,
+                    });
                 }
             }
         }
 
-        self.questions.retain(|node, _| begun.contains_key(node));
-        for (node, tasks) in begun {
+        self.poller.retain(|node| started.contains_key(node));
+        for (node, tasks) in started {
             let finished = &self.finished_sender;
-            ask(&mut self.questions, node, tasks, BUSY * 2, |tasks| {
+            self.poller.poll(node, tasks, TASK_POLL_DELAY, |tasks| {
                 start_inventory(leader.clone(), intent, node, tasks, finished.clone())
             });
         }
     }
 }
 
+/// Takes the inventory of `tasks` in the background, and sends the runs that need no further one to `finished`.
 fn start_inventory(
     leader: Leader,
     intent: &Intent,
     node: NodeId,
-    tasks: BegunTasks,
+    tasks: Vec<StartedTask>,
     finished: UnboundedSender<(Name, Run)>,
 ) -> Job {
-    let questions = Vec::from_iter(tasks.iter().filter_map(|(name, run, _)| {
-        let service = intent.services.get(name)?;
-        TaskQuestion::for_stay_all(intent, name, service, run.slot, service.spec.fields.stay_all)
+    let queries = Vec::from_iter(tasks.iter().filter_map(|task| {
+        let service = intent.services.get(&task.service)?;
+        TaskQuery::for_stay_all(
+            intent,
+            &task.service,
+            service,
+            task.run.slot,
+            service.spec.fields.stay_all,
+        )
     }));
 
     Job::start(async move {
-        task_inventory::record(&leader, node, &questions).await?;
-        for (name, run, state) in tasks {
+        task_inventory::record_task_data(&leader, node, &queries).await?;
+        for task in tasks {
             // A task that is starting, or has failed to, may not have its volumes yet.
-            if matches!(state, TaskState::Running | TaskState::Complete) {
+            if matches!(task.state, TaskState::Running | TaskState::Complete) {
                 // Nobody listens once this manager has lost the lead.
-                let _ = finished.send((name, run));
+                let _ = finished.send((task.service, task.run));
             }
         }
         Ok(())
     })
 }
 
+/// Whether the service's policy covers data that only its nodes can name.
 pub(super) fn needs_inventory(intent: &Intent, name: &Name, service: &Service) -> bool {
     let spec = &service.spec;
     let keeps_unnamed = volumes::keeps_unnamed(intent, spec) && volumes::can_keep_unnamed(spec);
     keeps_unnamed || (volumes::stays_with_all(intent, spec) && volumes::is_tracked(intent, name, spec))
 }
 
-/// Includes the ended slots of a job, which may have been too quick for a round.
+/// Returns the runs of a service. That includes a job's ended slots, which may have run between two rounds.
 fn current_runs(intent: &Intent, name: &Name, service: &Service) -> BTreeSet<Run> {
     let placed = intent.placements.get(name).into_iter().flatten();
-    let ends = intent.jobs.get(name).filter(|_| service.spec.fields.stay_all);
-    let ended = ends.into_iter().flat_map(|ends| &ends.ran_on);
+    let job_progress = intent.jobs.get(name).filter(|_| service.spec.fields.stay_all);
+    let ended = job_progress.into_iter().flat_map(|job_progress| &job_progress.ran_on);
 
     let mut runs = BTreeSet::new();
     for (&node, slots) in placed.chain(ended) {

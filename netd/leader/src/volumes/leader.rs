@@ -1,4 +1,7 @@
-//! What the leader's work on volumes needs: the log, and each node's netd-run.
+//! Gives the volume controller and the API's volume handlers access to the Raft log and to the nodes.
+//!
+//! The log holds the *register*, which lists each node's copies of volumes. The volumes themselves are managed by
+//! netd-run, the task runner on each node.
 
 use std::{collections::BTreeSet, io, sync::Arc, time::Duration};
 
@@ -21,19 +24,23 @@ use tokio::{
     time::timeout,
 };
 
-/// Longer than a node waits for its runner, so that the node can say that its runner is silent.
+/// How long to wait for a node. It exceeds the node's own wait for netd-run, so that the node can report that
+/// netd-run is silent.
 pub const NODE_TIMEOUT: Duration = Duration::from_secs(12);
-/// Most names and paths of one search. A node compares each with each of its mounts.
+/// How long a node may take to delete a volume.
+const REMOVE_TIMEOUT: Duration = Duration::from_secs(3600);
+/// The most volumes and paths in one search. A node compares each with each of its mounts.
 pub const MAX_SOURCES: usize = 4096;
 
+/// A handle to this node's manager, for work on volumes. Holding it does not prove that the node still leads.
 #[derive(Clone)]
 pub struct Leader {
-    d: Arc<Daemon>,
-    pub c: Arc<ClusterMember>,
-    pub m: Arc<Manager>,
+    daemon: Arc<Daemon>,
+    pub member: Arc<ClusterMember>,
+    pub manager: Arc<Manager>,
 }
 
-/// Asks for volumes and binds.
+/// Builds a search for `sources`, which may mix names of volumes and host paths.
 pub fn search_for(sources: &BTreeSet<String>) -> DataSearch {
     let (paths, volumes) = sources.iter().cloned().partition(|source| is_bind(source));
     DataSearch {
@@ -43,8 +50,11 @@ pub fn search_for(sources: &BTreeSet<String>) -> DataSearch {
     }
 }
 
-/// Whether the node's volume of this name is Docker's. `None`: it has none.
-pub fn is_of_docker(data: &NodeData, name: &str) -> Result<Option<bool>, ApiError> {
+/// Returns whether the node's volume `name` belongs to Docker rather than to process tasks, or `None` if the node
+/// has no such volume.
+///
+/// If both kinds exist, the one with files counts. Fails if both have files.
+pub(super) fn is_docker_volume(data: &NodeData, name: &str) -> Result<Option<bool>, ApiError> {
     match (data.volumes.get(name), data.process_volumes.get(name)) {
         (None, None) => Ok(None),
         (Some(docker), Some(process)) if !docker.empty && !process.empty => {
@@ -60,28 +70,31 @@ pub fn is_of_docker(data: &NodeData, name: &str) -> Result<Option<bool>, ApiErro
 }
 
 impl Leader {
-    /// Fails in a cluster whose format has no register.
-    pub fn of(d: &Arc<Daemon>) -> Result<Leader, ApiError> {
-        let c = d.cluster()?;
+    /// Creates a handle. Fails on a worker, and in a cluster whose format has no register.
+    pub fn of(daemon: &Arc<Daemon>) -> Result<Leader, ApiError> {
+        let member = daemon.cluster()?;
         let leader = Leader {
-            d: d.clone(),
-            m: c.manager()?,
-            c,
+            daemon: daemon.clone(),
+            manager: member.manager()?,
+            member,
         };
         upgrade::require(&leader.intent(), Release(0, 4), "a change of volumes")?;
         Ok(leader)
     }
 
-    /// For a decision that an outdated view must not make.
-    pub async fn settled(d: &Arc<Daemon>) -> Result<Leader, ApiError> {
-        d.cluster()?.manager()?.settle().await?;
-        Leader::of(d)
+    /// Like [`Leader::of`], but first waits until this manager has every acknowledged write. Use it for decisions
+    /// that must not rest on outdated state.
+    pub async fn settled(daemon: &Arc<Daemon>) -> Result<Leader, ApiError> {
+        daemon.cluster()?.manager()?.settle().await?;
+        Leader::of(daemon)
     }
 
+    /// Returns the cluster's desired state, as this manager's log has it.
     pub fn intent(&self) -> Arc<Intent> {
-        self.m.store.with(State::intent)
+        self.manager.store.with(State::intent)
     }
 
+    /// Returns the host name of `node`, or its id if it is not a member.
     pub fn hostname(&self, node: NodeId) -> String {
         self.intent()
             .nodes
@@ -89,56 +102,61 @@ impl Leader {
             .map_or_else(|| node.to_string(), |node| node.hostname.clone())
     }
 
-    /// Returns the revision.
+    /// Commits `change` to the log, and returns the new revision.
     pub async fn record(&self, change: VolumeChange) -> Result<u64, ApiError> {
-        Ok(self.m.propose(Command::Volumes(change)).await?.0)
+        let (revision, _) = self.manager.propose(Command::Volumes(change)).await?;
+        Ok(revision)
     }
 
-    /// Refuses a change after which a task could not run on its volume.
-    pub async fn rehearse(&self, change: &VolumeChange) -> Result<(), ApiError> {
-        let (store, change) = (self.m.store.clone(), change.clone());
-        let tried = tokio::task::spawn_blocking(move || store.with(State::clone).try_volume_change(&change));
-        Ok(tried.await.map_err(|e| ApiError::internal("trying the change", e))??)
+    /// Applies `change` to a copy of the state, and fails if a task could then not run on its volume.
+    pub async fn dry_run(&self, change: &VolumeChange) -> Result<(), ApiError> {
+        let store = self.manager.store.clone();
+        let change = change.clone();
+        let trial = tokio::task::spawn_blocking(move || store.with(State::clone).try_volume_change(&change));
+        Ok(trial.await.map_err(|e| ApiError::internal("trying the change", e))??)
     }
 
+    /// Builds the call that runs `search` on a node.
     pub fn search(&self, search: &DataSearch) -> NodeCall {
-        NodeCall::post(&self.d, &Caller::leader(), "/v1/volumes/search/local", search)
+        NodeCall::post(&self.daemon, &Caller::leader(), "/v1/volumes/search/local", search)
             .role(CallerRole::Operate)
             .timeout(NODE_TIMEOUT)
     }
 
+    /// Runs `search` on `node`.
     pub async fn data_on(&self, node: NodeId, search: &DataSearch) -> Result<NodeData, ApiError> {
-        self.search(search).on(node).await.map_err(|e| self.on_node(node, e))
+        self.search(search)
+            .on(node)
+            .await
+            .map_err(|e| self.attribute_error(node, e))
     }
 
-    /// Asks the node for the volume, and returns whether it is Docker's.
+    /// Fails unless `node` has the volume `name`. Returns whether that volume is Docker's.
     pub async fn require_copy(&self, node: NodeId, name: &str) -> Result<bool, ApiError> {
         let data = self.data_on(node, &search_for(&[name.to_owned()].into())).await?;
-        let none = || {
-            ApiError::new(
-                Code::NotFound,
-                format!("{} has no volume {name}", self.hostname(node)),
-                "netctl volume ls",
-            )
-        };
-        is_of_docker(&data, name)?.ok_or_else(none)
+        is_docker_volume(&data, name)?.ok_or_else(|| {
+            let message = format!("{} has no volume {name}", self.hostname(node));
+            ApiError::new(Code::NotFound, message, "netctl volume ls")
+        })
     }
 
-    pub fn on_node(&self, node: NodeId, mut error: ApiError) -> ApiError {
+    /// Prefixes the message of `error` with the node on which it happened.
+    pub fn attribute_error(&self, node: NodeId, mut error: ApiError) -> ApiError {
         error.message = format!("on {}: {}", self.hostname(node), error.message);
         error
     }
 
-    /// Returns the runner's first answer, and the stream for what follows.
-    pub async fn ask<T: DeserializeOwned>(
+    /// Asks a node's netd-run to act on a volume. Returns its first response, and the stream for any archive that
+    /// follows.
+    pub async fn request_action<T: DeserializeOwned>(
         &self,
         node: NodeId,
         name: &str,
         of_docker: bool,
         action: VolumeAction,
     ) -> Result<(T, NodeStream), ApiError> {
-        let (verb, limit) = match action {
-            VolumeAction::Remove => ("remove", Duration::from_secs(3600)),
+        let (verb, time_limit) = match action {
+            VolumeAction::Remove => ("remove", REMOVE_TIMEOUT),
             _ => ("move", SILENCE),
         };
         let request = RunnerRequest::Volume {
@@ -146,7 +164,7 @@ impl Leader {
             of_docker,
             action,
         };
-        self.ask_runner(node, &format!("/v1/volumes/{name}/{verb}"), &request, limit)
+        self.ask_runner(node, &format!("/v1/volumes/{name}/{verb}"), &request, time_limit)
             .await
     }
 
@@ -156,29 +174,33 @@ impl Leader {
         node: NodeId,
         path: &str,
         request: &RunnerRequest,
-        limit: Duration,
+        time_limit: Duration,
     ) -> Result<(T, NodeStream), ApiError> {
         let opening = StreamRequest {
-            from: self.c.me,
+            from: self.member.me,
             to: node,
             socket: LocalSocket::Runner(None),
             caller: Caller::leader(),
             method: "POST".to_owned(),
             path: path.to_owned(),
         };
-        let asked = Box::pin(async {
-            let mut stream = NodeStream::open(&self.c, &opening).await?;
+
+        let exchange = Box::pin(async {
+            let mut stream = NodeStream::open(&self.member, &opening).await?;
             let line = format!("{}\n", serde_json::json!(request));
-            stream.io.write_all(line.as_bytes()).await.map_err(broken)?;
-            stream.io.flush().await.map_err(broken)?;
+            stream.io.write_all(line.as_bytes()).await.map_err(connection_error)?;
+            stream.io.flush().await.map_err(connection_error)?;
             Ok((read_answer(&mut stream.io).await?, stream))
         });
-        let answer = timeout(limit, asked).await.unwrap_or_else(|e| Err(broken(e.into())));
-        answer.map_err(|e| self.on_node(node, e))
+        let response = timeout(time_limit, exchange)
+            .await
+            .unwrap_or_else(|e| Err(connection_error(e.into())));
+        response.map_err(|e| self.attribute_error(node, e))
     }
 }
 
-pub fn broken(e: io::Error) -> ApiError {
+/// Converts the failure of a stream to netd-run into an API error.
+pub(super) fn connection_error(e: io::Error) -> ApiError {
     ApiError::new(
         Code::Unavailable,
         format!("the connection to netd-run broke off ({})", e.kind()),
@@ -186,7 +208,9 @@ pub fn broken(e: io::Error) -> ApiError {
     )
 }
 
-/// Waits as long as the runner shows that it is at work.
-pub async fn read_answer<T: DeserializeOwned>(stream: &mut (impl AsyncBufRead + Unpin)) -> Result<T, ApiError> {
-    netd_images::transfer::read_answer(stream).await.map_err(broken)?
+/// Reads netd-run's next response. It waits for as long as netd-run sends keepalives.
+pub(super) async fn read_answer<T: DeserializeOwned>(stream: &mut (impl AsyncBufRead + Unpin)) -> Result<T, ApiError> {
+    netd_images::transfer::read_answer(stream)
+        .await
+        .map_err(connection_error)?
 }

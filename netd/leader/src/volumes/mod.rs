@@ -1,11 +1,22 @@
-//! The leader's work on the register of volumes (docs/design/volumes.md).
+//! Tracks which node has which volume, and moves volumes between nodes (docs/design/volumes.md).
+//!
+//! The *register* is the part of the Raft log that lists the *copies* of each volume, at most one for each node,
+//! and the slots that use them. Placement follows it, so that a task returns to its data.
+//!
+//! - [`controller`] is the leader's loop, `plan` has its decisions, and `polling` paces its requests to nodes.
+//! - `node_inventory` compares the register with the volumes that nodes have.
+//! - [`task_inventory`] records the unnamed volumes and binds of tasks. `inventory_rounds` does that for each new
+//!   task under the policy `stay-all`, and [`stay_all`] for running tasks when the policy is turned on.
+//! - [`move_plan`] checks a move, and [`transfer`] carries it out.
+//! - [`leader`] gives all of them access to the log and to the nodes.
 
 pub mod controller;
 mod inventory_rounds;
 pub mod leader;
 pub mod move_plan;
 mod node_inventory;
-mod questions;
+mod plan;
+mod polling;
 pub mod stay_all;
 pub mod task_inventory;
 pub mod transfer;

@@ -1,135 +1,184 @@
-//! Asks nodes for their volumes, and records the answers.
+//! Asks nodes which volumes they have, and records their responses in the register.
+//!
+//! The *register* is the Raft log's record of which node has a *copy* of which volume. The API calls
+//! [`find_new_volumes`] before it creates or updates a service. The controller calls [`check_copies`] and
+//! [`record_uses`] in the background.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use cluster::volumes::{self, Use, VolumeChange, is_bind};
 use model::{
     ApiError, Code, Intent, Name, NodeId, ServiceSpec,
-    api::{DataStore, NodeData, TaskState},
+    api::{NodeData, TaskState},
     intent::Availability,
     register::CopyState,
 };
 use netd_lifecycle::Daemon;
 
-use super::leader::{Leader, MAX_SOURCES, search_for};
+use super::{
+    leader::{Leader, MAX_SOURCES, search_for},
+    plan::{self, CopiesToCheck, Finding, is_unbound},
+};
 
-/// A client waits meanwhile.
-const SURVEY_TIMEOUT: Duration = Duration::from_secs(4);
+/// How long a node may take to search for a service's volumes. It is short, because a client waits meanwhile.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(4);
+/// The number of uses that fit into one command of the log.
+const USES_PER_COMMAND: usize = 1000;
 
-/// On a server or in memory.
-pub(super) fn is_unbound(store: &DataStore) -> bool {
-    store.remote || (store.empty && store.path.is_none())
-}
-
-/// Looks for the volumes that a service is about to get, so that its tasks go to data which the register lacks.
+/// Searches all nodes for the volumes that `spec` adds to `current`, so that tasks are placed on existing data
+/// which the register lacks.
+///
+/// If the service must stay with its data, this fails wherever a task might start on the wrong data or without it.
 pub async fn find_new_volumes(
-    d: &Arc<Daemon>,
+    daemon: &Arc<Daemon>,
     name: &Name,
     spec: &ServiceSpec,
-    had: Option<&ServiceSpec>,
+    current: Option<&ServiceSpec>,
 ) -> Result<(), ApiError> {
-    // The format of 0.3 places tasks without regard to data.
-    let Ok(leader) = Leader::of(d) else { return Ok(()) };
+    // A cluster in the format of 0.3 has no register, and places tasks without regard to data.
+    let Ok(leader) = Leader::of(daemon) else { return Ok(()) };
     let intent = leader.intent();
     if !volumes::is_tracked(&intent, name, spec) || spec.runner.is_some() {
         return Ok(());
     }
-    let of = |spec: &ServiceSpec| {
-        let mounts =
-            (1..=spec.replicas.min(volumes::MAX_SLOTS)).flat_map(|slot| volumes::of_slot(&intent, name, spec, slot));
-        BTreeSet::from_iter(mounts.map(|mount| mount.source).filter(|source| !is_bind(source)))
-    };
-    let new = Vec::from_iter(&of(spec) - &had.map(of).unwrap_or_default());
-    // netctl has searched for the data of a service that it binds to a node.
-    let needs_all = volumes::stays(&intent, spec) && !spec.labels.contains_key(ServiceSpec::HOME_LABEL);
+
+    let known = current
+        .map(|current| volume_names(&intent, name, current))
+        .unwrap_or_default();
+    let added = Vec::from_iter(&volume_names(&intent, name, spec) - &known);
+    // netctl has already searched for the data of a service that it binds to a node with this label.
+    let is_strict = volumes::stays(&intent, spec) && !spec.labels.contains_key(ServiceSpec::HOME_LABEL);
     let mounts = (1..=spec.replicas).flat_map(|slot| volumes::of_slot(&intent, name, spec, slot));
     let written = BTreeSet::from_iter(mounts.filter(|mount| mount.writes).map(|mount| mount.source));
-    for names in new.chunks(MAX_SOURCES) {
-        // In a task of its own, its commands take no ids from the client's request.
-        let survey = tokio::spawn(ask_all(
-            leader.clone(),
-            names.iter().cloned().collect(),
-            written.clone(),
-            needs_all,
-        ));
-        survey
+
+    for names in added.chunks(MAX_SOURCES) {
+        let search = VolumeSearch {
+            leader: leader.clone(),
+            names: names.iter().cloned().collect(),
+            written: written.clone(),
+            is_strict,
+        };
+        // The client's request id is task-local. Spawning keeps these commands from using it.
+        tokio::spawn(search.run())
             .await
             .map_err(|e| ApiError::internal("looking for volumes", e))??;
     }
     Ok(())
 }
 
-async fn ask_all(
+/// Returns the volumes that the slots of a service mount, without binds.
+fn volume_names(intent: &Intent, service: &Name, spec: &ServiceSpec) -> BTreeSet<String> {
+    let slots = 1..=spec.replicas.min(volumes::MAX_SLOTS);
+    let mounts = slots.flat_map(|slot| volumes::of_slot(intent, service, spec, slot));
+    BTreeSet::from_iter(mounts.map(|mount| mount.source).filter(|source| !is_bind(source)))
+}
+
+/// A search of all nodes for some volumes of one service.
+struct VolumeSearch {
     leader: Leader,
     names: BTreeSet<String>,
+    /// The volumes that the service mounts writable.
     written: BTreeSet<String>,
-    needs_all: bool,
-) -> Result<(), ApiError> {
-    let intent = leader.intent();
-    let call = leader.search(&search_for(&names)).timeout(SURVEY_TIMEOUT);
-    let mut idle = volumes::idle_copies(&intent);
-    let mut silent = None;
-    for (node, answer) in call.on_each::<NodeData>(intent.nodes.keys().copied().collect()).await {
-        let takes_tasks = intent
-            .nodes
-            .get(&node)
-            .is_some_and(|node| node.availability == Availability::Active && node.max_tasks != Some(0));
-        match answer {
-            Ok(data) => {
-                let idle = idle.remove(&node).unwrap_or_default();
-                if needs_all {
-                    refuse_deleted(&intent, node, &data, &(&names - &idle))?;
+    /// Whether any doubt about the data refuses the service.
+    is_strict: bool,
+}
+
+impl VolumeSearch {
+    async fn run(self) -> Result<(), ApiError> {
+        let intent = self.leader.intent();
+        let call = self.leader.search(&search_for(&self.names)).timeout(SEARCH_TIMEOUT);
+        let mut idle_by_node = volumes::idle_copies(&intent);
+
+        let mut unanswered = None;
+        for (node, response) in call.on_each::<NodeData>(intent.nodes.keys().copied().collect()).await {
+            match response {
+                Ok(data) => {
+                    let idle = idle_by_node.remove(&node).unwrap_or_default();
+                    self.record_response(&intent, node, &data, &idle).await?;
                 }
-                let mut free = names.clone();
-                // No task is sent to files that a plain container writes.
-                for (volume, container) in written
-                    .iter()
-                    .filter_map(|name| Some((name, plain_writer(&data, name)?)))
-                {
-                    if needs_all && takes_tasks {
-                        let message = format!(
-                            "the container {container:.200} on {}, which netd does not run, writes to the volume {volume}",
-                            leader.hostname(node)
-                        );
-                        return Err(ApiError::new(
-                            Code::Conflict,
-                            message,
-                            "stop it first; or, if both may write, use --volumes move and a constraint",
-                        ));
-                    }
-                    free.remove(volume);
+                Err(error) if accepts_tasks(&intent, node) => {
+                    unanswered = Some((self.leader.hostname(node), error.message))
                 }
-                compare(&leader, &intent, node, &data, &free, &idle).await?;
+                Err(_) => {}
             }
-            Err(e) if takes_tasks => silent = Some((leader.hostname(node), e.message)),
-            Err(_) => {}
         }
+        if !self.is_strict {
+            return Ok(());
+        }
+
+        // Read the register again, with the copies that were just found.
+        let intent = self.leader.intent();
+        for name in &self.names {
+            refuse_outdated(&intent, name)?;
+        }
+        if let Some((host, why)) = unanswered
+            && let Some(volume) = self.names.iter().find(|name| !is_location_known(&intent, name))
+        {
+            let message = format!("{host} may have the volume {volume}, but does not say: {why}");
+            let hint = format!(
+                "the same command once it answers; or, if it has no such volume, first: netctl node pause {host}"
+            );
+            return Err(ApiError::new(Code::Conflict, message, hint));
+        }
+        Ok(())
     }
-    let intent = leader.intent();
-    if needs_all {
-        names.iter().try_for_each(|name| refuse_outdated(&intent, name))?;
-    }
-    let has_home = |name: &str| {
-        let mut copies = intent
-            .register()
-            .volumes
-            .get(name)
-            .into_iter()
-            .flat_map(|record| record.copies.values());
-        copies.any(|copy| !copy.users.is_empty() || copy.state == CopyState::Unbound)
-    };
-    let unknown = names.iter().find(|name| needs_all && !has_home(name));
-    match silent.zip(unknown) {
-        Some(((host, why), volume)) => Err(ApiError::new(
-            Code::Conflict,
-            format!("{host} may have the volume {volume}, but does not say: {why}"),
-            format!("the same command once it answers; or, if it has no such volume, first: netctl node pause {host}"),
-        )),
-        None => Ok(()),
+
+    async fn record_response(
+        &self,
+        intent: &Intent,
+        node: NodeId,
+        data: &NodeData,
+        idle: &BTreeSet<String>,
+    ) -> Result<(), ApiError> {
+        if self.is_strict {
+            refuse_deleted(intent, node, data, &(&self.names - idle))?;
+        }
+
+        // A recorded copy attracts tasks, so leave out those that a container outside netd writes to.
+        let mut usable = self.names.clone();
+        for volume in &self.written {
+            let Some(container) = find_foreign_writer(data, volume) else {
+                continue;
+            };
+            if self.is_strict && accepts_tasks(intent, node) {
+                let message = format!(
+                    "the container {container:.200} on {}, which netd does not run, writes to the volume {volume}",
+                    self.leader.hostname(node)
+                );
+                return Err(ApiError::new(
+                    Code::Conflict,
+                    message,
+                    "stop it first; or, if both may write, use --volumes move and a constraint",
+                ));
+            }
+            usable.remove(volume);
+        }
+        record_differences(&self.leader, intent, node, data, &usable, idle).await
     }
 }
 
-/// `docker volume prune` takes the volume of a service that is scaled to 0. It must not start empty unasked.
+fn accepts_tasks(intent: &Intent, node: NodeId) -> bool {
+    intent
+        .nodes
+        .get(&node)
+        .is_some_and(|node| node.availability == Availability::Active && node.max_tasks != Some(0))
+}
+
+/// Whether the register has a copy of `volume` that a slot uses, or one that is tied to no node.
+fn is_location_known(intent: &Intent, volume: &str) -> bool {
+    let Some(record) = intent.register().volumes.get(volume) else {
+        return false;
+    };
+    record
+        .copies
+        .values()
+        .any(|copy| !copy.users.is_empty() || copy.state == CopyState::Unbound)
+}
+
+/// Fails if `node` lacks one of `names` in which a slot has its data.
+///
+/// `docker volume prune` deletes the volume of a service that is scaled to 0. That service must not silently
+/// start with an empty one.
 fn refuse_deleted(intent: &Intent, node: NodeId, data: &NodeData, names: &BTreeSet<String>) -> Result<(), ApiError> {
     for name in names.iter().filter(|name| data.volume(name).is_none()) {
         if let Some(copy) = volumes::copy(intent, name, node).filter(|copy| !copy.users.is_empty()) {
@@ -146,119 +195,104 @@ fn refuse_deleted(intent: &Intent, node: NodeId, data: &NodeData, names: &BTreeS
     Ok(())
 }
 
+/// Fails if a volume has no current copy, but an outdated one that a move has left behind.
 fn refuse_outdated(intent: &Intent, name: &str) -> Result<(), ApiError> {
-    let copies = || {
-        intent
-            .register()
-            .volumes
-            .get(name)
-            .into_iter()
-            .flat_map(|record| &record.copies)
+    let Some(record) = intent.register().volumes.get(name) else {
+        return Ok(());
     };
-    match copies().find(|(_, copy)| copy.state == CopyState::Outdated) {
-        Some((node, copy)) if copies().all(|(_, copy)| copy.state != CopyState::Current) => {
-            let host = volumes::hostname(intent, *node, copy);
-            let message = format!("of the volume {name}, only the source of an earlier move is left, on {host}");
-            Err(ApiError::new(
-                Code::Conflict,
-                message,
-                format!("to run on it, or before you delete it: netctl volume use {name} {host}"),
-            ))
-        }
-        _ => Ok(()),
+    if record.copies.values().any(|copy| copy.state == CopyState::Current) {
+        return Ok(());
     }
+    let Some((node, copy)) = record.copies.iter().find(|(_, copy)| copy.state == CopyState::Outdated) else {
+        return Ok(());
+    };
+
+    let host = volumes::hostname(intent, *node, copy);
+    Err(ApiError::new(
+        Code::Conflict,
+        format!("of the volume {name}, only the source of an earlier move is left, on {host}"),
+        format!("to run on it, or before you delete it: netctl volume use {name} {host}"),
+    ))
 }
 
-fn plain_writer<'a>(data: &'a NodeData, volume: &str) -> Option<&'a str> {
-    let mut users = data.volume(volume).filter(|store| !is_unbound(store))?.users.iter();
-    let writer = users.find(|user| user.service.is_none() && user.running && user.writes && !user.nested);
-    writer.map(|user| user.name.as_str())
+/// Returns the name of a running container that belongs to no service and writes to the local `volume`.
+fn find_foreign_writer<'a>(data: &'a NodeData, volume: &str) -> Option<&'a str> {
+    let store = data.volume(volume).filter(|store| !is_unbound(store))?;
+    store
+        .users
+        .iter()
+        .filter(|user| user.service.is_none() && user.running)
+        .find(|user| user.writes && !user.nested)
+        .map(|user| user.name.as_str())
 }
 
-/// Asks one node whether it still has the `idle` copies, and whether it has the `sought` ones.
-pub(super) async fn recheck(
+/// Asks `node` whether it has these `copies`, and corrects the register.
+pub(super) async fn check_copies(
     leader: &Leader,
     intent: &Intent,
     node: NodeId,
-    idle: BTreeSet<String>,
-    sought: BTreeSet<String>,
+    copies: &CopiesToCheck,
 ) -> Result<(), ApiError> {
-    for names in Vec::from_iter(&idle | &sought).chunks(MAX_SOURCES) {
+    for names in Vec::from_iter(&copies.idle | &copies.orphaned).chunks(MAX_SOURCES) {
         let names = BTreeSet::from_iter(names.iter().cloned());
         let data = leader.data_on(node, &search_for(&names)).await?;
-        compare(leader, intent, node, &data, &names, &idle).await?;
+        record_differences(leader, intent, node, &data, &names, &copies.idle).await?;
     }
     Ok(())
 }
 
-/// `intent` must be older than the answer.
-async fn compare(
+/// Records which of `names` are new on `node`, and which of its `idle` copies are gone.
+///
+/// `intent` must have been read before `data` was requested. The log then keeps a copy whose record has changed
+/// in the meantime.
+async fn record_differences(
     leader: &Leader,
     intent: &Intent,
     node: NodeId,
     data: &NodeData,
-    asked: &BTreeSet<String>,
+    names: &BTreeSet<String>,
     idle: &BTreeSet<String>,
 ) -> Result<(), ApiError> {
-    let (mut found, mut missing) = (BTreeSet::new(), BTreeSet::new());
-    for name in asked {
-        let state = volumes::copy(intent, name, node).map(|copy| copy.state);
-        let is_there = match state {
-            Some(CopyState::Unbound) if is_bind(name) => data.paths.contains_key(name),
-            _ if is_bind(name) => data.paths.get(name).is_some_and(|store| !store.empty),
-            Some(CopyState::Unbound) => data.volume(name).is_some_and(is_unbound),
-            // It may have files in its staging folder, which `netctl volume rm` frees.
-            Some(CopyState::Incoming) => true,
-            Some(CopyState::Outdated) => data.volume(name).is_some(),
-            _ => data.has_files(name),
+    let mut found = BTreeSet::new();
+    let mut missing = BTreeSet::new();
+    for name in names {
+        let recorded = volumes::copy(intent, name, node).map(|copy| copy.state);
+        match plan::compare_copy(name, recorded, idle.contains(name), data) {
+            Some(Finding::Found) => found.insert(name.clone()),
+            Some(Finding::Missing) => missing.insert(name.clone()),
+            None => continue,
         };
-        if is_there && state.is_none() {
-            found.insert(name.clone());
-        } else if !is_there && idle.contains(name) {
-            missing.insert(name.clone());
-        }
     }
+
     if !found.is_empty() {
         leader.record(VolumeChange::Found { node, volumes: found }).await?;
     }
     if !missing.is_empty() {
-        leader
-            .record(VolumeChange::Missing {
-                node,
-                volumes: missing,
-                seen: intent.revision,
-            })
-            .await?;
+        let change = VolumeChange::Missing {
+            node,
+            volumes: missing,
+            seen: intent.revision,
+        };
+        leader.record(change).await?;
     }
     Ok(())
 }
 
-/// Records the uses whose volumes the node has made. A task that is still starting counts once there are files.
-pub(super) async fn record_uses(leader: &Leader, node: NodeId, begun: &[(Use, TaskState)]) -> Result<(), ApiError> {
+/// Records that `started` tasks use their volumes on `node`, once the node has created those volumes.
+pub(super) async fn record_uses(leader: &Leader, node: NodeId, started: &[(Use, TaskState)]) -> Result<(), ApiError> {
     let intent = leader.intent();
-    let can_ask = |used: &Use| {
-        !is_bind(&used.volume)
-            && intent
-                .services
-                .get(&used.service)
-                .is_some_and(|service| service.spec.runner.is_none())
-    };
-    // So many fit into one command.
-    for begun in begun.chunks(1000) {
-        let names = BTreeSet::from_iter(
-            begun
-                .iter()
-                .filter(|(used, _)| can_ask(used))
-                .map(|(used, _)| used.volume.clone()),
-        );
-        let data = match names.is_empty() {
-            true => NodeData::default(),
-            false => leader.data_on(node, &search_for(&names)).await?,
+    for batch in started.chunks(USES_PER_COMMAND) {
+        let to_confirm = batch.iter().filter(|(used, _)| needs_confirmation(&intent, used));
+        let names = BTreeSet::from_iter(to_confirm.map(|(used, _)| used.volume.clone()));
+        let data = if names.is_empty() {
+            NodeData::default()
+        } else {
+            leader.data_on(node, &search_for(&names)).await?
         };
+
         let mut uses = Vec::new();
-        for (used, state) in begun {
-            let has_run = *state >= TaskState::Running;
-            if !can_ask(used) || data.volume(&used.volume).is_some_and(|store| has_run || !store.empty) {
+        for (used, state) in batch {
+            if !needs_confirmation(&intent, used) || plan::confirms_use(data.volume(&used.volume), *state) {
                 uses.push(used.clone());
             }
         }
@@ -271,4 +305,14 @@ pub(super) async fn record_uses(leader: &Leader, node: NodeId, begun: &[(Use, Ta
         }
     }
     Ok(())
+}
+
+/// Whether the node is asked before a use is recorded. That applies to the volumes of netd-run, the only runner
+/// that reports them, and not to binds.
+fn needs_confirmation(intent: &Intent, used: &Use) -> bool {
+    !is_bind(&used.volume)
+        && intent
+            .services
+            .get(&used.service)
+            .is_some_and(|service| service.spec.runner.is_none())
 }

@@ -1,6 +1,8 @@
-//! Turns the policy `stay-all` on for running tasks, without losing what they have in unnamed volumes.
+//! Turns the volume policy `stay-all` on for running tasks, without losing what they have in unnamed volumes.
 //!
-//! Their data is recorded before the policy enters the log, since the same change may also replace the tasks.
+//! Under `stay-all`, a task stays on the node with its data, including unnamed volumes and binds. The API calls
+//! this module before it commits the policy for a service or the cluster. The data must be recorded first, since
+//! the same change may also replace the tasks.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -14,20 +16,22 @@ use netd_lifecycle::Daemon;
 
 use super::{
     leader::Leader,
-    task_inventory::{self, TaskQuestion},
+    task_inventory::{self, TaskQuery},
 };
 
-const NODES_AT_ONCE: usize = 32;
+const MAX_CONCURRENT_NODES: usize = 32;
 
-type Questions = BTreeMap<NodeId, Vec<TaskQuestion>>;
+type QueriesByNode = BTreeMap<NodeId, Vec<TaskQuery>>;
 
 /// Makes the fields `volumes` and `stay_all` agree, where a request has changed only one of them.
-pub fn complete_policy(spec: &mut ServiceSpec, had: Option<&ServiceSpec>) {
+///
+/// The policy is stored as `volumes: stay` with `stay_all: true`, because a released field can gain no value.
+pub fn complete_policy(spec: &mut ServiceSpec, current: Option<&ServiceSpec>) {
     let fields = &mut spec.fields;
     if !fields.stay_all || fields.volumes == Some(VolumePolicy::Stay) {
         return;
     }
-    if had.is_some_and(|had| had.fields.stay_all) {
+    if current.is_some_and(|current| current.fields.stay_all) {
         // A client of 0.4 does not see `stay_all`, and has chosen another policy.
         fields.stay_all = false;
     } else {
@@ -35,9 +39,10 @@ pub fn complete_policy(spec: &mut ServiceSpec, had: Option<&ServiceSpec>) {
     }
 }
 
-/// Refuses what the gate would refuse, so that the deployment of a stack stops before its first change.
+/// Refuses `stay-all` if the cluster's format cannot store it, so that the deployment of a stack stops before its
+/// first change.
 pub fn preview(intent: &Intent, name: &Name, spec: &mut ServiceSpec) -> Result<(), ApiError> {
-    complete_policy(spec, intent.services.get(name).map(|had| &had.spec));
+    complete_policy(spec, intent.services.get(name).map(|current| &current.spec));
     if spec.fields.stay_all {
         require_format(intent)?;
     }
@@ -48,62 +53,70 @@ fn require_format(intent: &Intent) -> Result<(), ApiError> {
     upgrade::require(intent, RELEASE, "the policy stay-all")
 }
 
-/// Call it before `spec` replaces the service `had`.
-pub async fn prepare_service(d: &Arc<Daemon>, name: &Name, had: &Service, spec: &ServiceSpec) -> Result<(), ApiError> {
-    let intent = d.cluster()?.intent();
-    if !volumes::stays_with_all(&intent, spec) || volumes::stays_with_all(&intent, &had.spec) {
+/// Records the data of a service's tasks if `spec` turns the policy on. Call it before `spec` replaces `current`.
+pub async fn prepare_service(
+    daemon: &Arc<Daemon>,
+    name: &Name,
+    current: &Service,
+    spec: &ServiceSpec,
+) -> Result<(), ApiError> {
+    let intent = daemon.cluster()?.intent();
+    if !volumes::stays_with_all(&intent, spec) || volumes::stays_with_all(&intent, &current.spec) {
         return Ok(());
     }
     require_format(&intent)?;
 
-    let leader = Leader::of(d)?;
-    let mut questions = Questions::new();
-    add_questions(&mut questions, &leader.intent(), name, had, spec.fields.stay_all);
-    record_all(leader, questions).await
+    let leader = Leader::of(daemon)?;
+    let mut queries = QueriesByNode::new();
+    add_queries(&mut queries, &leader.intent(), name, current, spec.fields.stay_all);
+    record_all(leader, queries).await
 }
 
-/// Call it before the cluster gets the settings `fields`.
-pub async fn prepare_cluster(d: &Arc<Daemon>, fields: &ClusterFields) -> Result<(), ApiError> {
-    let intent = d.cluster()?.intent();
+/// Records the data of all services without a policy of their own, if `fields` makes `stay-all` the cluster's
+/// default. Call it before those settings enter the log.
+pub async fn prepare_cluster(daemon: &Arc<Daemon>, fields: &ClusterFields) -> Result<(), ApiError> {
+    let intent = daemon.cluster()?.intent();
     if !fields.stay_all || intent.fields.cluster.stay_all {
         return Ok(());
     }
     require_format(&intent)?;
 
-    let leader = Leader::of(d)?;
+    let leader = Leader::of(daemon)?;
     let intent = leader.intent();
-    let mut questions = Questions::new();
+    let mut queries = QueriesByNode::new();
     for (name, service) in intent
         .services
         .iter()
         .filter(|(_, service)| service.spec.fields.volumes.is_none())
     {
-        add_questions(&mut questions, &intent, name, service, false);
+        add_queries(&mut queries, &intent, name, service, false);
     }
-    record_all(leader, questions).await
+    record_all(leader, queries).await
 }
 
-fn add_questions(questions: &mut Questions, intent: &Intent, name: &Name, service: &Service, is_own_policy: bool) {
+/// Adds a query for each placed task of `service` that has data to record.
+fn add_queries(queries: &mut QueriesByNode, intent: &Intent, name: &Name, service: &Service, is_own_policy: bool) {
     for (&node, slots) in intent.placements.get(name).into_iter().flatten() {
         for slot in slots.iter() {
-            if let Some(question) = TaskQuestion::for_stay_all(intent, name, service, slot, is_own_policy) {
-                questions.entry(node).or_default().push(question);
+            if let Some(query) = TaskQuery::for_stay_all(intent, name, service, slot, is_own_policy) {
+                queries.entry(node).or_default().push(query);
             }
         }
     }
 }
 
-async fn record_all(leader: Leader, questions: Questions) -> Result<(), ApiError> {
-    let nodes = questions.into_iter().map(move |(node, tasks)| {
+/// Runs the queries on their nodes, and fails if any of them fails.
+async fn record_all(leader: Leader, queries: QueriesByNode) -> Result<(), ApiError> {
+    let recordings = queries.into_iter().map(move |(node, tasks)| {
         let leader = leader.clone();
-        async move { task_inventory::record(&leader, node, &tasks).await }
+        async move { task_inventory::record_task_data(&leader, node, &tasks).await }
     });
-    let all = stream::iter(Vec::from_iter(nodes))
-        .buffer_unordered(NODES_AT_ONCE)
+    let all_results = stream::iter(Vec::from_iter(recordings))
+        .buffer_unordered(MAX_CONCURRENT_NODES)
         .collect::<Vec<_>>();
 
-    // In a task of its own, its commands take no ids from the client's request.
-    let results = tokio::spawn(all)
+    // The client's request id is task-local. Spawning keeps these commands from using it.
+    let results = tokio::spawn(all_results)
         .await
         .map_err(|e| ApiError::internal("recording the data of tasks", e))?;
     results.into_iter().collect::<Result<(), _>>().map_err(|e| {
@@ -124,7 +137,7 @@ mod tests {
     #[test]
     fn a_request_that_changes_one_field_of_the_policy_gets_the_other() {
         let stay_all = json!({"volumes": "stay", "stay_all": true});
-        for (had, sent, expected) in [
+        for (current, sent, expected) in [
             (json!({}), json!({"stay_all": true}), stay_all.clone()),
             (
                 stay_all.clone(),
@@ -134,9 +147,9 @@ mod tests {
             (stay_all.clone(), json!({"stay_all": true}), json!({})),
             (stay_all.clone(), stay_all.clone(), stay_all.clone()),
         ] {
-            let had: ServiceSpec = serde_json::from_value(had).unwrap();
+            let current: ServiceSpec = serde_json::from_value(current).unwrap();
             let mut spec: ServiceSpec = serde_json::from_value(sent).unwrap();
-            complete_policy(&mut spec, Some(&had));
+            complete_policy(&mut spec, Some(&current));
             assert_eq!(json!(spec.fields), expected);
         }
     }

@@ -1,10 +1,15 @@
-//! Records the data of tasks that their specification does not show: their unnamed volumes, and what their binds are.
+//! Records the data of tasks that their specification does not show: their unnamed volumes, and whether their
+//! binds are on the node's own disk.
+//!
+//! An *unnamed volume* comes from an image's `VOLUME` or from a mount without a source, and is normally deleted
+//! with its task. To *keep* it, the node's netd-run spares it, and the log lists it as a volume of the task's
+//! slot. The leader does that under the policy `stay-all`, and before a move or a drain stops a task.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use cluster::volumes::{self, UnnamedUse, Use, VolumeChange, is_bind, is_surge};
 use model::{
-    ApiError, Code, EndpointId, Intent, Name, NodeId,
+    ApiError, Code, EndpointId, Intent, Name, NodeId, ServiceSpec,
     api::{KeptVolumes, RunnerRequest},
     format,
     intent::Service,
@@ -15,32 +20,35 @@ use model::{
 
 use super::{
     leader::{Leader, NODE_TIMEOUT, search_for},
-    node_inventory::is_unbound,
+    plan::is_unbound,
 };
 
-/// The answers about so many tasks fit into one search and one command.
-const TASKS_AT_ONCE: usize = 100;
+/// The number of tasks whose data fits into one search and one command of the log.
+const BATCH_SIZE: usize = 100;
 
 /// What a node is asked about one of its tasks.
 #[derive(Clone)]
-pub(super) struct TaskQuestion {
+pub(super) struct TaskQuery {
     service: Name,
     slot: u32,
+    /// Whether the node is to keep and report the task's unnamed volumes.
     keeps_unnamed: bool,
+    /// The host paths that the node is to examine.
     binds: Vec<String>,
 }
 
-impl TaskQuestion {
-    /// Asks about all that `stay-all` covers, also if that policy is not in effect yet. `None`: there is nothing to ask.
+impl TaskQuery {
+    /// Builds the query for all that `stay-all` covers, even if that policy is not in effect yet. Returns `None` if
+    /// the task has no such data.
     ///
-    /// `is_own_policy` says that the service sets the policy itself, which matters for a job.
+    /// `is_own_policy` says that the service sets the policy itself. A job's unnamed volumes are kept only then.
     pub(super) fn for_stay_all(
         intent: &Intent,
         name: &Name,
         service: &Service,
         slot: u32,
         is_own_policy: bool,
-    ) -> Option<TaskQuestion> {
+    ) -> Option<TaskQuery> {
         let mut spec = service.template(slot).0.clone();
         spec.fields.volumes = Some(VolumePolicy::Stay);
         spec.fields.stay_all = true;
@@ -57,7 +65,10 @@ impl TaskQuestion {
             binds.extend(sources.filter(|source| is_bind(source)));
         }
         let keeps_unnamed = volumes::can_keep_unnamed(&spec) && (spec.job.is_none() || is_own_policy);
-        (keeps_unnamed || !binds.is_empty()).then(|| TaskQuestion {
+        if !keeps_unnamed && binds.is_empty() {
+            return None;
+        }
+        Some(TaskQuery {
             service: name.clone(),
             slot,
             keeps_unnamed,
@@ -71,8 +82,8 @@ impl TaskQuestion {
 }
 
 /// Makes `node` keep the unnamed volumes of these tasks, and records them and the tasks' binds in the log.
-pub(super) async fn record(leader: &Leader, node: NodeId, tasks: &[TaskQuestion]) -> Result<(), ApiError> {
-    for tasks in tasks.chunks(TASKS_AT_ONCE) {
+pub(super) async fn record_task_data(leader: &Leader, node: NodeId, tasks: &[TaskQuery]) -> Result<(), ApiError> {
+    for tasks in tasks.chunks(BATCH_SIZE) {
         let unnamed = keep_unnamed(leader, node, tasks).await?;
         let paths = tasks.iter().flat_map(|task| task.binds.iter().cloned());
         let sources = BTreeSet::from_iter(unnamed.iter().map(|found| found.volume.clone()).chain(paths));
@@ -112,7 +123,8 @@ pub(super) async fn record(leader: &Leader, node: NodeId, tasks: &[TaskQuestion]
     Ok(())
 }
 
-async fn keep_unnamed(leader: &Leader, node: NodeId, tasks: &[TaskQuestion]) -> Result<Vec<UnnamedUse>, ApiError> {
+/// Tells the node's netd-run to keep the unnamed volumes of `tasks`, and returns those volumes.
+async fn keep_unnamed(leader: &Leader, node: NodeId, tasks: &[TaskQuery]) -> Result<Vec<UnnamedUse>, ApiError> {
     let asked = tasks.iter().filter(|task| task.keeps_unnamed);
     let asked = BTreeMap::from_iter(asked.map(|task| (task.id(), task)));
     if asked.is_empty() {
@@ -126,11 +138,11 @@ async fn keep_unnamed(leader: &Leader, node: NodeId, tasks: &[TaskQuestion]) -> 
         .ask_runner(node, "/v1/volumes/keep", &request, NODE_TIMEOUT)
         .await?;
 
-    // A node's word counts only for the tasks that it was asked about.
+    // Ignore what the node reports about tasks that it was not asked about.
     let mut found = Vec::new();
     for (id, task) in asked {
-        let of_task = kept.remove(&id).unwrap_or_default();
-        found.extend(of_task.into_iter().map(|(target, volume)| UnnamedUse {
+        let task_volumes = kept.remove(&id).unwrap_or_default();
+        found.extend(task_volumes.into_iter().map(|(target, volume)| UnnamedUse {
             service: task.service.clone(),
             slot: task.slot,
             target,
@@ -147,8 +159,8 @@ pub async fn keep_before_stop(leader: &Leader, node: NodeId, slots: &Users) -> R
     let intent = leader.intent();
     let can_record = format::of(&intent) >= task_data::RELEASE;
 
-    let mut questions = Vec::new();
-    let mut unkept = Vec::new();
+    let mut queries = Vec::new();
+    let mut unprotected = Vec::new();
     for (name, slots) in slots {
         // A job's unnamed volumes end with its run anyway, unless its policy has had them recorded.
         let Some(service) = intent.services.get(name).filter(|service| service.spec.job.is_none()) else {
@@ -157,23 +169,24 @@ pub async fn keep_before_stop(leader: &Leader, node: NodeId, slots: &Users) -> R
         let regular = slots.iter().filter(|slot| !is_surge(service, **slot));
         for &slot in regular {
             if can_record && volumes::can_keep_unnamed(service.template(slot).0) {
-                questions.push(TaskQuestion {
+                queries.push(TaskQuery {
                     service: name.clone(),
                     slot,
                     keeps_unnamed: true,
                     binds: Vec::new(),
                 });
-            } else if service.spec.runner.is_none() && !unkept.contains(&name) {
-                unkept.push(name);
+            } else if service.spec.runner.is_none() && !unprotected.contains(&name) {
+                unprotected.push(name);
             }
         }
     }
 
-    record(leader, node, &questions).await?;
-    refuse_unkept(leader, &intent, node, unkept).await
+    record_task_data(leader, node, &queries).await?;
+    find_endangered_volumes(leader, &intent, node, unprotected).await
 }
 
-async fn refuse_unkept(
+/// Returns an error for each unnamed volume on `node` in which one of the services `names` has files.
+async fn find_endangered_volumes(
     leader: &Leader,
     intent: &Intent,
     node: NodeId,
@@ -182,10 +195,7 @@ async fn refuse_unkept(
     let specs = names
         .into_iter()
         .filter_map(|name| Some((name, &intent.services.get(name)?.spec)));
-    let specs =
-        Vec::from_iter(specs.filter(|(_, spec)| {
-            spec.run().image.is_some() || spec.run().mounts.iter().any(task_data::is_unnamed_volume)
-        }));
+    let specs = Vec::from_iter(specs.filter(|(_, spec)| may_have_unnamed_volumes(spec)));
     if specs.is_empty() {
         return Ok(Vec::new());
     }
@@ -207,4 +217,8 @@ async fn refuse_unkept(
         }
     }
     Ok(refusals)
+}
+
+fn may_have_unnamed_volumes(spec: &ServiceSpec) -> bool {
+    spec.run().image.is_some() || spec.run().mounts.iter().any(task_data::is_unnamed_volume)
 }

@@ -1,7 +1,7 @@
-//! One request to netd's own API as a stream.
+//! Carries one request to netd's API over a stream between nodes. `NodeCall` is the client.
 //!
-//! The opening names the method and the path. A frame with the body follows. The answer is the status in two bytes,
-//! and a frame with its body.
+//! The stream's opening message names the method and the path. A frame with the request's body follows. The
+//! response is the HTTP status in two bytes, and a frame with its body. No headers are sent.
 
 use std::{io, time::Duration};
 
@@ -20,33 +20,37 @@ use crate::caller::Caller;
 
 /// The largest body of a request to the API, in bytes. Ample for a service with a large environment.
 pub const MAX_BODY: usize = 1 << 20;
-/// In bytes.
-const MAX_ANSWER: usize = 8 << 20;
-/// The same for the status, which lists every backend of the cluster.
-const MAX_STATUS: usize = 64 << 20;
-/// Longest life of a call whose sender neither reads nor closes.
-const LIFETIME: Duration = Duration::from_secs(60);
+/// The largest body of a response, in bytes.
+const MAX_RESPONSE: usize = 8 << 20;
+/// The limit for `/v1/status`, which lists every backend of the cluster.
+const MAX_STATUS_RESPONSE: usize = 64 << 20;
+/// The capacity of the in-memory pipe between the stream and the router.
+const PIPE_BYTES: usize = 64 << 10;
+/// Ends a call whose client neither reads nor closes the stream.
+const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Marks a request that came as such a stream.
+/// The extension that marks a request which arrived over a stream.
 #[derive(Clone, Copy)]
 pub struct CalledByNode;
 
-/// Starts the answering side. The request runs with `role` at most, since the nodes on its way checked no other.
-pub(super) fn connect(c: &ClusterMember, role: CallerRole, request: &StreamRequest) -> DuplexStream {
-    let (near, far) = duplex(64 << 10);
+/// Starts serving one request on this node, and returns the client's end of the stream.
+///
+/// The caller's role is capped at `role`, since the nodes on the way have authorised no more than that.
+pub(super) fn connect(member: &ClusterMember, role: CallerRole, request: &StreamRequest) -> DuplexStream {
+    let (client, server) = duplex(PIPE_BYTES);
     let mut request = request.clone();
     request.caller = Caller {
         role: request.caller.role.min(Some(role)),
         node: Some(request.from),
         ..request.caller
     };
-    tokio::spawn(timeout(LIFETIME, answer(c.router(), request, far)));
-    near
+    tokio::spawn(timeout(CALL_TIMEOUT, serve_request(member.router(), request, server)));
+    client
 }
 
-async fn answer(router: Router, opening: StreamRequest, mut io: DuplexStream) -> io::Result<()> {
+async fn serve_request(router: Router, opening: StreamRequest, mut io: DuplexStream) -> io::Result<()> {
     let body = frame::read_bytes(&mut io, MAX_BODY).await?;
-    let limit = max_answer(&opening.path);
+    let limit = response_limit(&opening.path);
     let request = Request::builder()
         .method(opening.method.as_str())
         .uri(opening.path)
@@ -55,27 +59,30 @@ async fn answer(router: Router, opening: StreamRequest, mut io: DuplexStream) ->
         .extension(CalledByNode)
         .body(Body::from(body))
         .map_err(io::Error::other)?;
+
     let Ok(response) = tokio::select! {
         response = router.oneshot(request) => response,
-        // The stream's quota bounds the handlers only if they end with their streams.
+        // The client sends nothing more, so this read ends when it hangs up. Cancel the handler then, or the quota
+        // of streams would not bound the running handlers.
         _ = io.read_u8() => return Ok(()),
     };
+
     let (head, body) = response.into_parts();
     let body = axum::body::to_bytes(body, limit).await.map_err(io::Error::other)?;
     io.write_u16(head.status.as_u16()).await?;
     io.write_all(&frame::encode_bytes(&body)?).await
 }
 
-/// The asking side. Returns the status and the body.
+/// Sends the request's `body` on an open stream. Returns the status and the body of the response.
 pub(crate) async fn exchange(io: &mut impl Duplex, path: &str, body: &[u8]) -> io::Result<(u16, Vec<u8>)> {
     frame::send(io, &frame::encode_bytes(body)?).await?;
-    Ok((io.read_u16().await?, frame::read_bytes(io, max_answer(path)).await?))
+    Ok((io.read_u16().await?, frame::read_bytes(io, response_limit(path)).await?))
 }
 
-fn max_answer(path: &str) -> usize {
+fn response_limit(path: &str) -> usize {
     match path.split('?').next() {
-        Some("/v1/status") => MAX_STATUS,
-        _ => MAX_ANSWER,
+        Some("/v1/status") => MAX_STATUS_RESPONSE,
+        _ => MAX_RESPONSE,
     }
 }
 
@@ -86,12 +93,13 @@ mod tests {
     #[tokio::test]
     async fn only_the_status_may_exceed_the_usual_length() {
         for (path, is_read) in [("/v1/status", true), ("/v1/flows/local", false)] {
-            let (mut near, mut far) = duplex(2 * MAX_ANSWER);
-            far.write_u16(200).await.unwrap();
-            far.write_all(&frame::encode_bytes(&vec![0; MAX_ANSWER + 1]).unwrap())
+            let (mut client, mut server) = duplex(2 * MAX_RESPONSE);
+            server.write_u16(200).await.unwrap();
+            server
+                .write_all(&frame::encode_bytes(&vec![0; MAX_RESPONSE + 1]).unwrap())
                 .await
                 .unwrap();
-            assert_eq!(exchange(&mut near, path, b"").await.is_ok(), is_read, "{path}");
+            assert_eq!(exchange(&mut client, path, b"").await.is_ok(), is_read, "{path}");
         }
     }
 }

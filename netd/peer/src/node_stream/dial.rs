@@ -1,4 +1,7 @@
-//! Opens a stream's next hop: to its node, or from a worker to a manager.
+//! Opens the next hop of a stream to another node, over mutual TLS.
+//!
+//! If either end is a manager, the hop leads straight to the destination. Workers accept no streams from each
+//! other, so a worker dials a manager, which opens the second hop.
 
 use std::{fmt::Display, time::Duration};
 
@@ -17,83 +20,101 @@ use tokio::time::timeout;
 
 use super::{Duplex, StreamRequest};
 
-/// Covers a manager's read of the log and its own dial.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(12);
-/// Calls diagnose the network, so they must pass a path that drops large packets. Every path carries this (RFC 9293 3.7.1).
+/// How long the next node may take to accept a stream. A relaying manager first reads the log and dials on.
+const ACCEPT_TIMEOUT: Duration = Duration::from_secs(12);
+/// The TCP segment size of API calls. They are used to diagnose the network, so they must pass a path that drops
+/// large packets. Every path carries this size (RFC 9293 3.7.1).
 const CALL_MSS: u32 = 536;
 
+/// A connection, and the identity in the certificate of its other end.
 type Hop = (Box<dyn Duplex>, PeerId);
 
-pub(super) async fn dial(c: &ClusterMember, request: &StreamRequest) -> Result<Hop, ApiError> {
+/// Sends `request` to the first candidate that can be connected. If there is none, returns the first error.
+pub(super) async fn open_next_hop(member: &ClusterMember, request: &StreamRequest) -> Result<Hop, ApiError> {
     let mut first_error = None;
-    for node in next_hops(c, request.to) {
-        match connect(c, node, request).await {
-            Ok(hop) => return send_request(c, hop, request).await,
+    for node in next_hops(member, request.to) {
+        match connect(member, node, request).await {
+            Ok(hop) => return send_request(member, hop, request).await,
             Err(e) => first_error = first_error.or(Some(e)),
         }
     }
-    Err(first_error.unwrap_or_else(|| unreachable(c, request.to, "this worker knows no manager")))
+    Err(first_error.unwrap_or_else(|| unreachable_error(member, request.to, "this worker knows no manager")))
 }
 
-/// The best first. Followers come before the leader, which has more to do.
-fn next_hops(c: &ClusterMember, to: NodeId) -> Vec<NodeId> {
-    let (intent, facts) = (c.intent(), c.facts());
+/// Returns the candidates for the next hop towards `to`, the best first. Among healthy managers, followers come
+/// before the leader, which has more to do.
+fn next_hops(member: &ClusterMember, to: NodeId) -> Vec<NodeId> {
+    let intent = member.intent();
+    let facts = member.facts();
     let managers = intent.nodes.iter().filter(|(_, node)| node.role == Role::Manager);
     let mut managers: Vec<NodeId> = managers.map(|(id, _)| *id).collect();
-    if managers.contains(&c.me) || managers.contains(&to) {
+    if managers.contains(&member.me) || managers.contains(&to) {
         return vec![to];
     }
-    let leader = c.leader();
+
+    let leader = member.leader();
     managers.sort_by_key(|id| {
-        (
-            facts.health.get(id) != Some(&NodeHealth::Ready),
-            facts.unreached.contains(id),
-            Some(*id) == leader,
-        )
+        let is_unhealthy = facts.health.get(id) != Some(&NodeHealth::Ready);
+        let is_unreached = facts.unreached.contains(id);
+        let is_leader = Some(*id) == leader;
+        (is_unhealthy, is_unreached, is_leader)
     });
     managers
 }
 
-async fn connect(c: &ClusterMember, node: NodeId, request: &StreamRequest) -> Result<Hop, ApiError> {
-    let facts = c.facts();
-    let row = node_row(&facts, node).filter(|_| forwards(&facts, node));
-    let addr = row.ok_or_else(|| unreachable(c, node, "it is down"))?.gossip;
-    let addr = c.gossip.way_to(node, addr);
-    let way = nat::tunnel_peer(addr).map_or_else(|| addr.to_string(), |_| "its address inside WireGuard".to_owned());
+/// Connects to `node`, and checks its certificate against the cluster's members.
+async fn connect(member: &ClusterMember, node: NodeId, request: &StreamRequest) -> Result<Hop, ApiError> {
+    let facts = member.facts();
+    let addr = match node_row(&facts, node) {
+        Some(row) if forwards(&facts, node) => member.gossip.way_to(node, row.gossip),
+        _ => return Err(unreachable_error(member, node, "it is down")),
+    };
+    let shown_addr = match nat::tunnel_peer(addr) {
+        Some(_) => "its address inside WireGuard".to_owned(),
+        None => addr.to_string(),
+    };
+
     let mss = matches!(request.socket, LocalSocket::Api(_)).then_some(CALL_MSS);
-    let dialled = timeout(HANDSHAKE, c.gossip.dial_stream(addr, mss)).await;
+    let dialled = timeout(HANDSHAKE, member.gossip.dial_stream(addr, mss)).await;
     let (io, peer) = dialled
         .unwrap_or_else(|e| Err(e.into()))
-        .map_err(|e| unreachable(c, node, format!("{way}: {e}")))?;
+        .map_err(|e| unreachable_error(member, node, format!("{shown_addr}: {e}")))?;
+
     if peer.node != node {
-        return Err(unreachable(c, node, format!("node {} answers at {way}", peer.node)));
+        return Err(unreachable_error(
+            member,
+            node,
+            format!("node {} answers at {shown_addr}", peer.node),
+        ));
     }
+    // Only a manager may relay a stream.
     let admit = if node == request.to { admit_node } else { admit_manager };
-    admit(&c.intent(), &peer)?;
+    admit(&member.intent(), &peer)?;
     Ok((Box::new(io), peer))
 }
 
-async fn send_request(c: &ClusterMember, (mut io, peer): Hop, request: &StreamRequest) -> Result<Hop, ApiError> {
+/// Sends the stream's opening message, and waits until the other node accepts or refuses it.
+async fn send_request(member: &ClusterMember, (mut io, peer): Hop, request: &StreamRequest) -> Result<Hop, ApiError> {
     let exchange = async {
         frame::write(&mut io, request).await?;
         frame::read::<StreamAnswer>(&mut io, MAX_OPENING).await
     };
-    let answer = timeout(ANSWER_TIMEOUT, exchange)
+    let response = timeout(ACCEPT_TIMEOUT, exchange)
         .await
         .unwrap_or_else(|e| Err(e.into()));
-    answer.map_err(|e| unreachable(c, peer.node, e))??;
+    response.map_err(|e| unreachable_error(member, peer.node, e))??;
     Ok((io, peer))
 }
 
-fn unreachable(c: &ClusterMember, id: NodeId, why: impl Display) -> ApiError {
-    let name = match c.intent().nodes.get(&id) {
+fn unreachable_error(member: &ClusterMember, id: NodeId, why: impl Display) -> ApiError {
+    let name = match member.intent().nodes.get(&id) {
         Some(node) if node.role == Role::Manager => format!("the manager {}", node.hostname),
         Some(node) => node.hostname.clone(),
         None => format!("node {id}"),
     };
     ApiError::new(
         Code::Unavailable,
-        format!("{} cannot reach {name}: {why}", c.hostname),
+        format!("{} cannot reach {name}: {why}", member.hostname),
         "netctl node ls",
     )
 }

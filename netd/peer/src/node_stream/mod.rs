@@ -1,7 +1,10 @@
-//! Byte streams from a client to a local socket of any node.
+//! Byte streams to a local socket of any node. They carry `exec` sessions, volumes, images and API calls.
 //!
-//! A worker accepts streams from managers only. So a worker's stream passes through a manager, which applies
-//! `worker-access`. Each hop is a TCP connection of its own, with the kernel's back pressure.
+//! A worker accepts streams from managers only. So a stream between workers passes through a manager, which
+//! applies the setting `worker-access`. Each hop is a TCP connection of its own, with the kernel's back pressure.
+//!
+//! `dial` opens a hop to another node. On the last node, the stream ends at a task runner, at another program
+//! (`program`), or at netd's own API (`api_call`). `quota` limits the number of streams.
 
 pub(crate) mod api_call;
 mod dial;
@@ -26,39 +29,44 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, s
 use crate::caller::Caller;
 
 /// Interval at which an open stream is checked against the log.
-const RECHECK: Duration = Duration::from_millis(500);
-/// The first and the largest size of a stream's buffer, in bytes.
-const BUFFER: (usize, usize) = (8 << 10, 128 << 10);
+const RECHECK_INTERVAL: Duration = Duration::from_millis(500);
+const INITIAL_BUFFER_BYTES: usize = 8 << 10;
+const MAX_BUFFER_BYTES: usize = 128 << 10;
 
+/// The opening message of a stream, which names its destination and its caller.
 pub type StreamRequest = netd_rpc::node_stream::StreamRequest<Caller>;
 
+/// A connection that can be read and written.
 pub trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 
-/// An open stream towards the socket.
+/// An open stream to a socket on some node.
 pub struct NodeStream {
     pub io: BufReader<Box<dyn Duplex>>,
-    /// `None` if the socket is on this node.
+    /// The node at the other end of the connection; `None` if the socket is on this node.
     next_hop: Option<PeerId>,
     _permit: quota::Permit,
 }
 
 impl NodeStream {
-    /// The caller must have checked the role.
-    pub async fn open(c: &ClusterMember, request: &StreamRequest) -> Result<NodeStream, ApiError> {
-        let _permit = quota::Permit::take(request.from, c.me)?;
-        let (io, next_hop): (Box<dyn Duplex>, _) = if request.to == c.me {
+    /// Connects to the socket if it is on this node, and otherwise to the next node on the way.
+    ///
+    /// This does not authorise the request. The caller must have checked the role, as [`check_role`] does.
+    pub async fn open(member: &ClusterMember, request: &StreamRequest) -> Result<NodeStream, ApiError> {
+        let _permit = quota::Permit::take(request.from, member.me)?;
+        let (io, next_hop): (Box<dyn Duplex>, _) = if request.to == member.me {
             let socket: Box<dyn Duplex> = match &request.socket {
-                LocalSocket::Runner(name) => Box::new(runner_socket::connect(&c.config, name.as_ref()).await?),
-                LocalSocket::Program(name) => Box::new(program::connect(c, name, request).await?),
-                LocalSocket::Api(role) => Box::new(api_call::connect(c, *role, request)),
+                LocalSocket::Runner(name) => Box::new(runner_socket::connect(&member.config, name.as_ref()).await?),
+                LocalSocket::Program(name) => Box::new(program::connect(member, name, request).await?),
+                LocalSocket::Api(role) => Box::new(api_call::connect(member, *role, request)),
             };
             (socket, None)
         } else {
-            let (io, peer) = dial::dial(c, request).await?;
+            let (io, peer) = dial::open_next_hop(member, request).await?;
             (io, Some(peer))
         };
+
         Ok(NodeStream {
             io: BufReader::new(io),
             next_hop,
@@ -66,23 +74,26 @@ impl NodeStream {
         })
     }
 
-    /// Sends a request to a node's netd-run, and waits for its first answer. `path` stands for it in the audit log.
+    /// Sends `request` to netd-run, the task runner of the node `to`, and waits until it accepts.
+    ///
+    /// The request appears under `path` in that node's audit log.
     pub async fn to_runner(
-        c: &ClusterMember,
+        member: &ClusterMember,
         to: NodeId,
         caller: Caller,
         path: &str,
         request: &RunnerRequest,
     ) -> Result<NodeStream, ApiError> {
         let opening = StreamRequest {
-            from: c.me,
+            from: member.me,
             to,
             socket: LocalSocket::Runner(None),
             caller,
             method: "POST".to_owned(),
             path: path.to_owned(),
         };
-        let mut stream = Box::pin(NodeStream::open(c, &opening)).await?;
+        let mut stream = Box::pin(NodeStream::open(member, &opening)).await?;
+
         transfer::write_line(&mut stream.io, request)
             .await
             .map_err(transfer::broken)?;
@@ -93,10 +104,10 @@ impl NodeStream {
     }
 
     /// Copies both ways until both have ended, the next node is removed or dead, or `allowed` turns false.
-    pub async fn splice(self, c: &ClusterMember, client: impl Duplex, allowed: impl Fn() -> bool) {
+    pub async fn splice(self, member: &ClusterMember, client: impl Duplex, allowed: impl Fn() -> bool) {
         let revoked = async move {
-            while allowed() && self.next_hop.as_ref().is_none_or(|peer| is_live_member(c, peer)) {
-                tokio::time::sleep(RECHECK).await;
+            while allowed() && self.next_hop.as_ref().is_none_or(|peer| is_live_member(member, peer)) {
+                tokio::time::sleep(RECHECK_INTERVAL).await;
             }
         };
         tokio::select! {
@@ -106,23 +117,27 @@ impl NodeStream {
     }
 }
 
+/// Fails unless the request's caller has the role that the socket requires.
 pub fn check_role(intent: &Intent, request: &StreamRequest) -> Result<(), ApiError> {
-    let needs = request.socket.role(intent.nodes.get(&request.to));
-    if request.caller.may(needs) {
+    let required = request.socket.role(intent.nodes.get(&request.to));
+    if request.caller.may(required) {
         return Ok(());
     }
-    let message = format!("this stream needs the role {}", needs.name());
+    let message = format!("this stream needs the role {}", required.name());
     Err(ApiError::new(Code::Forbidden, message, "the same as root").because("role"))
 }
 
-pub fn is_live_member(c: &ClusterMember, peer: &PeerId) -> bool {
-    admit_node(&c.intent(), peer).is_ok() && forwards(&c.facts(), peer.node)
+/// Whether `peer` is still a member of the cluster, and its host is alive.
+pub fn is_live_member(member: &ClusterMember, peer: &PeerId) -> bool {
+    admit_node(&member.intent(), peer).is_ok() && forwards(&member.facts(), peer.node)
 }
 
-/// Waits for some bytes, and adds those that are there already. TLS gives one record at a time.
+/// Waits for some bytes, and then fills `buffer` as far as it can without waiting. Returns 0 at the end.
+///
+/// A plain read would return only one TLS record at a time.
 pub async fn read_available(from: &mut (impl AsyncRead + Unpin), buffer: &mut [u8]) -> io::Result<usize> {
     let mut length = from.read(buffer).await?;
-    // The next read finds an end or a failure again.
+    // An end of the stream or an error can be ignored here, because the caller's next read meets it again.
     while (1..buffer.len()).contains(&length)
         && let Some(Ok(more @ 1..)) = from.read(&mut buffer[length..]).now_or_never()
     {
@@ -131,35 +146,37 @@ pub async fn read_available(from: &mut (impl AsyncRead + Unpin), buffer: &mut [u
     Ok(length)
 }
 
-/// The buffer grows only for a stream that fills it, such as that of a volume.
-async fn copy(from: &mut (impl AsyncRead + Unpin), to: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
-    let mut buffer = vec![0; BUFFER.0];
+/// Copies until `from` ends. The buffer grows only for a stream that fills it, such as that of a volume.
+async fn copy_one_way(from: &mut (impl AsyncRead + Unpin), to: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
+    let mut buffer = vec![0; INITIAL_BUFFER_BYTES];
     while let length @ 1.. = read_available(from, &mut buffer).await? {
         to.write_all(&buffer[..length]).await?;
         to.flush().await?;
         if length == buffer.len() {
-            buffer.resize(BUFFER.1.min(length * 2), 0);
+            buffer.resize(MAX_BUFFER_BYTES.min(length * 2), 0);
         }
     }
     Ok(())
 }
 
-/// Passes on each half-close.
+/// Copies in both directions until both have ended, and passes on each half-close.
 async fn copy_both(client: impl Duplex, server: impl Duplex) -> io::Result<()> {
-    let ((mut from_client, mut to_client), (mut from_server, mut to_server)) = (split(client), split(server));
-    let up = async {
+    let (mut from_client, mut to_client) = split(client);
+    let (mut from_server, mut to_server) = split(server);
+
+    let upstream = async {
         // A server may close without reading everything. Its last bytes must still reach the client.
-        if copy(&mut from_client, &mut to_server).await.is_err() {
-            copy(&mut from_client, &mut sink()).await?;
+        if copy_one_way(&mut from_client, &mut to_server).await.is_err() {
+            copy_one_way(&mut from_client, &mut sink()).await?;
         }
         let _ = to_server.shutdown().await;
         Ok(())
     };
-    let down = async {
-        copy(&mut from_server, &mut to_client).await?;
+    let downstream = async {
+        copy_one_way(&mut from_server, &mut to_client).await?;
         to_client.shutdown().await
     };
-    tokio::try_join!(up, down).map(drop)
+    tokio::try_join!(upstream, downstream).map(drop)
 }
 
 #[cfg(test)]

@@ -58,7 +58,7 @@ pub(crate) async fn choose(
 ) -> Result<Answer<ChangeAnswer>, Fail> {
     check_volume_name(&name)?;
     let leader = Leader::settled(&d).await?;
-    let node = node_ref::find(&leader.c, &request.node)?;
+    let node = node_ref::find(&leader.member, &request.node)?;
     let (intent, host) = (leader.intent(), leader.hostname(node));
     // Only netd-run reports volumes.
     let copies = volumes::recorded(&intent).into_iter().filter(|copy| copy.name == name);
@@ -68,7 +68,7 @@ pub(crate) async fn choose(
             .get(&user)
             .is_some_and(|service| service.spec.runner.is_some())
     });
-    for volume in leader.m.store.with(|state| state.chosen_with(&name, node)) {
+    for volume in leader.manager.store.with(|state| state.chosen_with(&name, node)) {
         if volumes::copy(&intent, &volume, node).is_some_and(|copy| copy.state == CopyState::Incoming) {
             let message = format!("the move of {volume} to {host} has not finished, so that copy may lack files");
             return Err(Fail::new(
@@ -83,7 +83,7 @@ pub(crate) async fn choose(
     }
     let message = format!("the tasks of {name} use its copy on {host}");
     let change = VolumeChange::Choose { volume: name, node };
-    leader.rehearse(&change).await?;
+    leader.dry_run(&change).await?;
     Ok(Answer(ChangeAnswer {
         revision: leader.record(change).await?,
         message,
@@ -103,7 +103,7 @@ pub(crate) async fn remove(
         volume: name.clone(),
         node,
     };
-    leader.rehearse(&change).await?;
+    leader.dry_run(&change).await?;
     let state = volumes::copy(&intent, &name, node).map(|copy| copy.state);
     let is_stale = matches!(state, Some(CopyState::Incoming | CopyState::Outdated));
     let message = if request.forget {
@@ -135,7 +135,9 @@ pub(crate) async fn remove(
             }
             kind => kind?,
         };
-        leader.ask::<Done>(node, &name, of_docker, VolumeAction::Remove).await?;
+        leader
+            .request_action::<Done>(node, &name, of_docker, VolumeAction::Remove)
+            .await?;
         format!("the volume {name} on {host} is deleted")
     };
     Ok(Answer(ChangeAnswer {
@@ -152,7 +154,7 @@ fn node_to_clear(leader: &Leader, name: &str, request: &RemoveVolume) -> Result<
             !intent.nodes.contains_key(&copy.node)
                 && (copy.hostname == *text || NodeId::certain(text) == Some(copy.node))
         };
-        return match (copies.iter().find(has_left), node_ref::find(&leader.c, text)) {
+        return match (copies.iter().find(has_left), node_ref::find(&leader.member, text)) {
             (Some(copy), member) if request.forget || member.is_err() => Ok((copy.node, copy.hostname.clone())),
             (_, member) => member.map(|node| (node, leader.hostname(node))),
         };

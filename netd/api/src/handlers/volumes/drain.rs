@@ -31,7 +31,7 @@ pub(crate) async fn prepare(
     Body(request): Body<PrepareDrain>,
 ) -> Result<Answer<Done>, Fail> {
     let leader = Leader::settled(&d).await?;
-    let node = node_ref::find(&leader.c, &request.node)?;
+    let node = node_ref::find(&leader.member, &request.node)?;
 
     // In a task of its own, its commands take no ids from the client's request.
     let checks = tokio::spawn(check_node(leader, node, request.ignore_binds));
@@ -72,7 +72,7 @@ async fn check_node(leader: Leader, node: NodeId, ignore_binds: bool) -> Result<
 
 async fn try_move(leader: &Leader, volume: &str, from: NodeId, ignore_binds: bool) -> Result<(), ApiError> {
     let source = Source::examine(leader, volume, from, ignore_binds).await?;
-    source.to_any_node().await.map(drop)
+    source.plan_move_to_any_node().await.map(drop)
 }
 
 /// Each group with one of its volumes. The volumes of global services stay, since each node has its own.

@@ -64,7 +64,7 @@ pub(crate) async fn begin(
 ) -> Result<Answer<MoveView>, Fail> {
     check_volume_name(&name)?;
     let leader = Leader::settled(&d).await?;
-    let node = |text: Option<String>| text.map(|text| node_ref::find(&leader.c, &text)).transpose();
+    let node = |text: Option<String>| text.map(|text| node_ref::find(&leader.member, &text)).transpose();
     let (from, to) = (node(request.from)?, node(request.to)?);
     let is_meant = |open: &VolumeMove| {
         open.failure.is_none() && from.is_none_or(|from| from == open.from) && to.is_none_or(|to| to == open.to)
@@ -89,11 +89,11 @@ pub(crate) async fn begin(
         .map_err(|e| ApiError::internal("keeping unnamed volumes", e))??;
     let source = Source::examine(&leader, &name, from, request.ignore_binds).await?;
     let planned = match to {
-        Some(to) => source.to(to).await?,
-        None => source.to_any_node().await?,
+        Some(to) => source.plan_move_to(to).await?,
+        None => source.plan_move_to_any_node().await?,
     };
     let answer = view(&leader, planned.clone());
-    leader.record(source.change(planned.to)).await?;
+    leader.record(source.begin_command(planned.to)).await?;
     Ok(answer)
 }
 
