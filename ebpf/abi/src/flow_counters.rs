@@ -1,4 +1,6 @@
 //! Traffic counters by service and backend, kept on the node that balances.
+//!
+//! The eBPF data path adds to the map `flow_counters`, and netd reads it for its metrics.
 
 use crate::{Addr, C_REFUSED, D_NO_PORT, D_NOT_ALLOWED, D_SPOOF_WIRE};
 
@@ -14,12 +16,16 @@ pub struct FlowCounterKey {
     pub counter: u32,
 }
 
+/// New flows to a backend.
 pub const CONNECTIONS: u32 = 0x100;
+/// Bytes from clients to a backend, estimated by sampling.
 pub const BYTES_IN: u32 = 0x101;
+/// Bytes from a backend to its clients, estimated by sampling.
 pub const BYTES_OUT: u32 = 0x102;
+/// Retransmitted SYNs, which do not count as connections.
 pub const REPEATED_SYNS: u32 = 0x103;
 
-/// Cells of `counters` whose packets `flow_counters` holds too.
+/// The reasons for drops that are counted by service or backend, as well as for the whole node.
 pub const BY_SERVICE: &[u32] = &[C_REFUSED, D_SPOOF_WIRE, D_NO_PORT, D_NOT_ALLOWED];
 
 /// The high half of `NodeCfg::flags` holds N: the programs measure one packet in N. With 0 they count only drops.

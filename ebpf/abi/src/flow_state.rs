@@ -1,4 +1,7 @@
-//! The state of a flow in `affinity` and `reverse`, and its timeouts.
+//! The state bits and the idle timeouts of a tracked flow.
+//!
+//! The eBPF data path tracks a flow in two maps: `affinity` holds its backend, and `reverse` the translation of its
+//! replies. Times are in *ticks* of 2^30 ns.
 //!
 //! The state lies in bits that release 0.1 does not interpret. State 0, which that release writes, means established.
 
@@ -15,6 +18,7 @@ pub const KEPT: u32 = 8;
 /// The flow goes to a port of a VIP that is not published. Only `affinity` has room for this bit.
 pub const ANY_PORT: u32 = 16;
 
+/// The positions of the state in [`AffVal::ts`] and in [`RevVal::flags`].
 const AFF_SHIFT: u32 = 27;
 const REV_SHIFT: u32 = 12;
 /// The bits of [`AffVal::ts`] that hold the time. They wrap after four years.
@@ -25,6 +29,8 @@ const UDP: u32 = 17;
 /// Timeouts without a setting, in seconds. IPVS has the same.
 const HANDSHAKE_S: u32 = 60;
 const SCTP_S: u32 = 900;
+/// The length of a tick, rounded down.
+const TICK_MS: u64 = 1073;
 
 impl AffVal {
     #[inline(always)]
@@ -56,14 +62,15 @@ impl RevVal {
 /// Ticks of 2^30 ns from `ts` to `now`. Returns 0 if another CPU has stored a later time meanwhile.
 #[inline(always)]
 pub const fn ticks_since(ts: u32, now: u32) -> u32 {
+    // The shifts drop the state bits, and sign-extend the difference.
     let ticks = (now.wrapping_sub(ts) << (32 - AFF_SHIFT)) as i32 >> (32 - AFF_SHIFT);
     if ticks < 0 { 0 } else { ticks as u32 }
 }
 
-/// Whether `seconds` have certainly passed. The first tick may have come at once.
+/// Whether `ticks` certainly span `seconds`. One tick is discounted, because the first may have come at once.
 #[inline(always)]
 pub const fn exceeds(ticks: u32, seconds: u32) -> bool {
-    ticks as u64 * 1073 >= seconds as u64 * 1000 + 1073
+    ticks as u64 * TICK_MS >= seconds as u64 * 1000 + TICK_MS
 }
 
 /// A flow's share of its backend's load. As in IPVS, an open TCP connection weighs as much as 256 other flows.
@@ -123,7 +130,7 @@ impl Default for IdleTimeouts {
 }
 
 impl IdleTimeouts {
-    /// The timeout of one flow.
+    /// Returns the idle timeout of a flow with this IP protocol and state, in seconds.
     #[inline(always)]
     pub const fn of(&self, proto: u32, state: u32) -> u32 {
         match proto {

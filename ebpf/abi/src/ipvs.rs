@@ -1,12 +1,17 @@
 //! Layouts and numbers that the flow program of the IPVS data path shares with user space.
 //!
 //! Addresses and ports are in network byte order. IPv4 addresses are IPv4-mapped.
+//!
+//! That program (`ebpf/prog/ipvs`) sends the replies of a flow from outside back through its *ingress node*,
+//! the cluster member at which it entered. It runs in each network's *sandbox*, the namespace that routes
+//! between the tunnel and the local tasks. The *shortcut* bypasses the sandbox's routing.
 
 use crate::{Addr, Mac, port_ranges::PortBlock};
 
 /// Part of the names of the maps' pins. Raise it when a map's layout or size changes.
 pub const ABI: u32 = 1;
 
+/// Entries of `targets`, and of `target_ranges`.
 pub const MAX_TARGETS: usize = 65_536;
 /// Entries of `tasks`, and of `members`.
 pub const MAX_SHORTCUTS: usize = 16_384;
@@ -58,7 +63,8 @@ pub struct FlowKey {
     pub client: [u32; 4],
     pub task_port: u16,
     pub client_port: u16,
-    /// IP protocol number. The upper 24 bits hold the ingress node in the map `rewritten`, and the guard's tag in policy's maps.
+    /// IP protocol number. The upper 24 bits hold the ingress node in the map `rewritten`, and the guard's tag in
+    /// policy's maps.
     pub protocol: u32,
 }
 
@@ -91,6 +97,7 @@ pub struct TargetRangeKey {
 }
 
 impl TargetRangeKey {
+    /// Builds the key for a block of ports at `address`. A full key has 160 bits.
     #[inline(always)]
     pub const fn new(address: &[u32; 4], block: PortBlock) -> Self {
         TargetRangeKey {
@@ -116,6 +123,7 @@ pub struct ShortcutTask {
 }
 
 impl ShortcutTask {
+    /// Whether `address` lies in the subnet of the task's network.
     #[inline(always)]
     pub fn is_in_subnet(&self, address: &[u32; 4]) -> bool {
         let differs = |word: usize| (address[word] ^ self.subnet.w[word]) & self.netmask.w[word];

@@ -7,6 +7,11 @@
 //!
 //! With *late* translation, the backend's node rewrites the destination of a packet. With *early* translation, the
 //! ingress node does. Nodes that use IPVS only support early translation.
+//!
+//! A *task* is a container or process, and an *endpoint* is its interface on an overlay network, which a VNI
+//! names. A service has a virtual IP (*VIP*) and published ports, and its *backends* are the endpoints that
+//! serve it. The *ingress node* of a flow is the node at which it entered the cluster. A *cell* is an element
+//! of an array map.
 #![no_std]
 
 pub mod crc32c;
@@ -38,39 +43,41 @@ pub const V4_MAPPED: u32 = 0x0000_ffff_u32.to_be();
 
 impl Addr {
     #[inline(always)]
-    pub const fn v4(o: [u8; 4]) -> Self {
-        Self::v4_word(u32::from_ne_bytes(o))
+    pub const fn v4(octets: [u8; 4]) -> Self {
+        Self::v4_word(u32::from_ne_bytes(octets))
     }
+
     /// An IPv4 address from the word as read from the wire.
     #[inline(always)]
-    pub const fn v4_word(w: u32) -> Self {
+    pub const fn v4_word(word: u32) -> Self {
         Addr {
-            w: [0, 0, V4_MAPPED, w],
+            w: [0, 0, V4_MAPPED, word],
         }
     }
+
     #[inline(always)]
-    pub const fn v6(o: [u8; 16]) -> Self {
+    pub const fn v6(octets: [u8; 16]) -> Self {
         Addr {
             w: [
-                u32::from_ne_bytes([o[0], o[1], o[2], o[3]]),
-                u32::from_ne_bytes([o[4], o[5], o[6], o[7]]),
-                u32::from_ne_bytes([o[8], o[9], o[10], o[11]]),
-                u32::from_ne_bytes([o[12], o[13], o[14], o[15]]),
+                u32::from_ne_bytes([octets[0], octets[1], octets[2], octets[3]]),
+                u32::from_ne_bytes([octets[4], octets[5], octets[6], octets[7]]),
+                u32::from_ne_bytes([octets[8], octets[9], octets[10], octets[11]]),
+                u32::from_ne_bytes([octets[12], octets[13], octets[14], octets[15]]),
             ],
         }
     }
+
     #[inline(always)]
     pub const fn is_v4(&self) -> bool {
         self.w[0] == 0 && self.w[1] == 0 && self.w[2] == V4_MAPPED
     }
+
     #[inline(always)]
     pub const fn octets(&self) -> [u8; 16] {
-        let (a, b, c, d) = (
-            self.w[0].to_ne_bytes(),
-            self.w[1].to_ne_bytes(),
-            self.w[2].to_ne_bytes(),
-            self.w[3].to_ne_bytes(),
-        );
+        let a = self.w[0].to_ne_bytes();
+        let b = self.w[1].to_ne_bytes();
+        let c = self.w[2].to_ne_bytes();
+        let d = self.w[3].to_ne_bytes();
         [
             a[0], a[1], a[2], a[3], b[0], b[1], b[2], b[3], c[0], c[1], c[2], c[3], d[0], d[1], d[2], d[3],
         ]
@@ -80,11 +87,12 @@ impl Addr {
 /// A MAC address: three half words as on the wire.
 pub type Mac = [u16; 3];
 
-pub const fn mac(o: [u8; 6]) -> Mac {
+/// Converts six octets to a [`Mac`].
+pub const fn mac(octets: [u8; 6]) -> Mac {
     [
-        u16::from_ne_bytes([o[0], o[1]]),
-        u16::from_ne_bytes([o[2], o[3]]),
-        u16::from_ne_bytes([o[4], o[5]]),
+        u16::from_ne_bytes([octets[0], octets[1]]),
+        u16::from_ne_bytes([octets[2], octets[3]]),
+        u16::from_ne_bytes([octets[4], octets[5]]),
     ]
 }
 
@@ -341,6 +349,26 @@ pub struct Flow {
     pub net_proto: u32,
 }
 
+impl Flow {
+    /// The flow's overlay network, or 0 if it arrived outside of one.
+    #[inline(always)]
+    pub const fn vni(&self) -> u32 {
+        self.net_proto >> 8
+    }
+
+    /// The IP protocol number.
+    #[inline(always)]
+    pub const fn proto(&self) -> u32 {
+        self.net_proto & 0xff
+    }
+}
+
+/// Packs a network and an IP protocol number for [`Flow::net_proto`].
+#[inline(always)]
+pub const fn net_proto(vni: u32, proto: u32) -> u32 {
+    vni << 8 | proto
+}
+
 /// Value of LRU map `affinity`, by the client's flow as the balancer sees it.
 #[repr(C)]
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -467,6 +495,7 @@ pub struct TargetVal {
 /// [`AffVal::ts`].
 pub type BurstVal = u32;
 
+/// Declares the indices of the array `counters`: `C_*` for handled packets and events, `D_*` for drops.
 macro_rules! counters {
     ($($name:ident = $n:literal, $text:literal;)*) => {
         $(#[doc = $text] pub const $name: u32 = $n;)*

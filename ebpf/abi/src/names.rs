@@ -1,6 +1,9 @@
 //! Types shared between the DNS program (`ebpf/prog/names`) and user space.
 //!
 //! All are `repr(C)` without padding. Names and addresses are as on the wire, other numbers in host byte order.
+//!
+//! The program answers queries for service names inside the kernel. The map `names` holds each network's
+//! names, and a *view* lists the networks that one namespace may resolve.
 
 /// Version of the layouts and sizes. It is part of the pins' names, so each version has its own maps.
 pub const ABI: u32 = 1;
@@ -18,7 +21,8 @@ pub const MAX_NAMES: usize = 262_144;
 pub const MAX_VIEWS: usize = 16_384;
 /// Bytes of a name in wire form.
 pub const MAX_NAME: usize = 64;
-/// Addresses of each family. So a reply fits 512 bytes, and a map element the kernel's 256-byte slab.
+/// The most addresses of each family in an entry. With this many, a reply fits 512 bytes, and a map element
+/// fits the kernel's 256-byte slab.
 pub const MAX_ADDRESSES: usize = 14;
 /// Networks of one namespace.
 pub const MAX_NETWORKS: usize = 16;
@@ -35,6 +39,7 @@ pub const UDP_MAX: u16 = 1232;
 pub const SOA: &[u8] =
     b"\x09localhost\0\x06nobody\x07invalid\0\0\0\0\x01\0\0\x0e\x10\0\0\x04\xb0\0\x09\x3a\x80\0\0\0\x01";
 
+/// Key of the map `names`.
 #[repr(C)]
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct NameKey {
@@ -45,7 +50,7 @@ pub struct NameKey {
 }
 
 impl NameKey {
-    /// Returns `None` if the name is too long.
+    /// Builds the key for a lower-case name in wire form. Returns `None` if the name is too long.
     pub fn new(vni: u32, wire: &[u8]) -> Option<NameKey> {
         let mut padded = [0; MAX_NAME];
         padded.get_mut(..wire.len())?.copy_from_slice(wire);
@@ -64,6 +69,7 @@ pub mod rank {
     pub const QUALIFIED_ALIAS: u8 = 2;
 }
 
+/// Value of the map `names`: the addresses of one name on one network.
 #[repr(C, align(8))]
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct NameEntry {

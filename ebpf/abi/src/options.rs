@@ -1,4 +1,7 @@
 //! A service's traffic options: flags in `services` and `targets`, and the trie `options`.
+//!
+//! netd writes both, and the eBPF data path reads them when it chooses a backend. A service's *row* is its
+//! table of backends in the map `lut`.
 
 use crate::{Addr, Mac, SvcVal, port_ranges::PortBlock};
 
@@ -18,10 +21,23 @@ pub const SVC_STICKY: u16 = 0x80;
 /// Only the nearest backends have a weight, and a UDP flow leaves an active backend that has none.
 pub const SVC_NEAREST: u16 = 0x100;
 
+/// Moves a row's offset beyond the end of `lut`.
 const SEAL: u32 = 1 << 31;
 
+/// Bits of an [`OptionKey`] behind its prefix length.
+const KEY_BITS: u32 = 192;
+
+// Values of `OptionKey::kind`. 0 and 1 are the allowed sources of IPv4 and IPv6.
+const KIND_ALLOWED_NETWORK: u32 = 2;
+const KIND_STICKY_TIME: u32 = 3;
+const KIND_WEIGHT: u32 = 4;
+const KIND_SILENT: u32 = 5;
+
 impl SvcVal {
-    /// The form in the kernel. Release 0.1 ignores [`SVC_ALLOW`], so its programs must find no row after a downgrade.
+    /// Returns the value as it is stored in the kernel: with an allow list, the row's offset is out of range.
+    ///
+    /// Release 0.1 ignores [`SVC_ALLOW`]. After a downgrade its programs find no row, and so refuse every client
+    /// instead of admitting all.
     #[must_use]
     pub const fn sealed(mut self) -> Self {
         if self.flags & SVC_ALLOW != 0 {
@@ -30,6 +46,7 @@ impl SvcVal {
         self
     }
 
+    /// Undoes [`Self::sealed`].
     #[must_use]
     #[inline(always)]
     pub const fn unsealed(mut self) -> Self {
@@ -52,7 +69,7 @@ impl OptionKey {
     #[inline(always)]
     const fn exact(service: u32, kind: u32, subject: [u32; 4]) -> Self {
         OptionKey {
-            prefix_len: 192,
+            prefix_len: KEY_BITS,
             service,
             kind,
             subject,
@@ -67,8 +84,10 @@ impl OptionKey {
         key
     }
 
-    /// A part of a published range. At an address of the node, the value is its [`crate::port_ranges::handle`]. At that
-    /// of a local backend, other nodes may bring clients to these ports. No service has the index 0.
+    /// A block of ports in a published range. It is stored under index 0, which no service has.
+    ///
+    /// If `addr` is the node's, the value is the range's [`crate::port_ranges::handle`]. If it is a local
+    /// backend's, the entry lets other nodes bring clients to these ports.
     #[inline(always)]
     pub const fn port_block(addr: &Addr, block: PortBlock) -> Self {
         let mut key = Self::exact(0, addr.w[0], [addr.w[1], addr.w[2], addr.w[3], block.word]);
@@ -76,7 +95,8 @@ impl OptionKey {
         key
     }
 
-    /// The prefix of a `local` route. No service has the highest index.
+    /// The prefix of one of the host's `local` routes. It is stored under the highest index, which no service
+    /// has.
     #[inline(always)]
     pub const fn local_route(v6: bool, addr: Addr, host_bits: u8) -> Self {
         Self::allowed_source(u32::MAX, v6, addr, host_bits)
@@ -85,19 +105,19 @@ impl OptionKey {
     /// A network whose tasks are allowed.
     #[inline(always)]
     pub const fn allowed_network(service: u32, vni: u32) -> Self {
-        Self::exact(service, 2, [vni, 0, 0, 0])
+        Self::exact(service, KIND_ALLOWED_NETWORK, [vni, 0, 0, 0])
     }
 
     /// Seconds for which an idle client stays with its backend.
     #[inline(always)]
     pub const fn sticky_time(service: u32) -> Self {
-        Self::exact(service, 3, [0; 4])
+        Self::exact(service, KIND_STICKY_TIME, [0; 4])
     }
 
     /// The weight of a backend that takes new flows, with [`SVC_LEAST_LOADED`] or [`SVC_STICKY`].
     #[inline(always)]
     pub const fn weight(service: u32, vni: u32, mac: Mac) -> Self {
-        Self::exact(service, 4, [vni, pair(mac[0], mac[1]), mac[2] as u32, 0])
+        Self::exact(service, KIND_WEIGHT, [vni, pair(mac[0], mac[1]), mac[2] as u32, 0])
     }
 
     /// A published port, as on the wire, whose target a backend of a sticky service does not listen on.
@@ -105,7 +125,7 @@ impl OptionKey {
     pub const fn silent(service: u32, vni: u32, mac: Mac, port: u16, proto: u16) -> Self {
         Self::exact(
             service,
-            5,
+            KIND_SILENT,
             [vni, pair(mac[0], mac[1]), mac[2] as u32, pair(port, proto)],
         )
     }

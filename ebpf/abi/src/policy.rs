@@ -1,7 +1,15 @@
 //! Layouts and numbers that the policy program shares with user space (docs/design/policy.md).
 //!
-//! Identities, classes, ranges and rules are hashes of their names, so a restarted netd finds its own numbers. Times are
-//! in ticks of 2^30 ns.
+//! The program is a stateful firewall at a task's interface. Its terms:
+//!
+//! - A *guard* is its configuration for one local endpoint, with a *mode* for each direction.
+//! - An *identity* says whose an address is, such as a service's. A *zone* is the network of an address.
+//! - A *class* is shared by all endpoints that match the same rules.
+//! - An *edge* is a pair of a local identity and a peer. It is counted as a *hit* if a rule allows it, else as a
+//!   *miss*.
+//!
+//! Identities, classes, ranges and rules are hashes of their names, so a restarted netd finds its own numbers.
+//! Times are in ticks of 2^30 ns.
 
 use crate::port_ranges::PortBlock;
 
@@ -22,9 +30,11 @@ pub const DATAGRAM_IDLE: u32 = 560;
 pub const IN: u8 = 0;
 pub const OUT: u8 = 1;
 
-/// Modes. A guard with two times [`OFF`] only notes new connections.
+/// The mode that checks nothing. A guard that is off in both directions only notes new connections.
 pub const OFF: u8 = 0;
+/// The mode that counts flows without a rule, but lets them pass.
 pub const AUDIT: u8 = 1;
+/// The mode that denies flows without a rule.
 pub const ENFORCE: u8 = 2;
 
 /// Added to a service's identity for its virtual addresses. Identities are even.
@@ -110,6 +120,7 @@ pub struct RangeKey {
     pub address: [u32; 4],
 }
 
+/// Value of the trie `ranges`: the narrowest known prefix around an address.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Range {
@@ -128,7 +139,7 @@ pub struct RuleKey {
 }
 
 impl RuleKey {
-    /// `peer` is an identity, a range, a zone or [`FOREIGN`].
+    /// Builds the key for a block of ports. `peer` is an identity, a range, a zone or [`FOREIGN`].
     #[inline(always)]
     pub const fn new(class: u64, direction: u8, peer: u64, block: PortBlock) -> Self {
         let last = block.word | u32::from_ne_bytes([direction, 0, 0, 0]);
@@ -145,7 +156,7 @@ impl RuleKey {
     }
 }
 
-/// The flags are a byte each, since the two directions may run on two CPUs.
+/// The state of a tracked flow. The flags are a byte each, since the two directions may run on two CPUs.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Flow {
@@ -153,10 +164,11 @@ pub struct Flow {
     pub generation: u32,
     /// For a probe, the time at which it began.
     pub last_seen: u32,
-    /// That of its first packet.
+    /// The direction of the flow's first packet.
     pub direction: u8,
     /// Its beginning was not seen, so `direction` may be wrong.
     pub guessed: u8,
+    /// A packet has passed in the opposite direction.
     pub answered: u8,
     /// It has been copied out of `transient`.
     pub promoted: u8,
@@ -176,7 +188,7 @@ pub struct EdgeKey {
     /// An identity, or a zone for a peer without one.
     pub peer: u64,
     pub rule: u64,
-    /// Of a peer without an identity.
+    /// The peer's address, if it has no identity.
     pub address: [u32; 4],
     /// The destination port, as on the wire.
     pub port: u16,
@@ -185,12 +197,13 @@ pub struct EdgeKey {
     pub padding: u32,
 }
 
+/// Value of `hits` and `misses`.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct EdgeCounts {
-    /// Flows.
+    /// Flows that were let through.
     pub passed: u64,
-    /// Packets.
+    /// Packets that were denied.
     pub denied: u64,
     pub last_seen: u64,
 }

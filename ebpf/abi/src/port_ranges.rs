@@ -1,4 +1,7 @@
-//! Ranges of ports as prefixes in an LPM trie.
+//! Encodes ranges of ports as prefixes, so that a longest-prefix-match trie can look them up.
+//!
+//! A range is split into aligned blocks, as a range of addresses is split into CIDR prefixes. For example,
+//! 8000-8011 becomes 8000-8007 and 8008-8011.
 
 use crate::{Addr, SvcKey};
 
@@ -12,7 +15,7 @@ pub struct PortBlock {
 }
 
 impl PortBlock {
-    /// `port` is as on the wire.
+    /// Returns the block of a single port, which is given in network byte order.
     #[inline(always)]
     pub const fn single(proto: u8, port: u16) -> Self {
         let [high, low] = port.to_ne_bytes();
@@ -26,10 +29,9 @@ impl PortBlock {
     pub fn covering(proto: u8, first: u16, last: u16) -> impl Iterator<Item = Self> {
         let mut next = u32::from(first);
         core::iter::from_fn(move || {
-            let free_bits = (u32::from(last) + 1)
-                .checked_sub(next)?
-                .checked_ilog2()?
-                .min(next.trailing_zeros());
+            // Take the largest block that fits the rest of the range and is aligned at `next`.
+            let remaining = (u32::from(last) + 1).checked_sub(next)?;
+            let free_bits = remaining.checked_ilog2()?.min(next.trailing_zeros());
             let word = Self::single(proto, (next as u16).to_be()).word;
             next += 1 << free_bits;
             Some(PortBlock { word, free_bits })
@@ -37,13 +39,15 @@ impl PortBlock {
     }
 }
 
-/// Names the entry in `services` that all ranges of a service and mode share. So a range can change under its flows.
+/// Returns the handle that names a service's entry for ranges in the map `services`. All its ranges of one
+/// publishing mode share that entry, so a range can change without disturbing its flows.
 pub const fn handle(service: u32, host_mode: bool) -> u32 {
     1 << 31 | service << 1 | host_mode as u32
 }
 
 impl SvcKey {
-    /// Puts a [`handle`] in the place of port and protocol. No protocol has its top bit.
+    /// Puts a [`handle`] in the place of port and protocol. The handle's top bit keeps it apart from all real
+    /// protocols.
     #[inline(always)]
     pub const fn set_handle(&mut self, handle: u32) {
         self.port = handle as u16;
@@ -51,7 +55,8 @@ impl SvcKey {
     }
 }
 
-/// In keys, it stands for all addresses of a family's `local` routes with a prefix. It has a reserved multicast scope.
+/// Returns the placeholder that stands in keys for every address within a prefix of the host's `local`
+/// routes. It is a multicast address of a reserved scope.
 #[inline(always)]
 pub const fn routed_address(v6: bool) -> Addr {
     Addr {

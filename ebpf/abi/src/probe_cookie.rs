@@ -1,7 +1,8 @@
 //! The cookie by which a guard recognises a probe from another node's netd (docs/design/policy.md, "Probes").
 //!
-//! The cookie is the sequence number of the probe's SYN: the lower half of SipHash-2-4 (Aumasson and Bernstein, 2012) over
-//! the connection's addresses and ports. Nodes of different releases compute it for each other, so it must never change.
+//! The cookie is the sequence number of the probe's SYN: the lower half of SipHash-2-4 (Aumasson and Bernstein,
+//! 2012) over the connection's addresses and ports. Nodes of different releases compute it for each other, so it
+//! must never change.
 
 /// Returns the sequence number for a probe of this IPv4 connection. Addresses and ports are as on the wire.
 ///

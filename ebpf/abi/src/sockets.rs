@@ -8,8 +8,11 @@ pub const TCP: u32 = 1;
 pub const UDP: u32 = 2;
 /// An SCTP socket was created. No hook sees its `bind` or `listen`.
 pub const SCTP: u32 = 4;
+/// The low bits of an event that hold its kind.
 pub const KIND_BITS: u32 = 3;
 
+/// The most network namespaces that can be watched.
 pub const MAX_NAMESPACES: usize = 4096;
-/// Holds an event of each kind from every namespace. One takes 16 bytes with its header.
+/// The size of the ring buffer, which has room for an event of each kind from every namespace. An event takes
+/// 16 bytes with its header.
 pub const RING_BYTES: usize = MAX_NAMESPACES * 4 * 16;

@@ -1,4 +1,5 @@
-//! Tunnels over IPv6, and devices without Ethernet headers.
+//! Settings for the *underlay*, the network that carries the VXLAN tunnels: IPv6, WireGuard, a user's VPN, and devices
+//! without Ethernet headers. The `CFG_*` flags belong in [`crate::NodeCfg::flags`].
 //!
 //! The maps name a node by 32 bits, its `vtep`. On an IPv6 underlay that is a handle. Map `vtep_addrs` leads from the
 //! handle to the address, and `vtep_handles` leads back.
@@ -39,11 +40,11 @@ impl crate::MemberVal {
     }
 }
 
-/// A key of `vtep_addrs` that names no node.
+/// The key in `vtep_addrs` that holds the device for [`CFG_ONE_DEVICE`] instead of a node's address.
 pub const TUNNEL_DEVICE: u32 = u32::MAX;
 
-/// The fixed ifindex of the VXLAN device inside WireGuard. So one word of the configuration selects both the device and
-/// its kind of addresses, and no packet can meet half of a switch.
+/// The fixed ifindex of the VXLAN device inside WireGuard. Because it is fixed, one word of the configuration
+/// selects both the device and its kind of addresses, and switching encryption is atomic for packets.
 pub const ENCRYPTED_IFINDEX: u32 = 0x4f00_0000;
 
 /// A node's address inside WireGuard, in the host's order: the low 24 bits of its id, in 10.0.0.0/8. On an IPv4

@@ -1,4 +1,9 @@
-//! Affinity entries: the backend and the state of each flow that this node balances.
+//! Keeps each flow on the backend that was chosen for its first packet.
+//!
+//! The map `affinity` holds the backend, the state and the last activity of every flow that this node
+//! balances. [`crate::balance`] consults it for a client's packets, and the hooks report replies, so that
+//! traffic in either direction keeps the entry alive. A *cell* is an index into `backends`, a *vtep* is a
+//! node's tunnel address, and a *tick* is 1.07 s.
 
 use ebpf_abi::{
     AffVal, BACKEND_ACTIVE, Backend, C_EXPIRED, Flow, REV_HOST, REV_OUTSIDE, RevVal, SvcVal,
@@ -14,126 +19,165 @@ use crate::{
     maps::{AFFINITY, BACKENDS, scratch},
     options,
     parse::{Packet, TCP, UDP},
-    schedule::{self, NONE},
+    schedule::{self, NO_BACKEND},
     sticky,
 };
 
 /// A SYN repeats an earlier one if it comes within so many ticks.
-const SYN_GAP: u32 = 4;
-/// Stands for the sender of a reply that has its backend's own address, and so has passed a check of sources.
-const CHECKED: u32 = 0;
+const SYN_RETRANSMIT_TICKS: u32 = 4;
+/// Passed in place of a sender's vtep if the reply has its backend's own source address, which the hook has
+/// verified already.
+const SENDER_VERIFIED: u32 = 0;
 
-/// The backend of a known flow. Records the packet in the flow's entry.
+/// Returns the backend of a known flow, and records the packet in the flow's entry. `None` means that the
+/// caller must choose a backend.
 #[inline(always)]
-pub(crate) fn follow(p: &Packet, svc: &SvcVal) -> Option<&'static Backend> {
-    let a = AFFINITY.get(&p.flow)?;
-    let b = schedule::serving(a.backend, p.v6)?;
-    // A reply may have written the time, but it does not refresh a sticky client.
-    let unchanged =
-        (a.ts ^ now()) & AFF_TIME | a.state() & NEW | u32::from(p.ends) | u32::from(svc.flags & SVC_STICKY) == 0;
-    (unchanged || advance(p, svc, a, b)).then_some(b)
+pub(crate) fn follow_flow(packet: &Packet, service: &SvcVal) -> Option<&'static Backend> {
+    let entry = AFFINITY.get(&packet.flow)?;
+    let backend = schedule::serving_backend(entry.backend, packet.v6)?;
+
+    // Most packets change nothing: the entry is from this tick and established, and the packet does not close it.
+    // A sticky service never takes this fast path, because a reply may have written the time without refreshing
+    // the client's sticky entry.
+    let stale_time = (entry.ts ^ now()) & AFF_TIME;
+    let changes =
+        stale_time | entry.state() & NEW | u32::from(packet.fin_or_rst) | u32::from(service.flags & SVC_STICKY);
+    (changes == 0 || refresh_or_expire(packet, service, entry, backend)).then_some(backend)
 }
 
-/// Returns false if the flow has timed out, or must choose anew.
+/// Updates the entry for a client's packet. Returns false if the flow has timed out or must choose a backend
+/// anew.
 #[inline(never)]
-fn advance(p: &Packet, svc: &SvcVal, a: &mut AffVal, b: &Backend) -> bool {
-    let (now, old, net_proto) = (now(), a.state(), b.vni << 8 | p.proto());
-    if options::expired(net_proto, old, ticks_since(a.ts, now)) {
+fn refresh_or_expire(packet: &Packet, service: &SvcVal, entry: &mut AffVal, backend: &Backend) -> bool {
+    let (now, old_state, net_proto) = (now(), entry.state(), ebpf_abi::net_proto(backend.vni, packet.proto()));
+    if options::has_expired(net_proto, old_state, ticks_since(entry.ts, now)) {
         count(C_EXPIRED);
         return false;
     }
+
     // UDP has no end, so its flows would never return to a nearer backend.
-    if svc.flags & SVC_NEAREST != 0 && p.proto() == UDP && b.state == BACKEND_ACTIVE && options::weight(svc, b) == 0 {
+    if service.flags & SVC_NEAREST != 0
+        && packet.proto() == UDP
+        && backend.state == BACKEND_ACTIVE
+        && options::weight(service, backend) == 0
+    {
         return false;
     }
-    store(&p.flow, a, net_proto, if p.later { old } else { old & !NEW }, p.ends);
-    if svc.flags & SVC_STICKY != 0 {
-        sticky::refresh(p, svc);
+
+    // A second packet establishes the flow, but a further fragment of the first one does not.
+    let state = if packet.is_later_fragment {
+        old_state
+    } else {
+        old_state & !NEW
+    };
+    update_entry(&packet.flow, entry, net_proto, state, packet.fin_or_rst);
+    if service.flags & SVC_STICKY != 0 {
+        sticky::refresh(packet, service);
     }
     true
 }
 
-/// Writes the time and the state. `ends` has the packet's FIN and RST.
+/// Writes the current time and `state` to the entry, and adjusts the backend's load. A FIN or RST closes the
+/// flow.
 #[inline(always)]
-fn store(flow: &Flow, a: &mut AffVal, net_proto: u32, mut state: u32, ends: u8) {
-    if ends != 0 {
+fn update_entry(flow: &Flow, entry: &mut AffVal, net_proto: u32, mut state: u32, fin_or_rst: u8) {
+    if fin_or_rst != 0 {
         state = budget::refund(Account::affinity(net_proto), state) | CLOSED;
     }
-    let old = a.state();
-    a.ts = AffVal::new(0, state, now()).ts;
-    loads::change(a.backend, flow, old, state);
+
+    let old_state = entry.state();
+    entry.ts = AffVal::new(0, state, now()).ts;
+    loads::change(entry.backend, flow, old_state, state);
 }
 
 /// Returns the backend of a reply that member `vtep` has translated, and records the reply if the backend runs there.
 /// `vni` is the VIP's network, or 0.
 #[inline(never)]
-pub(crate) fn on_reply(p: &Packet, vni: u32, vtep: u32) -> Option<&'static Backend> {
+pub(crate) fn on_reply(packet: &Packet, vni: u32, vtep: u32) -> Option<&'static Backend> {
     let request = &mut scratch()?.quoted;
     // The backend saw the node's address in place of 127.0.0.1.
-    let loopback = !p.v6 && u32::from_be(p.flow.saddr.w[3]) >> 24 == 127;
-    request.saddr = if loopback { p.flow.saddr } else { p.flow.daddr };
-    request.daddr = p.flow.saddr;
-    (request.sport, request.dport) = (p.flow.dport, p.flow.sport);
-    request.net_proto = vni << 8 | p.proto();
-    answered(request, p.ends, vtep)
+    let loopback = !packet.v6 && u32::from_be(packet.flow.saddr.w[3]) >> 24 == 127;
+    request.saddr = if loopback { packet.flow.saddr } else { packet.flow.daddr };
+    request.daddr = packet.flow.saddr;
+    (request.sport, request.dport) = (packet.flow.dport, packet.flow.sport);
+    request.net_proto = ebpf_abi::net_proto(vni, packet.proto());
+
+    record_reply_in_entry(request, packet.fin_or_rst, vtep)
 }
 
 /// Records a reply that this node translates for one of its own clients.
 #[inline(never)]
-pub(crate) fn on_local_reply(p: &Packet, way: &RevVal) {
-    let Some(request) = scratch().map(|s| &mut s.quoted) else {
+pub(crate) fn on_local_reply(packet: &Packet, reverse: &RevVal) {
+    let Some(request) = scratch().map(|scratch| &mut scratch.quoted) else {
         return;
     };
-    (request.saddr, request.daddr) = (way.caddr, way.oaddr);
-    (request.sport, request.dport) = (way.cport, way.oport);
+    (request.saddr, request.daddr) = (reverse.caddr, reverse.oaddr);
+    (request.sport, request.dport) = (reverse.cport, reverse.oport);
+
     // A task has used a VIP of this network, or a published port.
-    request.net_proto = p.flow.net_proto;
-    if way.flags & (REV_OUTSIDE | REV_HOST) != 0 || answered(request, p.ends, CHECKED).is_none() {
-        request.net_proto = p.proto();
-        answered(request, p.ends, CHECKED);
+    request.net_proto = packet.flow.net_proto;
+    if reverse.flags & (REV_OUTSIDE | REV_HOST) != 0
+        || record_reply_in_entry(request, packet.fin_or_rst, SENDER_VERIFIED).is_none()
+    {
+        request.net_proto = packet.proto();
+        record_reply_in_entry(request, packet.fin_or_rst, SENDER_VERIFIED);
     }
 }
 
+/// Records a reply in the entry of `request`, unless `sender` is not the backend's node. Returns the flow's
+/// backend in both cases, or `None` if the flow has no entry.
 #[inline(never)]
-fn answered(request: &Flow, ends: u8, sender: u32) -> Option<&'static Backend> {
-    let a = AFFINITY.get(request)?;
-    let b = BACKENDS.get(a.backend)?;
-    if sender != CHECKED && sender != b.vtep {
-        return Some(b);
+fn record_reply_in_entry(request: &Flow, fin_or_rst: u8, sender: u32) -> Option<&'static Backend> {
+    let entry = AFFINITY.get(request)?;
+    let backend = BACKENDS.get(entry.backend)?;
+    if sender != SENDER_VERIFIED && sender != backend.vtep {
+        return Some(backend);
     }
-    let proto = request.net_proto & 0xff;
+
+    let proto = request.proto();
     // The answers to a forged SYN must not keep its entry.
-    let handshake = proto == TCP && a.state() & NEW != 0;
-    if ends != 0 || ((a.ts ^ now()) & AFF_TIME != 0 && !handshake) {
-        store(request, a, b.vni << 8 | proto, a.state(), ends);
+    let handshake = proto == TCP && entry.state() & NEW != 0;
+    if fin_or_rst != 0 || ((entry.ts ^ now()) & AFF_TIME != 0 && !handshake) {
+        update_entry(
+            request,
+            entry,
+            ebpf_abi::net_proto(backend.vni, proto),
+            entry.state(),
+            fin_or_rst,
+        );
     }
-    Some(b)
+    Some(backend)
 }
 
-/// The cell that got the same SYN a moment ago. With another choice, two backends would answer.
+/// Returns the cell that got the same SYN a moment ago, or [`NO_BACKEND`]. If a retransmitted SYN went to another
+/// backend, two backends would answer.
 #[inline(never)]
-pub(crate) fn of_repeated_syn(p: &Packet) -> u32 {
-    let Some(a) = AFFINITY.get(&p.flow) else { return NONE };
-    let repeats = p.syn && a.state() & NEW != 0 && ticks_since(a.ts, now()) <= SYN_GAP;
-    if repeats && schedule::active(a.backend, p.v6).is_some() {
-        a.backend
+pub(crate) fn of_repeated_syn(packet: &Packet) -> u32 {
+    let Some(entry) = AFFINITY.get(&packet.flow) else {
+        return NO_BACKEND;
+    };
+    let is_retransmission =
+        packet.syn && entry.state() & NEW != 0 && ticks_since(entry.ts, now()) <= SYN_RETRANSMIT_TICKS;
+    if is_retransmission && schedule::active_backend(entry.backend, packet.v6).is_some() {
+        entry.backend
     } else {
-        NONE
+        NO_BACKEND
     }
 }
 
 /// Records the backend of a new flow. Returns whether the map has one more entry.
 #[inline(never)]
-pub(crate) fn record(p: &Packet, svc: &SvcVal, cell: u32) -> bool {
-    let counted = loads::counted_as(svc);
-    let Some(a) = AFFINITY.get(&p.flow) else {
-        loads::change(cell, &p.flow, 0, NEW | counted);
-        return AFFINITY.insert(&p.flow, &AffVal::new(cell, NEW | counted, now()), 0);
+pub(crate) fn record_new_flow(packet: &Packet, service: &SvcVal, cell: u32) -> bool {
+    let counted = loads::counted_as(service);
+    let Some(entry) = AFFINITY.get(&packet.flow) else {
+        loads::change(cell, &packet.flow, 0, NEW | counted);
+        return AFFINITY.insert(&packet.flow, &AffVal::new(cell, NEW | counted, now()), 0);
     };
+
     // An entry never becomes new again: the probation of its former flow could end during the handshake.
-    let state = a.state() & (NEW | KEPT) | counted;
-    loads::change(a.backend, &p.flow, a.state(), 0);
-    loads::change(cell, &p.flow, 0, state);
-    *a = AffVal::new(cell, state, now());
+    let state = entry.state() & (NEW | KEPT) | counted;
+    loads::change(entry.backend, &packet.flow, entry.state(), 0);
+    loads::change(cell, &packet.flow, 0, state);
+    *entry = AffVal::new(cell, state, now());
     false
 }

@@ -1,4 +1,9 @@
-//! Finds a packet's service, and its backend: by the flow's affinity entry, else by the service's scheduler.
+//! Load balancing: finds the service that a packet is addressed to, and chooses its backend.
+//!
+//! A service is reached at its virtual IP (VIP) on an overlay network, or at a port published on the node's
+//! addresses. Published ports are keyed with VNI 0. The hooks look the service up with a `find_*` function,
+//! and then call [`pick_backend`]: a known flow keeps its backend ([`affinity`]), and a new one goes through the
+//! service's scheduler ([`schedule`]). A *cell* is an index into the array `backends`.
 
 use ebpf_abi::{
     BACKEND_EARLY, Backend, D_NOT_ALLOWED, D_SPOOF_WIRE, Flow, ROUTE_NODE, RouteVal, SVC_NETWORKS, SVC_TARGETS, SvcKey,
@@ -14,10 +19,10 @@ use crate::{
     flow_counters, host_socket,
     maps::{AFFINITY, BACKENDS, SERVICES, TARGETS},
     options,
-    parse::{Packet, TCP, UDP, of_family},
+    parse::{Packet, TCP, UDP, addr_of_family},
     port_ranges, probation,
     routes::{in_pools, route_of},
-    schedule::{self, NONE},
+    schedule::{self, NO_BACKEND},
     skb::{NEXT, SHOT, Skb},
     sticky,
 };
@@ -25,243 +30,262 @@ use crate::{
 /// Where a client's packet entered.
 #[derive(Clone, Copy)]
 pub(crate) enum Origin {
+    /// A device of the host: the client is outside.
     Wire(Skb),
+    /// The loopback: the client is a process of this node.
     Host(Skb),
     /// A task on this network.
     Task(u32),
 }
 
+/// The result of [`pick_backend`].
 pub(crate) enum Picked {
     Backend(&'static Backend),
     /// No backend: refuse the client.
-    Nobody,
+    NoBackend,
     /// The packet is not for the service: its source is forged or not allowed, or its connection is the host's.
     Verdict(i32),
 }
 
 #[inline(always)]
-fn destination(f: &Flow, vni: u32) -> SvcKey {
+fn destination_key(flow: &Flow, vni: u32) -> SvcKey {
     SvcKey {
-        addr: f.daddr,
+        addr: flow.daddr,
         vni,
-        port: f.dport,
-        proto: f.net_proto as u16 & 0xff,
+        port: flow.dport,
+        proto: flow.net_proto as u16 & 0xff,
     }
 }
 
-/// The service at an address and port, if any.
+/// Looks up the service at the flow's destination, by its exact port or else in the published ranges.
 #[inline(always)]
-pub(crate) fn service(f: &Flow, vni: u32) -> Option<&'static SvcVal> {
-    let mut key = destination(f, vni);
+pub(crate) fn find_service(flow: &Flow, vni: u32) -> Option<&'static SvcVal> {
+    let mut key = destination_key(flow, vni);
     match SERVICES.get_ptr(&key) {
         // SAFETY: an entry of a preallocated-on-demand hash stays readable during the run (freed after a grace period).
-        Some(v) => Some(unsafe { &*v }),
-        None => port_ranges::service(&mut key),
+        Some(entry) => Some(unsafe { &*entry }),
+        None => port_ranges::find_service(&mut key),
     }
 }
 
-/// The same at a VIP, whose [`wildcard`] serves the ranges.
+/// Looks up an exact port of a VIP. Ranges need no lookup here, because [`find_vip_wildcard`] covers them.
 #[inline(always)]
-pub(crate) fn vip_port(f: &Flow, vni: u32) -> Option<&'static SvcVal> {
-    // SAFETY: as in `service`.
-    SERVICES.get_ptr(destination(f, vni)).map(|v| unsafe { &*v })
+pub(crate) fn find_vip_port(flow: &Flow, vni: u32) -> Option<&'static SvcVal> {
+    // SAFETY: as in `find_service`.
+    SERVICES
+        .get_ptr(destination_key(flow, vni))
+        .map(|entry| unsafe { &*entry })
 }
 
 /// Looks up a published port for a client task on network `vni`.
 #[inline(always)]
-pub(crate) fn published(f: &Flow, vni: u32) -> Option<&'static SvcVal> {
-    let svc = service(f, 0)?;
-    if svc.flags & SVC_NETWORKS != 0 {
-        if let Some(own) = service(f, vni) {
-            return Some(own);
+pub(crate) fn find_published_port(flow: &Flow, vni: u32) -> Option<&'static SvcVal> {
+    let service = find_service(flow, 0)?;
+    if service.flags & SVC_NETWORKS != 0 {
+        if let Some(on_network) = find_service(flow, vni) {
+            return Some(on_network);
         }
     }
-    Some(svc)
+    Some(service)
 }
 
 /// The backend's target port for this flow, as on the wire; 0 means unchanged.
 #[inline(always)]
-pub(crate) fn port_at(svc: &SvcVal, f: &Flow, b: &Backend, v6: bool) -> u16 {
-    if svc.flags & SVC_TARGETS != 0 {
-        let own = own_port(f, b, v6);
-        if own != 0 {
-            return own as u16;
+pub(crate) fn target_port(service: &SvcVal, flow: &Flow, backend: &Backend, v6: bool) -> u16 {
+    if service.flags & SVC_TARGETS != 0 {
+        let port = target_port_override(flow, backend, v6);
+        if port != 0 {
+            return port as u16;
         }
     }
-    svc.tport
+    service.tport
 }
 
 /// The backend's override of the service's target port, or 0.
 #[inline(never)]
-fn own_port(f: &Flow, b: &Backend, v6: bool) -> u32 {
+fn target_port_override(flow: &Flow, backend: &Backend, v6: bool) -> u32 {
     let key = TargetKey {
-        addr: of_family(v6, b.addr4, &b.addr6),
-        vni: b.vni,
-        port: f.dport,
-        proto: f.net_proto as u16 & 0xff | TARGET_HERE,
+        addr: addr_of_family(v6, backend.addr4, &backend.addr6),
+        vni: backend.vni,
+        port: flow.dport,
+        proto: flow.net_proto as u16 & 0xff | TARGET_HERE,
     };
-    // SAFETY: as in `service`.
-    TARGETS.get_ptr(key).map_or(0, |t| unsafe { u32::from((*t).tport) })
+    // SAFETY: as in `find_service`.
+    TARGETS
+        .get_ptr(key)
+        .map_or(0, |target| unsafe { u32::from((*target).tport) })
 }
 
 /// Whether this node must translate packets for a remote backend.
 #[inline(always)]
-pub(crate) fn is_early(b: &Backend) -> bool {
-    b.vtep != 0 && b.ifindex == BACKEND_EARLY
+pub(crate) fn is_early(backend: &Backend) -> bool {
+    backend.vtep != 0 && backend.ifindex == BACKEND_EARLY
 }
 
 /// The route to a remote backend's node.
 #[inline(never)]
-pub(crate) fn node_of(b: &Backend, v6: bool) -> Option<&'static RouteVal> {
-    let addr = of_family(v6, b.addr4, &b.addr6);
-    route_of(b.vni, &addr).filter(|r| r.kind == ROUTE_NODE && r.vtep == b.vtep)
+pub(crate) fn route_to_node(backend: &Backend, v6: bool) -> Option<&'static RouteVal> {
+    let addr = addr_of_family(v6, backend.addr4, &backend.addr6);
+    route_of(backend.vni, &addr).filter(|route| route.kind == ROUTE_NODE && route.vtep == backend.vtep)
 }
 
 /// Whether the flow's source is a published port.
 #[inline(always)]
-pub(crate) fn published_source(f: &Flow) -> bool {
+pub(crate) fn has_published_source(flow: &Flow) -> bool {
     let mut key = SvcKey {
-        addr: f.saddr,
+        addr: flow.saddr,
         vni: 0,
-        port: f.sport,
-        proto: f.net_proto as u16 & 0xff,
+        port: flow.sport,
+        proto: flow.net_proto as u16 & 0xff,
     };
-    SERVICES.get_ptr(&key).is_some() || port_ranges::service(&mut key).is_some()
+    SERVICES.get_ptr(&key).is_some() || port_ranges::find_service(&mut key).is_some()
 }
 
-/// The entry for every port of a VIP.
+/// Looks up the entry that serves all ports of a VIP that have no entry of their own.
 #[inline(always)]
-pub(crate) fn wildcard(f: &Flow, vni: u32) -> Option<&'static SvcVal> {
+pub(crate) fn find_vip_wildcard(flow: &Flow, vni: u32) -> Option<&'static SvcVal> {
     let key = SvcKey {
-        addr: f.daddr,
+        addr: flow.daddr,
         vni,
         port: 0,
         proto: 0,
     };
-    // SAFETY: as in `service`.
-    SERVICES.get_ptr(key).map(|v| unsafe { &*v })
+    // SAFETY: as in `find_service`.
+    SERVICES.get_ptr(key).map(|entry| unsafe { &*entry })
 }
 
 /// Chooses the backend of a packet.
 #[inline(always)]
-pub(crate) fn pick(p: &Packet, svc: &SvcVal, origin: Origin) -> Picked {
-    if !p.syn
-        && let Some(b) = affinity::follow(p, svc)
+pub(crate) fn pick_backend(packet: &Packet, service: &SvcVal, origin: Origin) -> Picked {
+    if !packet.syn
+        && let Some(backend) = affinity::follow_flow(packet, service)
     {
-        return Picked::Backend(b);
+        return Picked::Backend(backend);
     }
-    if matches!(origin, Origin::Wire(_)) && in_pools(&p.flow.saddr) {
-        return dropped(svc, D_SPOOF_WIRE);
+
+    if matches!(origin, Origin::Wire(_)) && in_pools(&packet.flow.saddr) {
+        return drop_for_service(service, D_SPOOF_WIRE);
     }
     if let Origin::Wire(skb) | Origin::Host(skb) = origin
-        && belongs_to_host(skb, p, svc)
+        && belongs_to_host(skb, packet, service)
     {
         return Picked::Verdict(NEXT);
     }
-    let allowed = svc.flags & SVC_ALLOW == 0
+
+    let allowed = service.flags & SVC_ALLOW == 0
         || match origin {
-            Origin::Wire(_) => options::allows(p, svc, 0),
+            Origin::Wire(_) => options::allows(packet, service, 0),
             Origin::Host(_) => true,
-            Origin::Task(vni) => options::allows(p, svc, vni),
+            Origin::Task(vni) => options::allows(packet, service, vni),
         };
     if !allowed {
-        return dropped(svc, D_NOT_ALLOWED);
+        return drop_for_service(service, D_NOT_ALLOWED);
     }
-    let chosen = open(p, svc);
-    flow_counters::picked(p, svc, chosen);
-    chosen.map_or(Picked::Nobody, Picked::Backend)
+
+    let chosen = choose_for_new_flow(packet, service);
+    flow_counters::picked(packet, service, chosen);
+    chosen.map_or(Picked::NoBackend, Picked::Backend)
 }
 
+/// Counts a drop for the node and for the service.
 #[inline(always)]
-fn dropped(svc: &SvcVal, reason: u32) -> Picked {
+fn drop_for_service(service: &SvcVal, reason: u32) -> Picked {
     count(reason);
-    flow_counters::service_drop(svc, reason);
+    flow_counters::service_drop(service, reason);
     Picked::Verdict(SHOT)
 }
 
+/// Whether the packet is for a socket of the host, although its port is published.
 #[inline(always)]
-fn belongs_to_host(skb: Skb, p: &Packet, svc: &SvcVal) -> bool {
-    if p.proto() == UDP {
-        // Only a range keeps the port. Resolvers pick their source ports at random, also within it.
-        return svc.tport == 0 && host_socket::exists::<UDP>(skb, &p.flow, p.v6);
+fn belongs_to_host(skb: Skb, packet: &Packet, service: &SvcVal) -> bool {
+    if packet.proto() == UDP {
+        // Only a published range has no target port. The host's resolvers pick random source ports, which may lie in
+        // that range.
+        return service.tport == 0 && host_socket::exists::<UDP>(skb, &packet.flow, packet.v6);
     }
-    is_midstream(p) && host_socket::exists::<TCP>(skb, &p.flow, p.v6)
+    is_midstream(packet) && host_socket::exists::<TCP>(skb, &packet.flow, packet.v6)
 }
 
+/// Whether the packet is a TCP segment that does not open a connection.
 #[inline(always)]
-fn is_midstream(p: &Packet) -> bool {
-    !p.syn && p.proto() == TCP
+fn is_midstream(packet: &Packet) -> bool {
+    !packet.syn && packet.proto() == TCP
 }
 
 /// Chooses and records the backend of a flow that is new, or has lost its entry.
 #[inline(always)]
-fn open(p: &Packet, svc: &SvcVal) -> Option<&'static Backend> {
+fn choose_for_new_flow(packet: &Packet, service: &SvcVal) -> Option<&'static Backend> {
     let arguments = arguments::get()?;
-    arguments.packet = *p;
-    arguments.service = *svc;
+    arguments.packet = *packet;
+    arguments.service = *service;
     BACKENDS.get(open_flow())
 }
 
-/// Returns the backend's cell.
+/// Chooses and records the backend for the packet in [`arguments`]. Returns its cell, or [`NO_BACKEND`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn open_flow() -> u32 {
-    let Some(Arguments {
-        packet: p,
-        service: svc,
-    }) = arguments::get()
-    else {
-        return NONE;
+    let Some(Arguments { packet, service }) = arguments::get() else {
+        return NO_BACKEND;
     };
-    let mut cell = NONE;
-    if svc.flags & (SVC_STICKY | SVC_IN_TURN | SVC_LEAST_LOADED) != 0 {
-        cell = by_history(p, svc);
+
+    let mut cell = NO_BACKEND;
+    if service.flags & (SVC_STICKY | SVC_IN_TURN | SVC_LEAST_LOADED) != 0 {
+        cell = cell_by_history(packet, service);
     }
-    if cell == NONE {
-        cell = by_hash(p, svc);
+    if cell == NO_BACKEND {
+        cell = cell_by_hash(packet, service);
     }
-    let Some(b) = BACKENDS.get(cell) else { return NONE };
-    if svc.flags & SVC_STICKY != 0 {
-        sticky::record(p, svc, cell);
+    let Some(backend) = BACKENDS.get(cell) else {
+        return NO_BACKEND;
+    };
+
+    if service.flags & SVC_STICKY != 0 {
+        sticky::record(packet, service, cell);
     }
-    if affinity::record(p, svc, cell) {
-        probation::admit(&p.flow, Account::affinity(b.vni << 8 | p.proto()));
+    if affinity::record_new_flow(packet, service, cell) {
+        probation::admit(
+            &packet.flow,
+            Account::affinity(ebpf_abi::net_proto(backend.vni, packet.proto())),
+        );
     }
     cell
 }
 
-/// The choice that follows from earlier flows, or [`NONE`].
+/// The choice that follows from earlier flows, or [`NO_BACKEND`].
 #[inline(always)]
-fn by_history(p: &Packet, svc: &SvcVal) -> u32 {
-    let mut cell = affinity::of_repeated_syn(p);
-    if cell == NONE && svc.flags & SVC_STICKY != 0 {
-        cell = sticky::recall(p, svc);
+fn cell_by_history(packet: &Packet, service: &SvcVal) -> u32 {
+    let mut cell = affinity::of_repeated_syn(packet);
+    if cell == NO_BACKEND && service.flags & SVC_STICKY != 0 {
+        cell = sticky::recall(packet, service);
     }
-    // A stray segment takes no turn.
-    if cell != NONE || is_midstream(p) {
+
+    // A stray segment must not advance the round robin.
+    if cell != NO_BACKEND || is_midstream(packet) {
         return cell;
     }
-    if svc.flags & SVC_IN_TURN != 0 {
-        cell = schedule::in_turn(p, svc);
-    } else if svc.flags & SVC_LEAST_LOADED != 0 {
-        cell = schedule::least_loaded(p, svc);
+
+    if service.flags & SVC_IN_TURN != 0 {
+        cell = schedule::in_turn(packet, service);
+    } else if service.flags & SVC_LEAST_LOADED != 0 {
+        cell = schedule::least_loaded(packet, service);
     }
-    schedule::active(cell, p.v6).map_or(NONE, |_| cell)
+    schedule::active_backend(cell, packet.v6).map_or(NO_BACKEND, |_| cell)
 }
 
 #[inline(never)]
-fn by_hash(p: &Packet, svc: &SvcVal) -> u32 {
-    schedule::by_hash(&p.flow, p.v6, is_midstream(p), svc)
+fn cell_by_hash(packet: &Packet, service: &SvcVal) -> u32 {
+    schedule::by_hash(&packet.flow, packet.v6, is_midstream(packet), service)
 }
 
-/// The backend that the flow has, while it is active or draining.
+/// Returns the backend in the flow's affinity entry, if it is still active or draining.
 #[inline(always)]
-pub(crate) fn known(f: &Flow, v6: bool) -> Option<&'static Backend> {
-    schedule::serving(AFFINITY.get(f)?.backend, v6)
+pub(crate) fn recorded_backend(flow: &Flow, v6: bool) -> Option<&'static Backend> {
+    schedule::serving_backend(AFFINITY.get(flow)?.backend, v6)
 }
 
 /// The likely backend of a flow without an entry. Records nothing, or an ICMP error could open an allow list.
 #[inline(always)]
-pub(crate) fn choose(f: &Flow, v6: bool, established: bool, svc: &SvcVal) -> Option<&'static Backend> {
-    BACKENDS.get(schedule::by_hash(f, v6, established, svc))
+pub(crate) fn predict_backend(flow: &Flow, v6: bool, established: bool, service: &SvcVal) -> Option<&'static Backend> {
+    BACKENDS.get(schedule::by_hash(flow, v6, established, service))
 }

@@ -1,4 +1,8 @@
-//! Limits how fast each network may add lasting entries to `affinity` and `reverse`. See also [`crate::probation`].
+//! Token buckets that limit how fast each network may add lasting entries to the flow maps.
+//!
+//! All networks share the LRU maps `affinity` and `reverse`, so one flood could evict everybody's flows.
+//! [`crate::probation`] spends a token for each entry that may stay, and recycles the others. The figures are
+//! in docs/design/ebpf-maps.md, "Floods".
 
 use aya_ebpf::{btf_maps::Array, macros::btf_map};
 use ebpf_abi::flow_state::{KEPT, ticks_since};
@@ -7,44 +11,55 @@ use crate::{clock::now, flow_map, parse::TCP};
 
 /// Networks share accounts if their VNIs are equal modulo this.
 const NETWORKS: u32 = 1024;
+/// The bits of an [`Account`].
+const TCP_BIT: u16 = 1;
+const REVERSE_BIT: u16 = 2;
+const NETWORK_SHIFT: u32 = 2;
+const ACCOUNTS: usize = (NETWORKS as usize) << NETWORK_SHIFT;
+/// The number of variants of [`Allowance`].
+const ALLOWANCES: u32 = 3;
 
-/// A token bucket. Zeros are a full one.
+/// A token bucket. It counts spent tokens, so the zeros of a new map are a full bucket.
 #[repr(C)]
 struct Bucket {
     spent: u32,
-    refilled: u32,
+    refilled_at: u32,
 }
 
 #[btf_map(name = "budgets")]
-static BUCKETS: Array<Bucket, { NETWORKS as usize * 4 * 3 }> = Array::new();
+static BUCKETS: Array<Bucket, { ACCOUNTS * ALLOWANCES as usize }> = Array::new();
 
-/// A network, a map, and either TCP or the other protocols.
+/// Who pays for an entry: a network, one of the two maps, and either TCP or the other protocols.
 #[repr(transparent)]
 #[derive(Clone, Copy)]
 pub(crate) struct Account(u16);
 
 impl Account {
+    /// The account for an entry in `affinity`. `net_proto` is `ebpf_abi::net_proto(vni, protocol)`.
     #[inline(always)]
     pub(crate) fn affinity(net_proto: u32) -> Self {
-        Account((((net_proto >> 8) % NETWORKS) << 2) as u16 | u16::from(net_proto & 0xff == TCP))
+        let network = (net_proto >> 8) % NETWORKS;
+        Account((network << NETWORK_SHIFT) as u16 | u16::from(net_proto & 0xff == TCP))
     }
 
+    /// The account for an entry in `reverse`.
     #[inline(always)]
     pub(crate) fn reverse(net_proto: u32) -> Self {
-        Account(Self::affinity(net_proto).0 | 2)
+        Account(Self::affinity(net_proto).0 | REVERSE_BIT)
     }
 
     #[inline(always)]
     pub(crate) fn is_reverse(self) -> bool {
-        self.0 & 2 != 0
+        self.0 & REVERSE_BIT != 0
     }
 
     #[inline(always)]
     pub(crate) fn network(self) -> u16 {
-        self.0 >> 2
+        self.0 >> NETWORK_SHIFT
     }
 }
 
+/// What a token is spent on. An account has one bucket for each.
 #[derive(Clone, Copy)]
 pub(crate) enum Allowance {
     /// New flows that need no probation.
@@ -57,31 +72,37 @@ pub(crate) enum Allowance {
 
 #[inline(always)]
 fn bucket(account: Account, allowance: Allowance) -> Option<&'static mut Bucket> {
-    let cell = u32::from(account.0) * 3 + allowance as u32;
+    let cell = u32::from(account.0) * ALLOWANCES + allowance as u32;
     // SAFETY: a cell of an array map lives as long as the map. A lost race grants one flow more.
-    BUCKETS.get_ptr_mut(cell).map(|b| unsafe { &mut *b })
+    BUCKETS.get_ptr_mut(cell).map(|bucket| unsafe { &mut *bucket })
 }
 
-/// Takes one token. All bursts of a network and the flows on probation together leave an eighth of a map free.
+/// Takes one token, and returns false if the bucket is empty.
+///
+/// The bursts are fractions of a map's capacity. All bursts of one network and the flows on probation
+/// together leave an eighth of the map free.
 #[inline(always)]
 pub(crate) fn spend(account: Account, allowance: Allowance) -> bool {
     let flows = flow_map::flows();
     let (burst, per_tick) = match allowance {
         Allowance::Unchecked => (flows / 32, flows / 8192),
-        Allowance::Established => (flows / 8 + u32::from(account.0 & 1) * (flows / 4), flows / 1024),
+        Allowance::Established => (flows / 8 + u32::from(account.0 & TCP_BIT) * (flows / 4), flows / 1024),
         Allowance::Displaced => (flows / 32, flows / 256),
     };
-    let Some(b) = bucket(account, allowance) else {
+    let Some(bucket) = bucket(account, allowance) else {
         return false;
     };
+
     let now = now();
-    if b.refilled != now {
-        let earned = u64::from(ticks_since(b.refilled, now)) * u64::from(per_tick);
-        (b.spent, b.refilled) = (u64::from(b.spent).saturating_sub(earned) as u32, now);
+    if bucket.refilled_at != now {
+        let earned = u64::from(ticks_since(bucket.refilled_at, now)) * u64::from(per_tick);
+        bucket.spent = u64::from(bucket.spent).saturating_sub(earned) as u32;
+        bucket.refilled_at = now;
     }
-    let granted = b.spent < burst;
+
+    let granted = bucket.spent < burst;
     if granted {
-        b.spent += 1;
+        bucket.spent += 1;
     }
     granted
 }
@@ -90,9 +111,9 @@ pub(crate) fn spend(account: Account, allowance: Allowance) -> bool {
 #[inline(always)]
 pub(crate) fn refund(account: Account, state: u32) -> u32 {
     if state & KEPT != 0
-        && let Some(b) = bucket(account, Allowance::Established)
+        && let Some(bucket) = bucket(account, Allowance::Established)
     {
-        b.spent = b.spent.saturating_sub(1);
+        bucket.spent = bucket.spent.saturating_sub(1);
     }
     state & !KEPT
 }

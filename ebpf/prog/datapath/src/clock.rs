@@ -2,7 +2,7 @@
 
 use aya_ebpf::helpers::generated::bpf_ktime_get_coarse_ns;
 
-/// Units of 2^30 ns (1.07 s) since boot.
+/// Returns the time since boot in *ticks* of 2^30 ns (1.07 s), the unit of the timestamps in the flow maps.
 #[inline(always)]
 pub(crate) fn now() -> u32 {
     // SAFETY: no arguments (Linux 5.11).

@@ -1,103 +1,126 @@
-//! Delivery to an endpoint, with or without translation, and the reverse translation of replies.
+//! The last steps of a packet: NAT towards a backend, the reverse NAT of its replies, and delivery.
+//!
+//! The hooks call these once they know the recipient. An *endpoint* is a container's interface on an overlay
+//! network, and a *backend* is an endpoint that serves a service. An `i32` result is a tc verdict.
 
 use ebpf_abi::{Addr, D_CHECKSUM, Flow, Mac, NodeCfg, REV_HAIRPIN, REV_HOST, REV_OUTSIDE, RevVal};
 
 use crate::{
-    counters::drop,
+    counters::drop_packet,
     fib,
     maps::Target,
     nat,
-    parse::{Packet, of_family, same},
+    parse::{Packet, addr_of_family, same_addr},
     reverse_nat::{self, Client},
     skb::{SHOT, Skb},
     tunnel_send,
 };
 
-/// Rewrites the packet for the backend and records the reverse entry. `seen` is the client address that the backend
-/// will see. `Err` holds the final verdict.
+/// Rewrites the packet for the backend and records the reverse entry. `visible_client` is the client address that
+/// the backend will see. `Err` holds the final verdict.
 #[inline(always)]
 pub(crate) fn translate(
     skb: Skb,
     cfg: &NodeCfg,
-    p: &Packet,
-    t: &Target,
-    mut seen: Addr,
-    mut c: Client,
+    packet: &Packet,
+    target: &Target,
+    mut visible_client: Addr,
+    mut client: Client,
 ) -> Result<(), i32> {
     let Some(mac) = skb.src_mac() else { return Err(SHOT) };
-    c.mac = mac;
-    let tport = if t.port == 0 { p.flow.dport } else { t.port };
-    if same(&seen, &t.addr) {
-        // A task that reaches itself: with its own address as the source the reply would never leave it.
-        seen = of_family(p.v6, cfg.hairpin4, &cfg.hairpin6);
-        c.flags |= REV_HAIRPIN;
-    }
-    let mut back = Flow {
-        saddr: t.addr,
-        daddr: seen,
-        sport: tport,
-        dport: p.flow.sport,
-        net_proto: t.vni << 8 | p.proto(),
+    client.mac = mac;
+
+    let target_port = if target.port == 0 {
+        packet.flow.dport
+    } else {
+        target.port
     };
-    if !reverse_nat::remember(p, &mut back, &c) {
+    if same_addr(&visible_client, &target.addr) {
+        // A task that reaches itself: with its own address as the source the reply would never leave it.
+        visible_client = addr_of_family(packet.v6, cfg.hairpin4, &cfg.hairpin6);
+        client.flags |= REV_HAIRPIN;
+    }
+
+    let mut reply_flow = Flow {
+        saddr: target.addr,
+        daddr: visible_client,
+        sport: target_port,
+        dport: packet.flow.sport,
+        net_proto: ebpf_abi::net_proto(target.vni, packet.proto()),
+    };
+    if !reverse_nat::track_request(packet, &mut reply_flow, &client) {
         return Err(SHOT);
     }
-    let to = Flow {
-        saddr: back.daddr,
-        daddr: t.addr,
-        sport: back.dport,
-        dport: tport,
+
+    let translated = Flow {
+        saddr: reply_flow.daddr,
+        daddr: target.addr,
+        sport: reply_flow.dport,
+        dport: target_port,
         net_proto: 0,
     };
-    if !nat::rewrite(skb, p, &to) {
-        return Err(drop(D_CHECKSUM));
+    if !nat::rewrite(skb, packet, &translated) {
+        return Err(drop_packet(D_CHECKSUM));
     }
     Ok(())
 }
 
 /// Translates the packet and delivers it to a local backend.
 #[inline(always)]
-pub(crate) fn to_backend(skb: Skb, cfg: &NodeCfg, p: &Packet, t: &Target, seen: Addr, c: Client) -> i32 {
-    match translate(skb, cfg, p, t, seen, c) {
-        Ok(()) => plain(skb, cfg, t.ifindex, &t.mac),
+pub(crate) fn to_backend(
+    skb: Skb,
+    cfg: &NodeCfg,
+    packet: &Packet,
+    target: &Target,
+    visible_client: Addr,
+    client: Client,
+) -> i32 {
+    match translate(skb, cfg, packet, target, visible_client, client) {
+        Ok(()) => to_endpoint(skb, cfg, target.ifindex, &target.mac),
         Err(verdict) => verdict,
     }
 }
 
-/// Rewrites a backend's reply so that it comes from the service.
+/// Rewrites a backend's reply so that it comes from the service. Returns false if the rewrite fails.
 #[inline(always)]
-pub(crate) fn translate_back(skb: Skb, p: &Packet, v: &RevVal) -> bool {
-    let to = Flow {
-        saddr: v.oaddr,
-        daddr: v.caddr,
-        sport: v.oport,
-        dport: v.cport,
+pub(crate) fn translate_back(skb: Skb, packet: &Packet, reverse: &RevVal) -> bool {
+    let translated = Flow {
+        saddr: reverse.oaddr,
+        daddr: reverse.caddr,
+        sport: reverse.oport,
+        dport: reverse.cport,
         net_proto: 0,
     };
-    nat::rewrite(skb, p, &to)
+    nat::rewrite(skb, packet, &translated)
 }
 
-/// Sends a reply to the client of a translated flow. `kind` is as in [`fib::route`].
+/// Sends a reply to the client of a translated flow. `proto_and_family` is as in [`fib::route`].
 #[inline(always)]
-pub(crate) fn send_back(skb: Skb, cfg: &NodeCfg, vni: u32, kind: u32, v: &RevVal) -> i32 {
-    if v.flags & REV_HAIRPIN != 0 {
-        return plain(skb, cfg, skb.ifindex(), &v.cmac);
+pub(crate) fn send_back(skb: Skb, cfg: &NodeCfg, vni: u32, proto_and_family: u32, reverse: &RevVal) -> i32 {
+    if reverse.flags & REV_HAIRPIN != 0 {
+        return to_endpoint(skb, cfg, skb.ifindex(), &reverse.cmac);
     }
-    if v.vtep != 0 {
-        return tunnel_send::to_node(skb, cfg, v.vtep, vni, &v.cmac);
+    if reverse.vtep != 0 {
+        return tunnel_send::to_node(skb, cfg, reverse.vtep, vni, &reverse.cmac);
     }
-    if v.flags & REV_HOST != 0 {
+    if reverse.flags & REV_HOST != 0 {
         return fib::to_host(skb);
     }
-    if v.flags & REV_OUTSIDE != 0 {
-        return fib::route(skb, kind, &v.oaddr, &v.caddr, nat::pair(v.oport, v.cport));
+    if reverse.flags & REV_OUTSIDE != 0 {
+        return fib::route(
+            skb,
+            proto_and_family,
+            &reverse.oaddr,
+            &reverse.caddr,
+            nat::pack_ports(reverse.oport, reverse.cport),
+        );
     }
-    plain(skb, cfg, v.ifindex, &v.cmac)
+    to_endpoint(skb, cfg, reverse.ifindex, &reverse.cmac)
 }
 
-/// Delivers a packet without translation.
+/// Delivers the packet, without translation, to the local endpoint behind the veth `ifindex`.
 #[inline(always)]
-pub(crate) fn plain(skb: Skb, cfg: &NodeCfg, ifindex: u32, mac: &Mac) -> i32 {
+pub(crate) fn to_endpoint(skb: Skb, cfg: &NodeCfg, ifindex: u32, mac: &Mac) -> i32 {
     if !skb.set_macs(mac, &cfg.mac) {
         return SHOT;
     }

@@ -20,17 +20,17 @@ use ebpf_abi::{D_TUNNEL, Mac, NodeCfg};
 
 use crate::{
     clock::now,
-    counters::drop,
+    counters::drop_packet,
     maps::{BURSTS, MEMBERS},
     parse::{IPV4, IPV6, Packet, UDP},
     skb::{ETH, Skb},
-    tunnel_key,
+    tunnel_key, wire,
 };
 
 /// Bytes between the outer and inner Ethernet headers: IPv4 20, UDP 8, VXLAN 8 (RFC 7348 5).
-const HEADERS: usize = 36;
-/// Bytes that the tunnel adds: [`HEADERS`] and the inner Ethernet header.
-const OVERHEAD: usize = HEADERS + ETH;
+const TUNNEL_HEADERS_LEN: usize = 36;
+/// Bytes that the tunnel adds: [`TUNNEL_HEADERS_LEN`] and the inner Ethernet header.
+const OVERHEAD: usize = TUNNEL_HEADERS_LEN + ETH;
 /// First word of the VXLAN header, with only the "VNI valid" flag (RFC 7348 5).
 const VNI_VALID: u32 = 0x0800_0000_u32.to_be();
 /// ECN bits of the traffic class (RFC 3168 5), and the codepoint "congestion experienced".
@@ -42,14 +42,13 @@ const DECAP_IPV6: u64 = 1 << 8;
 /// packet of several segments.
 const DECAP_UDP: u64 = 1 << 10;
 const TTL: u32 = 64;
-/// `AF_INET`.
-const INET: u8 = 2;
+const AF_INET: u8 = 2;
 /// How long a flow stays on the VXLAN device after a multi-segment packet took that way, in units of [`now`]. Such
 /// packets wait in the device's receive queue, where a direct packet would overtake them. The queue drains much sooner.
-const STICKY: u32 = 2;
+const DEVICE_HOLD_TICKS: u32 = 2;
 
 /// The origin of a packet, read from its outer headers.
-pub(crate) struct From {
+pub(crate) struct Sender {
     pub(crate) vni: u32,
     /// The sending member, as on the wire.
     pub(crate) vtep: u32,
@@ -58,7 +57,7 @@ pub(crate) struct From {
 /// Outer IPv4, UDP and VXLAN header, inner Ethernet header: what follows the outer Ethernet header.
 #[repr(C)]
 #[derive(Clone, Copy)]
-struct Outer {
+struct OuterHeaders {
     ip: [u32; 5],
     udp: [u16; 4],
     vxlan: [u32; 2],
@@ -70,32 +69,38 @@ struct Outer {
 /// Holds the FIB lookup and then the outer headers, to save stack. Before Linux 6.9, all frames of a call chain share
 /// 512 bytes, each rounded up to 32.
 #[repr(C)]
-union Room {
-    hop: FibParams,
-    outer: Outer,
+union LookupOrHeaders {
+    lookup: FibParams,
+    outer: OuterHeaders,
 }
 
 // The headers must not overwrite the MACs of the lookup's result.
 const _: () = assert!(
-    size_of::<Outer>() <= offset_of!(FibParams, smac) && offset_of!(FibParams, smac) < offset_of!(FibParams, dmac)
+    size_of::<OuterHeaders>() <= offset_of!(FibParams, smac)
+        && offset_of!(FibParams, smac) < offset_of!(FibParams, dmac)
 );
 
-/// Decapsulates a VXLAN packet for this node; `p` describes the outer headers. Returns `None` if the packet is left
-/// unchanged for the device.
+/// Decapsulates a VXLAN packet for this node; `packet` describes the outer headers. Returns `None` if the packet
+/// is left unchanged for the device.
 #[inline(always)]
-pub(crate) fn take(skb: Skb, cfg: &NodeCfg, p: &Packet) -> Option<From> {
-    if p.v6 || p.l4 != (ETH + 20) as u32 || p.flow.daddr.w[3] != cfg.vtep || !skb.is_for_host() {
-        return None;
-    }
-    if !tunnel_key::may_use(cfg, skb.ifindex()) {
-        return None;
-    }
-    // SAFETY: a cell of an array map lives as long as the map; racing writers store the same time.
-    let last_burst = unsafe { &mut *BURSTS.get_ptr_mut(u32::from(u16::from_be(p.flow.sport)))? };
-    if now().wrapping_sub(*last_burst) >= STICKY
-        && let Some(from) = strip(skb, p)
+pub(crate) fn try_decapsulate(skb: Skb, cfg: &NodeCfg, packet: &Packet) -> Option<Sender> {
+    if packet.v6
+        || packet.l4 != wire::ETH_LEN + wire::IPV4_LEN
+        || packet.flow.daddr.w[3] != cfg.vtep
+        || !skb.is_for_host()
     {
-        return Some(from);
+        return None;
+    }
+    if !tunnel_key::is_tunnel_device(cfg, skb.ifindex()) {
+        return None;
+    }
+
+    // SAFETY: a cell of an array map lives as long as the map; racing writers store the same time.
+    let last_burst = unsafe { &mut *BURSTS.get_ptr_mut(u32::from(u16::from_be(packet.flow.sport)))? };
+    if now().wrapping_sub(*last_burst) >= DEVICE_HOLD_TICKS
+        && let Some(sender) = strip_outer_headers(skb, packet)
+    {
+        return Some(sender);
     }
     if skb.gso_size() != 0 {
         *last_burst = now();
@@ -103,35 +108,45 @@ pub(crate) fn take(skb: Skb, cfg: &NodeCfg, p: &Packet) -> Option<From> {
     None
 }
 
-/// Removes the outer headers of a plain packet from a member.
+/// Removes the outer headers of a packet from a cluster member. Returns `None`, with the packet unchanged, if
+/// it needs anything that only the VXLAN device does.
 #[inline(always)]
-fn strip(skb: Skb, p: &Packet) -> Option<From> {
+fn strip_outer_headers(skb: Skb, packet: &Packet) -> Option<Sender> {
     // SAFETY: an entry of a hash is freed after a grace period.
-    let member = unsafe { *MEMBERS.get_ptr(p.flow.saddr.w[3])? };
+    let member = unsafe { *MEMBERS.get_ptr(packet.flow.saddr.w[3])? };
+
     // The inner IP header must be at hand too.
     if skb.linear() < ETH + OVERHEAD && !skb.pull((ETH + OVERHEAD) as u32) {
         return None;
     }
     // SAFETY: within the packet, by `at`.
-    let outer = unsafe { &*skb.at::<Outer>(ETH)? };
+    let outer = unsafe { &*skb.at::<OuterHeaders>(ETH)? };
     if !member.may_send_as(&outer.src) {
         return None;
     }
-    let total = u32::from_be(outer.ip[0]) & 0xffff;
-    let plain = total as usize + ETH == skb.len() as usize
+
+    let total_len = u32::from_be(outer.ip[0]) & 0xffff;
+    let is_plain = total_len as usize + ETH == skb.len() as usize
         && u32::from_be(outer.ip[0]) >> 16 & ECN != CE
         // Not a fragment: neither an offset nor "more fragments".
-        && u32::from_be(outer.ip[1]) & 0x3fff == 0
-        && fold(sum(&outer.ip)) == 0xffff
-        && u32::from(u16::from_be(outer.udp[2])) + 20 == total
+        && u32::from_be(outer.ip[1]) & wire::IPV4_FRAGMENT_MASK == 0
+// The IP checksum is valid.
+        && fold(header_sum(&outer.ip)) == 0xffff
+// UDP fills the IP packet, and has no checksum.
+        && u32::from(u16::from_be(outer.udp[2])) + wire::IPV4_LEN == total_len
         && outer.udp[3] == 0
+// All reserved bits of VXLAN are zero.
         && outer.vxlan[0] == VNI_VALID
         && u32::from_be(outer.vxlan[1]) & 0xff == 0;
-    let (dst, src, ethertype) = (outer.dst, outer.src, outer.ethertype);
-    let from = From {
+
+    let dst = outer.dst;
+    let src = outer.src;
+    let ethertype = outer.ethertype;
+    let sender = Sender {
         vni: u32::from_be(outer.vxlan[1]) >> 8,
-        vtep: p.flow.saddr.w[3],
+        vtep: packet.flow.saddr.w[3],
     };
+
     let mut flags = match ethertype {
         IPV4 => 0,
         IPV6 => DECAP_IPV6,
@@ -139,29 +154,32 @@ fn strip(skb: Skb, p: &Packet) -> Option<From> {
     };
     if skb.gso_size() != 0 {
         // GRO may also have merged whole tunnel packets. The first inner packet then ends before the outer one.
-        if inner_len(skb, ethertype)? + OVERHEAD as u32 != total {
+        if inner_len(skb, ethertype)? + OVERHEAD as u32 != total_len {
             return None;
         }
         flags |= DECAP_UDP | u64::from(BPF_F_ADJ_ROOM_FIXED_GSO);
     }
+
     // SAFETY: helper call; packet pointers are reloaded below. The NIC validated only the outer checksums, so that
     // state is reset (no BPF_F_ADJ_ROOM_NO_CSUM_RESET).
-    if !plain || unsafe { bpf_skb_adjust_room(skb.raw(), -(OVERHEAD as i32), BPF_ADJ_ROOM_MAC, flags) } != 0 {
+    if !is_plain || unsafe { bpf_skb_adjust_room(skb.raw(), -(OVERHEAD as i32), BPF_ADJ_ROOM_MAC, flags) } != 0 {
         return None;
     }
+
     // Fails only if the packet is shorter than an Ethernet header, in which case parsing fails too.
     skb.set_macs(&dst, &src);
-    if let Some(at) = skb.at::<u16>(12) {
+    if let Some(field) = skb.at::<u16>(wire::ETHERTYPE_OFFSET) {
         // SAFETY: within the packet.
-        unsafe { *at = ethertype };
+        unsafe { *field = ethertype };
     }
-    Some(from)
+    Some(sender)
 }
 
 /// The length of the inner IP packet, by its header.
 #[inline(always)]
 fn inner_len(skb: Skb, ethertype: u16) -> Option<u32> {
-    let (field, uncounted) = if ethertype == IPV6 { (4, 40) } else { (2, 0) };
+    // IPv6 has its payload length at offset 4, IPv4 its total length at offset 2.
+    let (field, uncounted) = if ethertype == IPV6 { (4, wire::IPV6_LEN) } else { (2, 0) };
     let mut len = 0u16;
     skb.load((ETH + OVERHEAD) as u32 + field, &mut len)
         .then(|| u32::from(u16::from_be(len)) + uncounted)
@@ -171,75 +189,91 @@ fn inner_len(skb: Skb, ethertype: u16) -> Option<u32> {
 /// unchanged for the device.
 #[inline(never)]
 pub(crate) fn send(skb: Skb, cfg: &NodeCfg, vtep: u32, vni: u32, dst: &Mac) -> i32 {
-    let total = skb.len() + HEADERS as u32;
+    let total_len = skb.len() + TUNNEL_HEADERS_LEN as u32;
     // SAFETY: plain helper call. The same hash that the kernel would take the port from (RFC 7348 5).
     let hash = unsafe { bpf_get_hash_recalc(skb.raw()) };
     let sport = (0x8000 | (hash ^ hash >> 16) & 0x7fff) as u16;
+
+    // The outer header inherits the traffic class.
     let Some(inner) = skb.at::<[u32; 2]>(ETH) else {
         return UNSENT;
     };
-    let Some(ethertype) = skb.at::<u16>(12) else {
+    let Some(ethertype) = skb.at::<u16>(wire::ETHERTYPE_OFFSET) else {
         return UNSENT;
     };
     // SAFETY: within the packet, both.
-    let (first, ethertype) = unsafe { (u32::from_be((*inner)[0]), *ethertype) };
-    let class = match ethertype {
-        IPV4 => first >> 16 & 0xff,
-        IPV6 => first >> 20 & 0xff,
+    let (first_word, ethertype) = unsafe { (u32::from_be((*inner)[0]), *ethertype) };
+    let traffic_class = match ethertype {
+        IPV4 => first_word >> 16 & 0xff,
+        IPV6 => first_word >> 20 & 0xff,
         _ => return UNSENT,
     };
     // Like the device (`INET_ECN_encapsulate`), turn "congestion experienced" into ECT(0).
-    let class = if class & ECN == CE { class & !1 } else { class };
-    if total > 0xffff {
+    let traffic_class = if traffic_class & ECN == CE {
+        traffic_class & !1
+    } else {
+        traffic_class
+    };
+    if total_len > 0xffff {
         return UNSENT;
     }
-    // SAFETY: all zeros is a valid `Room`.
-    let mut room: Room = unsafe { core::mem::zeroed() };
+
+    // Find the next hop towards the other node.
+    // SAFETY: all zeros is a valid `LookupOrHeaders`.
+    let mut buffer: LookupOrHeaders = unsafe { core::mem::zeroed() };
     // SAFETY: the union holds the lookup parameters.
-    let q = unsafe { &mut room.hop };
-    q.family = INET;
-    q.l4_protocol = UDP as u8;
-    q.sport = sport.to_be();
-    q.dport = cfg.vxlan_port as u16;
-    q.ifindex = cfg.vxlan_ifindex;
-    q.__bindgen_anon_3.ipv4_src = cfg.vtep;
-    q.__bindgen_anon_4.ipv4_dst = vtep;
-    q.__bindgen_anon_1.tot_len = (skb.segment_len(ethertype == IPV6) + OVERHEAD as u32) as u16;
-    // SAFETY: `q` is readable and writable for its size.
-    let found = unsafe { bpf_fib_lookup(skb.raw().cast(), q, size_of::<FibParams>() as i32, 0) } as u32;
-    if found != BPF_FIB_LKUP_RET_SUCCESS {
+    let lookup = unsafe { &mut buffer.lookup };
+    lookup.family = AF_INET;
+    lookup.l4_protocol = UDP as u8;
+    lookup.sport = sport.to_be();
+    lookup.dport = cfg.vxlan_port as u16;
+    lookup.ifindex = cfg.vxlan_ifindex;
+    lookup.__bindgen_anon_3.ipv4_src = cfg.vtep;
+    lookup.__bindgen_anon_4.ipv4_dst = vtep;
+    lookup.__bindgen_anon_1.tot_len = (skb.segment_len(ethertype == IPV6) + OVERHEAD as u32) as u16;
+    // SAFETY: `lookup` is readable and writable for its size.
+    let result = unsafe { bpf_fib_lookup(skb.raw().cast(), lookup, size_of::<FibParams>() as i32, 0) } as u32;
+    if result != BPF_FIB_LKUP_RET_SUCCESS {
         return UNSENT;
     }
-    let ifindex = q.ifindex;
-    if !tunnel_key::may_use(cfg, ifindex) {
+    let ifindex = lookup.ifindex;
+    if !tunnel_key::is_tunnel_device(cfg, ifindex) {
         return UNSENT;
     }
+
     // SAFETY: helper call.
     let id = unsafe { bpf_get_prandom_u32() } & 0xffff;
-    room.outer = Outer {
+    buffer.outer = OuterHeaders {
         ip: [
-            (0x4500_0000 | class << 16 | total).to_be(),
+            (wire::IPV4_VERSION_IHL | traffic_class << 16 | total_len).to_be(),
             // May be fragmented on its way, so it needs an id (RFC 6864 4).
             (id << 16).to_be(),
             (TTL << 24 | UDP << 16).to_be(),
             cfg.vtep,
             vtep,
         ],
-        udp: [sport.to_be(), cfg.vxlan_port as u16, (total as u16 - 20).to_be(), 0],
+        udp: [
+            sport.to_be(),
+            cfg.vxlan_port as u16,
+            (total_len as u16 - wire::IPV4_LEN as u16).to_be(),
+            0,
+        ],
         vxlan: [VNI_VALID, (vni << 8).to_be()],
         dst: *dst,
         src: cfg.mac,
         ethertype,
     };
     // SAFETY: the union now holds the headers.
-    let outer = unsafe { &mut room.outer };
-    let check = !fold(sum(&outer.ip)) & 0xffff;
+    let outer = unsafe { &mut buffer.outer };
+    let checksum = !fold(header_sum(&outer.ip)) & 0xffff;
     // The sum is already in wire order. It goes into the second half of the third word.
     outer.ip[2] |= if cfg!(target_endian = "little") {
-        check << 16
+        checksum << 16
     } else {
-        check
+        checksum
     };
+
+    // Insert the headers behind the Ethernet header, which becomes the outer one.
     let flags = BPF_F_ADJ_ROOM_FIXED_GSO
         | BPF_F_ADJ_ROOM_ENCAP_L3_IPV4
         | BPF_F_ADJ_ROOM_ENCAP_L4_UDP
@@ -252,26 +286,27 @@ pub(crate) fn send(skb: Skb, cfg: &NodeCfg, vtep: u32, vni: u32, dst: &Mac) -> i
         if bpf_skb_adjust_room(skb.raw(), OVERHEAD as i32, BPF_ADJ_ROOM_MAC, flags) != 0 {
             return UNSENT;
         }
-        let at = (&raw const *outer).cast();
+        let bytes = (&raw const *outer).cast();
         if bpf_skb_store_bytes(
             skb.raw(),
             ETH as u32,
-            at,
+            bytes,
             OVERHEAD as u32,
             u64::from(BPF_F_RECOMPUTE_CSUM),
         ) != 0
         {
-            return drop(D_TUNNEL);
+            return drop_packet(D_TUNNEL);
         }
     }
+
     // SAFETY: the MACs lie past the headers, so they were not overwritten.
-    let (dmac, smac) = unsafe { (ebpf_abi::mac(room.hop.dmac), ebpf_abi::mac(room.hop.smac)) };
+    let (dmac, smac) = unsafe { (ebpf_abi::mac(buffer.lookup.dmac), ebpf_abi::mac(buffer.lookup.smac)) };
     if !skb.set_macs(&dmac, &smac) {
-        return drop(D_TUNNEL);
+        return drop_packet(D_TUNNEL);
     }
-    if let Some(at) = skb.at::<u16>(12) {
+    if let Some(field) = skb.at::<u16>(wire::ETHERTYPE_OFFSET) {
         // SAFETY: within the packet.
-        unsafe { *at = IPV4 };
+        unsafe { *field = IPV4 };
     }
     skb.redirect(ifindex)
 }
@@ -281,12 +316,12 @@ pub(crate) const UNSENT: i32 = -2;
 
 /// Sum of an IPv4 header without options, in wire order.
 #[inline(always)]
-fn sum(ip: &[u32; 5]) -> u64 {
+fn header_sum(ip: &[u32; 5]) -> u64 {
     u64::from(ip[0]) + u64::from(ip[1]) + u64::from(ip[2]) + u64::from(ip[3]) + u64::from(ip[4])
 }
 
 /// Folds to 16 bits, not inverted.
 #[inline(always)]
-fn fold(s: u64) -> u32 {
-    u32::from(crate::nat::fold16(s))
+fn fold(sum: u64) -> u32 {
+    u32::from(crate::nat::fold16(sum))
 }

@@ -1,4 +1,7 @@
 //! Sends packets to clients through the host's routing tables.
+//!
+//! A reply from a published port is redirected straight to its device, so the program looks up the route
+//! itself in the forwarding information base (FIB). All functions return a tc verdict.
 
 use aya_ebpf::{
     bindings::{
@@ -10,59 +13,68 @@ use aya_ebpf::{
 use ebpf_abi::{Addr, D_CLIENT_MTU, D_NO_ROUTE, Mac};
 
 use crate::{
-    counters::{count, drop},
+    counters::{count, drop_packet},
     icmp_answer,
     maps::config,
     parse::{ICMP, ICMPV6, V6},
     skb::{SHOT, Skb},
 };
 
-/// Routes the packet as the host would: out of a device, or into the host. `kind` is the IP protocol, with bit 8 for
-/// IPv6. `ports` has the source in the low half and the destination in the high half.
+const AF_INET: u8 = 2;
+const AF_INET6: u8 = 10;
+
+/// Routes the packet as the host would: out of a device, or into the host. `proto_and_family` is the IP protocol,
+/// with bit 8 for IPv6. `ports` has the source in the low half and the destination in the high half.
 #[inline(never)]
-pub(crate) fn route(skb: Skb, kind: u32, src: &Addr, dst: &Addr, ports: u32) -> i32 {
+pub(crate) fn route(skb: Skb, proto_and_family: u32, src: &Addr, dst: &Addr, ports: u32) -> i32 {
     let Some(cfg) = config() else { return SHOT };
+
     // SAFETY: all zeros is a valid `FibParams`.
-    let mut q: FibParams = unsafe { core::mem::zeroed() };
+    let mut lookup: FibParams = unsafe { core::mem::zeroed() };
     // The lookup requires an input device with forwarding on. The VXLAN device always has it.
-    q.ifindex = cfg.vxlan_ifindex;
-    q.l4_protocol = kind as u8;
-    q.sport = ports as u16;
-    q.dport = (ports >> 16) as u16;
-    q.__bindgen_anon_1.tot_len = skb.segment_len(kind & V6 != 0) as u16;
-    if kind & V6 != 0 {
-        q.family = 10;
-        q.__bindgen_anon_3.ipv6_src = src.w;
-        q.__bindgen_anon_4.ipv6_dst = dst.w;
+    lookup.ifindex = cfg.vxlan_ifindex;
+    lookup.l4_protocol = proto_and_family as u8;
+    lookup.sport = ports as u16;
+    lookup.dport = (ports >> 16) as u16;
+    lookup.__bindgen_anon_1.tot_len = skb.segment_len(proto_and_family & V6 != 0) as u16;
+    if proto_and_family & V6 != 0 {
+        lookup.family = AF_INET6;
+        lookup.__bindgen_anon_3.ipv6_src = src.w;
+        lookup.__bindgen_anon_4.ipv6_dst = dst.w;
     } else {
-        q.family = 2;
-        q.__bindgen_anon_3.ipv4_src = src.w[3];
-        q.__bindgen_anon_4.ipv4_dst = dst.w[3];
+        lookup.family = AF_INET;
+        lookup.__bindgen_anon_3.ipv4_src = src.w[3];
+        lookup.__bindgen_anon_4.ipv4_dst = dst.w[3];
     }
-    // SAFETY: `q` is readable and writable for its size.
-    let found = unsafe { bpf_fib_lookup(skb.raw().cast(), &mut q, size_of::<FibParams>() as i32, 0) } as u32;
-    match found {
+
+    // SAFETY: `lookup` is readable and writable for its size.
+    let result = unsafe { bpf_fib_lookup(skb.raw().cast(), &mut lookup, size_of::<FibParams>() as i32, 0) } as u32;
+    match result {
         BPF_FIB_LKUP_RET_SUCCESS => {
-            if !skb.set_macs(&mac(&q.dmac), &mac(&q.smac)) {
-                return drop(D_NO_ROUTE);
+            if !skb.set_macs(&mac(&lookup.dmac), &mac(&lookup.smac)) {
+                return drop_packet(D_NO_ROUTE);
             }
-            skb.redirect(q.ifindex)
+            skb.redirect(lookup.ifindex)
         }
         // The neighbour is unknown, or the device has none: let the kernel resolve it.
-        BPF_FIB_LKUP_RET_NO_NEIGH => skb.redirect_neigh(q.ifindex),
+        BPF_FIB_LKUP_RET_NO_NEIGH => skb.redirect_neigh(lookup.ifindex),
         // SAFETY: with this result, the union holds the route's MTU.
-        BPF_FIB_LKUP_RET_FRAG_NEEDED => too_big(skb, kind, unsafe { q.__bindgen_anon_1.mtu_result }),
+        BPF_FIB_LKUP_RET_FRAG_NEEDED => {
+            answer_too_big(skb, proto_and_family, unsafe { lookup.__bindgen_anon_1.mtu_result })
+        }
         // An address of the host.
         BPF_FIB_LKUP_RET_NOT_FWDED => to_host(skb),
-        _ => drop(D_NO_ROUTE),
+        _ => drop_packet(D_NO_ROUTE),
     }
 }
 
 /// Reports the route's MTU to the published address. `from_host` passes the error on to the backend.
 #[inline(always)]
-fn too_big(skb: Skb, kind: u32, mtu: u16) -> i32 {
+fn answer_too_big(skb: Skb, proto_and_family: u32, mtu: u16) -> i32 {
     count(D_CLIENT_MTU);
-    if matches!(kind & 0xff, ICMP | ICMPV6) || !icmp_answer::make_too_big(skb, kind & V6 != 0, u32::from(mtu)) {
+    if matches!(proto_and_family & 0xff, ICMP | ICMPV6)
+        || !icmp_answer::make_too_big(skb, proto_and_family & V6 != 0, u32::from(mtu))
+    {
         return SHOT;
     }
     to_host(skb)
@@ -73,12 +85,12 @@ fn too_big(skb: Skb, kind: u32, mtu: u16) -> i32 {
 pub(crate) fn to_host(skb: Skb) -> i32 {
     let zero = [0; 3];
     if !skb.set_macs(&zero, &zero) {
-        return drop(D_NO_ROUTE);
+        return drop_packet(D_NO_ROUTE);
     }
     skb.to_host()
 }
 
 #[inline(always)]
-fn mac(o: &[u8; 6]) -> Mac {
-    ebpf_abi::mac(*o)
+fn mac(octets: &[u8; 6]) -> Mac {
+    ebpf_abi::mac(*octets)
 }

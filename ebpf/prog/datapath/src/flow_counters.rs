@@ -20,8 +20,9 @@ use ebpf_abi::{
 use crate::{
     counters::count,
     maps::config,
-    parse::{Packet, TCP, of_family},
+    parse::{Packet, TCP, addr_of_family},
     skb::{ETH, Skb},
+    wire,
 };
 
 #[btf_map(name = "flow_counters")]
@@ -32,22 +33,22 @@ static SYNS: Array<u32, { RECENT_SYNS as usize }> = Array::new();
 
 /// Counts a client's packet.
 #[inline(never)]
-pub(crate) fn to_backend(skb: Skb, cfg: &NodeCfg, p: &Packet, b: &Backend) {
-    if p.syn && sampling(cfg) != 0 {
-        add_for_backend(b, p.v6, classify_syn(skb, p), 1);
+pub(crate) fn to_backend(skb: Skb, cfg: &NodeCfg, packet: &Packet, backend: &Backend) {
+    if packet.syn && sampling_interval(cfg) != 0 {
+        add_for_backend(backend, packet.v6, classify_syn(skb, packet), 1);
     }
-    if let Some(bytes) = sample(skb, cfg) {
-        add_for_backend(b, p.v6, BYTES_IN, bytes);
+    if let Some(bytes) = sample_bytes(skb, cfg) {
+        add_for_backend(backend, packet.v6, BYTES_IN, bytes);
     }
 }
 
 /// Counts the balancer's choice for a flow without an entry. TCP connections count at their SYN instead.
 #[inline(never)]
-pub(crate) fn picked(p: &Packet, svc: &SvcVal, chosen: Option<&Backend>) {
+pub(crate) fn picked(packet: &Packet, service: &SvcVal, chosen: Option<&Backend>) {
     match chosen {
-        None => service_drop(svc, C_REFUSED),
-        Some(b) if p.proto() != TCP && config().is_some_and(|cfg| sampling(cfg) != 0) => {
-            add_for_backend(b, p.v6, CONNECTIONS, 1);
+        None => service_drop(service, C_REFUSED),
+        Some(backend) if packet.proto() != TCP && config().is_some_and(|cfg| sampling_interval(cfg) != 0) => {
+            add_for_backend(backend, packet.v6, CONNECTIONS, 1);
         }
         Some(_) => {}
     }
@@ -55,55 +56,61 @@ pub(crate) fn picked(p: &Packet, svc: &SvcVal, chosen: Option<&Backend>) {
 
 /// Counts a reply that arrived with the backend's address as its source.
 #[inline(never)]
-pub(crate) fn from_backend(skb: Skb, cfg: &NodeCfg, p: &Packet) {
-    if let Some(bytes) = sample(skb, cfg) {
-        add_for_address(&p.flow.saddr, BYTES_OUT, bytes);
+pub(crate) fn from_backend(skb: Skb, cfg: &NodeCfg, packet: &Packet) {
+    if let Some(bytes) = sample_bytes(skb, cfg) {
+        add_for_address(&packet.flow.saddr, BYTES_OUT, bytes);
     }
 }
 
 /// Counts a reply that another node has translated.
 #[inline(never)]
-pub(crate) fn from_service(skb: Skb, cfg: &NodeCfg, p: &Packet, b: &Backend) {
-    if let Some(bytes) = sample(skb, cfg) {
-        add_for_backend(b, p.v6, BYTES_OUT, bytes);
+pub(crate) fn from_service(skb: Skb, cfg: &NodeCfg, packet: &Packet, backend: &Backend) {
+    if let Some(bytes) = sample_bytes(skb, cfg) {
+        add_for_backend(backend, packet.v6, BYTES_OUT, bytes);
     }
 }
 
+/// Counts a packet that was dropped before a backend was chosen.
 #[inline(never)]
-pub(crate) fn service_drop(svc: &SvcVal, reason: u32) {
-    add(Addr::default(), svc.id, reason, 1);
+pub(crate) fn service_drop(service: &SvcVal, reason: u32) {
+    add(Addr::default(), service.id, reason, 1);
 }
 
+/// Counts a packet that was dropped on its way to `backend`.
 #[inline(always)]
 pub(crate) fn backend_drop(backend: &Addr, reason: u32) {
     add_for_address(backend, reason, 1);
 }
 
+/// Returns N if one packet in N is measured, or 0 if only drops are counted.
 #[inline(always)]
-fn sampling(cfg: &NodeCfg) -> u64 {
+fn sampling_interval(cfg: &NodeCfg) -> u64 {
     u64::from(cfg.flags >> SAMPLING_SHIFT)
 }
 
-/// The bytes that this packet stands for, if it is drawn. Taking every Nth would lock on to periodic traffic.
+/// Samples the packet with a probability of 1/N, and then returns its length times N. The choice is random,
+/// because taking every Nth packet would lock on to periodic traffic.
 #[inline(always)]
-fn sample(skb: Skb, cfg: &NodeCfg) -> Option<u64> {
-    let n = sampling(cfg);
+fn sample_bytes(skb: Skb, cfg: &NodeCfg) -> Option<u64> {
+    let interval = sampling_interval(cfg);
     // SAFETY: no arguments.
-    let drawn = n != 0 && (u64::from(unsafe { bpf_get_prandom_u32() }) * n) >> 32 == 0;
-    drawn.then(|| u64::from(skb.len() - ETH as u32) * n)
+    let is_sampled = interval != 0 && (u64::from(unsafe { bpf_get_prandom_u32() }) * interval) >> 32 == 0;
+    is_sampled.then(|| u64::from(skb.len() - ETH as u32) * interval)
 }
 
-/// The counter of a SYN. A repeated one has the same sequence number and port.
+/// Returns the counter for a SYN: [`REPEATED_SYNS`] if a recent one had the same sequence number and port,
+/// else [`CONNECTIONS`].
 #[inline(never)]
-fn classify_syn(skb: Skb, p: &Packet) -> u32 {
+fn classify_syn(skb: Skb, packet: &Packet) -> u32 {
     let mut sequence = 0u32;
-    skb.load(p.l4 + 4, &mut sequence);
-    let fingerprint = u32::from_be(sequence) ^ u32::from(p.flow.sport);
+    skb.load(packet.l4 + wire::TCP_SEQUENCE_OFFSET, &mut sequence);
+    let fingerprint = u32::from_be(sequence) ^ u32::from(packet.flow.sport);
+
     // SAFETY: a cell of an array map lives as long as the map. A lost race counts one SYN as new.
-    let before = SYNS
+    let previous = SYNS
         .get_ptr_mut(fingerprint % RECENT_SYNS)
         .map(|cell| unsafe { cell.replace(fingerprint) });
-    if before == Some(fingerprint) {
+    if previous == Some(fingerprint) {
         REPEATED_SYNS
     } else {
         CONNECTIONS
@@ -111,17 +118,18 @@ fn classify_syn(skb: Skb, p: &Packet) -> u32 {
 }
 
 #[inline(never)]
-fn add_for_backend(b: &Backend, v6: bool, counter: u32, n: u64) {
-    add(of_family(v6, b.addr4, &b.addr6), 0, counter, n);
+fn add_for_backend(backend: &Backend, v6: bool, counter: u32, amount: u64) {
+    add(addr_of_family(v6, backend.addr4, &backend.addr6), 0, counter, amount);
 }
 
 #[inline(never)]
-fn add_for_address(backend: &Addr, counter: u32, n: u64) {
-    add(*backend, 0, counter, n);
+fn add_for_address(backend: &Addr, counter: u32, amount: u64) {
+    add(*backend, 0, counter, amount);
 }
 
+/// Adds `amount` to a counter, which is created at its first use.
 #[inline(always)]
-fn add(backend: Addr, service: u32, counter: u32, n: u64) {
+fn add(backend: Addr, service: u32, counter: u32, amount: u64) {
     let key = FlowCounterKey {
         backend,
         service,
@@ -132,10 +140,11 @@ fn add(backend: Addr, service: u32, counter: u32, n: u64) {
         let _ = FLOW_COUNTERS.insert(&key, 0u64, u64::from(BPF_NOEXIST));
         FLOW_COUNTERS.get_ptr_mut(&key)
     });
+
     match sum {
         // SAFETY: an entry of a hash is freed after a grace period. The target has no `AtomicU64::fetch_add`.
         Some(sum) => unsafe {
-            atomic_xadd::<u64, u64, { AtomicOrdering::Relaxed }>(sum, n);
+            atomic_xadd::<u64, u64, { AtomicOrdering::Relaxed }>(sum, amount);
         },
         None => count(C_UNCOUNTED),
     }

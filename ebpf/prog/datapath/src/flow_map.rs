@@ -19,18 +19,19 @@ static LOAD_SETTINGS: LoadSettings = LoadSettings {
     former_value: [0; FLOW_MAPS.len()],
 };
 
-/// A value on its way into each map. The zeros behind it fill the further fields of another build.
+/// A staging buffer for each map's values. Another build's map may have longer values; the zeros behind the
+/// value then fill its further fields.
 #[btf_map(name = "padded_values")]
 static PADDED: PerCpuArray<[u32; MAX_FLOW_VALUE / 4], { FLOW_MAPS.len() }> = PerCpuArray::new();
 
-/// Entries of `affinity` and of `reverse`, a power of two.
+/// Returns the capacity of `affinity` and of `reverse`, a power of two.
 #[inline(always)]
 pub(crate) fn flows() -> u32 {
     // SAFETY: a static is readable. The read is volatile, because the loader sets the value.
     unsafe { (&raw const LOAD_SETTINGS.flows).read_volatile() }
 }
 
-/// `INDEX` is the map's position in [`FLOW_MAPS`]. Inlined lookups would need more stack than the hooks can spare.
+/// An LRU map, and the map that it replaces. `INDEX` is its position in [`FLOW_MAPS`].
 pub(crate) struct FlowMap<K: 'static, V: 'static, const SIZE: usize, const INDEX: usize> {
     pub(crate) current: &'static LruHashMap<K, V, SIZE>,
     /// Unused, unless the loader puts the former map in its place.
@@ -38,64 +39,74 @@ pub(crate) struct FlowMap<K: 'static, V: 'static, const SIZE: usize, const INDEX
 }
 
 impl<K, V: Copy, const SIZE: usize, const INDEX: usize> FlowMap<K, V, SIZE, INDEX> {
+    /// Looks up a flow in the current map, and then in the former one. Inlined, it would need more stack than the
+    /// hooks can spare.
     #[inline(never)]
     pub(crate) fn get(&self, key: &K) -> Option<&'static mut V> {
         let value = match self.current.get_ptr_mut(key) {
             Some(value) => value,
-            None if Self::former_value() == 0 => return None,
+            None if Self::former_value_size() == 0 => return None,
             None => self.take_over(key)?,
         };
         // SAFETY: an entry of an LRU map stays readable during the run; racing writers store nearly the same.
         Some(unsafe { &mut *value })
     }
 
-    /// `flags` are those of `bpf_map_update_elem`. Returns whether the entry was written.
+    /// Writes an entry to both maps, and returns whether the current one took it. `flags` are those of
+    /// `bpf_map_update_elem`.
     #[inline(always)]
     pub(crate) fn insert(&self, key: &K, value: &V, flags: u64) -> bool {
-        let Some(padded) = Self::padded() else { return false };
-        *padded = *value;
-        let written = self.current.insert(key, &*padded, flags).is_ok();
-        if written && Self::former_value() != 0 {
-            let _ = self.former.insert(key, &*padded, 0);
+        let Some(padded_value) = Self::padded_value() else {
+            return false;
+        };
+        *padded_value = *value;
+        let written = self.current.insert(key, &*padded_value, flags).is_ok();
+        if written && Self::former_value_size() != 0 {
+            let _ = self.former.insert(key, &*padded_value, 0);
         }
         written
     }
 
-    /// Returns whether there was an entry.
+    /// Removes an entry from both maps, and returns whether either had it.
     #[inline(never)]
     pub(crate) fn remove(&self, key: &K) -> bool {
-        let in_former = Self::former_value() != 0 && self.former.remove(key).is_ok();
+        let in_former = Self::former_value_size() != 0 && self.former.remove(key).is_ok();
         self.current.remove(key).is_ok() || in_former
     }
 
     /// Copies an entry of the former map. Fields that it lacks become zeros.
     #[inline(always)]
     fn take_over(&self, key: &K) -> Option<*mut V> {
-        let padded = Self::padded()?;
-        let (from, to) = (
-            self.former.get_ptr(key)?.cast::<u32>(),
-            (&raw mut *padded).cast::<u32>(),
-        );
+        let padded_value = Self::padded_value()?;
+        let from = self.former.get_ptr(key)?.cast::<u32>();
+        let to = (&raw mut *padded_value).cast::<u32>();
+
         for word in 0..size_of::<V>() / 4 {
             // SAFETY: both values consist of words, and the read stays within the former one.
             unsafe {
-                let there = word as u32 * 4 < Self::former_value();
-                to.add(word)
-                    .write_volatile(if there { from.add(word).read_volatile() } else { 0 });
+                let is_in_former = word as u32 * 4 < Self::former_value_size();
+                to.add(word).write_volatile(if is_in_former {
+                    from.add(word).read_volatile()
+                } else {
+                    0
+                });
             }
         }
-        let _ = self.current.insert(key, &*padded, BPF_NOEXIST.into());
+
+        let _ = self.current.insert(key, &*padded_value, BPF_NOEXIST.into());
         self.current.get_ptr_mut(key)
     }
 
+    /// Returns the size of the former map's values in bytes, or 0 if there is no former map.
     #[inline(always)]
-    fn former_value() -> u32 {
+    fn former_value_size() -> u32 {
         // SAFETY: as in `flows`.
         unsafe { (&raw const LOAD_SETTINGS.former_value[INDEX]).read_volatile() }
     }
 
+    /// Returns this map's staging buffer.
     #[inline(always)]
-    fn padded() -> Option<&'static mut V> {
+    fn padded_value() -> Option<&'static mut V> {
         const { assert!(size_of::<V>() <= MAX_FLOW_VALUE && align_of::<V>() <= 4) };
         // SAFETY: the cell belongs to this CPU and this map, and any bytes are a valid `V`.
         PADDED

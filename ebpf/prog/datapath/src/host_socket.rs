@@ -1,4 +1,6 @@
 //! Recognises connections that the host accepted before netd took their port.
+//!
+//! [`crate::balance`] leaves their packets to the host, so that publishing a port does not cut them.
 
 use aya_ebpf::helpers::generated::{bpf_sk_lookup_udp, bpf_sk_release, bpf_skc_lookup_tcp};
 use ebpf_abi::Flow;
@@ -13,17 +15,22 @@ const TUPLE_V6: u32 = 36;
 /// `BPF_TCP_ESTABLISHED`, also the state of a connected UDP socket.
 const CONNECTED: u32 = 1;
 
-/// Whether the host has a socket for this flow. A TCP listener counts, because Docker forwards by DNAT beside one.
+/// Whether the host has a socket for this flow. A UDP socket counts only if it is connected. A TCP listener
+/// counts too, because Docker holds one on each port that it forwards by DNAT.
 #[inline(never)]
-pub(crate) fn exists<const PROTO: u32>(skb: Skb, f: &Flow, v6: bool) -> bool {
-    let (s, d) = (&f.saddr.w, &f.daddr.w);
-    let ports = u32::from(f.sport) | u32::from(f.dport) << 16;
+pub(crate) fn exists<const PROTO: u32>(skb: Skb, flow: &Flow, v6: bool) -> bool {
+    let src = &flow.saddr.w;
+    let dst = &flow.daddr.w;
+    let ports = u32::from(flow.sport) | u32::from(flow.dport) << 16;
     // One buffer for both forms: the verifier of Linux 6.1 cannot tell which size goes with which buffer.
-    let mut tuple = [s[0], s[1], s[2], s[3], d[0], d[1], d[2], d[3], ports];
+    let mut tuple = [src[0], src[1], src[2], src[3], dst[0], dst[1], dst[2], dst[3], ports];
     if !v6 {
-        (tuple[0], tuple[1], tuple[2]) = (s[3], d[3], ports);
+        tuple[0] = src[3];
+        tuple[1] = dst[3];
+        tuple[2] = ports;
     }
     let size = if v6 { TUPLE_V6 } else { TUPLE_V4 };
+
     // SAFETY: the helper only reads `size` bytes of the tuple.
     let socket = unsafe {
         match PROTO {
@@ -34,9 +41,10 @@ pub(crate) fn exists<const PROTO: u32>(skb: Skb, f: &Flow, v6: bool) -> bool {
     if socket.is_null() {
         return false;
     }
+
     // SAFETY: the socket is readable until its release.
-    let counts = PROTO != UDP || unsafe { (*socket).state } == CONNECTED;
+    let owns_flow = PROTO != UDP || unsafe { (*socket).state } == CONNECTED;
     // SAFETY: the lookup took this reference.
     unsafe { bpf_sk_release(socket.cast()) };
-    counts
+    owns_flow
 }

@@ -1,4 +1,7 @@
 //! Turns a packet into an ICMP error (RFC 792, RFC 4443) or an echo reply for its sender.
+//!
+//! A tc program cannot allocate a packet, so the answer overwrites the packet that caused it. An `i32` result
+//! is the tc verdict that sends the answer, or drops the packet if none could be built.
 
 use aya_ebpf::{
     bindings::bpf_adj_room_mode::BPF_ADJ_ROOM_MAC,
@@ -14,11 +17,12 @@ use crate::{
     nat::fold16,
     parse::{ICMP, ICMPV6, Packet},
     skb::{ETH, SHOT, Skb},
+    wire,
 };
 
 /// Type and code, IPv4 in the high half and IPv6 in the low one.
-const PORT: u32 = 0x0303_0104;
-const HOST: u32 = 0x0301_0103;
+const PORT_UNREACHABLE: u32 = 0x0303_0104;
+const HOST_UNREACHABLE: u32 = 0x0301_0103;
 const TOO_BIG: u32 = 0x0304_0200;
 
 /// Bytes cut from the front of an answer. A packet from a local socket has a pending checksum at an offset that is
@@ -27,10 +31,10 @@ const TOO_BIG: u32 = 0x0304_0200;
 const CUT: u32 = 512;
 const TTL: u32 = 64;
 
-/// "Fragmentation needed" or "packet too big".
+/// Answers with "fragmentation needed" or "packet too big".
 #[inline(always)]
-pub(crate) fn too_big(skb: Skb, p: &Packet, mtu: u32) -> i32 {
-    say(skb, p, TOO_BIG, mtu.to_be())
+pub(crate) fn too_big(skb: Skb, packet: &Packet, mtu: u32) -> i32 {
+    send_error(skb, packet, TOO_BIG, mtu.to_be())
 }
 
 /// Like [`too_big`], but the caller sends the error.
@@ -39,25 +43,25 @@ pub(crate) fn make_too_big(skb: Skb, v6: bool, mtu: u32) -> bool {
     make_error(skb, v6, TOO_BIG, mtu.to_be())
 }
 
-/// "Port unreachable": what a TCP or UDP socket reports as "connection refused".
+/// Answers with "port unreachable", which a TCP or UDP socket reports as "connection refused".
 #[inline(always)]
-pub(crate) fn refuse(skb: Skb, p: &Packet) -> i32 {
+pub(crate) fn refuse(skb: Skb, packet: &Packet) -> i32 {
     count(C_REFUSED);
-    say(skb, p, PORT, 0)
+    send_error(skb, packet, PORT_UNREACHABLE, 0)
 }
 
-/// "Host unreachable".
+/// Answers with "host unreachable".
 #[inline(always)]
-pub(crate) fn unreachable(skb: Skb, p: &Packet) -> i32 {
-    say(skb, p, HOST, 0)
+pub(crate) fn unreachable(skb: Skb, packet: &Packet) -> i32 {
+    send_error(skb, packet, HOST_UNREACHABLE, 0)
 }
 
 #[inline(always)]
-fn say(skb: Skb, p: &Packet, kind: u32, rest: u32) -> i32 {
-    if p.later || !make_error(skb, p.v6, kind, rest) {
+fn send_error(skb: Skb, packet: &Packet, type_and_code: u32, rest_of_header: u32) -> i32 {
+    if packet.is_later_fragment || !make_error(skb, packet.v6, type_and_code, rest_of_header) {
         return SHOT;
     }
-    skb.turn_back()
+    skb.return_to_sender()
 }
 
 /// One's complement sum of words, folded.
@@ -75,31 +79,54 @@ fn sum<T>(words: &T, seed: u32) -> u32 {
     }
 }
 
-/// Replaces the packet with an error that quotes it, from its receiver to its sender.
+/// Replaces the packet with an error that quotes it, from its receiver to its sender. Returns false on
+/// failure.
 #[inline(never)]
-fn make_error(skb: Skb, v6: bool, kind: u32, rest: u32) -> bool {
-    let Some(s) = scratch() else { return false };
-    let e = &mut s.error;
-    let longest = size_of_val(&e.quote) as u32;
+fn make_error(skb: Skb, v6: bool, type_and_code: u32, rest_of_header: u32) -> bool {
+    let Some(scratch) = scratch() else { return false };
+    let error = &mut scratch.error;
+    let max_quoted_len = size_of_val(&error.quote) as u32;
     // Opaque and masked, so that the verifier of Linux 6.1 learns the range.
-    let quoted = (core::hint::black_box((skb.len() - ETH as u32).min(longest) - 1) & (longest - 1)) + 1;
+    let quoted_len =
+        (core::hint::black_box((skb.len() - ETH as u32).min(max_quoted_len) - 1) & (max_quoted_len - 1)) + 1;
     // The checksum covers the whole buffer.
-    e.quote = [0; 32];
-    // SAFETY: the buffer is writable for `longest` bytes.
-    if unsafe { bpf_skb_load_bytes(skb.raw().cast(), ETH as u32, e.quote.as_mut_ptr().cast(), quoted) } != 0 {
+    error.quote = [0; 32];
+    // SAFETY: the buffer is writable for `max_quoted_len` bytes.
+    if unsafe {
+        bpf_skb_load_bytes(
+            skb.raw().cast(),
+            ETH as u32,
+            error.quote.as_mut_ptr().cast(),
+            quoted_len,
+        )
+    } != 0
+    {
         return false;
     }
-    e.icmp = [(if v6 { kind << 16 } else { kind & 0xffff_0000 }).to_be(), rest];
+
+    error.icmp = [
+        (if v6 {
+            type_and_code << 16
+        } else {
+            type_and_code & 0xffff_0000
+        })
+        .to_be(),
+        rest_of_header,
+    ];
     if v6 {
-        finish_ipv6(e, 8 + quoted);
+        finish_ipv6(error, wire::ICMP_LEN + quoted_len);
     } else {
-        finish_ipv4(e, 8 + quoted);
+        finish_ipv4(error, wire::ICMP_LEN + quoted_len);
     }
-    let start = (&raw const *e).cast::<u8>();
+
+    let start = (&raw const *error).cast::<u8>();
     let (start, len) = if v6 {
-        (start, 48 + quoted)
+        (start, wire::IPV6_LEN + wire::ICMP_LEN + quoted_len)
     } else {
-        (start.wrapping_add(20), 28 + quoted)
+        (
+            start.wrapping_add((wire::IPV6_LEN - wire::IPV4_LEN) as usize),
+            wire::IPV4_LEN + wire::ICMP_LEN + quoted_len,
+        )
     };
     swap_macs(skb) && resize(skb, ETH as u32 + len) && skb.store_from(ETH as u32, start, len)
 }
@@ -112,24 +139,31 @@ fn checksum_word(sum: u32) -> u32 {
 
 /// Writes the IP header and the checksums of a message of `len` bytes.
 #[inline(always)]
-fn finish_ipv4(e: &mut IcmpError, len: u32) {
-    let (first, third) = ((0x4500_0000 | (20 + len)).to_be(), (TTL << 24 | ICMP << 16).to_be());
-    e.ip = [0, 0, 0, 0, 0, first, 0, third, e.quote[4], e.quote[3]];
-    e.ip[7] |= checksum_word(sum(&e.ip, 0));
+fn finish_ipv4(error: &mut IcmpError, len: u32) {
+    let first = (wire::IPV4_VERSION_IHL | (wire::IPV4_LEN + len)).to_be();
+    let third = (TTL << 24 | ICMP << 16).to_be();
+    // The header takes the last five words. Its addresses are the quoted ones, swapped.
+    error.ip = [0, 0, 0, 0, 0, first, 0, third, error.quote[4], error.quote[3]];
+    error.ip[7] |= checksum_word(sum(&error.ip, 0));
     // The finished IP header sums to zero.
-    e.icmp[0] |= checksum_word(sum(e, 0));
+    error.icmp[0] |= checksum_word(sum(error, 0));
 }
 
+/// Like [`finish_ipv4`], for IPv6.
 #[inline(always)]
-fn finish_ipv6(e: &mut IcmpError, len: u32) {
+fn finish_ipv6(error: &mut IcmpError, len: u32) {
+    // Swap the quoted source (words 2 to 5) and destination (words 6 to 9).
     for i in 0..4 {
-        e.ip[2 + i] = e.quote[6 + i];
-        e.ip[6 + i] = e.quote[2 + i];
+        error.ip[2 + i] = error.quote[6 + i];
+        error.ip[6 + i] = error.quote[2 + i];
     }
+
     // The pseudo header (RFC 8200 8.1) is the IPv6 header with the length and the protocol alone in its first words.
-    (e.ip[0], e.ip[1]) = (len.to_be(), ICMPV6.to_be());
-    e.icmp[0] |= checksum_word(sum(e, 0));
-    (e.ip[0], e.ip[1]) = (0x6000_0000_u32.to_be(), (len << 16 | ICMPV6 << 8 | TTL).to_be());
+    error.ip[0] = len.to_be();
+    error.ip[1] = ICMPV6.to_be();
+    error.icmp[0] |= checksum_word(sum(error, 0));
+    error.ip[0] = wire::IPV6_VERSION.to_be();
+    error.ip[1] = (len << 16 | ICMPV6 << 8 | TTL).to_be();
 }
 
 #[inline(always)]
@@ -154,31 +188,46 @@ fn resize(skb: Skb, len: u32) -> bool {
 
 /// Answers an echo request in place. Swapping the ends changes no checksum.
 #[inline(never)]
-pub(crate) fn echo(skb: Skb, p: &Packet) -> i32 {
+pub(crate) fn echo(skb: Skb, packet: &Packet) -> i32 {
     if !swap_macs(skb) {
         return SHOT;
     }
-    let (ends, old, new) = if p.v6 { (22, 128_u16, 129_u16) } else { (26, 8, 0) };
-    let stored = if p.v6 {
-        let swapped = [p.flow.daddr, p.flow.saddr];
-        skb.store(ends, &swapped)
+
+    let (addrs_offset, request_type, reply_type) = if packet.v6 {
+        (
+            wire::ETH_LEN + wire::IPV6_SOURCE_OFFSET,
+            wire::ICMPV6_ECHO_REQUEST as u16,
+            wire::ICMPV6_ECHO_REPLY as u16,
+        )
     } else {
-        let swapped = [p.flow.daddr.w[3], p.flow.saddr.w[3]];
-        skb.store(ends, &swapped)
+        (
+            wire::ETH_LEN + wire::IPV4_SOURCE_OFFSET,
+            wire::ICMP_ECHO_REQUEST as u16,
+            wire::ICMP_ECHO_REPLY as u16,
+        )
     };
+    let stored = if packet.v6 {
+        let swapped = [packet.flow.daddr, packet.flow.saddr];
+        skb.store(addrs_offset, &swapped)
+    } else {
+        let swapped = [packet.flow.daddr.w[3], packet.flow.saddr.w[3]];
+        skb.store(addrs_offset, &swapped)
+    };
+
     // SAFETY: helper call.
-    let check = unsafe {
+    let checksum_result = unsafe {
         bpf_l4_csum_replace(
             skb.raw(),
-            p.l4 + 2,
-            u64::from((old << 8).to_be()),
-            u64::from((new << 8).to_be()),
+            packet.l4 + wire::ICMP_CHECKSUM_OFFSET,
+            u64::from((request_type << 8).to_be()),
+            u64::from((reply_type << 8).to_be()),
             2,
         )
     };
-    if !stored || check != 0 || !skb.store(p.l4, &(new as u8)) {
+    if !stored || checksum_result != 0 || !skb.store(packet.l4, &(reply_type as u8)) {
         return SHOT;
     }
+
     count(C_VIP_PING);
-    skb.turn_back()
+    skb.return_to_sender()
 }

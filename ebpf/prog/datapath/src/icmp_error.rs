@@ -1,4 +1,8 @@
 //! Forwards ICMP errors about translated flows to the backend or to the client.
+//!
+//! An error quotes the packet that caused it, and its receiver finds the socket by that quote. So NAT must
+//! rewrite the quote as well as the error's own addresses, or path MTU discovery would fail. The steps pass
+//! their results in the per-CPU [`Scratch`]. An `i32` result is a tc verdict.
 
 use ebpf_abi::{
     Backend, C_ICMP_TRANSLATED, C_OVERLAY_RETURN, D_CHECKSUM, D_NO_ROUTE, Flow, NodeCfg, RevVal, options::MASQUERADE,
@@ -6,92 +10,97 @@ use ebpf_abi::{
 
 use crate::{
     balance,
-    counters::{count, drop},
+    counters::{count, drop_packet},
     deliver, icmp_quote,
     maps::{FORWARD, REVERSE, Scratch, scratch},
-    parse::{Packet, TCP, of_family, same},
+    parse::{Packet, TCP, addr_of_family, same_addr},
     skb::{LO, NEXT, Skb},
     tunnel_send,
 };
 
-/// The other direction of a flow.
+/// Writes the opposite direction of `flow` to `into`.
 #[inline(always)]
-fn turn(f: &Flow, into: &mut Flow) {
-    (into.saddr, into.daddr) = (f.daddr, f.saddr);
-    (into.sport, into.dport) = (f.dport, f.sport);
-    into.net_proto = f.net_proto;
+fn reverse_flow(flow: &Flow, into: &mut Flow) {
+    (into.saddr, into.daddr) = (flow.daddr, flow.saddr);
+    (into.sport, into.dport) = (flow.dport, flow.sport);
+    into.net_proto = flow.net_proto;
 }
 
 /// Forwards an error about a service's reply to the flow's backend. Returns [`NEXT`] if it is not about a service. The
 /// helpers share data through the scratch map, because the whole call chain has 512 bytes of stack.
 #[inline(always)]
-pub(crate) fn to_service(skb: Skb, cfg: &NodeCfg, p: &Packet, vni: u32) -> i32 {
-    let Some(b) = backend_of(skb, p, vni) else {
+pub(crate) fn to_service(skb: Skb, cfg: &NodeCfg, packet: &Packet, vni: u32) -> i32 {
+    let Some(backend) = backend_of(skb, packet, vni) else {
         return NEXT;
     };
-    match aim(p, b) {
-        LATE => count(C_ICMP_TRANSLATED),
-        NOW => {
-            let verdict = to_endpoint(skb, cfg, p);
+    match set_recipient(packet, backend) {
+        TRANSLATE_REMOTELY => count(C_ICMP_TRANSLATED),
+        TRANSLATE_HERE => {
+            let verdict = to_endpoint(skb, cfg, packet);
             if verdict != TRANSLATED {
                 return verdict;
             }
         }
-        _ => return drop(D_NO_ROUTE),
+        _ => return drop_packet(D_NO_ROUTE),
     }
-    let Some(s) = scratch() else { return NEXT };
-    tunnel_send::to_node(skb, cfg, s.vtep, s.to.vni, &s.to.mac)
+
+    let Some(scratch) = scratch() else { return NEXT };
+    tunnel_send::to_node(skb, cfg, scratch.vtep, scratch.recipient.vni, &scratch.recipient.mac)
 }
 
 /// Reads the error and finds the backend of its flow.
 #[inline(never)]
-fn backend_of(skb: Skb, p: &Packet, vni: u32) -> Option<&'static Backend> {
-    let s = scratch()?;
-    if !icmp_quote::read(skb, p, vni, s) || !same(&s.quoted.saddr, &p.flow.daddr) {
+fn backend_of(skb: Skb, packet: &Packet, vni: u32) -> Option<&'static Backend> {
+    let scratch = scratch()?;
+    if !icmp_quote::read(skb, packet, vni, scratch) || !same_addr(&scratch.quoted.saddr, &packet.flow.daddr) {
         return None;
     }
-    turn(&s.quoted, &mut s.arrived.flow);
-    s.arrived.vtep = 0;
-    let f = &s.arrived.flow;
-    let svc = match balance::service(f, vni) {
-        Some(svc) => svc,
-        None if vni != 0 => balance::wildcard(f, vni)?,
+    reverse_flow(&scratch.quoted, &mut scratch.arrived.flow);
+    scratch.arrived.vtep = 0;
+
+    let flow = &scratch.arrived.flow;
+    let service = match balance::find_service(flow, vni) {
+        Some(service) => service,
+        None if vni != 0 => balance::find_vip_wildcard(flow, vni)?,
         None => return None,
     };
-    let b = match balance::known(f, p.v6) {
-        Some(b) => b,
-        None => balance::choose(f, p.v6, f.net_proto & 0xff == TCP, svc)?,
+    let backend = match balance::recorded_backend(flow, packet.v6) {
+        Some(backend) => backend,
+        None => balance::predict_backend(flow, packet.v6, flow.proto() == TCP, service)?,
     };
-    s.to.port = balance::port_at(svc, f, b, p.v6);
-    Some(b)
+    scratch.recipient.port = balance::target_port(service, flow, backend, packet.v6);
+    Some(backend)
 }
 
-/// Results of [`aim`]: the backend's node translates (`LATE`), this node does (`NOW`), or the node is unknown
-/// (`NOWHERE`).
-const LATE: u32 = 0;
-const NOW: u32 = 1;
-const NOWHERE: u32 = 2;
+/// Results of [`set_recipient`]: the backend's node translates the error, this node does, or the backend's node is
+/// unknown.
+const TRANSLATE_REMOTELY: u32 = 0;
+const TRANSLATE_HERE: u32 = 1;
+const NO_ROUTE: u32 = 2;
 
-/// Records `b` as the recipient of the error.
+/// Records `backend` as the recipient of the error.
 #[inline(never)]
-fn aim(p: &Packet, b: &Backend) -> u32 {
-    let Some(s) = scratch() else { return NOWHERE };
-    s.vtep = b.vtep;
-    s.to.addr = of_family(p.v6, b.addr4, &b.addr6);
-    (s.to.vni, s.to.mac) = (b.vni, b.mac);
-    if b.vtep == 0 {
-        s.to.ifindex = b.ifindex;
-        return NOW;
+fn set_recipient(packet: &Packet, backend: &Backend) -> u32 {
+    let Some(scratch) = scratch() else { return NO_ROUTE };
+    scratch.vtep = backend.vtep;
+    scratch.recipient.addr = addr_of_family(packet.v6, backend.addr4, &backend.addr6);
+    scratch.recipient.vni = backend.vni;
+    scratch.recipient.mac = backend.mac;
+
+    if backend.vtep == 0 {
+        scratch.recipient.ifindex = backend.ifindex;
+        return TRANSLATE_HERE;
     }
-    s.to.ifindex = 0;
-    if !balance::is_early(b) {
-        return LATE;
+
+    scratch.recipient.ifindex = 0;
+    if !balance::is_early(backend) {
+        return TRANSLATE_REMOTELY;
     }
-    match balance::node_of(b, p.v6) {
-        Some(r) => s.to.mac = r.mac,
-        None => return NOWHERE,
+    match balance::route_to_node(backend, packet.v6) {
+        Some(route) => scratch.recipient.mac = route.mac,
+        None => return NO_ROUTE,
     }
-    NOW
+    TRANSLATE_HERE
 }
 
 /// Result of [`to_endpoint`] for a remote backend: the packet is translated, and the caller must send it.
@@ -100,88 +109,106 @@ const TRANSLATED: i32 = -2;
 /// Forwards an error about a flow that this node translated to its backend. The scratch must hold the recipient, the
 /// quoted flow and the untranslated flow. Returns [`NEXT`] for an unknown flow.
 #[inline(never)]
-pub(crate) fn to_endpoint(skb: Skb, cfg: &NodeCfg, p: &Packet) -> i32 {
-    let Some(s) = scratch() else { return NEXT };
-    s.back = s.quoted;
-    s.back.saddr = s.to.addr;
-    s.back.net_proto = s.to.vni << 8 | s.quoted.net_proto & 0xff;
-    if s.to.port != 0 {
-        s.back.sport = s.to.port;
+pub(crate) fn to_endpoint(skb: Skb, cfg: &NodeCfg, packet: &Packet) -> i32 {
+    let Some(scratch) = scratch() else { return NEXT };
+
+    // Reconstruct the quoted reply as the backend sent it. That is its key in `reverse`.
+    scratch.reply_flow = scratch.quoted;
+    scratch.reply_flow.saddr = scratch.recipient.addr;
+    scratch.reply_flow.net_proto = ebpf_abi::net_proto(scratch.recipient.vni, scratch.quoted.proto());
+    if scratch.recipient.port != 0 {
+        scratch.reply_flow.sport = scratch.recipient.port;
     }
-    if let Some(f) = FORWARD.get(&s.arrived) {
-        s.back.dport = f.sport;
-        if f.pad & MASQUERADE != 0 {
-            s.back.daddr = s.quoted.saddr;
+    if let Some(port_rewrite) = FORWARD.get(&scratch.arrived) {
+        scratch.reply_flow.dport = port_rewrite.sport;
+        if port_rewrite.pad & MASQUERADE != 0 {
+            scratch.reply_flow.daddr = scratch.quoted.saddr;
         }
     }
-    let Some(v) = REVERSE.get(&s.back) else { return NEXT };
-    if !same(&v.oaddr, &s.quoted.saddr) || v.oport != s.quoted.sport || v.cport != s.quoted.dport {
+
+    let Some(reverse) = REVERSE.get(&scratch.reply_flow) else {
+        return NEXT;
+    };
+    if !same_addr(&reverse.oaddr, &scratch.quoted.saddr)
+        || reverse.oport != scratch.quoted.sport
+        || reverse.cport != scratch.quoted.dport
+    {
         return NEXT;
     }
-    s.outer.saddr = p.flow.saddr;
-    s.outer.daddr = s.to.addr;
-    if !icmp_quote::rewrite(skb, p, s, &s.back) {
-        return drop(D_CHECKSUM);
+
+    scratch.outer.saddr = packet.flow.saddr;
+    scratch.outer.daddr = scratch.recipient.addr;
+    if !icmp_quote::rewrite(skb, packet, scratch, &scratch.reply_flow) {
+        return drop_packet(D_CHECKSUM);
     }
     count(C_ICMP_TRANSLATED);
-    if s.to.ifindex == 0 {
+
+    if scratch.recipient.ifindex == 0 {
         return TRANSLATED;
     }
     if skb.ifindex() == LO {
         skb.forget_route();
     }
-    deliver::plain(skb, cfg, s.to.ifindex, &s.to.mac)
+    deliver::to_endpoint(skb, cfg, scratch.recipient.ifindex, &scratch.recipient.mac)
 }
 
-/// Reads the flow that a tunnelled error quotes into `s`, in the client's direction.
+/// Reads the flow that a tunnelled error quotes into `scratch`, in the client's direction. Returns false if the
+/// packet is no error that can be translated.
 #[inline(never)]
-pub(crate) fn read_late(skb: Skb, p: &Packet, vtep: u32, s: &mut Scratch) -> bool {
-    if !icmp_quote::read(skb, p, p.flow.net_proto >> 8, s) {
+pub(crate) fn read_error_from_tunnel(skb: Skb, packet: &Packet, vtep: u32, scratch: &mut Scratch) -> bool {
+    if !icmp_quote::read(skb, packet, packet.flow.vni(), scratch) {
         return false;
     }
-    turn(&s.quoted, &mut s.arrived.flow);
-    s.arrived.vtep = vtep;
+    reverse_flow(&scratch.quoted, &mut scratch.arrived.flow);
+    scratch.arrived.vtep = vtep;
     true
 }
 
 /// Rewrites a backend's error so that it comes from the service. Returns the reverse entry, or `None` if the flow is
 /// not translated.
 #[inline(never)]
-pub(crate) fn from_backend(skb: Skb, p: &Packet) -> Option<&'static RevVal> {
-    let s = scratch()?;
-    if !icmp_quote::read(skb, p, p.flow.net_proto >> 8, s) {
+pub(crate) fn from_backend(skb: Skb, packet: &Packet) -> Option<&'static RevVal> {
+    let scratch = scratch()?;
+    if !icmp_quote::read(skb, packet, packet.flow.vni(), scratch) {
         return None;
     }
-    turn(&s.quoted, &mut s.back);
-    s.way = *REVERSE.get(&s.back)?;
-    if !same(&p.flow.saddr, &s.back.saddr) || !same(&p.flow.daddr, &s.back.daddr) {
+
+    reverse_flow(&scratch.quoted, &mut scratch.reply_flow);
+    scratch.reverse = *REVERSE.get(&scratch.reply_flow)?;
+    if !same_addr(&packet.flow.saddr, &scratch.reply_flow.saddr)
+        || !same_addr(&packet.flow.daddr, &scratch.reply_flow.daddr)
+    {
         return None;
     }
-    let v = &s.way;
-    s.inner = Flow {
-        saddr: v.caddr,
-        daddr: v.oaddr,
-        sport: v.cport,
-        dport: v.oport,
+
+    let reverse = &scratch.reverse;
+    scratch.inner = Flow {
+        saddr: reverse.caddr,
+        daddr: reverse.oaddr,
+        sport: reverse.cport,
+        dport: reverse.oport,
         net_proto: 0,
     };
-    turn(&s.inner, &mut s.outer);
-    if !icmp_quote::rewrite(skb, p, s, &s.inner) {
+    reverse_flow(&scratch.inner, &mut scratch.outer);
+    if !icmp_quote::rewrite(skb, packet, scratch, &scratch.inner) {
         return None;
     }
     count(C_ICMP_TRANSLATED);
-    Some(&s.way)
+    Some(&scratch.reverse)
 }
 
 /// Whether an error from the tunnel comes back from a published port: it quotes what a client sent there.
 #[inline(never)]
-pub(crate) fn is_return(skb: Skb, p: &Packet) -> bool {
-    let Some(s) = scratch() else { return false };
-    if !icmp_quote::read(skb, p, 0, s) || !same(&s.quoted.daddr, &p.flow.saddr) || !same(&s.quoted.saddr, &p.flow.daddr)
+pub(crate) fn is_from_published_port(skb: Skb, packet: &Packet) -> bool {
+    let Some(scratch) = scratch() else { return false };
+    if !icmp_quote::read(skb, packet, 0, scratch)
+        || !same_addr(&scratch.quoted.daddr, &packet.flow.saddr)
+        || !same_addr(&scratch.quoted.saddr, &packet.flow.daddr)
     {
         return false;
     }
-    let found = balance::service(&s.quoted, 0).is_some();
+
+    let found = balance::find_service(&scratch.quoted, 0).is_some();
     if found {
         count(C_OVERLAY_RETURN);
     }

@@ -14,22 +14,23 @@ use ebpf_abi::{
 };
 
 use crate::{
-    balance::{published_source, service},
+    balance::{find_service, has_published_source},
     icmp_quote,
-    maps::{ON_DEMAND, scratch},
+    maps::{NO_PREALLOC, scratch},
     parse::{Packet, Parsed, parse_at},
     skb::{ETH, Skb},
+    wire,
 };
 
 #[btf_map(name = "l3_devices")]
-static L3_DEVICES: HashMap<u32, u32, { MAX_L3_DEVICES as usize }, ON_DEMAND> = HashMap::new();
+static L3_DEVICES: HashMap<u32, u32, { MAX_L3_DEVICES as usize }, NO_PREALLOC> = HashMap::new();
 
 /// Bits of a VLAN tag that hold the id (IEEE 802.1Q 9.6).
 const VLAN_ID: u32 = 0xfff;
 
-/// Returns false if the packet must go on to the host as it is.
+/// Makes the packet an untagged Ethernet frame. Returns false if it must go on to the host as it is.
 #[inline(always)]
-pub(crate) fn make_plain(skb: Skb, cfg: &NodeCfg) -> bool {
+pub(crate) fn normalize_frame(skb: Skb, cfg: &NodeCfg) -> bool {
     if skb.vlan_present() != 0 {
         // A VLAN's packets come again on the VLAN's own device, untagged.
         return skb.vlan_tci() & VLAN_ID == 0 && is_published(skb, ETH) && pop_tag(skb);
@@ -43,10 +44,11 @@ pub(crate) fn make_plain(skb: Skb, cfg: &NodeCfg) -> bool {
 /// Whether the IP packet at offset `l3` is for a published port, or is an error about a reply from one.
 #[inline(never)]
 fn is_published(skb: Skb, l3: usize) -> bool {
-    let mut p = Packet::default();
-    match parse_at(skb, l3, 0, &mut p) {
-        Parsed::Ports => service(&p.flow, 0).is_some(),
-        Parsed::Icmp => scratch().is_some_and(|s| icmp_quote::read(skb, &p, 0, s) && published_source(&s.quoted)),
+    let mut packet = Packet::default();
+    match parse_at(skb, l3, 0, &mut packet) {
+        Parsed::Ports => find_service(&packet.flow, 0).is_some(),
+        Parsed::Icmp => scratch()
+            .is_some_and(|scratch| icmp_quote::read(skb, &packet, 0, scratch) && has_published_source(&scratch.quoted)),
         _ => false,
     }
 }
@@ -57,10 +59,11 @@ fn pop_tag(skb: Skb) -> bool {
     unsafe { bpf_skb_vlan_pop(skb.raw()) == 0 }
 }
 
-/// Both MACs are zeros. The kernel removes the header when it redirects a packet to such a device.
+/// Prepends an Ethernet header with zero MACs, and returns whether that worked. The kernel removes the header
+/// again when it redirects a packet to a device that has none.
 #[inline(always)]
 fn push_ethernet(skb: Skb) -> bool {
     // SAFETY: plain helper call.
     let pushed = unsafe { bpf_skb_change_head(skb.raw(), ETH as u32, 0) == 0 };
-    pushed && skb.store(12, &(skb.protocol() as u16))
+    pushed && skb.store(wire::ETHERTYPE_OFFSET as u32, &(skb.protocol() as u16))
 }

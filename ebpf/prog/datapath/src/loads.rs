@@ -1,5 +1,8 @@
-//! The load of each backend by port, for `lc` and `wlc`. netd recounts it, because the kernel evicts flows without
-//! notice.
+//! Tracks each backend's load by port, for the least-connection schedulers `lc` and `wlc`.
+//!
+//! A load is the weighted number of flows. [`crate::affinity`] adjusts it whenever a flow changes its state.
+//! netd recounts it periodically, because the kernel evicts flows without notice. A *cell* is a backend's
+//! index in the array `backends`.
 
 use core::intrinsics::{AtomicOrdering, atomic_xadd};
 
@@ -11,24 +14,25 @@ use ebpf_abi::{
     size,
 };
 
-use crate::maps::ON_DEMAND;
+use crate::maps::NO_PREALLOC;
 
 #[btf_map(name = "port_loads")]
-static LOADS: HashMap<LoadKey, u64, { size::BACKENDS as usize }, ON_DEMAND> = HashMap::new();
+static LOADS: HashMap<LoadKey, u64, { size::BACKENDS as usize }, NO_PREALLOC> = HashMap::new();
 
 /// The bits of a flow's state that say whether, and where, it counts in the loads.
 #[inline(always)]
-pub(crate) fn counted_as(svc: &SvcVal) -> u32 {
-    match (svc.flags & SVC_LEAST_LOADED, svc.tport) {
+pub(crate) fn counted_as(service: &SvcVal) -> u32 {
+    match (service.flags & SVC_LEAST_LOADED, service.tport) {
         (0, _) => 0,
+        // Without a target port, the service's entry covers many ports, which share one load.
         (_, 0) => COUNTED | ANY_PORT,
         _ => COUNTED,
     }
 }
 
-/// The backend's load from flows like this one.
+/// Returns the backend's load on the port, protocol and address family of `flow`.
 #[inline(always)]
-pub(crate) fn of(cell: u32, flow: &Flow, state: u32) -> u64 {
+pub(crate) fn backend_load(cell: u32, flow: &Flow, state: u32) -> u64 {
     // SAFETY: an entry of a hash is freed after a grace period.
     let sum = LOADS
         .get_ptr(LoadKey::new(cell, flow, state))
@@ -39,16 +43,18 @@ pub(crate) fn of(cell: u32, flow: &Flow, state: u32) -> u64 {
 
 /// Accounts for a flow that changes its state. State 0 stands for no flow.
 #[inline(always)]
-pub(crate) fn change(cell: u32, flow: &Flow, from: u32, to: u32) {
-    if (from | to) & COUNTED != 0 && from != to {
-        add(cell, flow, from, to);
+pub(crate) fn change(cell: u32, flow: &Flow, old_state: u32, new_state: u32) {
+    if (old_state | new_state) & COUNTED != 0 && old_state != new_state {
+        apply_change(cell, flow, old_state, new_state);
     }
 }
 
 #[inline(never)]
-fn add(cell: u32, flow: &Flow, from: u32, to: u32) {
-    let (key, proto) = (LoadKey::new(cell, flow, from | to), flow.net_proto & 0xff);
-    let difference = load(proto, to).wrapping_sub(load(proto, from));
+fn apply_change(cell: u32, flow: &Flow, old_state: u32, new_state: u32) {
+    let key = LoadKey::new(cell, flow, old_state | new_state);
+    let proto = flow.proto();
+    let difference = load(proto, new_state).wrapping_sub(load(proto, old_state));
+
     let sum = LOADS.get_ptr_mut(&key).or_else(|| {
         // Another CPU may insert it first.
         let _ = LOADS.insert(&key, 0u64, BPF_NOEXIST.into());

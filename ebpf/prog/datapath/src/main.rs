@@ -7,10 +7,31 @@
 //! | `from_overlay` | ingress of the external VXLAN device | [`hooks::overlay`] |
 //! | `from_ep` | ingress of the host side veth of each endpoint | [`hooks::endpoint`] |
 //!
-//! Rules: what runs per packet is `#[inline(always)]`; what runs rarely (ICMP, new flows, neighbours) is
-//! `#[inline(never)]`, takes at most five arguments and keeps the 512 octets of stack free for the walk. Every packet
-//! pointer is taken again after a helper that may move the packet. Values of a hash map are copied before a helper
-//! that can sleep in the map (an LRU entry can be given to another flow under us).
+//! # Terms
+//!
+//! - An *endpoint* is the interface of a task (a container or process) on an overlay network, which a VNI names.
+//! - A *service* has a virtual IP (VIP) and published ports. Its *backends* are the endpoints that serve it.
+//! - A *member* is a node of the cluster, and its *vtep* is its tunnel address.
+//!
+//! # Modules
+//!
+//! | job | start at |
+//! |---|---|
+//! | reading packets | [`skb`], [`parse`] |
+//! | choosing a backend | [`balance`], [`affinity`], [`schedule`] |
+//! | translation and delivery | [`deliver`], [`nat`], [`reverse_nat`], [`fib`] |
+//! | VXLAN | [`tunnel_send`], [`direct_tunnel`], [`member_check`] |
+//! | ICMP and ARP | [`icmp_answer`], [`icmp_error`], [`neighbour`] |
+//! | defence against floods | [`probation`], [`budget`] |
+//!
+//! # Rules
+//!
+//! - Code that runs for each packet is `#[inline(always)]`.
+//! - Code that runs rarely (ICMP, new flows, neighbours) is `#[inline(never)]`, which keeps the 512 bytes of stack
+//!   free for the common path. Such a function takes at most five arguments.
+//! - Every packet pointer is taken again after a helper that may move the packet.
+//! - Values of a hash map are copied before a helper that can sleep in the map, because an LRU entry can be given
+//!   to another flow meanwhile.
 #![no_std]
 #![no_main]
 #![feature(core_intrinsics)]
@@ -53,6 +74,7 @@ mod skb;
 mod sticky;
 mod tunnel_key;
 mod tunnel_send;
+mod wire;
 
 use aya_ebpf::{macros::classifier, programs::TcContext};
 

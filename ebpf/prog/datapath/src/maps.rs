@@ -1,4 +1,7 @@
-//! The maps. Names, keys and values are the contract with user space (`ebpf_abi`); the sizes are defaults.
+//! Declares the BPF maps that several modules share, and the per-CPU working memory.
+//!
+//! Names, keys and values are the contract with user space: `ebpf_abi` documents the layouts, and
+//! docs/design/ebpf-maps.md the contents. The sizes here are defaults, which the loader may replace.
 
 use aya_ebpf::{
     bindings::{BPF_F_MMAPABLE, BPF_F_NO_PREALLOC},
@@ -13,39 +16,46 @@ use ebpf_abi::{
 
 use crate::flow_map::flow_map;
 
-pub(crate) const ON_DEMAND: usize = BPF_F_NO_PREALLOC as usize;
+pub(crate) const NO_PREALLOC: usize = BPF_F_NO_PREALLOC as usize;
 const MMAP: usize = BPF_F_MMAPABLE as usize;
 
 #[btf_map(name = "config")]
 pub(crate) static CONFIG: Array<NodeCfg, 1> = Array::new();
+
 #[btf_map(name = "services")]
-pub(crate) static SERVICES: HashMap<SvcKey, SvcVal, { size::SERVICES as usize }, ON_DEMAND> = HashMap::new();
+pub(crate) static SERVICES: HashMap<SvcKey, SvcVal, { size::SERVICES as usize }, NO_PREALLOC> = HashMap::new();
 #[btf_map(name = "backends")]
 pub(crate) static BACKENDS: Array<Backend, { size::BACKENDS as usize }> = Array::new();
+/// The lookup tables of all services. Each service owns a row of indices into [`BACKENDS`].
 #[btf_map(name = "lut")]
 pub(crate) static LUT: Array<u32, { size::LUT as usize }, MMAP> = Array::new();
+
 #[btf_map(name = "ep_by_mac")]
-pub(crate) static EP_BY_MAC: HashMap<EpMacKey, EpMacVal, { size::ENDPOINTS as usize }, ON_DEMAND> = HashMap::new();
+pub(crate) static EP_BY_MAC: HashMap<EpMacKey, EpMacVal, { size::ENDPOINTS as usize }, NO_PREALLOC> = HashMap::new();
 #[btf_map(name = "ep_by_addr")]
-pub(crate) static EP_BY_ADDR: HashMap<EpAddrKey, EpAddrVal, { 4 * size::ENDPOINTS as usize }, ON_DEMAND> =
+pub(crate) static EP_BY_ADDR: HashMap<EpAddrKey, EpAddrVal, { 4 * size::ENDPOINTS as usize }, NO_PREALLOC> =
     HashMap::new();
 #[btf_map(name = "ep_config")]
-pub(crate) static EP_CONFIG: HashMap<u32, EpCfg, { size::ENDPOINTS as usize }, ON_DEMAND> = HashMap::new();
+pub(crate) static EP_CONFIG: HashMap<u32, EpCfg, { size::ENDPOINTS as usize }, NO_PREALLOC> = HashMap::new();
 #[btf_map(name = "ep_extra")]
-pub(crate) static EP_EXTRA: HashMap<EpExtraKey, u32, { size::ENDPOINTS as usize }, ON_DEMAND> = HashMap::new();
+pub(crate) static EP_EXTRA: HashMap<EpExtraKey, u32, { size::ENDPOINTS as usize }, NO_PREALLOC> = HashMap::new();
+
 #[btf_map(name = "routes")]
-pub(crate) static ROUTES: LpmTrie<[u32; 5], RouteVal, { size::ROUTES as usize }, ON_DEMAND> = LpmTrie::new();
+pub(crate) static ROUTES: LpmTrie<[u32; 5], RouteVal, { size::ROUTES as usize }, NO_PREALLOC> = LpmTrie::new();
 #[btf_map(name = "members")]
-pub(crate) static MEMBERS: HashMap<u32, MemberVal, { size::MEMBERS as usize }, ON_DEMAND> = HashMap::new();
+pub(crate) static MEMBERS: HashMap<u32, MemberVal, { size::MEMBERS as usize }, NO_PREALLOC> = HashMap::new();
 #[btf_map(name = "pools")]
-pub(crate) static POOLS: LpmTrie<Addr, u32, { size::POOLS as usize }, ON_DEMAND> = LpmTrie::new();
+pub(crate) static POOLS: LpmTrie<Addr, u32, { size::POOLS as usize }, NO_PREALLOC> = LpmTrie::new();
 #[btf_map(name = "targets")]
-pub(crate) static TARGETS: HashMap<TargetKey, TargetVal, { size::TARGETS as usize }, ON_DEMAND> = HashMap::new();
+pub(crate) static TARGETS: HashMap<TargetKey, TargetVal, { size::TARGETS as usize }, NO_PREALLOC> = HashMap::new();
+
+// The programs themselves write the following maps.
 flow_map!(AFFINITY: Flow => AffVal, size::FLOWS, 0, "affinity", "former_affinity");
 flow_map!(REVERSE: Flow => RevVal, size::FLOWS, 1, "reverse", "former_reverse");
 flow_map!(FORWARD: FwdKey => FwdVal, size::FLOW_EXTRAS, 2, "forward", "former_forward");
 flow_map!(FRAGMENTS: FragKey => FragVal, size::FRAGMENTS, 3, "fragments", "former_fragments");
 flow_map!(STICKY: Flow => AffVal, size::FLOW_EXTRAS, 4, "sticky", "former_sticky");
+
 #[btf_map(name = "bursts")]
 pub(crate) static BURSTS: Array<BurstVal, { size::BURSTS as usize }> = Array::new();
 #[btf_map(name = "counters")]
@@ -66,7 +76,7 @@ pub(crate) struct Scratch {
     /// The flow that an ICMP error quotes.
     pub(crate) quoted: Flow,
     /// The flow's key in `reverse`.
-    pub(crate) back: Flow,
+    pub(crate) reply_flow: Flow,
     /// The new addresses of the error itself.
     pub(crate) outer: Flow,
     /// The new addresses and ports of the quoted packet.
@@ -76,27 +86,27 @@ pub(crate) struct Scratch {
     /// Offset of the quoted ports in the packet.
     pub(crate) quoted_ports: u32,
     /// The flow's entry in `reverse`.
-    pub(crate) way: RevVal,
+    pub(crate) reverse: RevVal,
     /// An IPv6 packet under construction.
     pub(crate) ip: [u32; 18],
     /// An ICMP error under construction.
     pub(crate) error: IcmpError,
     /// The recipient of an ICMP error.
-    pub(crate) to: Target,
+    pub(crate) recipient: Target,
     /// Its node as on the wire; 0: this one.
     pub(crate) vtep: u32,
     /// The key in `forward` of a flow that is being removed.
     pub(crate) removed: FwdKey,
     /// This CPU's next position in `probation`. It lasts from run to run.
     pub(crate) probation: u32,
-    pub(crate) lightest: Lightest,
+    pub(crate) least_loaded: LeastLoaded,
     /// Room for the arguments of a global function.
     pub(crate) arguments: [u64; 10],
 }
 
 /// The least loaded backend so far. It lies in the scratch map, whose values the verifier does not follow.
 #[repr(C)]
-pub(crate) struct Lightest {
+pub(crate) struct LeastLoaded {
     pub(crate) load: u64,
     pub(crate) weight: u32,
     pub(crate) cell: u32,
@@ -113,7 +123,7 @@ static SCRATCH: PerCpuArray<Scratch, 1> = PerCpuArray::new();
 #[inline(always)]
 pub(crate) fn scratch() -> Option<&'static mut Scratch> {
     // SAFETY: the cell belongs to this CPU, and each run borrows it once.
-    SCRATCH.get_ptr_mut(0).map(|s| unsafe { &mut *s })
+    SCRATCH.get_ptr_mut(0).map(|scratch| unsafe { &mut *scratch })
 }
 
 /// The node's configuration; `None` until user space has written it.
@@ -125,18 +135,18 @@ pub(crate) fn config() -> Option<&'static NodeCfg> {
     (cfg.abi != 0).then_some(cfg)
 }
 
-/// The whole key of an address in `routes`: [`RouteKey`] behind its prefix length.
+/// Builds the key that looks up one address in `routes`. It has the layout of [`RouteKey`].
 #[inline(always)]
-pub(crate) fn route_key(vni: u32, a: &Addr) -> Key<[u32; 5]> {
+pub(crate) fn route_key(vni: u32, addr: &Addr) -> Key<[u32; 5]> {
     const { assert!(size_of::<Key<[u32; 5]>>() == size_of::<RouteKey>()) };
-    Key::new(160, [vni.to_be(), a.w[0], a.w[1], a.w[2], a.w[3]])
+    Key::new(160, [vni.to_be(), addr.w[0], addr.w[1], addr.w[2], addr.w[3]])
 }
 
-/// The whole key of an address in `pools`: [`PoolKey`] behind its prefix length.
+/// Builds the key that looks up one address in `pools`. It has the layout of [`PoolKey`].
 #[inline(always)]
-pub(crate) fn pool_key(a: &Addr) -> Key<Addr> {
+pub(crate) fn pool_key(addr: &Addr) -> Key<Addr> {
     const { assert!(size_of::<Key<Addr>>() == size_of::<PoolKey>()) };
-    Key::new(128, *a)
+    Key::new(128, *addr)
 }
 
 /// The backend that a packet is translated to.

@@ -8,8 +8,9 @@ use crate::{
     counters::count,
     maps::scratch,
     nat::fold16,
-    parse::{ICMPV6, Packet, same},
+    parse::{ICMPV6, IPV4, Packet, same_addr},
     skb::{SHOT, Skb},
+    wire,
 };
 
 const REQUEST: u16 = 1_u16.to_be();
@@ -19,82 +20,118 @@ const SOLICITATION: u8 = 135;
 const ADVERTISEMENT: u32 = 136 << 24;
 const SOLICITED_OVERRIDE: u32 = 0x6000_0000;
 
+const HARDWARE_ETHERNET: u16 = 1_u16.to_be();
+/// Bytes of an advertisement behind its IPv6 header.
+const ADVERTISEMENT_LEN: u32 = 32;
+/// Receivers discard neighbour discovery with any other hop limit.
+const HOP_LIMIT: u32 = 255;
+
+// Indices of the fields in an `Arp`.
+const HARDWARE: usize = 7;
+const PROTOCOL: usize = 8;
+const OPERATION: usize = 10;
+const SENDER_MAC: usize = 11;
+const SENDER_IP: usize = 14;
+const TARGET_MAC: usize = 16;
+const TARGET_IP: usize = 19;
+
 /// An ARP packet with its Ethernet header, as half words.
 type Arp = [u16; 21];
 
 /// Answers an ARP request with the node's MAC; everything else is dropped.
 #[inline(never)]
-pub(crate) fn arp(skb: Skb, cfg: &NodeCfg, ep: &EpCfg) -> i32 {
-    let mut a: Arp = [0; 21];
-    if !skb.load(0, &mut a) || a[10] != REQUEST || a[7] != 1_u16.to_be() || a[8] != 0x0800_u16.to_be() {
+pub(crate) fn arp(skb: Skb, cfg: &NodeCfg, endpoint: &EpCfg) -> i32 {
+    let mut frame: Arp = [0; 21];
+    if !skb.load(0, &mut frame)
+        || frame[OPERATION] != REQUEST
+        || frame[HARDWARE] != HARDWARE_ETHERNET
+        || frame[PROTOCOL] != IPV4
+    {
         return SHOT;
     }
-    let target = u32::from(a[19]) | u32::from(a[20]) << 16;
+    let target = u32::from(frame[TARGET_IP]) | u32::from(frame[TARGET_IP + 1]) << 16;
     // A probe for the endpoint's own address (RFC 5227) must stay unanswered.
-    if target == ep.addr4 {
+    if target == endpoint.addr4 {
         return SHOT;
     }
-    let to = [a[11], a[12], a[13]];
-    let sender = [a[14], a[15]];
-    [a[0], a[1], a[2]] = to;
-    [a[3], a[4], a[5]] = cfg.mac;
-    a[10] = REPLY;
-    [a[11], a[12], a[13]] = cfg.mac;
-    [a[14], a[15]] = [a[19], a[20]];
-    [a[16], a[17], a[18]] = to;
-    [a[19], a[20]] = sender;
-    if !skb.store(0, &a) {
+
+    let sender_mac = [frame[SENDER_MAC], frame[SENDER_MAC + 1], frame[SENDER_MAC + 2]];
+    let sender_ip = [frame[SENDER_IP], frame[SENDER_IP + 1]];
+    // Turn the request into its reply, beginning with the Ethernet destination and source.
+    [frame[0], frame[1], frame[2]] = sender_mac;
+    [frame[3], frame[4], frame[5]] = cfg.mac;
+    frame[OPERATION] = REPLY;
+    [frame[SENDER_MAC], frame[SENDER_MAC + 1], frame[SENDER_MAC + 2]] = cfg.mac;
+    [frame[SENDER_IP], frame[SENDER_IP + 1]] = [frame[TARGET_IP], frame[TARGET_IP + 1]];
+    [frame[TARGET_MAC], frame[TARGET_MAC + 1], frame[TARGET_MAC + 2]] = sender_mac;
+    [frame[TARGET_IP], frame[TARGET_IP + 1]] = sender_ip;
+
+    if !skb.store(0, &frame) {
         return SHOT;
     }
     count(C_NEIGHBOUR);
-    skb.turn_back()
+    skb.return_to_sender()
 }
 
 /// Bytes of an advertisement: Ethernet, IPv6, ICMPv6, target, link-layer address option.
-const FRAME: u32 = 14 + 72;
+const ADVERTISEMENT_FRAME_LEN: u32 = wire::ETH_LEN + wire::IPV6_LEN + ADVERTISEMENT_LEN;
 
 /// Handles ICMPv6 types 133-137. Answers a solicitation for another address with the node's MAC. Drops router messages,
 /// redirects and duplicate address detection.
 #[inline(never)]
-pub(crate) fn discovery(skb: Skb, cfg: &NodeCfg, ep: &EpCfg, p: &Packet, kind: u8) -> i32 {
+pub(crate) fn discovery(skb: Skb, cfg: &NodeCfg, endpoint: &EpCfg, packet: &Packet, icmp_type: u8) -> i32 {
     let mut target = Addr::default();
-    if kind != SOLICITATION || !skb.load(p.l4 + 8, &mut target) {
+    if icmp_type != SOLICITATION || !skb.load(packet.l4 + wire::ICMP_LEN, &mut target) {
         return SHOT;
     }
-    let own = same(&target, &ep.addr6) || same(&target, &ep.link6);
-    let unspecified = p.flow.saddr.w[0] | p.flow.saddr.w[1] | p.flow.saddr.w[2] | p.flow.saddr.w[3] == 0;
-    let known = same(&p.flow.saddr, &ep.addr6) || same(&p.flow.saddr, &ep.link6);
+    let is_own_target = same_addr(&target, &endpoint.addr6) || same_addr(&target, &endpoint.link6);
+    let unspecified =
+        packet.flow.saddr.w[0] | packet.flow.saddr.w[1] | packet.flow.saddr.w[2] | packet.flow.saddr.w[3] == 0;
+    let is_own_source =
+        same_addr(&packet.flow.saddr, &endpoint.addr6) || same_addr(&packet.flow.saddr, &endpoint.link6);
     // Reply only to the endpoint's own addresses. Solicitations on behalf of extra addresses also use one of these two.
-    if own || unspecified || !known {
+    if is_own_target || unspecified || !is_own_source {
         return SHOT;
     }
+
     let Some(scratch) = scratch() else { return SHOT };
-    let a = &mut scratch.ip;
+    // Words 0 to 9 are the IPv6 header, 10 and 11 the ICMPv6 header, 12 to 15 the target, and the rest the
+    // option.
+    let words = &mut scratch.ip;
     // Build the pseudo header first: length, protocol, addresses (RFC 8200 8.1).
-    (a[0], a[1]) = (32_u32.to_be(), ICMPV6.to_be());
+    words[0] = ADVERTISEMENT_LEN.to_be();
+    words[1] = ICMPV6.to_be();
     let mut i = 0;
     while i < 4 {
-        a[2 + i] = target.w[i];
-        a[6 + i] = p.flow.saddr.w[i];
-        a[12 + i] = target.w[i];
+        words[2 + i] = target.w[i];
+        words[6 + i] = packet.flow.saddr.w[i];
+        words[12 + i] = target.w[i];
         i += 1;
     }
-    (a[10], a[11]) = (ADVERTISEMENT.to_be(), SOLICITED_OVERRIDE.to_be());
+    words[10] = ADVERTISEMENT.to_be();
+    words[11] = SOLICITED_OVERRIDE.to_be();
     // Option 2: target link-layer address.
-    a[16] = u32::from(0x0201_u16.to_be()) | u32::from(cfg.mac[0]) << 16;
-    a[17] = u32::from(cfg.mac[1]) | u32::from(cfg.mac[2]) << 16;
-    // SAFETY: `a` has 72 readable bytes.
-    let sum = unsafe { bpf_csum_diff(core::ptr::null_mut(), 0, a.as_mut_ptr(), 72, 0) } as u32;
-    let check = !fold16(u64::from(sum));
-    a[10] |= u32::from(u16::from_be(check)).to_be();
-    (a[0], a[1]) = (0x6000_0000_u32.to_be(), (32 << 16 | ICMPV6 << 8 | 255).to_be());
+    words[16] = u32::from(0x0201_u16.to_be()) | u32::from(cfg.mac[0]) << 16;
+    words[17] = u32::from(cfg.mac[1]) | u32::from(cfg.mac[2]) << 16;
+
+    // SAFETY: `words` has 72 readable bytes.
+    let sum = unsafe { bpf_csum_diff(core::ptr::null_mut(), 0, words.as_mut_ptr(), 72, 0) } as u32;
+    let checksum = !fold16(u64::from(sum));
+    words[10] |= u32::from(u16::from_be(checksum)).to_be();
+
+    // Replace the pseudo header with the real one.
+    words[0] = wire::IPV6_VERSION.to_be();
+    words[1] = (ADVERTISEMENT_LEN << 16 | ICMPV6 << 8 | HOP_LIMIT).to_be();
+
     // SAFETY: helper call; a solicitation has no checksum left to be made (kernel sockets sum ICMPv6 themselves).
-    if skb.len() != FRAME && unsafe { bpf_skb_change_tail(skb.raw(), FRAME, 0) } != 0 {
+    if skb.len() != ADVERTISEMENT_FRAME_LEN
+        && unsafe { bpf_skb_change_tail(skb.raw(), ADVERTISEMENT_FRAME_LEN, 0) } != 0
+    {
         return SHOT;
     }
-    if !skb.store(14, a) || !skb.set_macs(&ep.mac, &cfg.mac) {
+    if !skb.store(wire::ETH_LEN, words) || !skb.set_macs(&endpoint.mac, &cfg.mac) {
         return SHOT;
     }
     count(C_NEIGHBOUR);
-    skb.turn_back()
+    skb.return_to_sender()
 }

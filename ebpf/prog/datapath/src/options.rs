@@ -1,4 +1,7 @@
 //! Reads the options of services and networks: allow lists, weights, timeouts.
+//!
+//! netd writes all options of services into one longest-prefix trie, in which an [`OptionKey`] names the
+//! service and the kind of option. Idle timeouts belong to a network, and are keyed by its VNI.
 
 use aya_ebpf::{
     bindings::BPF_F_NO_PREALLOC,
@@ -14,14 +17,14 @@ use ebpf_abi::{
 
 use crate::parse::Packet;
 
-const ON_DEMAND: usize = BPF_F_NO_PREALLOC as usize;
+const NO_PREALLOC: usize = BPF_F_NO_PREALLOC as usize;
 
 #[btf_map(name = "options")]
-static OPTIONS: LpmTrie<[u32; 6], u32, { size::OPTIONS as usize }, ON_DEMAND> = LpmTrie::new();
+static OPTIONS: LpmTrie<[u32; 6], u32, { size::OPTIONS as usize }, NO_PREALLOC> = LpmTrie::new();
 #[btf_map(name = "timeouts")]
-static TIMEOUTS: HashMap<u32, IdleTimeouts, { size::POOLS as usize }, ON_DEMAND> = HashMap::new();
+static TIMEOUTS: HashMap<u32, IdleTimeouts, { size::POOLS as usize }, NO_PREALLOC> = HashMap::new();
 
-/// The value of an option, or 0.
+/// Returns the value of an option, or 0 if it is not set.
 #[inline(always)]
 pub(crate) fn get(key: &OptionKey) -> u32 {
     const { assert!(size_of::<Key<[u32; 6]>>() == size_of::<OptionKey>()) };
@@ -32,25 +35,28 @@ pub(crate) fn get(key: &OptionKey) -> u32 {
 
 /// Whether the allow list admits the sender. `vni` is the sending task's network, or 0.
 #[inline(never)]
-pub(crate) fn allows(p: &Packet, svc: &SvcVal, vni: u32) -> bool {
-    get(&OptionKey::allowed_source(svc.id, p.v6, p.flow.saddr, 0)) != 0
-        || get(&OptionKey::allowed_network(svc.id, vni)) != 0
+pub(crate) fn allows(packet: &Packet, service: &SvcVal, vni: u32) -> bool {
+    get(&OptionKey::allowed_source(service.id, packet.v6, packet.flow.saddr, 0)) != 0
+        || get(&OptionKey::allowed_network(service.id, vni)) != 0
 }
 
-/// Returns 0 unless the backend takes new flows of this service.
+/// Returns the backend's weight, or 0 if it takes no new flows of this service.
 #[inline(always)]
-pub(crate) fn weight(svc: &SvcVal, b: &Backend) -> u32 {
-    get(&OptionKey::weight(svc.id, b.vni, b.mac))
+pub(crate) fn weight(service: &SvcVal, backend: &Backend) -> u32 {
+    get(&OptionKey::weight(service.id, backend.vni, backend.mac))
 }
 
 /// Whether a flow that was idle for `ticks` has timed out. `net_proto` names the backend's network.
 #[inline(always)]
-pub(crate) fn expired(net_proto: u32, state: u32, ticks: u32) -> bool {
+pub(crate) fn has_expired(net_proto: u32, state: u32, ticks: u32) -> bool {
     ticks > 1 && exceeds(ticks, timeouts(net_proto >> 8).of(net_proto & 0xff, state))
 }
 
 #[inline(always)]
 fn timeouts(vni: u32) -> IdleTimeouts {
     // SAFETY: an entry of a hash is freed after a grace period.
-    TIMEOUTS.get_ptr(vni).map(|t| unsafe { *t }).unwrap_or_default()
+    TIMEOUTS
+        .get_ptr(vni)
+        .map(|timeouts| unsafe { *timeouts })
+        .unwrap_or_default()
 }

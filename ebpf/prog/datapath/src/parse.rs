@@ -1,4 +1,7 @@
 //! Parses IPv4 and IPv6 headers into one structure: addresses, ports, fragments, options.
+//!
+//! Every hook begins with [`parse`]. Fragments are not reassembled. Instead, the map `fragments` remembers
+//! the ports of each first fragment, so that the later ones are treated as part of the same flow.
 
 use core::mem::MaybeUninit;
 
@@ -7,7 +10,8 @@ use ebpf_abi::{Addr, C_FRAGMENTS, D_FRAGMENT_ORDER, D_NO_TARGET, Flow, FragKey, 
 use crate::{
     counters::count,
     maps::{FRAGMENTS, SERVICES, scratch},
-    skb::{ETH, GSO_BY_FRAGS, Skb},
+    skb::{ETH, GSO_BY_FRAGS, MAX_L4_OFFSET, Skb},
+    wire,
 };
 
 /// Marks IPv6 in a word whose low byte is the IP protocol.
@@ -21,6 +25,8 @@ pub(crate) const ICMPV6: u32 = 58;
 
 /// TCP flags.
 const FIN: u8 = 1;
+const SYN: u16 = 2;
+const ACK: u16 = 0x10;
 pub(crate) const RST: u8 = 4;
 
 /// Ethernet protocols, as on the wire.
@@ -30,10 +36,11 @@ pub(crate) const IPV6: u16 = 0x86dd_u16.to_be();
 pub(crate) const ARP: u16 = 0x0806_u16.to_be();
 
 /// Bytes of the usual headers: Ethernet, IPv6, TCP without options.
-const HEADS: usize = ETH + 40 + 20;
+const USUAL_HEADERS_LEN: usize = ETH + 40 + 20;
 /// A packet with more IPv6 extension headers than this is treated as having no ports.
 const MAX_EXTENSIONS: u32 = 6;
 
+/// The header fields of the packet at hand.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Packet {
     /// Addresses, ports (0 where there are none), network and protocol.
@@ -46,11 +53,11 @@ pub(crate) struct Packet {
     /// TCP with SYN and without ACK.
     pub(crate) syn: bool,
     /// The TCP flags FIN and RST.
-    pub(crate) ends: u8,
+    pub(crate) fin_or_rst: u8,
     /// May not be fragmented on its way (IPv4 DF; IPv6 always).
-    pub(crate) df: bool,
+    pub(crate) dont_fragment: bool,
     /// Not the first fragment: has no transport header.
-    pub(crate) later: bool,
+    pub(crate) is_later_fragment: bool,
     /// Older verifiers refuse to read padding.
     _padding: u8,
 }
@@ -58,23 +65,28 @@ pub(crate) struct Packet {
 impl Packet {
     /// The drop counter for a packet to a service whose ports are unknown.
     #[inline(always)]
-    pub(crate) fn why_no_ports(&self) -> u32 {
-        if self.later { D_FRAGMENT_ORDER } else { D_NO_TARGET }
+    pub(crate) fn no_ports_drop_reason(&self) -> u32 {
+        if self.is_later_fragment {
+            D_FRAGMENT_ORDER
+        } else {
+            D_NO_TARGET
+        }
     }
 
     /// IP protocol.
     #[inline(always)]
     pub(crate) fn proto(&self) -> u32 {
-        self.flow.net_proto & 0xff
+        self.flow.proto()
     }
 
     /// The IP protocol, with bit 8 set for IPv6.
     #[inline(always)]
-    pub(crate) fn kind(&self) -> u32 {
+    pub(crate) fn proto_and_family(&self) -> u32 {
         self.proto() | if self.v6 { V6 } else { 0 }
     }
 }
 
+/// What kind of packet the parser has found.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Parsed {
     /// TCP, UDP or SCTP with ports.
@@ -82,45 +94,45 @@ pub(crate) enum Parsed {
     /// ICMP or ICMPv6, the header at `l4`.
     Icmp,
     /// IP with unknown ports: another protocol, or a fragment whose first fragment was not seen.
-    Plain,
+    NoPorts,
     NotIp,
     /// Truncated.
-    Bad,
+    Truncated,
 }
 
 /// Whether two addresses are the same, without a call to memcmp.
 #[inline(always)]
-pub(crate) fn same(a: &Addr, b: &Addr) -> bool {
+pub(crate) fn same_addr(a: &Addr, b: &Addr) -> bool {
     (a.w[0] ^ b.w[0]) | (a.w[1] ^ b.w[1]) | (a.w[2] ^ b.w[2]) | (a.w[3] ^ b.w[3]) == 0
 }
 
 /// The address of the packet's family out of a pair.
 #[inline(always)]
-pub(crate) fn of_family(v6: bool, addr4: u32, addr6: &Addr) -> Addr {
+pub(crate) fn addr_of_family(v6: bool, addr4: u32, addr6: &Addr) -> Addr {
     if v6 { *addr6 } else { Addr::v4_word(addr4) }
 }
 
 /// Reads the headers; `vni` goes into the flow.
 #[inline(always)]
-pub(crate) fn parse(skb: Skb, vni: u32, p: &mut Packet) -> Parsed {
-    let parsed = parse_at(skb, ETH, vni, p);
-    make_opaque(p).map_or(Parsed::Bad, |()| parsed)
+pub(crate) fn parse(skb: Skb, vni: u32, packet: &mut Packet) -> Parsed {
+    let parsed = parse_at(skb, ETH, vni, packet);
+    make_opaque(packet).map_or(Parsed::Truncated, |()| parsed)
 }
 
-/// Passes `p` through a map, so that the verifier forgets its values. Linux 6.1 would otherwise check the rest of the
-/// program anew for each way through the parser.
+/// Passes `packet` through a map, so that the verifier forgets its values. Linux 6.1 would otherwise check the
+/// rest of the program anew for each way through the parser.
 #[inline(always)]
-fn make_opaque(p: &mut Packet) -> Option<()> {
+fn make_opaque(packet: &mut Packet) -> Option<()> {
     const { assert!(size_of::<Packet>() % 4 == 0 && align_of::<Packet>() == 4) };
-    let room: *mut [u64; 10] = &raw mut scratch()?.arguments;
+    let buffer: *mut [u64; 10] = &raw mut scratch()?.arguments;
     const { assert!(size_of::<Packet>() <= size_of::<[u64; 10]>()) };
-    let own = (&raw mut *p).cast::<MaybeUninit<u32>>();
-    let room = room.cast::<MaybeUninit<u32>>();
+    let words = (&raw mut *packet).cast::<MaybeUninit<u32>>();
+    let buffer = buffer.cast::<MaybeUninit<u32>>();
     for word in 0..size_of::<Packet>() / 4 {
-        // SAFETY: the room is large enough, and each word gets its own value back.
+        // SAFETY: the buffer is large enough, and each word gets its own value back.
         unsafe {
-            room.add(word).write_volatile(own.add(word).read());
-            own.add(word).write(room.add(word).read_volatile());
+            buffer.add(word).write_volatile(words.add(word).read());
+            words.add(word).write(buffer.add(word).read_volatile());
         }
     }
     Some(())
@@ -128,236 +140,259 @@ fn make_opaque(p: &mut Packet) -> Option<()> {
 
 /// Like [`parse`], with the IP header at offset `l3`: [`ETH`], or 0 on a device without Ethernet headers.
 #[inline(always)]
-pub(crate) fn parse_at(skb: Skb, l3: usize, vni: u32, p: &mut Packet) -> Parsed {
+pub(crate) fn parse_at(skb: Skb, l3: usize, vni: u32, packet: &mut Packet) -> Parsed {
     let linear = skb.linear();
     // In a batch of SCTP packets, a pull would cut into the first chunk.
-    if linear < HEADS && (linear as u32) < skb.len() && skb.gso_size() != GSO_BY_FRAGS {
-        let want = if skb.len() < HEADS as u32 {
+    if linear < USUAL_HEADERS_LEN && (linear as u32) < skb.len() && skb.gso_size() != GSO_BY_FRAGS {
+        let pull_len = if skb.len() < USUAL_HEADERS_LEN as u32 {
             skb.len()
         } else {
-            HEADS as u32
+            USUAL_HEADERS_LEN as u32
         };
-        if !skb.pull(want) {
-            return Parsed::Bad;
+        if !skb.pull(pull_len) {
+            return Parsed::Truncated;
         }
     }
-    let Some(ethertype) = skb.at::<u16>(12) else {
-        return Parsed::Bad;
+
+    let Some(ethertype) = skb.at::<u16>(wire::ETHERTYPE_OFFSET) else {
+        return Parsed::Truncated;
     };
     // SAFETY: within the packet, by `at`; so are all reads below.
-    p.ethertype = if l3 == 0 {
+    packet.ethertype = if l3 == 0 {
         skb.protocol() as u16
     } else {
         unsafe { *ethertype }
     };
+
     let proto;
-    let fragment;
-    if p.ethertype == IPV4 {
+    let fragment_id;
+    if packet.ethertype == IPV4 {
         let Some(ip) = skb.at::<[u32; 5]>(l3) else {
-            return Parsed::Bad;
+            return Parsed::Truncated;
         };
         // SAFETY: see above.
-        let (w0, w1, w2, saddr, daddr) = unsafe { ((*ip)[0], (*ip)[1], (*ip)[2], (*ip)[3], (*ip)[4]) };
-        let hl = (u32::from_be(w0) >> 24 & 15) * 4;
-        if hl < 20 {
-            return Parsed::Bad;
+        let (version_word, fragment_word, protocol_word, saddr, daddr) =
+            unsafe { ((*ip)[0], (*ip)[1], (*ip)[2], (*ip)[3], (*ip)[4]) };
+        let header_len = (u32::from_be(version_word) >> 24 & 15) * 4;
+        if header_len < wire::IPV4_LEN {
+            return Parsed::Truncated;
         }
-        p.v6 = false;
-        p.l4 = l3 as u32 + hl;
-        proto = u32::from_be(w2) >> 16 & 0xff;
-        p.flow.saddr = Addr::v4_word(saddr);
-        p.flow.daddr = Addr::v4_word(daddr);
-        let w1 = u32::from_be(w1);
-        p.df = w1 & 0x4000 != 0;
-        p.later = w1 & 0x1fff != 0;
-        fragment = if w1 & 0x3fff != 0 { Some(w1 >> 16) } else { None };
-    } else if p.ethertype == IPV6 {
+
+        packet.v6 = false;
+        packet.l4 = l3 as u32 + header_len;
+        proto = u32::from_be(protocol_word) >> 16 & 0xff;
+        packet.flow.saddr = Addr::v4_word(saddr);
+        packet.flow.daddr = Addr::v4_word(daddr);
+
+        let fragment_word = u32::from_be(fragment_word);
+        packet.dont_fragment = fragment_word & wire::IPV4_DONT_FRAGMENT != 0;
+        packet.is_later_fragment = fragment_word & wire::IPV4_FRAGMENT_OFFSET_MASK != 0;
+        fragment_id = if fragment_word & wire::IPV4_FRAGMENT_MASK != 0 {
+            Some(fragment_word >> 16)
+        } else {
+            None
+        };
+    } else if packet.ethertype == IPV6 {
         let Some(ip) = skb.at::<[u32; 10]>(l3) else {
-            return Parsed::Bad;
+            return Parsed::Truncated;
         };
         // SAFETY: see above.
         let ip = unsafe { &*ip };
-        p.v6 = true;
-        p.df = true;
-        p.later = false;
-        p.flow.saddr = Addr {
+        packet.v6 = true;
+        packet.dont_fragment = true;
+        packet.is_later_fragment = false;
+        packet.flow.saddr = Addr {
             w: [ip[2], ip[3], ip[4], ip[5]],
         };
-        p.flow.daddr = Addr {
+        packet.flow.daddr = Addr {
             w: [ip[6], ip[7], ip[8], ip[9]],
         };
+
         let next = u32::from_be(ip[1]) >> 8 & 0xff;
-        p.l4 = l3 as u32 + 40;
+        packet.l4 = l3 as u32 + wire::IPV6_LEN;
         if next == TCP || next == UDP || next == ICMPV6 {
             proto = next;
-            fragment = None;
+            fragment_id = None;
         } else {
-            let mut w = Walk {
+            let mut walk = ExtensionWalk {
                 next,
-                l4: p.l4,
+                l4: packet.l4,
                 id: 0,
                 fragmented: 0,
-                later: 0,
+                is_later_fragment: 0,
             };
-            if !extensions(skb, &mut w) {
-                p.flow.net_proto = vni << 8 | w.next;
-                return Parsed::Plain;
+            if !skip_extensions(skb, &mut walk) {
+                packet.flow.net_proto = ebpf_abi::net_proto(vni, walk.next);
+                return Parsed::NoPorts;
             }
-            p.l4 = w.l4;
-            p.later = w.later != 0;
-            proto = w.next;
-            fragment = if w.fragmented != 0 { Some(w.id) } else { None };
+            packet.l4 = walk.l4;
+            packet.is_later_fragment = walk.is_later_fragment != 0;
+            proto = walk.next;
+            fragment_id = if walk.fragmented != 0 { Some(walk.id) } else { None };
         }
     } else {
         return Parsed::NotIp;
     }
-    p.flow.net_proto = vni << 8 | proto;
+
+    packet.flow.net_proto = ebpf_abi::net_proto(vni, proto);
     if proto != TCP && proto != UDP && proto != SCTP {
-        let icmp = proto == if p.v6 { ICMPV6 } else { ICMP };
-        return if icmp && !p.later { Parsed::Icmp } else { Parsed::Plain };
+        let icmp = proto == if packet.v6 { ICMPV6 } else { ICMP };
+        return if icmp && !packet.is_later_fragment {
+            Parsed::Icmp
+        } else {
+            Parsed::NoPorts
+        };
     }
-    if let Some(id) = fragment {
-        if p.later {
-            return if later_ports(&mut p.flow, id) {
+
+    if let Some(id) = fragment_id {
+        if packet.is_later_fragment {
+            return if recall_fragment_ports(&mut packet.flow, id) {
                 Parsed::Ports
             } else {
-                Parsed::Plain
+                Parsed::NoPorts
             };
         }
     }
-    if !transport(skb, p, proto) {
+
+    if !transport(skb, packet, proto) {
         // Options or extension headers pushed the transport header out of the linear part.
-        let want = if skb.len() < p.l4 + 20 { skb.len() } else { p.l4 + 20 };
-        if !skb.pull(want) || !transport(skb, p, proto) {
-            return Parsed::Bad;
+        let pull_len = if skb.len() < packet.l4 + wire::TCP_LEN {
+            skb.len()
+        } else {
+            packet.l4 + wire::TCP_LEN
+        };
+        if !skb.pull(pull_len) || !transport(skb, packet, proto) {
+            return Parsed::Truncated;
         }
     }
-    if let Some(id) = fragment {
-        first_fragment(&p.flow, id);
+    if let Some(id) = fragment_id {
+        remember_fragment_ports(&packet.flow, id);
     }
     Parsed::Ports
 }
 
-/// Ports and, for TCP, the flags.
+/// Reads the ports and, for TCP, the flags. Returns false if the header is not in the packet's linear part.
 #[inline(always)]
-fn transport(skb: Skb, p: &mut Packet, proto: u32) -> bool {
+fn transport(skb: Skb, packet: &mut Packet, proto: u32) -> bool {
     if proto == TCP {
-        let Some(l4) = skb.at_l4::<[u16; 10]>(p.l4) else {
+        let Some(l4) = skb.at_l4::<[u16; 10]>(packet.l4) else {
             return false;
         };
         // SAFETY: within the packet.
         let (sport, dport, flags) = unsafe { ((*l4)[0], (*l4)[1], (*l4)[6]) };
-        (p.flow.sport, p.flow.dport) = (sport, dport);
-        p.syn = u16::from_be(flags) & 0x12 == 2;
-        p.ends = u16::from_be(flags) as u8 & (FIN | RST);
+        (packet.flow.sport, packet.flow.dport) = (sport, dport);
+        packet.syn = u16::from_be(flags) & (SYN | ACK) == SYN;
+        packet.fin_or_rst = u16::from_be(flags) as u8 & (FIN | RST);
     } else {
-        let Some(l4) = skb.at_l4::<[u16; 4]>(p.l4) else {
+        let Some(l4) = skb.at_l4::<[u16; 4]>(packet.l4) else {
             return false;
         };
         // SAFETY: within the packet.
         let (sport, dport) = unsafe { ((*l4)[0], (*l4)[1]) };
-        (p.flow.sport, p.flow.dport) = (sport, dport);
-        p.syn = false;
+        (packet.flow.sport, packet.flow.dport) = (sport, dport);
+        packet.syn = false;
     }
     true
 }
 
 /// State of the walk along extension headers.
-struct Walk {
+struct ExtensionWalk {
     next: u32,
     l4: u32,
     id: u32,
     fragmented: u32,
-    later: u32,
+    is_later_fragment: u32,
 }
 
 /// Skips IPv6 extension headers (RFC 8200 4). Returns false if no known transport header follows.
 #[inline(never)]
-fn extensions(skb: Skb, w: &mut Walk) -> bool {
-    let mut n = 0;
-    while n < MAX_EXTENSIONS {
-        n += 1;
-        let mut h = [0u8; 8];
-        match w.next {
+fn skip_extensions(skb: Skb, walk: &mut ExtensionWalk) -> bool {
+    let mut skipped = 0;
+    while skipped < MAX_EXTENSIONS {
+        skipped += 1;
+        let mut header = [0u8; 8];
+        match walk.next {
             TCP | UDP | SCTP | ICMPV6 => return true,
-            // Hop-by-hop, routing, destination options: the length is in units of 8 bytes, excluding the first.
-            0 | 43 | 60 => {
-                if !skb.load(w.l4, &mut h) {
+            // The length is in units of 8 bytes, excluding the first.
+            wire::HOP_BY_HOP | wire::ROUTING | wire::DESTINATION_OPTIONS => {
+                if !skb.load(walk.l4, &mut header) {
                     return false;
                 }
-                w.l4 += 8 + u32::from(h[1]) * 8;
+                walk.l4 += 8 + u32::from(header[1]) * 8;
             }
-            44 => {
-                if !skb.load(w.l4, &mut h) {
+            wire::FRAGMENT => {
+                if !skb.load(walk.l4, &mut header) {
                     return false;
                 }
-                w.l4 += 8;
-                w.fragmented = 1;
-                w.id = u32::from_ne_bytes([h[4], h[5], h[6], h[7]]);
-                if u16::from_be_bytes([h[2], h[3]]) & 0xfff8 != 0 {
-                    w.later = 1;
-                    w.next = u32::from(h[0]);
+                walk.l4 += 8;
+                walk.fragmented = 1;
+                walk.id = u32::from_ne_bytes([header[4], header[5], header[6], header[7]]);
+                if u16::from_be_bytes([header[2], header[3]]) & wire::IPV6_FRAGMENT_OFFSET_MASK != 0 {
+                    walk.is_later_fragment = 1;
+                    walk.next = u32::from(header[0]);
                     return true;
                 }
             }
             _ => return false,
         }
-        w.next = u32::from(h[0]);
+        walk.next = u32::from(header[0]);
         // Beyond what `Skb::at_l4` reaches with a TCP header.
-        if w.l4 > 0x1ff - 20 {
+        if walk.l4 > MAX_L4_OFFSET as u32 - wire::TCP_LEN {
             return false;
         }
     }
-    matches!(w.next, TCP | UDP | SCTP | ICMPV6)
+    matches!(walk.next, TCP | UDP | SCTP | ICMPV6)
 }
 
 #[inline(always)]
-fn frag_key(f: &Flow, id: u32) -> FragKey {
+fn frag_key(flow: &Flow, id: u32) -> FragKey {
     FragKey {
-        saddr: f.saddr,
-        daddr: f.daddr,
+        saddr: flow.saddr,
+        daddr: flow.daddr,
         id,
-        net_proto: f.net_proto,
+        net_proto: flow.net_proto,
     }
 }
 
-/// `net_proto` of an entry that says: a fragment overtook the first one and went to the host. Only the first one shows
-/// whether a service has lost it.
+/// The `net_proto` of a marker entry: a later fragment arrived before the first one, and went to the host.
+/// Only the first fragment's ports show whether that counts as a drop for a service.
 const OVERTAKEN: u32 = 0;
 
-/// The ports of a later fragment, if its first was seen.
+/// Fills in the ports of a later fragment. Returns false if its first fragment has not been seen.
 #[inline(never)]
-fn later_ports(f: &mut Flow, id: u32) -> bool {
-    let mut key = frag_key(f, id);
-    let Some(v) = FRAGMENTS.get(&key) else {
+fn recall_fragment_ports(flow: &mut Flow, id: u32) -> bool {
+    let mut key = frag_key(flow, id);
+    let Some(ports) = FRAGMENTS.get(&key) else {
         if key.net_proto >> 8 == 0 {
             key.net_proto = OVERTAKEN;
             FRAGMENTS.insert(&key, &FragVal::default(), 0);
         }
         return false;
     };
-    (f.sport, f.dport) = (v.sport, v.dport);
+    (flow.sport, flow.dport) = (ports.sport, ports.dport);
     true
 }
 
 /// Remembers the ports of a first fragment.
 #[inline(never)]
-fn first_fragment(f: &Flow, id: u32) {
+fn remember_fragment_ports(flow: &Flow, id: u32) {
     count(C_FRAGMENTS);
     let overtaken = {
-        let mut key = frag_key(f, id);
-        let (sport, dport) = (f.sport, f.dport);
+        let mut key = frag_key(flow, id);
+        let sport = flow.sport;
+        let dport = flow.dport;
         FRAGMENTS.insert(&key, &FragVal { sport, dport }, 0);
         key.net_proto = OVERTAKEN;
         FRAGMENTS.remove(&key)
     };
-    let published = || SvcKey {
-        addr: f.daddr,
+
+    let service_key = || SvcKey {
+        addr: flow.daddr,
         vni: 0,
-        port: f.dport,
-        proto: f.net_proto as u16 & 0xff,
+        port: flow.dport,
+        proto: flow.net_proto as u16 & 0xff,
     };
-    if overtaken && SERVICES.get_ptr(published()).is_some() {
+    if overtaken && SERVICES.get_ptr(service_key()).is_some() {
         count(D_FRAGMENT_ORDER);
     }
 }

@@ -1,4 +1,8 @@
-//! The life of an entry in `reverse`: its state, its time, its removal.
+//! Updates and removes the entries of the map `reverse`.
+//!
+//! A reverse entry says how to undo the NAT of one flow. Its key is the flow of the backend's replies.
+//! [`crate::reverse_nat`] creates it, and the functions here follow the connection's state and last activity,
+//! by which the entry expires.
 
 use ebpf_abi::{
     Flow, REV_PORT, RevVal,
@@ -14,94 +18,106 @@ use crate::{
     parse::{Packet, RST, TCP},
 };
 
-/// Records a client's packet in the entry `r` under the key `back`. If the packet begins a new flow, and `flags` differ
-/// in [`MASQUERADE`], removes the entry and returns false.
+/// Records a client's packet in `entry`, whose key is `reply_flow`.
+///
+/// Returns false, and removes the entry, if the packet begins a new flow and the service's [`MASQUERADE`]
+/// setting in `flags` has changed since the entry was made.
 #[inline(always)]
-pub(crate) fn on_request(r: &mut RevVal, p: &Packet, back: &Flow, flags: u16) -> bool {
-    let unchanged = r.ts ^ now() | r.state() & NEW | u32::from(p.syn) | u32::from(p.ends) == 0;
-    unchanged || advance(r, p, back, flags)
+pub(crate) fn on_request(entry: &mut RevVal, packet: &Packet, reply_flow: &Flow, flags: u16) -> bool {
+    // Most packets change nothing: the entry is from this tick and established, and they have no SYN, FIN or RST.
+    let changes = (entry.ts ^ now()) | (entry.state() & NEW) | u32::from(packet.syn) | u32::from(packet.fin_or_rst);
+    changes == 0 || refresh(entry, packet, reply_flow, flags)
 }
 
+/// The slow path of [`on_request`].
 #[inline(never)]
-fn advance(r: &mut RevVal, p: &Packet, back: &Flow, flags: u16) -> bool {
-    let (now, net_proto) = (now(), back.net_proto);
-    if (r.flags ^ flags) & MASQUERADE != 0
-        && (p.syn || p.proto() != TCP && options::expired(net_proto, r.state(), ticks_since(r.ts, now)))
+fn refresh(entry: &mut RevVal, packet: &Packet, reply_flow: &Flow, flags: u16) -> bool {
+    let now = now();
+    let net_proto = reply_flow.net_proto;
+    if (entry.flags ^ flags) & MASQUERADE != 0
+        && (packet.syn
+            || packet.proto() != TCP && options::has_expired(net_proto, entry.state(), ticks_since(entry.ts, now)))
     {
-        REVERSE.remove(back);
+        REVERSE.remove(reply_flow);
         return false;
     }
-    r.ts = now;
-    if p.syn {
-        r.set_state(r.state() & !CLOSED);
-    } else if p.ends & RST != 0 {
+
+    entry.ts = now;
+    if packet.syn {
+        entry.set_state(entry.state() & !CLOSED);
+    } else if packet.fin_or_rst & RST != 0 {
         // A client's FIN does not count, since the backend may go on sending.
-        close(r, net_proto);
-    } else if !p.later {
-        r.set_state(r.state() & !NEW);
+        close(entry, net_proto);
+    } else if !packet.is_later_fragment {
+        entry.set_state(entry.state() & !NEW);
     }
     true
 }
 
 /// Records a backend's packet. Returns whether it changed the entry.
 #[inline(always)]
-pub(crate) fn on_reply(r: &mut RevVal, p: &Packet) -> bool {
+pub(crate) fn on_reply(entry: &mut RevVal, packet: &Packet) -> bool {
     let now = now();
-    let is_later = r.ts != now;
-    if is_later {
-        r.ts = now;
+    let is_new_tick = entry.ts != now;
+    if is_new_tick {
+        entry.ts = now;
     }
-    if p.ends != 0 {
-        close(r, p.flow.net_proto);
+    if packet.fin_or_rst != 0 {
+        close(entry, packet.flow.net_proto);
     }
-    is_later || p.ends != 0
+    is_new_tick || packet.fin_or_rst != 0
 }
 
 #[inline(always)]
-fn close(r: &mut RevVal, net_proto: u32) {
-    r.set_state(budget::refund(Account::reverse(net_proto), r.state()) | CLOSED);
+fn close(entry: &mut RevVal, net_proto: u32) {
+    entry.set_state(budget::refund(Account::reverse(net_proto), entry.state()) | CLOSED);
 }
 
-/// Removes the entry `r` under the key `back`, with its entry in `forward`.
+/// Removes `entry`, whose key is `reply_flow`, and the record of its rewritten port in `forward`.
 #[inline(never)]
-pub(crate) fn remove(back: &Flow, r: &RevVal) {
-    if r.flags & REV_PORT != 0
-        && let Some(s) = scratch()
+pub(crate) fn remove(reply_flow: &Flow, entry: &RevVal) {
+    if entry.flags & REV_PORT != 0
+        && let Some(scratch) = scratch()
     {
-        let key = &mut s.removed;
-        key.flow.saddr = r.caddr;
-        key.flow.daddr = r.oaddr;
-        (key.flow.sport, key.flow.dport, key.vtep) = (r.cport, r.oport, r.vtep);
+        let key = &mut scratch.removed;
+        key.flow.saddr = entry.caddr;
+        key.flow.daddr = entry.oaddr;
+        (key.flow.sport, key.flow.dport, key.vtep) = (entry.cport, entry.oport, entry.vtep);
         // A flow to one of this node's published ports arrived without a network.
-        for net_proto in [back.net_proto, back.net_proto & 0xff] {
+        for net_proto in [reply_flow.net_proto, reply_flow.proto()] {
             key.flow.net_proto = net_proto;
-            if FORWARD.get(key).is_some_and(|f| f.sport == back.dport) {
+            if FORWARD
+                .get(key)
+                .is_some_and(|rewrite| rewrite.sport == reply_flow.dport)
+            {
                 FORWARD.remove(key);
             }
         }
     }
-    REVERSE.remove(back);
+
+    REVERSE.remove(reply_flow);
 }
 
-/// Handles a packet that goes straight to a task. Its port may have reached that task through a service before.
+/// Handles a packet that goes straight to a task. The same client port may have reached that task through a
+/// service before, and a leftover entry would give the replies the service's address.
 #[inline(always)]
-pub(crate) fn on_direct(p: &Packet) {
-    if p.syn || p.proto() != TCP {
-        forget(&p.flow);
+pub(crate) fn on_direct(packet: &Packet) {
+    if packet.syn || packet.proto() != TCP {
+        forget_translation(&packet.flow);
     }
 }
 
 #[inline(never)]
-fn forget(f: &Flow) {
-    let back = Flow {
-        saddr: f.daddr,
-        daddr: f.saddr,
-        sport: f.dport,
-        dport: f.sport,
-        net_proto: f.net_proto,
+fn forget_translation(flow: &Flow) {
+    let reply_flow = Flow {
+        saddr: flow.daddr,
+        daddr: flow.saddr,
+        sport: flow.dport,
+        dport: flow.sport,
+        net_proto: flow.net_proto,
     };
     // Unlike a removal, a lookup takes no lock.
-    if REVERSE.get(&back).is_some() {
-        REVERSE.remove(&back);
+    if REVERSE.get(&reply_flow).is_some() {
+        REVERSE.remove(&reply_flow);
     }
 }

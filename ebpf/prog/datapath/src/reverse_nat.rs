@@ -1,4 +1,11 @@
-//! Reverse entries: how a backend's node translates the replies of a flow, and where it sends them.
+//! Creates reverse entries, which say how to translate a flow's replies back and where to send them.
+//!
+//! [`crate::deliver`] calls [`track_request`] for each request that this node translates. The entry's key in the
+//! map `reverse` is the flow of the backend's replies. Two flows can collide on that key, for example if one
+//! client port connects through two nodes. The later flow then gets another client port, as every masqueraded
+//! flow does, and the map `forward` remembers that port.
+//!
+//! A *vtep* is a node's tunnel address. The steps pass their data in the per-CPU [`Scratch`].
 
 use aya_ebpf::helpers::generated::bpf_get_prandom_u32;
 use ebpf_abi::{
@@ -16,7 +23,7 @@ use crate::{
     flow_counters,
     maps::{FORWARD, REVERSE, Scratch, scratch},
     options,
-    parse::{Packet, TCP, same},
+    parse::{Packet, TCP, same_addr},
     probation, reverse_entry,
     routes::{in_pools, route_of},
     skb::same_mac,
@@ -24,10 +31,12 @@ use crate::{
 
 const BPF_NOEXIST: u64 = 1;
 /// Idle ticks after which a flow that is not established yields its port to one that finds no other.
-const TCP_YIELDS: u32 = 3;
-const UDP_YIELDS: u32 = 30;
+const TCP_YIELD_TICKS: u32 = 3;
+const UDP_YIELD_TICKS: u32 = 30;
 /// Ports tried for a client whose own is taken.
 const PORT_TRIES: u32 = 16;
+const FIRST_UNPRIVILEGED_PORT: u32 = 1024;
+const FIRST_EPHEMERAL_PORT: u32 = 0x8000;
 
 /// Where the client of a flow is.
 #[repr(C)]
@@ -42,52 +51,59 @@ pub(crate) struct Client {
     pub(crate) flags: u16,
 }
 
-/// Whether `r` is the reverse entry of `p`'s flow.
+/// Whether `entry` is the reverse entry of `packet`'s flow.
 #[inline(always)]
-fn is_of(r: &RevVal, p: &Packet, vtep: u32) -> bool {
-    same(&r.oaddr, &p.flow.daddr) && r.oport == p.flow.dport && r.vtep == vtep && r.cport == p.flow.sport
+fn is_entry_of(entry: &RevVal, packet: &Packet, vtep: u32) -> bool {
+    same_addr(&entry.oaddr, &packet.flow.daddr)
+        && entry.oport == packet.flow.dport
+        && entry.vtep == vtep
+        && entry.cport == packet.flow.sport
 }
 
-/// Records the reverse entry of `p` under the reply flow `back`. Sets the destination of `back` to the client that the
-/// backend will see. On false, the caller must drop the packet; the drop is already counted.
+/// Records the reverse entry of `packet` under the reply flow `reply_flow`. Sets the destination of `reply_flow`
+/// to the client that the backend will see. On false, the caller must drop the packet; the drop is already
+/// counted.
 #[inline(always)]
-pub(crate) fn remember(p: &Packet, back: &mut Flow, c: &Client) -> bool {
-    if let Some(r) = REVERSE.get(back)
-        && is_of(r, p, c.vtep)
-        && reverse_entry::on_request(r, p, back, c.flags)
+pub(crate) fn track_request(packet: &Packet, reply_flow: &mut Flow, client: &Client) -> bool {
+    if let Some(entry) = REVERSE.get(reply_flow)
+        && is_entry_of(entry, packet, client.vtep)
+        && reverse_entry::on_request(entry, packet, reply_flow, client.flags)
     {
         // A node that has joined anew, or a task's successor, may use the same address and port.
-        if r.ifindex != c.ifindex || !same_mac(&r.cmac, &c.mac) {
-            (r.ifindex, r.cmac) = (c.ifindex, c.mac);
+        if entry.ifindex != client.ifindex || !same_mac(&entry.cmac, &client.mac) {
+            (entry.ifindex, entry.cmac) = (client.ifindex, client.mac);
         }
         return true;
     }
-    let (Some(s), Some(arguments)) = (scratch(), arguments::get()) else {
+
+    let (Some(scratch), Some(arguments)) = (scratch(), arguments::get()) else {
         return false;
     };
-    describe(p, back, c, s);
-    arguments.packet = *p;
+    prepare_entry(packet, reply_flow, client, scratch);
+    arguments.packet = *packet;
     let recorded = record_reverse() != 0;
-    (back.daddr, back.dport) = (s.back.daddr, s.back.dport);
+    (reply_flow.daddr, reply_flow.dport) = (scratch.reply_flow.daddr, scratch.reply_flow.dport);
     recorded
 }
 
-/// Records the flow in the scratch, and returns 0 on failure. The steps are siblings, to save stack.
+/// Creates the entry that the scratch describes, and returns 0 on failure. The steps do not call each other,
+/// so that their stack frames do not add up.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn record_reverse() -> u32 {
-    let (Some(s), Some(arguments)) = (scratch(), arguments::get()) else {
+    let (Some(scratch), Some(arguments)) = (scratch(), arguments::get()) else {
         return 0;
     };
-    let seen = s.back.daddr;
-    let mut step = rewritten(&arguments.packet, s);
+
+    let visible_client = scratch.reply_flow.daddr;
+    let mut step = resume_rewritten_flow(&arguments.packet, scratch);
     if step == Step::Unknown {
-        (s.back.daddr, s.back.dport) = (seen, s.way.cport);
-        step = claim_port(s);
+        (scratch.reply_flow.daddr, scratch.reply_flow.dport) = (visible_client, scratch.reverse.cport);
+        step = claim_port(scratch);
     }
     if step == Step::Free {
-        step = insert(s);
-        probation::admit(&s.back, Account::reverse(s.back.net_proto));
+        step = insert_entry(scratch);
+        probation::admit(&scratch.reply_flow, Account::reverse(scratch.reply_flow.net_proto));
     }
     u32::from(step == Step::Recorded)
 }
@@ -96,8 +112,9 @@ extern "C" fn record_reverse() -> u32 {
 #[repr(u32)]
 #[derive(Clone, Copy, PartialEq)]
 enum Step {
+    /// It has no port yet.
     Unknown,
-    /// It may take the key `Scratch::back`.
+    /// It may take the key `Scratch::reply_flow`.
     Free,
     Recorded,
     Dropped,
@@ -105,151 +122,170 @@ enum Step {
 
 /// Writes the flow's keys and its entry to the scratch.
 #[inline(never)]
-fn describe(p: &Packet, back: &Flow, c: &Client, s: &mut Scratch) {
-    s.way = RevVal {
-        oaddr: p.flow.daddr,
-        caddr: p.flow.saddr,
-        oport: p.flow.dport,
-        cport: p.flow.sport,
-        vtep: c.vtep,
-        ifindex: c.ifindex,
+fn prepare_entry(packet: &Packet, reply_flow: &Flow, client: &Client, scratch: &mut Scratch) {
+    scratch.reverse = RevVal {
+        oaddr: packet.flow.daddr,
+        caddr: packet.flow.saddr,
+        oport: packet.flow.dport,
+        cport: packet.flow.sport,
+        vtep: client.vtep,
+        ifindex: client.ifindex,
         ts: now(),
-        cmac: c.mac,
-        flags: c.flags,
+        cmac: client.mac,
+        flags: client.flags,
     };
-    s.way.set_state(NEW);
-    s.back = *back;
-    s.arrived.flow = p.flow;
-    s.arrived.vtep = c.vtep;
-    if c.flags & MASQUERADE != 0 && is_inside(&s.arrived.flow, back.net_proto >> 8) {
-        s.way.flags &= !MASQUERADE;
+    scratch.reverse.set_state(NEW);
+
+    scratch.reply_flow = *reply_flow;
+    scratch.arrived.flow = packet.flow;
+    scratch.arrived.vtep = client.vtep;
+    if client.flags & MASQUERADE != 0 && is_internal_client(&scratch.arrived.flow, reply_flow.vni()) {
+        scratch.reverse.flags &= !MASQUERADE;
     }
 }
 
 /// Whether the client is the ingress node itself, or a task on the backend's network.
 #[inline(always)]
-fn is_inside(f: &Flow, vni: u32) -> bool {
-    let loopback = f.daddr.is_v4() && u32::from_be(f.daddr.w[3]) >> 24 == 127;
-    loopback || same(&f.saddr, &f.daddr) || route_of(vni, &f.saddr).is_some()
+fn is_internal_client(flow: &Flow, vni: u32) -> bool {
+    let loopback = flow.daddr.is_v4() && u32::from_be(flow.daddr.w[3]) >> 24 == 127;
+    loopback || same_addr(&flow.saddr, &flow.daddr) || route_of(vni, &flow.saddr).is_some()
 }
 
 /// Continues a flow that already has another port.
 #[inline(never)]
-fn rewritten(p: &Packet, s: &mut Scratch) -> Step {
-    let Some(f) = FORWARD.get(&s.arrived) else {
+fn resume_rewritten_flow(packet: &Packet, scratch: &mut Scratch) -> Step {
+    let Some(rewrite) = FORWARD.get(&scratch.arrived) else {
         return Step::Unknown;
     };
-    f.ts = s.way.ts;
-    s.back.dport = f.sport;
-    if f.pad & MASQUERADE != 0 {
-        s.back.daddr = s.way.oaddr;
+    rewrite.ts = scratch.reverse.ts;
+    scratch.reply_flow.dport = rewrite.sport;
+    if rewrite.pad & MASQUERADE != 0 {
+        scratch.reply_flow.daddr = scratch.reverse.oaddr;
     }
-    if let Some(r) = REVERSE.get(&s.back) {
-        let own = is_of(r, p, s.way.vtep) && same(&r.caddr, &s.way.caddr);
-        if own && reverse_entry::on_request(r, p, &s.back, s.way.flags) {
-            (r.ifindex, r.cmac) = (s.way.ifindex, s.way.cmac);
+
+    if let Some(entry) = REVERSE.get(&scratch.reply_flow) {
+        let is_same_flow =
+            is_entry_of(entry, packet, scratch.reverse.vtep) && same_addr(&entry.caddr, &scratch.reverse.caddr);
+        if is_same_flow && reverse_entry::on_request(entry, packet, &scratch.reply_flow, scratch.reverse.flags) {
+            (entry.ifindex, entry.cmac) = (scratch.reverse.ifindex, scratch.reverse.cmac);
             return Step::Recorded;
         }
-    } else if (f.pad ^ s.way.flags) & MASQUERADE == 0 {
-        s.way.flags |= REV_PORT;
+    } else if (rewrite.pad ^ scratch.reverse.flags) & MASQUERADE == 0 {
+        scratch.reverse.flags |= REV_PORT;
         return Step::Free;
     }
+
     // Another flow holds that port by now, or `--source-ip` has changed.
-    FORWARD.remove(&s.arrived);
+    FORWARD.remove(&scratch.arrived);
     Step::Unknown
 }
 
 /// Finds the client port that the backend will see.
 #[inline(never)]
-fn claim_port(s: &mut Scratch) -> Step {
-    if s.way.vtep != 0 && !admitted(&s.arrived.flow, s.back.net_proto >> 8, s.way.vtep) {
+fn claim_port(scratch: &mut Scratch) -> Step {
+    if scratch.reverse.vtep != 0
+        && !may_open_flow(&scratch.arrived.flow, scratch.reply_flow.vni(), scratch.reverse.vtep)
+    {
         count(D_SPOOF_MEMBER);
         return Step::Dropped;
     }
-    if s.way.flags & MASQUERADE != 0 {
-        s.back.daddr = s.way.oaddr;
-    } else if vacate(&s.back, false) {
+
+    if scratch.reverse.flags & MASQUERADE != 0 {
+        scratch.reply_flow.daddr = scratch.reverse.oaddr;
+    } else if try_free_key(&scratch.reply_flow, false) {
         return Step::Free;
     }
-    s.way.flags |= REV_PORT;
+
+    scratch.reverse.flags |= REV_PORT;
     // Prefer an unused port, since the backend may still hold a closed connection on another.
-    if (0..PORT_TRIES).any(|n| draw_port(s) || (n >= PORT_TRIES / 2 && vacate(&s.back, true))) {
+    if (0..PORT_TRIES).any(|attempt| {
+        draw_random_port(scratch) || (attempt >= PORT_TRIES / 2 && try_free_key(&scratch.reply_flow, true))
+    }) {
         count(C_PORT_REWRITTEN);
         return Step::Free;
     }
-    no_port(s)
+    drop_without_port(scratch)
 }
 
-/// Puts a random port into `s.back`, and returns whether it is unused.
+/// Puts a random port into `scratch.back`, and returns whether it is unused.
 #[inline(never)]
-fn draw_port(s: &mut Scratch) -> bool {
+fn draw_random_port(scratch: &mut Scratch) -> bool {
     // SAFETY: no arguments.
     let random = unsafe { bpf_get_prandom_u32() };
     // A backend might give well-known ports a meaning. Under a node's address, the ephemeral ports are that node's own.
-    let port = if s.way.flags & MASQUERADE != 0 {
-        1024 + random % (0x8000 - 1024)
+    let port = if scratch.reverse.flags & MASQUERADE != 0 {
+        FIRST_UNPRIVILEGED_PORT + random % (FIRST_EPHEMERAL_PORT - FIRST_UNPRIVILEGED_PORT)
     } else {
-        0x8000 | random
+        FIRST_EPHEMERAL_PORT | random
     };
-    s.back.dport = (port as u16).to_be();
-    REVERSE.get(&s.back).is_none()
+    scratch.reply_flow.dport = (port as u16).to_be();
+    REVERSE.get(&scratch.reply_flow).is_none()
 }
 
-/// Frees the key `back`, unless another flow still needs it.
+/// Frees the key `reply_flow`, unless another flow still needs it. Returns whether the key is free.
 #[inline(never)]
-fn vacate(back: &Flow, scarce: bool) -> bool {
-    let Some(r) = REVERSE.get(back) else { return true };
-    let idle = ticks_since(r.ts, now());
-    let yields = if back.net_proto & 0xff == TCP {
-        TCP_YIELDS
-    } else {
-        UDP_YIELDS
+fn try_free_key(reply_flow: &Flow, ports_are_scarce: bool) -> bool {
+    let Some(entry) = REVERSE.get(reply_flow) else {
+        return true;
     };
-    let free = (scarce && r.state() & (NEW | CLOSED) != 0 && idle >= yields)
-        || options::expired(back.net_proto, r.state(), idle);
+    let idle = ticks_since(entry.ts, now());
+    let yield_ticks = if reply_flow.proto() == TCP {
+        TCP_YIELD_TICKS
+    } else {
+        UDP_YIELD_TICKS
+    };
+
+    let free = (ports_are_scarce && entry.state() & (NEW | CLOSED) != 0 && idle >= yield_ticks)
+        || options::has_expired(reply_flow.net_proto, entry.state(), idle);
     if free {
-        reverse_entry::remove(back, r);
+        reverse_entry::remove(reply_flow, entry);
     }
     free
 }
 
+/// Writes the prepared entry to `reverse`, and a rewritten port to `forward`.
 #[inline(never)]
-fn insert(s: &Scratch) -> Step {
-    let rewritten = s.way.flags & REV_PORT != 0;
+fn insert_entry(scratch: &Scratch) -> Step {
+    let rewritten = scratch.reverse.flags & REV_PORT != 0;
     // Another CPU may have drawn the same port.
-    if !REVERSE.insert(&s.back, &s.way, if rewritten { BPF_NOEXIST } else { 0 }) {
-        return no_port(s);
+    if !REVERSE.insert(
+        &scratch.reply_flow,
+        &scratch.reverse,
+        if rewritten { BPF_NOEXIST } else { 0 },
+    ) {
+        return drop_without_port(scratch);
     }
     count(C_REVERSE_NEW);
+
     if rewritten {
         let port = FwdVal {
-            ts: s.way.ts,
-            sport: s.back.dport,
-            pad: s.way.flags & MASQUERADE,
+            ts: scratch.reverse.ts,
+            sport: scratch.reply_flow.dport,
+            pad: scratch.reverse.flags & MASQUERADE,
         };
-        FORWARD.insert(&s.arrived, &port, 0);
+        FORWARD.insert(&scratch.arrived, &port, 0);
     }
     Step::Recorded
 }
 
 #[inline(always)]
-fn no_port(s: &Scratch) -> Step {
+fn drop_without_port(scratch: &Scratch) -> Step {
     count(D_NO_PORT);
-    flow_counters::backend_drop(&s.back.saddr, D_NO_PORT);
+    flow_counters::backend_drop(&scratch.reply_flow.saddr, D_NO_PORT);
     Step::Dropped
 }
 
 /// Whether a tunnelled packet may open a flow to a local backend (docs/design/contracts.md, "On the wire"). A source
 /// inside the network must belong to the sending node. Any other source may not use a VIP.
 #[inline(never)]
-fn admitted(f: &Flow, vni: u32, vtep: u32) -> bool {
-    if let Some(r) = route_of(vni, &f.saddr) {
-        return r.kind == ROUTE_NODE && r.vtep == vtep;
+fn may_open_flow(flow: &Flow, vni: u32, vtep: u32) -> bool {
+    if let Some(route) = route_of(vni, &flow.saddr) {
+        return route.kind == ROUTE_NODE && route.vtep == vtep;
     }
-    match route_of(vni, &f.daddr) {
+    match route_of(vni, &flow.daddr) {
         // An IPVS node has already translated it. Treat it as a published port, like the last arm.
-        Some(r) if r.kind == ROUTE_LOCAL => true,
-        Some(r) => r.kind != ROUTE_VIP && !in_pools(&f.saddr),
+        Some(route) if route.kind == ROUTE_LOCAL => true,
+        Some(route) => route.kind != ROUTE_VIP && !in_pools(&flow.saddr),
         None => true,
     }
 }

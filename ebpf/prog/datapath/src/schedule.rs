@@ -1,17 +1,21 @@
-//! The schedulers (`--lb`). Each returns a cell of `backends` from the service's row, or [`NONE`].
+//! The schedulers (`--lb`), with which [`crate::balance`] chooses the backend of a new flow.
+//!
+//! A *cell* is an index into the array `backends`. Each service owns a *row* of cells in the array `lut`,
+//! which netd fills to suit the scheduler: a Maglev table for [`by_hash`], one round for [`in_turn`], or a
+//! list of the backends for [`least_loaded`]. Each scheduler returns a cell from the row, or [`NO_BACKEND`].
 
 use aya_ebpf::{btf_maps::LruHashMap, macros::btf_map};
 use ebpf_abi::{BACKEND_ACTIVE, BACKEND_GONE, Backend, Flow, SvcVal, options::SVC_BY_ADDRESS, size};
 
 use crate::{
     arguments, loads,
-    maps::{BACKENDS, LUT, Lightest, scratch},
+    maps::{BACKENDS, LUT, LeastLoaded, scratch},
     options,
     parse::Packet,
 };
 
 /// No backend: a cell beyond the array.
-pub(crate) const NONE: u32 = u32::MAX;
+pub(crate) const NO_BACKEND: u32 = u32::MAX;
 /// Cells to try before refusing a client. A backend's state changes before the row does, so some cells may point at
 /// backends that take no new flows.
 const TRIES: u32 = 4;
@@ -27,110 +31,129 @@ static TURNS: LruHashMap<[u32; 2], u32, { size::TURNS as usize }> = LruHashMap::
 /// The backend in `cell`, if it has an address of the family.
 #[inline(always)]
 fn backend(cell: u32, v6: bool) -> Option<&'static Backend> {
-    let b = BACKENDS.get_ptr(cell)?;
+    let backend = BACKENDS.get_ptr(cell)?;
     // SAFETY: a cell of an array map lives as long as the map.
-    let b = unsafe { &*b };
-    let has = if v6 {
-        b.addr6.w[0] | b.addr6.w[1] | b.addr6.w[2] | b.addr6.w[3]
+    let backend = unsafe { &*backend };
+    let address_bits = if v6 {
+        backend.addr6.w[0] | backend.addr6.w[1] | backend.addr6.w[2] | backend.addr6.w[3]
     } else {
-        b.addr4
+        backend.addr4
     };
-    (has != 0).then_some(b)
+    (address_bits != 0).then_some(backend)
 }
 
-/// The same, if it takes new flows.
+/// Returns the backend in `cell`, if it takes new flows of this address family.
 #[inline(always)]
-pub(crate) fn active(cell: u32, v6: bool) -> Option<&'static Backend> {
-    backend(cell, v6).filter(|b| b.state == BACKEND_ACTIVE)
+pub(crate) fn active_backend(cell: u32, v6: bool) -> Option<&'static Backend> {
+    backend(cell, v6).filter(|backend| backend.state == BACKEND_ACTIVE)
 }
 
-/// The same, if it is active or draining.
+/// Returns the backend in `cell`, if it has this address family and is active or draining.
 #[inline(always)]
-pub(crate) fn serving(cell: u32, v6: bool) -> Option<&'static Backend> {
-    backend(cell, v6).filter(|b| b.state != BACKEND_GONE)
+pub(crate) fn serving_backend(cell: u32, v6: bool) -> Option<&'static Backend> {
+    backend(cell, v6).filter(|backend| backend.state != BACKEND_GONE)
 }
 
+/// Returns the cell at `position` in the service's row, wrapping around at its end.
 #[inline(always)]
-fn cell_at(svc: &SvcVal, position: u32) -> u32 {
-    let Some(position) = position.checked_rem(svc.lut_len) else {
-        return NONE;
+fn cell_at(service: &SvcVal, position: u32) -> u32 {
+    let Some(position) = position.checked_rem(service.lut_len) else {
+        return NO_BACKEND;
     };
-    LUT.get(svc.unsealed().lut_off.wrapping_add(position))
+    LUT.get(service.unsealed().lut_off.wrapping_add(position))
         .copied()
-        .unwrap_or(NONE)
+        .unwrap_or(NO_BACKEND)
 }
 
 /// Picks the same backend on every node. An `established` flow may go on to a draining one.
 #[inline(always)]
-pub(crate) fn by_hash(f: &Flow, v6: bool, established: bool, svc: &SvcVal) -> u32 {
-    let mut h = if svc.flags & SVC_BY_ADDRESS != 0 {
-        mix(mix(f.saddr.w[0], f.saddr.w[1], f.saddr.w[2]), f.saddr.w[3], 0)
+pub(crate) fn by_hash(flow: &Flow, v6: bool, established: bool, service: &SvcVal) -> u32 {
+    let mut hash = if service.flags & SVC_BY_ADDRESS != 0 {
+        jhash_3words(
+            jhash_3words(flow.saddr.w[0], flow.saddr.w[1], flow.saddr.w[2]),
+            flow.saddr.w[3],
+            0,
+        )
     } else {
-        hash(f, v6)
+        hash_flow(flow, v6)
     };
-    for n in 1..TRIES + 1 {
-        let cell = cell_at(svc, h);
-        if serving(cell, v6).is_some_and(|b| established || b.state == BACKEND_ACTIVE) {
+
+    for attempt in 1..TRIES + 1 {
+        let cell = cell_at(service, hash);
+        if serving_backend(cell, v6).is_some_and(|backend| established || backend.state == BACKEND_ACTIVE) {
             return cell;
         }
-        h = h.wrapping_mul(0x9e37_79b1).rotate_left(15).wrapping_add(n);
+        // Rehash with the golden-ratio multiplier, to try another part of the row.
+        hash = hash.wrapping_mul(0x9e37_79b1).rotate_left(15).wrapping_add(attempt);
     }
-    NONE
+    NO_BACKEND
 }
 
+/// Picks the next backend by round robin.
 #[inline(never)]
-pub(crate) fn in_turn(p: &Packet, svc: &SvcVal) -> u32 {
-    cell_at(svc, next_turn(p, svc))
+pub(crate) fn in_turn(packet: &Packet, service: &SvcVal) -> u32 {
+    cell_at(service, next_turn(packet, service))
 }
 
-/// Backends with equal loads take turns. `p` and `svc` must be the [`arguments`].
+/// Picks the backend with the least load for its weight. Backends with equal loads take turns. `packet` and `service`
+/// must be the [`arguments`].
 #[inline(always)]
-pub(crate) fn least_loaded(p: &Packet, svc: &SvcVal) -> u32 {
-    let Some(s) = scratch() else { return NONE };
-    s.lightest = Lightest {
+pub(crate) fn least_loaded(packet: &Packet, service: &SvcVal) -> u32 {
+    let Some(scratch) = scratch() else { return NO_BACKEND };
+    // A load of 1 at weight 0 is infinite, so the first backend with a weight replaces it.
+    scratch.least_loaded = LeastLoaded {
         load: 1,
         weight: 0,
-        cell: NONE,
-        first: next_turn(p, svc),
+        cell: NO_BACKEND,
+        first: next_turn(packet, service),
         compared: 0,
     };
+
     for _ in 0..WINDOW / STEP {
         if compare_some() == 0 {
             break;
         }
     }
-    s.lightest.cell
+    scratch.least_loaded.cell
 }
 
 /// Compares the next [`STEP`] backends. Returns 0 at the end of the row.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn compare_some() -> u32 {
-    let (Some(s), Some(a)) = (scratch(), arguments::get()) else {
+    let (Some(scratch), Some(arguments)) = (scratch(), arguments::get()) else {
         return 0;
     };
-    u32::from((0..STEP).all(|_| compare(&a.packet.flow, &a.service, &mut s.lightest)))
+    u32::from((0..STEP).all(|_| compare_next(&arguments.packet.flow, &arguments.service, &mut scratch.least_loaded)))
 }
 
 /// Compares the next backend. Returns false at the end of the row.
 #[inline(never)]
-fn compare(flow: &Flow, svc: &SvcVal, lightest: &mut Lightest) -> bool {
-    let cell = cell_at(svc, lightest.first.wrapping_add(lightest.compared));
-    let Some(b) = BACKENDS.get(cell) else { return false };
-    let (weight, load) = (options::weight(svc, b), loads::of(cell, flow, loads::counted_as(svc)));
-    if load * u64::from(lightest.weight) < lightest.load * u64::from(weight) {
-        (lightest.load, lightest.weight, lightest.cell) = (load, weight, cell);
+fn compare_next(flow: &Flow, service: &SvcVal, best: &mut LeastLoaded) -> bool {
+    let cell = cell_at(service, best.first.wrapping_add(best.compared));
+    let Some(backend) = BACKENDS.get(cell) else {
+        return false;
+    };
+    let weight = options::weight(service, backend);
+    let load = loads::backend_load(cell, flow, loads::counted_as(service));
+    // Compare the quotients of load and weight by cross-multiplying.
+    if load * u64::from(best.weight) < best.load * u64::from(weight) {
+        best.load = load;
+        best.weight = weight;
+        best.cell = cell;
     }
-    lightest.compared += 1;
-    // No backend has less than none.
-    lightest.load != 0 && lightest.compared < svc.lut_len
+
+    best.compared += 1;
+    // No backend can beat an idle one.
+    best.load != 0 && best.compared < service.lut_len
 }
 
+/// Returns the round-robin counter of the service's port, and advances it.
 #[inline(never)]
-fn next_turn(p: &Packet, svc: &SvcVal) -> u32 {
+fn next_turn(packet: &Packet, service: &SvcVal) -> u32 {
     // All unpublished ports of a VIP share their turns.
-    let port = if svc.tport == 0 { 0 } else { p.flow.dport };
-    let key = [svc.id, u32::from(port) << 16 | p.kind()];
+    let port = if service.tport == 0 { 0 } else { packet.flow.dport };
+    let key = [service.id, u32::from(port) << 16 | packet.proto_and_family()];
     match TURNS.get_ptr_mut(&key) {
         // SAFETY: an entry of an LRU map stays readable during the run. Racing CPUs take the same turn.
         Some(turn) => unsafe { turn.replace((*turn).wrapping_add(1)) },
@@ -143,23 +166,27 @@ fn next_turn(p: &Packet, svc: &SvcVal) -> u32 {
 
 /// Hash of a flow, the same on every node.
 #[inline(always)]
-fn hash(f: &Flow, v6: bool) -> u32 {
-    let ports = u32::from_be(u32::from(f.sport) | u32::from(f.dport) << 16);
-    let (mut a, mut b, mut c) = (f.saddr.w[3], f.daddr.w[3], ports ^ f.net_proto);
+fn hash_flow(flow: &Flow, v6: bool) -> u32 {
+    let ports = u32::from_be(u32::from(flow.sport) | u32::from(flow.dport) << 16);
+    let mut a = flow.saddr.w[3];
+    let mut b = flow.daddr.w[3];
+    let mut c = ports ^ flow.net_proto;
     if v6 {
-        let h = mix(f.saddr.w[0], f.saddr.w[1], f.saddr.w[2]);
-        a ^= h;
-        b ^= mix(f.daddr.w[0], f.daddr.w[1], f.daddr.w[2] ^ h);
-        c = c.wrapping_add(h);
+        let hash = jhash_3words(flow.saddr.w[0], flow.saddr.w[1], flow.saddr.w[2]);
+        a ^= hash;
+        b ^= jhash_3words(flow.daddr.w[0], flow.daddr.w[1], flow.daddr.w[2] ^ hash);
+        c = c.wrapping_add(hash);
     }
-    mix(a, b, c)
+    jhash_3words(a, b, c)
 }
 
 /// `jhash_3words` of include/linux/jhash.h.
 #[inline(always)]
-fn mix(mut a: u32, mut b: u32, mut c: u32) -> u32 {
+fn jhash_3words(mut a: u32, mut b: u32, mut c: u32) -> u32 {
     const INIT: u32 = 0xdead_beef;
-    (a, b, c) = (a.wrapping_add(INIT), b.wrapping_add(INIT), c.wrapping_add(INIT));
+    a = a.wrapping_add(INIT);
+    b = b.wrapping_add(INIT);
+    c = c.wrapping_add(INIT);
     c = (c ^ b).wrapping_sub(b.rotate_left(14));
     a = (a ^ c).wrapping_sub(c.rotate_left(11));
     b = (b ^ a).wrapping_sub(a.rotate_left(25));

@@ -11,34 +11,42 @@ use crate::{
 };
 
 /// Bytes before the first chunk.
-const HEADER: u32 = 12;
+const COMMON_HEADER_LEN: u32 = 12;
+const CHECKSUM_OFFSET: u32 = 8;
+const CHUNK_LENGTH_OFFSET: u32 = 2;
 
 #[btf_map(name = "crc_factors")]
 static FACTORS: Array<u32, { crc32c::FACTORS as usize }> = Array::new();
 
-/// `changed` is the XOR of the old and the new ports, as on the wire.
+/// Updates the checksum, and returns false on failure. `changed` is the XOR of the old and the new ports, as
+/// on the wire.
 #[inline(never)]
-pub(crate) fn update_checksum(skb: Skb, p: &Packet, changed: u32) -> bool {
-    let (length_at, start) = if p.v6 { (ETH + 4, ETH + 40) } else { (ETH + 2, ETH) };
-    let (mut length, mut crc) = (0u16, 0u32);
-    if !skb.load(length_at as u32, &mut length) || !skb.load(p.l4 + 8, &mut crc) {
+pub(crate) fn update_checksum(skb: Skb, packet: &Packet, changed: u32) -> bool {
+    // IPv6's length field leaves out the fixed header, and IPv4's includes it.
+    let (length_offset, counted_from) = if packet.v6 { (ETH + 4, ETH + 40) } else { (ETH + 2, ETH) };
+    let mut length = 0u16;
+    let mut crc = 0u32;
+    if !skb.load(length_offset as u32, &mut length) || !skb.load(packet.l4 + CHECKSUM_OFFSET, &mut crc) {
         return false;
     }
     // A local socket leaves the field zero, and the last device computes it.
     if crc == 0 {
         return true;
     }
-    let here = (start as u32 + u32::from(u16::from_be(length))).wrapping_sub(p.l4);
+
+    let len_in_packet = (counted_from as u32 + u32::from(u16::from_be(length))).wrapping_sub(packet.l4);
     // A first fragment does not tell the whole length. But a sender fragments only a single chunk that is too large.
-    skb.load(p.l4 + HEADER + 2, &mut length);
+    skb.load(packet.l4 + COMMON_HEADER_LEN + CHUNK_LENGTH_OFFSET, &mut length);
     // Chunks are padded to whole words.
-    let words = here.max(HEADER + u32::from(u16::from_be(length)) + 3) / 4;
+    let words = len_in_packet.max(COMMON_HEADER_LEN + u32::from(u16::from_be(length)) + 3) / 4;
+
     let Some(factor) = FACTORS.get(words) else { return false };
     crc ^= crc_multiply(changed, *factor);
-    skb.store(p.l4 + 8, &crc)
+    skb.store(packet.l4 + CHECKSUM_OFFSET, &crc)
 }
 
-/// A global function, so that the verifier follows the loop only once.
+/// Multiplies two polynomials modulo that of CRC32c. It is a global function, so that the verifier follows
+/// the loop only once.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn crc_multiply(a: u32, b: u32) -> u32 {

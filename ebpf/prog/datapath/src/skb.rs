@@ -1,4 +1,7 @@
-//! The packet: bounds, header access, redirects.
+//! Wraps the kernel's socket buffer: bounds-checked access to the packet, and redirects.
+//!
+//! Methods that read or write return false or `None` on failure, such as a packet that is too short. Methods
+//! that send return a tc verdict, which takes effect when the program returns it.
 
 use aya_ebpf::{
     bindings::__sk_buff,
@@ -8,6 +11,8 @@ use aya_ebpf::{
     },
 };
 use ebpf_abi::Mac;
+
+use crate::wire;
 
 /// Let the packet go on: to the next program of the hook, then to the host (`TCX_NEXT`, `TC_ACT_UNSPEC`).
 pub(crate) const NEXT: i32 = -1;
@@ -20,6 +25,8 @@ pub(crate) const ETH: usize = 14;
 
 /// `gso_size` of SCTP, whose segments differ in length (linux/skbuff.h).
 pub(crate) const GSO_BY_FRAGS: u32 = 0xffff;
+/// The largest offset of a transport header that [`Skb::at_l4`] reaches.
+pub(crate) const MAX_L4_OFFSET: usize = 0x1ff;
 const PACKET_HOST: u32 = 0;
 const BPF_F_INGRESS: u64 = 1;
 
@@ -68,7 +75,11 @@ impl Skb {
     /// other protocols.
     #[inline(always)]
     pub(crate) fn segment_len(self, v6: bool) -> u32 {
-        let headers = if v6 { 40 + 8 } else { 20 + 8 };
+        let headers = if v6 {
+            wire::IPV6_LEN + wire::UDP_LEN
+        } else {
+            wire::IPV4_LEN + wire::UDP_LEN
+        };
         match self.gso_size() {
             0 => self.len() - ETH as u32,
             GSO_BY_FRAGS => headers,
@@ -80,7 +91,8 @@ impl Skb {
     #[inline(always)]
     pub(crate) fn traffic_class(self) -> u8 {
         // SAFETY: within the packet.
-        let first = self.at::<u16>(ETH).map_or(0, |p| u16::from_be(unsafe { *p }));
+        let first = self.at::<u16>(ETH).map_or(0, |field| u16::from_be(unsafe { *field }));
+        // In IPv6 the class follows the four bits of the version. In IPv4 it is the second byte.
         (if first >> 12 == 6 { first >> 4 } else { first }) as u8
     }
 
@@ -104,23 +116,23 @@ impl Skb {
         end.wrapping_sub(data)
     }
 
-    /// A `T` at `off`, if it is in the linear part. Any helper that moves the packet invalidates the pointer.
+    /// A `T` at `offset`, if it is in the linear part. Any helper that moves the packet invalidates the pointer.
     #[inline(always)]
-    pub(crate) fn at<T>(self, off: usize) -> Option<*mut T> {
+    pub(crate) fn at<T>(self, offset: usize) -> Option<*mut T> {
         let (data, end) = self.bounds();
-        if data + off + size_of::<T>() > end {
+        if data + offset + size_of::<T>() > end {
             None
         } else {
-            Some((data + off) as *mut T)
+            Some((data + offset) as *mut T)
         }
     }
 
     /// As [`Skb::at`] for an offset that was computed: masked to what the verifier can follow (511).
     #[inline(always)]
-    pub(crate) fn at_l4<T>(self, off: u32) -> Option<*mut T> {
+    pub(crate) fn at_l4<T>(self, offset: u32) -> Option<*mut T> {
         // Opaque, so that the mask is applied to the very register that is added to the packet pointer.
-        let off = core::hint::black_box(off) as usize & 0x1ff;
-        self.at(off)
+        let offset = core::hint::black_box(offset) as usize & MAX_L4_OFFSET;
+        self.at(offset)
     }
 
     /// Makes the first `len` bytes linear.
@@ -132,44 +144,46 @@ impl Skb {
 
     /// Copies from the packet.
     #[inline(always)]
-    pub(crate) fn load<T>(self, off: u32, to: &mut T) -> bool {
+    pub(crate) fn load<T>(self, offset: u32, to: &mut T) -> bool {
         // SAFETY: `to` is writable for its own size.
-        unsafe { bpf_skb_load_bytes(self.raw.cast(), off, (to as *mut T).cast(), size_of::<T>() as u32) == 0 }
+        unsafe { bpf_skb_load_bytes(self.raw.cast(), offset, (to as *mut T).cast(), size_of::<T>() as u32) == 0 }
     }
 
     /// Copies into the packet. The caller must fix the checksums.
     #[inline(always)]
-    pub(crate) fn store<T>(self, off: u32, from: &T) -> bool {
+    pub(crate) fn store<T>(self, offset: u32, from: &T) -> bool {
         // SAFETY: `from` is readable for its own size.
-        unsafe { bpf_skb_store_bytes(self.raw, off, (from as *const T).cast(), size_of::<T>() as u32, 0) == 0 }
+        unsafe { bpf_skb_store_bytes(self.raw, offset, (from as *const T).cast(), size_of::<T>() as u32, 0) == 0 }
     }
 
     /// Copies `len` bytes into the packet. The verifier must know that `from` is readable for that length.
     #[inline(always)]
-    pub(crate) fn store_from(self, off: u32, from: *const u8, len: u32) -> bool {
+    pub(crate) fn store_from(self, offset: u32, from: *const u8, len: u32) -> bool {
         // SAFETY: the caller's promise; the verifier checks it once more.
-        unsafe { bpf_skb_store_bytes(self.raw, off, from.cast(), len, 0) == 0 }
+        unsafe { bpf_skb_store_bytes(self.raw, offset, from.cast(), len, 0) == 0 }
     }
 
     #[inline(always)]
     pub(crate) fn src_mac(self) -> Option<Mac> {
-        let p: *mut Mac = self.at(6)?;
+        let field: *mut Mac = self.at(6)?;
         // SAFETY: within the packet.
-        Some(unsafe { *p })
+        Some(unsafe { *field })
     }
 
     #[inline(always)]
     pub(crate) fn dst_mac(self) -> Option<Mac> {
-        let p: *mut Mac = self.at(0)?;
+        let field: *mut Mac = self.at(0)?;
         // SAFETY: within the packet.
-        Some(unsafe { *p })
+        Some(unsafe { *field })
     }
 
     #[inline(always)]
     pub(crate) fn set_macs(self, dst: &Mac, src: &Mac) -> bool {
-        let Some(p) = self.at::<[u16; 6]>(0) else { return false };
+        let Some(field) = self.at::<[u16; 6]>(0) else {
+            return false;
+        };
         // SAFETY: within the packet.
-        unsafe { *p = [dst[0], dst[1], dst[2], src[0], src[1], src[2]] };
+        unsafe { *field = [dst[0], dst[1], dst[2], src[0], src[1], src[2]] };
         true
     }
 
@@ -182,7 +196,7 @@ impl Skb {
 
     /// Sends the packet back out of its ingress device. On `lo` it re-enters the host, which sent it.
     #[inline(always)]
-    pub(crate) fn turn_back(self) -> i32 {
+    pub(crate) fn return_to_sender(self) -> i32 {
         if self.ifindex() == LO {
             self.to_host()
         } else {

@@ -1,4 +1,8 @@
 //! Tunnel keys: the outer headers of packets that pass the VXLAN device, over IPv4 or IPv6.
+//!
+//! The node has one VXLAN device for all networks, which takes the VNI and the remote address from each
+//! packet's key. A *vtep* names a node: it is its IPv4 address, or on an IPv6 underlay a handle for its
+//! address.
 
 use aya_ebpf::{
     bindings::{BPF_F_TUNINFO_IPV6, BPF_F_ZERO_CSUM_TX, bpf_tunnel_key},
@@ -12,12 +16,16 @@ use ebpf_abi::{
 };
 
 use crate::{
-    maps::{MEMBERS, ON_DEMAND},
+    maps::{MEMBERS, NO_PREALLOC},
     skb::Skb,
 };
 
+const TTL: u8 = 64;
+const ECN_MASK: u8 = 3;
+
+/// The IPv6 address of each vtep, and the entries [`OWN_VTEP`] and [`TUNNEL_DEVICE`].
 #[btf_map(name = "vtep_addrs")]
-static VTEP_ADDRS: HashMap<u32, Addr, { size::MEMBERS as usize }, ON_DEMAND> = HashMap::new();
+static VTEP_ADDRS: HashMap<u32, Addr, { size::MEMBERS as usize }, NO_PREALLOC> = HashMap::new();
 
 /// `bpf_tunnel_key` of Linux 5.15. The local address that follows needs 6.0.
 #[repr(C)]
@@ -31,7 +39,7 @@ pub(crate) struct ShortKey {
 
 /// Whether tunnel packets may bypass the VXLAN device on this device of the host.
 #[inline(always)]
-pub(crate) fn may_use(cfg: &NodeCfg, ifindex: u32) -> bool {
+pub(crate) fn is_tunnel_device(cfg: &NodeCfg, ifindex: u32) -> bool {
     if cfg.flags & CFG_ONE_DEVICE == 0 {
         return true;
     }
@@ -42,15 +50,17 @@ pub(crate) fn may_use(cfg: &NodeCfg, ifindex: u32) -> bool {
     unsafe { (*device).w[0] == ifindex }
 }
 
-/// Addresses the packet to member `vtep`, for the VXLAN device with the ifindex `device`.
+/// Addresses the packet to the node `vtep`, for the VXLAN device with the ifindex `device`. Returns false if
+/// the node is unknown or the kernel refuses the key.
 #[inline(never)]
 pub(crate) fn set(skb: Skb, cfg: &NodeCfg, vtep: u32, vni: u32, device: u32) -> bool {
     // SAFETY: all zeros is a valid key.
     let mut key: bpf_tunnel_key = unsafe { core::mem::zeroed() };
     key.tunnel_id = vni;
-    key.tunnel_ttl = 64;
+    key.tunnel_ttl = TTL;
     // The device derives the ECN bits by itself.
-    key.tunnel_tos = skb.traffic_class() & !3;
+    key.tunnel_tos = skb.traffic_class() & !ECN_MASK;
+
     // The receiver knows members by the local address, whichever address the route would choose.
     let flags = if device == ENCRYPTED_IFINDEX {
         let Some(member) = MEMBERS.get_ptr(vtep) else {
@@ -76,6 +86,8 @@ pub(crate) fn set(skb: Skb, cfg: &NodeCfg, vtep: u32, vni: u32, device: u32) -> 
         key.__bindgen_anon_3.local_ipv6 = unsafe { (*local).w };
         u64::from(BPF_F_TUNINFO_IPV6)
     };
+
+    // Kernels before 6.0 accept only the short key.
     // SAFETY: the key is readable for both sizes.
     unsafe {
         bpf_skb_set_tunnel_key(skb.raw(), &mut key, size_of::<bpf_tunnel_key>() as u32, flags) == 0

@@ -1,4 +1,9 @@
-//! The table of flows: lookup, the choice of a client's port, and the moves between its maps.
+//! Tracks the flows from outside: the node at which each one entered, and the client port that the task sees.
+//!
+//! A flow starts in the map `transient`. Once the task has answered and the client goes on, it is
+//! *established*, and moves to `streams` (TCP) or `datagrams`. A closed connection moves back. If a flow
+//! through another *ingress node* has the same addresses and ports, the later one gets another client port,
+//! which `rewritten` remembers.
 
 use aya_ebpf::{bindings::BPF_NOEXIST, btf_maps::lpm_trie::Key, helpers::generated::bpf_ktime_get_ns};
 use ebpf_abi::{
@@ -7,18 +12,21 @@ use ebpf_abi::{
 };
 use packet::{FIN, RST, SYN, TCP};
 
-use crate::maps::{DATAGRAMS, Flow, FlowKey, NEW_KEY, REWRITTEN, STREAMS, TARGET_RANGES, TARGETS, TRANSIENT, copied};
+use crate::maps::{
+    DATAGRAMS, Flow, FlowKey, NEW_KEY, REWRITTEN, STREAMS, TARGET_RANGES, TARGETS, TRANSIENT, read_value,
+};
 
 /// Stands for this node as the ingress node. Node ids start at 1.
 pub(crate) const HERE: u32 = 0;
 
 /// Rewritten ports lie below Linux's ephemeral range, so that they take no port from the client's later flows.
 const FIRST_PORT: u32 = 1024;
-const PORTS: u32 = 32_768 - FIRST_PORT;
-const ATTEMPTS: u32 = 16;
+const PORT_COUNT: u32 = 32_768 - FIRST_PORT;
+const PORT_ATTEMPTS: u32 = 16;
 /// Seconds for which a TCP connection that is not established keeps its port. The task's TIME-WAIT lasts 60.
 const TRANSIENT_TCP_S: u32 = 64;
 
+/// The result of tracking a client's packet.
 pub(crate) enum Admission {
     /// The key now has the port that the task sees.
     Tracked,
@@ -28,7 +36,8 @@ pub(crate) enum Admission {
     NoPort,
 }
 
-/// In units of 1.07 s, so a timeout never ends early.
+/// Returns the time since boot in units of 1.07 s. They are compared with seconds, so a timeout never ends
+/// early.
 #[inline(always)]
 fn now() -> u32 {
     // SAFETY: the call takes no argument.
@@ -59,32 +68,33 @@ fn remove_established(key: &FlowKey) {
 }
 
 /// The result of a lookup. An `Option` of a pair would leave a register undefined, and the verifier refuses its spill.
-pub(crate) struct Found {
+pub(crate) struct Lookup {
     pub(crate) flow: Option<&'static mut Flow>,
     established: bool,
 }
 
 /// Where a reply goes. It is no `Option` for the same reason.
 #[derive(Default)]
-pub(crate) struct WayBack {
+pub(crate) struct ReturnPath {
     pub(crate) is_known: bool,
     pub(crate) ingress: u32,
     /// The port that the client uses.
     pub(crate) client_port: u16,
 }
 
-impl Found {
+impl Lookup {
+    /// Whether a flow was found, and has this ingress node and original client port.
     #[inline(always)]
-    fn is(&self, ingress: u32, client_port: u16) -> bool {
+    fn is_flow_of(&self, ingress: u32, client_port: u16) -> bool {
         matches!(&self.flow, Some(flow) if flow.ingress == ingress && flow.client_port == client_port)
     }
 
     #[inline(always)]
-    pub(crate) fn way_back(&self) -> WayBack {
+    pub(crate) fn return_path(&self) -> ReturnPath {
         let Some(flow) = &self.flow else {
-            return WayBack::default();
+            return ReturnPath::default();
         };
-        WayBack {
+        ReturnPath {
             is_known: true,
             ingress: flow.ingress,
             client_port: flow.client_port,
@@ -92,8 +102,9 @@ impl Found {
     }
 }
 
+/// Looks a flow up among the established and the transient ones.
 #[inline(always)]
-pub(crate) fn find(key: &FlowKey) -> Found {
+pub(crate) fn find(key: &FlowKey) -> Lookup {
     let (flow, established) = if let Some(flow) = find_established(key) {
         (flow, true)
     } else if let Some(flow) = TRANSIENT.get_ptr_mut(key) {
@@ -104,7 +115,7 @@ pub(crate) fn find(key: &FlowKey) -> Found {
     };
     // SAFETY: the memory of an LRU map's value stays valid for this run.
     let flow = unsafe { flow.as_mut() };
-    Found { flow, established }
+    Lookup { flow, established }
 }
 
 #[inline(always)]
@@ -118,21 +129,22 @@ fn rewritten_key(key: &FlowKey, ingress: u32, client_port: u16) -> FlowKey {
 
 /// Finds the flow that entered through `ingress` with the key's port. Leaves in the key the port that the task sees.
 #[inline(always)]
-pub(crate) fn find_by_ingress(key: &mut FlowKey, ingress: u32) -> Found {
-    let sent = key.client_port;
+pub(crate) fn find_by_ingress(key: &mut FlowKey, ingress: u32) -> Lookup {
+    let original_port = key.client_port;
     let found = find(key);
-    if found.is(ingress, sent) {
+    if found.is_flow_of(ingress, original_port) {
         return found;
     }
-    if let Some(port) = copied(REWRITTEN.get_ptr(&rewritten_key(key, ingress, sent))) {
+
+    if let Some(port) = read_value(REWRITTEN.get_ptr(&rewritten_key(key, ingress, original_port))) {
         key.client_port = port as u16;
         let found = find(key);
-        if found.is(ingress, sent) {
+        if found.is_flow_of(ingress, original_port) {
             return found;
         }
-        key.client_port = sent;
+        key.client_port = original_port;
     }
-    Found {
+    Lookup {
         flow: None,
         established: false,
     }
@@ -140,25 +152,30 @@ pub(crate) fn find_by_ingress(key: &mut FlowKey, ingress: u32) -> Found {
 
 /// Tracks a client's packet.
 #[inline(always)]
-pub(crate) fn admit(key: &mut FlowKey, ingress: u32, tcp_flags: u8) -> Admission {
-    let Found { flow, established } = find_by_ingress(key, ingress);
+pub(crate) fn track_request(key: &mut FlowKey, ingress: u32, tcp_flags: u8) -> Admission {
+    let Lookup { flow, established } = find_by_ingress(key, ingress);
     let Some(flow) = flow else {
         return match idle_timeout(key) {
-            Some(idle_s) => claim(key, ingress, idle_s),
+            Some(idle_s) => claim_port(key, ingress, idle_s),
             None => Admission::NoTarget,
         };
     };
+
     if tcp_flags & SYN != 0 {
         if idle_timeout(key).is_none() {
             return Admission::NoTarget;
         }
-        (flow.answered, flow.client_closed, flow.task_closed) = (0, 0, 0);
+        flow.answered = 0;
+        flow.client_closed = 0;
+        flow.task_closed = 0;
     }
+
     flow.last_seen = now();
     if tcp_flags & (FIN | RST) != 0 {
         flow.client_closed = 1;
         close(key, flow, established, tcp_flags);
     } else if !established && flow.answered != 0 && flow.client_closed & flow.task_closed == 0 {
+        // The client goes on after an answer, so the flow is established.
         let flow = *flow;
         let moved = if is_tcp(key) {
             STREAMS.insert(&*key, &flow, 0)
@@ -174,23 +191,26 @@ pub(crate) fn admit(key: &mut FlowKey, ingress: u32, tcp_flags: u8) -> Admission
 
 /// Tracks a task's packet.
 #[inline(always)]
-pub(crate) fn reply(key: &FlowKey, tcp_flags: u8) -> WayBack {
+pub(crate) fn track_reply(key: &FlowKey, tcp_flags: u8) -> ReturnPath {
     let found = find(key);
-    let way_back = found.way_back();
-    let Some(flow) = found.flow else { return way_back };
-    (flow.last_seen, flow.answered) = (now(), 1);
+    let return_path = found.return_path();
+    let Some(flow) = found.flow else { return return_path };
+
+    flow.last_seen = now();
+    flow.answered = 1;
     if tcp_flags & (FIN | RST) != 0 {
         flow.task_closed = 1;
         close(key, flow, found.established, tcp_flags);
     }
-    way_back
+    return_path
 }
 
 /// Moves a connection that both sides have closed, or one has reset, to the transient flows.
 #[inline(always)]
 fn close(key: &FlowKey, flow: &mut Flow, established: bool, tcp_flags: u8) {
     if tcp_flags & RST != 0 {
-        (flow.client_closed, flow.task_closed) = (1, 1);
+        flow.client_closed = 1;
+        flow.task_closed = 1;
     }
     let copy = *flow;
     if established && copy.client_closed & copy.task_closed != 0 && TRANSIENT.insert(key, &copy, 0).is_ok() {
@@ -198,7 +218,8 @@ fn close(key: &FlowKey, flow: &mut Flow, established: bool, tcp_flags: u8) {
     }
 }
 
-/// Returns `None` unless a published port leads to the key's task and port.
+/// Returns the idle timeout of the key's task and port in seconds, or `None` if no published port leads
+/// there.
 #[inline(always)]
 fn idle_timeout(key: &FlowKey) -> Option<u32> {
     let mut target = TargetKey {
@@ -206,39 +227,48 @@ fn idle_timeout(key: &FlowKey) -> Option<u32> {
         port: key.task_port,
         protocol: key.protocol as u16,
     };
-    if let Some(seconds) = copied(TARGETS.get_ptr(&target)) {
+    if let Some(seconds) = read_value(TARGETS.get_ptr(&target)) {
         return Some(seconds);
     }
+
     let range = TargetRangeKey::new(&key.task, PortBlock::single(key.protocol as u8, key.task_port));
     if let Some(seconds) = TARGET_RANGES.get(&Key::new(range.prefix_len, range.data)) {
         return Some(*seconds);
     }
+
+    // Until netd has written all targets, every port is admitted.
     target = TargetKey::COMPLETE;
     TARGETS.get_ptr(&target).is_none().then_some(u32::MAX)
 }
 
 /// Enters a new flow under the client's own port, or under another one if that is taken.
 #[inline(always)]
-fn claim(key: &mut FlowKey, ingress: u32, idle_s: u32) -> Admission {
-    let sent = key.client_port;
+fn claim_port(key: &mut FlowKey, ingress: u32, idle_s: u32) -> Admission {
+    let original_port = key.client_port;
     let Some(shared) = NEW_KEY.get_ptr_mut(0) else {
         return Admission::NoPort;
     };
     // SAFETY: the cell is this CPU's own.
     unsafe { *shared = *key };
+
     // The sequence depends only on the flow. So it finds its port again if `rewritten` has evicted it.
-    let mut state = ingress << 16 ^ u32::from(sent);
+    let mut random = ingress << 16 ^ u32::from(original_port);
     // Opaque, or the compiler unrolls the loop.
-    for _ in 0..=core::hint::black_box(ATTEMPTS) {
-        if take_port(key.client_port.into(), ingress, sent.into(), idle_s) != 0 {
-            if key.client_port != sent {
-                let _ = REWRITTEN.insert(&rewritten_key(key, ingress, sent), u32::from(key.client_port), 0);
+    for _ in 0..=core::hint::black_box(PORT_ATTEMPTS) {
+        if take_port(key.client_port.into(), ingress, original_port.into(), idle_s) != 0 {
+            if key.client_port != original_port {
+                let _ = REWRITTEN.insert(
+                    &rewritten_key(key, ingress, original_port),
+                    u32::from(key.client_port),
+                    0,
+                );
             }
             return Admission::Tracked;
         }
+
         // The generator of Numerical Recipes; its high bits are the good ones.
-        state = state.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
-        key.client_port = ((FIRST_PORT + (state >> 12) % PORTS) as u16).to_be();
+        random = random.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
+        key.client_port = ((FIRST_PORT + (random >> 12) % PORT_COUNT) as u16).to_be();
     }
     Admission::NoPort
 }
@@ -260,17 +290,19 @@ extern "C" fn take_port(port: u32, ingress: u32, client_port: u32, idle_s: u32) 
         task_closed: 0,
         padding: [0; 3],
     };
-    take(key, &new, idle_s).into()
+    try_take_key(key, &new, idle_s).into()
 }
 
-/// Whether `new` now holds the key's port.
+/// Enters `new` under `key`, in place of a flow that has timed out. Returns false if a live flow holds the
+/// key.
 #[inline(always)]
-fn take(key: &FlowKey, new: &Flow, idle_s: u32) -> bool {
+fn try_take_key(key: &FlowKey, new: &Flow, idle_s: u32) -> bool {
     let found = find(key);
-    if found.is(new.ingress, new.client_port) {
+    if found.is_flow_of(new.ingress, new.client_port) {
         return true;
     }
-    if let Found {
+
+    if let Lookup {
         flow: Some(holder),
         established,
     } = found
@@ -289,6 +321,7 @@ fn take(key: &FlowKey, new: &Flow, idle_s: u32) -> bool {
             let _ = TRANSIENT.remove(key);
         }
     }
+
     // Another CPU may have entered the same flow meanwhile.
-    TRANSIENT.insert(key, new, BPF_NOEXIST.into()).is_ok() || find(key).is(new.ingress, new.client_port)
+    TRANSIENT.insert(key, new, BPF_NOEXIST.into()).is_ok() || find(key).is_flow_of(new.ingress, new.client_port)
 }

@@ -2,6 +2,11 @@
 //!
 //! Flows of one client address and port through two nodes would be one flow to the task. The later one gets another
 //! source port. See docs/design/datapaths.md, "Flows from outside".
+//!
+//! netd attaches this one program as several tc filters on the IPVS data path. Each filter's class id tells
+//! the program its [`role`]. The *ingress* of a flow is the id of the node at which it entered. [`flows`]
+//! tracks flows in the [`maps`], [`rewrite`] changes ports, and [`shortcut`] redirects between the tunnel and
+//! a task.
 #![no_std]
 #![no_main]
 #![allow(unreachable_pub, reason = "the macro makes entry points of its own")]
@@ -16,20 +21,20 @@ use ebpf_abi::ipvs::{ShortcutTask, mark, role};
 use packet::{Content, DROP, Headers, NEXT, PASS, Packet};
 
 use crate::{
-    flows::{Admission, HERE, WayBack},
+    flows::{Admission, HERE, ReturnPath},
     maps::{FlowKey, FragmentKey},
 };
 
 #[classifier]
 pub fn netd_flows(ctx: TcContext) -> i32 {
     let packet = Packet(ctx.skb.skb);
-    let marked = packet.mark();
+    let packet_mark = packet.mark();
     let role = packet.class_id();
     let mut ingress = match role {
-        role::FROM_TASK if marked == mark::OWN_SOURCE => HERE,
+        role::FROM_TASK if packet_mark == mark::OWN_SOURCE => HERE,
         // The filters of release 0.1 name no node. They run until an upgrade has replaced them.
-        role::FROM_MEMBER if marked == mark::OUTSIDE => return PASS,
-        role::FROM_MEMBER if marked & mark::KIND == mark::OUTSIDE => marked & !mark::KIND,
+        role::FROM_MEMBER if packet_mark == mark::OUTSIDE => return PASS,
+        role::FROM_MEMBER if packet_mark & mark::KIND == mark::OUTSIDE => packet_mark & !mark::KIND,
         role::FROM_HERE => HERE,
         role::STAMP => {
             packet.stamp();
@@ -39,6 +44,7 @@ pub fn netd_flows(ctx: TcContext) -> i32 {
         role::FROM_TUNNEL | role::ONLY_STAMPED | role::FROM_VETH.. => HERE,
         _ => return NEXT,
     };
+
     let mut headers = Headers::default();
     let content = packet.parse(&mut headers);
     let mut task = ShortcutTask::default();
@@ -52,27 +58,30 @@ pub fn netd_flows(ctx: TcContext) -> i32 {
             }
             return verdict;
         }
-        role::FROM_TUNNEL | role::ONLY_STAMPED => match shortcut::member(packet, &headers, content, &mut task) {
+        role::FROM_TUNNEL | role::ONLY_STAMPED => match shortcut::find_ingress(packet, &headers, content, &mut task) {
             Some(member) => ingress = member,
             None => return NEXT,
         },
         _ => {}
     }
+
     match to_task(packet, &headers, content, ingress) {
         PASS if task.veth != 0 => shortcut::deliver(packet, &task),
         verdict => verdict,
     }
 }
 
+/// Tracks a packet on its way to a task, and gives it the client port that the task knows. Returns the
+/// verdict.
 #[inline(always)]
 fn to_task(packet: Packet, headers: &Headers, content: Content, ingress: u32) -> i32 {
     let mut key = FlowKey::default();
     let port = match content {
         Content::Ports => {
             headers.key_to_task(&mut key);
-            let sent = key.client_port;
-            match flows::admit(&mut key, ingress, headers.tcp_flags) {
-                Admission::Tracked if key.client_port != sent => key.client_port,
+            let original_port = key.client_port;
+            match flows::track_request(&mut key, ingress, headers.tcp_flags) {
+                Admission::Tracked if key.client_port != original_port => key.client_port,
                 Admission::Tracked => return PASS,
                 Admission::NoTarget if ingress == HERE => return PASS,
                 Admission::NoTarget | Admission::NoPort => return DROP,
@@ -80,8 +89,8 @@ fn to_task(packet: Packet, headers: &Headers, content: Content, ingress: u32) ->
         }
         Content::Error => {
             headers.key_from_task(&mut key);
-            let sent = key.client_port;
-            if flows::find_by_ingress(&mut key, ingress).flow.is_none() || key.client_port == sent {
+            let original_port = key.client_port;
+            if flows::find_by_ingress(&mut key, ingress).flow.is_none() || key.client_port == original_port {
                 return PASS;
             }
             key.client_port
@@ -91,41 +100,46 @@ fn to_task(packet: Packet, headers: &Headers, content: Content, ingress: u32) ->
         Content::Other if ingress == HERE => return PASS,
         Content::Other => return DROP,
     };
+
     rewrite::client_port(packet, headers, content == Content::Ports, port).map_or(DROP, |()| PASS)
 }
 
+/// Restores the client's port in a task's reply, and marks the reply for its ingress node. Returns the
+/// verdict.
 #[inline(always)]
 fn from_task(packet: Packet, headers: &Headers, content: Content) -> i32 {
     let mut key = FlowKey::default();
-    let WayBack {
+    let ReturnPath {
         is_known,
         ingress,
         client_port: port,
     } = match content {
         Content::Ports => {
             headers.key_from_task(&mut key);
-            flows::reply(&key, headers.tcp_flags)
+            flows::track_reply(&key, headers.tcp_flags)
         }
         // An error must quote a packet to its own sender, or a task could speak for another one's flows.
         Content::Error if headers.quotes_own_sender => {
             headers.key_to_task(&mut key);
-            flows::find(&key).way_back()
+            flows::find(&key).return_path()
         }
         Content::LaterFragment => {
-            return maps::fragment(&fragment_key(headers)).map_or(NEXT, |ingress| lead_back(packet, ingress));
+            return maps::fragment(&fragment_key(headers)).map_or(NEXT, |ingress| mark_for_ingress(packet, ingress));
         }
-        Content::Error | Content::Other => WayBack::default(),
+        Content::Error | Content::Other => ReturnPath::default(),
     };
+
     if content == Content::Ports && headers.is_fragment {
         maps::set_fragment(&fragment_key(headers), is_known.then_some(ingress));
     }
     if !is_known {
         return NEXT;
     }
+
     if port != key.client_port && rewrite::client_port(packet, headers, content == Content::Error, port).is_none() {
         return DROP;
     }
-    lead_back(packet, ingress)
+    mark_for_ingress(packet, ingress)
 }
 
 #[inline(always)]
@@ -137,9 +151,9 @@ fn fragment_key(headers: &Headers) -> FragmentKey {
     }
 }
 
-/// The next filter redirects a marked reply to the tunnel.
+/// Marks a reply for its ingress node. The next filter redirects a marked reply to the tunnel.
 #[inline(always)]
-fn lead_back(packet: Packet, ingress: u32) -> i32 {
+fn mark_for_ingress(packet: Packet, ingress: u32) -> i32 {
     if ingress == HERE {
         packet.set_mark(0);
         return PASS;

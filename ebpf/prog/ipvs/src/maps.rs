@@ -1,4 +1,7 @@
-//! The maps. All networks of a node share them, since their addresses never overlap.
+//! The BPF maps of the flow program, which returns replies through the node at which their flow entered.
+//!
+//! All networks of a node share the maps, since their addresses never overlap. A *target* is a task's port to
+//! which a published port leads, and a *member* is a node of the cluster.
 
 use aya_ebpf::{
     bindings::BPF_F_NO_PREALLOC,
@@ -12,6 +15,7 @@ use ebpf_abi::{
 
 pub(crate) use ebpf_abi::ipvs::FlowKey;
 
+/// The state of a flow from outside.
 #[repr(C)]
 #[derive(Clone, Copy)]
 pub(crate) struct Flow {
@@ -70,12 +74,14 @@ static TASKS: HashMap<[u32; 4], ShortcutTask, MAX_SHORTCUTS> = HashMap::new();
 #[btf_map(name = "members")]
 static MEMBERS: Array<Mac, MAX_SHORTCUTS> = Array::new();
 
+/// Returns the local task with this address.
 #[inline(always)]
 pub(crate) fn task(address: &[u32; 4]) -> Option<&'static ShortcutTask> {
     // SAFETY: the memory of a map's value stays valid for this run.
     TASKS.get_ptr(address).map(|task| unsafe { &*task })
 }
 
+/// Returns the MAC of the member `id`, or `None` if its cell is empty or holds another member.
 #[inline(always)]
 pub(crate) fn member(id: u32) -> Option<&'static Mac> {
     MEMBERS
@@ -90,17 +96,19 @@ pub(crate) fn node_id(mac: &Mac) -> u32 {
 }
 
 #[inline(always)]
-pub(crate) fn copied(value: Option<*const u32>) -> Option<u32> {
+pub(crate) fn read_value(value: Option<*const u32>) -> Option<u32> {
     // SAFETY: the memory of a map's value stays valid for this run.
     value.map(|value| unsafe { *value })
 }
 
+/// Returns the ingress node that was recorded at a reply's first fragment.
 #[inline(always)]
 pub(crate) fn fragment(key: &FragmentKey) -> Option<u32> {
-    copied(FRAGMENTS.get_ptr(key))
+    read_value(FRAGMENTS.get_ptr(key))
 }
 
-/// With `None`, forgets an earlier packet that had the same id.
+/// Records the ingress node of a fragmented reply. With `None`, forgets an earlier packet that had the same
+/// id.
 #[inline(always)]
 pub(crate) fn set_fragment(key: &FragmentKey, ingress: Option<u32>) {
     let _ = match ingress {

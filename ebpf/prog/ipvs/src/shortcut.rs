@@ -1,6 +1,8 @@
-//! Carries flows from outside between the tunnel and a task, past the sandbox's other filters, rules and routes.
+//! A fast path that redirects flows from outside straight between the VXLAN device and a task's veth.
 //!
-//! It takes a packet only if those would lead it to the same place. Every other packet goes on to them, unchanged.
+//! Both devices are in the network's routing namespace, the *sandbox*. The fast path takes a packet only if
+//! the sandbox's other filters, rules and routes would lead it to the same place. Every other packet goes on
+//! to them, unchanged. A *member* is a node of the cluster.
 
 use ebpf_abi::ipvs::{ShortcutTask, role};
 use packet::{Content, DROP, Headers, NEXT, PASS, Packet};
@@ -13,19 +15,27 @@ use crate::{
 /// If a member has brought the packet from outside for a task of this tunnel's network, copies that task and returns
 /// the member's id.
 #[inline(always)]
-pub(crate) fn member(packet: Packet, headers: &Headers, content: Content, task: &mut ShortcutTask) -> Option<u32> {
+pub(crate) fn find_ingress(
+    packet: Packet,
+    headers: &Headers,
+    content: Content,
+    task: &mut ShortcutTask,
+) -> Option<u32> {
     if content != Content::Ports || headers.is_fragment || !packet.is_of_family(&headers.destination) {
         return None;
     }
+
     *task = *maps::task(&headers.destination)?;
     if task.tunnel != packet.ifindex() || task.is_in_subnet(&headers.source) {
         return None;
     }
-    let [to, from] = packet.macs()?;
-    let id = maps::node_id(&from);
-    (is_same(&to, &task.node_mac) && is_same(&from, maps::member(id)?)).then_some(id)
+
+    let [dst_mac, src_mac] = packet.macs()?;
+    let id = maps::node_id(&src_mac);
+    (is_same_mac(&dst_mac, &task.node_mac) && is_same_mac(&src_mac, maps::member(id)?)).then_some(id)
 }
 
+/// Redirects the packet into the task's namespace.
 #[inline(always)]
 pub(crate) fn deliver(packet: Packet, task: &ShortcutTask) -> i32 {
     match packet.set_macs(task.mac, task.node_mac) {
@@ -34,12 +44,14 @@ pub(crate) fn deliver(packet: Packet, task: &ShortcutTask) -> i32 {
     }
 }
 
-/// Returns the verdict for a task's packet.
+/// Redirects a task's reply into the tunnel, if its flow entered at another node and kept its client port.
+/// Returns the verdict.
 #[inline(always)]
 pub(crate) fn from_task(packet: Packet, headers: &Headers, content: Content) -> i32 {
     if content != Content::Ports || headers.is_fragment || !packet.is_of_family(&headers.source) {
         return NEXT;
     }
+
     // A copy, since the map reuses a removed entry at once.
     let Some(&task) = maps::task(&headers.source) else {
         return NEXT;
@@ -48,31 +60,32 @@ pub(crate) fn from_task(packet: Packet, headers: &Headers, content: Content) -> 
         return NEXT;
     }
     if task.is_in_subnet(&headers.destination) {
-        return route(packet);
+        return pass_to_routing(packet);
     }
+
     let mut key = FlowKey::default();
     headers.key_from_task(&mut key);
-    let way = flows::reply(&key, headers.tcp_flags);
-    if !way.is_known || way.client_port != key.client_port {
+    let return_path = flows::track_reply(&key, headers.tcp_flags);
+    if !return_path.is_known || return_path.client_port != key.client_port {
         return NEXT;
     }
-    if way.ingress == HERE {
-        return route(packet);
+    if return_path.ingress == HERE {
+        return pass_to_routing(packet);
     }
-    match maps::member(way.ingress).and_then(|member| packet.set_macs(*member, task.node_mac)) {
+    match maps::member(return_path.ingress).and_then(|member| packet.set_macs(*member, task.node_mac)) {
         Some(()) => packet.redirect(task.tunnel),
         None => NEXT,
     }
 }
 
 #[inline(always)]
-fn route(packet: Packet) -> i32 {
+fn pass_to_routing(packet: Packet) -> i32 {
     packet.accept();
     PASS
 }
 
-/// `==` would call memcmp.
+/// Compares two MACs without the call to memcmp that `==` would make.
 #[inline(always)]
-fn is_same(a: &ebpf_abi::Mac, b: &ebpf_abi::Mac) -> bool {
+fn is_same_mac(a: &ebpf_abi::Mac, b: &ebpf_abi::Mac) -> bool {
     (a[0] ^ b[0]) | (a[1] ^ b[1]) | (a[2] ^ b[2]) == 0
 }

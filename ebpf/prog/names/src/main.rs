@@ -1,6 +1,10 @@
 //! Answers the cluster's names at the egress of `lo` in a task's namespace. Every other packet passes unchanged.
 //!
 //! `dns::answer` is the reference: a test in `kernel` compares the replies of both.
+//!
+//! The program turns a DNS query into its reply, so names resolve even while netd is down. [`packet`] reads
+//! the headers, [`query`] the question, [`maps`] finds the name among the networks that this namespace sees
+//! (its *view*), and [`reply`] writes the answer. See docs/design/names-in-the-kernel.md.
 #![no_std]
 #![no_main]
 #![allow(unreachable_pub, reason = "the macro makes entry points of its own")]
@@ -14,7 +18,7 @@ use aya_ebpf::{macros::classifier, programs::TcContext};
 use ebpf_abi::names::{LISTENER_PORT, NameEntry, NameKey};
 
 use crate::{
-    packet::{Headers, Listener, NEXT, PORT, Packet, SWALLOW},
+    packet::{DNS_PORT, Headers, Listener, NEXT, Packet, SWALLOW},
     query::Query,
 };
 
@@ -23,28 +27,31 @@ pub fn netd_names(ctx: TcContext) -> i32 {
     answer(Packet(ctx.skb.skb)).unwrap_or(NEXT)
 }
 
+/// Returns the verdict for a query that the program handles, or `None` for a packet that passes on.
 #[inline(always)]
 fn answer(packet: Packet) -> Option<i32> {
     // Large values are filled in place: returning them would double their share of the 512 bytes of stack.
     let mut headers = Headers::default();
     packet.read_udp(&mut headers)?;
     let view = maps::view(packet.class_id())?;
-    let is_dns_port = headers.destination_port == PORT;
+    let is_dns_port = headers.destination_port == DNS_PORT;
     if headers.destination != view.address || (!is_dns_port && view.any_port == 0) || view.retired != 0 {
         return None;
     }
+
     let listener = match packet.listener(&headers, LISTENER_PORT.to_be()) {
-        Listener::Absent => packet.listener(&headers, PORT),
+        Listener::Absent => packet.listener(&headers, DNS_PORT),
         found => found,
     };
     if listener == Listener::Foreign {
-        // The table ages from now on, so it must not return when this listener ends.
+        // Nobody updates the table any more, so it must stay unused even after this listener ends.
         view.retired = 1;
         return None;
     }
-    if listener == Listener::Keeper {
+    if listener == Listener::Netd {
         maps::end_absence();
     }
+
     let query = Query::parse(packet, &headers)?;
     let mut entry = NameEntry::default();
     let mut key = NameKey::default();
@@ -52,7 +59,8 @@ fn answer(packet: Packet) -> Option<i32> {
         maps::count_answer();
         return reply::from_entry(packet, &mut headers, &query, &entry);
     }
-    if listener == Listener::Keeper || !is_dns_port {
+
+    if listener == Listener::Netd || !is_dns_port {
         return None;
     }
     // netd may only be restarting, and will answer the client's next try.

@@ -1,4 +1,7 @@
-//! The maps, and the search for a name in a view.
+//! The BPF maps of the DNS program, and the search for a name.
+//!
+//! `names` holds the addresses of each name by network. A *view* lists the networks that one namespace may
+//! resolve, in search order. netd writes both.
 
 use core::ptr;
 
@@ -10,12 +13,12 @@ use aya_ebpf::{
 };
 use ebpf_abi::names::{MAX_NAMES, MAX_VIEWS, NameEntry, NameKey, ViewEntry, rank};
 
-const ON_DEMAND: usize = BPF_F_NO_PREALLOC as usize;
+const NO_PREALLOC: usize = BPF_F_NO_PREALLOC as usize;
 
 #[btf_map(name = "names")]
-static NAMES: HashMap<NameKey, NameEntry, MAX_NAMES, ON_DEMAND> = HashMap::new();
+static NAMES: HashMap<NameKey, NameEntry, MAX_NAMES, NO_PREALLOC> = HashMap::new();
 #[btf_map(name = "views")]
-static VIEWS: HashMap<u32, ViewEntry, MAX_VIEWS, ON_DEMAND> = HashMap::new();
+static VIEWS: HashMap<u32, ViewEntry, MAX_VIEWS, NO_PREALLOC> = HashMap::new();
 #[btf_map(name = "answers")]
 static ANSWERS: PerCpuArray<u64, 1> = PerCpuArray::new();
 /// The key of the newest view. Only netd reads it.
@@ -27,7 +30,7 @@ static LAST_VIEW: Array<u32, 1> = Array::new();
 static ABSENT_SINCE: Array<u64, 1> = Array::new();
 
 /// Longer than a restart or an upgrade of netd takes, in ns.
-const SHORT_ABSENCE: u64 = 15_000_000_000;
+const SHORT_ABSENCE_NS: u64 = 15_000_000_000;
 
 #[inline(always)]
 fn absent_since() -> Option<&'static mut u64> {
@@ -35,6 +38,7 @@ fn absent_since() -> Option<&'static mut u64> {
     ABSENT_SINCE.get_ptr_mut(0).map(|since| unsafe { &mut *since })
 }
 
+/// Records that netd is listening again.
 #[inline(always)]
 pub(crate) fn end_absence() {
     if let Some(since) = absent_since().filter(|since| **since != 0) {
@@ -42,6 +46,7 @@ pub(crate) fn end_absence() {
     }
 }
 
+/// Records that netd is not listening, and returns whether it may still be just restarting.
 #[inline(always)]
 pub(crate) fn is_absence_short() -> bool {
     let Some(since) = absent_since() else { return false };
@@ -50,7 +55,7 @@ pub(crate) fn is_absence_short() -> bool {
     if *since == 0 {
         *since = now;
     }
-    now < since.wrapping_add(SHORT_ABSENCE)
+    now < since.wrapping_add(SHORT_ABSENCE_NS)
 }
 
 #[inline(always)]
@@ -59,10 +64,12 @@ pub(crate) fn view(id: u32) -> Option<&'static mut ViewEntry> {
     VIEWS.get_ptr_mut(id).map(|view| unsafe { &mut *view })
 }
 
-/// Copies the winning entry among the view's networks. Returns `None` if netd must answer.
+/// Copies the entry with the lowest rank among the view's networks. Returns `None` if netd must answer.
 #[inline(always)]
 pub(crate) fn find(view: &ViewEntry, key: &mut NameKey, entry: &mut NameEntry) -> Option<()> {
-    let (mut best, mut best_rank, mut best_network) = (ptr::null::<NameEntry>(), u8::MAX, 0);
+    let mut best = ptr::null::<NameEntry>();
+    let mut best_rank = u8::MAX;
+    let mut best_network = 0;
     for &network in &view.networks {
         if network == 0 || best_rank == rank::SERVICE {
             break;
@@ -72,15 +79,19 @@ pub(crate) fn find(view: &ViewEntry, key: &mut NameKey, entry: &mut NameEntry) -
         // SAFETY: the memory stays valid for this run.
         let rank = unsafe { (*found).rank };
         if rank < best_rank {
-            (best, best_rank, best_network) = (found, rank, network);
+            best = found;
+            best_rank = rank;
+            best_network = network;
         }
     }
+
     // SAFETY: as above.
     *entry = *unsafe { best.as_ref() }?;
+
     // From Linux 6.1, the kernel reuses a replaced element at once. The copy may then hold another name's addresses.
     key.network = best_network.into();
-    let again = core::hint::black_box(NAMES.get_ptr(&*key)?);
-    (again == best && entry.deferred == 0).then_some(())
+    let second_lookup = core::hint::black_box(NAMES.get_ptr(&*key)?);
+    (second_lookup == best && entry.deferred == 0).then_some(())
 }
 
 #[inline(always)]

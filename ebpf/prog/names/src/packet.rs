@@ -1,4 +1,7 @@
-//! Access to the packet. It goes through the kernel's copy functions, so the packet need not be linear or aligned.
+//! The DNS program's access to the packet, and to the socket that the packet is addressed to.
+//!
+//! Reads and writes go through the kernel's copy functions, so the packet need not be linear or aligned. They
+//! return `None` if the kernel refuses, as for an offset beyond the packet.
 
 use aya_ebpf::{
     bindings::{__sk_buff, BPF_F_INGRESS},
@@ -14,7 +17,7 @@ pub(crate) const NEXT: i32 = -1;
 pub(crate) const DROP: i32 = 2;
 /// `TC_ACT_STOLEN`. Unlike a drop, it gives the sender no error.
 pub(crate) const SWALLOW: i32 = 4;
-pub(crate) const PORT: u16 = 53u16.to_be();
+pub(crate) const DNS_PORT: u16 = 53u16.to_be();
 
 /// Offsets in the frame.
 pub(crate) const IP: u32 = 14;
@@ -55,12 +58,16 @@ pub(crate) struct Headers {
     pub(crate) additionals: u16,
 }
 
-/// Not an `Option` of the mark: the compiler may copy the unset value of a `None`, which the verifier refuses.
+/// Who listens on the DNS server's address.
+///
+/// This is not an `Option` of the socket's mark: the compiler may copy the unset value of a `None`, which the
+/// verifier refuses.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Listener {
     Absent,
     /// A netd that keeps the table current.
-    Keeper,
+    Netd,
+    /// Any other program, or a netd with other map layouts.
     Foreign,
 }
 
@@ -81,7 +88,7 @@ impl Packet {
         unsafe { (*self.0).tc_classid }
     }
 
-    /// Returns `None` unless the packet is one whole UDP datagram over IPv4.
+    /// Reads the headers. Returns `None` unless the packet is one whole UDP datagram over IPv4.
     #[inline(always)]
     pub(crate) fn read_udp(self, headers: &mut Headers) -> Option<()> {
         // SAFETY: as above.
@@ -107,11 +114,12 @@ impl Packet {
             let Some(found) = socket.as_ref() else {
                 return Listener::Absent;
             };
-            let (mark, address) = (found.mark, found.src_ip4);
+            let mark = found.mark;
+            let address = found.src_ip4;
             bpf_sk_release(socket.cast());
             match (address, mark) {
                 (0, _) => Listener::Absent,
-                (_, KEEPER_MARK) => Listener::Keeper,
+                (_, KEEPER_MARK) => Listener::Netd,
                 _ => Listener::Foreign,
             }
         }

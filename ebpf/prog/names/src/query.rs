@@ -19,6 +19,9 @@ const QR_AND_OPCODE: u16 = 0xf800u16.to_be();
 const ONE: u16 = 1u16.to_be();
 /// Enough for the reverse name of an IPv6 address.
 const MAX_LABELS: u32 = 36;
+/// Bytes of a question behind its name.
+const TYPE_AND_CLASS_LEN: u32 = 4;
+const DNSSEC_OK: u8 = 0x80;
 
 pub(crate) struct Query {
     /// Offset of the first byte after the question.
@@ -30,6 +33,7 @@ pub(crate) struct Query {
 }
 
 impl Query {
+    /// Parses the question. Returns `None` if the packet is anything but a plain query.
     #[inline(always)]
     pub(crate) fn parse(packet: Packet, headers: &Headers) -> Option<Query> {
         let unexpected =
@@ -37,14 +41,16 @@ impl Query {
         if unexpected != 0 || headers.questions != ONE {
             return None;
         }
+
         let name_end = skip_name(packet)?;
         let [qtype, class] = packet.read::<[u16; 2]>(name_end)?;
         let mut query = Query {
-            end: name_end + 4,
+            end: name_end + TYPE_AND_CLASS_LEN,
             qtype: u16::from_be(qtype),
             class: u16::from_be(class),
             dnssec_ok: 0,
         };
+
         let mut len = query.end;
         if headers.additionals != 0 {
             let opt = packet.read::<[u8; OPT_LEN as usize]>(len)?;
@@ -52,7 +58,7 @@ impl Query {
             let [0, 0, 41, _, _, _, 0, flags, _, high, low] = opt else {
                 return None;
             };
-            query.dnssec_ok = flags & 0x80;
+            query.dnssec_ok = flags & DNSSEC_OK;
             len += OPT_LEN + u32::from(u16::from_be_bytes([high, low]));
         }
         (len == packet.len()).then_some(query)
@@ -61,13 +67,15 @@ impl Query {
     /// Copies the name into an empty key. Returns `None` for a long name, and for types that netd refuses or forwards.
     #[inline(always)]
     pub(crate) fn read_name(&self, packet: Packet, key: &mut NameKey) -> Option<()> {
-        let last = self.end - 4 - QUESTION - 1;
+        let last_index = self.end - TYPE_AND_CLASS_LEN - QUESTION - 1;
+        // 249 to 255 are the meta types, from TKEY to ANY.
         let is_special = matches!(self.qtype, 0 | OPT | DS | DNSKEY | 249..=255);
-        if self.class != CLASS_IN || is_special || last >= MAX_NAME as u32 {
+        if self.class != CLASS_IN || is_special || last_index >= MAX_NAME as u32 {
             return None;
         }
+
         // Older verifiers learn the range only from a mask.
-        let len = (black_box(last) & (MAX_NAME as u32 - 1)) + 1;
+        let len = (black_box(last_index) & (MAX_NAME as u32 - 1)) + 1;
         packet.read_into(QUESTION, &mut key.name, len)?;
         for word in &mut key.name {
             *word = lower_case(*word);
@@ -76,6 +84,8 @@ impl Query {
     }
 }
 
+/// Returns the offset behind the question's name, or `None` if it is compressed, truncated or has too many
+/// labels.
 #[inline(always)]
 fn skip_name(packet: Packet) -> Option<u32> {
     let mut offset = QUESTION;
@@ -91,12 +101,14 @@ fn skip_name(packet: Packet) -> Option<u32> {
     None
 }
 
-/// Folds eight bytes at once. The lengths of labels are below `A`, so they stay.
+/// Converts eight bytes to lower case at once. The lengths of labels are below the letter A, so they stay.
 #[inline(always)]
 fn lower_case(word: u64) -> u64 {
-    const EACH: u64 = 0x0101_0101_0101_0101;
-    let ascii = word & (0x7f * EACH);
-    let from_a = ascii + u64::from(0x80 - b'A') * EACH;
-    let past_z = ascii + u64::from(0x7f - b'Z') * EACH;
-    word | (from_a & !past_z & !word & (0x80 * EACH)) >> 2
+    const EACH_BYTE: u64 = 0x0101_0101_0101_0101;
+    // Each sum sets a byte's top bit if the byte has reached the bound. Shifted by two, that is the case bit
+    // 0x20.
+    let ascii = word & (0x7f * EACH_BYTE);
+    let from_a = ascii + u64::from(0x80 - b'A') * EACH_BYTE;
+    let past_z = ascii + u64::from(0x7f - b'Z') * EACH_BYTE;
+    word | (from_a & !past_z & !word & (0x80 * EACH_BYTE)) >> 2
 }

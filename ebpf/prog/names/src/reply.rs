@@ -1,4 +1,7 @@
-//! Turns the query's packet into its reply. The public functions return `None` while the packet is unchanged.
+//! Overwrites a DNS query with its reply (RFC 1035 4.1).
+//!
+//! [`from_entry`] and [`server_failure`] return the tc verdict, or `None` if they left the packet unchanged.
+//! A failure after the first change drops the packet.
 
 use core::mem::swap;
 
@@ -24,6 +27,7 @@ const A_LEN: u32 = 16;
 const AAAA_LEN: u32 = 28;
 const SOA_LEN: u32 = 11 + SOA.len() as u32;
 
+/// Replies with the entry's addresses, or with an SOA record if it has none of the queried type.
 #[inline(always)]
 pub(crate) fn from_entry(packet: Packet, headers: &mut Headers, query: &Query, entry: &NameEntry) -> Option<i32> {
     let (count, record_len) = match query.qtype {
@@ -31,6 +35,7 @@ pub(crate) fn from_entry(packet: Packet, headers: &mut Headers, query: &Query, e
         AAAA => (entry.v6_count, AAAA_LEN),
         _ => (0, 0),
     };
+
     let written = if count == 0 {
         make_room(packet, headers, query.end + SOA_LEN)?;
         headers.authorities = 1u16.to_be();
@@ -48,19 +53,24 @@ pub(crate) fn from_entry(packet: Packet, headers: &mut Headers, query: &Query, e
     Some(verdict.unwrap_or(DROP))
 }
 
+/// Replies with SERVFAIL.
 #[inline(always)]
 pub(crate) fn server_failure(packet: Packet, headers: &mut Headers, query: &Query) -> Option<i32> {
     make_room(packet, headers, query.end)?;
     Some(finish(packet, headers, query, SERVFAIL).unwrap_or(DROP))
 }
 
+/// Resizes the packet for the records, and for an OPT record if the query had one.
 #[inline(always)]
 fn make_room(packet: Packet, headers: &Headers, records_end: u32) -> Option<()> {
     packet.resize(records_end + u32::from(u16::from_be(headers.additionals)) * OPT_LEN)
 }
 
-/// Writes `record` once for each of its last words. Both the first position and the step are random, so that clients
-/// of a dead task fall back on different ones.
+/// Writes `count` address records in shuffled order. `record` is their template: three words for the record's
+/// header, then the address, whose last word comes from `last_words`.
+///
+/// Both the first position and the step are random, so that clients of a dead task fall back on different
+/// ones.
 #[inline(always)]
 fn write_addresses<const WORDS: usize>(
     packet: Packet,
@@ -71,10 +81,12 @@ fn write_addresses<const WORDS: usize>(
 ) -> Option<()> {
     /// Primes above `MAX_ADDRESSES`, so each visits every position.
     const STEPS: u64 = u64::from_le_bytes([17, 19, 23, 29, 31, 37, 41, 53]);
+
     let len = 4 * WORDS as u32;
     record[0] = (QUESTION_NAME << 16 | u32::from(query.qtype)).to_be();
     record[1] = (u32::from(CLASS_IN) << 16 | TTL >> 16).to_be();
     record[2] = (TTL << 16 | (len - 12)).to_be();
+
     // SAFETY: the call takes no argument.
     let random = unsafe { bpf_get_prandom_u32() };
     let step = u32::from((STEPS >> (random % 8 * 8)) as u8);
@@ -92,10 +104,12 @@ fn write_addresses<const WORDS: usize>(
 
 #[inline(always)]
 fn write_soa(packet: Packet, offset: u32) -> Option<()> {
+    // The record's bytes, packed into words at compile time.
     const RECORD: [u64; 8] = {
         let [a, b, c, d] = TTL.to_be_bytes();
         let head = [0, 0, TYPE_SOA, 0, CLASS_IN as u8, a, b, c, d, 0, SOA.len() as u8];
-        let (mut words, mut i) = ([0; 8], 0);
+        let mut words = [0; 8];
+        let mut i = 0;
         while i < SOA_LEN as usize {
             let byte = if i < head.len() { head[i] } else { SOA[i - head.len()] };
             words[i / 8] |= (byte as u64) << (i % 8 * 8);
@@ -103,6 +117,7 @@ fn write_soa(packet: Packet, offset: u32) -> Option<()> {
         }
         words
     };
+
     let mut record = [0u64; 8];
     for (to, word) in record.iter_mut().zip(RECORD) {
         // SAFETY: `to` is a reference. A plain copy would need a map for the constant.
@@ -120,6 +135,7 @@ fn finish(packet: Packet, headers: &mut Headers, query: &Query, flags: u16) -> O
         let opt = [0, 0, OPT as u8, high, low, 0, 0, query.dnssec_ok, 0, 0, 0];
         packet.write(len - OPT_LEN, &opt, OPT_LEN)?;
     }
+
     swap(&mut headers.source, &mut headers.destination);
     swap(&mut headers.source_port, &mut headers.destination_port);
     let ip_length = ((len - IP) as u16).to_be();
@@ -129,11 +145,12 @@ fn finish(packet: Packet, headers: &mut Headers, query: &Query, flags: u16) -> O
     // The checksum is optional over IPv4, and the packet never leaves memory.
     headers.udp_checksum = 0;
     headers.flags = (headers.flags & RD_AND_CD.to_be()) | flags.to_be();
+
     packet.write(IP, headers, QUESTION - IP)?;
     Some(packet.deliver())
 }
 
-/// RFC 1624, equation 3.
+/// Updates a checksum for one changed field (RFC 1624, equation 3).
 #[inline(always)]
 fn adjust_checksum(checksum: u16, old: u16, new: u16) -> u16 {
     let sum = u32::from(!checksum) + u32::from(!old) + u32::from(new);

@@ -1,4 +1,8 @@
-//! Access to the packet. Common headers are read in place, all else through the kernel's copy functions.
+//! Packet access and header parsing for the tc programs `ipvs` and `policy`.
+//!
+//! [`Packet::parse`] fills a [`Headers`] and classifies the packet. Common headers are read in place, all
+//! else through the kernel's copy functions. Addresses and ports stay in network byte order, and IPv4
+//! addresses are IPv4-mapped. A *task* is the container or process at whose interface the program runs.
 
 #![no_std]
 
@@ -42,8 +46,16 @@ pub const ACK: u8 = 16;
 pub const ETHERNET: u32 = 14;
 pub const ETH_P_IP: u32 = 0x0800u16.to_be() as u32;
 pub const ETH_P_IPV6: u32 = 0x86ddu16.to_be() as u32;
-const MAPPED: u32 = 0xffffu32.to_be();
+const V4_MAPPED: u32 = 0xffffu32.to_be();
+const IPV4_WITHOUT_OPTIONS: u8 = 0x45;
+/// The flag "more fragments" and the fragment offset.
+const IPV4_FRAGMENT_MASK: u16 = 0x3fffu16.to_be();
+const IPV4_OFFSET_MASK: u16 = 0x1fffu16.to_be();
+const IPV6_OFFSET_MASK: u16 = 0xfff8u16.to_be();
+const ICMP_HEADER_LEN: u32 = 8;
+const TCP_FLAGS_OFFSET: u32 = 13;
 
+/// What kind of packet the parser has found.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Content {
     /// TCP, UDP or SCTP, with its header.
@@ -54,7 +66,7 @@ pub enum Content {
     Other,
 }
 
-/// For an ICMP error, the fields describe the quoted packet.
+/// The parsed header fields. For an ICMP error, they describe the quoted packet.
 #[derive(Default)]
 pub struct Headers {
     pub source: [u32; 4],
@@ -69,6 +81,7 @@ pub struct Headers {
     pub tcp_flags: u8,
     pub is_fragment: bool,
     is_later_fragment: bool,
+    /// The error comes from the destination of the packet that it quotes.
     pub quotes_own_sender: bool,
 }
 
@@ -85,6 +98,7 @@ impl Headers {
         Some(())
     }
 
+    /// Fills in the flow key of a packet that goes to the task.
     #[inline(always)]
     pub fn key_to_task(&self, key: &mut FlowKey) {
         (key.client, key.task) = (self.source, self.destination);
@@ -92,6 +106,7 @@ impl Headers {
         key.protocol = self.protocol.into();
     }
 
+    /// Fills in the flow key of a packet that comes from the task.
     #[inline(always)]
     pub fn key_from_task(&self, key: &mut FlowKey) {
         (key.task, key.client) = (self.source, self.destination);
@@ -127,7 +142,7 @@ struct Ipv6 {
 }
 
 #[repr(C)]
-struct Plain<Ip> {
+struct PlainHeaders<Ip> {
     ip: Ip,
     transport: Transport,
 }
@@ -142,13 +157,13 @@ struct Transport {
 
 /// Copies word by word. A verifier that checks alignment refuses wider reads of the packet.
 #[inline(always)]
-fn words(address: &[u32; 4]) -> [u32; 4] {
+fn copy_words(address: &[u32; 4]) -> [u32; 4] {
     // SAFETY: a reference is readable.
     let word = |at: usize| unsafe { core::ptr::read_volatile(&address[at]) };
     [word(0), word(1), word(2), word(3)]
 }
 
-/// The last two fields are those of a fragment header.
+/// The start of an IPv6 extension header. The last two fields are those of a fragment header.
 #[repr(C)]
 #[derive(Default)]
 struct Extension {
@@ -158,6 +173,7 @@ struct Extension {
     id: u32,
 }
 
+/// A packet at a tc hook. Reads and writes return `None` if they are out of bounds.
 #[derive(Clone, Copy)]
 pub struct Packet(pub *mut __sk_buff);
 
@@ -174,6 +190,7 @@ impl Packet {
         unsafe { (*self.0).mark = mark }
     }
 
+    /// Marks the packet as having arrived through the user's VPN device.
     #[inline(always)]
     pub fn stamp(self) {
         // SAFETY: as above.
@@ -210,7 +227,7 @@ impl Packet {
         unsafe { (*self.0).ifindex }
     }
 
-    /// As on the wire.
+    /// The Ethernet protocol, in network byte order.
     #[inline(always)]
     pub fn ethertype(self) -> u32 {
         // SAFETY: as above.
@@ -252,6 +269,7 @@ impl Packet {
         unsafe { bpf_redirect_peer(ifindex, 0) as i32 }
     }
 
+    /// Reads the packet's headers into `headers`, which must be empty.
     #[inline(always)]
     pub fn parse(self, headers: &mut Headers) -> Content {
         if self.parse_in_place(headers).is_some() {
@@ -266,24 +284,25 @@ impl Packet {
         // SAFETY: as above.
         match unsafe { (*self.0).protocol } {
             ETH_P_IP => {
-                let Plain::<Ipv4> { ip, transport } = self.in_place(ETHERNET)?;
-                if ip.version != 0x45 || ip.fragment & 0x3fffu16.to_be() != 0 {
+                let PlainHeaders::<Ipv4> { ip, transport } = self.in_place(ETHERNET)?;
+                if ip.version != IPV4_WITHOUT_OPTIONS || ip.fragment & IPV4_FRAGMENT_MASK != 0 {
                     return None;
                 }
-                headers.source = [0, 0, MAPPED, ip.source];
-                headers.destination = [0, 0, MAPPED, ip.destination];
+                headers.source = [0, 0, V4_MAPPED, ip.source];
+                headers.destination = [0, 0, V4_MAPPED, ip.destination];
                 headers.set_transport(ip.protocol, size_of::<Ipv4>(), transport)
             }
             ETH_P_IPV6 => {
-                let Plain::<Ipv6> { ip, transport } = self.in_place(ETHERNET)?;
-                (headers.source, headers.destination) = (words(&ip.source), words(&ip.destination));
+                let PlainHeaders::<Ipv6> { ip, transport } = self.in_place(ETHERNET)?;
+                (headers.source, headers.destination) = (copy_words(&ip.source), copy_words(&ip.destination));
                 headers.set_transport(ip.next, size_of::<Ipv6>(), transport)
             }
             _ => None,
         }
     }
 
-    /// Returns `None` unless the bytes are in the packet's linear part. A write ends the reference, as the verifier checks.
+    /// Returns `None` unless the bytes are in the packet's linear part. A write ends the reference, as the
+    /// verifier checks.
     #[inline(always)]
     fn in_place<T>(self, offset: u32) -> Option<&'static T> {
         // SAFETY: as above, and the bounds are checked. Callers ask for integers, or structures of them.
@@ -296,6 +315,7 @@ impl Packet {
         }
     }
 
+    /// The general parser, which handles options, fragments, SCTP and ICMP errors.
     #[inline(always)]
     fn try_parse(self, headers: &mut Headers) -> Option<Content> {
         // SAFETY: as above.
@@ -308,31 +328,35 @@ impl Packet {
         if headers.is_later_fragment {
             return Some(Content::LaterFragment);
         }
+
         let mut content = Content::Ports;
         if headers.protocol == if is_v6 { ICMPV6 } else { ICMP } {
             // Unreachable, too big, time exceeded, parameter problem (RFC 792, RFC 4443).
-            let kind: u8 = self.read(headers.transport)?;
-            if !(if is_v6 {
-                matches!(kind, 1..=4)
+            let icmp_type: u8 = self.read(headers.transport)?;
+            let is_error = if is_v6 {
+                matches!(icmp_type, 1..=4)
             } else {
-                matches!(kind, 3 | 11 | 12)
-            }) {
+                matches!(icmp_type, 3 | 11 | 12)
+            };
+            if !is_error {
                 return None;
             }
+
             let sender = headers.source;
             headers.icmp = headers.transport;
-            self.read_ip(headers.icmp + 8, is_v6, headers)?;
+            self.read_ip(headers.icmp + ICMP_HEADER_LEN, is_v6, headers)?;
             let [a, b, c, d] = headers.destination;
             headers.quotes_own_sender = (a ^ sender[0]) | (b ^ sender[1]) | (c ^ sender[2]) | (d ^ sender[3]) == 0;
             content = Content::Error;
         }
+
         if headers.is_later_fragment || !matches!(headers.protocol, TCP | UDP | SCTP) {
             // With ports of 0, the error matches no flow.
             return (content == Content::Error).then_some(content);
         }
         self.read_into(headers.transport, &mut headers.ports)?;
         if headers.protocol == TCP && content == Content::Ports {
-            self.read_into(headers.transport + 13, &mut headers.tcp_flags)?;
+            self.read_into(headers.transport + TCP_FLAGS_OFFSET, &mut headers.tcp_flags)?;
         }
         Some(content)
     }
@@ -343,14 +367,14 @@ impl Packet {
             return self.read_ipv6(offset, headers);
         }
         let ip: Ipv4 = self.read(offset)?;
-        headers.source = [0, 0, MAPPED, ip.source];
-        headers.destination = [0, 0, MAPPED, ip.destination];
+        headers.source = [0, 0, V4_MAPPED, ip.source];
+        headers.destination = [0, 0, V4_MAPPED, ip.destination];
         headers.protocol = ip.protocol;
         headers.transport = offset + u32::from(ip.version & 0xf) * 4;
         headers.end = offset + u32::from(u16::from_be(ip.length));
         headers.fragment_id = u32::from(ip.id) | u32::from(ip.protocol) << 16;
-        headers.is_fragment = ip.fragment & 0x3fffu16.to_be() != 0;
-        headers.is_later_fragment = ip.fragment & 0x1fffu16.to_be() != 0;
+        headers.is_fragment = ip.fragment & IPV4_FRAGMENT_MASK != 0;
+        headers.is_later_fragment = ip.fragment & IPV4_OFFSET_MASK != 0;
         Some(())
     }
 
@@ -361,6 +385,7 @@ impl Packet {
         headers.protocol = ip.next;
         headers.transport = offset + size_of::<Ipv6>() as u32;
         headers.end = headers.transport + u32::from(u16::from_be(ip.length));
+
         for _ in 0..MAX_EXTENSIONS {
             if headers.is_later_fragment || !matches!(headers.protocol, HOP_BY_HOP | ROUTING | FRAGMENT | DESTINATION) {
                 break;
@@ -369,7 +394,7 @@ impl Packet {
             headers.transport += 8;
             if headers.protocol == FRAGMENT {
                 (headers.is_fragment, headers.fragment_id) = (true, extension.id);
-                headers.is_later_fragment = extension.fragment & 0xfff8u16.to_be() != 0;
+                headers.is_later_fragment = extension.fragment & IPV6_OFFSET_MASK != 0;
             } else {
                 headers.transport += u32::from(extension.length) * 8;
             }
@@ -394,7 +419,8 @@ impl Packet {
 
     #[inline(always)]
     pub fn write<T>(self, offset: u32, from: &T, flags: u32) -> Option<()> {
-        let (from, len) = ((from as *const T).cast(), size_of::<T>() as u32);
+        let from = (from as *const T).cast();
+        let len = size_of::<T>() as u32;
         // SAFETY: as above.
         (unsafe { bpf_skb_store_bytes(self.0, offset, from, len, flags.into()) } == 0).then_some(())
     }

@@ -1,4 +1,10 @@
-//! Remembers who has opened each flow, so that answers need no rule.
+//! Connection tracking for the policy firewall: remembers who has opened each flow, so that replies need no
+//! rule.
+//!
+//! A flow starts in the map `transient`, and is promoted to `streams` (TCP) or `datagrams` once it is
+//! established. netd raises the *generation* at each change of policy, and a flow is checked again at its
+//! next packet. The *guard* is the endpoint's configuration, with a *mode* (off, audit or enforce) for each
+//! direction.
 
 use ebpf_abi::{
     ipvs::FlowKey,
@@ -19,7 +25,7 @@ const E2BIG: i32 = -7;
 pub(crate) enum Verdict {
     Pass = 0,
     Drop = 1,
-    /// The task is told.
+    /// Deny the packet, and answer the task with a reset or an ICMP error.
     Refuse = 2,
     /// The packet is from the client of a probe, which may send no data.
     PassIfEmpty = 3,
@@ -36,7 +42,7 @@ pub(crate) enum Position {
 
 #[inline(always)]
 pub(crate) fn is_known(key: &FlowKey) -> bool {
-    established(key).is_some() || TRANSIENT.get_ptr(key).is_some()
+    find_established(key).is_some() || TRANSIENT.get_ptr(key).is_some()
 }
 
 #[inline(always)]
@@ -45,7 +51,7 @@ fn is_stream(key: &FlowKey) -> bool {
 }
 
 #[inline(always)]
-fn established(key: &FlowKey) -> Option<&'static mut Flow> {
+fn find_established(key: &FlowKey) -> Option<&'static mut Flow> {
     entry(if is_stream(key) {
         STREAMS.get_ptr_mut(key)
     } else {
@@ -62,7 +68,7 @@ fn forget_established(key: &FlowKey) {
     };
 }
 
-/// For the current packet.
+/// Returns the verdict for the packet in [`Current`].
 #[inline(always)]
 pub(crate) fn judge(direction: u8, position: Position) -> Verdict {
     match judge_packet(direction.into(), position as u32) {
@@ -73,7 +79,8 @@ pub(crate) fn judge(direction: u8, position: Position) -> Verdict {
     }
 }
 
-/// A global function, so that the verifier follows it only once.
+/// The body of [`judge`]. It is a global function, so that the verifier follows it only once, and such a
+/// function takes and returns only integers.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn judge_packet(direction: u32, position: u32) -> u32 {
@@ -85,28 +92,30 @@ extern "C" fn judge_packet(direction: u32, position: u32) -> u32 {
     let Some(Current { guard, key, headers }) = current() else {
         return Verdict::Drop as u32;
     };
-    follow(guard, key, direction as u8, position, headers.tcp_flags) as u32
+    track_packet(guard, key, direction as u8, position, headers.tcp_flags) as u32
 }
 
 #[inline(always)]
-fn follow(guard: &Guard, key: &FlowKey, direction: u8, position: Position, tcp_flags: u8) -> Verdict {
-    let lasting = established(key);
-    let is_established = lasting.is_some();
+fn track_packet(guard: &Guard, key: &FlowKey, direction: u8, position: Position, tcp_flags: u8) -> Verdict {
+    let established = find_established(key);
+    let is_established = established.is_some();
     let now = now();
+
     // An entry never lets a second connection begin.
     let known = if position == Position::First {
         None
     } else {
-        lasting.or_else(|| entry(TRANSIENT.get_ptr_mut(key)))
+        established.or_else(|| entry(TRANSIENT.get_ptr_mut(key)))
     };
     let known = known.filter(|flow| !probes::has_expired(flow, now));
     let Some(flow) = known.filter(|flow| is_stream(key) || now <= flow.last_seen.wrapping_add(DATAGRAM_IDLE)) else {
-        let verdict = open(guard, key, direction, position, tcp_flags);
+        let verdict = open_flow(guard, key, direction, position, tcp_flags);
         if is_established && verdict == Verdict::Pass {
             forget_established(key);
         }
         return verdict;
     };
+
     if flow.probe != probe::NONE {
         return if direction == flow.direction {
             Verdict::PassIfEmpty
@@ -118,15 +127,12 @@ fn follow(guard: &Guard, key: &FlowKey, direction: u8, position: Position, tcp_f
     let generation = generation();
     if flow.generation != generation {
         // A denied entry stays, or the other end's next packet would open the flow anew.
-        if !admits(
-            guard,
-            flow.direction,
-            if flow.guessed == 0 {
-                Count::KnownFlow
-            } else {
-                Count::Nothing
-            },
-        ) {
+        let count = if flow.guessed == 0 {
+            Count::KnownFlow
+        } else {
+            Count::Nothing
+        };
+        if !admits(guard, flow.direction, count) {
             // In a flow that is older than the mode, the server may have sent the first datagram.
             if position != Position::Any || direction == flow.direction || !has_rule(direction, Count::Nothing) {
                 return if flow.direction == OUT {
@@ -139,6 +145,7 @@ fn follow(guard: &Guard, key: &FlowKey, direction: u8, position: Position, tcp_f
         }
         flow.generation = generation;
     }
+
     if flow.last_seen != now {
         flow.last_seen = now;
     }
@@ -151,13 +158,14 @@ fn follow(guard: &Guard, key: &FlowKey, direction: u8, position: Position, tcp_f
     Verdict::Pass
 }
 
-/// For a packet without an entry.
+/// Checks a packet without an entry against the rules, and records its flow if it may pass.
 #[inline(always)]
-fn open(guard: &Guard, key: &FlowKey, direction: u8, position: Position, tcp_flags: u8) -> Verdict {
+fn open_flow(guard: &Guard, key: &FlowKey, direction: u8, position: Position, tcp_flags: u8) -> Verdict {
     // netd is about to enter the older flows from the task's sockets, which know their directions.
     if guard.inward == OFF && guard.outward == OFF && position != Position::First {
         return Verdict::Pass;
     }
+
     let mut flow = Flow {
         generation: generation(),
         last_seen: now(),
@@ -165,6 +173,7 @@ fn open(guard: &Guard, key: &FlowKey, direction: u8, position: Position, tcp_fla
         ..Flow::default()
     };
     if position == Position::Later {
+        // The flow's beginning was not seen, so a rule for either direction admits it.
         flow.guessed = 1;
         if has_rule(direction ^ 1, Count::Nothing) {
             flow.direction = direction ^ 1;
@@ -181,7 +190,8 @@ fn open(guard: &Guard, key: &FlowKey, direction: u8, position: Position, tcp_fla
     Verdict::Pass
 }
 
-/// A flow is established when its opener goes on after an answer. The transient entry stays for its last packets.
+/// Handles a packet of a transient flow, which is established when its opener goes on after an answer. The
+/// transient entry stays for the flow's last packets.
 #[inline(always)]
 fn promote(guard: &Guard, key: &FlowKey, flow: &mut Flow, direction: u8, tcp_flags: u8) -> Verdict {
     if direction != flow.direction {
@@ -191,14 +201,15 @@ fn promote(guard: &Guard, key: &FlowKey, flow: &mut Flow, direction: u8, tcp_fla
     if flow.answered == 0 {
         return Verdict::Pass;
     }
+
     if !is_stream(key) {
         let _ = DATAGRAMS.insert(key, &*flow, 0);
     } else if flow.promoted == 0 && tcp_flags & (SYN | RST | ACK) == ACK {
         match STREAMS.insert(key, &*flow, 0) {
             Ok(()) => flow.promoted = 1,
             Err(E2BIG) => {
-                if let Some(at) = entry(STATE.get_ptr_mut(state::FULL_AT)) {
-                    *at = flow.last_seen.into();
+                if let Some(full_at) = entry(STATE.get_ptr_mut(state::FULL_AT)) {
+                    *full_at = flow.last_seen.into();
                 }
                 if guard.mode(direction) == ENFORCE {
                     return Verdict::Refuse;
@@ -211,6 +222,7 @@ fn promote(guard: &Guard, key: &FlowKey, flow: &mut Flow, direction: u8, tcp_fla
     Verdict::Pass
 }
 
+/// Records a FIN or RST, and moves a finished connection back to `transient`.
 #[inline(always)]
 fn close(key: &FlowKey, flow: &mut Flow, direction: u8, tcp_flags: u8) {
     if direction == OUT {
@@ -218,6 +230,7 @@ fn close(key: &FlowKey, flow: &mut Flow, direction: u8, tcp_flags: u8) {
     } else {
         flow.peer_closed = 1;
     }
+
     if tcp_flags & RST != 0 || flow.task_closed & flow.peer_closed != 0 {
         if TRANSIENT.get_ptr(key).is_none() {
             flow.promoted = 1;

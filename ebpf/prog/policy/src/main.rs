@@ -1,6 +1,11 @@
-//! Judges each packet as its task sees it: outgoing ones before any translation, incoming ones after it.
+//! The policy program: a stateful firewall at the interface of a task (a container or process).
 //!
-//! It runs only at endpoints with a mode, and knows nothing of the data paths. See docs/design/policy.md.
+//! It judges each packet as the task sees it: outgoing ones before any translation, incoming ones after it.
+//! So it knows nothing of the data paths. It runs only at endpoints that audit or enforce policy, and the
+//! configuration for one of them is its *guard*. See docs/design/policy.md.
+//!
+//! This module classifies the packet. [`flows`] tracks connections in the [`maps`], [`rules`] checks new
+//! ones, [`probes`] exempts netd's own, and [`refusal`] answers a denied packet.
 
 #![no_std]
 #![no_main]
@@ -30,10 +35,19 @@ use crate::{
 
 const ETH_P_ARP: u32 = 0x0806u16.to_be() as u32;
 const SCTP_INIT: u8 = 1;
+const SCTP_HEADER_LEN: u32 = 12;
+const IPV4_DESTINATION_OFFSET: u32 = 16;
+const IPV6_DESTINATION_OFFSET: u32 = 24;
+const ECHO_REQUEST: u16 = 8;
+const ECHO_REPLY: u16 = 0;
+const ECHO_REQUEST_V6: u16 = 128;
+const ECHO_REPLY_V6: u16 = 129;
+/// For how many ticks of 1.07 s further fragments may follow the first one.
+const FRAGMENT_TICKS: u32 = 2;
 /// The bytes of a transport header that decide a packet's position.
 const DECIDING_BYTES: u32 = 16;
 
-/// As a filter, whose class id names the guard and the direction.
+/// The entry point for a tc filter, whose class id names the guard and the direction.
 #[classifier]
 pub fn netd_policy(ctx: TcContext) -> i32 {
     let packet = Packet(ctx.skb.skb);
@@ -41,20 +55,23 @@ pub fn netd_policy(ctx: TcContext) -> i32 {
     run(packet, class >> 1, class as u8 & 1)
 }
 
-/// As a tcx link at the host's end of a veth, which has no class id.
+/// The entry point for a tcx link at the host's end of a veth. A link has no class id, so the device names
+/// the guard.
 #[classifier]
 pub fn netd_policy_out(ctx: TcContext) -> i32 {
     let packet = Packet(ctx.skb.skb);
     entry(DEVICES.get_ptr_mut(packet.ifindex())).map_or(NEXT, |cell| run(packet, *cell, OUT))
 }
 
+/// Returns the verdict of the guard at index `cell`. [`NEXT`] lets the packet pass.
 #[inline(always)]
 fn run(packet: Packet, cell: u32, direction: u8) -> i32 {
-    let (Some(found), Some(Current { guard, key, headers })) = (GUARDS.get(cell), current()) else {
+    let (Some(configured), Some(Current { guard, key, headers })) = (GUARDS.get(cell), current()) else {
         return NEXT;
     };
-    (*guard, *headers) = (*found, Headers::default());
+    (*guard, *headers) = (*configured, Headers::default());
     let content = parse(packet, headers);
+
     // An error quotes a packet of the other direction.
     if (direction == IN) == (content == Content::Error) {
         headers.key_from_task(key);
@@ -62,6 +79,7 @@ fn run(packet: Packet, cell: u32, direction: u8) -> i32 {
         headers.key_to_task(key);
     }
     key.protocol |= guard.tag;
+
     // A first fragment may end before its flags, with padding in their place.
     let is_whole = !headers.is_fragment || headers.transport + DECIDING_BYTES <= headers.end;
     let position = match content {
@@ -70,10 +88,10 @@ fn run(packet: Packet, cell: u32, direction: u8) -> i32 {
         Content::Error | Content::LaterFragment if direction == IN => return NEXT,
         Content::Error if is_for_quoted_sender(packet, headers) && flows::is_known(key) => return NEXT,
         Content::LaterFragment if has_first_fragment(key, guard, headers) => return NEXT,
-        Content::Other if packet.ethertype() == ETH_P_ARP || is_of_link(headers) => return NEXT,
+        Content::Other if packet.ethertype() == ETH_P_ARP || is_link_local_icmpv6(headers) => return NEXT,
         // Of a truncated error, `headers` has the quoted addresses.
         Content::Other if headers.icmp == 0 && matches!(packet.ethertype(), ETH_P_IP | ETH_P_IPV6) => {
-            without_ports(packet, headers, key, direction)
+            position_without_ports(packet, headers, key, direction)
         }
         _ => return if guard.mode(direction) == ENFORCE { DROP } else { NEXT },
     };
@@ -91,7 +109,7 @@ fn run(packet: Packet, cell: u32, direction: u8) -> i32 {
             NEXT
         }
         Verdict::PassIfEmpty if probes::has_no_data(packet, headers) => NEXT,
-        // This program's own refusals come that way.
+        // This program's own refusals reach the task as incoming resets.
         _ if is_reset && direction == IN => NEXT,
         Verdict::Refuse if direction == OUT && !is_reset && refusal::make(packet, headers) => {
             packet.redirect(packet.ifindex())
@@ -109,24 +127,27 @@ fn parse(packet: Packet, headers: &mut Headers) -> Content {
 fn position(packet: Packet, headers: &Headers) -> Position {
     match headers.protocol {
         TCP if headers.tcp_flags & (SYN | ACK) == SYN => Position::First,
-        SCTP if packet.read(headers.transport + 12) == Some(SCTP_INIT) => Position::First,
+        SCTP if packet.read(headers.transport + SCTP_HEADER_LEN) == Some(SCTP_INIT) => Position::First,
         TCP | SCTP => Position::Later,
         _ => Position::Any,
     }
 }
 
-/// An echo's id stands in for its sender's port. ICMP has one number in both families.
+/// Completes the key of a packet without ports, and returns its position. An echo's id stands in for its
+/// sender's port, and ICMPv6 is keyed as ICMP.
 #[inline(always)]
-fn without_ports(packet: Packet, headers: &Headers, key: &mut FlowKey, direction: u8) -> Position {
-    (key.task_port, key.client_port) = (0, 0);
+fn position_without_ports(packet: Packet, headers: &Headers, key: &mut FlowKey, direction: u8) -> Position {
+    key.task_port = 0;
+    key.client_port = 0;
     if !matches!(headers.protocol, ICMP | ICMPV6) {
         return Position::Any;
     }
+
     key.protocol = key.protocol & !0xff | u32::from(ICMP);
-    let [kind, _, id]: [u16; 3] = packet.read(headers.transport).unwrap_or_default();
-    let is_request = match u16::from_be(kind) >> 8 {
-        8 | 128 => true,
-        0 | 129 => false,
+    let [type_and_code, _, id]: [u16; 3] = packet.read(headers.transport).unwrap_or_default();
+    let is_request = match u16::from_be(type_and_code) >> 8 {
+        ECHO_REQUEST | ECHO_REQUEST_V6 => true,
+        ECHO_REPLY | ECHO_REPLY_V6 => false,
         _ => return Position::First,
     };
     if is_request == (direction == OUT) {
@@ -137,25 +158,27 @@ fn without_ports(packet: Packet, headers: &Headers, key: &mut FlowKey, direction
     if is_request { Position::First } else { Position::Later }
 }
 
-/// Neighbour discovery and the like, which no node forwards.
+/// Whether the packet is neighbour discovery or the like, which no node forwards.
 #[inline(always)]
-fn is_of_link(headers: &Headers) -> bool {
+fn is_link_local_icmpv6(headers: &Headers) -> bool {
     let is_local = |address: &[u32; 4]| matches!(u32::from_be(address[0]), 0xfe80_0000 | 0xff02_0000);
     headers.protocol == ICMPV6 && headers.icmp == 0 && (is_local(&headers.source) || is_local(&headers.destination))
 }
 
-/// Otherwise a task could carry data to any host in errors about an allowed flow.
+/// Whether an ICMP error goes to the sender of the packet that it quotes. Without this check, a task could
+/// carry data to any host in errors about an allowed flow.
 #[inline(always)]
 fn is_for_quoted_sender(packet: Packet, headers: &Headers) -> bool {
     let [a, b, c, d] = headers.source;
     if packet.ethertype() == ETH_P_IP {
-        return packet.read(ETHERNET + 16) == Some(d);
+        return packet.read(ETHERNET + IPV4_DESTINATION_OFFSET) == Some(d);
     }
     packet
-        .read(ETHERNET + 24)
+        .read(ETHERNET + IPV6_DESTINATION_OFFSET)
         .is_some_and(|to: [u32; 4]| (to[0] ^ a) | (to[1] ^ b) | (to[2] ^ c) | (to[3] ^ d) == 0)
 }
 
+/// Turns a flow's key into a key of `fragments`, which has the fragment id in place of the ports.
 #[inline(always)]
 fn make_fragment_key(key: &mut FlowKey, guard: &Guard, headers: &Headers) {
     (key.task_port, key.client_port, key.protocol) = (
@@ -168,7 +191,7 @@ fn make_fragment_key(key: &mut FlowKey, guard: &Guard, headers: &Headers) {
 #[inline(always)]
 fn has_first_fragment(key: &mut FlowKey, guard: &Guard, headers: &Headers) -> bool {
     make_fragment_key(key, guard, headers);
-    entry(FRAGMENTS.get_ptr_mut(&*key)).is_some_and(|at| now().wrapping_sub(*at) <= 2)
+    entry(FRAGMENTS.get_ptr_mut(&*key)).is_some_and(|passed_at| now().wrapping_sub(*passed_at) <= FRAGMENT_TICKS)
 }
 
 #[panic_handler]

@@ -1,4 +1,7 @@
-//! The maps. All networks of a node share them, since their addresses never overlap.
+//! The BPF maps of the policy firewall. [`ebpf_abi::policy`] defines their layouts and terms.
+//!
+//! netd writes the configuration: guards, peers, ranges and rules. The program writes the flows and the
+//! counters. All networks of a node share the maps, since their addresses never overlap.
 
 use core::intrinsics::{AtomicOrdering, atomic_xadd};
 
@@ -16,10 +19,12 @@ use ebpf_abi::{
     },
 };
 
-const SPARSE: usize = BPF_F_NO_PREALLOC as usize;
+const NO_PREALLOC: usize = BPF_F_NO_PREALLOC as usize;
 
-/// The packet at hand. Before Linux 5.12, a global function takes no pointer. The verifier also follows no values in a map,
-/// so the parser's many ways end in few states.
+/// The packet at hand, kept in a per-CPU map.
+///
+/// Before Linux 5.12, a global function takes no pointer, so it reads its input here. The verifier also
+/// tracks no values in a map, so the parser's many paths end in few states.
 #[repr(C)]
 pub(crate) struct Current {
     pub(crate) guard: Guard,
@@ -37,23 +42,24 @@ pub(crate) static STATE: Array<u64, { state::CELLS }> = Array::new();
 #[btf_map(name = "probe_key")]
 pub(crate) static PROBE_KEY: Array<u64, 2> = Array::new();
 
+/// The configuration of each local endpoint that policy applies to.
 #[btf_map(name = "guards")]
 pub(crate) static GUARDS: Array<Guard, MAX_GUARDS> = Array::new();
 
 /// The cell in `guards`, by the ifindex of a veth in the host.
 #[btf_map(name = "devices")]
-pub(crate) static DEVICES: HashMap<u32, u32, MAX_GUARDS, SPARSE> = HashMap::new();
+pub(crate) static DEVICES: HashMap<u32, u32, MAX_GUARDS, NO_PREALLOC> = HashMap::new();
 
 /// Identities by address.
 #[btf_map(name = "peers")]
-pub(crate) static PEERS: HashMap<[u32; 4], u64, MAX_PEERS, SPARSE> = HashMap::new();
+pub(crate) static PEERS: HashMap<[u32; 4], u64, MAX_PEERS, NO_PREALLOC> = HashMap::new();
 
 #[btf_map(name = "ranges")]
-pub(crate) static RANGES: LpmTrie<[u32; 4], Range, MAX_RANGES, SPARSE> = LpmTrie::new();
+pub(crate) static RANGES: LpmTrie<[u32; 4], Range, MAX_RANGES, NO_PREALLOC> = LpmTrie::new();
 
-/// A value is a `u64`, which lies unaligned behind such a key.
+/// The rule that allows a flow. Its id is a `u64` in two halves, because it lies unaligned behind this key.
 #[btf_map(name = "rules")]
-pub(crate) static RULES: LpmTrie<[u32; 5], [u32; 2], MAX_RULE_ENTRIES, SPARSE> = LpmTrie::new();
+pub(crate) static RULES: LpmTrie<[u32; 5], [u32; 2], MAX_RULE_ENTRIES, NO_PREALLOC> = LpmTrie::new();
 
 /// Flows that are not established, or closed. So a flood evicts no established one.
 #[btf_map(name = "transient")]
@@ -61,7 +67,7 @@ pub(crate) static TRANSIENT: LruHashMap<FlowKey, Flow, 32_768> = LruHashMap::new
 
 /// Established TCP connections. None is ever evicted.
 #[btf_map(name = "streams")]
-pub(crate) static STREAMS: HashMap<FlowKey, Flow, MAX_STREAMS, SPARSE> = HashMap::new();
+pub(crate) static STREAMS: HashMap<FlowKey, Flow, MAX_STREAMS, NO_PREALLOC> = HashMap::new();
 
 /// Established flows of other protocols.
 #[btf_map(name = "datagrams")]
@@ -71,13 +77,15 @@ pub(crate) static DATAGRAMS: LruHashMap<FlowKey, Flow, 32_768> = LruHashMap::new
 #[btf_map(name = "fragments")]
 pub(crate) static FRAGMENTS: LruHashMap<FlowKey, u32, 4096> = LruHashMap::new();
 
+/// Counters of flows that a rule has allowed.
 #[btf_map(name = "hits")]
 pub(crate) static HITS: LruHashMap<EdgeKey, EdgeCounts, MAX_EDGES> = LruHashMap::new();
 
-/// It evicts nothing, so that netd can tell whether it is complete.
+/// Counters of flows without a rule. This map evicts nothing, so that netd can tell whether it is complete.
 #[btf_map(name = "misses")]
-pub(crate) static MISSES: HashMap<EdgeKey, EdgeCounts, MAX_EDGES, SPARSE> = HashMap::new();
+pub(crate) static MISSES: HashMap<EdgeKey, EdgeCounts, MAX_EDGES, NO_PREALLOC> = HashMap::new();
 
+/// Turns the result of a lookup into a reference.
 #[inline(always)]
 pub(crate) fn entry<T>(found: Option<*mut T>) -> Option<&'static mut T> {
     // SAFETY: the memory of a map's value stays valid for this run.
@@ -90,11 +98,13 @@ pub(crate) fn increment(sum: &mut u64) {
     unsafe { atomic_xadd::<u64, u64, { AtomicOrdering::Relaxed }>(sum, 1) };
 }
 
+/// Returns the policy's version, which netd raises at each change.
 #[inline(always)]
 pub(crate) fn generation() -> u32 {
     STATE.get(state::GENERATION).map_or(0, |value| *value as u32)
 }
 
+/// Returns the time since boot, in ticks of 2^30 ns.
 #[inline(always)]
 pub(crate) fn now() -> u32 {
     // SAFETY: the call takes no argument.

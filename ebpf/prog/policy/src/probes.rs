@@ -11,10 +11,14 @@ use packet::{ETH_P_IP, ETHERNET, Headers, Packet};
 
 use crate::maps::{Current, PROBE_KEY, TRANSIENT, current, entry, now};
 
+const IPV4_TOTAL_LENGTH_OFFSET: u32 = 2;
+const TCP_SEQUENCE_OFFSET: u32 = 4;
+const TCP_HEADER_LENGTH_OFFSET: u32 = 12;
+
 /// Whether the current SYN begins a probe. If so, the probe's flow has an entry afterwards.
 #[inline(always)]
 pub(crate) fn admit_syn(packet: Packet, headers: &Headers, direction: u8) -> bool {
-    let Some(sequence) = packet.read::<u32>(headers.transport + 4) else {
+    let Some(sequence) = packet.read::<u32>(headers.transport + TCP_SEQUENCE_OFFSET) else {
         return false;
     };
     has_no_data(packet, headers) && admit_sequence(direction.into(), u32::from_be(sequence)) != 0
@@ -26,10 +30,10 @@ pub(crate) fn has_no_data(packet: Packet, headers: &Headers) -> bool {
     if packet.ethertype() != ETH_P_IP || headers.is_fragment {
         return false;
     }
-    let Some(total_length) = packet.read::<u16>(ETHERNET + 2) else {
+    let Some(total_length) = packet.read::<u16>(ETHERNET + IPV4_TOTAL_LENGTH_OFFSET) else {
         return false;
     };
-    let Some(data_offset) = packet.read::<u8>(headers.transport + 12) else {
+    let Some(data_offset) = packet.read::<u8>(headers.transport + TCP_HEADER_LENGTH_OFFSET) else {
         return false;
     };
     ETHERNET + u32::from(u16::from_be(total_length)) == headers.transport + u32::from(data_offset >> 4) * 4
@@ -40,7 +44,8 @@ pub(crate) fn has_expired(flow: &Flow, now: u32) -> bool {
     flow.probe != probe::NONE && now > flow.last_seen.wrapping_add(probe::LIFETIME)
 }
 
-/// A global function, so that the verifier follows it only once.
+/// Returns 1 if the current SYN, with this sequence number, is a probe's. It is a global function, so that
+/// the verifier follows it only once.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn admit_sequence(direction: u32, sequence: u32) -> u32 {
@@ -61,6 +66,7 @@ fn admit_announced(key: &FlowKey, sequence: u32) -> bool {
     let Some(flow) = entry(TRANSIENT.get_ptr_mut(key)) else {
         return false;
     };
+    // A probe's entry holds its sequence number in `generation`.
     if flow.probe == probe::NONE || flow.direction != OUT || flow.generation != sequence || has_expired(flow, now()) {
         return false;
     }

@@ -9,10 +9,20 @@ use aya_ebpf::{
 use packet::{ACK, ETH_P_IPV6, ETHERNET, Headers, ICMP, ICMPV6, Packet, RST, TCP};
 
 const TTL: u32 = 64;
+const IPV4_HEADER_LEN: u32 = 20;
+const IPV6_HEADER_LEN: u32 = 40;
+/// The version, and for IPv4 the header length, in the first word of an IP header.
+const IPV4_VERSION_IHL: u32 = 0x4500_0000;
+const IPV6_VERSION: u32 = 0x6000_0000;
+const TCP_HEADER_WORDS: u32 = 5;
+/// Type and code, in the first word of an ICMP header.
+const PORT_UNREACHABLE: u32 = 0x0303_0000;
+const PORT_UNREACHABLE_V6: u32 = 0x0104_0000;
 /// Cutting this much from the front makes the kernel forget a pending checksum (`__skb_postpull_rcsum`).
 const CUT: u32 = 512;
 
-/// An IPv4 header takes the second half of `ip`. Zeros pad `body`, which is always sent whole.
+/// The answer from its IP header on. An IPv4 header takes the second half of `ip`. Zeros pad `body`, which is
+/// always sent whole.
 #[repr(C)]
 #[derive(Default)]
 struct Answer {
@@ -20,9 +30,9 @@ struct Answer {
     body: [u32; 16],
 }
 
-const BODY: u32 = 64;
+const BODY_LEN: u32 = 64;
 
-/// Returns whether the packet has become the answer.
+/// Overwrites the packet with its refusal, and returns whether that worked.
 #[inline(never)]
 pub(crate) fn make(packet: Packet, headers: &Headers) -> bool {
     try_make(packet, headers).is_some()
@@ -33,45 +43,52 @@ fn try_make(packet: Packet, headers: &Headers) -> Option<()> {
     let is_v6 = packet.ethertype() == ETH_P_IPV6;
     let mut answer = Answer::default();
     let protocol = u32::from(if headers.protocol == TCP {
-        reset(packet, headers, &mut answer.body)?
+        write_reset(packet, headers, &mut answer.body)?
     } else {
-        unreachable(packet, is_v6, &mut answer.body)?
+        write_port_unreachable(packet, is_v6, &mut answer.body)?
     });
+
     // The pseudo header. In IPv4-mapped addresses, the word 0xffff adds nothing to the sum.
     if protocol != ICMP.into() {
-        let ([a, b, c, d], [e, f, g, h]) = (headers.destination, headers.source);
-        answer.ip = [BODY.to_be(), protocol.to_be(), a, b, c, d, e, f, g, h];
+        let [a, b, c, d] = headers.destination;
+        let [e, f, g, h] = headers.source;
+        answer.ip = [BODY_LEN.to_be(), protocol.to_be(), a, b, c, d, e, f, g, h];
     }
     let sum = checksum(&answer);
+    // TCP has its checksum at byte 16, ICMP at byte 2.
     if protocol == TCP.into() {
         answer.body[4] = (sum << 16).to_be();
     } else {
         answer.body[0] |= sum.to_be();
     }
+
     let [to, from] = packet.macs()?;
     packet.set_macs(from, to)?;
     if is_v6 {
-        (answer.ip[0], answer.ip[1]) = (0x6000_0000_u32.to_be(), (BODY << 16 | protocol << 8 | TTL).to_be());
-        resize(packet, ETHERNET + 40 + BODY)?;
+        answer.ip[0] = IPV6_VERSION.to_be();
+        answer.ip[1] = (BODY_LEN << 16 | protocol << 8 | TTL).to_be();
+        resize(packet, ETHERNET + IPV6_HEADER_LEN + BODY_LEN)?;
         return packet.write(ETHERNET, &answer, 0);
     }
+
     let ip = answer.ip.last_chunk_mut()?;
     *ip = [
-        (0x4500_0000 | (20 + BODY)).to_be(),
+        (IPV4_VERSION_IHL | (IPV4_HEADER_LEN + BODY_LEN)).to_be(),
         0,
         (TTL << 24 | protocol << 16).to_be(),
         headers.destination[3],
         headers.source[3],
     ];
     ip[2] |= checksum(ip).to_be();
-    resize(packet, ETHERNET + 20 + BODY)?;
+    resize(packet, ETHERNET + IPV4_HEADER_LEN + BODY_LEN)?;
     packet.write(ETHERNET, ip, 0)?;
-    packet.write(ETHERNET + 20, &answer.body, 0)
+    packet.write(ETHERNET + IPV4_HEADER_LEN, &answer.body, 0)
 }
 
-/// RFC 9293 3.10.7.1. A reset may carry data, here the padding. Returns the protocol.
+/// Writes a TCP reset (RFC 9293 3.10.7.1), and returns its IP protocol. A reset may carry data, here the
+/// padding.
 #[inline(always)]
-fn reset(packet: Packet, headers: &Headers, body: &mut [u32; 16]) -> Option<u8> {
+fn write_reset(packet: Packet, headers: &Headers, body: &mut [u32; 16]) -> Option<u8> {
     let [ports, sequence, acknowledged]: [u32; 3] = packet.read(headers.transport)?;
     body[0] = ports.rotate_left(16);
     let mut flags = RST;
@@ -81,15 +98,17 @@ fn reset(packet: Packet, headers: &Headers, body: &mut [u32; 16]) -> Option<u8> 
         body[2] = u32::from_be(sequence).wrapping_add(1).to_be();
         flags |= ACK;
     }
-    body[3] = (5 << 28 | u32::from(flags) << 16).to_be();
+    body[3] = (TCP_HEADER_WORDS << 28 | u32::from(flags) << 16).to_be();
     Some(TCP)
 }
 
-/// "Port unreachable" (RFC 792, RFC 4443). Returns the protocol.
+/// Writes an ICMP "port unreachable" (RFC 792, RFC 4443), and returns its IP protocol.
 #[inline(always)]
-fn unreachable(packet: Packet, is_v6: bool, body: &mut [u32; 16]) -> Option<u8> {
-    body[0] = if is_v6 { 0x0104_0000_u32 } else { 0x0303_0000 }.to_be();
-    // Eight bytes behind an IPv6 header and that of a fragment, behind the first alone, or behind one of IPv4.
+fn write_port_unreachable(packet: Packet, is_v6: bool, body: &mut [u32; 16]) -> Option<u8> {
+    body[0] = if is_v6 { PORT_UNREACHABLE_V6 } else { PORT_UNREACHABLE }.to_be();
+
+    // Quote as much as the packet has. Each length ends eight bytes into the transport header: behind IPv6 with a
+    // fragment header (14 words), behind plain IPv6 (12), or behind IPv4 (7).
     let quote = body.last_chunk_mut::<14>()?;
     if packet.read_into(ETHERNET, quote).is_none()
         && packet.read_into(ETHERNET, quote.first_chunk_mut::<12>()?).is_none()
@@ -99,7 +118,7 @@ fn unreachable(packet: Packet, is_v6: bool, body: &mut [u32; 16]) -> Option<u8> 
     Some(if is_v6 { ICMPV6 } else { ICMP })
 }
 
-/// In host byte order.
+/// Returns the Internet checksum of `words`, in host byte order.
 #[inline(always)]
 fn checksum<T>(words: &T) -> u32 {
     // SAFETY: readable for its size, which is a multiple of four.
@@ -116,7 +135,7 @@ fn checksum<T>(words: &T) -> u32 {
     u16::from_be(!(sum + (sum >> 16)) as u16).into()
 }
 
-/// Only the Ethernet header is kept.
+/// Makes the frame `length` bytes long. Only its Ethernet header is kept.
 #[inline(always)]
 fn resize(packet: Packet, length: u32) -> Option<()> {
     // SAFETY: the context is valid for the whole run.

@@ -1,4 +1,9 @@
 //! Finds the rule for a flow, and counts the result.
+//!
+//! [`crate::flows`] asks here for new flows, and for known ones after a change of policy. The *guard* is the
+//! local endpoint's configuration. A rule names the peer by its *identity* (such as its service), by a range
+//! of addresses, or by its *zone* (its network). Results are counted by *edge*, the pair of endpoint and
+//! peer.
 
 use aya_ebpf::{bindings::BPF_NOEXIST, btf_maps::lpm_trie::Key};
 use ebpf_abi::{
@@ -9,6 +14,7 @@ use ebpf_abi::{
 
 use crate::maps::{Current, HITS, MISSES, PEERS, RANGES, RULES, STATE, current, entry, increment, now};
 
+/// How a lookup is counted.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Count {
     NewFlow = 0,
@@ -24,26 +30,26 @@ pub(crate) fn admits(guard: &Guard, direction: u8, count: Count) -> bool {
     mode == OFF || has_rule(direction, count) || mode != ENFORCE
 }
 
+/// Whether a rule allows the current flow in `direction`, whatever the mode.
 #[inline(always)]
 pub(crate) fn has_rule(direction: u8, count: Count) -> bool {
     look_up_rule(direction.into(), count as u32) != 0
 }
 
-/// A global function, so that the verifier follows it only once.
+/// The body of [`has_rule`]. It is a global function, so that the verifier follows it only once.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn look_up_rule(direction: u32, count: u32) -> u32 {
     let Some(Current { guard, key, .. }) = current() else {
         return 0;
     };
-    let (direction, count) = (
-        direction as u8,
-        match count {
-            0 => Count::NewFlow,
-            1 => Count::KnownFlow,
-            _ => Count::Nothing,
-        },
-    );
+    let direction = direction as u8;
+    let count = match count {
+        0 => Count::NewFlow,
+        1 => Count::KnownFlow,
+        _ => Count::Nothing,
+    };
+
     let mut edge = EdgeKey {
         identity: guard.identity,
         zone: guard.zone,
@@ -56,48 +62,51 @@ extern "C" fn look_up_rule(direction: u32, count: u32) -> u32 {
         direction,
         ..EdgeKey::default()
     };
-    edge.rule = search(guard, key, &mut edge).unwrap_or(NO_RULE);
-    // The last packets for a task that has gone lack no rule.
+    edge.rule = search_rules(guard, key, &mut edge).unwrap_or(NO_RULE);
+
+    // A known flow's peer on this network has lost its identity, so its task has gone. Its last packets must not be
+    // reported as a missing rule.
     let is_leftover = count == Count::KnownFlow && edge.peer == guard.zone;
     if count != Count::Nothing && !is_leftover && edge.rule != ALWAYS {
-        record(&mut edge, count, guard.mode(direction) == ENFORCE);
+        record_edge(&mut edge, count, guard.mode(direction) == ENFORCE);
     }
     u32::from(edge.rule != NO_RULE)
 }
 
 /// Tries the peer's identity, its range and its zone. Writes the peer into `edge`.
 #[inline(always)]
-fn search(guard: &Guard, key: &FlowKey, edge: &mut EdgeKey) -> Option<u64> {
+fn search_rules(guard: &Guard, key: &FlowKey, edge: &mut EdgeKey) -> Option<u64> {
     if let Some(identity) = entry(PEERS.get_ptr_mut(&key.client)) {
         edge.peer = *identity;
         if edge.peer & VIP != 0
-            && let Some(rule) = find(guard, edge, edge.peer)
+            && let Some(rule) = find_entry(guard, edge, edge.peer)
         {
             return Some(rule);
         }
-        if let Some(rule) = find(guard, edge, edge.peer & !VIP) {
+        if let Some(rule) = find_entry(guard, edge, edge.peer & !VIP) {
             return Some(rule);
         }
     }
+
     let range = RANGES.get(&Key::new(128, key.client))?;
     if edge.peer == 0 {
         (edge.peer, edge.address) = (range.zone, key.client);
     }
     if range.zone != guard.zone
-        && let Some(rule) = find(guard, edge, FOREIGN)
+        && let Some(rule) = find_entry(guard, edge, FOREIGN)
     {
         return Some(rule);
     }
     if range.id != 0
-        && let Some(rule) = find(guard, edge, range.id)
+        && let Some(rule) = find_entry(guard, edge, range.id)
     {
         return Some(rule);
     }
-    find(guard, edge, range.zone)
+    find_entry(guard, edge, range.zone)
 }
 
 #[inline(always)]
-fn find(guard: &Guard, edge: &EdgeKey, peer: u64) -> Option<u64> {
+fn find_entry(guard: &Guard, edge: &EdgeKey, peer: u64) -> Option<u64> {
     let key = RuleKey::new(
         guard.class,
         edge.direction,
@@ -109,8 +118,9 @@ fn find(guard: &Guard, edge: &EdgeKey, peer: u64) -> Option<u64> {
         .map(|[low, high]| u64::from(*high) << 32 | u64::from(*low))
 }
 
+/// Counts the edge in `hits` if it has a rule, else in `misses`.
 #[inline(always)]
-fn record(edge: &mut EdgeKey, count: Count, enforces: bool) {
+fn record_edge(edge: &mut EdgeKey, count: Count, enforces: bool) {
     let is_miss = edge.rule == NO_RULE;
     let found = if is_miss {
         MISSES.get_ptr_mut(&*edge).or_else(|| {
@@ -130,6 +140,7 @@ fn record(edge: &mut EdgeKey, count: Count, enforces: bool) {
         }
         return;
     };
+
     counts.last_seen = now().into();
     if is_miss && enforces {
         increment(&mut counts.denied);

@@ -1,4 +1,7 @@
 //! Reports that the listening sockets of a watched namespace may have changed. The programs permit every call.
+//!
+//! netd attaches them to the root cgroup, to learn without polling which ports a task listens on. An event
+//! names only the network namespace and the protocol, and netd then lists the sockets itself.
 #![no_std]
 #![no_main]
 #![allow(unreachable_pub, reason = "the macro makes entry points of its own")]
@@ -25,6 +28,7 @@ static ARMED: HashMap<u64, u32, MAX_NAMESPACES, { BPF_F_NO_PREALLOC as usize }> 
 #[btf_map(name = "events")]
 static EVENTS: RingBuf<u64, RING_BYTES> = RingBuf::new();
 
+/// Reports a TCP socket that begins or ceases to listen.
 #[sock_ops]
 pub fn netd_listen(ctx: SockOpsContext) -> u32 {
     let op = ctx.op();
@@ -52,7 +56,8 @@ pub fn netd_socket(ctx: SockContext) -> i32 {
     report_protocol(&ctx, IPPROTO_SCTP, SCTP)
 }
 
-/// Also sees the end of listeners that are older than the watch.
+/// Reports a closed socket. Unlike [`netd_listen`], it also sees the end of listeners that are older than the
+/// watch.
 #[cgroup_sock(sock_release)]
 pub fn netd_close(ctx: SockContext) -> i32 {
     // SAFETY: the context is valid for this run.
@@ -71,7 +76,7 @@ fn report_protocol(ctx: &SockContext, protocol: u32, kind: u32) -> i32 {
     PERMIT
 }
 
-/// Returns whether the socket's namespace is watched.
+/// Sends an event of this kind if netd waits for one. Returns whether the socket's namespace is watched.
 #[inline(always)]
 fn report(ctx: &impl EbpfContext, kind: u32) -> bool {
     // SAFETY: the helper takes the context of both program types.

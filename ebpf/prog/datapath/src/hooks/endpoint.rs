@@ -1,4 +1,9 @@
 //! Handles packets from a task, at the ingress of its host side veth.
+//!
+//! A *task* is a container or process, and its *endpoint* is its interface on an overlay network. Tasks are
+//! not trusted, so the hook first checks the packet's source and destination. The packet is then a backend's
+//! reply, a request to a service at its virtual IP (VIP) or a published port, traffic to another endpoint, or
+//! traffic to the outside. An `i32` result is a tc verdict.
 
 use ebpf_abi::{
     C_EP_OUTSIDE, C_EP_REPLY, C_EP_ROUTED, C_EP_SERVICE, CFG_EARLY, D_CHECKSUM, D_INTERNAL, D_MALFORMED, D_METADATA,
@@ -8,19 +13,19 @@ use ebpf_abi::{
 
 use crate::{
     affinity,
-    balance::{Origin, Picked, pick, published, vip_port, wildcard},
-    counters::{count, drop},
+    balance::{Origin, Picked, find_published_port, find_vip_port, find_vip_wildcard, pick_backend},
+    counters::{count, drop_packet},
     deliver, flow_counters,
     hooks::forward,
     icmp_answer, icmp_error,
     maps::{EP_BY_ADDR, EP_CONFIG, EP_EXTRA as EXTRA, REVERSE, config},
     neighbour,
-    parse::{ARP, Packet, Parsed, UDP, parse, same},
+    parse::{ARP, Packet, Parsed, UDP, parse, same_addr},
     reverse_entry,
     reverse_nat::Client,
     routes::{in_pools, route_of},
     skb::{NEXT, SHOT, Skb, same_mac},
-    tunnel_send,
+    tunnel_send, wire,
 };
 
 /// 169.254.169.254 in the host's order.
@@ -31,179 +36,201 @@ const DHCPV6_SERVER: u32 = 547 << 16 | 546;
 
 #[inline(always)]
 pub(crate) fn run(skb: Skb) -> i32 {
-    let (Some(cfg), Some(ep)) = (config(), EP_CONFIG.get_ptr(skb.ifindex())) else {
-        return drop(D_NO_ENDPOINT);
+    let (Some(cfg), Some(endpoint)) = (config(), EP_CONFIG.get_ptr(skb.ifindex())) else {
+        return drop_packet(D_NO_ENDPOINT);
     };
     // SAFETY: an entry of a hash is freed after a grace period.
-    let ep = unsafe { &*ep };
+    let endpoint = unsafe { &*endpoint };
     // The veth may have another MAC than the task's gateway, so that the host routes nothing without this program.
     skb.accept();
-    let mut p = Packet::default();
-    let seen = parse(skb, ep.vni, &mut p);
-    let Some(src) = skb.src_mac() else {
-        return drop(D_MALFORMED);
+
+    let mut packet = Packet::default();
+    let parsed = parse(skb, endpoint.vni, &mut packet);
+    let Some(source_mac) = skb.src_mac() else {
+        return drop_packet(D_MALFORMED);
     };
-    if !same_mac(&src, &ep.mac) || skb.vlan_present() != 0 {
-        return drop(D_SPOOF);
+    if !same_mac(&source_mac, &endpoint.mac) || skb.vlan_present() != 0 {
+        return drop_packet(D_SPOOF);
     }
-    match seen {
-        Parsed::NotIp if p.ethertype == ARP => return neighbour::arp(skb, cfg, ep),
-        Parsed::NotIp => return drop(D_NOT_IP),
-        Parsed::Bad => return drop(D_MALFORMED),
-        Parsed::Icmp if p.v6 => {
-            let mut kind = 0u8;
-            if !skb.load(p.l4, &mut kind) {
-                return drop(D_MALFORMED);
+
+    match parsed {
+        Parsed::NotIp if packet.ethertype == ARP => return neighbour::arp(skb, cfg, endpoint),
+        Parsed::NotIp => return drop_packet(D_NOT_IP),
+        Parsed::Truncated => return drop_packet(D_MALFORMED),
+        Parsed::Icmp if packet.v6 => {
+            let mut icmp_type = 0u8;
+            if !skb.load(packet.l4, &mut icmp_type) {
+                return drop_packet(D_MALFORMED);
             }
-            if matches!(kind, 133..=137) {
-                return neighbour::discovery(skb, cfg, ep, &p, kind);
+            if matches!(icmp_type, wire::ND_ROUTER_SOLICITATION..=wire::ND_REDIRECT) {
+                return neighbour::discovery(skb, cfg, endpoint, &packet, icmp_type);
             }
         }
         _ => {}
     }
-    if !owns(skb, ep, &p) {
-        return foreign(ep, &p);
+
+    if !has_own_source(skb, endpoint, &packet) {
+        return drop_foreign_source(endpoint, &packet);
     }
-    if let Some(verdict) = fenced(skb, &p, seen) {
+    if let Some(verdict) = drop_if_forbidden(skb, &packet, parsed) {
         return verdict;
     }
-    if ep.flags & EP_BACKEND != 0 {
-        let way = match seen {
-            Parsed::Ports => match REVERSE.get(&p.flow) {
-                Some(v) => {
-                    if reverse_entry::on_reply(v, &p) && v.vtep == 0 {
-                        affinity::on_local_reply(&p, v);
+
+    // A backend's reply gets the service's address back, and returns the way that the request came.
+    if endpoint.flags & EP_BACKEND != 0 {
+        let reverse = match parsed {
+            Parsed::Ports => match REVERSE.get(&packet.flow) {
+                Some(entry) => {
+                    if reverse_entry::on_reply(entry, &packet) && entry.vtep == 0 {
+                        affinity::on_local_reply(&packet, entry);
                     }
-                    if !deliver::translate_back(skb, &p, v) {
-                        return drop(D_CHECKSUM);
+                    if !deliver::translate_back(skb, &packet, entry) {
+                        return drop_packet(D_CHECKSUM);
                     }
-                    Some(&*v)
+                    Some(&*entry)
                 }
                 None => None,
             },
-            Parsed::Icmp => icmp_error::from_backend(skb, &p),
+            Parsed::Icmp => icmp_error::from_backend(skb, &packet),
             _ => None,
         };
-        if let Some(v) = way {
+        if let Some(entry) = reverse {
             count(C_EP_REPLY);
-            if v.vtep == 0 {
-                flow_counters::from_backend(skb, cfg, &p);
+            if entry.vtep == 0 {
+                flow_counters::from_backend(skb, cfg, &packet);
             }
-            return deliver::send_back(skb, cfg, ep.vni, p.kind(), v);
+            return deliver::send_back(skb, cfg, endpoint.vni, packet.proto_and_family(), entry);
         }
     }
-    let svc = match route_of(ep.vni, &p.flow.daddr) {
-        Some(r) if r.kind == ROUTE_VIP => {
-            if seen != Parsed::Ports {
-                return vip_control(skb, cfg, &p, seen);
+
+    // Find the service that the packet is for. All other traffic returns from within this match.
+    let service = match route_of(endpoint.vni, &packet.flow.daddr) {
+        Some(route) if route.kind == ROUTE_VIP => {
+            if parsed != Parsed::Ports {
+                return handle_icmp_to_vip(skb, cfg, &packet, parsed);
             }
-            match vip_port(&p.flow, ep.vni) {
-                Some(s) => s,
-                None => match wildcard(&p.flow, ep.vni) {
-                    Some(s) => s,
-                    None => return icmp_answer::refuse(skb, &p),
+            match find_vip_port(&packet.flow, endpoint.vni) {
+                Some(service) => service,
+                None => match find_vip_wildcard(&packet.flow, endpoint.vni) {
+                    Some(service) => service,
+                    None => return icmp_answer::refuse(skb, &packet),
                 },
             }
         }
-        Some(r) => return inside(skb, cfg, ep, &p, seen, r),
+        Some(route) => return forward_in_network(skb, cfg, endpoint, &packet, parsed, route),
         None => {
-            if ep.flags & EP_INTERNAL != 0 {
-                return drop(D_INTERNAL);
+            if endpoint.flags & EP_INTERNAL != 0 {
+                return drop_packet(D_INTERNAL);
             }
             // The destination is a published port of this node, or is reached through the host's stack.
-            p.flow.net_proto &= 0xff;
-            match if seen == Parsed::Ports {
-                published(&p.flow, ep.vni)
+            // Published ports are keyed without a network, so the VNI is cleared.
+            packet.flow.net_proto &= 0xff;
+            let published_service = if parsed == Parsed::Ports {
+                find_published_port(&packet.flow, endpoint.vni)
             } else {
                 None
-            } {
-                Some(s) => s,
-                None if in_pools(&p.flow.daddr) => {
+            };
+            match published_service {
+                Some(service) => service,
+                None if in_pools(&packet.flow.daddr) => {
                     // The host has routes to local tasks of every network. Passing this on would break network
                     // isolation.
                     count(D_NO_ROUTE);
-                    return unreachable(skb, &p, seen);
+                    return answer_unreachable(skb, &packet, parsed);
                 }
                 None => {
                     count(C_EP_OUTSIDE);
-                    return match seen {
-                        Parsed::Icmp => icmp_error::to_service(skb, cfg, &p, 0),
+                    return match parsed {
+                        Parsed::Icmp => icmp_error::to_service(skb, cfg, &packet, 0),
                         _ => NEXT,
                     };
                 }
             }
         }
     };
-    match pick(&p, svc, Origin::Task(ep.vni)) {
-        Picked::Backend(b) => {
+
+    match pick_backend(&packet, service, Origin::Task(endpoint.vni)) {
+        Picked::Backend(backend) => {
             count(C_EP_SERVICE);
-            let c = Client {
+            let client = Client {
                 vtep: 0,
                 ifindex: skb.ifindex(),
                 mac: [0; 3],
                 flags: 0,
             };
-            forward::<true>(skb, cfg, &p, svc, b, p.flow.saddr, c)
+            forward::<true>(skb, cfg, &packet, service, backend, packet.flow.saddr, client)
         }
-        Picked::Nobody => icmp_answer::refuse(skb, &p),
+        Picked::NoBackend => icmp_answer::refuse(skb, &packet),
         Picked::Verdict(verdict) => verdict,
     }
 }
 
 /// Whether the source is one of the endpoint's own addresses.
 #[inline(always)]
-fn owns(skb: Skb, ep: &EpCfg, p: &Packet) -> bool {
-    let own = if p.v6 {
-        same(&p.flow.saddr, &ep.addr6) && ep.addr6.w[0] | ep.addr6.w[1] | ep.addr6.w[2] | ep.addr6.w[3] != 0
+fn has_own_source(skb: Skb, endpoint: &EpCfg, packet: &Packet) -> bool {
+    let is_primary = if packet.v6 {
+        same_addr(&packet.flow.saddr, &endpoint.addr6)
+            && endpoint.addr6.w[0] | endpoint.addr6.w[1] | endpoint.addr6.w[2] | endpoint.addr6.w[3] != 0
     } else {
-        p.flow.saddr.w[3] == ep.addr4 && ep.addr4 != 0
+        packet.flow.saddr.w[3] == endpoint.addr4 && endpoint.addr4 != 0
     };
-    own || (ep.flags & EP_EXTRA != 0
-        && EXTRA
-            .get_ptr(EpExtraKey {
-                addr: p.flow.saddr,
-                ifindex: skb.ifindex(),
-            })
-            .is_some())
+    is_primary
+        || (endpoint.flags & EP_EXTRA != 0
+            && EXTRA
+                .get_ptr(EpExtraKey {
+                    addr: packet.flow.saddr,
+                    ifindex: skb.ifindex(),
+                })
+                .is_some())
 }
 
 /// Drops a packet with a foreign source. Link-local traffic, such as multicast reports, is not counted.
 #[inline(never)]
-fn foreign(ep: &EpCfg, p: &Packet) -> i32 {
-    let unspecified = p.flow.saddr.w[0] | p.flow.saddr.w[1] | p.flow.saddr.w[3] == 0;
-    if p.v6 && (same(&p.flow.saddr, &ep.link6) || unspecified) {
+fn drop_foreign_source(endpoint: &EpCfg, packet: &Packet) -> i32 {
+    let unspecified = packet.flow.saddr.w[0] | packet.flow.saddr.w[1] | packet.flow.saddr.w[3] == 0;
+    if packet.v6 && (same_addr(&packet.flow.saddr, &endpoint.link6) || unspecified) {
         return SHOT;
     }
-    drop(D_SPOOF)
+    drop_packet(D_SPOOF)
 }
 
-/// Blocks destinations that must not leave the link, and the cloud's metadata address.
+/// Drops what a task must not send: DHCP answers, packets to destinations that must not leave the link, and
+/// packets to the cloud's metadata address. Returns `None` if the packet may pass.
 #[inline(always)]
-fn fenced(skb: Skb, p: &Packet, seen: Parsed) -> Option<i32> {
-    let ports = u32::from(u16::from_be(p.flow.sport)) << 16 | u32::from(u16::from_be(p.flow.dport));
-    if seen == Parsed::Ports && p.proto() == UDP && (ports == DHCP_SERVER || ports == DHCPV6_SERVER) {
-        return Some(drop(D_SPOOF));
+fn drop_if_forbidden(skb: Skb, packet: &Packet, parsed: Parsed) -> Option<i32> {
+    let ports = u32::from(u16::from_be(packet.flow.sport)) << 16 | u32::from(u16::from_be(packet.flow.dport));
+    if parsed == Parsed::Ports && packet.proto() == UDP && (ports == DHCP_SERVER || ports == DHCPV6_SERVER) {
+        return Some(drop_packet(D_SPOOF));
     }
-    if p.v6 {
-        let w = u32::from_be(p.flow.daddr.w[0]);
+
+    if packet.v6 {
+        let destination = u32::from_be(packet.flow.daddr.w[0]);
         // ff00::/8, fe80::/10, and ::/96 with the unspecified and the loopback address.
-        let low = p.flow.daddr.w[0] | p.flow.daddr.w[1] | p.flow.daddr.w[2] == 0;
-        return (w >> 24 == 0xff || w >> 22 == 0xfe80 >> 6 || low).then(|| drop(D_NOT_UNICAST));
+        let has_zero_prefix = packet.flow.daddr.w[0] | packet.flow.daddr.w[1] | packet.flow.daddr.w[2] == 0;
+        return (destination >> 24 == 0xff || destination >> 22 == 0xfe80 >> 6 || has_zero_prefix)
+            .then(|| drop_packet(D_NOT_UNICAST));
     }
-    let w = u32::from_be(p.flow.daddr.w[3]);
-    if w >> 16 == METADATA >> 16 && !is_opened(skb, p) {
-        return Some(drop(if w == METADATA { D_METADATA } else { D_NOT_UNICAST }));
+
+    let destination = u32::from_be(packet.flow.daddr.w[3]);
+    if destination >> 16 == METADATA >> 16 && !is_opened_link_local(skb, packet) {
+        return Some(drop_packet(if destination == METADATA {
+            D_METADATA
+        } else {
+            D_NOT_UNICAST
+        }));
     }
+
     // 224.0.0.0/4, 240.0.0.0/4 with the broadcast address, 127.0.0.0/8, 0.0.0.0/8. Nodes without an IPv4 address
     // connect from 240.0.0.0/8.
-    (w >> 29 == 7 && w >> 24 != 240 || w >> 24 == 127 || w >> 24 == 0).then(|| drop(D_NOT_UNICAST))
+    (destination >> 29 == 7 && destination >> 24 != 240 || destination >> 24 == 127 || destination >> 24 == 0)
+        .then(|| drop_packet(D_NOT_UNICAST))
 }
 
 /// Whether the endpoint's service has opened the link-local destination.
 #[inline(never)]
-fn is_opened(skb: Skb, p: &Packet) -> bool {
+fn is_opened_link_local(skb: Skb, packet: &Packet) -> bool {
     let key = EpExtraKey {
-        addr: p.flow.daddr,
+        addr: packet.flow.daddr,
         ifindex: skb.ifindex() | EXTRA_DESTINATION,
     };
     EXTRA.get_ptr(key).is_some()
@@ -211,59 +238,75 @@ fn is_opened(skb: Skb, p: &Packet) -> bool {
 
 /// Forwards to an endpoint of the same network.
 #[inline(always)]
-fn inside(skb: Skb, cfg: &NodeCfg, ep: &EpCfg, p: &Packet, seen: Parsed, r: &RouteVal) -> i32 {
-    match r.kind {
+fn forward_in_network(
+    skb: Skb,
+    cfg: &NodeCfg,
+    endpoint: &EpCfg,
+    packet: &Packet,
+    parsed: Parsed,
+    route: &RouteVal,
+) -> i32 {
+    match route.kind {
         ROUTE_NODE => {
             // This node holds the entries for backends on IPVS nodes.
             if cfg.flags & CFG_EARLY != 0 {
-                reverse_entry::on_direct(p);
+                reverse_entry::on_direct(packet);
             }
             count(C_EP_ROUTED);
-            tunnel_send::to_node_checked(skb, cfg, p, r.vtep, ep.vni, &r.mac)
+            tunnel_send::to_node_checked(skb, cfg, packet, route.vtep, endpoint.vni, &route.mac)
         }
         ROUTE_LOCAL => {
-            let Some(e) = EP_BY_ADDR.get_ptr(EpAddrKey {
-                addr: p.flow.daddr,
-                vni: ep.vni,
+            let Some(peer) = EP_BY_ADDR.get_ptr(EpAddrKey {
+                addr: packet.flow.daddr,
+                vni: endpoint.vni,
             }) else {
                 count(D_NO_ENDPOINT);
-                return unreachable(skb, p, seen);
+                return answer_unreachable(skb, packet, parsed);
             };
             // SAFETY: as above.
-            let (ifindex, mac) = unsafe { ((*e).ifindex, (*e).mac) };
-            reverse_entry::on_direct(p);
+            let (ifindex, mac) = unsafe { ((*peer).ifindex, (*peer).mac) };
+            reverse_entry::on_direct(packet);
             count(C_EP_ROUTED);
-            deliver::plain(skb, cfg, ifindex, &mac)
+            deliver::to_endpoint(skb, cfg, ifindex, &mac)
         }
         _ => {
             count(D_NO_ROUTE);
-            unreachable(skb, p, seen)
+            answer_unreachable(skb, packet, parsed)
         }
     }
 }
 
 /// Answers with ICMP "unreachable", unless the packet is itself an ICMP error (RFC 1122 3.2.2).
 #[inline(always)]
-fn unreachable(skb: Skb, p: &Packet, seen: Parsed) -> i32 {
-    let mut kind = 0u8;
-    if seen == Parsed::Icmp && (!skb.load(p.l4, &mut kind) || kind != if p.v6 { 128 } else { 8 }) {
+fn answer_unreachable(skb: Skb, packet: &Packet, parsed: Parsed) -> i32 {
+    let mut icmp_type = 0u8;
+    if parsed == Parsed::Icmp && (!skb.load(packet.l4, &mut icmp_type) || icmp_type != echo_request_type(packet.v6)) {
         return SHOT;
     }
-    icmp_answer::unreachable(skb, p)
+    icmp_answer::unreachable(skb, packet)
+}
+
+#[inline(always)]
+fn echo_request_type(v6: bool) -> u8 {
+    if v6 {
+        wire::ICMPV6_ECHO_REQUEST
+    } else {
+        wire::ICMP_ECHO_REQUEST
+    }
 }
 
 /// Handles ICMP to a VIP: pings, and errors about its replies.
 #[inline(always)]
-fn vip_control(skb: Skb, cfg: &NodeCfg, p: &Packet, seen: Parsed) -> i32 {
-    let mut kind = 0u8;
-    if seen != Parsed::Icmp || !skb.load(p.l4, &mut kind) {
-        return drop(p.why_no_ports());
+fn handle_icmp_to_vip(skb: Skb, cfg: &NodeCfg, packet: &Packet, parsed: Parsed) -> i32 {
+    let mut icmp_type = 0u8;
+    if parsed != Parsed::Icmp || !skb.load(packet.l4, &mut icmp_type) {
+        return drop_packet(packet.no_ports_drop_reason());
     }
-    if kind == if p.v6 { 128 } else { 8 } {
-        return icmp_answer::echo(skb, p);
+    if icmp_type == echo_request_type(packet.v6) {
+        return icmp_answer::echo(skb, packet);
     }
-    match icmp_error::to_service(skb, cfg, p, p.flow.net_proto >> 8) {
-        NEXT => drop(D_NO_TARGET),
+    match icmp_error::to_service(skb, cfg, packet, packet.flow.vni()) {
+        NEXT => drop_packet(D_NO_TARGET),
         verdict => verdict,
     }
 }

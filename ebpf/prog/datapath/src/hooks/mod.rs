@@ -1,4 +1,8 @@
-//! Packet handling, one module per hook.
+//! Packet handling, with one module for each tc hook, and the forwarding step that they share.
+//!
+//! Normally the backend's node translates the service's address into the backend's. A node that uses IPVS
+//! cannot do that, so this node translates *early*, before the tunnel. A backend's `vtep` is its node's
+//! tunnel address, or 0 on this node.
 
 pub(crate) mod endpoint;
 pub(crate) mod host;
@@ -8,57 +12,64 @@ pub(crate) mod overlay;
 use ebpf_abi::{Addr, Backend, C_EARLY, C_TO_LOCAL, C_TO_REMOTE, D_NO_ROUTE, NodeCfg, SvcVal, options::MASQUERADE};
 
 use crate::{
-    balance::{is_early, node_of, port_at},
-    counters::{count, drop},
+    balance::{is_early, route_to_node, target_port},
+    counters::{count, drop_packet},
     deliver, flow_counters,
     maps::Target,
-    parse::{Packet, of_family},
+    parse::{Packet, addr_of_family},
     reverse_nat::Client,
     skb::Skb,
     tunnel_send,
 };
 
-/// Sends the packet to the chosen backend, local or remote. `seen` is the client address that a local backend will see.
-/// With `CHECK`, a packet too big for the tunnel gets an ICMP error.
+/// Sends the packet to the chosen backend, local or remote. `visible_client` is the client address that a local
+/// backend will see. With `CHECK_MTU`, a packet too big for the tunnel gets an ICMP error.
 #[inline(always)]
-fn forward<const CHECK: bool>(
+fn forward<const CHECK_MTU: bool>(
     skb: Skb,
     cfg: &NodeCfg,
-    p: &Packet,
-    svc: &SvcVal,
-    b: &Backend,
-    seen: Addr,
-    mut c: Client,
+    packet: &Packet,
+    service: &SvcVal,
+    backend: &Backend,
+    visible_client: Addr,
+    mut client: Client,
 ) -> i32 {
-    let early = is_early(b);
+    let early = is_early(backend);
     // An IPVS node routes, so it drops oversized packets. Even local senders need the ICMP error then.
-    if (CHECK || early || !tunnel_send::can_fragment(cfg)) && b.vtep != 0 && tunnel_send::too_big(skb, cfg, p) {
-        return tunnel_send::answer_too_big(skb, cfg, p);
+    if (CHECK_MTU || early || !tunnel_send::can_fragment(cfg))
+        && backend.vtep != 0
+        && tunnel_send::too_big(skb, cfg, packet)
+    {
+        return tunnel_send::answer_too_big(skb, cfg, packet);
     }
-    flow_counters::to_backend(skb, cfg, p, b);
-    let mut mac = &b.mac;
-    if b.vtep == 0 || early {
-        let t = Target {
-            addr: of_family(p.v6, b.addr4, &b.addr6),
-            port: port_at(svc, &p.flow, b, p.v6),
-            ifindex: b.ifindex,
-            vni: b.vni,
-            mac: b.mac,
+    flow_counters::to_backend(skb, cfg, packet, backend);
+
+    let mut dst_mac = &backend.mac;
+    if backend.vtep == 0 || early {
+        let target = Target {
+            addr: addr_of_family(packet.v6, backend.addr4, &backend.addr6),
+            port: target_port(service, &packet.flow, backend, packet.v6),
+            ifindex: backend.ifindex,
+            vni: backend.vni,
+            mac: backend.mac,
         };
-        c.flags |= svc.flags & MASQUERADE;
-        if let Err(verdict) = deliver::translate(skb, cfg, p, &t, seen, c) {
+        client.flags |= service.flags & MASQUERADE;
+        if let Err(verdict) = deliver::translate(skb, cfg, packet, &target, visible_client, client) {
             return verdict;
         }
         if !early {
             count(C_TO_LOCAL);
-            return deliver::plain(skb, cfg, b.ifindex, &b.mac);
+            return deliver::to_endpoint(skb, cfg, backend.ifindex, &backend.mac);
         }
+
+        // A translated packet is addressed to the backend's node, which routes it.
         count(C_EARLY);
-        match node_of(b, p.v6) {
-            Some(r) => mac = &r.mac,
-            None => return drop(D_NO_ROUTE),
+        match route_to_node(backend, packet.v6) {
+            Some(route) => dst_mac = &route.mac,
+            None => return drop_packet(D_NO_ROUTE),
         }
     }
+
     count(C_TO_REMOTE);
-    tunnel_send::to_node(skb, cfg, b.vtep, b.vni, mac)
+    tunnel_send::to_node(skb, cfg, backend.vtep, backend.vni, dst_mac)
 }

@@ -1,10 +1,13 @@
 //! Handles external clients and other nodes' VXLAN, at the ingress of a host device.
+//!
+//! The hook sees all traffic that reaches the host. It takes tunnel packets, packets to published ports and
+//! ICMP errors about them, and leaves the rest to the host with the verdict [`NEXT`].
 
 use ebpf_abi::{CFG_DIRECT, D_NOT_MEMBER, D_SPOOF_WIRE, NodeCfg, REV_OUTSIDE, underlay::CFG_VPN_ONLY};
 
 use crate::{
-    balance::{Origin, Picked, pick, service},
-    counters::drop,
+    balance::{Origin, Picked, find_service, pick_backend},
+    counters::drop_packet,
     direct_tunnel,
     hooks::{forward, overlay},
     icmp_answer, icmp_error, link_layer,
@@ -18,15 +21,15 @@ use crate::{
 
 /// Decapsulates simple VXLAN packets if `CFG_DIRECT` allows it. The VXLAN device handles the rest.
 #[inline(always)]
-fn tunnelled(skb: Skb, cfg: &NodeCfg, p: &mut Packet) -> i32 {
-    if cfg.flags & CFG_VPN_ONLY != 0 && !tunnel_key::may_use(cfg, skb.ifindex()) {
-        return drop(D_NOT_MEMBER);
+fn handle_vxlan(skb: Skb, cfg: &NodeCfg, packet: &mut Packet) -> i32 {
+    if cfg.flags & CFG_VPN_ONLY != 0 && !tunnel_key::is_tunnel_device(cfg, skb.ifindex()) {
+        return drop_packet(D_NOT_MEMBER);
     }
     if cfg.flags & CFG_DIRECT == 0 {
         return NEXT;
     }
-    match direct_tunnel::take(skb, cfg, p) {
-        Some(from) => overlay::walk(skb, cfg, from.vni, from.vtep, p),
+    match direct_tunnel::try_decapsulate(skb, cfg, packet) {
+        Some(sender) => overlay::handle_inner_packet(skb, cfg, sender.vni, sender.vtep, packet),
         None => NEXT,
     }
 }
@@ -34,38 +37,45 @@ fn tunnelled(skb: Skb, cfg: &NodeCfg, p: &mut Packet) -> i32 {
 #[inline(always)]
 pub(crate) fn run(skb: Skb) -> i32 {
     let Some(cfg) = config() else { return NEXT };
-    if !link_layer::make_plain(skb, cfg) {
+    if !link_layer::normalize_frame(skb, cfg) {
         return NEXT;
     }
-    let mut p = Packet::default();
-    match parse(skb, 0, &mut p) {
+
+    let mut packet = Packet::default();
+    match parse(skb, 0, &mut packet) {
         Parsed::Ports => {}
-        Parsed::Icmp => return icmp_error::to_service(skb, cfg, &p, 0),
+        Parsed::Icmp => return icmp_error::to_service(skb, cfg, &packet, 0),
         _ => return NEXT,
     }
-    if p.proto() == UDP && u32::from(p.flow.dport) == cfg.vxlan_port {
-        return tunnelled(skb, cfg, &mut p);
+
+    if packet.proto() == UDP && u32::from(packet.flow.dport) == cfg.vxlan_port {
+        return handle_vxlan(skb, cfg, &mut packet);
     }
+
     // A port on 127.0.0.1 is for the node's own processes. The kernel drops such a packet from the wire.
-    if p.flow.daddr.w[3] == u32::from_ne_bytes([127, 0, 0, 1]) && p.flow.daddr.w[0] == 0 {
+    if packet.flow.daddr.w[3] == u32::from_ne_bytes([127, 0, 0, 1]) && packet.flow.daddr.w[0] == 0 {
         return NEXT;
     }
-    let Some(svc) = service(&p.flow, 0) else { return NEXT };
-    // A task's reply would pass there as this node's VXLAN.
-    if u32::from(p.flow.sport) == cfg.vxlan_port && p.proto() == UDP && member_check::is_from_member(&p) {
-        return drop(D_SPOOF_WIRE);
+    let Some(service) = find_service(&packet.flow, 0) else {
+        return NEXT;
+    };
+    // The task's reply would go to that member's VXLAN port, and pass there as this node's tunnel traffic.
+    if u32::from(packet.flow.sport) == cfg.vxlan_port && packet.proto() == UDP && member_check::is_from_member(&packet)
+    {
+        return drop_packet(D_SPOOF_WIRE);
     }
-    match pick(&p, svc, Origin::Wire(skb)) {
-        Picked::Backend(b) => {
-            let c = Client {
+
+    match pick_backend(&packet, service, Origin::Wire(skb)) {
+        Picked::Backend(backend) => {
+            let client = Client {
                 vtep: 0,
                 ifindex: 0,
                 mac: [0; 3],
                 flags: REV_OUTSIDE,
             };
-            forward::<true>(skb, cfg, &p, svc, b, p.flow.saddr, c)
+            forward::<true>(skb, cfg, &packet, service, backend, packet.flow.saddr, client)
         }
-        Picked::Nobody => icmp_answer::refuse(skb, &p),
+        Picked::NoBackend => icmp_answer::refuse(skb, &packet),
         Picked::Verdict(verdict) => verdict,
     }
 }

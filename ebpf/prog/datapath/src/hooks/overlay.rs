@@ -1,4 +1,13 @@
 //! Handles packets from other nodes, at the ingress of the external VXLAN device.
+//!
+//! The inner destination MAC tells the kinds of packets apart:
+//!
+//! - An endpoint's MAC marks a request that the sender has balanced to that backend. It still has the
+//!   service's address, which this node translates (*late* translation).
+//! - This node's MAC marks traffic between tasks, a reply to one of this node's clients, or a request that a
+//!   node with IPVS has translated already (*early* translation).
+//!
+//! `vtep` is the tunnel address of the sending node. An `i32` result is a tc verdict.
 
 use ebpf_abi::{
     Addr, C_EARLY_RETURN, C_OVERLAY_EARLY, C_OVERLAY_PLAIN, C_OVERLAY_RETURN, C_OVERLAY_SERVICE, CFG_EARLY, D_CHECKSUM,
@@ -8,12 +17,12 @@ use ebpf_abi::{
 
 use crate::{
     affinity,
-    balance::published_source,
-    counters::{count, drop},
+    balance::has_published_source,
+    counters::{count, drop_packet},
     deliver, fib, flow_counters, icmp_error,
     maps::{EP_BY_ADDR, EP_BY_MAC, REVERSE, TARGETS, Target, config, scratch},
     member_check, nat,
-    parse::{Packet, Parsed, of_family, parse},
+    parse::{Packet, Parsed, addr_of_family, parse},
     port_ranges, reply_check, reverse_entry,
     reverse_nat::Client,
     routes::route_of,
@@ -27,250 +36,276 @@ const LOCALHOST: u32 = u32::from_ne_bytes([127, 0, 0, 1]);
 pub(crate) fn run(skb: Skb) -> i32 {
     let Some(cfg) = config() else { return SHOT };
     match member_check::sender(skb, cfg) {
-        Ok(from) => walk(skb, cfg, from.vni, from.vtep, &mut Packet::default()),
-        Err(reason) => drop(reason),
+        Ok(sender) => handle_inner_packet(skb, cfg, sender.vni, sender.vtep, &mut Packet::default()),
+        Err(reason) => drop_packet(reason),
     }
 }
 
-/// Handles a decapsulated packet that member `vtep` sent into network `vni`. Overwrites `p`, which saves stack.
+/// Handles a decapsulated packet that member `vtep` sent into network `vni`. Overwrites `packet`, which saves stack.
 #[inline(always)]
-pub(super) fn walk(skb: Skb, cfg: &NodeCfg, vni: u32, vtep: u32, p: &mut Packet) -> i32 {
-    *p = Packet::default();
-    let seen = parse(skb, vni, p);
-    if matches!(seen, Parsed::Bad | Parsed::NotIp) {
-        return drop(D_MALFORMED);
+pub(super) fn handle_inner_packet(skb: Skb, cfg: &NodeCfg, vni: u32, vtep: u32, packet: &mut Packet) -> i32 {
+    *packet = Packet::default();
+    let parsed = parse(skb, vni, packet);
+    if matches!(parsed, Parsed::Truncated | Parsed::NotIp) {
+        return drop_packet(D_MALFORMED);
     }
-    let Some(dst) = skb.dst_mac() else {
-        return drop(D_MALFORMED);
+    let Some(dst_mac) = skb.dst_mac() else {
+        return drop_packet(D_MALFORMED);
     };
+
     let mut flags = REV_OUTSIDE;
-    let t = if same_mac(&dst, &cfg.mac) {
-        let e = match to_this_node(skb, cfg, p, seen, vtep) {
+    let target = if same_mac(&dst_mac, &cfg.mac) {
+        let endpoint = match to_this_node(skb, cfg, packet, parsed, vtep) {
             Ok(verdict) => return verdict,
-            Err(e) => e,
+            Err(endpoint) => endpoint,
         };
-        match seen {
-            Parsed::Ports if is_early_target(p) => {}
-            Parsed::Icmp => return early_error(skb, cfg, p, vtep, e),
-            _ => return drop(p.why_no_ports()),
+        match parsed {
+            Parsed::Ports if accepts_translated_requests(packet) => {}
+            Parsed::Icmp => return handle_early_error(skb, cfg, packet, vtep, endpoint),
+            _ => return drop_packet(packet.no_ports_drop_reason()),
         }
         count(C_OVERLAY_EARLY);
         Target {
-            addr: p.flow.daddr,
+            addr: packet.flow.daddr,
             port: 0,
-            ifindex: e.ifindex,
+            ifindex: endpoint.ifindex,
             vni,
-            mac: e.mac,
+            mac: endpoint.mac,
         }
     } else {
-        let Some(e) = EP_BY_MAC.get_ptr(EpMacKey { vni, mac: dst, pad: 0 }) else {
-            return drop(D_NO_ENDPOINT);
+        let Some(endpoint) = EP_BY_MAC.get_ptr(EpMacKey {
+            vni,
+            mac: dst_mac,
+            pad: 0,
+        }) else {
+            return drop_packet(D_NO_ENDPOINT);
         };
         // SAFETY: an entry of a hash is freed after a grace period.
-        let e = unsafe { &*e };
-        match seen {
+        let endpoint = unsafe { &*endpoint };
+        match parsed {
             Parsed::Ports => {}
-            Parsed::Icmp => return late_error(skb, cfg, p, vtep, e),
-            _ => return drop(p.why_no_ports()),
+            Parsed::Icmp => return handle_late_error(skb, cfg, packet, vtep, endpoint),
+            _ => return drop_packet(packet.no_ports_drop_reason()),
         }
-        let addr = of_family(p.v6, e.addr4, &e.addr6);
-        let Some(offer) = target(&p.flow, &addr, p.flow.dport) else {
-            return drop(D_NO_TARGET);
+        let addr = addr_of_family(packet.v6, endpoint.addr4, &endpoint.addr6);
+        let Some(port_mapping) = find_target(&packet.flow, &addr, packet.flow.dport) else {
+            return drop_packet(D_NO_TARGET);
         };
         count(C_OVERLAY_SERVICE);
-        flags |= offer.flags & MASQUERADE;
+        flags |= port_mapping.flags & MASQUERADE;
         Target {
             addr,
-            port: offer.tport,
-            ifindex: e.ifindex,
+            port: port_mapping.tport,
+            ifindex: endpoint.ifindex,
             vni,
-            mac: dst,
+            mac: dst_mac,
         }
     };
+
     // A service packet. Either it names its backend by MAC and still has the service's address, or it is already
     // translated.
-    let c = Client {
+    let client = Client {
         vtep,
         ifindex: 0,
         mac: [0; 3],
         flags,
     };
-    deliver::to_backend(skb, cfg, p, &t, p.flow.saddr, c)
+    deliver::to_backend(skb, cfg, packet, &target, packet.flow.saddr, client)
 }
 
 /// Handles traffic between tasks, and replies to this node's clients. Returns `Err` with the endpoint for an external
 /// client's packet that an IPVS node has translated.
 #[inline(always)]
-fn to_this_node(skb: Skb, cfg: &NodeCfg, p: &Packet, seen: Parsed, vtep: u32) -> Result<i32, &'static EpAddrVal> {
-    let vni = p.flow.net_proto >> 8;
-    let early = cfg.flags & CFG_EARLY != 0;
+fn to_this_node(
+    skb: Skb,
+    cfg: &NodeCfg,
+    packet: &Packet,
+    parsed: Parsed,
+    vtep: u32,
+) -> Result<i32, &'static EpAddrVal> {
+    let vni = packet.flow.vni();
+    let has_ipvs_nodes = cfg.flags & CFG_EARLY != 0;
     // A SYN starts a new flow, so it cannot be a reply in an older one.
-    if early && !p.syn {
-        let verdict = early_return(skb, cfg, p, seen, vtep);
+    if has_ipvs_nodes && !packet.syn {
+        let verdict = handle_early_reply(skb, cfg, packet, parsed, vtep);
         if verdict != NEXT {
             return Ok(verdict);
         }
     }
+
     // Addresses never overlap within a cluster, so one lookup under network 0 finds the endpoint and its network.
-    let e = EP_BY_ADDR.get_ptr(EpAddrKey {
-        addr: p.flow.daddr,
+    let endpoint = EP_BY_ADDR.get_ptr(EpAddrKey {
+        addr: packet.flow.daddr,
         vni: 0,
     });
-    if let Some(e) = e {
+    if let Some(endpoint) = endpoint {
         // SAFETY: as above.
-        let e = unsafe { &*e };
-        let outside = e.vni == vni && {
-            match route_of(vni, &p.flow.saddr) {
-                Some(r) => {
-                    if r.kind == ROUTE_NODE && r.vtep == vtep {
-                        reverse_entry::on_direct(p);
-                    } else if r.kind != ROUTE_VIP || !reply_check::admits_vip(skb, cfg, p, seen, vtep) {
-                        return Ok(drop(D_SPOOF_MEMBER));
+        let endpoint = unsafe { &*endpoint };
+        // A source within the network must be a task of the sender, or a VIP whose backend runs there.
+        let is_from_outside = endpoint.vni == vni && {
+            match route_of(vni, &packet.flow.saddr) {
+                Some(route) => {
+                    if route.kind == ROUTE_NODE && route.vtep == vtep {
+                        reverse_entry::on_direct(packet);
+                    } else if route.kind != ROUTE_VIP || !reply_check::admits_vip(skb, cfg, packet, parsed, vtep) {
+                        return Ok(drop_packet(D_SPOOF_MEMBER));
                     }
                     count(C_OVERLAY_PLAIN);
-                    return Ok(deliver::plain(skb, cfg, e.ifindex, &e.mac));
+                    return Ok(deliver::to_endpoint(skb, cfg, endpoint.ifindex, &endpoint.mac));
                 }
                 None => true,
             }
         };
-        if is_return(skb, cfg, p, seen, vtep) {
-            return Ok(deliver::plain(skb, cfg, e.ifindex, &e.mac));
+
+        if is_from_published_port(skb, cfg, packet, parsed, vtep) {
+            return Ok(deliver::to_endpoint(skb, cfg, endpoint.ifindex, &endpoint.mac));
         }
-        return if early && outside {
-            Err(e)
+        return if has_ipvs_nodes && is_from_outside {
+            Err(endpoint)
         } else {
-            Ok(drop(D_SPOOF_MEMBER))
+            Ok(drop_packet(D_SPOOF_MEMBER))
         };
     }
-    if !is_return(skb, cfg, p, seen, vtep) {
-        return Ok(drop(D_NO_ENDPOINT));
+
+    if !is_from_published_port(skb, cfg, packet, parsed, vtep) {
+        return Ok(drop_packet(D_NO_ENDPOINT));
     }
-    Ok(to_client(skb, cfg, p))
+    Ok(deliver_to_client(skb, cfg, packet))
 }
 
 /// Reverse-translates a reply from a backend on an IPVS node. Returns [`NEXT`] for an unknown flow. The rare and the
 /// large parts are sibling functions, so that their stack frames do not add up.
 #[inline(always)]
-fn early_return(skb: Skb, cfg: &NodeCfg, p: &Packet, seen: Parsed, vtep: u32) -> i32 {
-    let v = match seen {
+fn handle_early_reply(skb: Skb, cfg: &NodeCfg, packet: &Packet, parsed: Parsed, vtep: u32) -> i32 {
+    let reverse = match parsed {
         Parsed::Ports => {
-            let Some(v) = REVERSE.get(&p.flow) else {
+            let Some(reverse) = REVERSE.get(&packet.flow) else {
                 return NEXT;
             };
-            if !is_of_node(&p.flow, vtep) {
-                return drop(D_SPOOF_MEMBER);
+            if !is_from_node(&packet.flow, vtep) {
+                return drop_packet(D_SPOOF_MEMBER);
             }
-            if reverse_entry::on_reply(v, p) {
-                affinity::on_local_reply(p, v);
+            if reverse_entry::on_reply(reverse, packet) {
+                affinity::on_local_reply(packet, reverse);
             }
-            if !translate_back(skb, p, v) {
-                return drop(D_CHECKSUM);
+            if !translate_back_out_of_line(skb, packet, reverse) {
+                return drop_packet(D_CHECKSUM);
             }
-            &*v
+            &*reverse
         }
-        Parsed::Icmp => match icmp_error::from_backend(skb, p) {
-            Some(v) if is_of_node(&p.flow, vtep) => v,
-            Some(_) => return drop(D_SPOOF_MEMBER),
+        Parsed::Icmp => match icmp_error::from_backend(skb, packet) {
+            Some(reverse) if is_from_node(&packet.flow, vtep) => reverse,
+            Some(_) => return drop_packet(D_SPOOF_MEMBER),
             None => return NEXT,
         },
         _ => return NEXT,
     };
+
     count(C_EARLY_RETURN);
-    flow_counters::from_backend(skb, cfg, p);
+    flow_counters::from_backend(skb, cfg, packet);
     // This node translated the flow, so the client entered here.
-    if v.flags & REV_HOST != 0 {
+    if reverse.flags & REV_HOST != 0 {
         return fib::to_host(skb);
     }
-    if v.flags & REV_OUTSIDE != 0 {
-        return fib::route(skb, p.kind(), &v.oaddr, &v.caddr, nat::pair(v.oport, v.cport));
+    if reverse.flags & REV_OUTSIDE != 0 {
+        return fib::route(
+            skb,
+            packet.proto_and_family(),
+            &reverse.oaddr,
+            &reverse.caddr,
+            nat::pack_ports(reverse.oport, reverse.cport),
+        );
     }
-    deliver::plain(skb, cfg, v.ifindex, &v.cmac)
+    deliver::to_endpoint(skb, cfg, reverse.ifindex, &reverse.cmac)
 }
 
 #[inline(never)]
-fn translate_back(skb: Skb, p: &Packet, v: &RevVal) -> bool {
-    deliver::translate_back(skb, p, v)
+fn translate_back_out_of_line(skb: Skb, packet: &Packet, reverse: &RevVal) -> bool {
+    deliver::translate_back(skb, packet, reverse)
 }
 
 /// Whether the flow's source address belongs to member `vtep` in the flow's network.
 #[inline(never)]
-fn is_of_node(f: &Flow, vtep: u32) -> bool {
-    match route_of(f.net_proto >> 8, &f.saddr) {
-        Some(r) => r.kind == ROUTE_NODE && r.vtep == vtep,
+fn is_from_node(flow: &Flow, vtep: u32) -> bool {
+    match route_of(flow.vni(), &flow.saddr) {
+        Some(route) => route.kind == ROUTE_NODE && route.vtep == vtep,
         None => false,
     }
 }
 
-/// Handles an external client's ICMP error about a packet from backend `e`.
+/// Handles an external client's ICMP error about a packet from backend `endpoint`.
 #[inline(never)]
-fn early_error(skb: Skb, cfg: &NodeCfg, p: &Packet, vtep: u32, e: &EpAddrVal) -> i32 {
-    let Some(s) = scratch() else { return SHOT };
-    if !icmp_error::read_late(skb, p, vtep, s) {
-        return drop(D_NO_TARGET);
+fn handle_early_error(skb: Skb, cfg: &NodeCfg, packet: &Packet, vtep: u32, endpoint: &EpAddrVal) -> i32 {
+    let Some(scratch) = scratch() else { return SHOT };
+    if !icmp_error::read_error_from_tunnel(skb, packet, vtep, scratch) {
+        return drop_packet(D_NO_TARGET);
     }
-    s.to.addr = p.flow.daddr;
-    s.to.port = 0;
-    (s.to.ifindex, s.to.vni, s.to.mac) = (e.ifindex, e.vni, e.mac);
-    match icmp_error::to_endpoint(skb, cfg, p) {
-        NEXT => drop(D_NO_TARGET),
+
+    scratch.recipient.addr = packet.flow.daddr;
+    scratch.recipient.port = 0;
+    (scratch.recipient.ifindex, scratch.recipient.vni, scratch.recipient.mac) =
+        (endpoint.ifindex, endpoint.vni, endpoint.mac);
+    match icmp_error::to_endpoint(skb, cfg, packet) {
+        NEXT => drop_packet(D_NO_TARGET),
         verdict => verdict,
     }
 }
 
 /// Whether the endpoint accepts already translated packets on this destination port.
 #[inline(never)]
-fn is_early_target(p: &Packet) -> bool {
+fn accepts_translated_requests(packet: &Packet) -> bool {
     let key = TargetKey {
-        addr: p.flow.daddr,
-        vni: p.flow.net_proto >> 8,
-        port: p.flow.dport,
-        proto: p.flow.net_proto as u16 & 0xff | TARGET_EARLY,
+        addr: packet.flow.daddr,
+        vni: packet.flow.vni(),
+        port: packet.flow.dport,
+        proto: packet.flow.net_proto as u16 & 0xff | TARGET_EARLY,
     };
-    TARGETS.get_ptr(key).is_some() || port_ranges::leads_to(&p.flow.daddr, &p.flow)
+    TARGETS.get_ptr(key).is_some() || port_ranges::leads_to(&packet.flow.daddr, &packet.flow)
 }
 
 /// Whether the packet is a reply from one of this node's published ports.
 #[inline(always)]
-fn is_return(skb: Skb, cfg: &NodeCfg, p: &Packet, seen: Parsed, vtep: u32) -> bool {
-    match seen {
+fn is_from_published_port(skb: Skb, cfg: &NodeCfg, packet: &Packet, parsed: Parsed, vtep: u32) -> bool {
+    match parsed {
         Parsed::Ports => {
-            let found = published_source(&p.flow) && reply_check::by_entry(skb, cfg, p, 0, vtep).unwrap_or(true);
+            let found = has_published_source(&packet.flow)
+                && reply_check::check_by_affinity(skb, cfg, packet, 0, vtep).unwrap_or(true);
             if found {
                 count(C_OVERLAY_RETURN);
             }
             found
         }
-        Parsed::Icmp => icmp_error::is_return(skb, p),
+        Parsed::Icmp => icmp_error::is_from_published_port(skb, packet),
         _ => false,
     }
 }
 
 /// Delivers a reply to an external client or a local process.
 #[inline(always)]
-fn to_client(skb: Skb, cfg: &NodeCfg, p: &Packet) -> i32 {
-    if !p.v6 && p.flow.saddr.w[3] == LOCALHOST {
+fn deliver_to_client(skb: Skb, cfg: &NodeCfg, packet: &Packet) -> i32 {
+    if !packet.v6 && packet.flow.saddr.w[3] == LOCALHOST {
         // The process connected from 127.0.0.1; the backend saw the node's address.
-        if p.flow.daddr.w[3] != cfg.vtep {
-            return drop(D_SPOOF_MEMBER);
+        if packet.flow.daddr.w[3] != cfg.vtep {
+            return drop_packet(D_SPOOF_MEMBER);
         }
-        return to_localhost(skb, p);
+        return deliver_to_localhost(skb, packet);
     }
     fib::route(
         skb,
-        p.kind(),
-        &p.flow.saddr,
-        &p.flow.daddr,
-        nat::pair(p.flow.sport, p.flow.dport),
+        packet.proto_and_family(),
+        &packet.flow.saddr,
+        &packet.flow.daddr,
+        nat::pack_ports(packet.flow.sport, packet.flow.dport),
     )
 }
 
 #[inline(never)]
-fn to_localhost(skb: Skb, p: &Packet) -> i32 {
-    let to = Flow {
+fn deliver_to_localhost(skb: Skb, packet: &Packet) -> i32 {
+    let translated = Flow {
         daddr: Addr::v4_word(LOCALHOST),
-        ..p.flow
+        ..packet.flow
     };
-    if !nat::rewrite(skb, p, &to) {
+    if !nat::rewrite(skb, packet, &translated) {
         return SHOT;
     }
     fib::to_host(skb)
@@ -278,55 +313,57 @@ fn to_localhost(skb: Skb, p: &Packet) -> i32 {
 
 /// The endpoint's entry in `targets` for the requested port.
 #[inline(always)]
-fn target(f: &Flow, addr: &Addr, port: u16) -> Option<&'static TargetVal> {
-    let vni = f.net_proto >> 8;
+fn find_target(flow: &Flow, addr: &Addr, port: u16) -> Option<&'static TargetVal> {
+    let vni = flow.vni();
     let key = TargetKey {
         addr: *addr,
         vni,
         port,
-        proto: f.net_proto as u16 & 0xff,
+        proto: flow.net_proto as u16 & 0xff,
     };
-    if let Some(t) = TARGETS.get_ptr(key) {
+    if let Some(target) = TARGETS.get_ptr(key) {
         // SAFETY: as above.
-        return Some(unsafe { &*t });
+        return Some(unsafe { &*target });
     }
-    any_port(f, addr)
+    find_target_of_wildcard_port(flow, addr)
 }
 
 /// Looks up the wildcard port, which only a VIP and a range offer.
 #[inline(never)]
-fn any_port(f: &Flow, addr: &Addr) -> Option<&'static TargetVal> {
-    let vni = f.net_proto >> 8;
-    if route_of(vni, &f.daddr).is_none_or(|r| r.kind != ROUTE_VIP) && !port_ranges::leads_to(addr, f) {
+fn find_target_of_wildcard_port(flow: &Flow, addr: &Addr) -> Option<&'static TargetVal> {
+    let vni = flow.vni();
+    if route_of(vni, &flow.daddr).is_none_or(|route| route.kind != ROUTE_VIP) && !port_ranges::leads_to(addr, flow) {
         return None;
     }
-    let t = TARGETS.get_ptr(TargetKey {
+    let target = TARGETS.get_ptr(TargetKey {
         addr: *addr,
         vni,
         port: 0,
         proto: 0,
     })?;
     // SAFETY: as above.
-    Some(unsafe { &*t })
+    Some(unsafe { &*target })
 }
 
 /// Handles an ICMP error about a packet from the backend.
 #[inline(never)]
-fn late_error(skb: Skb, cfg: &NodeCfg, p: &Packet, vtep: u32, e: &EpMacVal) -> i32 {
-    let (Some(s), Some(mac)) = (scratch(), skb.dst_mac()) else {
+fn handle_late_error(skb: Skb, cfg: &NodeCfg, packet: &Packet, vtep: u32, endpoint: &EpMacVal) -> i32 {
+    let (Some(scratch), Some(mac)) = (scratch(), skb.dst_mac()) else {
         return SHOT;
     };
-    if !icmp_error::read_late(skb, p, vtep, s) {
-        return drop(D_NO_TARGET);
+    if !icmp_error::read_error_from_tunnel(skb, packet, vtep, scratch) {
+        return drop_packet(D_NO_TARGET);
     }
-    let addr = of_family(p.v6, e.addr4, &e.addr6);
-    let Some(offer) = target(&s.arrived.flow, &addr, s.arrived.flow.dport) else {
-        return drop(D_NO_TARGET);
+
+    let addr = addr_of_family(packet.v6, endpoint.addr4, &endpoint.addr6);
+    let Some(port_mapping) = find_target(&scratch.arrived.flow, &addr, scratch.arrived.flow.dport) else {
+        return drop_packet(D_NO_TARGET);
     };
-    (s.to.addr, s.to.port) = (addr, offer.tport);
-    (s.to.ifindex, s.to.vni, s.to.mac) = (e.ifindex, p.flow.net_proto >> 8, mac);
-    match icmp_error::to_endpoint(skb, cfg, p) {
-        NEXT => drop(D_NO_TARGET),
+    (scratch.recipient.addr, scratch.recipient.port) = (addr, port_mapping.tport);
+    (scratch.recipient.ifindex, scratch.recipient.vni, scratch.recipient.mac) =
+        (endpoint.ifindex, packet.flow.vni(), mac);
+    match icmp_error::to_endpoint(skb, cfg, packet) {
+        NEXT => drop_packet(D_NO_TARGET),
         verdict => verdict,
     }
 }
