@@ -1,4 +1,4 @@
-//! Reads what the calls of both protocols have in common.
+//! Parsing that the CNI and netavark protocols share: JSON, endpoint ids, names, addresses and ports.
 
 use std::net::IpAddr;
 
@@ -19,8 +19,11 @@ pub fn parse_json(bytes: &[u8]) -> Result<Value, ApiError> {
     if bytes.contains(&0) {
         return Err(refusal("is UTF-16 or binary".into()));
     }
+
     let text = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes);
-    let mut value = Value::Object(serde_json::from_slice(text).map_err(|e| refusal(format!("cannot be read: {e}")))?);
+    let mut value =
+        Value::Object(serde_json::from_slice(text).map_err(|error| refusal(format!("cannot be read: {error}")))?);
+
     // Here an empty list differs from a missing one: it makes GC detach everything.
     for key in VALID_ATTACHMENTS {
         if let Some(list @ Value::Null) = value.get_mut(key) {
@@ -40,25 +43,33 @@ fn remove_nulls(value: &mut Value) {
 
 pub(crate) fn decode<T: DeserializeOwned>(value: &Value) -> Result<T, ApiError> {
     serde_path_to_error::deserialize(value)
-        .map_err(|e| invalid(format!("the network's configuration is invalid: {e}"), ""))
+        .map_err(|error| invalid(format!("the network's configuration is invalid: {error}"), ""))
 }
 
-/// The same for ADD and DEL, in every release. `owner` is the runtime's name for the network.
+/// Derives netd's id for a container's interface. `owner` is the runtime's name for the network.
+///
+/// DEL must arrive at the same id as ADD did, even after an upgrade, so the derivation must never change.
 pub(crate) fn endpoint_id(owner: &str, container: &str, interface: &str) -> Result<EndpointId, ApiError> {
-    let fnv1a = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
-    let hash = [owner, container, interface]
-        .join("\0")
-        .bytes()
-        .fold(0xcbf2_9ce4_8422_2325, fnv1a);
-    let shown = if container.len() == 64 { 12 } else { 36 };
+    let hash = fnv1a(&[owner, container, interface].join("\0"));
+
+    // Runtimes show an id of 64 digits by its first 12. 36 characters hold a whole UUID.
+    let prefix_len = if container.len() == 64 { 12 } else { 36 };
     let readable = container
         .chars()
         .filter(|c| c.is_ascii_alphanumeric() || "-_".contains(*c));
-    Ok(format!("cni-{}-{hash:016x}", String::from_iter(readable.take(shown))).parse()?)
+    Ok(format!("cni-{}-{hash:016x}", String::from_iter(readable.take(prefix_len))).parse()?)
+}
+
+/// The 64-bit FNV-1a hash.
+fn fnv1a(text: &str) -> u64 {
+    const OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
+    const PRIME: u64 = 0x100_0000_01b3;
+    text.bytes()
+        .fold(OFFSET_BASIS, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(PRIME))
 }
 
 /// A container's own names and its aliases. An own name that DNS cannot carry is left out, since the runtime allows it.
-pub(crate) fn names<'a>(own: &[&str], aliases: impl IntoIterator<Item = &'a str>) -> Result<Aliases, ApiError> {
+pub(crate) fn collect_names<'a>(own: &[&str], aliases: impl IntoIterator<Item = &'a str>) -> Result<Aliases, ApiError> {
     let mut names = Aliases::default();
     for name in own {
         let _ = names.add(name);
@@ -68,11 +79,11 @@ pub(crate) fn names<'a>(own: &[&str], aliases: impl IntoIterator<Item = &'a str>
 }
 
 /// The items of a list with commas.
-pub(crate) fn items(list: &str) -> impl Iterator<Item = &str> {
+pub(crate) fn split_list(list: &str) -> impl Iterator<Item = &str> {
     list.split(',').map(str::trim).filter(|item| !item.is_empty())
 }
 
-/// An address, perhaps with the length of its subnet.
+/// Parses an IP address, ignoring brackets and a prefix length.
 pub(crate) fn address(text: &str) -> Result<IpAddr, ApiError> {
     let bare = text.split_once('/').map_or(text, |(address, _)| address);
     let parsed = bare.trim_matches(['[', ']', ' ']).parse::<IpAddr>();
@@ -81,6 +92,7 @@ pub(crate) fn address(text: &str) -> Result<IpAddr, ApiError> {
         .map_err(|_| invalid(format!("{text:?} is not an IP address"), "10.77.0.9 or fd77::9"))
 }
 
+/// Builds a port mapping. An empty `protocol` means TCP, and an empty `host_ip` every address of the host.
 pub(crate) fn port_mapping(
     host_ip: &str,
     published: u16,
@@ -91,11 +103,16 @@ pub(crate) fn port_mapping(
         published,
         target,
         proto: if protocol.is_empty() { "tcp" } else { protocol }.parse()?,
-        address: (!host_ip.is_empty()).then(|| address(host_ip)).transpose()?,
+        address: if host_ip.is_empty() {
+            None
+        } else {
+            Some(address(host_ip)?)
+        },
     })
 }
 
-/// Adds the IPv4 address that `mac` stands for. Podman asks for a container's former MAC when it reloads or restores it.
+/// Adds the IPv4 address that `mac` stands for. Podman asks for a container's former MAC when it reloads or
+/// restores it.
 pub(crate) fn fixed_addresses(mut addresses: Vec<IpAddr>, mac: Option<&str>) -> Result<Vec<IpAddr>, ApiError> {
     let Some(mac) = mac.filter(|mac| !mac.is_empty()) else {
         return Ok(addresses);
@@ -104,6 +121,8 @@ pub(crate) fn fixed_addresses(mut addresses: Vec<IpAddr>, mac: Option<&str>) -> 
         let message = format!("a container cannot choose the MAC {mac}: netd derives it from the IPv4 address");
         invalid(message, "a fixed address gives a constant MAC")
     };
+
+    // An endpoint's MAC is 02:6e followed by its IPv4 address.
     let Ok(Mac([0x02, 0x6e, v4 @ ..])) = mac.parse() else {
         return Err(refusal());
     };

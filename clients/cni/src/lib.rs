@@ -1,6 +1,8 @@
-//! Translates the calls of CNI and of netavark into requests to netd, and its answers back.
+//! `netd-cni`, the plug-in that connects the containers of Podman, containerd and Nomad to netd's networks.
 //!
-//! Only the module `program` does input and output.
+//! [`cni`] and [`netavark`] translate the two plug-in protocols into requests to the local netd, and its
+//! responses back. [`input`] has the parsing that they share. Only the module `program` does input and
+//! output.
 
 pub mod cni;
 pub mod input;

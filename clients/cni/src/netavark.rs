@@ -1,4 +1,7 @@
 //! The protocol of netavark's plug-ins, which Podman 5 and 6 speak.
+//!
+//! netavark runs the plug-in with `create` for a new network, and with `setup` and `teardown` for a
+//! container. This module parses their JSON input and builds their output.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -10,7 +13,9 @@ use model::{
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::input::{decode, endpoint_id, fixed_addresses, invalid, items, names, port_mapping, resolver_values};
+use crate::input::{
+    collect_names, decode, endpoint_id, fixed_addresses, invalid, port_mapping, resolver_values, split_list,
+};
 
 pub const API_VERSION: &str = "1.0.0";
 
@@ -75,15 +80,18 @@ impl Network {
                 return Err(invalid(message, "netctl network ls"));
             }
         }
+
         let network: Network = decode(input)?;
         check_options(&network.options, &["network", "service", "socket"])?;
         Ok(network)
     }
 
+    /// Returns the name of netd's network, which defaults to that of Podman's.
     pub fn name_in_netd(&self) -> Result<Name, ApiError> {
         Ok(self.options.get("network").unwrap_or(&self.name).parse()?)
     }
 
+    /// Returns the path of netd's socket, or `None` for the default.
     pub fn socket(&self) -> Option<&str> {
         self.options.get("socket").map(String::as_str)
     }
@@ -98,27 +106,33 @@ impl Container {
         endpoint_id(&self.owner(), &self.container_id, &self.network_options.interface_name)
     }
 
+    /// Builds the request that attaches the network namespace at the path `netns`.
     pub fn request(&self, netns: &str) -> Result<AttachmentCreate, ApiError> {
-        let own = &self.network_options;
-        check_options(&own.options, &["service"])?;
-        let service = own.options.get("service").or(self.network.options.get("service"));
-        // One too many is enough for netd's refusal.
+        let connection = &self.network_options;
+        check_options(&connection.options, &["service"])?;
+        let service = connection
+            .options
+            .get("service")
+            .or(self.network.options.get("service"));
+
+        // A range may be huge. One mapping beyond the limit is enough for netd to refuse the request.
         let ports = self
             .port_mappings
             .iter()
-            .flat_map(Ports::each)
+            .flat_map(Ports::mappings)
             .take(PortMapping::MAX + 1);
+
         Ok(AttachmentCreate {
             network: self.network.name_in_netd()?,
             netns: netns.to_owned(),
-            interface: own.interface_name.clone(),
+            interface: connection.interface_name.clone(),
             owner: self.owner(),
             service: service
                 .filter(|name| !name.is_empty())
                 .map(|name| name.parse())
                 .transpose()?,
-            addresses: fixed_addresses(own.static_ips.clone(), own.static_mac.as_deref())?,
-            aliases: names(&[&self.container_name], own.aliases.iter().map(String::as_str))?,
+            addresses: fixed_addresses(connection.static_ips.clone(), connection.static_mac.as_deref())?,
+            aliases: collect_names(&[&self.container_name], connection.aliases.iter().map(String::as_str))?,
             ports: ports.collect::<Result<_, _>>()?,
         })
     }
@@ -129,8 +143,9 @@ impl Container {
 }
 
 impl Ports {
-    fn each(&self) -> impl Iterator<Item = Result<PortMapping, ApiError>> {
-        items(&self.protocol).flat_map(move |protocol| {
+    /// Expands the range into one mapping for each port and protocol.
+    fn mappings(&self) -> impl Iterator<Item = Result<PortMapping, ApiError>> {
+        split_list(&self.protocol).flat_map(move |protocol| {
             let pairs = (self.host_port..=u16::MAX).zip(self.container_port..=u16::MAX);
             pairs
                 .take(self.range.max(1).into())
@@ -151,18 +166,19 @@ fn check_options(options: &Options, known: &[&str]) -> Result<(), ApiError> {
 
 /// The answer to `create`. Podman must neither choose addresses nor start its own DNS server.
 pub fn created(mut input: Value, name: &Name, network: &intent::Network) -> Result<Value, ApiError> {
-    for (key, flag, has) in [
+    for (key, flag, is_enabled) in [
         ("internal", "--internal", network.internal),
         ("ipv6_enabled", "--ipv6", network.subnet6.is_some()),
     ] {
-        if input[key] == true && !has {
+        if input[key] == true && !is_enabled {
             return Err(invalid(
                 format!("netd's network {name} was created without {flag}"),
                 "leave the flag out, or use another network",
             ));
         }
-        input[key] = has.into();
+        input[key] = is_enabled.into();
     }
+
     input["ipam_options"] = json!({"driver": "none"});
     input["dns_enabled"] = false.into();
     Ok(input)
@@ -174,7 +190,7 @@ pub fn status(view: &AttachmentView) -> Value {
     let subnets = Vec::from_iter(
         view.addresses
             .iter()
-            .map(|own| json!({"ipnet": own.address, "gateway": own.gateway})),
+            .map(|assigned| json!({"ipnet": assigned.address, "gateway": assigned.gateway})),
     );
     json!({
         "dns_server_ips": resolver_values(&endpoint.resolv_conf, "nameserver"),

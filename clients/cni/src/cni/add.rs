@@ -1,4 +1,8 @@
-//! Reads the configuration and the arguments of ADD.
+//! Turns a CNI ADD call into a request to attach the container to one of netd's networks.
+//!
+//! Settings come from the network's JSON configuration, from the `runtimeConfig` that the runtime adds to it,
+//! and from the variable `CNI_ARGS`. An argument overrides the configuration's network or service, and adds
+//! to its addresses and aliases.
 
 use std::collections::BTreeMap;
 
@@ -6,10 +10,10 @@ use model::{ApiError, Name, api::AttachmentCreate};
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::input::{address, decode, fixed_addresses, invalid, items, names, port_mapping};
+use crate::input::{address, collect_names, decode, fixed_addresses, invalid, port_mapping, split_list};
 
-const OWN_KEYS: [&str; 3] = ["network", "service", "socket"];
-const KEYS_OF_CNI: [&str; 8] = [
+const NETD_KEYS: [&str; 3] = ["network", "service", "socket"];
+const STANDARD_KEYS: [&str; 8] = [
     "cniVersion",
     "cniVersions",
     "name",
@@ -19,8 +23,9 @@ const KEYS_OF_CNI: [&str; 8] = [
     "args",
     "prevResult",
 ];
-const OWN_ARGUMENTS: [&str; 3] = ["NETD_NETWORK", "NETD_SERVICE", "NETD_ALIASES"];
+const NETD_ARGUMENTS: [&str; 3] = ["NETD_NETWORK", "NETD_SERVICE", "NETD_ALIASES"];
 
+/// The container to attach, as the `CNI_*` variables describe it.
 pub(super) struct Container<'a> {
     pub(super) id: &'a str,
     pub(super) netns: &'a str,
@@ -29,6 +34,16 @@ pub(super) struct Container<'a> {
 }
 
 impl Container<'_> {
+    fn argument(&self, key: &str) -> Option<&str> {
+        self.arguments.get(key).copied()
+    }
+
+    /// Returns the items of a comma-separated argument.
+    fn list_argument(&self, key: &str) -> impl Iterator<Item = &str> {
+        split_list(self.argument(key).unwrap_or_default())
+    }
+
+    /// Returns the names under which the container resolves without any alias.
     fn own_names(&self) -> Vec<&str> {
         if let Some(name) = self.arguments.get("K8S_POD_NAME") {
             return vec![name];
@@ -87,34 +102,39 @@ struct Port {
     host_ip: String,
 }
 
+/// Parses the `KEY=VALUE;KEY=VALUE` arguments, and refuses an unknown one that is meant for netd.
+///
 /// `ctr` empties `CNI_ARGS` but passes other variables on, so `NETD_CNI_ARGS` adds to it.
-pub(super) fn arguments(environment: &BTreeMap<String, String>) -> Result<BTreeMap<String, &str>, ApiError> {
-    let mut all = BTreeMap::new();
+pub(super) fn parse_arguments(environment: &BTreeMap<String, String>) -> Result<BTreeMap<String, &str>, ApiError> {
+    let mut arguments = BTreeMap::new();
     for variable in ["CNI_ARGS", "NETD_CNI_ARGS"] {
         let pairs = environment.get(variable).into_iter().flat_map(|text| text.split(';'));
         for pair in pairs.filter(|pair| !pair.trim().is_empty()) {
-            let hint = || format!("KEY=VALUE;KEY=VALUE with IP, {}", OWN_ARGUMENTS.join(", "));
-            let refusal = || invalid(format!("{variable} has the unknown argument {pair:?}"), hint());
-            let (key, value) = pair.split_once('=').ok_or_else(refusal)?;
+            let (key, value) = pair.split_once('=').ok_or_else(|| unknown_argument(variable, pair))?;
             let key = key.trim().to_ascii_uppercase();
             let is_for_netd = key.starts_with("NETD_") || variable == "NETD_CNI_ARGS";
-            if is_for_netd && key != "IP" && !OWN_ARGUMENTS.contains(&key.as_str()) {
-                return Err(refusal());
+            if is_for_netd && key != "IP" && !NETD_ARGUMENTS.contains(&key.as_str()) {
+                return Err(unknown_argument(variable, pair));
             }
-            all.insert(key, value.trim().trim_matches(['"', '\'']));
+            arguments.insert(key, value.trim().trim_matches(['"', '\'']));
         }
     }
-    Ok(all)
+    Ok(arguments)
+}
+
+fn unknown_argument(variable: &str, pair: &str) -> ApiError {
+    let hint = format!("KEY=VALUE;KEY=VALUE with IP, {}", NETD_ARGUMENTS.join(", "));
+    invalid(format!("{variable} has the unknown argument {pair:?}"), hint)
 }
 
 /// Refuses a key that would have no effect. Those with a domain belong to the runtime.
 pub(super) fn check_keys(config: &Value) -> Result<(), ApiError> {
     for (key, value) in config.as_object().into_iter().flatten() {
-        let is_known = OWN_KEYS.iter().chain(&KEYS_OF_CNI).any(|known| known == key) || key.contains('.');
+        let is_known = NETD_KEYS.iter().chain(&STANDARD_KEYS).any(|known| known == key) || key.contains('.');
         if !is_known && value.as_object().is_none_or(|fields| !fields.is_empty()) {
             let hint = format!(
                 "remove it: netd's network decides addresses, routes and DNS. The keys are {}",
-                OWN_KEYS.join(", ")
+                NETD_KEYS.join(", ")
             );
             return Err(invalid(format!("netd-cni does not support \"{key}\": {value}"), hint));
         }
@@ -122,12 +142,18 @@ pub(super) fn check_keys(config: &Value) -> Result<(), ApiError> {
     Ok(())
 }
 
-pub(super) fn network(config: &Value) -> Result<Name, ApiError> {
+/// Returns the name of netd's network, which defaults to the name of the CNI configuration.
+pub(super) fn network_name(config: &Value) -> Result<Name, ApiError> {
     let Config { name, network, .. } = decode(config)?;
     Ok(network.unwrap_or(name).parse()?)
 }
 
-pub(super) fn request(owner: &str, container: &Container<'_>, config: &Value) -> Result<AttachmentCreate, ApiError> {
+/// Builds the request for netd. `owner` names the CNI network, so that GC can find its attachments.
+pub(super) fn build_request(
+    owner: &str,
+    container: &Container<'_>,
+    config: &Value,
+) -> Result<AttachmentCreate, ApiError> {
     let Config {
         name,
         network,
@@ -135,9 +161,11 @@ pub(super) fn request(owner: &str, container: &Container<'_>, config: &Value) ->
         runtime_config: runtime,
         args,
     } = decode(config)?;
-    let argument = |key: &str| container.arguments.get(key).copied();
-    let listed = |key| items(argument(key).unwrap_or_default());
-    let mac = argument("MAC").or(runtime.mac.as_deref()).or(args.cni.mac.as_deref());
+    let mac = container
+        .argument("MAC")
+        .or(runtime.mac.as_deref())
+        .or(args.cni.mac.as_deref());
+
     let aliases = if runtime.aliases.is_object() {
         &runtime.aliases[&name]
     } else {
@@ -148,20 +176,24 @@ pub(super) fn request(owner: &str, container: &Container<'_>, config: &Value) ->
         .iter()
         .flatten()
         .map(String::as_str)
-        .chain(listed("NETD_ALIASES"));
+        .chain(container.list_argument("NETD_ALIASES"));
+
     let addresses = runtime
         .ips
         .iter()
         .chain(&args.cni.ips)
         .map(String::as_str)
-        .chain(listed("IP"));
+        .chain(container.list_argument("IP"));
     let ports = runtime.port_mappings.iter();
     let ports = ports.map(|port| port_mapping(&port.host_ip, port.host_port, port.container_port, &port.protocol));
-    let service = argument("NETD_SERVICE")
+    let service = container
+        .argument("NETD_SERVICE")
         .or(service.as_deref())
         .filter(|name| !name.is_empty());
+
     Ok(AttachmentCreate {
-        network: argument("NETD_NETWORK")
+        network: container
+            .argument("NETD_NETWORK")
             .or(network.as_deref())
             .unwrap_or(&name)
             .parse()?,
@@ -170,7 +202,7 @@ pub(super) fn request(owner: &str, container: &Container<'_>, config: &Value) ->
         owner: owner.to_owned(),
         service: service.map(str::parse).transpose()?,
         addresses: fixed_addresses(addresses.map(address).collect::<Result<_, _>>()?, mac)?,
-        aliases: names(&container.own_names(), aliases)?,
+        aliases: collect_names(&container.own_names(), aliases)?,
         ports: ports.collect::<Result<_, _>>()?,
     })
 }

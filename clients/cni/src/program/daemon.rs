@@ -11,27 +11,29 @@ use tokio::time::{Instant, sleep};
 
 /// How long a call waits for a netd that is starting. Podman never retries a start that failed at boot, and Nomad
 /// destroys the network of a running job after one failed CHECK.
-const PATIENCE: Duration = Duration::from_secs(20);
-const RETRY: Duration = Duration::from_millis(100);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(20);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Repeats a request while netd is down or not ready, for up to [`PATIENCE`].
+/// Repeats a request while netd is down or not ready, for up to [`STARTUP_TIMEOUT`].
 pub(crate) async fn with_retries<T>(request: impl AsyncFn() -> Result<T, ApiError>) -> Result<T, ApiError> {
-    let began = Instant::now();
+    let started = Instant::now();
     loop {
         match request().await {
-            Err(e) if e.retryable && began.elapsed() < PATIENCE => sleep(RETRY).await,
-            answer => return answer,
+            Err(error) if error.retryable && started.elapsed() < STARTUP_TIMEOUT => sleep(RETRY_INTERVAL).await,
+            result => return result,
         }
     }
 }
 
+/// A client of the local netd.
 pub(crate) struct Daemon {
     socket: PathBuf,
     client: Client,
 }
 
 impl Daemon {
-    /// Ignores `NETD_SOCKET`: in the shell that runs Podman, it may name another node.
+    /// Uses `socket`, or the default one. It ignores `NETD_SOCKET`, which in the shell that runs Podman may name
+    /// another node.
     pub(crate) fn at(socket: Option<&str>) -> Daemon {
         let socket = PathBuf::from(socket.unwrap_or(DEFAULT_SOCKET));
         Daemon {
@@ -45,29 +47,28 @@ impl Daemon {
         with_retries(|| self.client.put(&path, request)).await
     }
 
-    /// Leaves a note for a netd that cannot do it now, since runtimes do not repeat a DEL.
+    /// Removes the endpoint. If netd cannot do that now, leaves a marker file for it to act on later, since
+    /// runtimes do not repeat a DEL.
     pub(crate) async fn detach(&self, id: &EndpointId) -> Result<(), ApiError> {
-        let failure = match self
-            .client
-            .delete::<EndpointRemoved>(&format!("/v1/endpoints/{id}"))
-            .await
-        {
-            Err(e) if e.code != Code::NoCluster => e,
+        let path = format!("/v1/endpoints/{id}");
+        let failure = match self.client.delete::<EndpointRemoved>(&path).await {
+            Err(error) if error.code != Code::NoCluster => error,
             _ => return Ok(()),
         };
-        let folder = self.socket.with_file_name(DETACH_FOLDER);
-        match fs::create_dir(&folder) {
+
+        let directory = self.socket.with_file_name(DETACH_FOLDER);
+        match fs::create_dir(&directory) {
             // netd has not run since the boot.
-            Err(e) if e.kind() == ErrorKind::NotFound => Ok(()),
-            _ => fs::write(folder.join(id.as_str()), "").map_err(|_| failure),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+            _ => fs::write(directory.join(id.as_str()), "").map_err(|_| failure),
         }
     }
 
-    /// Detaches what `owner` has besides `valid`. Goes on after a failure.
+    /// Detaches all of `owner`'s attachments but `valid`. Goes on after a failure, and returns the first one.
     pub(crate) async fn detach_others(&self, owner: &str, valid: &BTreeSet<EndpointId>) -> Result<(), ApiError> {
-        let all: Vec<AttachmentView> = with_retries(|| self.client.get("/v1/attachments")).await?;
+        let attachments: Vec<AttachmentView> = with_retries(|| self.client.get("/v1/attachments")).await?;
         let mut outcome = Ok(());
-        for stale in all
+        for stale in attachments
             .iter()
             .filter(|view| view.owner == owner && !valid.contains(&view.endpoint.id))
         {
@@ -81,7 +82,7 @@ impl Daemon {
         with_retries(|| self.client.get(&path)).await
     }
 
-    /// Asks once, since STATUS must answer at once.
+    /// Fetches a network without retries, since STATUS must answer at once.
     pub(crate) async fn network(&self, name: &Name) -> Result<NetworkView, ApiError> {
         self.client.get(&format!("/v1/networks/{name}")).await
     }

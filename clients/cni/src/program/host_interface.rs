@@ -5,7 +5,8 @@ use std::fs;
 use crate::cni::HostInterface;
 use model::EndpointId;
 
-/// Returns `None` with IPVS, where that end is in the network's own namespace.
+/// Searches the host's devices for the endpoint's veth. Returns `None` on the IPVS data path, where that end is in the
+/// network's own namespace.
 ///
 /// The prefix and the alias are those of docs/design/datapaths.md, "Names of things in the kernel".
 pub(crate) fn find(id: &EndpointId) -> Option<HostInterface> {

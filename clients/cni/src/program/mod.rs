@@ -1,4 +1,6 @@
-//! netd-cni: a CNI plug-in if `CNI_COMMAND` is set, else a plug-in of netavark.
+//! Runs one call of the plug-in: reads its input, asks netd, and prints the result or the error as JSON.
+//!
+//! The program speaks CNI if `CNI_COMMAND` is set, and netavark's protocol otherwise.
 
 mod daemon;
 mod host_interface;
@@ -20,8 +22,8 @@ use serde_json::{Value, json};
 
 use self::daemon::{Daemon, with_retries};
 
-/// In bytes. All 65,535 ports of both protocols fit.
-const MAX_INPUT: u64 = 16 << 20;
+/// Large enough to map all 65,535 ports of both protocols.
+const MAX_INPUT_BYTES: u64 = 16 << 20;
 
 /// Connects the containers of Podman, containerd and Nomad to netd's networks
 ///
@@ -49,13 +51,14 @@ enum Cli {
 /// Runs the program with the arguments and the environment of this process.
 #[tokio::main(flavor = "current_thread")]
 pub async fn main() -> ExitCode {
-    let answer = if env::var_os("CNI_COMMAND").is_some_and(|command| !command.is_empty()) {
+    let response = if env::var_os("CNI_COMMAND").is_some_and(|command| !command.is_empty()) {
         let input = read_input();
         let config = input.clone().unwrap_or_default();
         serve_cni(input).await.map_err(|failure| failure.to_json(&config))
     } else if env::args_os().len() == 1 {
         // Nomad runs each plug-in like this, and takes the first word that is a version.
-        let (version, protocols) = (env!("CARGO_PKG_VERSION"), cni::VERSIONS.join(", "));
+        let version = env!("CARGO_PKG_VERSION");
+        let protocols = cni::VERSIONS.join(", ");
         let _ = writeln!(
             io::stderr(),
             "CNI netd-cni plugin v{version}\nCNI protocol versions supported: {protocols}"
@@ -65,11 +68,13 @@ pub async fn main() -> ExitCode {
         netd_startup::man::answer::<Cli>("8");
         serve_netavark(Cli::parse())
             .await
-            .map_err(|e| json!({"error": hint::inline(&e.message, &e.hint)}))
+            .map_err(|error| json!({"error": hint::inline(&error.message, &error.hint)}))
     };
-    let (Ok(output) | Err(output)) = &answer;
+
+    // Both protocols expect errors on standard output too.
+    let (Ok(output) | Err(output)) = &response;
     let printed = output.is_null() || writeln!(io::stdout(), "{output}").is_ok();
-    if printed && answer.is_ok() {
+    if printed && response.is_ok() {
         ExitCode::SUCCESS
     } else {
         ExitCode::FAILURE
@@ -78,20 +83,21 @@ pub async fn main() -> ExitCode {
 
 fn read_input() -> Result<Value, ApiError> {
     let mut bytes = Vec::new();
-    let read = io::stdin().take(MAX_INPUT + 1).read_to_end(&mut bytes);
-    read.map_err(|e| ApiError::new(Code::Invalid, format!("cannot read standard input: {e}"), ""))?;
-    if bytes.len() as u64 > MAX_INPUT {
-        let message = format!("the configuration has more than {} MiB", MAX_INPUT >> 20);
+    let read = io::stdin().take(MAX_INPUT_BYTES + 1).read_to_end(&mut bytes);
+    read.map_err(|error| ApiError::new(Code::Invalid, format!("cannot read standard input: {error}"), ""))?;
+    if bytes.len() as u64 > MAX_INPUT_BYTES {
+        let message = format!("the configuration has more than {} MiB", MAX_INPUT_BYTES >> 20);
         return Err(ApiError::new(Code::Invalid, message, "fewer port mappings"));
     }
     parse_json(if bytes.trim_ascii().is_empty() { b"{}" } else { &bytes })
 }
 
-/// Null stands for no output.
+/// Executes a CNI call. A null result means that nothing is printed.
 async fn serve_cni(input: Result<Value, ApiError>) -> Result<Value, Failure> {
-    let config = input.map_err(|e| Failure(ErrorCode::Undecodable, e))?;
+    let config = input.map_err(|error| Failure(ErrorCode::Undecodable, error))?;
     let environment = env::vars_os().map(|(key, value)| (key.display().to_string(), value.display().to_string()));
     let netd = Daemon::at(config["socket"].as_str());
+
     match cni::parse(&environment.collect(), &config)? {
         Call::Version => {
             return Ok(json!({"cniVersion": cni::version_of(&config), "supportedVersions": cni::VERSIONS}));
@@ -112,12 +118,14 @@ async fn serve_cni(input: Result<Value, ApiError>) -> Result<Value, Failure> {
     Ok(Value::Null)
 }
 
+/// Implements STATUS: fails unless the network exists and has a free address.
 async fn check_ready(netd: &Daemon, name: &Name) -> Result<(), Failure> {
-    let network = netd.network(name).await.map_err(|e| match e.code {
+    let network = netd.network(name).await.map_err(|error| match error.code {
         // Running containers resolve no foreign names meanwhile.
-        Code::Unreachable => Failure(ErrorCode::Limited, e),
-        _ => Failure(ErrorCode::NotAvailable, e),
+        Code::Unreachable => Failure(ErrorCode::Limited, error),
+        _ => Failure(ErrorCode::NotAvailable, error),
     })?;
+
     if network
         .addresses
         .is_some_and(|addresses| addresses.used >= addresses.capacity)
@@ -138,16 +146,16 @@ async fn serve_netavark(command: Cli) -> Result<Value, ApiError> {
         Cli::Create => {
             let input = read_input()?;
             let network = Network::parse(&input)?;
-            let (netd, name) = (Daemon::at(network.socket()), network.name_in_netd()?);
+            let netd = Daemon::at(network.socket());
+            let name = network.name_in_netd()?;
             let view = with_retries(|| netd.network(&name)).await?;
             netavark::created(input, &view.name, &view.network)
         }
         Cli::Setup { netns } => {
             let container = Container::parse(&read_input()?)?;
             let netd = Daemon::at(container.network.socket());
-            Ok(netavark::status(
-                &netd.attach(&container.endpoint()?, &container.request(&netns)?).await?,
-            ))
+            let view = netd.attach(&container.endpoint()?, &container.request(&netns)?).await?;
+            Ok(netavark::status(&view))
         }
         Cli::Teardown { .. } => {
             let container = Container::parse(&read_input()?)?;

@@ -1,4 +1,7 @@
-//! A service's variables, from `env_file`, `environment` and the environment of the command.
+//! Resolves a service's environment variables, as `docker stack deploy` does.
+//!
+//! `environment` overrides the files in `env_file`. A variable without a value takes it from the environment
+//! of the deploying command.
 
 use std::path::Path;
 
@@ -11,26 +14,30 @@ use crate::tree::{is_empty, items, pairs, text};
 
 /// Moves the contents of the service's `env_file` into its `environment`.
 pub(crate) fn resolve(service: &mut Map<String, Value>, folder: &Path, variables: &Variables) -> Result<()> {
-    let mut all = Map::new();
+    let mut environment = Map::new();
     for file in items(&service.remove("env_file").unwrap_or_default()) {
         let path = paths::resolve(folder, text(file));
         let bytes = paths::read(Path::new(&path))?;
-        all.extend(parse(&bytes, variables).map_err(|e| e.within(format!("invalid env file ({path})")))?);
+        environment
+            .extend(parse_env_file(&bytes, variables).map_err(|e| e.context(format!("invalid env file ({path})")))?);
     }
-    all.extend(pairs(&service.remove("environment").unwrap_or_default(), &Value::Null));
-    for (name, value) in all.iter_mut().filter(|(_, value)| is_empty(value)) {
+    environment.extend(pairs(&service.remove("environment").unwrap_or_default(), &Value::Null));
+
+    for (name, value) in environment.iter_mut().filter(|(_, value)| is_empty(value)) {
         if let Some(inherited) = variables.get(name) {
             *value = inherited.as_str().into();
         }
     }
-    if !all.is_empty() {
-        service.insert("environment".into(), all.into());
+
+    if !environment.is_empty() {
+        service.insert("environment".into(), environment.into());
     }
     Ok(())
 }
 
-fn parse(bytes: &[u8], variables: &Variables) -> Result<Map<String, Value>> {
-    let mut all = Map::new();
+/// Parses lines of `NAME=VALUE`. A bare `NAME` takes its value from `variables`, or is left out.
+fn parse_env_file(bytes: &[u8], variables: &Variables) -> Result<Map<String, Value>> {
+    let mut environment = Map::new();
     let bytes = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes);
     for (index, line) in bytes.split(|byte| *byte == b'\n').enumerate() {
         let line = line.strip_suffix(b"\r").unwrap_or(line);
@@ -38,6 +45,7 @@ fn parse(bytes: &[u8], variables: &Variables) -> Result<Map<String, Value>> {
             refuse!(
                 "invalid utf8 bytes at line {}: {}",
                 index + 1,
+                // Go prints a slice of bytes without commas.
                 format!("{line:?}").replace(',', "")
             );
         };
@@ -50,6 +58,7 @@ fn parse(bytes: &[u8], variables: &Variables) -> Result<Map<String, Value>> {
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
+
         let (name, value) = match line.split_once('=') {
             Some(("", _)) => refuse!("no variable name on line '{line}'"),
             Some((name, value)) => (name, Some(value)),
@@ -58,9 +67,11 @@ fn parse(bytes: &[u8], variables: &Variables) -> Result<Map<String, Value>> {
         if name.contains([' ', '\t']) {
             refuse!("variable '{name}' contains whitespaces");
         }
-        all.extend(value.map(|value| (name.to_owned(), value.into())));
+        if let Some(value) = value {
+            environment.insert(name.to_owned(), value.into());
+        }
     }
-    Ok(all)
+    Ok(environment)
 }
 
 #[cfg(test)]
@@ -69,7 +80,7 @@ mod tests {
 
     #[test]
     fn line_endings_hide_no_variable() {
-        let read = |text: &str| parse(text.as_bytes(), &Variables::new());
+        let read = |text: &str| parse_env_file(text.as_bytes(), &Variables::new());
         assert_eq!(read("\u{feff}# why\r\nA=1\r\n").unwrap()["A"], "1");
         assert!(read("# why\rA=1\r").unwrap_err().0.contains("carriage return"));
     }

@@ -1,4 +1,4 @@
-//! Keys of Compose that stacks refuse or ignore.
+//! Finds the Compose keys that `docker stack deploy` refuses or ignores, and reports them in Docker's words.
 
 use serde_json::Value;
 
@@ -7,6 +7,7 @@ use crate::tree::entries;
 
 const USE_RESOURCES: &str = "Set resource limits using deploy.resources";
 
+/// Keys that make a file invalid, each with its explanation.
 const FORBIDDEN: &[(&str, &str)] = &[
     ("cpu_quota", USE_RESOURCES),
     ("cpu_shares", USE_RESOURCES),
@@ -26,6 +27,7 @@ const FORBIDDEN: &[(&str, &str)] = &[
     ),
 ];
 
+/// Keys that are ignored with an explanation.
 const DEPRECATED: &[(&str, &str)] = &[
     ("container_name", "Setting the container name is not supported."),
     (
@@ -34,31 +36,42 @@ const DEPRECATED: &[(&str, &str)] = &[
     ),
 ];
 
+/// Keys that are ignored with one common warning, separated by spaces.
 const UNSUPPORTED: &str = "build cgroup_parent cgroupns_mode devices domainname external_links ipc links mac_address \
                            network_mode pid privileged restart security_opt shm_size userns_mode";
 
-fn uses(document: &Value, key: &str) -> bool {
+fn any_service_uses(document: &Value, key: &str) -> bool {
     entries(&document["services"]).any(|(_, service)| service.get(key).is_some())
 }
 
-fn explain(document: &Value, keys: &[(&str, &str)]) -> Option<String> {
-    let used = keys.iter().filter(|(key, _)| uses(document, key));
+/// Lists those of `keys` that the document uses, or returns `None` if it uses none.
+fn explain_used_keys(document: &Value, keys: &[(&str, &str)]) -> Option<String> {
+    let used = keys.iter().filter(|(key, _)| any_service_uses(document, key));
     let lines: Vec<String> = used.map(|(key, why)| format!("{key}: {why}")).collect();
     (!lines.is_empty()).then(|| lines.join("\n\n"))
 }
 
 pub(crate) fn refuse_forbidden(document: &Value) -> Result<()> {
-    match explain(document, FORBIDDEN) {
+    match explain_used_keys(document, FORBIDDEN) {
         Some(keys) => refuse!("Compose file contains unsupported options:\n\n{keys}"),
         None => Ok(()),
     }
 }
 
-pub(crate) fn notices(document: &Value) -> impl Iterator<Item = String> + use<> {
-    let keys: Vec<&str> = UNSUPPORTED.split(' ').filter(|key| uses(document, key)).collect();
-    let unsupported = (!keys.is_empty()).then(|| format!("Ignoring unsupported options: {}\n", keys.join(", ")));
-    let deprecated = explain(document, DEPRECATED).map(|keys| format!("Ignoring deprecated options:\n\n{keys}\n"));
-    unsupported.into_iter().chain(deprecated)
+/// Returns the warnings about unsupported and deprecated keys.
+pub(crate) fn notices(document: &Value) -> Vec<String> {
+    let mut notices = Vec::new();
+    let unsupported: Vec<&str> = UNSUPPORTED
+        .split(' ')
+        .filter(|key| any_service_uses(document, key))
+        .collect();
+    if !unsupported.is_empty() {
+        notices.push(format!("Ignoring unsupported options: {}\n", unsupported.join(", ")));
+    }
+    if let Some(deprecated) = explain_used_keys(document, DEPRECATED) {
+        notices.push(format!("Ignoring deprecated options:\n\n{deprecated}\n"));
+    }
+    notices
 }
 
 /// The keys in use that Docker's client drops without a notice.
@@ -69,11 +82,12 @@ pub(crate) fn without_notice(document: &Value) -> Vec<&'static str> {
     };
     let keys = ["depends_on", "ipv4_address", "ipv6_address", "oom_score_adj", "tmpfs"];
     keys.into_iter()
-        .filter(|key| uses(document, key) || on_network(key))
+        .filter(|key| any_service_uses(document, key) || on_network(key))
         .collect()
 }
 
+/// The ignored keys in use whose effect a `netd.*` label can provide instead.
 pub(crate) fn with_labels(document: &Value) -> Vec<&'static str> {
     let keys = ["devices", "ipc", "pid", "privileged", "shm_size"];
-    keys.into_iter().filter(|key| uses(document, key)).collect()
+    keys.into_iter().filter(|key| any_service_uses(document, key)).collect()
 }

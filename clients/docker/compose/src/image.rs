@@ -1,4 +1,4 @@
-//! Image references: `[REGISTRY/]NAME[:TAG][@DIGEST]`.
+//! Validates and normalizes image references of the form `[REGISTRY/]NAME[:TAG][@DIGEST]`.
 
 use std::sync::LazyLock;
 
@@ -19,9 +19,11 @@ pub fn normalize(image: &str) -> Result<String> {
     if image.is_empty() {
         refuse!("no image specified");
     }
+    // An image id is a bare SHA-256.
     if image.len() == 64 && image.bytes().all(|byte| byte.is_ascii_hexdigit()) {
         return Ok(image.to_owned());
     }
+
     let (registry, path) = split_registry(image);
     let repository = path.split(':').next().unwrap_or_default();
     if repository.contains(char::is_uppercase) {
@@ -30,20 +32,23 @@ pub fn normalize(image: &str) -> Result<String> {
     let Some(parts) = REFERENCE.captures(image) else {
         refuse!("invalid reference format");
     };
-    let tag = match parts.name("hash").map(|hash| (&parts["algorithm"], hash.len())) {
+
+    let default_tag = match parts.name("hash").map(|hash| (&parts["algorithm"], hash.len())) {
         None if parts.name("tag").is_none() => ":latest",
         None | Some(("sha256", 64) | ("sha384", 96) | ("sha512", 128)) => "",
         Some(("sha256" | "sha384" | "sha512", _)) => refuse!("invalid checksum digest length"),
         Some(_) => refuse!("unsupported digest algorithm"),
     };
+
     Ok(match (registry, path.strip_prefix("library/")) {
-        (Some(_), _) => format!("{image}{tag}"),
-        (None, Some(official)) if !official.contains('/') => format!("{official}{tag}"),
-        (None, _) => format!("{path}{tag}"),
+        (Some(_), _) => format!("{image}{default_tag}"),
+        (None, Some(official)) if !official.contains('/') => format!("{official}{default_tag}"),
+        (None, _) => format!("{path}{default_tag}"),
     })
 }
 
-/// The registry is `None` for Docker Hub.
+/// Splits a reference into its registry and the rest. For Docker Hub the registry is `None`, and an official
+/// image gets its implied `library/`.
 fn split_registry(image: &str) -> (Option<&str>, String) {
     let is_host = |host: &str| host == "localhost" || host.contains(['.', ':']) || host.contains(char::is_uppercase);
     let path = match image.split_once('/') {

@@ -1,4 +1,7 @@
 //! Replaces `$NAME` and `${NAME:-default}` in the values of a document.
+//!
+//! A substituted value is a string, so it is then cast to the type that its key requires. The rules and the
+//! messages are those of Docker's client.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -12,11 +15,14 @@ use crate::units;
 /// The environment of the command.
 pub type Variables = BTreeMap<String, String>;
 
+/// Matches `$$`, `$EXPRESSION` (group 1), `${EXPRESSION}` (group 2), or a stray `$`.
 static REFERENCE: LazyLock<Regex> = LazyLock::new(|| {
     let expression = r"([A-Za-z_]\w*(?::?[-?][^}]*)?)";
     Regex::new(&format!(r"\$(?:\$|{expression}|\{{{expression}\}})?")).expect("a valid pattern")
 });
 
+/// Interpolates all strings below `value`. `path` holds the keys that lead to it, with `[]` for an item of a
+/// list.
 pub(crate) fn interpolate(value: &mut Value, path: &[&str], variables: &Variables) -> Result<()> {
     match value {
         Value::Object(map) => {
@@ -36,7 +42,7 @@ pub(crate) fn interpolate(value: &mut Value, path: &[&str], variables: &Variable
                 Error(format!("invalid interpolation format for {place}: {cause:?}; {advice}"))
             })?;
             *value = cast(&text, path).map_err(|e| {
-                e.within(format!(
+                e.context(format!(
                     "error while interpolating {place}: failed to cast to expected type"
                 ))
             })?;
@@ -56,20 +62,23 @@ pub(crate) fn escape(value: &mut Value) {
     }
 }
 
-/// As in Docker's client, only the last reference can fail. An earlier faulty one becomes empty.
+/// Replaces the references in one string. As in Docker's client, only the last one can fail, and an earlier
+/// faulty one becomes empty.
 fn substitute(template: &str, variables: &Variables) -> Result<String> {
-    let mut last = Ok(String::new());
+    let mut last_result = Ok(String::new());
     let text = REFERENCE.replace_all(template, |found: &Captures| {
-        last = match found.get(1).or(found.get(2)) {
+        last_result = match found.get(1).or(found.get(2)) {
             Some(expression) => evaluate(expression.as_str(), variables),
             None if &found[0] == "$$" => return "$".to_owned(),
             None => Err(Error(template.to_owned())),
         };
-        last.clone().unwrap_or_default()
+        last_result.clone().unwrap_or_default()
     });
-    last.map(|_| text.into_owned())
+    last_result.map(|_| text.into_owned())
 }
 
+/// Evaluates `NAME`, `NAME-default` or `NAME?error`. With a colon before the operator, an empty variable
+/// counts as unset.
 fn evaluate(expression: &str, variables: &Variables) -> Result<String> {
     for operator in [":-", "-", ":?", "?"] {
         let Some((name, operand)) = expression.split_once(operator) else {
@@ -84,11 +93,12 @@ fn evaluate(expression: &str, variables: &Variables) -> Result<String> {
     Ok(variables.get(expression).cloned().unwrap_or_default())
 }
 
+/// Converts `text` to a number or a boolean if the key at `path` requires one.
 fn cast(text: &str, path: &[&str]) -> Result<Value> {
     match path {
         ["services", _, key @ ..] => cast_in_service(text, key),
         ["networks", _, "internal" | "attachable"]
-        | ["networks" | "volumes" | "secrets" | "configs", _, "external"] => boolean(text),
+        | ["networks" | "volumes" | "secrets" | "configs", _, "external"] => parse_boolean(text),
         _ => Ok(text.into()),
     }
 }
@@ -109,16 +119,18 @@ fn cast_in_service(text: &str, key: &[&str]) -> Result<Value> {
                 Err(_) => refuse!("strconv.Atoi: parsing {text:?}: invalid syntax"),
             }
         }
-        ["deploy", "update_config" | "rollback_config", "max_failure_ratio"] => units::float(text).map(Value::from),
+        ["deploy", "update_config" | "rollback_config", "max_failure_ratio"] => {
+            units::parse_float(text).map(Value::from)
+        }
         ["healthcheck", "disable"]
         | ["privileged" | "read_only" | "stdin_open" | "tty"]
         | ["volumes", "[]", "read_only"]
-        | ["volumes", "[]", "volume", "nocopy"] => boolean(text),
+        | ["volumes", "[]", "volume", "nocopy"] => parse_boolean(text),
         _ => Ok(text.into()),
     }
 }
 
-fn boolean(text: &str) -> Result<Value> {
+fn parse_boolean(text: &str) -> Result<Value> {
     match text.to_lowercase().as_str() {
         "true" | "yes" | "y" | "on" => Ok(true.into()),
         "false" | "no" | "n" | "off" => Ok(false.into()),

@@ -6,6 +6,13 @@
 //! The client's oddities are kept: if the bodies differed, changing from one command to the other would restart tasks.
 //!
 //! [`Project`] makes such bodies from the output of `docker compose config`.
+//!
+//! The modules follow the way of a document, which stays a `serde_json::Value` throughout:
+//!
+//! - `stack_file` drives the loading: `yaml`, `interpolation`, `schema`, `long_form` and `merge`.
+//! - `project` rewrites Compose's output into such a loaded document.
+//! - `requests` builds the bodies, with `service`, `mounts` and `files`.
+//! - `tree`, `units`, `paths` and `namespace` hold shared helpers.
 
 mod environment;
 mod error;

@@ -1,4 +1,7 @@
-//! Lays one file over another. Both are in long form.
+//! Merges a stack file into the ones before it, for a deployment with several `--compose-file`.
+//!
+//! In general, mappings are merged, lists are appended and scalars are replaced. The exceptions reproduce
+//! Docker's client. Both documents must have passed [`crate::long_form`].
 
 use std::collections::BTreeMap;
 
@@ -7,24 +10,26 @@ use serde_json::Value;
 use crate::tree::{entries, integer, is_empty, items, text};
 use crate::units;
 
-pub(crate) fn merge(base: &mut Value, over: &Value) {
-    for (name, service) in entries(&over["services"]) {
+/// Merges services key by key. Any other definition is replaced as a whole.
+pub(crate) fn merge(base: &mut Value, overrides: &Value) {
+    for (name, service) in entries(&overrides["services"]) {
         merge_at(&[], &mut base["services"][name], service);
     }
     for section in ["networks", "volumes", "secrets", "configs"] {
-        for (name, definition) in entries(&over[section]) {
+        for (name, definition) in entries(&overrides[section]) {
             base[section][name] = definition.clone();
         }
     }
 }
 
-/// `path` starts inside a service.
-fn merge_at(path: &[&str], base: &mut Value, over: &Value) {
+/// Merges one value. `path` holds the keys that lead to it from its service.
+fn merge_at(path: &[&str], base: &mut Value, overrides: &Value) {
     match (path, &mut *base) {
-        (_, Value::Null) => *base = over.clone(),
-        ([], _) => merge_service(base, over),
-        (["labels" | "sysctls" | "ulimits", _] | ["deploy", "labels", _], _) => *base = over.clone(),
-        (["environment", _], old) if is_empty(old) => *base = over.clone(),
+        (_, Value::Null) => *base = overrides.clone(),
+        ([], _) => merge_service(base, overrides),
+        // In the next three arms, even an empty or zero value overrides.
+        (["labels" | "sysctls" | "ulimits", _] | ["deploy", "labels", _], _) => *base = overrides.clone(),
+        (["environment", _], old) if is_empty(old) => *base = overrides.clone(),
         (
             [
                 "deploy" | "healthcheck",
@@ -32,47 +37,52 @@ fn merge_at(path: &[&str], base: &mut Value, over: &Value) {
                 "replicas" | "parallelism" | "max_attempts" | "retries",
             ],
             _,
-        ) => *base = over.clone(),
-        (["networks", _], _) if over.is_object() => merge_attachment(base, over),
-        _ if is_zero(path, over) => {}
-        (["command" | "entrypoint"], _) => *base = over.clone(),
-        (["logging"], _) => merge_logging(base, over),
-        (_, Value::Array(list)) if over.is_array() => list.extend_from_slice(items(over)),
-        (_, Value::Object(_)) if over.is_object() => {
-            for (key, value) in entries(over) {
+        ) => *base = overrides.clone(),
+        (["networks", _], _) if overrides.is_object() => merge_attachment(base, overrides),
+        _ if is_zero(path, overrides) => {}
+        (["command" | "entrypoint"], _) => *base = overrides.clone(),
+        (["logging"], _) => merge_logging(base, overrides),
+        (_, Value::Array(list)) if overrides.is_array() => list.extend_from_slice(items(overrides)),
+        (_, Value::Object(_)) if overrides.is_object() => {
+            for (key, value) in entries(overrides) {
                 merge_at(&[path, &[key]].concat(), &mut base[key], value);
             }
         }
-        _ => *base = over.clone(),
+        _ => *base = overrides.clone(),
     }
 }
 
-/// Docker's client cannot tell a zero from an absent value, so a zero overrides nothing.
+/// Whether the value is empty or zero. Docker's client cannot tell that from an absent value, so it overrides
+/// nothing.
 fn is_zero(path: &[&str], value: &Value) -> bool {
     is_empty(value)
         || match path {
             ["deploy", .., "cpus"] => false,
-            ["deploy", .., "memory"] => units::bytes(text(value)) == Ok(0),
-            ["deploy" | "healthcheck" | "stop_grace_period", ..] => units::nanoseconds(text(value)) == Some(0),
+            ["deploy", .., "memory"] => units::parse_size(text(value)) == Ok(0),
+            ["deploy" | "healthcheck" | "stop_grace_period", ..] => units::duration_nanos(text(value)) == Some(0),
             _ => false,
         }
 }
 
-fn merge_service(base: &mut Value, over: &Value) {
-    let mut keyed = vec![
+fn merge_service(base: &mut Value, overrides: &Value) {
+    // In each of these lists, the named field identifies an item.
+    let mut keyed_lists = vec![
         ("ports", "published"),
         ("volumes", "target"),
         ("secrets", "source"),
         ("configs", "source"),
     ];
-    keyed.retain(|(list, _)| base[list].is_array());
-    for (key, value) in entries(over) {
+    keyed_lists.retain(|(list, _)| base[list].is_array());
+
+    for (key, value) in entries(overrides) {
         if key.starts_with("dns") && is_empty(value) {
             continue;
         }
         merge_at(&[key], &mut base[key], value);
     }
-    for (list, key) in keyed {
+
+    // The lists have been appended. Keep the last item for each key, sorted by that number or string.
+    for (list, key) in keyed_lists {
         let mut last_by_key = BTreeMap::new();
         for item in items(&base[list]) {
             last_by_key.insert((integer(&item[key]).unwrap_or(0), text(&item[key])), item.clone());
@@ -81,21 +91,24 @@ fn merge_service(base: &mut Value, over: &Value) {
     }
 }
 
-fn merge_attachment(base: &mut Value, over: &Value) {
-    base["aliases"] = items(&over["aliases"]).into();
-    for (key, address) in entries(over).filter(|(key, _)| key.ends_with("_address")) {
+/// Merges a service's settings for one network. Aliases are replaced, not appended.
+fn merge_attachment(base: &mut Value, overrides: &Value) {
+    base["aliases"] = items(&overrides["aliases"]).into();
+    for (key, address) in entries(overrides).filter(|(key, _)| key.ends_with("_address")) {
         base[key] = address.clone();
     }
 }
 
-fn merge_logging(base: &mut Value, over: &Value) {
-    match (text(&base["driver"]), text(&over["driver"])) {
+/// Merges `logging`. A different driver discards the earlier options.
+fn merge_logging(base: &mut Value, overrides: &Value) {
+    match (text(&base["driver"]), text(&overrides["driver"])) {
         (_, "") => {}
         ("", driver) => base["driver"] = driver.into(),
-        (old, new) if old != new => *base = over.clone(),
+        (old, new) if old != new => *base = overrides.clone(),
         _ => {}
     }
+
     if let Some(Value::Object(options)) = base.get_mut("options") {
-        options.extend(entries(&over["options"]).map(|(key, value)| (key.clone(), value.clone())));
+        options.extend(entries(&overrides["options"]).map(|(key, value)| (key.clone(), value.clone())));
     }
 }

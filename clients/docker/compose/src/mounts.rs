@@ -1,14 +1,14 @@
-//! A service's `volumes`: their short form, and the mounts that they become.
+//! Parses the short form of a service's `volumes`, and converts each entry into a `Mount` of Docker's API.
 
 use serde_json::{Value, json};
 
 use crate::error::{Result, refuse};
 use crate::namespace::Namespace;
-use crate::tree::{if_present, integer, is_empty, omit_empty, text, text_or};
+use crate::tree::{if_present, integer, is_empty, omit_empty, omit_empty_except, text, text_or};
 
 /// Expands `[SOURCE:]TARGET[:OPTIONS]`.
-pub(crate) fn long_form(spec: &str) -> Result<Value> {
-    let sections = sections(spec);
+pub(crate) fn parse_short_form(spec: &str) -> Result<Value> {
+    let sections = split_sections(spec);
     let (source, target, options) = match sections[..] {
         [""] => refuse!("invalid empty volume spec"),
         _ if sections.iter().take(3).any(|section| section.is_empty()) => {
@@ -19,6 +19,7 @@ pub(crate) fn long_form(spec: &str) -> Result<Value> {
         [source, target, options] => (source, target, options),
         _ => refuse!("invalid spec: {spec}: too many colons"),
     };
+
     let is_path = source.starts_with(['.', '/', '~']) || is_windows_path(source);
     let mut mount = json!({"type": if is_path { "bind" } else { "volume" }, "source": source, "target": target});
     for option in options.split(',') {
@@ -31,17 +32,17 @@ pub(crate) fn long_form(spec: &str) -> Result<Value> {
             _ => {}
         }
     }
-    Ok(omit_empty(&[], mount))
+    Ok(omit_empty(mount))
 }
 
 /// Splits at colons, except after a single letter, which is a drive of Windows.
-fn sections(spec: &str) -> Vec<&str> {
+fn split_sections(spec: &str) -> Vec<&str> {
     let mut sections = Vec::new();
     let mut start = 0;
-    for (at, _) in spec.match_indices(':') {
-        if at != start + 1 || !is_windows_path(&spec[start..]) {
-            sections.push(&spec[start..at]);
-            start = at + 1;
+    for (colon, _) in spec.match_indices(':') {
+        if colon != start + 1 || !is_windows_path(&spec[start..]) {
+            sections.push(&spec[start..colon]);
+            start = colon + 1;
         }
     }
     sections.push(&spec[start..]);
@@ -52,8 +53,9 @@ pub(crate) fn is_windows_path(path: &str) -> bool {
     matches!(path.as_bytes(), [b'\\', b'\\', ..] | [b'a'..=b'z' | b'A'..=b'Z', b':', ..])
 }
 
-fn check(kind: &str, mount: &Value) -> Result<()> {
-    let foreign_options: &[&str] = match kind {
+/// Refuses a source or options that do not fit the mount's type.
+fn check_mount(kind: &str, mount: &Value) -> Result<()> {
+    let incompatible_options: &[&str] = match kind {
         "volume" => &["tmpfs", "bind"],
         "bind" | "npipe" => &["volume", "tmpfs"],
         "tmpfs" => &["bind", "volume"],
@@ -61,38 +63,46 @@ fn check(kind: &str, mount: &Value) -> Result<()> {
         "cluster" => &["tmpfs", "bind", "volume"],
         _ => refuse!("volume type must be volume, bind, tmpfs, npipe, or cluster"),
     };
+
     match (kind, is_empty(&mount["source"])) {
         ("tmpfs", false) => refuse!("invalid tmpfs source, source must be empty"),
         ("volume" | "tmpfs", _) | (_, false) => {}
         _ => refuse!("invalid {kind} source, source cannot be empty"),
     }
-    match foreign_options.iter().find(|key| mount.get(key).is_some()) {
+
+    match incompatible_options.iter().find(|key| mount.get(key).is_some()) {
         Some(key) => refuse!("{key} options are incompatible with type {kind}"),
         None => Ok(()),
     }
 }
 
-pub(crate) fn body(namespace: Namespace, mount: &Value) -> Result<Value> {
-    let (kind, source) = (text_or(&mount["type"], "volume"), text(&mount["source"]));
-    check(kind, mount)?;
+/// Converts a mount in long form. A named volume gets its name in the cluster.
+pub(crate) fn build_mount(namespace: Namespace, mount: &Value) -> Result<Value> {
+    let kind = text_or(&mount["type"], "volume");
+    let source = text(&mount["source"]);
+    check_mount(kind, mount)?;
+
     let mut body = json!({
         "Type": mount["type"],
         "Source": source,
         "Target": mount["target"],
         "ReadOnly": mount["read_only"],
         "Consistency": mount["consistency"],
-        "BindOptions": if_present(&mount["bind"], |bind| omit_empty(&[], json!({"Propagation": bind["propagation"]}))),
-        "TmpfsOptions": if_present(&mount["tmpfs"], |fs| omit_empty(&[], json!({"SizeBytes": integer(&fs["size"])}))),
+        "BindOptions": if_present(&mount["bind"], |bind| omit_empty(json!({"Propagation": bind["propagation"]}))),
+        "TmpfsOptions": if_present(&mount["tmpfs"], |fs| omit_empty(json!({"SizeBytes": integer(&fs["size"])}))),
         "ClusterOptions": (kind == "cluster").then(|| json!({})),
     });
+
     if kind == "volume" && !source.is_empty() {
         let (name, volume) = namespace.find("volume", source)?;
         body["Source"] = name.into();
         body["VolumeOptions"] = volume_options(namespace, &mount["volume"], volume);
     } else if kind == "cluster" && !source.starts_with("group:") {
-        body["Source"] = namespace.find("volume", source)?.0.into();
+        let (name, _) = namespace.find("volume", source)?;
+        body["Source"] = name.into();
     }
-    Ok(omit_empty(
+
+    Ok(omit_empty_except(
         &["BindOptions", "TmpfsOptions", "ClusterOptions", "VolumeOptions"],
         body,
     ))
@@ -103,10 +113,10 @@ fn volume_options(namespace: Namespace, options: &Value, volume: &Value) -> Valu
     if volume["external"] != true {
         body["Labels"] = namespace.labels(volume);
         if !is_empty(&volume["driver"]) || volume["driver_opts"].is_object() {
-            body["DriverConfig"] = omit_empty(&[], json!({"Name": volume["driver"], "Options": volume["driver_opts"]}));
+            body["DriverConfig"] = omit_empty(json!({"Name": volume["driver"], "Options": volume["driver_opts"]}));
         }
     }
-    omit_empty(&["DriverConfig"], body)
+    omit_empty_except(&["DriverConfig"], body)
 }
 
 /// Whether the files of a volume with this driver and this option `type` are not on one node's disk.

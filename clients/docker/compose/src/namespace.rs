@@ -1,4 +1,7 @@
 //! The names and labels that tie objects to a stack.
+//!
+//! A stack is no object of its own. As in Docker, it is a *namespace*: a prefix of its objects' names, and a
+//! label on each of them.
 
 use serde_json::Value;
 
@@ -18,7 +21,7 @@ pub const SLOW_START_LABEL: &str = "netd.slow-start";
 /// With the target of a tmpfs appended, holds its `UID:GID`.
 pub const TMPFS_OWNER_LABEL: &str = "netd.tmpfs-owner.";
 
-/// A document in long form, under a stack's name.
+/// A loaded stack file, and the name under which it is deployed.
 #[derive(Clone, Copy)]
 pub(crate) struct Namespace<'a> {
     pub(crate) stack: &'a str,
@@ -26,17 +29,20 @@ pub(crate) struct Namespace<'a> {
 }
 
 impl<'a> Namespace<'a> {
+    /// Returns an object's name in the cluster: its explicit `name`, or `STACK_KEY`.
     pub(crate) fn name(self, key: &str, definition: &Value) -> String {
         text_or(&definition["name"], &format!("{}_{key}", self.stack)).to_owned()
     }
 
+    /// Returns an object's own labels plus [`STACK_LABEL`].
     pub(crate) fn labels(self, definition: &Value) -> Value {
         let mut labels = definition["labels"].clone();
         labels[STACK_LABEL] = self.stack.into();
         labels
     }
 
-    /// The name and the definition of a network, volume, secret or config.
+    /// Looks up a network, volume, secret or config, and returns its name in the cluster and its definition. Only
+    /// the network `default` may be undefined.
     pub(crate) fn find(self, kind: &str, key: &str) -> Result<(String, &'a Value)> {
         let definition = &self.document[format!("{kind}s")][key];
         if definition.is_null() && (kind, key) != ("network", "default") {
@@ -51,7 +57,10 @@ pub(crate) fn is_predefined(network: &str) -> bool {
     matches!(network, "host" | "bridge" | "none" | "default") || network.starts_with("container:")
 }
 
-/// Compose allows dots and any length in a service's key, but a service's name is one DNS label.
+/// Returns the name of a Compose service in the cluster, which must be one DNS label.
+///
+/// Compose allows dots and any length in a key. So dots become hyphens, and a name of more than 63 bytes is
+/// cut and ends with a checksum.
 pub(crate) fn service_name(stack: &str, key: &str) -> String {
     let name = format!("{stack}_{}", key.replace('.', "-"));
     match name.len() {

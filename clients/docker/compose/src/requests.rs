@@ -1,4 +1,4 @@
-//! Everything that a stack asks a cluster for.
+//! Converts a loaded stack file into the requests that create its networks, secrets, configs and services.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,7 +21,8 @@ pub struct Requests {
     pub services: Vec<Value>,
 }
 
-pub(crate) fn of(namespace: Namespace) -> Result<Requests> {
+/// Builds all requests of a stack. A network that no service uses is left out.
+pub(crate) fn build(namespace: Namespace) -> Result<Requests> {
     if namespace
         .stack
         .chars()
@@ -29,25 +30,29 @@ pub(crate) fn of(namespace: Namespace) -> Result<Requests> {
     {
         refuse!("invalid stack name: {:?}", namespace.stack);
     }
+
     let mut requests = Requests {
-        secrets: files::bodies(namespace, "secrets")?,
-        configs: files::bodies(namespace, "configs")?,
+        secrets: files::create_bodies(namespace, "secrets")?,
+        configs: files::create_bodies(namespace, "configs")?,
         ..Requests::default()
     };
+
     let mut networks = BTreeMap::new();
     for (key, service) in entries(&namespace.document["services"]) {
         let image = image::normalize(text(&service["image"]))
-            .map_err(|e| e.within(format!("invalid image reference for service {key}")))?;
-        let body = service::body(namespace, key, service, &image).map_err(|e| e.within(format!("service {key}")))?;
+            .map_err(|e| e.context(format!("invalid image reference for service {key}")))?;
+        let body =
+            service::build_spec(namespace, key, service, &image).map_err(|e| e.context(format!("service {key}")))?;
         requests.services.push(body);
-        for key in service::networks(service) {
+        for key in service::network_keys(service) {
             let (name, definition) = namespace.find("network", key)?;
             networks.insert(name, definition);
         }
     }
+
     for (name, definition) in networks {
         if definition["external"] != true {
-            requests.networks.push(network(namespace, &name, definition));
+            requests.networks.push(network_body(namespace, &name, definition));
         } else if !is_predefined(&name) {
             requests.external_networks.insert(name);
         }
@@ -55,12 +60,12 @@ pub(crate) fn of(namespace: Namespace) -> Result<Requests> {
     Ok(requests)
 }
 
-fn network(namespace: Namespace, name: &str, network: &Value) -> Value {
+fn network_body(namespace: Namespace, name: &str, network: &Value) -> Value {
     json!({
         "Name": name,
         "Driver": text_or(&network["driver"], "overlay"),
         "Options": network["driver_opts"],
-        "IPAM": ipam(&network["ipam"]),
+        "IPAM": ipam_body(&network["ipam"]),
         "Internal": network["internal"] == true,
         "Attachable": network["attachable"] == true,
         "Labels": namespace.labels(network),
@@ -71,19 +76,23 @@ fn network(namespace: Namespace, name: &str, network: &Value) -> Value {
     })
 }
 
-fn ipam(ipam: &Value) -> Value {
-    let pool = |pool: &Value| {
-        let fields = json!({
-            "Subnet": pool["subnet"],
-            "IPRange": pool["ip_range"],
-            "Gateway": pool["gateway"],
-            "AuxiliaryAddresses": pool["aux_addresses"],
-        });
-        omit_empty(&[], fields)
-    };
-    let pools: Vec<Value> = items(&ipam["config"]).iter().map(pool).collect();
-    match (text(&ipam["driver"]), (!pools.is_empty()).then_some(pools)) {
-        ("", None) => Value::Null,
-        (driver, pools) => json!({"Driver": driver, "Options": null, "Config": pools}),
+/// Converts a network's address management. Returns null if the file sets neither a driver nor a pool.
+fn ipam_body(ipam: &Value) -> Value {
+    let driver = text(&ipam["driver"]);
+    let pools: Vec<Value> = items(&ipam["config"]).iter().map(pool_body).collect();
+    if driver.is_empty() && pools.is_empty() {
+        return Value::Null;
     }
+
+    let config = if pools.is_empty() { Value::Null } else { pools.into() };
+    json!({"Driver": driver, "Options": null, "Config": config})
+}
+
+fn pool_body(pool: &Value) -> Value {
+    omit_empty(json!({
+        "Subnet": pool["subnet"],
+        "IPRange": pool["ip_range"],
+        "Gateway": pool["gateway"],
+        "AuxiliaryAddresses": pool["aux_addresses"],
+    }))
 }

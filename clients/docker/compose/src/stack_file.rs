@@ -1,4 +1,7 @@
 //! Loads and merges the files of a stack.
+//!
+//! Each file is parsed, interpolated, validated and expanded to the long form of its keys, and then merged
+//! into the files before it.
 
 use std::path::{Path, PathBuf};
 
@@ -11,6 +14,7 @@ use crate::namespace::Namespace;
 use crate::requests::{self, Requests};
 use crate::{ignored, merge, paths, port_addresses, schema, yaml};
 
+/// How stack files are read.
 #[derive(Default)]
 pub struct Options {
     pub variables: Variables,
@@ -28,11 +32,13 @@ pub struct StackFile {
 }
 
 impl StackFile {
-    /// Later files override earlier ones, and `-` is standard input. Relative paths start at the first file's folder.
+    /// Reads and merges `files`. Later files override earlier ones, and `-` is standard input. Relative paths
+    /// start at the first file's directory.
     pub fn load(files: &[PathBuf], options: &Options) -> Result<StackFile> {
         let Some(first) = files.first() else {
             refuse!("Specify a Compose file (with --compose-file)");
         };
+
         let read = |path: &PathBuf| match path.to_str() {
             Some("-") => paths::read_from(std::io::stdin(), path),
             _ => paths::read(path),
@@ -47,19 +53,15 @@ impl StackFile {
         let mut merged = json!({"version": format!("3.{}", schema::NEWEST)});
         let mut expander = Expander::new(folder, &options.variables, options.keep_port_addresses);
         let mut first_version = None;
+
         for content in contents {
-            let mut document = yaml::parse(content.as_ref())?;
-            if document.as_str().is_some_and(|text| text.contains(":\u{a0}")) {
-                refuse!("top-level object must be a mapping; replace the no-break spaces after its colons");
-            }
-            if !document.is_object() {
-                refuse!("top-level object must be a mapping");
-            }
+            let mut document = parse_mapping(content.as_ref())?;
             let version = schema::version(&document);
             let first = first_version.get_or_insert_with(|| version.clone());
             if *first != version {
                 refuse!("version mismatched between two composefiles : {first} and {version}");
             }
+
             ignored::refuse_forbidden(&document)?;
             if !options.skip_interpolation {
                 interpolation::interpolate(&mut document, &[], &options.variables)?;
@@ -68,6 +70,7 @@ impl StackFile {
             expander.expand(&mut document, minor)?;
             merge::merge(&mut merged, &document);
         }
+
         port_addresses::move_to_labels(&mut merged, &mut expander.notices);
         Ok(StackFile {
             notices: expander.notices.into_iter().chain(ignored::notices(&merged)).collect(),
@@ -105,23 +108,37 @@ impl StackFile {
         yaml::write(&self.to_json())
     }
 
-    /// Reads the files of secrets and configs.
+    /// Builds the requests that deploy the files under the name `stack`. This reads the files of secrets and
+    /// configs.
     pub fn requests(&self, stack: &str) -> Result<Requests> {
-        requests::of(Namespace {
+        requests::build(Namespace {
             stack,
             document: &self.document,
         })
     }
 }
 
-/// The absolute folder of a file, without `..` and with its links.
+/// Parses YAML whose top level must be a mapping.
+fn parse_mapping(content: &[u8]) -> Result<Value> {
+    let document = yaml::parse(content)?;
+    if document.as_str().is_some_and(|text| text.contains(":\u{a0}")) {
+        refuse!("top-level object must be a mapping; replace the no-break spaces after its colons");
+    }
+    if !document.is_object() {
+        refuse!("top-level object must be a mapping");
+    }
+    Ok(document)
+}
+
+/// Returns the absolute directory of a file. It resolves `..`, but no symbolic links.
 pub fn folder_of(file: &Path, variables: &Variables) -> Result<PathBuf> {
     Ok(paths::resolve(&working_directory(variables)?.join(file), "..").into())
 }
 
-/// Prefers `$PWD`, as Go does, so that bind sources keep the links by which the user reached the folder.
+/// Returns the working directory. It prefers `$PWD`, as Go does, so that bind sources keep the symbolic links
+/// by which the user got there.
 fn working_directory(variables: &Variables) -> Result<PathBuf> {
-    let real = std::env::current_dir().map_err(|e| paths::failed("stat", Path::new("."), &e))?;
+    let real = std::env::current_dir().map_err(|e| paths::io_error("stat", Path::new("."), &e))?;
     let is_same = |path: &PathBuf| path.is_absolute() && path.canonicalize().is_ok_and(|path| path == real);
     Ok(variables.get("PWD").map(PathBuf::from).filter(is_same).unwrap_or(real))
 }

@@ -1,26 +1,30 @@
-//! Keys of a service that a stack file has under `deploy`.
+//! Moves a Compose service's scale, restart policy, platform and resource limits under `deploy`, where a
+//! stack file has them. A value that is already under `deploy` wins.
 
 use serde_json::{Value, json};
 
 use crate::error::Result;
 use crate::namespace::SLOW_START_LABEL;
-use crate::tree::{integer, is_empty, printed, push, text, text_or};
+use crate::tree::{integer, is_empty, push, scalar_to_string, text, text_or};
 use crate::units;
 
 /// The kernel's default, in µs.
-const CPU_PERIOD: i64 = 100_000;
+const DEFAULT_CPU_PERIOD_US: i64 = 100_000;
 
+/// Rewrites the service named `key`. `is_job` says that another service waits for it to complete.
 pub(super) fn rewrite(key: &str, service: &mut Value, is_job: bool, notes: &mut Vec<String>) -> Result<()> {
     let mut deploy = service["deploy"].take();
     if deploy["replicas"].is_null() {
         deploy["replicas"] = service["scale"].clone();
     }
+
     // Compose never kills a container for its health, so a first start may take any time.
     if deploy["labels"][SLOW_START_LABEL].is_null() {
-        // An update could never fail otherwise.
+        // A service with a `failure_action` is the exception: with a slow start, its update could never fail.
         let is_slow = deploy["update_config"]["failure_action"].is_null().to_string();
         deploy["labels"][SLOW_START_LABEL] = text_or(&service["labels"][SLOW_START_LABEL], &is_slow).into();
     }
+
     if is_job {
         let mode = text_or(&deploy["mode"], "replicated").trim_end_matches("-job");
         deploy["mode"] = format!("{mode}-job").into();
@@ -28,20 +32,9 @@ pub(super) fn rewrite(key: &str, service: &mut Value, is_job: bool, notes: &mut 
             notes.push(format!("services.{key}.deploy.update_config has no effect on a job"));
         }
     }
-    if deploy["restart_policy"].is_null() {
-        match (text(&service["restart"]), is_job) {
-            ("no", _) | ("", true) => deploy["restart_policy"] = json!({"condition": "none"}),
-            // A command that is meant to end stays ended, and a server outlives its node.
-            ("", false) => deploy["restart_policy"] = json!({"condition": "on-failure"}),
-            _ => {}
-        }
-    }
-    // Compose also takes the words of `restart` here.
-    match text(&deploy["restart_policy"]["condition"]) {
-        "always" | "unless-stopped" => deploy["restart_policy"]["condition"] = "any".into(),
-        "no" => deploy["restart_policy"]["condition"] = "none".into(),
-        _ => {}
-    }
+
+    rewrite_restart_policy(service, &mut deploy, is_job);
+
     match architecture(text(&service["platform"])) {
         Some(arch) => push(
             &mut deploy["placement"]["constraints"],
@@ -50,11 +43,31 @@ pub(super) fn rewrite(key: &str, service: &mut Value, is_job: bool, notes: &mut 
         None if is_empty(&service["platform"]) => {}
         None => notes.push(format!("services.{key}.platform has no effect")),
     }
-    resources(service, &mut deploy["resources"])?;
+
+    rewrite_resources(service, &mut deploy["resources"])?;
     service["deploy"] = deploy;
     Ok(())
 }
 
+fn rewrite_restart_policy(service: &Value, deploy: &mut Value, is_job: bool) {
+    if deploy["restart_policy"].is_null() {
+        match (text(&service["restart"]), is_job) {
+            ("no", _) | ("", true) => deploy["restart_policy"] = json!({"condition": "none"}),
+            // A command that exits successfully is not restarted, but a server is replaced if its node fails.
+            ("", false) => deploy["restart_policy"] = json!({"condition": "on-failure"}),
+            _ => {}
+        }
+    }
+
+    // Compose also accepts the values of `restart` as a condition.
+    match text(&deploy["restart_policy"]["condition"]) {
+        "always" | "unless-stopped" => deploy["restart_policy"]["condition"] = "any".into(),
+        "no" => deploy["restart_policy"]["condition"] = "none".into(),
+        _ => {}
+    }
+}
+
+/// Returns the architecture of a platform such as `linux/amd64`, as nodes report it.
 fn architecture(platform: &str) -> Option<&'static str> {
     platform.split('/').find_map(|part| match part {
         "amd64" | "x86_64" => Some("x86_64"),
@@ -63,11 +76,14 @@ fn architecture(platform: &str) -> Option<&'static str> {
     })
 }
 
-fn resources(service: &Value, resources: &mut Value) -> Result<()> {
+/// Fills `deploy.resources` from the service-level keys, and writes each amount with the type that a stack
+/// file has.
+fn rewrite_resources(service: &Value, resources: &mut Value) -> Result<()> {
     let period = integer(&service["cpu_period"])
         .filter(|period| *period > 0)
-        .unwrap_or(CPU_PERIOD);
+        .unwrap_or(DEFAULT_CPU_PERIOD_US);
     let quota = json!(service["cpu_quota"].as_f64().map(|quota| quota / period as f64));
+
     for (kind, key, fallback) in [
         ("limits", "cpus", service.get("cpus").unwrap_or(&quota)),
         ("limits", "memory", &service["mem_limit"]),
@@ -76,11 +92,11 @@ fn resources(service: &Value, resources: &mut Value) -> Result<()> {
         ("reservations", "memory", &service["mem_reservation"]),
     ] {
         let amount = resources[kind].get(key).unwrap_or(fallback).clone();
-        resources[kind][key] = match (key, printed(&amount)) {
+        resources[kind][key] = match (key, scalar_to_string(&amount)) {
             _ if amount.is_null() => continue,
-            // No limit.
+            // A negative amount means no limit.
             (_, number) if number.starts_with('-') => Value::Null,
-            ("cpus", number) => format!("{:.3}", units::float(&number).map_err(|e| e.within(key))?).into(),
+            ("cpus", number) => format!("{:.3}", units::parse_float(&number).map_err(|e| e.context(key))?).into(),
             ("memory", number) => number.into(),
             _ => amount,
         };

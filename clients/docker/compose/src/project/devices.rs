@@ -1,53 +1,61 @@
-//! Devices and privileges, as the labels that netd reads.
+//! Turns a Compose service's devices, GPUs and privileges into `netd.*` labels.
+//!
+//! Swarm's API has no fields for them. The labels take the values of the matching flags of `docker run`.
 
 use serde_json::Value;
 
 use super::dialect::Dialect;
 use crate::error::{Result, refuse};
-use crate::tree::{entries, integer, items, printed, text, text_or};
+use crate::tree::{entries, integer, items, scalar_to_string, text, text_or};
 
 /// Removes the requests with `count: 0`. Returns whether there was one.
 pub(super) fn remove_empty_requests(service: &mut Value, dialect: Dialect) -> bool {
-    let is_for_none = |request: &mut Value| {
+    let requests_nothing = |request: &mut Value| {
         items(&request["device_ids"]).is_empty()
             && integer(&request["count"]).map_or(!dialect.has_all_gpus, |count| count == 0)
     };
     let mut removed = 0;
     for pointer in ["/gpus", "/deploy/resources/reservations/devices"] {
         if let Some(Value::Array(requests)) = service.pointer_mut(pointer) {
-            removed += requests.extract_if(.., is_for_none).count();
+            removed += requests.extract_if(.., requests_nothing).count();
         }
     }
     removed > 0
 }
 
+/// Adds the labels to `deploy.labels`. Fails for a reserved device that is neither a GPU nor a CDI device.
 pub(super) fn rewrite(service: &mut Value) -> Result<()> {
-    let mut devices: Vec<String> = items(&service["devices"]).iter().map(device).collect();
-    let mut gpus: Vec<String> = items(&service["gpus"]).iter().map(gpu_request).collect();
+    let mut devices: Vec<String> = items(&service["devices"]).iter().map(format_device).collect();
+    let mut gpus: Vec<String> = items(&service["gpus"]).iter().map(format_gpu_request).collect();
     for request in items(&service["deploy"]["resources"]["reservations"]["devices"]) {
         let capabilities = &request["capabilities"];
         if request["driver"] == "cdi" {
-            devices.push(joined(&request["device_ids"]));
+            devices.push(join_with_commas(&request["device_ids"]));
         } else if request["driver"] == "nvidia" || items(capabilities).iter().any(|name| name == "gpu") {
-            gpus.push(gpu_request(request));
+            gpus.push(format_gpu_request(request));
         } else {
             refuse!("netd cannot reserve a device with the capabilities {capabilities}; name it under devices");
         }
     }
-    let plain = ["privileged", "shm_size", "pid", "ipc", "runtime"].map(|key| (key, printed(&service[key])));
-    for (key, value) in plain
-        .into_iter()
-        .chain([("devices", devices.join(",")), ("gpus", gpus.join(";"))])
-    {
-        if !value.is_empty() {
-            service["deploy"]["labels"][format!("netd.{}", key.replace('_', "-"))] = value.into();
-        }
+
+    for key in ["privileged", "shm_size", "pid", "ipc", "runtime"] {
+        let value = scalar_to_string(&service[key]);
+        set_label(service, key, value);
     }
+    set_label(service, "devices", devices.join(","));
+    set_label(service, "gpus", gpus.join(";"));
     Ok(())
 }
 
+/// Sets the label that stands for the Compose key `key`, unless `value` is empty.
+fn set_label(service: &mut Value, key: &str, value: String) {
+    if !value.is_empty() {
+        service["deploy"]["labels"][format!("netd.{}", key.replace('_', "-"))] = value.into();
+    }
+}
+
 /// The value of `--device`.
-fn device(device: &Value) -> String {
+fn format_device(device: &Value) -> String {
     let source = text_or(device, text(&device["source"]));
     if device.is_string() || !source.starts_with('/') {
         return source.to_owned();
@@ -57,8 +65,8 @@ fn device(device: &Value) -> String {
 }
 
 /// The value of `--gpus`.
-fn gpu_request(request: &Value) -> String {
-    let ids = joined(&request["device_ids"]);
+fn format_gpu_request(request: &Value) -> String {
+    let ids = join_with_commas(&request["device_ids"]);
     let count = match integer(&request["count"]) {
         _ if !ids.is_empty() => String::new(),
         None | Some(-1) => "all".to_owned(),
@@ -68,17 +76,23 @@ fn gpu_request(request: &Value) -> String {
     let fields = [
         ("count", count),
         ("device", ids),
-        ("driver", printed(&request["driver"])),
-        ("capabilities", joined(&request["capabilities"])),
+        ("driver", scalar_to_string(&request["driver"])),
+        ("capabilities", join_with_commas(&request["capabilities"])),
         ("options", Vec::from_iter(options).join(",")),
     ];
-    let field = |(name, value): (&str, String)| match value.contains(',') {
-        true => format!("\"{name}={value}\""),
-        false => format!("{name}={value}"),
-    };
-    Vec::from_iter(fields.into_iter().filter(|(_, value)| !value.is_empty()).map(field)).join(",")
+
+    // The flag is a line of CSV, so a field with a comma needs quotes.
+    let mut csv = Vec::new();
+    for (name, value) in fields {
+        if value.contains(',') {
+            csv.push(format!("\"{name}={value}\""));
+        } else if !value.is_empty() {
+            csv.push(format!("{name}={value}"));
+        }
+    }
+    csv.join(",")
 }
 
-fn joined(list: &Value) -> String {
+fn join_with_commas(list: &Value) -> String {
     Vec::from_iter(items(list).iter().map(text)).join(",")
 }

@@ -1,8 +1,10 @@
-//! `pre_start`: containers that run to their end before a service's tasks start.
+//! Converts Compose's `pre_start` steps: containers that run to completion before a service starts.
+//!
+//! Each step becomes a one-off job, which inherits the service's networks, mounts and placement constraints.
 
 use serde_json::{Value, json};
 
-use super::container::literal;
+use super::container::escape_template;
 use crate::error::{Result, refuse};
 use crate::image;
 use crate::namespace::{STACK_LABEL, service_name};
@@ -12,26 +14,28 @@ use crate::tree::{entries, items, items_mut, omit_empty, text, text_or};
 pub struct Hook {
     /// The name of its job.
     name: String,
-    /// `None`: the service's.
+    /// The step's own image, or `None` if it runs the service's.
     image: Option<String>,
-    keys: Value,
+    definition: Value,
 }
 
-pub(super) fn of(stack: &str, key: &str, service: &Value) -> Result<Vec<Hook>> {
+/// Reads the steps of the service named `key`.
+pub(super) fn collect(stack: &str, key: &str, service: &Value) -> Result<Vec<Hook>> {
     let mut hooks = Vec::new();
-    for (keys, number) in items(&service["pre_start"]).iter().zip(1..) {
-        if keys["per_replica"] == true || text(&service["deploy"]["mode"]).starts_with("global") {
+    for (definition, number) in items(&service["pre_start"]).iter().zip(1..) {
+        if definition["per_replica"] == true || text(&service["deploy"]["mode"]).starts_with("global") {
             refuse!(
                 "pre_start runs once and on one node, so it fits neither per_replica nor a global service; \
                  move that step into the entry point"
             );
         }
+
         // Compose fills in the service's image.
-        let image = keys["image"].as_str().filter(|image| service["image"] != *image);
+        let image = definition["image"].as_str().filter(|image| service["image"] != *image);
         hooks.push(Hook {
             name: service_name(stack, &format!("{key}-pre-start-{number}")),
             image: image.map(image::normalize).transpose()?,
-            keys: keys.clone(),
+            definition: definition.clone(),
         });
     }
     Ok(hooks)
@@ -44,7 +48,7 @@ impl Hook {
     /// The value of [`Hook::LABEL`] on a step's job.
     pub const JOB: &str = "job";
 
-    /// `None` if it runs the service's image.
+    /// Returns the step's own image, or `None` if it runs the service's.
     pub fn image_mut(&mut self) -> Option<&mut String> {
         self.image.as_mut()
     }
@@ -58,18 +62,20 @@ impl Hook {
             Hook::LABEL: Hook::JOB,
             "netd.network": service["Labels"]["netd.network"],
             "netd.stop-when-cut-off": service["Labels"]["netd.stop-when-cut-off"],
-            "netd.privileged": (self.keys["privileged"] == true).then_some("true"),
+            "netd.privileged": (self.definition["privileged"] == true).then_some("true"),
         });
+
         let mut placement = json!({"Constraints": task["Placement"]["Constraints"]});
         if self.image.is_none() && task["Placement"]["Platforms"].is_array() {
             placement["Platforms"] = task["Placement"]["Platforms"].clone();
         }
+
         json!({
             "Name": self.name,
-            "Labels": omit_empty(&[], labels),
+            "Labels": omit_empty(labels),
             "Mode": {"ReplicatedJob": {}},
             "TaskTemplate": {
-                "ContainerSpec": self.container(&task["ContainerSpec"]),
+                "ContainerSpec": self.container_spec(&task["ContainerSpec"]),
                 "Networks": Value::from_iter(networks.map(|network| json!({"Target": network["Target"]}))),
                 "Placement": placement,
                 "RestartPolicy": {"Condition": "none"},
@@ -77,11 +83,8 @@ impl Hook {
         })
     }
 
-    fn container(&self, parent: &Value) -> Value {
-        let own = &self.keys["environment"];
-        let is_kept = |pair: &&Value| own[text(pair).split('=').next().unwrap_or_default()].is_null();
-        let added =
-            entries(own).filter_map(|(name, value)| Some(json!(format!("{name}={}", literal(value.as_str()?)))));
+    /// Builds the job's `ContainerSpec` from the service's.
+    fn container_spec(&self, parent: &Value) -> Value {
         let user = if self.image.is_none() {
             text(&parent["User"])
         } else {
@@ -89,23 +92,42 @@ impl Hook {
         };
         let mut spec = json!({
             "Image": self.image.as_deref().unwrap_or(text(&parent["Image"])),
-            "Args": self.keys["command"],
-            "User": text_or(&self.keys["user"], user),
-            "Dir": text_or(&self.keys["working_dir"], text(&parent["Dir"])),
-            "Env": Value::from_iter(items(&parent["Env"]).iter().filter(is_kept).cloned().chain(added)),
+            "Args": self.definition["command"],
+            "User": text_or(&self.definition["user"], user),
+            "Dir": text_or(&self.definition["working_dir"], text(&parent["Dir"])),
+            "Env": self.environment(&parent["Env"]),
             "Healthcheck": {"Test": ["NONE"]},
         });
         for field in ["Mounts", "Secrets", "Configs", "Hosts", "DNSConfig"] {
             spec[field] = parent[field].clone();
         }
+
         // As under Compose, the step gets the volumes of the first replica.
         for source in items_mut(&mut spec, "Mounts").filter_map(|mount| mount.get_mut("Source")) {
             *source = text(source).replace("{{.Task.Slot}}", "1").into();
         }
-        omit_empty(&[], spec)
+        omit_empty(spec)
+    }
+
+    /// Lays the step's variables over the service's list of `NAME=VALUE`.
+    fn environment(&self, inherited: &Value) -> Vec<Value> {
+        let overrides = &self.definition["environment"];
+        let mut environment = items(inherited).to_vec();
+        environment.retain(|pair| {
+            let name = text(pair).split('=').next().unwrap_or_default();
+            overrides[name].is_null()
+        });
+
+        for (name, value) in entries(overrides) {
+            if let Some(value) = value.as_str() {
+                environment.push(format!("{name}={}", escape_template(value)).into());
+            }
+        }
+        environment
     }
 }
 
+/// Labels the service with a checksum of its steps, so that a changed step changes the service.
 pub(super) fn complete(service: &Value, body: &mut Value) {
     if !items(&service["pre_start"]).is_empty() {
         let checksum = crc32c::crc32c(service["pre_start"].to_string().as_bytes());

@@ -1,12 +1,15 @@
-//! `network_mode`, `pid` and `ipc` with `service:KEY`.
+//! Converts `network_mode`, `pid` and `ipc` with the value `service:KEY`, by which a Compose service shares a
+//! Linux namespace of another service.
+//!
+//! Swarm's API cannot express that, so each becomes a `netd.*` label and a dependency on the other service.
 
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::error::{Result, refuse};
 use crate::tree::{entries_mut, is_empty, text};
 
-/// Each key with its label.
-const KINDS: [(&str, &str); 3] = [
+/// The Compose key of each kind of namespace, and the label that replaces it.
+const NAMESPACE_KINDS: [(&str, &str); 3] = [
     ("network_mode", "netd.network"),
     ("pid", "netd.pid"),
     ("ipc", "netd.ipc"),
@@ -14,45 +17,51 @@ const KINDS: [(&str, &str); 3] = [
 
 /// The names of the services whose namespaces the service with this body joins.
 pub fn joined_services(body: &Value) -> impl Iterator<Item = &str> {
-    KINDS.iter().filter_map(|(_, label)| partner(&body["Labels"][label]))
+    NAMESPACE_KINDS
+        .iter()
+        .filter_map(|(_, label)| joined_service(&body["Labels"][label]))
 }
 
-fn partner(mode: &Value) -> Option<&str> {
+fn joined_service(mode: &Value) -> Option<&str> {
     text(mode).strip_prefix("service:")
 }
 
 pub(super) fn rewrite(document: &mut Value) -> Result<()> {
-    let all = document["services"].clone();
+    let services = document["services"].clone();
     for (key, service) in entries_mut(document, "services") {
-        for (kind, label) in KINDS {
-            join(&all, service, kind, label).map_err(|e| e.within(format!("service {key}")))?;
+        for (kind, label) in NAMESPACE_KINDS {
+            join_namespace(&services, service, kind, label).map_err(|e| e.context(format!("service {key}")))?;
         }
     }
     Ok(())
 }
 
-fn join(all: &Value, service: &mut Value, kind: &str, label: &str) -> Result<()> {
+/// Rewrites the key `kind` of one service, if it names another service.
+fn join_namespace(services: &Value, service: &mut Value, kind: &str, label: &str) -> Result<()> {
     let mode = service[kind].clone();
-    let Some(other) = partner(&mode) else {
+    let Some(other) = joined_service(&mode) else {
         if text(&mode).starts_with("container:") {
             refuse!("{kind}: {mode} names a container, but a task can join only a service; write service:KEY");
         }
         return Ok(());
     };
-    if all[other].is_null() {
+    if services[other].is_null() {
         refuse!("{kind} names the service {other}, which is undefined or in another profile");
     }
+
     service["depends_on"][other]["required"] = true.into();
-    if all[other][kind] == "host" {
+    // Joining a service that uses the host's namespace is the same as using the host's.
+    if services[other][kind] == "host" {
         service[kind] = "host".into();
         return Ok(());
     }
+
     let is_network = kind == "network_mode";
     if is_network && !is_empty(&service["ports"]) {
         refuse!("it has the network of {other}, so it cannot publish ports; list them under {other}");
     }
-    // The task's own network stays unused, so no name must lead there.
-    service[kind] = json!(is_network.then_some("none"));
-    service["deploy"]["labels"][label] = format!("service:{}", text(&all[other]["name"])).into();
+    // The container's own network stays unused. "none" ensures that no DNS name leads there.
+    service[kind] = if is_network { "none".into() } else { Value::Null };
+    service["deploy"]["labels"][label] = format!("service:{}", text(&services[other]["name"])).into();
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! Converts the output of `docker compose config --format json`. Compose has done all the reading and merging.
 //!
-//! Each module first rewrites its keys into those of a stack file, for [`requests::of`]. Its `complete` then adds the
-//! fields that Swarm's API has and stack files lack.
+//! Each module first rewrites its keys into those of a stack file, for [`requests::build`]. Its `complete` then
+//! adds the fields that Swarm's API has and stack files lack.
 
 mod container;
 mod dependencies;
@@ -34,10 +34,11 @@ use crate::{paths, port_addresses, schema, yaml};
 pub struct Project {
     document: Value,
     dialect: Dialect,
+    /// The paths of the keys that were removed because netd ignores them.
     without_effect: Vec<String>,
 }
 
-/// A project under a stack's name. Services go by their names in the cluster.
+/// What it takes to deploy a project as a stack. Services go by their names in the cluster.
 #[derive(Default)]
 pub struct Conversion {
     /// Each service comes after those that it depends on.
@@ -69,12 +70,15 @@ impl Project {
         yaml::decode(&bytes).map_err(|e| Error(e.0.replacen("yaml", "standard input", 1)))
     }
 
+    /// Parses and checks the output of `docker compose config --format json`.
     pub fn parse(json: &str) -> Result<Project> {
-        let foreign = |e: Error| e.within("this is not the output of `docker compose config --format json`");
+        let not_compose_output =
+            |e: Error| e.context("this is not the output of `docker compose config --format json`");
         // Compose doubles each dollar sign of the finished text, so that its output is a valid input.
         let document = serde_json::from_str(&json.replace("$$", "$"));
-        let mut document = document.map_err(|e| foreign(Error(e.to_string())))?;
-        let without_effect = schema::check_project(&mut document).map_err(foreign)?;
+        let mut document = document.map_err(|e| not_compose_output(Error(e.to_string())))?;
+
+        let without_effect = schema::check_project(&mut document).map_err(not_compose_output)?;
         if is_empty(&document["services"]) {
             refuse!("the project has no services; if all have profiles, choose one with --profile");
         }
@@ -85,7 +89,7 @@ impl Project {
         })
     }
 
-    /// `probe` is the output of the same Compose for [`Dialect::probe`].
+    /// Replaces the guessed [`Dialect`]. `probe` is the output of the same Compose for [`Dialect::probe`].
     pub fn learn_dialect(&mut self, probe: &Project) {
         self.dialect = Dialect::of_probe(&probe.document);
     }
@@ -118,6 +122,7 @@ impl Project {
         files.filter_map(|(_, file)| file["environment"].as_str()).collect()
     }
 
+    /// Returns the environment of the service with this key.
     pub fn environment(&self, service: &str) -> Variables {
         let variables = entries(&self.document["services"][service]["environment"]);
         variables
@@ -125,35 +130,42 @@ impl Project {
             .collect()
     }
 
-    /// Reads the files of secrets, configs and seccomp profiles. `folder` is the project's, and absolute.
+    /// Converts the project for a deployment under the name `stack`.
+    ///
+    /// This reads the files of secrets, configs and seccomp profiles. `folder` is the project's absolute
+    /// directory.
     pub fn convert(&self, stack: &str, folder: &Path, variables: &Variables) -> Result<Conversion> {
         let mut document = self.document.clone();
         let mut notes = Vec::from_iter(self.without_effect.iter().map(|key| format!("{key} has no effect")));
-        self.rename(&mut document, stack);
+
+        self.apply_stack_name(&mut document, stack);
         joins::rewrite(&mut document)?;
-        let dependencies = dependencies::of(&document)?;
-        let order = dependencies::order(&document, &dependencies)?;
+        let dependencies = dependencies::collect(&document)?;
+        let order = dependencies::deployment_order(&document, &dependencies)?;
+
         files::rewrite(&mut document, variables)?;
         networks::rewrite(&mut document, &mut notes)?;
         networks::replace_dots(&mut document, stack, &mut notes)?;
         mounts::rewrite(&mut document, &order, self.dialect, &mut notes)?;
-        let (mut hooks, mut zero_gpus) = (BTreeMap::new(), BTreeSet::new());
+
+        let mut hooks = BTreeMap::new();
+        let mut zero_gpus = BTreeSet::new();
         for (key, service) in entries_mut(&mut document, "services") {
-            let must_end = |d: &Dependency| service["name"] == d.on && d.condition == Condition::Completed;
+            let must_end = |dependency: &Dependency| {
+                service["name"] == dependency.on && dependency.condition == Condition::Completed
+            };
             let is_job = dependencies.iter().any(must_end);
             let name = service_name(stack, key);
             if devices::remove_empty_requests(service, self.dialect) {
                 notes.push(format!("services.{key}: a request with count: 0 gets no GPU"));
                 zero_gpus.insert(name.clone());
             }
-            let steps = deploy::rewrite(key, service, is_job, &mut notes)
-                .and_then(|()| container::rewrite(key, service))
-                .and_then(|()| devices::rewrite(service))
-                .and_then(|()| hooks::of(stack, key, service))
-                .map_err(|e| e.within(format!("service {key}")))?;
+            let steps = rewrite_service(stack, key, service, is_job, &mut notes)
+                .map_err(|e| e.context(format!("service {key}")))?;
             hooks.insert(name, steps);
         }
         port_addresses::move_to_labels(&mut document, &mut notes);
+
         let namespace = Namespace {
             stack,
             document: &document,
@@ -167,6 +179,7 @@ impl Project {
                 .map(|key| (service_name(stack, key), key.clone()))
                 .collect(),
         };
+
         notes.sort();
         notes.dedup();
         Ok(Conversion {
@@ -180,7 +193,7 @@ impl Project {
     }
 
     /// Replaces the project's name with the stack's, in the names that Compose has derived from it.
-    fn rename(&self, document: &mut Value, stack: &str) {
+    fn apply_stack_name(&self, document: &mut Value, stack: &str) {
         for section in ["networks", "volumes", "secrets", "configs"] {
             for (key, object) in entries_mut(document, section) {
                 if object["external"] != true && object["name"] == format!("{}_{key}", self.name()) {
@@ -194,23 +207,41 @@ impl Project {
     }
 }
 
+/// Rewrites the keys that concern one service alone, and returns its `pre_start` steps.
+fn rewrite_service(
+    stack: &str,
+    key: &str,
+    service: &mut Value,
+    is_job: bool,
+    notes: &mut Vec<String>,
+) -> Result<Vec<Hook>> {
+    deploy::rewrite(key, service, is_job, notes)?;
+    container::rewrite(key, service)?;
+    devices::rewrite(service)?;
+    hooks::collect(stack, key, service)
+}
+
+/// Builds the requests as for a stack file, adds the fields that only Compose has, and sorts the services by
+/// `order`.
 fn complete_requests(namespace: Namespace, order: &[String], folder: &Path) -> Result<Requests> {
-    let mut requests = requests::of(namespace)?;
+    let mut requests = requests::build(namespace)?;
     networks::complete(namespace, &mut requests.networks);
     requests
         .secrets
         .iter_mut()
         .chain(&mut requests.configs)
         .for_each(files::complete);
+
     let mut bodies = BTreeMap::new();
     for ((key, service), mut body) in entries(&namespace.document["services"]).zip(requests.services) {
         hooks::complete(service, &mut body);
         mounts::complete_labels(service, &mut body["Labels"]);
         let spec = &mut body["TaskTemplate"]["ContainerSpec"];
         mounts::complete(service, spec);
-        container::complete(service, spec, folder).map_err(|e| e.within(format!("service {key}")))?;
+        container::complete(service, spec, folder).map_err(|e| e.context(format!("service {key}")))?;
         bodies.insert(key, body);
     }
+
     requests.services = order.iter().filter_map(|key| bodies.remove(key)).collect();
     Ok(requests)
 }

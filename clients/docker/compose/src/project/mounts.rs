@@ -1,4 +1,8 @@
-//! `volumes`, `volumes_from`, `tmpfs` and `use_api_socket`.
+//! Gathers a Compose service's `volumes`, `tmpfs`, `volumes_from` and `use_api_socket` into one list of
+//! mounts.
+//!
+//! [`rewrite`] runs before the service is converted like one of a stack file. [`complete`] and
+//! [`complete_labels`] then add the options that stack files cannot express.
 
 use serde_json::{Value, json};
 
@@ -10,10 +14,11 @@ use crate::units;
 
 const DOCKER_SOCKET: &str = "/var/run/docker.sock";
 
-/// In `order`, each service comes after those whose volumes it takes.
+/// Rewrites each service's `volumes`. In `order`, a service must come after those whose volumes it takes.
 pub(super) fn rewrite(document: &mut Value, order: &[String], dialect: Dialect, notes: &mut Vec<String>) -> Result<()> {
     for key in order {
-        let mounts = all_mounts(&document["services"], key, notes).map_err(|e| e.within(format!("service {key}")))?;
+        let mounts =
+            collect_mounts(&document["services"], key, notes).map_err(|e| e.context(format!("service {key}")))?;
         let service = &mut document["services"][key];
         service["volumes"] = mounts.into();
         for bind in items_mut(service, "volumes").filter_map(|mount| mount.get_mut("bind")) {
@@ -26,7 +31,7 @@ pub(super) fn rewrite(document: &mut Value, order: &[String], dialect: Dialect, 
     Ok(())
 }
 
-fn all_mounts(services: &Value, key: &str, notes: &mut Vec<String>) -> Result<Vec<Value>> {
+fn collect_mounts(services: &Value, key: &str, notes: &mut Vec<String>) -> Result<Vec<Value>> {
     let service = &services[key];
     let mut mounts = items(&service["volumes"]).to_vec();
     for mount in &mut mounts {
@@ -40,8 +45,9 @@ fn all_mounts(services: &Value, key: &str, notes: &mut Vec<String>) -> Result<Ve
             ));
         }
     }
+
     for line in items(&service["tmpfs"]) {
-        let (mount, dropped) = tmpfs(text(line));
+        let (mount, dropped) = parse_tmpfs(text(line));
         notes.extend(
             dropped
                 .iter()
@@ -49,17 +55,30 @@ fn all_mounts(services: &Value, key: &str, notes: &mut Vec<String>) -> Result<Ve
         );
         mounts.push(mount);
     }
+
     for options in mounts.iter_mut().filter_map(|mount| mount.get_mut("tmpfs")) {
         if let Some(size) = options["size"].as_str() {
-            options["size"] = units::bytes(size).map_err(|e| e.within("tmpfs"))?.into();
+            options["size"] = units::parse_size(size).map_err(|e| e.context("tmpfs"))?.into();
         }
         if let Some(mode) = options["mode"].as_str() {
-            options["mode"] = units::file_mode(mode).map_err(|e| e.within("tmpfs"))?.into();
+            options["mode"] = units::parse_file_mode(mode).map_err(|e| e.context("tmpfs"))?.into();
         }
     }
+
+    for mount in implied_mounts(services, key, notes)? {
+        if mounts.iter().all(|existing| existing["target"] != mount["target"]) {
+            mounts.push(mount);
+        }
+    }
+    Ok(mounts)
+}
+
+/// Returns the mounts of `volumes_from` and `use_api_socket`. They yield to an explicit mount with the same target.
+fn implied_mounts(services: &Value, key: &str, notes: &mut Vec<String>) -> Result<Vec<Value>> {
+    let service = &services[key];
     let mut implied = Vec::new();
     for source in items(&service["volumes_from"]) {
-        implied.extend(volumes_from(services, text(source))?);
+        implied.extend(inherited_mounts(services, text(source))?);
         notes.push(format!(
             "services.{key}.volumes_from shares only named volumes and binds"
         ));
@@ -70,16 +89,11 @@ fn all_mounts(services: &Value, key: &str, notes: &mut Vec<String>) -> Result<Ve
             "services.{key}.use_api_socket mounts Docker's socket, but no credentials"
         ));
     }
-    for mount in implied {
-        if mounts.iter().all(|own| own["target"] != mount["target"]) {
-            mounts.push(mount);
-        }
-    }
-    Ok(mounts)
+    Ok(implied)
 }
 
 /// Expands `TARGET[:OPTIONS]`. Also returns the options that a task's mount cannot have.
-fn tmpfs(line: &str) -> (Value, Vec<&str>) {
+fn parse_tmpfs(line: &str) -> (Value, Vec<&str>) {
     let (target, options) = line.split_once(':').unwrap_or((line, ""));
     let mut mount = json!({"type": "tmpfs", "target": target});
     let mut dropped = Vec::new();
@@ -96,7 +110,8 @@ fn tmpfs(line: &str) -> (Value, Vec<&str>) {
     (mount, dropped)
 }
 
-fn volumes_from(services: &Value, source: &str) -> Result<Vec<Value>> {
+/// Returns the named volumes and binds that `source`, written `SERVICE[:ro]`, shares.
+fn inherited_mounts(services: &Value, source: &str) -> Result<Vec<Value>> {
     let (other, access) = source.split_once(':').unwrap_or((source, ""));
     let mut mounts = items(&services[other]["volumes"]).to_vec();
     mounts.retain(|mount| !is_empty(&mount["source"]));
@@ -109,6 +124,7 @@ fn volumes_from(services: &Value, source: &str) -> Result<Vec<Value>> {
     Ok(mounts)
 }
 
+/// Records the owner of each tmpfs in a label, since Swarm's API has no field for it.
 pub(super) fn complete_labels(service: &Value, labels: &mut Value) {
     for mount in items(&service["volumes"]) {
         let ids = ["uid", "gid"].map(|id| &mount["tmpfs"][id]);
@@ -119,6 +135,8 @@ pub(super) fn complete_labels(service: &Value, labels: &mut Value) {
     }
 }
 
+/// Adds the options of binds and tmpfs to the mounts of the `ContainerSpec`, which are in the order of
+/// `volumes`.
 pub(super) fn complete(service: &Value, spec: &mut Value) {
     for (mount, body) in items(&service["volumes"]).iter().zip(items_mut(spec, "Mounts")) {
         let bind = &mount["bind"];
@@ -132,6 +150,7 @@ pub(super) fn complete(service: &Value, spec: &mut Value) {
                 body["BindOptions"][field] = true.into();
             }
         }
+
         if let Some(mode) = mount["tmpfs"].get("mode") {
             body["TmpfsOptions"]["Mode"] = mode.clone();
         }

@@ -1,4 +1,7 @@
 //! Checks a document against the rules of its version.
+//!
+//! The checker walks the whole document, and reports the one violation that Docker's client would, in its
+//! words.
 
 use std::collections::BTreeMap;
 
@@ -8,20 +11,21 @@ use super::keys::FILE;
 use super::rule::{Keys, Rule};
 use crate::error::{Error, Result, refuse};
 use crate::ports::ShortPort;
-use crate::tree::{entries, items, printed, text};
+use crate::tree::{entries, items, scalar_to_string, text};
 use crate::units;
 
 /// The newest minor version.
 pub(crate) const NEWEST: u8 = 13;
 
+/// Returns the document's version. An absent one, or plain `3`, means the newest.
 pub(crate) fn version(document: &Value) -> String {
-    match printed(&document["version"]).as_str() {
+    match scalar_to_string(&document["version"]).as_str() {
         "" | "3" => format!("3.{NEWEST}"),
         version => version.to_owned(),
     }
 }
 
-/// Returns the minor version.
+/// Validates a stack file, and returns its minor version.
 pub(crate) fn check(document: &Value, version: &str) -> Result<u8> {
     let Some(minor) = (0..=NEWEST).find(|minor| version == format!("3.{minor}")) else {
         refuse!("unsupported Compose file version: {version}");
@@ -35,96 +39,119 @@ pub(super) fn check_rule(document: &Value, rule: &Rule, minor: u8) -> Result<()>
         path: Vec::new(),
         worst: None,
     };
-    checker.value(document, rule);
+    checker.check_value(document, rule);
     checker.worst.map_or(Ok(()), |(_, error)| Err(error))
+}
+
+/// Orders violations. Docker reports the deepest one, and at equal depth it prefers a wrong type.
+#[derive(PartialEq, PartialOrd)]
+struct Rank {
+    depth: usize,
+    is_type_error: bool,
 }
 
 struct Checker {
     minor: u8,
+    /// The keys that lead to the value being checked.
     path: Vec<String>,
-    /// Docker reports the deepest fault. At equal depth it prefers a wrong type.
-    worst: Option<((usize, bool), Error)>,
+    /// The first violation of the highest rank so far.
+    worst: Option<(Rank, Error)>,
 }
 
 impl Checker {
-    fn fault(&mut self, words: &str) {
+    fn report(&mut self, message: &str) {
+        self.report_ranked(message, false);
+    }
+
+    fn report_wrong_type(&mut self, expected: &Rule) {
+        self.report_ranked(&format!("must be a {}", expected.type_name()), true);
+    }
+
+    fn report_ranked(&mut self, message: &str, is_type_error: bool) {
         let field = if self.path.is_empty() {
             "(root)".to_owned()
         } else {
             self.path.join(".")
         };
-        let rank = (field.split('.').count(), words.starts_with("must be a "));
+        let rank = Rank {
+            depth: field.split('.').count(),
+            is_type_error,
+        };
         if self.worst.as_ref().is_none_or(|(worst, _)| rank > *worst) {
-            self.worst = Some((rank, Error(format!("{field} {words}"))));
+            self.worst = Some((rank, Error(format!("{field} {message}"))));
         }
     }
 
-    fn value(&mut self, value: &Value, rule: &Rule) {
+    fn check_value(&mut self, value: &Value, rule: &Rule) {
         match rule.in_version(self.minor) {
-            rule if !rule.takes_type_of(value) => self.fault(&format!("must be a {}", rule.type_name())),
-            Rule::Unsigned if value.as_f64() < Some(0.0) => self.fault("Must be greater than or equal to 0"),
-            Rule::Duration if units::nanoseconds(text(value)).is_none() => {
-                self.fault("Does not match format 'duration'")
+            rule if !rule.takes_type_of(value) => self.report_wrong_type(rule),
+            Rule::Unsigned if value.as_f64() < Some(0.0) => self.report("Must be greater than or equal to 0"),
+            Rule::Duration if units::duration_nanos(text(value)).is_none() => {
+                self.report("Does not match format 'duration'")
             }
-            Rule::Port(_) if ShortPort::parse(&printed(value)).is_none() => self.fault("Does not match format 'ports'"),
+            Rule::Port(_) if ShortPort::parse(&scalar_to_string(value)).is_none() => {
+                self.report("Does not match format 'ports'")
+            }
             Rule::Word(words) if !words.contains(&text(value)) => {
-                let (field, words) = (self.path.join("."), words.join("\", \""));
-                self.fault(&format!("{field} must be one of the following: \"{words}\""));
+                let field = self.path.join(".");
+                let words = words.join("\", \"");
+                self.report(&format!("{field} must be one of the following: \"{words}\""));
             }
-            Rule::List(rule) => self.list(value, rule),
-            Rule::Set(rule) => self.set(value, rule),
+            Rule::List(rule) => self.check_list(value, rule),
+            Rule::Set(rule) => self.check_set(value, rule),
             Rule::Fields(keys) => {
                 let minor = self.minor;
-                self.mapping(value, |key| rule_of(keys, key, minor));
+                self.check_mapping(value, |key| rule_of(keys, key, minor));
             }
-            Rule::Named(rule) => self.mapping(value, |key| is_name(key).then_some(*rule)),
+            Rule::Named(rule) => self.check_mapping(value, |key| is_name(key).then_some(*rule)),
             Rule::Requires(keys, rule) => {
                 if let Some(key) = keys.iter().find(|key| value.get(key).is_none()) {
-                    self.fault(&format!("{key} is required"));
+                    self.report(&format!("{key} is required"));
                 }
-                self.value(value, rule);
+                self.check_value(value, rule);
             }
             Rule::Types(rules) | Rule::Forms(rules) => {
                 if let Some(rule) = rules.iter().find(|rule| rule.takes_type_of(value)) {
-                    self.value(value, rule);
+                    self.check_value(value, rule);
                 }
             }
             _ => {}
         }
     }
 
-    fn child(&mut self, key: String, value: &Value, rule: &Rule) {
+    fn check_child(&mut self, key: String, value: &Value, rule: &Rule) {
         self.path.push(key);
-        self.value(value, rule);
+        self.check_value(value, rule);
         self.path.pop();
     }
 
-    fn list(&mut self, list: &Value, rule: &Rule) {
+    fn check_list(&mut self, list: &Value, rule: &Rule) {
         for (index, item) in items(list).iter().enumerate() {
-            self.child(index.to_string(), item, rule);
+            self.check_child(index.to_string(), item, rule);
         }
     }
 
-    fn set(&mut self, list: &Value, rule: &Rule) {
-        self.list(list, rule);
-        let mut seen = BTreeMap::new();
+    fn check_set(&mut self, list: &Value, rule: &Rule) {
+        self.check_list(list, rule);
+        let mut first_index = BTreeMap::new();
         for (index, item) in items(list).iter().enumerate() {
-            if let Some(first) = seen.insert(item.to_string(), index) {
-                self.fault(&format!("array items[{first},{index}] must be unique"));
+            if let Some(first) = first_index.insert(item.to_string(), index) {
+                self.report(&format!("array items[{first},{index}] must be unique"));
             }
         }
     }
 
-    fn mapping(&mut self, mapping: &Value, rule_of: impl Fn(&str) -> Option<&'static Rule>) {
+    fn check_mapping(&mut self, mapping: &Value, rule_of: impl Fn(&str) -> Option<&'static Rule>) {
         for (key, value) in entries(mapping) {
             match rule_of(key) {
-                Some(rule) => self.child(key.clone(), value, rule),
-                None => self.fault(&format!("Additional property {key} is not allowed")),
+                Some(rule) => self.check_child(key.clone(), value, rule),
+                None => self.report(&format!("Additional property {key} is not allowed")),
             }
         }
     }
 }
 
+/// Returns the rule for `key`, or `None` if version 3.`minor` does not allow that key.
 pub(super) fn rule_of(keys: Keys, key: &str, minor: u8) -> Option<&'static Rule> {
     let matches = |name: &str| {
         name.strip_suffix('*')

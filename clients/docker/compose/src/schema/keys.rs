@@ -1,4 +1,8 @@
-//! Compose files 3.0 to 3.13.
+//! The schema of stack files, versions 3.0 to 3.13, as a tree of [`Rule`]s with the root [`FILE`].
+//!
+//! Each row of a `Fields` has the keys, separated by spaces, the minor version that introduced them, and the
+//! rule for their values. So `("init", 7, Bool)` allows a boolean `init` from version 3.7 on. A key that ends
+//! with `*` matches by prefix.
 
 use super::rule::Rule::{self, *};
 
@@ -13,6 +17,7 @@ pub(super) const FILE: Rule = Fields(&[
 ]);
 
 const SCALARS: Rule = Fields(&[("*", 0, Types(&[Text, Number, Null]))]);
+/// A mapping, or a list of `KEY=VALUE`.
 const PAIRS: Rule = Forms(&[SCALARS, Set(&Text)]);
 const DRIVER_OPTIONS: Rule = Fields(&[("*", 0, Types(&[Text, Number]))]);
 const COMMAND: Rule = Forms(&[Text, List(&Text)]);
@@ -77,6 +82,7 @@ const HEALTHCHECK: Rule = Fields(&[
     ("start_interval", 12, Duration),
 ]);
 
+/// A service's settings for one network.
 pub(super) const ATTACHMENT: Rule = Fields(&[
     ("aliases", 0, Set(&Text)),
     ("ipv4_address ipv6_address", 0, Text),
@@ -114,6 +120,7 @@ const DEPLOY: Rule = Fields(&[
     ("placement", 0, PLACEMENT),
 ]);
 
+/// `update_config` and `rollback_config`.
 pub(super) const ROLLOUT: Rule = Fields(&[
     ("parallelism", 0, Integer),
     ("delay monitor", 0, Duration),

@@ -1,4 +1,7 @@
-//! The keys of each version of the format, and the values that they take.
+//! Validates the keys of a document and the types of their values.
+//!
+//! `rule` is a small schema language, and `check` applies it. `keys` is the schema of stack files, and
+//! `project` that of the output of `docker compose config`.
 
 mod check;
 mod keys;

@@ -1,4 +1,8 @@
-//! The keys that netd follows in the output of `docker compose config`, in the one form that they have there.
+//! The schema of the output of `docker compose config`, limited to the keys that netd supports.
+//!
+//! Compose has normalized the file, so each key has one form. Each row of a `Fields` has the keys, separated
+//! by spaces, a minimum version, and the rule for their values. Compose files have no versions, so that is
+//! always 0.
 
 use serde_json::Value;
 
@@ -7,6 +11,9 @@ use super::keys::{ATTACHMENT, CREDENTIAL_SPEC, GENERIC, PLACEMENT, POOL, RESTART
 use super::rule::Rule::{self, *};
 use crate::error::Result;
 use crate::tree::is_empty;
+
+/// Enables every key of the rules that are shared with stack files.
+const ANY_VERSION: u8 = u8::MAX;
 
 const PROJECT: Rule = Fields(&[
     ("name", 0, Text),
@@ -127,18 +134,20 @@ const FILE: Rule = Fields(&[
     ("external", 0, Bool),
 ]);
 
-/// Removes all other keys, and returns the paths of those that had a value.
+/// Removes the unsupported keys, and validates the rest. Returns the paths of the removed keys that had a
+/// value.
 pub(crate) fn check_project(document: &mut Value) -> Result<Vec<String>> {
     let mut removed = Vec::new();
     prune(document, &PROJECT, "", &mut removed);
-    check_rule(document, &Requires(&["name", "services"], &PROJECT), u8::MAX)?;
+    check_rule(document, &Requires(&["name", "services"], &PROJECT), ANY_VERSION)?;
     Ok(removed)
 }
 
+/// Removes the keys that `rule` does not know, and the nulls that it does not allow.
 fn prune(value: &mut Value, rule: &Rule, path: &str, removed: &mut Vec<String>) {
     match (rule, value) {
         (Fields(keys), Value::Object(fields)) => fields.retain(|key, value| {
-            let Some(rule) = rule_of(keys, key, u8::MAX) else {
+            let Some(rule) = rule_of(keys, key, ANY_VERSION) else {
                 if !key.starts_with("x-") && (value.is_number() || !is_empty(value)) {
                     removed.push(format!("{path}{key}"));
                 }

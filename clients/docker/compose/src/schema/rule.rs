@@ -1,10 +1,11 @@
-//! The forms that a value can be required to have.
+//! A small schema language for Compose documents, in place of the JSON Schema files of Docker's client.
 
 use serde_json::Value;
 
 /// Keys separated by spaces, the minor version that introduced them, and their rule. `x-*` and `*` match by prefix.
 pub(super) type Keys = &'static [(&'static str, u8, Rule)];
 
+/// What a value must look like.
 pub(super) enum Rule {
     Any,
     Null,
@@ -13,14 +14,18 @@ pub(super) enum Rule {
     Unsigned,
     Number,
     Text,
+    /// A string in Go's notation, such as `1m30s`.
     Duration,
+    /// One of these strings.
     Word(&'static [&'static str]),
     /// The short form of a port, written with this type.
     Port(&'static Rule),
     List(&'static Rule),
     /// A list without duplicates.
     Set(&'static Rule),
+    /// A mapping with only these keys.
     Fields(Keys),
+    /// A mapping that has all these keys, and also satisfies the rule.
     Requires(&'static [&'static str], &'static Rule),
     /// A mapping whose keys are names of objects.
     Named(&'static Rule),
@@ -33,6 +38,7 @@ pub(super) enum Rule {
 }
 
 impl Rule {
+    /// Resolves [`Rule::Changed`] for version 3.`minor`.
     pub(super) fn in_version(&self, minor: u8) -> &Rule {
         match self {
             Rule::Changed(since, old, _) if minor < *since => old,
@@ -41,6 +47,7 @@ impl Rule {
         }
     }
 
+    /// Whether `value` has the right JSON type. Its contents are not checked.
     pub(super) fn takes_type_of(&self, value: &Value) -> bool {
         match self {
             Rule::Any => true,
@@ -56,6 +63,7 @@ impl Rule {
         }
     }
 
+    /// Names the expected type for an error message.
     pub(super) fn type_name(&self) -> String {
         match self {
             Rule::Any => "value".into(),

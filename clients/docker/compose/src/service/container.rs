@@ -1,4 +1,5 @@
-//! The keys of a service that describe its containers.
+//! Builds the `ContainerSpec` of Docker's API from a service of a stack file, exactly as Docker's client
+//! does.
 
 use std::collections::BTreeSet;
 
@@ -6,50 +7,52 @@ use serde_json::{Value, json};
 
 use crate::error::{Result, refuse};
 use crate::namespace::Namespace;
-use crate::tree::{entries, integer, is_empty, items, omit_empty, text};
-use crate::units::nanoseconds;
+use crate::tree::{entries, integer, is_empty, items, omit_empty, omit_empty_except, text};
+use crate::units::duration_nanos;
 use crate::{files, mounts};
 
-pub(super) fn spec(namespace: Namespace, service: &Value, image: &str) -> Result<Value> {
+/// Converts a service in long form. `image` is its normalized image reference.
+pub(super) fn build_spec(namespace: Namespace, service: &Value, image: &str) -> Result<Value> {
     let mounts = items(&service["volumes"])
         .iter()
-        .map(|mount| mounts::body(namespace, mount));
-    let added = capabilities(&service["cap_add"]);
+        .map(|mount| mounts::build_mount(namespace, mount));
+    let added_capabilities = normalize_capabilities(&service["cap_add"]);
+
     let spec = json!({
         "Image": image,
         "Labels": namespace.labels(service),
         "Command": service["entrypoint"],
         "Args": service["command"],
         "Hostname": service["hostname"],
-        "Env": environment(&service["environment"]),
+        "Env": environment_lines(&service["environment"]),
         "Dir": service["working_dir"],
         "User": service["user"],
         "Init": service["init"],
         "StopSignal": service["stop_signal"],
-        "StopGracePeriod": nanoseconds(text(&service["stop_grace_period"])),
+        "StopGracePeriod": duration_nanos(text(&service["stop_grace_period"])),
         "TTY": service["tty"],
         "OpenStdin": service["stdin_open"],
         "ReadOnly": service["read_only"],
         "Secrets": files::references(namespace, "Secret", service)?,
         "Configs": files::references(namespace, "Config", service)?,
         "Mounts": mounts.collect::<Result<Value>>()?,
-        "Healthcheck": healthcheck(&service["healthcheck"])?,
-        "Privileges": privileges(&service["credential_spec"])?,
-        "Hosts": hosts(&service["extra_hosts"]),
-        "DNSConfig": dns(&service["dns"], &service["dns_search"]),
+        "Healthcheck": convert_healthcheck(&service["healthcheck"])?,
+        "Privileges": convert_privileges(&service["credential_spec"])?,
+        "Hosts": hosts_lines(&service["extra_hosts"]),
+        "DNSConfig": dns_config(&service["dns"], &service["dns_search"]),
         "Isolation": service["isolation"],
         "Sysctls": service["sysctls"],
-        "CapabilityAdd": added,
-        "CapabilityDrop": &capabilities(&service["cap_drop"]) - &added,
-        "Ulimits": entries(&service["ulimits"]).map(ulimit).collect::<Value>(),
+        "CapabilityAdd": added_capabilities,
+        "CapabilityDrop": &normalize_capabilities(&service["cap_drop"]) - &added_capabilities,
+        "Ulimits": entries(&service["ulimits"]).map(convert_ulimit).collect::<Value>(),
     });
-    Ok(omit_empty(
+    Ok(omit_empty_except(
         &["Init", "StopGracePeriod", "Healthcheck", "DNSConfig"],
         spec,
     ))
 }
 
-fn environment(variables: &Value) -> BTreeSet<String> {
+fn environment_lines(variables: &Value) -> BTreeSet<String> {
     let line = |(name, value): (&String, &Value)| match value.as_str() {
         Some(value) => format!("{name}={value}"),
         None => name.clone(),
@@ -57,35 +60,40 @@ fn environment(variables: &Value) -> BTreeSet<String> {
     entries(variables).map(line).collect()
 }
 
-fn hosts(hosts: &Value) -> Value {
+/// Turns each `NAME:ADDRESS` into a line of `/etc/hosts`.
+fn hosts_lines(hosts: &Value) -> Value {
     let pairs = items(hosts).iter().filter_map(|host| text(host).split_once(':'));
     pairs.map(|(name, address)| format!("{address} {name}")).collect()
 }
 
-fn dns(servers: &Value, search: &Value) -> Option<Value> {
-    (servers.is_array() || search.is_array())
-        .then(|| omit_empty(&[], json!({"Nameservers": servers, "Search": search})))
+fn dns_config(servers: &Value, search: &Value) -> Option<Value> {
+    if !servers.is_array() && !search.is_array() {
+        return None;
+    }
+    Some(omit_empty(json!({"Nameservers": servers, "Search": search})))
 }
 
-fn ulimit((name, limit): (&String, &Value)) -> Value {
+/// Converts a limit. A single number is both its soft and its hard bound.
+fn convert_ulimit((name, limit): (&String, &Value)) -> Value {
     let bound = |key| integer(limit.get(key).unwrap_or(limit));
     json!({"Name": name, "Soft": bound("soft"), "Hard": bound("hard")})
 }
 
-fn capabilities(list: &Value) -> BTreeSet<String> {
-    let mut all = BTreeSet::new();
+/// Spells each capability as `CAP_NAME`. `ALL` replaces all others, and `RESET` is dropped.
+fn normalize_capabilities(list: &Value) -> BTreeSet<String> {
+    let mut names = BTreeSet::new();
     for name in items(list).iter().map(|name| text(name).trim().to_uppercase()) {
         if name == "ALL" {
             return [name].into();
         }
         if name != "RESET" {
-            all.insert(format!("CAP_{}", name.strip_prefix("CAP_").unwrap_or(&name)));
+            names.insert(format!("CAP_{}", name.strip_prefix("CAP_").unwrap_or(&name)));
         }
     }
-    all
+    names
 }
 
-fn healthcheck(check: &Value) -> Result<Value> {
+fn convert_healthcheck(check: &Value) -> Result<Value> {
     if check.is_null() {
         return Ok(Value::Null);
     }
@@ -95,23 +103,25 @@ fn healthcheck(check: &Value) -> Result<Value> {
         }
         return Ok(json!({"Test": ["NONE"]}));
     }
+
     let fields = json!({
         "Test": check["test"],
-        "Interval": nanoseconds(text(&check["interval"])),
-        "Timeout": nanoseconds(text(&check["timeout"])),
-        "StartPeriod": nanoseconds(text(&check["start_period"])),
-        "StartInterval": nanoseconds(text(&check["start_interval"])),
+        "Interval": duration_nanos(text(&check["interval"])),
+        "Timeout": duration_nanos(text(&check["timeout"])),
+        "StartPeriod": duration_nanos(text(&check["start_period"])),
+        "StartInterval": duration_nanos(text(&check["start_interval"])),
         "Retries": integer(&check["retries"]),
     });
-    Ok(omit_empty(&[], fields))
+    Ok(omit_empty(fields))
 }
 
-fn privileges(credentials: &Value) -> Result<Value> {
+/// Converts `credential_spec`, which may name only one source.
+fn convert_privileges(credentials: &Value) -> Result<Value> {
     let mut sources = vec!["Config", "File", "Registry"];
     sources.retain(|source| !is_empty(&credentials[source.to_lowercase()]));
     let spec = match sources[..] {
         [] => Value::Null,
-        // `Config` holds an id.
+        // `Config` takes the config's id, which is not known yet.
         [_] => json!({"Config": "", "File": text(&credentials["file"]), "Registry": text(&credentials["registry"])}),
         [a, b] => refuse!("invalid credential spec: cannot specify both {a:?} and {b:?}"),
         [a, b, c, ..] => refuse!("invalid credential spec: cannot specify both {a:?}, {b:?}, and {c:?}"),

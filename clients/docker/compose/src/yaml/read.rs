@@ -1,4 +1,7 @@
 //! Builds the first document of a YAML stream, with its aliases expanded.
+//!
+//! It reads the parser's events itself, to type scalars as Docker's client does, and to bound the depth and
+//! the memory that a file can demand.
 
 use std::collections::BTreeMap;
 use std::str::Chars;
@@ -9,7 +12,7 @@ use yaml_rust2::scanner::{ScanError, TScalarStyle};
 
 use super::{encoding, lenient, scalar};
 use crate::error::{Error, Result, refuse};
-use crate::tree::{entries, items, printed, text};
+use crate::tree::{entries, items, scalar_to_string, text};
 
 /// Bounds the memory of the copies that anchors and aliases make.
 const MAX_COPIED_BYTES: usize = 64 << 20;
@@ -27,14 +30,15 @@ pub fn parse(bytes: &[u8]) -> Result<Value> {
             parser: Parser::new_from_str(&source),
             line: 0,
             anchors: BTreeMap::new(),
-            copied: 0,
+            copied_bytes: 0,
             syntax_error: None,
         };
-        let document = reader.document();
+        let document = reader.read_document();
+
         reparsed += source.len();
-        match reader.syntax_error.and_then(|error| lenient::mend(&source, &error)) {
-            Some(mended) if reparsed < MAX_REPARSED_BYTES => source = mended,
-            _ => return document.map_err(|e| e.within("yaml")),
+        match reader.syntax_error.and_then(|error| lenient::repair(&source, &error)) {
+            Some(repaired) if reparsed < MAX_REPARSED_BYTES => source = repaired,
+            _ => return document.map_err(|e| e.context("yaml")),
         }
     }
 }
@@ -44,12 +48,12 @@ struct Reader<'a> {
     /// The line of the last event.
     line: usize,
     anchors: BTreeMap<usize, Value>,
-    copied: usize,
+    copied_bytes: usize,
     syntax_error: Option<ScanError>,
 }
 
 impl Reader<'_> {
-    fn event(&mut self) -> Result<Event> {
+    fn next_event(&mut self) -> Result<Event> {
         let (event, marker) = self.parser.next_token().map_err(|error| {
             let error = self.syntax_error.insert(error);
             Error(format!("line {}: {}", error.marker().line(), error.info()))
@@ -58,78 +62,84 @@ impl Reader<'_> {
         Ok(event)
     }
 
-    fn document(&mut self) -> Result<Value> {
+    fn read_document(&mut self) -> Result<Value> {
         loop {
-            match self.event()? {
+            match self.next_event()? {
                 Event::StreamStart | Event::DocumentStart => {}
-                first => return self.node(first, 0),
+                first => return self.read_node(first, 0),
             }
         }
     }
 
-    fn node(&mut self, first: Event, depth: usize) -> Result<Value> {
+    /// Reads the node that begins with the event `first`.
+    fn read_node(&mut self, first: Event, depth: usize) -> Result<Value> {
         check_depth(depth)?;
         let (value, anchor) = match first {
-            Event::Scalar(text, style, anchor, tag) => (typed(text, style, tag), anchor),
-            Event::SequenceStart(anchor, _) => (self.sequence(depth + 1)?, anchor),
-            Event::MappingStart(anchor, _) => (self.mapping(depth + 1)?, anchor),
+            Event::Scalar(text, style, anchor, tag) => (resolve_scalar(text, style, tag), anchor),
+            Event::SequenceStart(anchor, _) => (self.read_sequence(depth + 1)?, anchor),
+            Event::MappingStart(anchor, _) => (self.read_mapping(depth + 1)?, anchor),
             Event::Alias(anchor) => match self.anchors.get(&anchor) {
-                Some(value) => return copy(value, depth, &mut self.copied),
+                Some(value) => return copy_within_budget(value, depth, &mut self.copied_bytes),
                 None => refuse!("line {}: anchor value contains itself", self.line),
             },
             _ => return Ok(Value::Null),
         };
+
+        // The parser gives a node without an anchor the id 0.
         if anchor != 0 {
-            self.anchors.insert(anchor, copy(&value, depth, &mut self.copied)?);
+            self.anchors
+                .insert(anchor, copy_within_budget(&value, depth, &mut self.copied_bytes)?);
         }
         Ok(value)
     }
 
-    fn sequence(&mut self, depth: usize) -> Result<Value> {
+    fn read_sequence(&mut self, depth: usize) -> Result<Value> {
         let mut list = Vec::new();
         loop {
-            match self.event()? {
+            match self.next_event()? {
                 Event::SequenceEnd => return Ok(list.into()),
-                first => list.push(self.node(first, depth)?),
+                first => list.push(self.read_node(first, depth)?),
             }
         }
     }
 
-    fn mapping(&mut self, depth: usize) -> Result<Value> {
+    fn read_mapping(&mut self, depth: usize) -> Result<Value> {
         let mut map = Map::new();
-        let mut lines = BTreeMap::new();
+        let mut key_lines = BTreeMap::new();
         loop {
-            let key = match self.event()? {
+            let key = match self.next_event()? {
                 Event::MappingEnd => return apply_merge_key(map),
-                first => self.node(first, depth)?,
+                first => self.read_node(first, depth)?,
             };
             let line = self.line;
             if key.is_object() || key.is_array() {
                 refuse!("line {line}: invalid map key: {key}; put a template in quotes");
             }
-            let key = printed(&key);
-            if let Some(first) = lines.insert(key.clone(), line) {
+            let key = scalar_to_string(&key);
+            if let Some(first) = key_lines.insert(key.clone(), line) {
                 refuse!("unmarshal errors:\n  line {line}: mapping key {key:?} already defined at line {first}");
             }
-            let mut first = self.event()?;
+
+            let mut first = self.next_event()?;
             if let Event::Scalar(text, TScalarStyle::Plain, _, None) = &mut first
                 && let Some(timestamp) = scalar::timestamp(text)
             {
                 *text = timestamp;
             }
-            map.insert(key, self.node(first, depth)?);
+            map.insert(key, self.read_node(first, depth)?);
         }
     }
 }
 
-fn typed(text: String, style: TScalarStyle, tag: Option<Tag>) -> Value {
+fn resolve_scalar(text: String, style: TScalarStyle, tag: Option<Tag>) -> Value {
     match (tag.as_ref().map(|tag| tag.suffix.as_str()), style) {
         (None, TScalarStyle::Plain) | (Some("int" | "float" | "bool" | "null"), _) => scalar::resolve(&text),
         _ => text.into(),
     }
 }
 
-/// A mapping's own keys win over merged ones, and earlier sources over later ones.
+/// Applies the merge key `<<`. A mapping's own keys win over merged ones, and earlier sources over later
+/// ones.
 fn apply_merge_key(mut map: Map<String, Value>) -> Result<Value> {
     let sources = match map.remove("<<") {
         Some(Value::Array(sources)) => sources,
@@ -146,18 +156,18 @@ fn apply_merge_key(mut map: Map<String, Value>) -> Result<Value> {
     Ok(map.into())
 }
 
-fn copy(value: &Value, depth: usize, copied: &mut usize) -> Result<Value> {
-    *copied += size(value, depth)?;
-    if *copied > MAX_COPIED_BYTES {
+fn copy_within_budget(value: &Value, depth: usize, copied_bytes: &mut usize) -> Result<Value> {
+    *copied_bytes += estimate_size(value, depth)?;
+    if *copied_bytes > MAX_COPIED_BYTES {
         refuse!("document contains excessive aliasing");
     }
     Ok(value.clone())
 }
 
-fn size(value: &Value, depth: usize) -> Result<usize> {
+fn estimate_size(value: &Value, depth: usize) -> Result<usize> {
     check_depth(depth)?;
-    let listed = items(value).iter().map(|item| size(item, depth + 1));
-    let mapped = entries(value).map(|(key, item)| Ok(key.len() + size(item, depth + 1)?));
+    let listed = items(value).iter().map(|item| estimate_size(item, depth + 1));
+    let mapped = entries(value).map(|(key, item)| Ok(key.len() + estimate_size(item, depth + 1)?));
     Ok(BYTES_PER_NODE + text(value).len() + listed.chain(mapped).sum::<Result<usize>>()?)
 }
 
