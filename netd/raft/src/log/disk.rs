@@ -1,12 +1,14 @@
+//! The storage interface of the Raft log, which keeps file I/O out of this package.
+
 use std::io;
 
 /// The log's view of one directory: real files in netd, simulated ones that crash at any byte in tests. Names are plain
 /// file names.
 pub trait Disk {
-    /// Names of all files.
+    /// Lists the names of all files.
     fn list(&self) -> io::Result<Vec<String>>;
 
-    /// A whole file.
+    /// Reads a whole file.
     fn read(&self, name: &str) -> io::Result<Vec<u8>>;
 
     /// Creates a file of `len` bytes, atomically and durably: `head`, then zeros. The zeros are really written, since

@@ -1,4 +1,7 @@
-//! Replays log records into Raft's initial state.
+//! Replays the log's records, oldest first, into the state from which Raft starts. `Log::open` calls it.
+//!
+//! Records are only ever appended, so a later record can override an earlier one: a new leader may overwrite
+//! uncommitted entries, and a leader's snapshot replaces all entries.
 
 use std::sync::Arc;
 
@@ -22,18 +25,24 @@ pub(super) enum Record {
 pub(super) struct Fold {
     conf: Option<Conf>,
     pub(super) hard: HardState,
-    /// The entry before the first, if a record names it.
+    /// Index and term of the entry before `entries`. `None` if the record that named it was compacted away.
     base: Option<(u64, u64)>,
     entries: Vec<Entry>,
 }
 
 impl Fold {
-    pub(super) fn last(&self) -> u64 {
-        let base = self.base.map_or(0, |b| b.0);
-        self.entries.last().map_or(base, |e| e.index)
+    /// Returns the index at which the log ends so far.
+    pub(super) fn last_index(&self) -> u64 {
+        self.entries.last().map_or(self.base_index(), |entry| entry.index)
     }
 
-    /// Returns the highest index of an entry in the record; 0: none.
+    fn base_index(&self) -> u64 {
+        self.base.map_or(0, |(index, _)| index)
+    }
+
+    /// Replays one record. Returns the highest log index that it covers, or 0 if it covers none.
+    ///
+    /// An error describes how the log is damaged.
     pub(super) fn add(&mut self, record: Record) -> Result<u64, &'static str> {
         match record {
             Record::Boot { conf } => {
@@ -52,57 +61,46 @@ impl Fold {
             }
             Record::Batch { hard, entries } => {
                 self.hard = hard;
-                let Some(first) = entries.first().map(|e| e.index) else {
-                    return Ok(0);
-                };
-                let start = self.last() + 1 - self.entries.len() as u64;
-                let gap = first > self.last() + 1;
-                match self.base {
-                    Some(_) if gap || first < start => return Err("entries are missing"),
-                    // After compaction, the first entries may have any index and may be overwritten by lower ones. The
-                    // snapshot covers them all.
-                    None if gap && !self.entries.is_empty() => return Err("entries are missing"),
-                    _ => {}
-                }
-                if entries.windows(2).any(|w| w[1].index != w[0].index + 1) {
-                    return Err("entries are not consecutive");
-                }
-                self.entries
-                    .truncate(usize::try_from(first.saturating_sub(start)).unwrap_or(usize::MAX));
-                self.entries.extend(entries);
-                Ok(self.last())
+                self.append_entries(entries)
             }
         }
     }
 
-    pub(super) fn finish(mut self, snapshot: Option<Arc<Snapshot>>) -> Result<Start, &'static str> {
-        let conf = match (&snapshot, self.conf) {
-            (Some(s), _) => s.conf.clone(),
-            (None, Some(conf)) => conf,
-            (None, None) => return Err("its first records are missing and there is no snapshot"),
+    /// Appends `entries`, replacing any at the same or a later index.
+    fn append_entries(&mut self, entries: Vec<Entry>) -> Result<u64, &'static str> {
+        let Some(first_new) = entries.first().map(|entry| entry.index) else {
+            return Ok(0);
         };
-        let snapshot_position = snapshot.as_ref().map(|s| (s.index, s.term));
-        let base = match (snapshot_position, self.base) {
-            (Some(s), _)
-                if s.0
-                    > self
-                        .entries
-                        .last()
-                        .map_or(0, |e| e.index)
-                        .max(self.base.map_or(0, |b| b.0)) =>
-            {
-                self.entries.clear();
-                s
-            }
-            (_, Some(base)) => base,
-            // Older segments were deleted. The base is the snapshot's last entry, or else the first entry itself.
-            (Some(s), None) if self.entries.first().is_some_and(|e| e.index == s.0 + 1) => s,
-            (Some(_), None) if !self.entries.is_empty() => {
-                let first = self.entries.remove(0);
-                (first.index, first.term)
-            }
-            (Some(s), None) => s,
-            (None, None) => return Err("its first records are missing and there is no snapshot"),
+
+        let first_kept = self.last_index() + 1 - self.entries.len() as u64;
+        let leaves_gap = first_new > self.last_index() + 1;
+        let entries_missing = match self.base {
+            Some(_) => leaves_gap || first_new < first_kept,
+            // After compaction, the first entries may have any index and may be overwritten by lower ones. The
+            // snapshot covers them all.
+            None => leaves_gap && !self.entries.is_empty(),
+        };
+        if entries_missing {
+            return Err("entries are missing");
+        }
+        if entries.windows(2).any(|pair| pair[1].index != pair[0].index + 1) {
+            return Err("entries are not consecutive");
+        }
+
+        let keep = usize::try_from(first_new.saturating_sub(first_kept)).unwrap_or(usize::MAX);
+        self.entries.truncate(keep);
+        self.entries.extend(entries);
+        Ok(self.last_index())
+    }
+
+    /// Combines the replayed records with the newest snapshot on disk.
+    pub(super) fn finish(mut self, snapshot: Option<Arc<Snapshot>>) -> Result<Start, &'static str> {
+        let (conf, base) = match &snapshot {
+            Some(snapshot) => (snapshot.conf.clone(), self.align_with_snapshot(snapshot)),
+            None => self
+                .conf
+                .zip(self.base)
+                .ok_or("its first records are missing and there is no snapshot")?,
         };
         Ok(Start {
             hard: self.hard,
@@ -111,5 +109,28 @@ impl Fold {
             entries: self.entries,
             snapshot,
         })
+    }
+
+    /// Chooses the log's base (index and term), and drops the entries up to it.
+    fn align_with_snapshot(&mut self, snapshot: &Snapshot) -> (u64, u64) {
+        let snapshot_end = (snapshot.index, snapshot.term);
+        if snapshot.index > self.last_index().max(self.base_index()) {
+            self.entries.clear();
+            return snapshot_end;
+        }
+        if let Some(base) = self.base {
+            return base;
+        }
+
+        // Older segments were deleted. The base is the snapshot's last entry, or else the first entry itself.
+        if self
+            .entries
+            .first()
+            .is_none_or(|first| first.index == snapshot.index + 1)
+        {
+            return snapshot_end;
+        }
+        let first = self.entries.remove(0);
+        (first.index, first.term)
     }
 }

@@ -1,7 +1,8 @@
 //! The Raft log on disk. Acknowledged writes survive a crash at any byte, and damage is reported, never guessed around.
 //!
-//! Segments hold records sealed with the log key: first the voters, then the hard state and entries of each `Ready`. A
-//! snapshot replaces earlier entries, and segments older than the retention are deleted.
+//! The log is a series of files, called segments, each numbered by its *epoch*. Segments hold records sealed
+//! (encrypted and authenticated) with the log key: first the voters, then the hard state and entries of each `Ready`.
+//! A snapshot replaces earlier entries, and segments older than the retention are deleted.
 //!
 //! A write is durable when [`Log::append`] returns. After a disk error the log refuses all calls, and the manager must
 //! exit (P11 in docs/design/testing.md).
@@ -28,6 +29,9 @@ use fold::{Fold, Record};
 use seal::Sealer;
 use segment::SegmentEntry;
 
+const MIN_SEGMENT_LEN: u64 = 4096;
+
+/// Settings of a [`Log`].
 #[derive(Debug, Clone)]
 pub struct Options {
     /// Segment size in bytes, at least 4096. A larger record gets a larger segment. Default 16 MiB.
@@ -48,6 +52,7 @@ impl Default for Options {
     }
 }
 
+/// Why the log could not be read or written.
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {
     /// An I/O error. The write may or may not have reached the disk.
@@ -87,7 +92,7 @@ pub enum LogError {
 }
 
 /// Creating a file, the only operation that needs new disk space.
-const MAKE: &str = "make";
+const CREATE_OPERATION: &str = "make";
 
 #[derive(Debug)]
 struct Segment {
@@ -104,13 +109,15 @@ pub struct Log<D> {
     options: Options,
     /// Oldest first; the last is written to.
     segments: VecDeque<Segment>,
-    /// Indices of the snapshots there are, oldest first.
+    /// Indices of the snapshots on disk, oldest first.
     snapshots: Vec<u64>,
     /// Offset of the next record.
     at: u64,
+    /// Sequence number of the next record. It continues across segments.
     seq: u64,
     /// The newest hard state. A change of only the commit index may not be written yet.
     hard: HardState,
+    /// Whether a disk operation has failed, after which all writes are refused.
     broken: bool,
 }
 
@@ -130,12 +137,13 @@ impl<D: Disk> Log<D> {
     pub fn create(disk: D, key: &[u8; 32], seed: [u8; 32], options: Options, conf: &Conf) -> Result<Log<D>, LogError> {
         let mut log = Log::new(disk, key, seed, options)?;
         let names = log.disk.list().map_err(io_error("list", "the folder"))?;
-        if names.iter().any(|n| segment::epoch_of(n).is_some()) {
+        if names.iter().any(|name| segment::epoch_of(name).is_some()) {
             return Err(LogError::Exists);
         }
+
         // Written atomically with the segment, so that a crash never leaves a log without voters.
         let boot = Record::Boot { conf: conf.clone() };
-        let bytes = log.record(1, &boot)?;
+        let bytes = log.encode_record(1, &boot)?;
         log.rotate(bytes)?;
         log.seq += 1;
         Ok(log)
@@ -150,10 +158,11 @@ impl<D: Disk> Log<D> {
     ) -> Result<Option<(Log<D>, Recovered)>, LogError> {
         let mut log = Log::new(disk, key, seed, options)?;
         let names = log.disk.list().map_err(io_error("list", "the folder"))?;
-        let mut epochs: Vec<u64> = names.iter().filter_map(|n| segment::epoch_of(n)).collect();
+        let mut epochs: Vec<u64> = names.iter().filter_map(|name| segment::epoch_of(name)).collect();
         epochs.sort_unstable();
-        log.snapshots = names.iter().filter_map(|n| snapshot::index_of(n)).collect();
+        log.snapshots = names.iter().filter_map(|name| snapshot::index_of(name)).collect();
         log.snapshots.sort_unstable();
+
         if epochs.is_empty() {
             return match log.snapshots.last() {
                 None => Ok(None),
@@ -164,12 +173,14 @@ impl<D: Disk> Log<D> {
                 }),
             };
         }
+
         let mut fold = Fold::default();
         let mut cut = 0;
         for (i, epoch) in epochs.iter().enumerate() {
             let last = i + 1 == epochs.len();
             cut = log.read_segment(*epoch, i == 0, last, &mut fold)?;
         }
+
         let name = segment::name(epochs[0]);
         let newest = match log.snapshots.last() {
             Some(index) => {
@@ -179,10 +190,11 @@ impl<D: Disk> Log<D> {
             }
             None => None,
         };
+
         log.hard = fold.hard;
         let torn_install = newest
             .as_ref()
-            .filter(|s| s.index > fold.last())
+            .filter(|s| s.index > fold.last_index())
             .map(|s| (s.index, s.term));
         let start = fold.finish(newest).map_err(|why| LogError::Damaged {
             name,
@@ -194,6 +206,7 @@ impl<D: Disk> Log<D> {
             let hard = log.hard;
             log.write(&Record::Installed { hard, index, term }, index)?;
         }
+
         let owner = log.options.owner;
         Ok(Some((log, Recovered { start, cut, owner })))
     }
@@ -223,6 +236,7 @@ impl<D: Disk> Log<D> {
         if !must_sync && entries.is_empty() {
             return Ok(());
         }
+
         let record = Record::Batch {
             hard: self.hard,
             entries: entries.to_vec(),
@@ -231,37 +245,39 @@ impl<D: Disk> Log<D> {
     }
 
     /// Writes a snapshot made here; durable when it returns. Older ones beyond the setting are deleted.
-    pub fn save(&mut self, s: &Snapshot) -> Result<(), LogError> {
+    pub fn save(&mut self, snapshot: &Snapshot) -> Result<(), LogError> {
         if self.broken {
             return Err(LogError::Broken);
         }
-        let bytes = snapshot::encode(s, &mut self.sealer).ok_or(LogError::TooLong(s.data.len()))?;
-        let name = snapshot::name(s.index);
-        let made = self.disk.create(&name, &bytes, bytes.len() as u64);
-        self.check(MAKE, &name, made)?;
-        self.snapshots.retain(|i| *i != s.index);
-        self.snapshots.push(s.index);
+
+        let bytes = snapshot::encode(snapshot, &mut self.sealer).ok_or(LogError::TooLong(snapshot.data.len()))?;
+        let name = snapshot::name(snapshot.index);
+        let created = self.disk.create(&name, &bytes, bytes.len() as u64);
+        self.check_io(CREATE_OPERATION, &name, created)?;
+        self.snapshots.retain(|i| *i != snapshot.index);
+        self.snapshots.push(snapshot.index);
         self.snapshots.sort_unstable();
+
         let surplus = self.snapshots.len().saturating_sub(self.options.snapshots.max(1));
         for index in self.snapshots.drain(..surplus).collect::<Vec<_>>() {
             let name = snapshot::name(index);
-            let gone = self.disk.remove(&name);
-            self.check("delete", &name, gone)?;
+            let removed = self.disk.remove(&name);
+            self.check_io("delete", &name, removed)?;
         }
         Ok(())
     }
 
     /// Writes a leader's snapshot, which replaces the log; durable when it returns.
-    pub fn install(&mut self, s: &Snapshot, hard: Option<HardState>) -> Result<(), LogError> {
-        self.save(s)?;
+    pub fn install(&mut self, snapshot: &Snapshot, hard: Option<HardState>) -> Result<(), LogError> {
+        self.save(snapshot)?;
         self.hard = hard.unwrap_or(self.hard);
-        self.hard.commit = self.hard.commit.max(s.index);
+        self.hard.commit = self.hard.commit.max(snapshot.index);
         let record = Record::Installed {
             hard: self.hard,
-            index: s.index,
-            term: s.term,
+            index: snapshot.index,
+            term: snapshot.term,
         };
-        self.write(&record, s.index)
+        self.write(&record, snapshot.index)
     }
 
     /// Deletes the segments with no entry after `index`. A snapshot must cover `index`.
@@ -269,17 +285,19 @@ impl<D: Disk> Log<D> {
         if self.broken {
             return Err(LogError::Broken);
         }
+
         // Keep the entries after the oldest snapshot, which is the fallback if the newest is damaged.
         let Some(oldest) = self.snapshots.first() else {
             return Ok(());
         };
         let index = index.min(*oldest);
+
         while self.segments.len() > 1
-            && let Some(oldest) = self.segments.front().filter(|s| s.last_index <= index)
+            && let Some(oldest) = self.segments.front().filter(|segment| segment.last_index <= index)
         {
             let name = segment::name(oldest.epoch);
-            let gone = self.disk.remove(&name);
-            self.check("delete", &name, gone)?;
+            let removed = self.disk.remove(&name);
+            self.check_io("delete", &name, removed)?;
             self.segments.pop_front();
         }
         Ok(())
@@ -291,11 +309,11 @@ impl<D: Disk> Log<D> {
 
     /// Total size of the segments, in bytes.
     pub fn size(&self) -> u64 {
-        self.segments.iter().map(|s| s.len).sum()
+        self.segments.iter().map(|segment| segment.len).sum()
     }
 
     /// Encodes a record for the segment `epoch`.
-    fn record(&mut self, epoch: u64, record: &Record) -> Result<Vec<u8>, LogError> {
+    fn encode_record(&mut self, epoch: u64, record: &Record) -> Result<Vec<u8>, LogError> {
         let plain = postcard::to_allocvec(record).map_err(|_| LogError::TooLong(usize::MAX))?;
         self.sealer
             .seal(&segment::aad(epoch, self.seq), &plain)
@@ -303,25 +321,29 @@ impl<D: Disk> Log<D> {
             .ok_or(LogError::TooLong(plain.len()))
     }
 
+    /// Durably appends a record, in a new segment if it does not fit. `last_index` is the highest index that it covers.
     fn write(&mut self, record: &Record, last_index: u64) -> Result<(), LogError> {
         let active = self.segments.back().ok_or(LogError::Broken)?;
-        let (mut epoch, len) = (active.epoch, active.len);
-        let mut bytes = self.record(epoch, record)?;
-        if self.at + bytes.len() as u64 > len {
+        let mut epoch = active.epoch;
+        let segment_len = active.len;
+
+        let mut bytes = self.encode_record(epoch, record)?;
+        if self.at + bytes.len() as u64 > segment_len {
             // The seal is bound to the segment, so seal the record again for the next one.
             epoch += 1;
-            bytes = self.record(epoch, record)?;
+            bytes = self.encode_record(epoch, record)?;
             self.rotate(bytes)?;
         } else {
             let name = segment::name(epoch);
             let written = self.disk.write(&name, self.at, &bytes);
-            self.check("write", &name, written)?;
+            self.check_io("write", &name, written)?;
             if !fault_injection::on(Mutant::SkipFsync) {
                 let synced = self.disk.sync(&name);
-                self.check("make durable", &name, synced)?;
+                self.check_io("make durable", &name, synced)?;
             }
             self.at += bytes.len() as u64;
         }
+
         if let Some(active) = self.segments.back_mut() {
             active.last_index = active.last_index.max(last_index);
         }
@@ -330,19 +352,21 @@ impl<D: Disk> Log<D> {
     }
 
     /// Begins a new segment that holds a first record; durable when it returns.
-    fn rotate(&mut self, first: Vec<u8>) -> Result<(), LogError> {
-        let epoch = self.segments.back().map_or(0, |s| s.epoch) + 1;
+    fn rotate(&mut self, first_record: Vec<u8>) -> Result<(), LogError> {
+        let epoch = self.segments.back().map_or(0, |segment| segment.epoch) + 1;
         let head = segment::Head {
             epoch,
             first_seq: self.seq,
             owner: self.options.owner,
         };
         let mut bytes = head.encode().to_vec();
-        bytes.extend(first);
-        let len = self.options.segment.max(4096).max(bytes.len() as u64);
+        bytes.extend(first_record);
+
+        let len = self.options.segment.max(MIN_SEGMENT_LEN).max(bytes.len() as u64);
         let name = segment::name(epoch);
-        let made = self.disk.create(&name, &bytes, len);
-        self.check(MAKE, &name, made)?;
+        let created = self.disk.create(&name, &bytes, len);
+        self.check_io(CREATE_OPERATION, &name, created)?;
+
         self.sealer.renew();
         self.segments.push_back(Segment {
             epoch,
@@ -354,10 +378,12 @@ impl<D: Disk> Log<D> {
     }
 
     /// Converts a disk result. An error other than a full disk breaks the log permanently.
-    fn check<T>(&mut self, what: &'static str, name: &str, answer: io::Result<T>) -> Result<T, LogError> {
-        answer.map_err(|e| match e.kind() {
+    fn check_io<T>(&mut self, what: &'static str, name: &str, result: io::Result<T>) -> Result<T, LogError> {
+        result.map_err(|e| match e.kind() {
             // Safe to retry: creation is atomic, and other writes go to preallocated space.
-            ErrorKind::StorageFull | ErrorKind::QuotaExceeded if what == MAKE => LogError::Full { name: name.into() },
+            ErrorKind::StorageFull | ErrorKind::QuotaExceeded if what == CREATE_OPERATION => {
+                LogError::Full { name: name.into() }
+            }
             _ => {
                 self.broken = true;
                 io_error(what, name)(e)
@@ -366,13 +392,14 @@ impl<D: Disk> Log<D> {
     }
 
     /// Reads a segment's records into `fold`. Returns the number of bytes discarded.
-    fn read_segment(&mut self, epoch: u64, first: bool, last: bool, fold: &mut Fold) -> Result<u64, LogError> {
+    fn read_segment(&mut self, epoch: u64, is_first: bool, is_last: bool, fold: &mut Fold) -> Result<u64, LogError> {
         let name = segment::name(epoch);
         let damaged = |at, why| LogError::Damaged {
             name: name.clone(),
             at,
             why,
         };
+
         let bytes = self.disk.read(&name).map_err(io_error("read", &name))?;
         let head = segment::Head::decode(&bytes).map_err(|e| match e {
             segment::BadHead::Newer(format) => LogError::Newer {
@@ -384,7 +411,7 @@ impl<D: Disk> Log<D> {
         if head.epoch != epoch {
             return Err(damaged(0, "its segment number does not match its file name"));
         }
-        if first {
+        if is_first {
             self.seq = head.first_seq;
             self.options.owner = head.owner;
         } else if head.owner != self.options.owner {
@@ -392,10 +419,11 @@ impl<D: Disk> Log<D> {
         } else if head.first_seq != self.seq {
             return Err(damaged(0, "records before it are missing"));
         }
+
         let mut at = segment::HEAD;
         let mut last_index = 0;
         loop {
-            match segment::find(&bytes, epoch, self.seq, at) {
+            match segment::read_record(&bytes, epoch, self.seq, at) {
                 SegmentEntry::Record(sealed, next) => {
                     let plain = self
                         .sealer
@@ -412,27 +440,35 @@ impl<D: Disk> Log<D> {
                 SegmentEntry::End => break,
             }
         }
-        let used = segment::used(&bytes).max(at);
-        if used > at && !last {
+
+        let used_len = segment::used_len(&bytes).max(at);
+        if used_len > at && !is_last {
             return Err(damaged(at, "a record is torn, but later segments exist"));
         }
-        if used > at {
-            // Zero the body before the header, so that an interrupted cleanup still looks like a torn write.
-            let body = (at + segment::RECORD_HEAD).min(used);
-            for (from, to) in [(body, used), (at, body)] {
-                let done = self.disk.write(&name, from as u64, &vec![0; to - from]);
-                self.check("cut", &name, done)?;
-                let done = self.disk.sync(&name);
-                self.check("make durable", &name, done)?;
-            }
+        if used_len > at {
+            self.erase_torn_record(&name, at, used_len)?;
         }
+
         self.segments.push_back(Segment {
             epoch,
             len: bytes.len() as u64,
             last_index,
         });
         self.at = at as u64;
-        Ok((used - at) as u64)
+        Ok((used_len - at) as u64)
+    }
+
+    /// Zeroes the bytes `start..end` of a segment.
+    fn erase_torn_record(&mut self, name: &str, start: usize, end: usize) -> Result<(), LogError> {
+        // Zero the body before the header, so that an interrupted cleanup still looks like a torn write.
+        let body_start = (start + segment::RECORD_HEAD).min(end);
+        for range in [body_start..end, start..body_start] {
+            let written = self.disk.write(name, range.start as u64, &vec![0; range.len()]);
+            self.check_io("cut", name, written)?;
+            let synced = self.disk.sync(name);
+            self.check_io("make durable", name, synced)?;
+        }
+        Ok(())
     }
 }
 

@@ -1,4 +1,5 @@
-//! A segment: a file of fixed length, zero-filled in advance, with records one behind the other.
+//! The file format of a log segment: a file of fixed length, zero-filled in advance, with consecutive records.
+//! The *epoch* numbers the segments, and the *sequence* numbers the records of the whole log.
 //!
 //! ```text
 //! 0   head of the segment, 64 octets: magic, format, epoch, sequence of its first record, owner's Raft id, crc32c
@@ -8,7 +9,7 @@
 //!     ..  tail mark, 8 octets, then zeros up to the next multiple of 32
 //! ```
 //! All numbers are little-endian. A record is written by one write and made durable before the next is written, so at
-//! most the last one can be torn; whatever else does not check is damage, and said.
+//! most the last one can be torn (partly written). Any other failed check is reported as damage.
 
 pub(super) const FORMAT: u32 = 1;
 pub(super) const HEAD: usize = 64;
@@ -40,6 +41,7 @@ pub(super) fn epoch_of(name: &str) -> Option<u64> {
     u64::from_str_radix(hex, 16).ok()
 }
 
+/// The header at the start of a segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Head {
     pub(super) epoch: u64,
@@ -93,11 +95,12 @@ pub(super) fn aad(epoch: u64, seq: u64) -> [u8; 24] {
     out
 }
 
-/// Returns `None` if the record is too long for the format.
+/// Frames a sealed body as a record. Returns `None` if it is too long for the format.
 pub(super) fn encode(epoch: u64, seq: u64, sealed: &[u8]) -> Option<Vec<u8>> {
     let len = u32::try_from(sealed.len()).ok()?;
     let total = (RECORD_HEAD + sealed.len() + TAIL.len()).next_multiple_of(ALIGN);
     let mut out = Vec::with_capacity(total);
+
     out.extend_from_slice(&RECORD_MAGIC.to_le_bytes());
     out.extend_from_slice(&len.to_le_bytes());
     out.extend_from_slice(&epoch.to_le_bytes());
@@ -105,6 +108,7 @@ pub(super) fn encode(epoch: u64, seq: u64, sealed: &[u8]) -> Option<Vec<u8>> {
     out.extend_from_slice(&crc32c::crc32c(sealed).to_le_bytes());
     let crc = crc32c::crc32c(&out);
     out.extend_from_slice(&crc.to_le_bytes());
+
     out.extend_from_slice(sealed);
     out.extend_from_slice(&TAIL);
     out.resize(total, 0);
@@ -118,16 +122,18 @@ struct RecordHead {
     crc: u32,
 }
 
+/// Parses the record header at `at`. Returns `None` if its magic or checksum is wrong.
 fn record_head(bytes: &[u8], at: usize) -> Option<RecordHead> {
     let head = bytes.get(at..at + RECORD_HEAD)?;
-    let sound = u32_at(head, 0)? == RECORD_MAGIC && u32_at(head, 28)? == crc32c::crc32c(&head[..28]);
+    if u32_at(head, 0)? != RECORD_MAGIC || u32_at(head, 28)? != crc32c::crc32c(&head[..28]) {
+        return None;
+    }
     Some(RecordHead {
         len: usize::try_from(u32_at(head, 4)?).ok()?,
         epoch: u64_at(head, 8)?,
         seq: u64_at(head, 16)?,
         crc: u32_at(head, 24)?,
     })
-    .filter(|_| sound)
 }
 
 /// The content at an offset in a segment.
@@ -145,7 +151,7 @@ fn all_zero(bytes: &[u8]) -> bool {
 }
 
 /// Reads the record `seq` at `at`.
-pub(super) fn find(segment: &[u8], epoch: u64, seq: u64, at: usize) -> SegmentEntry<'_> {
+pub(super) fn read_record(segment: &[u8], epoch: u64, seq: u64, at: usize) -> SegmentEntry<'_> {
     let Some(head_bytes) = segment.get(at..at + RECORD_HEAD) else {
         return SegmentEntry::End;
     };
@@ -153,52 +159,60 @@ pub(super) fn find(segment: &[u8], epoch: u64, seq: u64, at: usize) -> SegmentEn
     if all_zero(head_bytes) && all_zero(rest) {
         return SegmentEntry::End;
     }
-    let end = || match later(segment, epoch, seq, at + ALIGN) {
-        true => SegmentEntry::Damaged("a record is missing, but later ones exist"),
-        false => SegmentEntry::End,
-    };
+
     let Some(head) = record_head(segment, at) else {
         // Real disks write whole sectors and the simulated one stops at a byte. Either way, nothing follows a torn
         // header.
-        return match all_zero(head_bytes) || all_zero(rest) {
-            true => end(),
-            false => SegmentEntry::Damaged("the header of a record does not match its checksum"),
-        };
+        if all_zero(head_bytes) || all_zero(rest) {
+            return classify_torn_record(segment, epoch, seq, at);
+        }
+        return SegmentEntry::Damaged("the header of a record does not match its checksum");
     };
     if head.epoch != epoch || head.seq != seq {
         return SegmentEntry::Damaged("a record is out of order");
     }
-    let stop = head.len + TAIL.len();
-    let (Some(sealed), Some(with_tail)) = (rest.get(..head.len), rest.get(..stop)) else {
+
+    let body_len = head.len + TAIL.len();
+    let (Some(sealed), Some(with_tail)) = (rest.get(..head.len), rest.get(..body_len)) else {
         return SegmentEntry::Damaged("a record is longer than its segment");
     };
     if crc32c::crc32c(sealed) == head.crc {
-        let next = (at + RECORD_HEAD + stop).next_multiple_of(ALIGN);
+        let next = (at + RECORD_HEAD + body_len).next_multiple_of(ALIGN);
         return SegmentEntry::Record(sealed, next);
     }
+
     // A torn write leaves zeros, at its end or in whole sectors. Corruption does not.
     let first_sector = (at + RECORD_HEAD).next_multiple_of(SECTOR);
-    let last_octet = at + RECORD_HEAD + stop;
-    let hole = (first_sector..last_octet)
+    let record_end = at + RECORD_HEAD + body_len;
+    let hole = (first_sector..record_end)
         .step_by(SECTOR)
-        .filter(|s| s + SECTOR <= last_octet)
-        .any(|s| all_zero(&segment[s..s + SECTOR]));
-    match hole || with_tail[head.len..] != TAIL {
-        true => end(),
-        false => SegmentEntry::Damaged("a record does not match its checksum"),
+        .filter(|sector| sector + SECTOR <= record_end)
+        .any(|sector| all_zero(&segment[sector..sector + SECTOR]));
+    if hole || with_tail[head.len..] != TAIL {
+        return classify_torn_record(segment, epoch, seq, at);
+    }
+    SegmentEntry::Damaged("a record does not match its checksum")
+}
+
+/// Treats an incomplete record as the end of the log, unless a later record proves that it was once durable.
+fn classify_torn_record(segment: &[u8], epoch: u64, seq: u64, at: usize) -> SegmentEntry<'_> {
+    if has_later_record(segment, epoch, seq, at + ALIGN) {
+        SegmentEntry::Damaged("a record is missing, but later ones exist")
+    } else {
+        SegmentEntry::End
     }
 }
 
 /// Whether a record numbered `seq` or higher starts at or after `from`.
-fn later(segment: &[u8], epoch: u64, seq: u64, from: usize) -> bool {
+fn has_later_record(segment: &[u8], epoch: u64, seq: u64, from: usize) -> bool {
     (from..segment.len())
         .step_by(ALIGN)
         .filter_map(|at| record_head(segment, at))
-        .any(|h| h.epoch == epoch && h.seq >= seq)
+        .any(|head| head.epoch == epoch && head.seq >= seq)
 }
 
 /// The offset after the last non-zero byte.
-pub(super) fn used(segment: &[u8]) -> usize {
+pub(super) fn used_len(segment: &[u8]) -> usize {
     let mut end = segment.len();
     while end > 0 {
         let start = end.saturating_sub(4096);

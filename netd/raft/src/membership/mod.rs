@@ -1,13 +1,10 @@
-//! Keeps Raft's membership equal to the roles in the log. A new manager joins as a learner, then votes; a demoted one is
-//! removed. The leader derives each step from the current state, so a change of leader loses nothing.
+//! Keeps Raft's membership equal to the roles in the log. A new manager joins as a learner, then votes; a demoted
+//! one is removed. The leader derives each step from the current state, so a change of leader loses nothing.
 
 #[cfg(test)]
 mod tests;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::{collections::BTreeSet, time::Duration};
 
 use cluster::state::{Command, ConfChange, ConfStep};
 use model::{ApiError, Code, Intent, NodeId, intent::Role};
@@ -41,7 +38,7 @@ pub struct Members {
 }
 
 impl Members {
-    /// The next single step towards the roles in the log.
+    /// Returns the next single step towards the roles in the log, or `None` if no step is possible or needed.
     pub fn next_change(&self, view: ManagersView<'_>) -> Option<ConfChange> {
         let ManagersView {
             intent,
@@ -50,31 +47,24 @@ impl Members {
         } = view;
         let Conf { voters, learners, .. } = &status.conf;
         let wanted: BTreeSet<u64> = intent.nodes.values().filter_map(|n| n.raft).collect();
-        let step = |step, id: &u64| {
-            Some(ConfChange {
-                steps: vec![(step, *id)],
-            })
-        };
         if !status.conf.outgoing.is_empty() {
             // A joint configuration is still in effect.
             return None;
         }
-        let gone = |id: &&u64| !wanted.contains(id) && **id != status.id;
-        if let Some(id) = voters.iter().chain(learners).find(gone) {
-            return step(ConfStep::Remove, id);
+
+        let mut members = voters.iter().chain(learners);
+        if let Some(&id) = members.find(|&&id| !wanted.contains(&id) && id != status.id) {
+            return Some(single_step(ConfStep::Remove, id));
         }
+
         // Adding an unreachable learner would achieve nothing.
-        let may_come = |id: &&u64| reached.contains(id) && !self.leaving.contains(id);
-        let new = |id: &&u64| !status.conf.contains(**id) && may_come(id);
-        if let Some(id) = wanted.iter().find(new) {
-            return step(ConfStep::Learner, id);
+        let may_join = |id: u64| wanted.contains(&id) && reached.contains(&id) && !self.leaving.contains(&id);
+        if let Some(&id) = wanted.iter().find(|&&id| !status.conf.contains(id) && may_join(id)) {
+            return Some(single_step(ConfStep::Learner, id));
         }
-        let lag: BTreeMap<u64, u64> = status.members.iter().filter_map(|m| Some((m.id, m.matched?))).collect();
-        let ready = |id: &&u64| {
-            let has = lag.get(id).copied().unwrap_or(0);
-            may_come(id) && wanted.contains(id) && has > 0 && has + MAX_LAG >= status.last_index
-        };
-        step(ConfStep::Voter, learners.iter().find(ready)?)
+
+        let id = learners.iter().find(|&&id| may_join(id) && has_caught_up(status, id))?;
+        Some(single_step(ConfStep::Voter, *id))
     }
 
     /// Starts to demote a manager other than the leader. Returns `None` if the node is no manager.
@@ -94,7 +84,7 @@ impl Members {
         else {
             return Ok(None);
         };
-        if managers(view.intent) == 1 {
+        if count_managers(view.intent) == 1 {
             return Err(ApiError::new(
                 Code::Conflict,
                 format!("{node} ({hostname}) is the last manager: the cluster would end"),
@@ -103,15 +93,17 @@ impl Members {
             .because("quorum")
             .about("node", node));
         }
+
         let demotion = Demotion {
             node,
             hostname,
             raft,
             deadline: now + DEMOTION_TIMEOUT,
         };
-        if !force && let Some(why) = too_few_without(view, raft) {
+        if !force && let Some(why) = explain_quorum_loss(view, raft) {
             return Err(demotion.refusal(&why, FORCE_HINT));
         }
+
         self.leaving.insert(raft);
         Ok(Some(demotion))
     }
@@ -140,17 +132,16 @@ pub enum DemotionStep {
 }
 
 impl Demotion {
+    /// Returns what the leader must do next: remove the manager from Raft, or change its role once it is out.
     pub fn next_step(&self, status: &Status) -> DemotionStep {
-        match status.conf.contains(self.raft) {
-            true => DemotionStep::Change(ConfChange {
-                steps: vec![(ConfStep::Remove, self.raft)],
-            }),
-            false => DemotionStep::Propose(Box::new(Command::SetRole {
-                node: self.node,
-                role: Role::Worker,
-                rpc: None,
-            })),
+        if status.conf.contains(self.raft) {
+            return DemotionStep::Change(single_step(ConfStep::Remove, self.raft));
         }
+        DemotionStep::Propose(Box::new(Command::SetRole {
+            node: self.node,
+            role: Role::Worker,
+            rpc: None,
+        }))
     }
 
     /// Whether to continue, after [`RETRY_PAUSE`], when Raft was busy or the outcome of a change is unknown.
@@ -173,30 +164,53 @@ impl Demotion {
 
 /// Whether the leader must hand over before `node` is demoted. A leader cannot remove itself; its successor does that.
 pub fn must_hand_over(intent: &Intent, leader: NodeId, node: NodeId) -> bool {
-    node == leader && managers(intent) > 1
+    node == leader && count_managers(intent) > 1
 }
 
 /// The best manager to lead next: the responsive voter with the longest log.
 pub fn successor(status: &Status) -> Option<u64> {
-    let able = status.members.iter().filter(|m| m.voter && m.heard);
-    able.max_by_key(|m| m.matched).map(|m| m.id)
+    let candidates = status.members.iter().filter(|member| member.voter && member.heard);
+    candidates.max_by_key(|member| member.matched).map(|member| member.id)
 }
 
-fn managers(intent: &Intent) -> usize {
+fn single_step(step: ConfStep, id: u64) -> ConfChange {
+    ConfChange {
+        steps: vec![(step, id)],
+    }
+}
+
+/// Whether a learner has enough of the log to become a voter.
+fn has_caught_up(status: &Status, id: u64) -> bool {
+    let member = status.members.iter().find(|member| member.id == id);
+    let matched = member.and_then(|member| member.matched).unwrap_or(0);
+    matched > 0 && matched + MAX_LAG >= status.last_index
+}
+
+fn count_managers(intent: &Intent) -> usize {
     intent.nodes.values().filter(|n| n.role == Role::Manager).count()
 }
 
 /// Explains why removing `raft` would lose the quorum, if it would. Uses stream state, because Raft notices a lost
 /// manager only after an election timeout.
-fn too_few_without(view: ManagersView<'_>, raft: u64) -> Option<String> {
+fn explain_quorum_loss(view: ManagersView<'_>, raft: u64) -> Option<String> {
     let ManagersView { status, reached, .. } = view;
-    let left: Vec<u64> = status.conf.voters.iter().copied().filter(|v| *v != raft).collect();
-    let can = left.iter().filter(|v| **v == status.id || reached.contains(v)).count();
-    let quorum = left.len() / 2 + 1;
-    (!left.is_empty() && can < quorum).then(|| {
-        format!(
-            "only {can} of the {} remaining managers can be reached, {quorum} must agree",
-            left.len()
-        )
-    })
+    let remaining: Vec<u64> = status
+        .conf
+        .voters
+        .iter()
+        .copied()
+        .filter(|voter| *voter != raft)
+        .collect();
+    let reachable = remaining
+        .iter()
+        .filter(|voter| **voter == status.id || reached.contains(voter))
+        .count();
+    let quorum = remaining.len() / 2 + 1;
+    if remaining.is_empty() || reachable >= quorum {
+        return None;
+    }
+    Some(format!(
+        "only {reachable} of the {} remaining managers can be reached, {quorum} must agree",
+        remaining.len()
+    ))
 }

@@ -1,12 +1,13 @@
-//! Raft membership changes and member status.
+//! The part of [`RaftNode`] that deals with the other managers: it validates and proposes membership changes,
+//! tracks who is reachable and which snapshots are in flight, and reports the status.
 
 use std::time::Duration;
 
 use cluster::state::{ConfChange, ConfStep, MAX_MANAGERS};
 
 use super::{
-    HEARTBEAT, MemberStatus, Output, RaftNode, RequestError, SNAPSHOT_PATIENCE, SnapshotTransfer, Status,
-    pending_requests::MembershipChange, pending_requests::unanswered,
+    HEARTBEAT, MemberStatus, Output, RaftNode, RequestError, SNAPSHOT_TRANSFER_TIMEOUT, SnapshotTransfer, Status,
+    pending_requests::MembershipChange, pending_requests::to_request_error,
 };
 use crate::{
     log::Disk,
@@ -17,30 +18,31 @@ use crate::{
 pub const MAX_LAG: u64 = 1_000;
 
 impl<D: Disk> RaftNode<D> {
-    pub(super) fn change(&mut self, now: Duration, request: u128, change: &ConfChange, force: bool) {
+    /// Proposes a membership change, or queues the reason for its refusal as the answer to `request`.
+    pub(super) fn propose_change(&mut self, now: Duration, request: u128, change: &ConfChange, force: bool) {
         self.update_leadership(now);
         let answer = match self.check_change(now, change, force) {
             Ok(()) => match self.peer.propose_conf(change) {
                 Ok(index) => {
-                    self.asked.changing = Some(MembershipChange {
+                    self.pending.changing = Some(MembershipChange {
                         request,
                         index,
                         joint: false,
                     });
                     return;
                 }
-                Err(e) => unanswered(e),
+                Err(e) => to_request_error(e),
             },
             Err(e) => e,
         };
-        self.asked.put(Output::Changed {
+        self.pending.push_answer(Output::Changed {
             request,
             answer: Err(answer),
         });
     }
 
+    /// Refuses a change that could leave the cluster without a working quorum. `force` skips the reachability checks.
     fn check_change(&self, now: Duration, change: &ConfChange, force: bool) -> Result<(), RequestError> {
-        let refused = |why: String, hint: &str| Err(RequestError::Members { why, hint: hint.into() });
         if self.is_stalled() {
             return Err(RequestError::DiskFull);
         }
@@ -52,36 +54,14 @@ impl<D: Disk> RaftNode<D> {
         if change.steps.is_empty() {
             return refused("nothing is to change".into(), "netctl node ls");
         }
+
         let old = self.peer.conf();
-        let progress = self.peer.progress();
-        let last = self.peer.status().last_index;
         let mut voters = old.voters.clone();
         for (step, id) in &change.steps {
             match step {
                 ConfStep::Voter if voters.contains(id) => {}
                 ConfStep::Voter => {
-                    let matched = progress.iter().find(|p| p.id == *id).map(|p| p.matched);
-                    match matched {
-                        _ if !old.learners.contains(id) => {
-                            return refused(
-                                format!("manager {id} has no log yet"),
-                                "again in a moment: it must be a learner first",
-                            );
-                        }
-                        _ if !self.is_heard(now, *id) && !force => {
-                            return refused(
-                                format!("manager {id} cannot be reached"),
-                                "again when it is back (netctl cluster members)",
-                            );
-                        }
-                        Some(m) if m + MAX_LAG >= last && m > 0 => {}
-                        _ => {
-                            return refused(
-                                format!("manager {id} has {} of {last} entries", matched.unwrap_or(0)),
-                                "again in a moment (netctl cluster members)",
-                            );
-                        }
-                    }
+                    self.check_promotion(now, *id, force)?;
                     voters.push(*id);
                 }
                 ConfStep::Learner | ConfStep::Remove if *id == self.peer.id() => {
@@ -93,6 +73,7 @@ impl<D: Disk> RaftNode<D> {
                 ConfStep::Learner | ConfStep::Remove => voters.retain(|v| v != id),
             }
         }
+
         if voters.is_empty() {
             return refused("no voter would be left".into(), "netctl node promote NODE");
         }
@@ -102,17 +83,18 @@ impl<D: Disk> RaftNode<D> {
                 "netctl node demote NODE",
             );
         }
-        let left = Conf {
+
+        let remaining = Conf {
             voters,
             ..Conf::default()
         };
-        let can = left.voters.iter().filter(|v| self.is_heard(now, **v)).count();
-        if left != *old && left.voters != old.voters && can < left.quorum() && !force {
+        let reachable = remaining.voters.iter().filter(|v| self.is_heard(now, **v)).count();
+        if remaining != *old && remaining.voters != old.voters && reachable < remaining.quorum() && !force {
             return refused(
                 format!(
-                    "of {} remaining managers {can} can be reached, {} must agree: nothing could be changed any more",
-                    left.voters.len(),
-                    left.quorum()
+                    "of {} remaining managers {reachable} can be reached, {} must agree: nothing could be changed any more",
+                    remaining.voters.len(),
+                    remaining.quorum()
                 ),
                 "start the others first; --force does it all the same, and the cluster waits until they are back",
             );
@@ -120,31 +102,61 @@ impl<D: Disk> RaftNode<D> {
         Ok(())
     }
 
+    /// Checks that `id` is a reachable learner with nearly the whole log.
+    fn check_promotion(&self, now: Duration, id: u64, force: bool) -> Result<(), RequestError> {
+        if !self.peer.conf().learners.contains(&id) {
+            return refused(
+                format!("manager {id} has no log yet"),
+                "again in a moment: it must be a learner first",
+            );
+        }
+        if !self.is_heard(now, id) && !force {
+            return refused(
+                format!("manager {id} cannot be reached"),
+                "again when it is back (netctl cluster members)",
+            );
+        }
+
+        let progress = self.peer.progress();
+        let matched = progress
+            .iter()
+            .find(|member| member.id == id)
+            .map_or(0, |member| member.matched);
+        let last = self.peer.last_index();
+        if matched == 0 || matched + MAX_LAG < last {
+            return refused(
+                format!("manager {id} has {matched} of {last} entries"),
+                "again in a moment (netctl cluster members)",
+            );
+        }
+        Ok(())
+    }
+
     /// Whether a member, or this manager, was heard within the last election timeout.
     pub(super) fn is_heard(&self, now: Duration, id: u64) -> bool {
-        let patience = self.pace.election() + HEARTBEAT;
+        let timeout = self.pace.election_timeout() + HEARTBEAT;
         id == self.peer.id()
             || self
-                .heard
+                .last_heard
                 .get(&id)
-                .is_some_and(|at| now.saturating_sub(*at) <= patience)
+                .is_some_and(|at| now.saturating_sub(*at) <= timeout)
     }
 
     /// Recomputes the tick length after a change of members or round-trip times.
-    pub(super) fn choose_pace(&mut self) {
+    pub(super) fn update_pace(&mut self) {
         let me = self.peer.id();
         let conf = self.peer.conf();
         let others: Vec<u64> = conf.voters.iter().copied().filter(|id| *id != me).collect();
-        self.heard.retain(|id, _| conf.contains(*id));
-        self.sending.retain(|id, _| conf.contains(*id));
+        self.last_heard.retain(|id, _| conf.contains(*id));
+        self.snapshot_transfers.retain(|id, _| conf.contains(*id));
         self.pace.retain(|id| conf.contains(id));
-        self.pace.choose(&others, conf.quorum());
+        self.pace.update_tick(&others, conf.quorum());
     }
 
-    pub(super) fn measured(&mut self, id: u64, took: Duration) {
+    pub(super) fn record_round_trip(&mut self, id: u64, took: Duration) {
         if id != self.peer.id() && self.peer.conf().contains(id) {
-            self.pace.measured(id, took);
-            self.choose_pace();
+            self.pace.record_round_trip(id, took);
+            self.update_pace();
         }
     }
 
@@ -152,26 +164,29 @@ impl<D: Disk> RaftNode<D> {
         if self.is_stalled() {
             // Keep the report until the disk has room. It is not repeated, and Raft sends that member nothing without
             // it.
-            if let Some(s) = self.sending.get_mut(&id) {
-                s.told = Some(arrived);
+            if let Some(transfer) = self.snapshot_transfers.get_mut(&id) {
+                transfer.deferred_result = Some(arrived);
             }
             return Ok(());
         }
-        self.sending.remove(&id);
+        self.snapshot_transfers.remove(&id);
         self.peer.snapshot_sent(id, arrived)
     }
 
     /// Delivers snapshot reports deferred by a full disk. Treats overdue transfers as failed, or Raft would never send
     /// to that member again.
     pub(super) fn settle_snapshots(&mut self, now: Duration) -> Result<(), RaftError> {
-        let fate = |s: &SnapshotTransfer| {
-            let late = now.saturating_sub(s.since) >= SNAPSHOT_PATIENCE;
-            s.told.or(late.then_some(false))
+        let outcome = |transfer: &SnapshotTransfer| {
+            let overdue = now.saturating_sub(transfer.since) >= SNAPSHOT_TRANSFER_TIMEOUT;
+            match transfer.deferred_result {
+                None if overdue => Some(false),
+                reported => reported,
+            }
         };
         let settled: Vec<(u64, bool)> = self
-            .sending
+            .snapshot_transfers
             .iter()
-            .filter_map(|(id, s)| Some((*id, fate(s)?)))
+            .filter_map(|(id, transfer)| Some((*id, outcome(transfer)?)))
             .collect();
         for (id, arrived) in settled {
             self.snapshot_sent(id, arrived)?;
@@ -179,8 +194,9 @@ impl<D: Disk> RaftNode<D> {
         Ok(())
     }
 
+    /// Reports this manager's view of Raft and of the other members.
     pub fn status(&self, now: Duration) -> Status {
-        let s = self.peer.status();
+        let status = self.peer.status();
         let conf = self.peer.conf().clone();
         let mut ids: Vec<u64> = conf
             .voters
@@ -192,33 +208,39 @@ impl<D: Disk> RaftNode<D> {
         ids.sort_unstable();
         ids.dedup();
         ids.retain(|id| *id != self.peer.id());
+
         let progress = self.peer.progress();
         let members = ids
             .into_iter()
             .map(|id| {
-                let p = progress.iter().find(|p| p.id == id);
+                let progress = progress.iter().find(|progress| progress.id == id);
                 MemberStatus {
                     id,
                     voter: conf.voters.contains(&id),
                     heard: self.is_heard(now, id),
                     round_trip: self.pace.median(id),
-                    matched: p.map(|p| p.matched),
-                    snapshot: p.is_some_and(|p| p.snapshot),
+                    matched: progress.map(|progress| progress.matched),
+                    snapshot: progress.is_some_and(|progress| progress.snapshot),
                 }
             })
             .collect();
+
         Status {
             id: self.peer.id(),
-            term: s.term,
-            leader: s.leader,
-            leads: s.leads,
-            last_index: s.last_index,
-            commit: s.commit,
-            applied: s.applied,
+            term: status.term,
+            leader: status.leader,
+            leads: status.leads,
+            last_index: status.last_index,
+            commit: status.commit,
+            applied: status.applied,
             conf,
             members,
-            disk_full: self.is_stalled() || self.no_room.is_some(),
+            disk_full: self.is_stalled() || self.retry_snapshot_at.is_some(),
             tick_ms: u64::try_from(self.pace.tick().as_millis()).unwrap_or(u64::MAX),
         }
     }
+}
+
+fn refused(why: String, hint: &str) -> Result<(), RequestError> {
+    Err(RequestError::Members { why, hint: hint.into() })
 }

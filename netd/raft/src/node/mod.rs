@@ -7,7 +7,7 @@
 //! The same inputs and disk give the same outputs. netd and the simulator drive this same code.
 //!
 //! ```text
-//! handle(Propose) -> Raft -> work: write + fsync -> Send(Append) .. handle(Message) -> committed -> apply -> Answer
+//! handle(Propose) -> process_ready: Send(Append), write + fsync .. handle(Message) -> committed -> apply -> Answer
 //! ```
 
 mod members;
@@ -38,14 +38,14 @@ use crate::{
 pub use members::MAX_LAG;
 use pace::Pace;
 pub use pace::{ELECTION_TICKS, HEARTBEAT, MAX_TICK, MIN_TICK};
-use pending_requests::PendingRequests;
+use pending_requests::{LogClock, PendingRequests};
 pub use salvage::salvage;
 pub use types::{Input, Limits, MemberStatus, Options, Output, RaftNodeError, RequestError, Status};
 
 /// Timeout of a snapshot transfer whose result is never reported.
-const SNAPSHOT_PATIENCE: Duration = Duration::from_secs(120);
+const SNAPSHOT_TRANSFER_TIMEOUT: Duration = Duration::from_secs(120);
 /// Retry delay for a snapshot after a full disk.
-const SNAPSHOT_AGAIN: Duration = Duration::from_secs(10);
+const SNAPSHOT_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// One manager's log, Raft peer and state machine.
 pub struct RaftNode<D> {
@@ -55,23 +55,23 @@ pub struct RaftNode<D> {
     state: Arc<RwLock<State>>,
     limits: Limits,
     pace: Pace,
-    asked: PendingRequests,
+    pending: PendingRequests,
     next_tick: Duration,
-    next_beat: Duration,
-    /// A log time, and the local time that corresponds to it.
-    anchor: (u64, Duration),
+    next_heartbeat: Duration,
+    /// The clock that stamps proposals.
+    clock: LogClock,
     /// The term in which this node led at the last check.
-    led: Option<u64>,
+    leading_term: Option<u64>,
     /// When another manager was last heard.
-    heard: BTreeMap<u64, Duration>,
+    last_heard: BTreeMap<u64, Duration>,
     /// Snapshots under way.
-    sending: BTreeMap<u64, SnapshotTransfer>,
-    entries_since: u64,
-    octets_since: usize,
+    snapshot_transfers: BTreeMap<u64, SnapshotTransfer>,
+    entries_since_snapshot: u64,
+    bytes_since_snapshot: usize,
     /// A write blocked by a full disk.
     stalled: Option<Ready>,
     /// When to retry a snapshot that failed on a full disk.
-    no_room: Option<Duration>,
+    retry_snapshot_at: Option<Duration>,
     failed: bool,
     /// For a planted fault: the state before the last command.
     #[cfg(feature = "mutants")]
@@ -82,7 +82,7 @@ pub struct RaftNode<D> {
 struct SnapshotTransfer {
     since: Duration,
     /// Whether it arrived, if that was reported during a stall.
-    told: Option<bool>,
+    deferred_result: Option<bool>,
 }
 
 /// The result of `RaftNode::open`.
@@ -102,7 +102,7 @@ impl<D: Disk> RaftNode<D> {
         seed: [u8; 32],
         options: Options,
     ) -> Result<RaftNode<D>, RaftNodeError> {
-        RaftNode::begin(now, disk, key, seed, options, FOUNDER)
+        RaftNode::create_empty(now, disk, key, seed, options, FOUNDER)
     }
 
     /// Creates an empty log under an assigned Raft id. The leader then adds it as a learner and fills it. Never use one
@@ -118,10 +118,10 @@ impl<D: Disk> RaftNode<D> {
         if id == FOUNDER {
             return Err(RaftError::BadStart("the founder of a cluster cannot join it".into()).into());
         }
-        RaftNode::begin(now, disk, key, seed, options, id)
+        RaftNode::create_empty(now, disk, key, seed, options, id)
     }
 
-    fn begin(
+    fn create_empty(
         now: Duration,
         disk: D,
         key: &[u8; 32],
@@ -130,11 +130,11 @@ impl<D: Disk> RaftNode<D> {
         id: u64,
     ) -> Result<RaftNode<D>, RaftNodeError> {
         let conf = Conf::single(FOUNDER);
-        let owned = log::Options {
+        let log_options = log::Options {
             owner: id,
             ..options.log
         };
-        let log = Log::create(disk, key, seed, owned, &conf)?;
+        let log = Log::create(disk, key, seed, log_options, &conf)?;
         let start = Start {
             conf,
             ..Start::default()
@@ -154,7 +154,7 @@ impl<D: Disk> RaftNode<D> {
         state: &State,
     ) -> Result<RaftNode<D>, RaftNodeError> {
         let conf = Conf::single(id);
-        let owned = log::Options {
+        let log_options = log::Options {
             owner: id,
             ..options.log
         };
@@ -169,7 +169,8 @@ impl<D: Disk> RaftNode<D> {
             vote: 0,
             commit: snapshot.index,
         };
-        let mut log = Log::create(disk, key, seed, owned, &conf)?;
+
+        let mut log = Log::create(disk, key, seed, log_options, &conf)?;
         log.install(&snapshot, Some(hard))?;
         let start = Start {
             hard,
@@ -189,18 +190,19 @@ impl<D: Disk> RaftNode<D> {
         seed: [u8; 32],
         options: Options,
     ) -> Result<Option<Opened<D>>, RaftNodeError> {
-        let Some((log, found)) = Log::open(disk, key, seed, options.log)? else {
+        let Some((log, recovered)) = Log::open(disk, key, seed, options.log)? else {
             return Ok(None);
         };
+
         // Logs of netd 0.1 record no owner, and have one voter.
-        let id = match found.owner {
-            0 => found.start.conf.voters.first().copied().unwrap_or(0),
+        let id = match recovered.owner {
+            0 => recovered.start.conf.voters.first().copied().unwrap_or(0),
             id => id,
         };
-        let manager = RaftNode::start(now, log, found.start, seed, options.limits, id)?;
+        let manager = RaftNode::start(now, log, recovered.start, seed, options.limits, id)?;
         Ok(Some(Opened {
             manager,
-            cut: found.cut,
+            cut: recovered.cut,
         }))
     }
 
@@ -213,16 +215,16 @@ impl<D: Disk> RaftNode<D> {
         id: u64,
     ) -> Result<RaftNode<D>, RaftNodeError> {
         let state = match &start.snapshot {
-            Some(s) => State::decode(&s.data)?,
+            Some(snapshot) => State::decode(&snapshot.data)?,
             None => State::default(),
         };
-        let [a, b, c, d, e, f, g, h, ..] = seed;
         let options = peer::Options {
             id,
             election_ticks: ELECTION_TICKS,
             heartbeat_ticks: 1,
-            seed: u64::from_le_bytes([a, b, c, d, e, f, g, h]),
+            seed: u64::from_le_bytes(std::array::from_fn(|i| seed[i])),
         };
+
         let alone = start.conf.voters == [id] && start.conf.outgoing.is_empty();
         let mut pace = Pace::new(!options.seed);
         let mut manager = RaftNode {
@@ -230,22 +232,23 @@ impl<D: Disk> RaftNode<D> {
             log,
             state: Arc::new(RwLock::new(state)),
             limits,
-            asked: PendingRequests::default(),
-            next_tick: now + pace.draw(),
-            next_beat: now + HEARTBEAT,
+            pending: PendingRequests::default(),
+            next_tick: now + pace.jittered_tick(),
+            next_heartbeat: now + HEARTBEAT,
             pace,
-            anchor: (0, now),
-            led: None,
-            heard: BTreeMap::new(),
-            sending: BTreeMap::new(),
-            entries_since: 0,
-            octets_since: 0,
+            clock: LogClock::starting_at(0, now),
+            leading_term: None,
+            last_heard: BTreeMap::new(),
+            snapshot_transfers: BTreeMap::new(),
+            entries_since_snapshot: 0,
+            bytes_since_snapshot: 0,
             stalled: None,
-            no_room: None,
+            retry_snapshot_at: None,
             failed: false,
             #[cfg(feature = "mutants")]
             before: State::default(),
         };
+
         if alone {
             // Nobody else could be elected: no need to wait for a timeout.
             manager.peer.campaign()?;
@@ -260,9 +263,10 @@ impl<D: Disk> RaftNode<D> {
 
     /// When [`Input::Tick`] is due.
     pub fn next(&self) -> Duration {
-        match self.peer.is_leader() && !self.leads_alone() {
-            true => self.next_tick.min(self.next_beat),
-            false => self.next_tick,
+        if self.peer.is_leader() && !self.leads_alone() {
+            self.next_tick.min(self.next_heartbeat)
+        } else {
+            self.next_tick
         }
     }
 
@@ -271,6 +275,7 @@ impl<D: Disk> RaftNode<D> {
         Arc::clone(&self.state)
     }
 
+    /// Locks the replicated state for reading.
     pub fn read(&self) -> RwLockReadGuard<'_, State> {
         self.state.read().ignore_poison()
     }
@@ -293,30 +298,31 @@ impl<D: Disk> RaftNode<D> {
     pub fn handle(&mut self, now: Duration, input: Input) -> Result<(), RaftError> {
         match input {
             Input::Tick => self.tick(now),
-            Input::Message { from, message } => self.message(now, from, &message),
+            Input::Message { from, message } => self.handle_message(now, from, &message),
             Input::Propose { request, command } => {
                 self.propose(now, request, *command);
                 Ok(())
             }
             Input::Read { id } => {
-                self.read_later(id);
+                self.queue_read(id);
                 Ok(())
             }
             Input::Change { request, change, force } => {
-                self.change(now, request, &change, force);
+                self.propose_change(now, request, &change, force);
                 Ok(())
             }
-            Input::Transfer { to } => match self.is_stalled() || !self.peer.conf().voters.contains(&to) {
-                true => Ok(()),
-                false => self.peer.transfer(to).or(Ok(())),
-            },
-            Input::Unreachable { id } => match self.is_stalled() {
-                true => Ok(()),
-                false => self.peer.unreachable(id),
-            },
+            Input::Transfer { to } => {
+                if !self.is_stalled() && self.peer.conf().voters.contains(&to) {
+                    // A transfer has no answer. The caller watches the status for its result.
+                    let _ = self.peer.transfer(to);
+                }
+                Ok(())
+            }
+            Input::Unreachable { .. } if self.is_stalled() => Ok(()),
+            Input::Unreachable { id } => self.peer.unreachable(id),
             Input::SnapshotSent { id, arrived } => self.snapshot_sent(id, arrived),
             Input::RoundTrip { id, took } => {
-                self.measured(id, took);
+                self.record_round_trip(id, took);
                 Ok(())
             }
         }
@@ -334,27 +340,30 @@ impl<D: Disk> RaftNode<D> {
         alone && self.peer.is_leader()
     }
 
+    /// Advances Raft's clock if a tick is due. Between ticks, sends the leader's heartbeats.
     fn tick(&mut self, now: Duration) -> Result<(), RaftError> {
         let due = now >= self.next_tick;
         if due {
             // Do not catch up on ticks lost to a slow disk: they would look like a silent leader.
-            let tick = if self.leads_alone() { MAX_TICK } else { self.pace.draw() };
+            let tick = if self.leads_alone() {
+                MAX_TICK
+            } else {
+                self.pace.jittered_tick()
+            };
             self.next_tick = now + tick;
-        } else if now < self.next_beat {
+        } else if now < self.next_heartbeat {
             return Ok(());
         }
-        self.next_beat = now + HEARTBEAT;
+        self.next_heartbeat = now + HEARTBEAT;
         if self.is_stalled() {
             return Ok(());
         }
+
         self.settle_snapshots(now)?;
-        match due {
-            true => self.peer.tick(),
-            false => self.peer.ping(),
-        }
+        if due { self.peer.tick() } else { self.peer.ping() }
     }
 
-    fn message(&mut self, now: Duration, from: u64, message: &peer::Message) -> Result<(), RaftError> {
+    fn handle_message(&mut self, now: Duration, from: u64, message: &peer::Message) -> Result<(), RaftError> {
         let refused = |why| Err(RaftError::BadMessage { from, why });
         if message.from != from {
             return refused("it names another manager as its sender");
@@ -366,9 +375,10 @@ impl<D: Disk> RaftNode<D> {
             // Drop the message: nothing can be written, so nothing may be promised.
             return Ok(());
         }
+
         self.peer.handle(message)?;
         if self.peer.conf().contains(from) {
-            self.heard.insert(from, now);
+            self.last_heard.insert(from, now);
         }
         Ok(())
     }

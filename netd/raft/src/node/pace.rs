@@ -1,4 +1,5 @@
-//! Adapts Raft's tick length to the round-trip times between managers.
+//! Adapts Raft's tick length to the round-trip times between managers, so that a cluster on a LAN replaces a dead
+//! leader quickly, and one that spans regions can still finish an election.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -14,7 +15,7 @@ pub const ELECTION_TICKS: usize = 6;
 pub const MIN_TICK: Duration = Duration::from_millis(50);
 /// Elections can fail between managers whose round trip exceeds this.
 pub const MAX_TICK: Duration = Duration::from_millis(500);
-/// Independent of the leader's tick, because a nearby follower may tick faster.
+/// The interval of heartbeats. It is independent of the leader's tick, because a nearby follower may tick faster.
 pub const HEARTBEAT: Duration = MIN_TICK;
 /// Round trips remembered per manager.
 const SAMPLES: usize = 9;
@@ -46,19 +47,19 @@ impl Pace {
 
     /// The time until the next tick, with jitter of up to an eighth. Without it, managers started together would
     /// campaign simultaneously six times as often.
-    pub(super) fn draw(&mut self) -> Duration {
+    pub(super) fn jittered_tick(&mut self) -> Duration {
         let eighth = self.tick / 8;
-        let more = self.jitter.random_range(0..=eighth.as_micros() * 2);
-        self.tick - eighth + Duration::from_micros(u64::try_from(more).unwrap_or(0))
+        let jitter_micros = self.jitter.random_range(0..=eighth.as_micros() * 2);
+        self.tick - eighth + Duration::from_micros(u64::try_from(jitter_micros).unwrap_or(0))
     }
 
     /// Shortest time without a leader before an election.
-    pub(super) fn election(&self) -> Duration {
+    pub(super) fn election_timeout(&self) -> Duration {
         self.tick
             .saturating_mul(u32::try_from(ELECTION_TICKS).unwrap_or(u32::MAX))
     }
 
-    pub(super) fn measured(&mut self, id: u64, took: Duration) {
+    pub(super) fn record_round_trip(&mut self, id: u64, took: Duration) {
         let samples = self.samples.entry(id).or_default();
         samples.push_back(took);
         if samples.len() > SAMPLES {
@@ -66,30 +67,36 @@ impl Pace {
         }
     }
 
+    /// Returns the median of the recent round trips to a manager, or `None` if none was measured.
     pub(super) fn median(&self, id: u64) -> Option<Duration> {
-        let mut all: Vec<Duration> = self.samples.get(&id)?.iter().copied().collect();
-        all.sort_unstable();
-        all.get(all.len() / 2).copied()
+        let mut sorted: Vec<Duration> = self.samples.get(&id)?.iter().copied().collect();
+        sorted.sort_unstable();
+        sorted.get(sorted.len() / 2).copied()
     }
 
-    /// Forgets all but these.
+    /// Forgets the samples of the managers whose Raft id `keep` rejects.
     pub(super) fn retain(&mut self, keep: impl Fn(u64) -> bool) {
         self.samples.retain(|id, _| keep(*id));
     }
 
     /// Recomputes the tick. `others` excludes this manager; `quorum` includes it.
-    pub(super) fn choose(&mut self, others: &[u64], quorum: usize) {
+    pub(super) fn update_tick(&mut self, others: &[u64], quorum: usize) {
         // An unmeasured voter counts as near: it may be dead, and must not slow the others.
-        let mut trips: Vec<Duration> = others
+        let mut round_trips: Vec<Duration> = others
             .iter()
             .map(|id| self.median(*id).unwrap_or(Duration::ZERO))
             .collect();
-        trips.sort_unstable();
-        let farthest = quorum.checked_sub(2).and_then(|i| trips.get(i));
+        round_trips.sort_unstable();
+
+        // This manager is part of the quorum, so it needs the nearest `quorum - 1` others.
+        let farthest = quorum.checked_sub(2).and_then(|i| round_trips.get(i));
+
         let ms = farthest.map_or(0, |t| t.as_millis().div_ceil(STEP_MS) * STEP_MS);
         let wanted = Duration::from_millis(u64::try_from(ms).unwrap_or(u64::MAX)).clamp(MIN_TICK, MAX_TICK);
-        // Ignore a small decrease, since the next samples may be longer again.
-        if wanted > self.tick || wanted.saturating_mul(5) < self.tick.saturating_mul(4) || wanted == MIN_TICK {
+
+        // Ignore a decrease of up to 20 %, since the next samples may be longer again.
+        let much_shorter = wanted.saturating_mul(5) < self.tick.saturating_mul(4);
+        if wanted > self.tick || much_shorter || wanted == MIN_TICK {
             self.tick = wanted;
         }
     }

@@ -1,4 +1,8 @@
 //! Proposals, reads and membership changes that await their answers.
+//!
+//! A proposal is answered when its entry is applied. Linearizable reads are batched into *rounds*: for each round
+//! Raft confirms with a majority that this node still leads, and returns the index that must be applied before the
+//! reads are answered. A loss of leadership fails everything that is pending.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -23,6 +27,24 @@ const MAX_READS: usize = 16_384;
 /// Maximum read-index rounds in flight. Later reads share the next round.
 const MAX_ROUNDS: usize = 4;
 
+/// Maps local time to *log time*, the timestamp of commands. Log time advances only while there is a leader.
+pub(super) struct LogClock {
+    start_ms: u64,
+    /// The local time at which the log time was `start_ms`.
+    started: Duration,
+}
+
+impl LogClock {
+    pub(super) fn starting_at(start_ms: u64, now: Duration) -> LogClock {
+        LogClock { start_ms, started: now }
+    }
+
+    fn time_ms(&self, now: Duration) -> u64 {
+        let elapsed = now.saturating_sub(self.started).as_millis();
+        self.start_ms.saturating_add(u64::try_from(elapsed).unwrap_or(u64::MAX))
+    }
+}
+
 /// A change of the members that is under way.
 #[derive(Debug)]
 pub(super) struct MembershipChange {
@@ -43,7 +65,7 @@ pub(super) struct PendingRequests {
     /// Rounds under way: the first has the number `first_round`.
     rounds: VecDeque<Vec<u64>>,
     first_round: u64,
-    /// Reads whose index is known.
+    /// Reads that wait for their index to be applied, as `(read index, read id)`.
     confirmed: Vec<(u64, u64)>,
     /// Answers that wait to be handed out.
     answers: Vec<Output>,
@@ -58,7 +80,7 @@ impl PendingRequests {
         std::mem::take(&mut self.answers)
     }
 
-    pub(super) fn put(&mut self, answer: Output) {
+    pub(super) fn push_answer(&mut self, answer: Output) {
         self.answers.push(answer);
     }
 
@@ -67,20 +89,25 @@ impl PendingRequests {
     }
 
     /// Answers the local proposers of an applied request.
-    pub(super) fn applied(&mut self, request: u128, outcome: &RequestOutcome) {
+    pub(super) fn answer_applied(&mut self, request: u128, outcome: &RequestOutcome) {
         for _ in 0..self.proposals.remove(&request).unwrap_or(0) {
             self.answer(request, Ok(outcome.clone()));
         }
     }
 
     /// Records the result of a membership entry.
-    pub(super) fn members(&mut self, index: u64, result: &Result<Conf, RaftError>) {
-        let Some(c) = self.changing.as_mut().filter(|c| c.index == index || c.joint) else {
+    pub(super) fn record_conf_result(&mut self, index: u64, result: &Result<Conf, RaftError>) {
+        let Some(change) = self
+            .changing
+            .as_mut()
+            .filter(|change| change.index == index || change.joint)
+        else {
             return;
         };
+
         let answer = match result {
             Ok(conf) if !conf.outgoing.is_empty() => {
-                c.joint = true;
+                change.joint = true;
                 return;
             }
             Ok(conf) => Ok(conf.clone()),
@@ -89,16 +116,18 @@ impl PendingRequests {
                 hint: "netctl cluster members".into(),
             }),
         };
-        let request = c.request;
+
+        let request = change.request;
         self.changing = None;
         self.answers.push(Output::Changed { request, answer });
     }
 
     /// Records the read index of a round.
-    pub(super) fn confirmed(&mut self, index: u64, round: &[u8]) {
+    pub(super) fn confirm_round(&mut self, index: u64, round: &[u8]) {
         let Ok(round) = round.try_into().map(u64::from_le_bytes) else {
             return;
         };
+
         // A later round also confirms all earlier ones.
         while !self.rounds.is_empty() && self.first_round <= round {
             self.first_round += 1;
@@ -109,7 +138,7 @@ impl PendingRequests {
     }
 
     /// Answers the reads whose index is applied.
-    pub(super) fn reached(&mut self, applied: u64) {
+    pub(super) fn answer_reads_up_to(&mut self, applied: u64) {
         let answers = &mut self.answers;
         self.confirmed.retain(|(index, id)| {
             let reached = *index <= applied;
@@ -124,23 +153,25 @@ impl PendingRequests {
     }
 
     /// Fails all pending requests after leadership or term changed. Their outcome is unknown.
-    pub(super) fn deposed(&mut self, leader: Option<u64>) {
-        for (request, askers) in std::mem::take(&mut self.proposals) {
-            for _ in 0..askers {
+    pub(super) fn fail_all(&mut self, leader: Option<u64>) {
+        for (request, callers) in std::mem::take(&mut self.proposals) {
+            for _ in 0..callers {
                 self.answer(request, Err(RequestError::Unknown { leader }));
             }
         }
-        if let Some(c) = self.changing.take() {
+
+        if let Some(change) = self.changing.take() {
             self.answers.push(Output::Changed {
-                request: c.request,
+                request: change.request,
                 answer: Err(RequestError::Unknown { leader }),
             });
         }
-        let asked = std::mem::take(&mut self.reads);
+
+        let queued = std::mem::take(&mut self.reads);
         let under_way = std::mem::take(&mut self.rounds);
         let confirmed = std::mem::take(&mut self.confirmed).into_iter().map(|(_, id)| id);
         self.first_round += under_way.len() as u64;
-        for id in asked
+        for id in queued
             .into_iter()
             .chain(under_way.into_iter().flatten())
             .chain(confirmed)
@@ -157,112 +188,111 @@ impl PendingRequests {
 impl<D: Disk> RaftNode<D> {
     /// How many proposals and reads wait.
     pub fn waiting(&self) -> (usize, usize) {
-        (self.asked.proposals.len(), self.asked.waiting_reads())
-    }
-
-    /// The state's log time plus the time elapsed since. It advances only while there is a leader.
-    fn log_time(&self, now: Duration) -> u64 {
-        let elapsed = now.saturating_sub(self.anchor.1).as_millis();
-        self.anchor.0.saturating_add(u64::try_from(elapsed).unwrap_or(u64::MAX))
+        (self.pending.proposals.len(), self.pending.waiting_reads())
     }
 
     /// Advances the log clock to the state's time, if that is later.
-    pub(super) fn anchor(&mut self, now: Duration) {
+    pub(super) fn advance_clock(&mut self, now: Duration) {
         let state_time = self.read().now_ms();
-        if state_time > self.log_time(now) {
-            self.anchor = (state_time, now);
+        if state_time > self.clock.time_ms(now) {
+            self.clock = LogClock::starting_at(state_time, now);
         }
     }
 
     /// Resumes log time from where the previous leader stopped.
-    pub(super) fn reset_anchor(&mut self, now: Duration) {
+    pub(super) fn reset_clock(&mut self, now: Duration) {
         let state_time = if fault_injection::on(Mutant::TimeGoesBack) {
             0
         } else {
             self.read().now_ms()
         };
-        self.anchor = (state_time, now);
+        self.clock = LogClock::starting_at(state_time, now);
     }
 
+    /// Appends a command to the log. A repeated `request` shares the entry and the answer of the first.
     pub(super) fn propose(&mut self, now: Duration, request: u128, command: Command) {
         if self.is_stalled() {
-            return self.asked.answer(request, Err(RequestError::DiskFull));
+            return self.pending.answer(request, Err(RequestError::DiskFull));
         }
-        if let Some(askers) = self.asked.proposals.get_mut(&request) {
+        if let Some(callers) = self.pending.proposals.get_mut(&request) {
             // Its entry is in the log already.
-            *askers = askers.saturating_add(1);
+            *callers = callers.saturating_add(1);
             return;
         }
-        if self.asked.proposals.len() >= MAX_PROPOSALS {
-            return self.asked.answer(request, Err(RequestError::Overloaded));
+        if self.pending.proposals.len() >= MAX_PROPOSALS {
+            return self.pending.answer(request, Err(RequestError::Overloaded));
         }
+
         // Fail requests from an earlier term before adding a new one.
         self.update_leadership(now);
         let envelope = Envelope {
             request,
-            time_ms: self.log_time(now),
+            time_ms: self.clock.time_ms(now),
             command,
         };
         let proposed = envelope
             .encode()
             .map_err(RequestError::from)
-            .and_then(|bytes| self.peer.propose(bytes).map_err(unanswered));
+            .and_then(|bytes| self.peer.propose(bytes).map_err(to_request_error));
         match proposed {
-            Ok(()) => drop(self.asked.proposals.insert(request, 1)),
-            Err(e) => self.asked.answer(request, Err(e)),
+            Ok(()) => drop(self.pending.proposals.insert(request, 1)),
+            Err(e) => self.pending.answer(request, Err(e)),
         }
     }
 
-    pub(super) fn read_later(&mut self, id: u64) {
+    /// Queues a read for the next round, or refuses it at once.
+    pub(super) fn queue_read(&mut self, id: u64) {
         let why = if self.is_stalled() {
             RequestError::DiskFull
         } else if !self.peer.is_leader() {
             RequestError::NotLeader {
                 leader: self.peer.leader(),
             }
-        } else if self.asked.waiting_reads() >= MAX_READS {
+        } else if self.pending.waiting_reads() >= MAX_READS {
             RequestError::Overloaded
         } else if fault_injection::on(Mutant::StaleRead) {
-            return self.asked.confirmed.push((0, id));
+            return self.pending.confirmed.push((0, id));
         } else {
-            return self.asked.reads.push(id);
+            return self.pending.reads.push(id);
         };
-        self.asked.answers.push(Output::Read { id, answer: Err(why) });
+        self.pending.answers.push(Output::Read { id, answer: Err(why) });
     }
 
     /// Starts a read-index round for the waiting reads, once this leader has committed in its term (Ongaro, Raft
     /// thesis, 6.4). Returns whether it started one.
     pub(super) fn begin_round(&mut self) -> Result<bool, RaftError> {
-        if self.asked.reads.is_empty() || self.asked.rounds.len() >= MAX_ROUNDS || !self.peer.is_settled() {
+        if self.pending.reads.is_empty() || self.pending.rounds.len() >= MAX_ROUNDS || !self.peer.is_settled() {
             return Ok(false);
         }
-        let round = self.asked.first_round + self.asked.rounds.len() as u64;
+
+        let round = self.pending.first_round + self.pending.rounds.len() as u64;
         self.peer.read(round.to_le_bytes().to_vec())?;
-        let reads = std::mem::take(&mut self.asked.reads);
-        self.asked.rounds.push_back(reads);
+        let reads = std::mem::take(&mut self.pending.reads);
+        self.pending.rounds.push_back(reads);
         Ok(true)
     }
 
     /// Notes whether this manager leads, and in which term.
     pub(super) fn update_leadership(&mut self, now: Duration) {
-        let leads = self.peer.is_leader().then(|| self.peer.term());
-        if leads == self.led {
+        let leading_term = self.peer.is_leader().then(|| self.peer.term());
+        if leading_term == self.leading_term {
             return;
         }
+
         let leader = self.peer.leader();
-        if self.led.is_some() {
-            self.asked.deposed(leader);
+        if self.leading_term.is_some() {
+            self.pending.fail_all(leader);
         }
-        self.led = leads;
-        self.sending.clear();
-        if leads.is_some() {
-            self.reset_anchor(now);
-            self.next_beat = now;
+        self.leading_term = leading_term;
+        self.snapshot_transfers.clear();
+        if leading_term.is_some() {
+            self.reset_clock(now);
+            self.next_heartbeat = now;
         }
     }
 }
 
-pub(super) fn unanswered(e: RaftError) -> RequestError {
+pub(super) fn to_request_error(e: RaftError) -> RequestError {
     match e {
         RaftError::NotLeader { leader } => RequestError::NotLeader { leader },
         RaftError::Overloaded => RequestError::Overloaded,

@@ -1,4 +1,7 @@
-//! Processes Raft's `Ready`: writes, sends and applies, in that order.
+//! The part of [`RaftNode`] that carries out the work that Raft hands over in a [`Ready`].
+//!
+//! For each `Ready`, it sends the messages that may precede the write, writes the log, sends the remaining messages,
+//! and applies the committed entries. Afterwards it takes a snapshot if one is due, and hands out the answers.
 
 use std::{sync::Arc, time::Duration};
 
@@ -8,7 +11,7 @@ use cluster::{
 };
 use netd_util::IgnorePoison;
 
-use super::{Output, RaftNode, RaftNodeError, SNAPSHOT_AGAIN, SnapshotTransfer};
+use super::{Output, RaftNode, RaftNodeError, SNAPSHOT_RETRY_DELAY, SnapshotTransfer};
 use crate::{
     log::{Disk, LogError},
     peer::{Entry, EntryBody, Message, MessageKind, RaftError, Ready, Snapshot},
@@ -16,6 +19,8 @@ use crate::{
 
 /// Maximum bytes of entries merged into one message.
 const MAX_MERGED: usize = 1 << 20;
+/// Estimated bytes of an entry besides its command.
+const ENTRY_OVERHEAD: usize = 32;
 
 impl<D: Disk> RaftNode<D> {
     /// Processes all inputs so far and emits the outputs. After an error the disk's content is unknown and the process
@@ -24,9 +29,9 @@ impl<D: Disk> RaftNode<D> {
         if self.failed {
             return Err(RaftNodeError::Failed);
         }
-        let done = self.drain_ready(now, out);
-        self.failed = done.is_err();
-        done
+        let result = self.drain_ready(now, out);
+        self.failed = result.is_err();
+        result
     }
 
     fn drain_ready(&mut self, now: Duration, out: &mut impl FnMut(Output)) -> Result<(), RaftNodeError> {
@@ -43,6 +48,7 @@ impl<D: Disk> RaftNode<D> {
                 }
                 continue;
             };
+
             self.send(now, std::mem::take(&mut ready.messages), out);
             match self.write(&ready) {
                 Ok(()) => {}
@@ -52,56 +58,70 @@ impl<D: Disk> RaftNode<D> {
                 }
                 Err(e) => return Err(e),
             }
-            for (index, round) in std::mem::take(&mut ready.reads) {
-                self.asked.confirmed(index, &round);
-            }
-            self.apply_uncommitted(now, &ready.entries)?;
-            let after = self.peer.persisted()?;
-            self.send(now, after.messages, out);
-            let early = self.apply(now, &ready.committed)?;
-            let late = self.apply(now, &after.committed)?;
-            if let Some(index) = late.or(early) {
-                self.peer.applied(index)?;
-            }
-            self.step_down(now)?;
+            self.finish_ready(now, ready, out)?;
         }
+
         if !self.is_stalled() {
             self.snapshot_if_due(now)?;
         }
+
         let applied = self.read().applied();
-        self.asked.reached(applied);
-        for answer in self.asked.take_answers() {
+        self.pending.answer_reads_up_to(applied);
+        for answer in self.pending.take_answers() {
             out(answer);
         }
         Ok(())
     }
 
+    /// Does the work that had to wait until `ready` was durable.
+    fn finish_ready(&mut self, now: Duration, ready: Ready, out: &mut impl FnMut(Output)) -> Result<(), RaftNodeError> {
+        for (index, round) in &ready.reads {
+            self.pending.confirm_round(*index, round);
+        }
+        self.apply_uncommitted(now, &ready.entries)?;
+
+        let after = self.peer.persisted()?;
+        self.send(now, after.messages, out);
+
+        let committed_before_write = self.apply(now, &ready.committed)?;
+        let committed_by_write = self.apply(now, &after.committed)?;
+        if let Some(index) = committed_by_write.or(committed_before_write) {
+            self.peer.applied(index)?;
+        }
+        self.step_down_if_removed(now)
+    }
+
     fn send(&mut self, now: Duration, messages: Vec<Message>, out: &mut impl FnMut(Output)) {
-        for m in merge_appends(messages) {
-            if m.kind == MessageKind::Snapshot {
-                let since = now;
-                let told = None;
-                self.sending.insert(m.to, SnapshotTransfer { since, told });
+        for message in merge_appends(messages) {
+            if message.kind == MessageKind::Snapshot {
+                self.snapshot_transfers.insert(
+                    message.to,
+                    SnapshotTransfer {
+                        since: now,
+                        deferred_result: None,
+                    },
+                );
             }
-            out(Output::Send(m));
+            out(Output::Send(message));
         }
     }
 
     /// Makes a `Ready` durable.
     fn write(&mut self, ready: &Ready) -> Result<(), RaftNodeError> {
-        if let Some(s) = &ready.snapshot {
-            let state = State::decode(&s.data)?;
-            self.log.install(s, ready.hard)?;
+        if let Some(snapshot) = &ready.snapshot {
+            let state = State::decode(&snapshot.data)?;
+            self.log.install(snapshot, ready.hard)?;
             let mut shared = self.state.write().ignore_poison();
             if fault_injection::on(Mutant::KeepOldState) {
-                shared.pass(s.index)
+                shared.pass(snapshot.index)
             } else {
                 *shared = state
             }
             drop(shared);
-            self.entries_since = 0;
-            self.octets_since = 0;
+            self.entries_since_snapshot = 0;
+            self.bytes_since_snapshot = 0;
         }
+
         self.log.append(ready.hard, &ready.entries, ready.must_sync)?;
         Ok(())
     }
@@ -111,63 +131,67 @@ impl<D: Disk> RaftNode<D> {
         if entries.is_empty() {
             return Ok(None);
         }
+
         let shared = Arc::clone(&self.state);
         let mut state = shared.write().ignore_poison();
-        let mut members = false;
-        for e in entries {
-            match &e.body {
+        let mut membership_changed = false;
+        for entry in entries {
+            match &entry.body {
                 EntryBody::Command(bytes) => {
                     let envelope = Envelope::decode(bytes)?;
                     #[cfg(feature = "mutants")]
                     self.before.clone_from(&state);
-                    let outcome = state.apply(e.index, &envelope);
-                    self.asked.applied(envelope.request, &outcome);
-                    self.octets_since += bytes.len();
+                    let outcome = state.apply(entry.index, &envelope);
+                    self.pending.answer_applied(envelope.request, &outcome);
+                    self.bytes_since_snapshot += bytes.len();
                 }
-                EntryBody::Empty => state.pass(e.index),
+                EntryBody::Empty => state.pass(entry.index),
                 EntryBody::Conf(change) => {
-                    members = true;
+                    membership_changed = true;
                     let conf = self.peer.apply_conf(change);
                     match &conf {
-                        Ok(_) => state.conf_changed(e.index, change),
-                        Err(_) => state.pass(e.index),
+                        Ok(_) => state.conf_changed(entry.index, change),
+                        Err(_) => state.pass(entry.index),
                     }
-                    self.asked.members(e.index, &conf);
+                    self.pending.record_conf_result(entry.index, &conf);
                 }
             }
         }
         drop(state);
-        self.entries_since += entries.len() as u64;
-        self.anchor(now);
-        if members {
+
+        self.entries_since_snapshot += entries.len() as u64;
+        self.advance_clock(now);
+        if membership_changed {
             // Sync the commit index after a membership change, or a power cut would bring the old voters back.
             match self.log.append(Some(self.peer.hard()), &[], true) {
                 // On a full disk, the next record carries it.
                 Ok(()) | Err(LogError::Full { .. }) => {}
                 Err(e) => return Err(e.into()),
             }
-            self.choose_pace();
+            self.update_pace();
             // A sole manager was ticking slowly until now.
-            self.next_tick = self.next_tick.min(now + self.pace.draw());
+            self.next_tick = self.next_tick.min(now + self.pace.jittered_tick());
         }
-        Ok(entries.last().map(|e| e.index))
+        Ok(entries.last().map(|entry| entry.index))
     }
 
-    /// Injected faults: treats the leader's own write as committed.
+    /// Treats the leader's own write as committed, if the simulator has planted that fault. Does nothing in netd.
     fn apply_uncommitted(&mut self, now: Duration, entries: &[Entry]) -> Result<(), RaftNodeError> {
         let applies = fault_injection::on(Mutant::ApplyBeforeCommit);
         let answers = fault_injection::on(Mutant::AnswerBeforeCommit);
         if applies {
-            let commands = entries.iter().filter(|e| matches!(e.body, EntryBody::Command(_)));
+            let commands = entries
+                .iter()
+                .filter(|entry| matches!(entry.body, EntryBody::Command(_)));
             self.apply(now, &commands.cloned().collect::<Vec<_>>())?;
         }
         if answers {
             let mut state = self.read().clone();
-            for e in entries {
-                if let EntryBody::Command(bytes) = &e.body {
+            for entry in entries {
+                if let EntryBody::Command(bytes) = &entry.body {
                     let envelope = Envelope::decode(bytes)?;
-                    let outcome = state.apply(e.index, &envelope);
-                    self.asked.applied(envelope.request, &outcome);
+                    let outcome = state.apply(entry.index, &envelope);
+                    self.pending.answer_applied(envelope.request, &outcome);
                 }
             }
         }
@@ -176,16 +200,17 @@ impl<D: Disk> RaftNode<D> {
 
     /// Steps down if a previous leader's entry removed this one. It could not propose, yet its heartbeats would prevent
     /// an election. Asks the most up-to-date member to campaign.
-    fn step_down(&mut self, now: Duration) -> Result<(), RaftNodeError> {
+    fn step_down_if_removed(&mut self, now: Duration) -> Result<(), RaftNodeError> {
         let conf = self.peer.conf();
         let me = self.peer.id();
         if !self.peer.is_leader() || conf.voters.contains(&me) || conf.outgoing.contains(&me) {
             return Ok(());
         }
+
         let progress = self.peer.progress().into_iter();
-        let heirs = progress.filter(|p| conf.voters.contains(&p.id) && self.is_heard(now, p.id));
-        let heir = heirs.max_by_key(|p| p.matched).map(|p| p.id);
-        self.peer.step_down(heir)?;
+        let candidates = progress.filter(|member| conf.voters.contains(&member.id) && self.is_heard(now, member.id));
+        let successor = candidates.max_by_key(|member| member.matched).map(|member| member.id);
+        self.peer.step_down(successor)?;
         Ok(())
     }
 
@@ -200,16 +225,17 @@ impl<D: Disk> RaftNode<D> {
     }
 
     fn snapshot_if_due(&mut self, now: Duration) -> Result<(), RaftNodeError> {
-        let due = self.entries_since >= self.limits.entries.max(1)
-            || self.octets_since >= self.limits.octets.max(1)
+        let due = self.entries_since_snapshot >= self.limits.entries.max(1)
+            || self.bytes_since_snapshot >= self.limits.octets.max(1)
             || self.peer.wants_snapshot();
-        if !due || self.no_room.is_some_and(|again| now < again) {
+        if !due || self.retry_snapshot_at.is_some_and(|again| now < again) {
             return Ok(());
         }
-        self.no_room = None;
+
+        self.retry_snapshot_at = None;
         match self.snapshot() {
             Err(RaftNodeError::Log(LogError::Full { .. })) => {
-                self.no_room = Some(now + SNAPSHOT_AGAIN);
+                self.retry_snapshot_at = Some(now + SNAPSHOT_RETRY_DELAY);
                 Ok(())
             }
             other => other,
@@ -230,6 +256,7 @@ impl<D: Disk> RaftNode<D> {
             }
             false => data,
         };
+
         let term = self
             .peer
             .term_at(index)
@@ -241,11 +268,12 @@ impl<D: Disk> RaftNode<D> {
             data,
         });
         self.log.save(&snapshot)?;
+
         let keep_from = index.saturating_sub(self.limits.retain);
         self.peer.snapshotted(snapshot, keep_from);
         self.log.compact(keep_from)?;
-        self.entries_since = 0;
-        self.octets_since = 0;
+        self.entries_since_snapshot = 0;
+        self.bytes_since_snapshot = 0;
         Ok(())
     }
 }
@@ -254,41 +282,41 @@ impl<D: Disk> RaftNode<D> {
 /// separately.
 fn merge_appends(messages: Vec<Message>) -> Vec<Message> {
     let mut out: Vec<(Message, usize)> = Vec::with_capacity(messages.len());
-    for mut m in messages {
-        let size = m.entries.iter().map(octets).sum();
-        let last = out.iter_mut().rev().find(|(l, _)| l.to == m.to);
+    for mut message in messages {
+        let size = message.entries.iter().map(estimate_size).sum();
+        let last = out.iter_mut().rev().find(|(previous, _)| previous.to == message.to);
         match last {
-            Some((l, octets)) if can_merge(l, &m) && *octets + size <= MAX_MERGED => {
-                l.entries.append(&mut m.entries);
-                l.commit = l.commit.max(m.commit);
-                *octets += size;
+            Some((previous, merged_size)) if can_merge(previous, &message) && *merged_size + size <= MAX_MERGED => {
+                previous.entries.append(&mut message.entries);
+                previous.commit = previous.commit.max(message.commit);
+                *merged_size += size;
             }
-            _ => out.push((m, size)),
+            _ => out.push((message, size)),
         }
     }
-    out.into_iter().map(|(m, _)| m).collect()
+    out.into_iter().map(|(message, _)| message).collect()
 }
 
-fn octets(e: &Entry) -> usize {
-    match &e.body {
-        EntryBody::Command(bytes) => 32 + bytes.len(),
-        EntryBody::Empty | EntryBody::Conf(_) => 32,
+fn estimate_size(entry: &Entry) -> usize {
+    match &entry.body {
+        EntryBody::Command(bytes) => ENTRY_OVERHEAD + bytes.len(),
+        EntryBody::Empty | EntryBody::Conf(_) => ENTRY_OVERHEAD,
     }
 }
 
 /// Whether `next` can be merged into `first`.
 fn can_merge(first: &Message, next: &Message) -> bool {
     let before = (first.index, first.log_term);
-    let end = first.entries.last().map_or(before, |e| (e.index, e.term));
-    let plain = |m: &Message| {
-        m.kind == MessageKind::Append
-            && !m.reject
-            && m.snapshot.is_none()
-            && m.context.is_empty()
-            && m.request_snapshot == 0
+    let end = first.entries.last().map_or(before, |entry| (entry.index, entry.term));
+    let is_plain_append = |message: &Message| {
+        message.kind == MessageKind::Append
+            && !message.reject
+            && message.snapshot.is_none()
+            && message.context.is_empty()
+            && message.request_snapshot == 0
     };
-    plain(first)
-        && plain(next)
+    is_plain_append(first)
+        && is_plain_append(next)
         && (first.from, first.term, first.commit_term) == (next.from, next.term, next.commit_term)
         && end == (next.index, next.log_term)
 }
@@ -369,8 +397,14 @@ mod tests {
     fn a_message_grows_to_its_bound() {
         let one = |index: u64| append(2, (index - 1, 4), &[(index, 4)], 0);
         let all = merge_appends((1..=20_000).map(one).collect());
-        let sizes: Vec<usize> = all.iter().map(|m| m.entries.iter().map(octets).sum()).collect();
-        assert!(sizes.len() > 1 && sizes.iter().all(|s| *s <= MAX_MERGED), "{sizes:?}");
-        assert_eq!(all.iter().map(|m| m.entries.len()).sum::<usize>(), 20_000);
+        let sizes: Vec<usize> = all
+            .iter()
+            .map(|message| message.entries.iter().map(estimate_size).sum())
+            .collect();
+        assert!(
+            sizes.len() > 1 && sizes.iter().all(|snapshot| *snapshot <= MAX_MERGED),
+            "{sizes:?}"
+        );
+        assert_eq!(all.iter().map(|message| message.entries.len()).sum::<usize>(), 20_000);
     }
 }

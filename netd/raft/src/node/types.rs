@@ -1,3 +1,5 @@
+//! The interface of a [`RaftNode`](super::RaftNode): its settings, inputs, outputs, errors and status.
+
 use std::time::Duration;
 
 use cluster::state::{CodecError, Command, ConfChange, RequestOutcome, SnapshotError};
@@ -7,6 +9,7 @@ use crate::{
     peer::{Conf, Message, RaftError},
 };
 
+/// Settings for creating or opening a node.
 #[derive(Debug, Clone, Default)]
 pub struct Options {
     /// When snapshots are made.
@@ -35,6 +38,7 @@ impl Default for Limits {
     }
 }
 
+/// An event or a request for `RaftNode::handle`.
 #[derive(Debug, Clone)]
 pub enum Input {
     /// The time given by `RaftNode::next` has come.
@@ -150,10 +154,10 @@ pub enum RaftNodeError {
     Log(#[from] LogError),
     #[error(transparent)]
     Raft(#[from] RaftError),
-    /// The state machine's snapshot.
+    /// The state machine's snapshot cannot be encoded or decoded.
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),
-    /// An entry of the log.
+    /// A command in the log cannot be decoded.
     #[error(transparent)]
     Command(#[from] CodecError),
     /// An earlier call failed.
@@ -185,12 +189,12 @@ pub struct Status {
     pub tick_ms: u64,
 }
 
-/// Another member.
+/// What a manager knows about another Raft member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberStatus {
     /// Raft id.
     pub id: u64,
-    /// It votes.
+    /// Whether the member is a voter.
     pub voter: bool,
     /// It was heard within the last election timeout. Followers hear from their leader alone.
     pub heard: bool,

@@ -31,28 +31,28 @@ pub(super) fn conf_change(change: &ConfChange) -> pb::ConfChangeV2 {
 }
 
 /// Returns `None` if the entry's context is not in our encoding.
-pub(super) fn entry_out(mut e: pb::Entry) -> Option<Entry> {
-    let body = match e.get_entry_type() {
-        pb::EntryType::EntryNormal if e.data.is_empty() => EntryBody::Empty,
-        pb::EntryType::EntryNormal => EntryBody::Command(std::mem::take(&mut e.data).into()),
+pub(super) fn entry_from_pb(mut entry: pb::Entry) -> Option<Entry> {
+    let body = match entry.get_entry_type() {
+        pb::EntryType::EntryNormal if entry.data.is_empty() => EntryBody::Empty,
+        pb::EntryType::EntryNormal => EntryBody::Command(std::mem::take(&mut entry.data).into()),
         // Made by the library itself: leaves a joint configuration.
-        _ if e.context.is_empty() => EntryBody::Conf(ConfChange::default()),
-        _ => EntryBody::Conf(postcard::from_bytes(&e.context).ok()?),
+        _ if entry.context.is_empty() => EntryBody::Conf(ConfChange::default()),
+        _ => EntryBody::Conf(postcard::from_bytes(&entry.context).ok()?),
     };
     Some(Entry {
-        term: e.term,
-        index: e.index,
+        term: entry.term,
+        index: entry.index,
         body,
     })
 }
 
-pub(super) fn entry_in(e: &Entry) -> pb::Entry {
+pub(super) fn entry_to_pb(entry: &Entry) -> pb::Entry {
     let mut out = pb::Entry {
-        term: e.term,
-        index: e.index,
+        term: entry.term,
+        index: entry.index,
         ..pb::Entry::default()
     };
-    match &e.body {
+    match &entry.body {
         EntryBody::Empty => {}
         EntryBody::Command(data) => out.data = data.clone().into(),
         EntryBody::Conf(change) => {
@@ -65,70 +65,70 @@ pub(super) fn entry_in(e: &Entry) -> pb::Entry {
     out
 }
 
-pub(super) fn entries_out(entries: Vec<pb::Entry>) -> Option<Vec<Entry>> {
-    entries.into_iter().map(entry_out).collect()
+pub(super) fn entries_from_pb(entries: Vec<pb::Entry>) -> Option<Vec<Entry>> {
+    entries.into_iter().map(entry_from_pb).collect()
 }
 
-pub(super) fn hard_out(h: &pb::HardState) -> HardState {
+pub(super) fn hard_from_pb(hard: &pb::HardState) -> HardState {
     HardState {
-        term: h.term,
-        vote: h.vote,
-        commit: h.commit,
+        term: hard.term,
+        vote: hard.vote,
+        commit: hard.commit,
     }
 }
 
-pub(super) fn hard_in(h: &HardState) -> pb::HardState {
+pub(super) fn hard_to_pb(hard: &HardState) -> pb::HardState {
     pb::HardState {
-        term: h.term,
-        vote: h.vote,
-        commit: h.commit,
+        term: hard.term,
+        vote: hard.vote,
+        commit: hard.commit,
         ..pb::HardState::default()
     }
 }
 
-pub(super) fn conf_out(c: &pb::ConfState) -> Conf {
+pub(super) fn conf_from_pb(conf: &pb::ConfState) -> Conf {
     Conf {
-        voters: c.voters.clone(),
-        learners: c.learners.clone(),
-        outgoing: c.voters_outgoing.clone(),
-        learners_next: c.learners_next.clone(),
-        auto_leave: c.auto_leave,
+        voters: conf.voters.clone(),
+        learners: conf.learners.clone(),
+        outgoing: conf.voters_outgoing.clone(),
+        learners_next: conf.learners_next.clone(),
+        auto_leave: conf.auto_leave,
     }
 }
 
-pub(super) fn conf_in(c: &Conf) -> pb::ConfState {
+pub(super) fn conf_to_pb(conf: &Conf) -> pb::ConfState {
     pb::ConfState {
-        voters: c.voters.clone(),
-        learners: c.learners.clone(),
-        voters_outgoing: c.outgoing.clone(),
-        learners_next: c.learners_next.clone(),
-        auto_leave: c.auto_leave,
+        voters: conf.voters.clone(),
+        learners: conf.learners.clone(),
+        voters_outgoing: conf.outgoing.clone(),
+        learners_next: conf.learners_next.clone(),
+        auto_leave: conf.auto_leave,
         ..pb::ConfState::default()
     }
 }
 
-pub(super) fn snapshot_out(mut s: pb::Snapshot) -> Option<Snapshot> {
-    if s.is_empty() {
+pub(super) fn snapshot_from_pb(mut snapshot: pb::Snapshot) -> Option<Snapshot> {
+    if snapshot.is_empty() {
         return None;
     }
-    let meta = s.get_metadata();
+    let meta = snapshot.get_metadata();
     Some(Snapshot {
         index: meta.index,
         term: meta.term,
-        conf: conf_out(meta.get_conf_state()),
-        data: std::mem::take(&mut s.data).into(),
+        conf: conf_from_pb(meta.get_conf_state()),
+        data: std::mem::take(&mut snapshot.data).into(),
     })
 }
 
-pub(super) fn snapshot_in(s: &Snapshot) -> pb::Snapshot {
+pub(super) fn snapshot_to_pb(snapshot: &Snapshot) -> pb::Snapshot {
     let mut out = pb::Snapshot {
-        data: s.data.clone().into(),
+        data: snapshot.data.clone().into(),
         ..pb::Snapshot::default()
     };
     let meta = out.mut_metadata();
-    meta.index = s.index;
-    meta.term = s.term;
-    meta.set_conf_state(conf_in(&s.conf));
+    meta.index = snapshot.index;
+    meta.term = snapshot.term;
+    meta.set_conf_state(conf_to_pb(&snapshot.conf));
     out
 }
 
@@ -149,67 +149,71 @@ const KINDS: [(MessageKind, pb::MessageType); 13] = [
 ];
 
 /// Returns `None` for message kinds that are local to this node.
-pub(super) fn message_out(mut m: pb::Message) -> Option<Message> {
-    let kind = KINDS.iter().find(|k| k.1 == m.get_msg_type())?.0;
+pub(super) fn message_from_pb(mut message: pb::Message) -> Option<Message> {
+    let &(kind, _) = KINDS.iter().find(|(_, pb_kind)| *pb_kind == message.get_msg_type())?;
+
     // A read-index request carries its context in an entry without term and index.
     let (entries, context) = match kind {
         MessageKind::ReadIndex | MessageKind::ReadIndexReply => {
-            let first = m.take_entries().into_iter().next();
-            (Vec::new(), first.map(|e| e.data.into()).unwrap_or_default())
+            let first = message.take_entries().into_iter().next();
+            (Vec::new(), first.map(|entry| entry.data.into()).unwrap_or_default())
         }
         _ => (
-            entries_out(m.take_entries().into())?,
-            std::mem::take(&mut m.context).into(),
+            entries_from_pb(message.take_entries().into())?,
+            std::mem::take(&mut message.context).into(),
         ),
     };
+
     Some(Message {
         kind,
-        from: m.from,
-        to: m.to,
-        term: m.term,
-        log_term: m.log_term,
-        index: m.index,
-        commit: m.commit,
-        commit_term: m.commit_term,
+        from: message.from,
+        to: message.to,
+        term: message.term,
+        log_term: message.log_term,
+        index: message.index,
+        commit: message.commit,
+        commit_term: message.commit_term,
         entries,
-        snapshot: snapshot_out(m.take_snapshot()),
-        request_snapshot: m.request_snapshot,
-        reject: m.reject,
-        reject_hint: m.reject_hint,
+        snapshot: snapshot_from_pb(message.take_snapshot()),
+        request_snapshot: message.request_snapshot,
+        reject: message.reject,
+        reject_hint: message.reject_hint,
         context,
     })
 }
 
-pub(super) fn message_in(m: &Message) -> Option<pb::Message> {
+pub(super) fn message_to_pb(message: &Message) -> Option<pb::Message> {
     let mut out = pb::Message {
-        from: m.from,
-        to: m.to,
-        term: m.term,
-        log_term: m.log_term,
-        index: m.index,
-        commit: m.commit,
-        commit_term: m.commit_term,
-        request_snapshot: m.request_snapshot,
-        reject: m.reject,
-        reject_hint: m.reject_hint,
+        from: message.from,
+        to: message.to,
+        term: message.term,
+        log_term: message.log_term,
+        index: message.index,
+        commit: message.commit,
+        commit_term: message.commit_term,
+        request_snapshot: message.request_snapshot,
+        reject: message.reject,
+        reject_hint: message.reject_hint,
         ..pb::Message::default()
     };
-    out.set_msg_type(KINDS.iter().find(|k| k.0 == m.kind)?.1);
-    match m.kind {
+    let &(_, pb_kind) = KINDS.iter().find(|(kind, _)| *kind == message.kind)?;
+    out.set_msg_type(pb_kind);
+
+    match message.kind {
         MessageKind::ReadIndex | MessageKind::ReadIndexReply => {
-            let e = pb::Entry {
-                data: m.context.clone().into(),
+            let entry = pb::Entry {
+                data: message.context.clone().into(),
                 ..pb::Entry::default()
             };
-            out.set_entries(vec![e].into());
+            out.set_entries(vec![entry].into());
         }
         _ => {
-            out.set_entries(m.entries.iter().map(entry_in).collect::<Vec<_>>().into());
-            out.context = m.context.clone().into();
+            out.set_entries(message.entries.iter().map(entry_to_pb).collect::<Vec<_>>().into());
+            out.context = message.context.clone().into();
         }
     }
-    if let Some(s) = &m.snapshot {
-        out.set_snapshot(snapshot_in(s));
+    if let Some(snapshot) = &message.snapshot {
+        out.set_snapshot(snapshot_to_pb(snapshot));
     }
     Some(out)
 }

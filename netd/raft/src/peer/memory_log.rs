@@ -1,3 +1,5 @@
+//! The in-memory copy of the log that the `raft` library reads through its [`Storage`] trait.
+
 use std::{cell::Cell, collections::VecDeque, sync::Arc};
 
 use raft::{Error, GetEntriesContext, RaftState, Result, Storage, StorageError, eraftpb as pb};
@@ -7,13 +9,17 @@ use super::{
     message::{Conf, HardState, Snapshot},
 };
 
+/// Estimated bytes of an entry besides its data and context.
+const ENTRY_OVERHEAD: usize = 24;
+
 /// The library's storage: the entries since the last compaction, in memory. They are also on disk, except while a
 /// `Ready` awaits its write.
 pub(super) struct MemoryLog {
     pub(super) hard: HardState,
     pub(super) conf: Conf,
-    /// The entry before the first: its term is still known.
-    base: (u64, u64),
+    /// Index of the entry before `entries`. That entry is gone, but Raft still needs its term.
+    base_index: u64,
+    base_term: u64,
     entries: VecDeque<pb::Entry>,
     snapshot: Option<Arc<Snapshot>>,
     /// A member needs a snapshot newer than `snapshot`.
@@ -24,14 +30,15 @@ impl MemoryLog {
     pub(super) fn new(
         hard: HardState,
         conf: Conf,
-        base: (u64, u64),
+        (base_index, base_term): (u64, u64),
         entries: VecDeque<pb::Entry>,
         snapshot: Option<Arc<Snapshot>>,
     ) -> MemoryLog {
         MemoryLog {
             hard,
             conf,
-            base,
+            base_index,
+            base_term,
             entries,
             snapshot,
             wanted: Cell::new(false),
@@ -39,19 +46,19 @@ impl MemoryLog {
     }
 
     fn first(&self) -> u64 {
-        self.base.0 + 1
+        self.base_index + 1
     }
 
     pub(super) fn last(&self) -> u64 {
-        self.base.0 + self.entries.len() as u64
+        self.base_index + self.entries.len() as u64
     }
 
     pub(super) fn term_at(&self, index: u64) -> Option<u64> {
-        if index == self.base.0 {
-            return Some(self.base.1);
+        if index == self.base_index {
+            return Some(self.base_term);
         }
         let at = usize::try_from(index.checked_sub(self.first())?).ok()?;
-        self.entries.get(at).map(|e| e.term)
+        self.entries.get(at).map(|entry| entry.term)
     }
 
     pub(super) fn entry(&self, index: u64) -> Option<pb::Entry> {
@@ -70,7 +77,8 @@ impl MemoryLog {
 
     /// Replaces the log with a leader's snapshot.
     pub(super) fn install(&mut self, snapshot: Snapshot) {
-        self.base = (snapshot.index, snapshot.term);
+        self.base_index = snapshot.index;
+        self.base_term = snapshot.term;
         self.entries.clear();
         self.conf = snapshot.conf.clone();
         self.hard.commit = self.hard.commit.max(snapshot.index);
@@ -85,12 +93,15 @@ impl MemoryLog {
 
     /// Forgets the entries up to `index`, if a snapshot covers them.
     pub(super) fn compact(&mut self, index: u64) {
-        let covered = self.snapshot.as_ref().map_or(0, |s| s.index);
+        let covered = self.snapshot.as_ref().map_or(0, |snapshot| snapshot.index);
         let index = index.min(covered);
-        if let Some(term) = self.term_at(index).filter(|_| index > self.base.0) {
-            let n = usize::try_from(index - self.base.0).unwrap_or(usize::MAX);
-            self.entries.drain(..n.min(self.entries.len()));
-            self.base = (index, term);
+        if index > self.base_index
+            && let Some(term) = self.term_at(index)
+        {
+            let count = usize::try_from(index - self.base_index).unwrap_or(usize::MAX);
+            self.entries.drain(..count.min(self.entries.len()));
+            self.base_index = index;
+            self.base_term = term;
         }
     }
 }
@@ -98,8 +109,8 @@ impl MemoryLog {
 impl Storage for MemoryLog {
     fn initial_state(&self) -> Result<RaftState> {
         Ok(RaftState::new(
-            convert::hard_in(&self.hard),
-            convert::conf_in(&self.conf),
+            convert::hard_to_pb(&self.hard),
+            convert::conf_to_pb(&self.conf),
         ))
     }
 
@@ -116,23 +127,25 @@ impl Storage for MemoryLog {
         if high > self.last() + 1 {
             return Err(Error::Store(StorageError::Unavailable));
         }
+
         let from = usize::try_from(low - self.first()).unwrap_or(usize::MAX);
         let count = usize::try_from(high.saturating_sub(low)).unwrap_or(0);
-        let mut left = max_size.into().unwrap_or(u64::MAX);
+        let mut bytes_left = max_size.into().unwrap_or(u64::MAX);
         let mut out = Vec::new();
-        for e in self.entries.iter().skip(from).take(count) {
-            let size = (e.data.len() + e.context.len() + 24) as u64;
-            if !out.is_empty() && size > left {
+        for entry in self.entries.iter().skip(from).take(count) {
+            let size = (entry.data.len() + entry.context.len() + ENTRY_OVERHEAD) as u64;
+            // `Storage` requires at least one entry, however large.
+            if !out.is_empty() && size > bytes_left {
                 break;
             }
-            left = left.saturating_sub(size);
-            out.push(e.clone());
+            bytes_left = bytes_left.saturating_sub(size);
+            out.push(entry.clone());
         }
         Ok(out)
     }
 
     fn term(&self, index: u64) -> Result<u64> {
-        if index < self.base.0 {
+        if index < self.base_index {
             return Err(Error::Store(StorageError::Compacted));
         }
         self.term_at(index).ok_or(Error::Store(StorageError::Unavailable))
@@ -149,8 +162,12 @@ impl Storage for MemoryLog {
     fn snapshot(&self, request_index: u64, to: u64) -> Result<pb::Snapshot> {
         match &self.snapshot {
             // The recipient would discard a snapshot from before it became a member.
-            Some(s) if s.index >= request_index && s.index >= self.base.0 && s.conf.contains(to) => {
-                Ok(convert::snapshot_in(s))
+            Some(snapshot)
+                if snapshot.index >= request_index
+                    && snapshot.index >= self.base_index
+                    && snapshot.conf.contains(to) =>
+            {
+                Ok(convert::snapshot_to_pb(snapshot))
             }
             _ => {
                 self.wanted.set(true);

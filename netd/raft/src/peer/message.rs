@@ -46,32 +46,37 @@ impl Conf {
         }
     }
 
-    /// Whether it is consistent. The library panics otherwise.
+    /// Whether the membership is consistent. The library panics on one that is not.
     pub(super) fn is_sound(&self) -> bool {
-        let distinct = |ids: &[u64]| {
-            let mut sorted = ids.to_vec();
-            sorted.sort_unstable();
-            sorted.windows(2).all(|w| w[0] != w[1]) && !ids.contains(&0)
-        };
-        let apart = |a: &[u64], b: &[u64]| a.iter().all(|id| !b.contains(id));
-        let joint = !self.outgoing.is_empty();
-        !self.voters.is_empty()
-            && [&self.voters, &self.learners, &self.outgoing, &self.learners_next]
-                .into_iter()
-                .all(|ids| distinct(ids))
-            && apart(&self.learners, &self.voters)
-            && apart(&self.learners, &self.outgoing)
-            && apart(&self.learners_next, &self.voters)
-            && self.learners_next.iter().all(|id| self.outgoing.contains(id))
-            && (joint || (self.learners_next.is_empty() && !self.auto_leave))
+        let lists = [&self.voters, &self.learners, &self.outgoing, &self.learners_next];
+        if self.voters.is_empty() || !lists.into_iter().all(|ids| are_distinct_and_nonzero(ids)) {
+            return false;
+        }
+
+        let learner_votes = self
+            .learners
+            .iter()
+            .any(|id| self.voters.contains(id) || self.outgoing.contains(id));
+        let next_learners_are_leaving = self
+            .learners_next
+            .iter()
+            .all(|id| self.outgoing.contains(id) && !self.voters.contains(id));
+        let is_joint = !self.outgoing.is_empty();
+        !learner_votes && next_learners_are_leaving && (is_joint || !self.auto_leave)
     }
 
-    /// Whether a node is in it.
+    /// Whether `id` is a voter, a learner or an outgoing voter.
     pub fn contains(&self, id: u64) -> bool {
         [&self.voters, &self.learners, &self.outgoing]
             .into_iter()
             .any(|ids| ids.contains(&id))
     }
+}
+
+fn are_distinct_and_nonzero(ids: &[u64]) -> bool {
+    let mut sorted = ids.to_vec();
+    sorted.sort_unstable();
+    sorted.windows(2).all(|pair| pair[0] != pair[1]) && !ids.contains(&0)
 }
 
 /// The state that a voter must persist.

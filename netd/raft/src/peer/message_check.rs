@@ -1,86 +1,114 @@
-//! Validates incoming Raft messages.
+//! Validates incoming Raft messages. The `raft` library trusts its peers, and panics on a message that breaks the
+//! protocol, so `RaftPeer::handle` refuses such a message before the library sees it.
 
 use raft::StateRole;
 
 use super::{Message, MessageKind, RaftPeer};
 
+/// The largest term or index accepted. It leaves room for additions that would otherwise overflow.
+const MAX_NUMBER: u64 = 1 << 60;
+
 impl RaftPeer {
     /// Checks the assumptions whose violation would make the library panic.
-    pub(super) fn admit(&self, m: &Message) -> Result<(), &'static str> {
-        let log = &self.node.raft.raft_log;
-        if m.from == 0 || m.from == self.id || m.to != self.id {
+    pub(super) fn validate(&self, message: &Message) -> Result<(), &'static str> {
+        self.check_shape(message)?;
+        self.check_against_log(message)
+    }
+
+    /// Checks the addresses, and that the message has exactly the fields that its kind allows.
+    fn check_shape(&self, message: &Message) -> Result<(), &'static str> {
+        if message.from == 0 || message.from == self.id || message.to != self.id {
             return Err("it is addressed to another node");
         }
         // The library treats a message without a term as local, and cannot forward a request that has one.
-        if (m.term == 0) != matches!(m.kind, MessageKind::ReadIndex | MessageKind::TransferLeader) {
+        if (message.term == 0) != matches!(message.kind, MessageKind::ReadIndex | MessageKind::TransferLeader) {
             return Err("its term is missing, or set on a message type that has none");
         }
-        const FAR: u64 = 1 << 60;
+
         let numbers = [
-            m.term,
-            m.log_term,
-            m.index,
-            m.commit,
-            m.commit_term,
-            m.request_snapshot,
-            m.reject_hint,
+            message.term,
+            message.log_term,
+            message.index,
+            message.commit,
+            message.commit_term,
+            message.request_snapshot,
+            message.reject_hint,
         ];
-        if numbers.iter().any(|n| *n > FAR) {
+        if numbers.iter().any(|n| *n > MAX_NUMBER) {
             return Err("a number is out of bounds");
         }
-        if !m.entries.is_empty() && m.kind != MessageKind::Append {
+
+        if !message.entries.is_empty() && message.kind != MessageKind::Append {
             return Err("it carries entries, which its message type does not allow");
         }
-        if m.snapshot.is_some() != (m.kind == MessageKind::Snapshot) {
+        if message.snapshot.is_some() != (message.kind == MessageKind::Snapshot) {
             return Err("its snapshot is missing, or its message type allows none");
         }
-        if m.term != 0 && m.term < self.node.raft.term {
+        Ok(())
+    }
+
+    /// Checks that the message is possible, given this node's term, role and log.
+    fn check_against_log(&self, message: &Message) -> Result<(), &'static str> {
+        if message.term != 0 && message.term < self.node.raft.term {
             // A message from an old term need not agree with later commits. The library ignores it.
             return Ok(());
         }
-        let leads = self.node.raft.state == StateRole::Leader && m.term == self.node.raft.term;
-        match m.kind {
+
+        let log = &self.node.raft.raft_log;
+        let leads = self.node.raft.state == StateRole::Leader && message.term == self.node.raft.term;
+        match message.kind {
             MessageKind::Append | MessageKind::Heartbeat | MessageKind::Snapshot if leads => {
                 return Err("two leaders in one term");
             }
             // Without a term the library would take a missing entry for a match.
-            MessageKind::Append if (m.index == 0) != (m.log_term == 0) || m.log_term > m.term => {
+            MessageKind::Append
+                if (message.index == 0) != (message.log_term == 0) || message.log_term > message.term =>
+            {
                 return Err("its log position is inconsistent");
             }
-            MessageKind::Append => {
-                let mut last = (m.index, m.log_term);
-                for e in &m.entries {
-                    if e.index != last.0 + 1 || e.term < last.1 || e.term == 0 || e.term > m.term {
-                        return Err("its entries are not consecutive");
-                    }
-                    if e.index <= log.committed
-                        && let Ok(known) = log.term(e.index)
-                        && known != 0
-                        && known != e.term
-                    {
-                        return Err("it contradicts an entry that is committed");
-                    }
-                    last = (e.index, e.term);
-                }
-            }
-            MessageKind::Heartbeat if m.commit > log.last_index() => {
+            MessageKind::Append => self.check_entries(message)?,
+            MessageKind::Heartbeat if message.commit > log.last_index() => {
                 return Err("it commits entries that this node does not have");
             }
             MessageKind::AppendReply | MessageKind::HeartbeatReply
-                if leads && (m.index.max(m.commit) > log.last_index()) =>
+                if leads && (message.index.max(message.commit) > log.last_index()) =>
             {
                 return Err("it acknowledges entries that were never sent");
             }
             MessageKind::Snapshot => {
-                let sound = m
-                    .snapshot
-                    .as_ref()
-                    .is_some_and(|s| s.index > 0 && s.term > 0 && s.term <= m.term && s.conf.is_sound());
+                let sound = message.snapshot.as_ref().is_some_and(|snapshot| {
+                    snapshot.index > 0 && snapshot.term > 0 && snapshot.term <= message.term && snapshot.conf.is_sound()
+                });
                 if !sound {
                     return Err("its snapshot is inconsistent");
                 }
             }
             _ => {}
+        }
+        Ok(())
+    }
+
+    /// Checks that the entries of an append are consecutive, and overwrite nothing that is committed.
+    fn check_entries(&self, message: &Message) -> Result<(), &'static str> {
+        let log = &self.node.raft.raft_log;
+        let mut previous_index = message.index;
+        let mut previous_term = message.log_term;
+
+        for entry in &message.entries {
+            let term_is_valid = entry.term != 0 && (previous_term..=message.term).contains(&entry.term);
+            if entry.index != previous_index + 1 || !term_is_valid {
+                return Err("its entries are not consecutive");
+            }
+            // The library reports term 0 for an entry that was compacted away.
+            if entry.index <= log.committed
+                && let Ok(known) = log.term(entry.index)
+                && known != 0
+                && known != entry.term
+            {
+                return Err("it contradicts an entry that is committed");
+            }
+            previous_index = entry.index;
+            previous_term = entry.term;
         }
         Ok(())
     }

@@ -25,6 +25,7 @@ use memory_log::MemoryLog;
 pub use message::{Conf, Entry, EntryBody, HardState, Message, MessageError, MessageKind, Snapshot};
 pub use status::{Progress, RaftStatus};
 
+/// Settings of a [`RaftPeer`].
 #[derive(Debug, Clone)]
 pub struct Options {
     /// This node's id, from 1.
@@ -125,19 +126,21 @@ pub struct RaftPeer {
     id: u64,
     jitter: StdRng,
     election_ticks: usize,
+    /// The current election timeout, in ticks.
     timeout: usize,
     /// Term, role and leader when the timeout was drawn.
     drawn_at: (u64, StateRole, u64),
+    /// The `Ready` that the caller is writing. Most calls fail with [`RaftError::Busy`] meanwhile.
     writing: Option<raft::Ready>,
     /// A `TimeoutNow` deferred until the entries before it are written.
-    summons: Option<Message>,
+    deferred_timeout_now: Option<Message>,
 }
 
 impl RaftPeer {
     /// Resumes from disk. `ready` then yields the committed entries after the snapshot.
     pub fn new(options: &Options, start: Start) -> Result<RaftPeer, RaftError> {
         check_start(options, &start)?;
-        let applied = start.snapshot.as_ref().map_or(start.base.0, |s| s.index);
+        let applied = start.snapshot.as_ref().map_or(start.base.0, |snapshot| snapshot.index);
         let config = raft::Config {
             id: options.id,
             election_tick: options.election_ticks,
@@ -152,16 +155,18 @@ impl RaftPeer {
             max_uncommitted_size: MAX_UNCOMMITTED,
             ..raft::Config::default()
         };
-        let entries = start.entries.iter().map(convert::entry_in).collect();
+
+        let entries = start.entries.iter().map(convert::entry_to_pb).collect();
         let mut hard = start.hard;
         if fault_injection::on(Mutant::ForgetVote) {
             hard.vote = 0;
         }
         // A snapshot is committed by definition, also when the crash came before the hard state that says so.
         hard.commit = hard.commit.max(applied);
-        if let Some(s) = &start.snapshot {
-            hard.term = hard.term.max(s.term);
+        if let Some(snapshot) = &start.snapshot {
+            hard.term = hard.term.max(snapshot.term);
         }
+
         let memory = MemoryLog::new(hard, start.conf, start.base, entries, start.snapshot);
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         let node = RawNode::new(&config, memory, &logger).map_err(|e| RaftError::BadStart(e.to_string()))?;
@@ -173,66 +178,71 @@ impl RaftPeer {
             timeout: 0,
             drawn_at: (0, StateRole::Follower, 0),
             writing: None,
-            summons: None,
+            deferred_timeout_now: None,
         };
-        peer.draw();
+        peer.draw_election_timeout();
         Ok(peer)
     }
 
     /// Advances Raft's clock by one tick.
     pub fn tick(&mut self) -> Result<(), RaftError> {
-        self.idle()?;
+        self.ensure_not_writing()?;
         if !self.has_unwritten() {
             self.node.tick();
-            self.settle();
+            self.override_election_timeout();
         }
         Ok(())
     }
 
     /// Sends a heartbeat now. Does nothing unless this node leads.
     pub fn ping(&mut self) -> Result<(), RaftError> {
-        self.idle()?;
+        self.ensure_not_writing()?;
         self.node.ping();
         Ok(())
     }
 
     /// Starts an election now, as a sole voter does at startup.
     pub fn campaign(&mut self) -> Result<(), RaftError> {
-        self.idle()?;
+        self.ensure_not_writing()?;
         if self.has_unwritten() {
             return Err(RaftError::Busy);
         }
-        let done = self.node.campaign();
-        self.settle();
-        done.map_err(|e| RaftError::Refused(e.to_string()))
+        let result = self.node.campaign();
+        self.override_election_timeout();
+        result.map_err(|e| RaftError::Refused(e.to_string()))
     }
 
     /// Handles a message whose sender the caller has authenticated. An invalid message is refused without effect.
-    pub fn handle(&mut self, m: &Message) -> Result<(), RaftError> {
-        self.idle()?;
-        self.admit(m)
-            .map_err(|why| RaftError::BadMessage { from: m.from, why })?;
+    pub fn handle(&mut self, message: &Message) -> Result<(), RaftError> {
+        self.ensure_not_writing()?;
+        self.validate(message).map_err(|why| RaftError::BadMessage {
+            from: message.from,
+            why,
+        })?;
+
         let log = &self.node.raft.raft_log;
-        match m.kind {
+        match message.kind {
             // Votes are requested only after the write, so this reply cannot be for us. Drop it.
             MessageKind::VoteReply | MessageKind::PreVoteReply if self.has_unwritten() => return Ok(()),
             // Defer this: an unapplied membership change in the preceding entries would block the campaign.
             MessageKind::TimeoutNow if self.has_unwritten() || log.committed > log.applied() => {
-                self.summons = Some(m.clone());
+                self.deferred_timeout_now = Some(message.clone());
                 return Ok(());
             }
             _ => {}
         }
-        let message = convert::message_in(m).ok_or(RaftError::BadMessage {
-            from: m.from,
+
+        let converted = convert::message_to_pb(message).ok_or(RaftError::BadMessage {
+            from: message.from,
             why: "unknown kind",
         })?;
-        let done = self.node.step(message);
-        if m.kind == MessageKind::VoteReply && !m.reject && fault_injection::on(Mutant::CountVotesTwice) {
-            self.count_again(m);
+        let result = self.node.step(converted);
+        if message.kind == MessageKind::VoteReply && !message.reject && fault_injection::on(Mutant::CountVotesTwice) {
+            self.count_again(message);
         }
-        self.settle();
-        match done {
+        self.override_election_timeout();
+
+        match result {
             // An answer from a member that was removed meanwhile, or to a proposal that is long gone.
             Ok(()) | Err(raft::Error::StepPeerNotFound | raft::Error::ProposalDropped) => Ok(()),
             Err(e) => Err(RaftError::Refused(e.to_string())),
@@ -242,25 +252,27 @@ impl RaftPeer {
     /// Proposes a command. It takes effect only when it returns as a committed entry, which a leader change may
     /// prevent.
     pub fn propose(&mut self, command: Vec<u8>) -> Result<(), RaftError> {
-        self.idle()?;
-        self.leads()?;
-        self.stays()?;
+        self.ensure_not_writing()?;
+        self.ensure_leader()?;
+        self.ensure_not_transferring()?;
         self.node.propose(Vec::new(), command).map_err(|e| match e {
             raft::Error::ProposalDropped => RaftError::Overloaded,
             e => RaftError::Refused(e.to_string()),
         })
     }
 
-    /// Proposes a change of voters; one at a time. Without steps it leaves a joint configuration. Returns the index that
-    /// its entry has.
+    /// Proposes a change of voters; one at a time. Without steps it leaves a joint configuration. Returns the index
+    /// that its entry has.
     pub fn propose_conf(&mut self, change: &ConfChange) -> Result<u64, RaftError> {
-        self.idle()?;
-        self.leads()?;
-        self.stays()?;
+        self.ensure_not_writing()?;
+        self.ensure_leader()?;
+        self.ensure_not_transferring()?;
+
         // The library would silently replace it with an empty entry.
         if self.changing() || (self.conf().outgoing.is_empty() == change.steps.is_empty()) {
             return Err(RaftError::Refused("another change of the managers is under way".into()));
         }
+
         let context =
             convert::conf_context(change).ok_or_else(|| RaftError::Refused("the change cannot be encoded".into()))?;
         self.node
@@ -271,44 +283,44 @@ impl RaftPeer {
 
     /// Hands leadership to another voter.
     pub fn transfer(&mut self, to: u64) -> Result<(), RaftError> {
-        self.idle()?;
-        self.leads()?;
+        self.ensure_not_writing()?;
+        self.ensure_leader()?;
         self.node.transfer_leader(to);
-        self.settle();
+        self.override_election_timeout();
         Ok(())
     }
 
-    /// Steps down and asks `heir` to campaign. A leader that is no longer a voter must do so at once, or the library
-    /// panics.
-    pub fn step_down(&mut self, heir: Option<u64>) -> Result<(), RaftError> {
-        self.idle()?;
-        self.leads()?;
+    /// Steps down and asks `successor` to campaign. A leader that is no longer a voter must do so at once, or the
+    /// library panics.
+    pub fn step_down(&mut self, successor: Option<u64>) -> Result<(), RaftError> {
+        self.ensure_not_writing()?;
+        self.ensure_leader()?;
         let raft = &mut self.node.raft;
-        if let Some(to) = heir {
+        if let Some(to) = successor {
             raft.send_timeout_now(to);
         }
         raft.become_follower(raft.term, 0);
-        self.settle();
+        self.override_election_timeout();
         Ok(())
     }
 
     /// Asks for the index that a linearizable read must wait for; it comes back in [`Ready::reads`] with `context`.
     pub fn read(&mut self, context: Vec<u8>) -> Result<(), RaftError> {
-        self.idle()?;
+        self.ensure_not_writing()?;
         self.node.read_index(context);
         Ok(())
     }
 
-    /// A message could not be sent.
+    /// Reports that a message to `id` could not be sent.
     pub fn unreachable(&mut self, id: u64) -> Result<(), RaftError> {
-        self.idle()?;
+        self.ensure_not_writing()?;
         self.node.report_unreachable(id);
         Ok(())
     }
 
     /// Reports whether a snapshot arrived.
     pub fn snapshot_sent(&mut self, id: u64, arrived: bool) -> Result<(), RaftError> {
-        self.idle()?;
+        self.ensure_not_writing()?;
         let status = match arrived {
             true => raft::SnapshotStatus::Finish,
             false => raft::SnapshotStatus::Failure,
@@ -319,58 +331,64 @@ impl RaftPeer {
 
     /// Returns pending work, if any. The next call must then be `persisted`.
     pub fn ready(&mut self) -> Result<Option<Ready>, RaftError> {
-        self.idle()?;
-        if let Some(m) = self.summons.take() {
+        self.ensure_not_writing()?;
+        if let Some(message) = self.deferred_timeout_now.take() {
             // Everything is now written and applied. A message from a past term is ignored.
-            let _ = self.handle(&m);
+            let _ = self.handle(&message);
         }
         if !self.node.has_ready() {
             return Ok(None);
         }
-        let mut r = self.node.ready();
+
+        let mut ready = self.node.ready();
         let early = match fault_injection::on(Mutant::SpeakBeforeWrite) {
-            true => r.take_persisted_messages(),
+            true => ready.take_persisted_messages(),
             false => Vec::new(),
         };
-        let out = Ready {
-            messages: messages(r.take_messages().into_iter().chain(early).collect()),
-            snapshot: convert::snapshot_out(r.snapshot().clone()),
-            entries: entries(r.entries().clone())?,
+
+        let hard = match ready.hs() {
+            Some(hard) => Some(convert::hard_from_pb(hard)),
             // The library reports a commit index only once. Store it with every batch of entries, or a restarted leader
             // would not know the voters.
-            hard: r
-                .hs()
-                .map(convert::hard_out)
-                .or_else(|| (!r.entries().is_empty()).then(|| self.node.store().hard)),
-            must_sync: r.must_sync(),
-            committed: entries(r.take_committed_entries())?,
-            reads: r
+            None if !ready.entries().is_empty() => Some(self.node.store().hard),
+            None => None,
+        };
+        let out = Ready {
+            messages: messages(ready.take_messages().into_iter().chain(early).collect()),
+            snapshot: convert::snapshot_from_pb(ready.snapshot().clone()),
+            entries: entries(ready.entries().clone())?,
+            hard,
+            must_sync: ready.must_sync(),
+            committed: entries(ready.take_committed_entries())?,
+            reads: ready
                 .take_read_states()
                 .into_iter()
                 .map(|s| (s.index, s.request_ctx))
                 .collect(),
         };
-        self.writing = Some(r);
+        self.writing = Some(ready);
         Ok(Some(out))
     }
 
     /// Confirms that the last [`Ready`] is written, and synced if it required that.
     pub fn persisted(&mut self) -> Result<After, RaftError> {
-        let Some(mut r) = self.writing.take() else {
+        let Some(mut ready) = self.writing.take() else {
             return Ok(After::default());
         };
-        let late = messages(r.take_persisted_messages());
+        let late = messages(ready.take_persisted_messages());
+
         let memory = self.node.mut_store();
         let mut restored = None;
-        if let Some(s) = convert::snapshot_out(r.snapshot().clone()) {
-            restored = Some(s.index);
-            memory.install(s);
+        if let Some(snapshot) = convert::snapshot_from_pb(ready.snapshot().clone()) {
+            restored = Some(snapshot.index);
+            memory.install(snapshot);
         }
-        if let Some(h) = r.hs() {
-            memory.hard = convert::hard_out(h);
+        if let Some(hard) = ready.hs() {
+            memory.hard = convert::hard_from_pb(hard);
         }
-        memory.append(r.entries().clone());
-        let mut light = self.node.advance_append(r);
+        memory.append(ready.entries().clone());
+
+        let mut light = self.node.advance_append(ready);
         if let Some(commit) = light.commit_index() {
             self.node.mut_store().hard.commit = commit;
         }
@@ -378,6 +396,7 @@ impl RaftPeer {
         if let Some(index) = restored {
             self.node.advance_apply_to(index);
         }
+
         let mut out = After {
             messages: late,
             committed: entries(light.take_committed_entries())?,
@@ -388,7 +407,7 @@ impl RaftPeer {
 
     /// Confirms that the state machine has applied `index`.
     pub fn applied(&mut self, index: u64) -> Result<(), RaftError> {
-        self.idle()?;
+        self.ensure_not_writing()?;
         let log = &self.node.raft.raft_log;
         if index < log.applied() || index > log.committed.min(log.persisted) {
             return Err(RaftError::Refused(format!("entry {index} is not committed here")));
@@ -402,14 +421,14 @@ impl RaftPeer {
         let conf = self
             .node
             .apply_conf_change(&convert::conf_change(change))
-            .map(|c| convert::conf_out(&c))
+            .map(|c| convert::conf_from_pb(&c))
             .map_err(|e| RaftError::Refused(e.to_string()))?;
         self.node.mut_store().conf = conf.clone();
-        self.settle();
+        self.override_election_timeout();
         Ok(conf)
     }
 
-    /// A snapshot was made and written; entries up to `compact` may be forgotten.
+    /// Records a snapshot that the caller has written, and forgets the entries up to `compact`.
     pub fn snapshotted(&mut self, snapshot: Arc<Snapshot>, compact: u64) {
         let memory = self.node.mut_store();
         memory.keep(snapshot);
@@ -432,16 +451,18 @@ impl RaftPeer {
     }
 
     /// A planted fault: one vote counts for two voters.
-    fn count_again(&mut self, m: &Message) {
+    fn count_again(&mut self, message: &Message) {
         let voters = self.conf().voters.clone();
-        let other = voters.into_iter().find(|v| *v != self.id && *v != m.from);
-        if let Some(mut copy) = convert::message_in(m).filter(|_| other.is_some()) {
-            copy.from = other.unwrap_or_default();
+        let other = voters.into_iter().find(|v| *v != self.id && *v != message.from);
+        if let Some(other) = other
+            && let Some(mut copy) = convert::message_to_pb(message)
+        {
+            copy.from = other;
             let _ = self.node.step(copy);
         }
     }
 
-    fn idle(&self) -> Result<(), RaftError> {
+    fn ensure_not_writing(&self) -> Result<(), RaftError> {
         match self.writing {
             Some(_) => Err(RaftError::Busy),
             None => Ok(()),
@@ -454,7 +475,7 @@ impl RaftPeer {
         raft.state != StateRole::Leader && raft.raft_log.last_index() != raft.raft_log.persisted
     }
 
-    fn leads(&self) -> Result<(), RaftError> {
+    fn ensure_leader(&self) -> Result<(), RaftError> {
         let raft = &self.node.raft;
         if raft.state == StateRole::Leader {
             return Ok(());
@@ -464,7 +485,7 @@ impl RaftPeer {
     }
 
     /// Fails during a leadership transfer, when proposals would be dropped.
-    fn stays(&self) -> Result<(), RaftError> {
+    fn ensure_not_transferring(&self) -> Result<(), RaftError> {
         match self.node.raft.lead_transferee {
             Some(to) => Err(RaftError::NotLeader { leader: Some(to) }),
             None => Ok(()),
@@ -473,16 +494,16 @@ impl RaftPeer {
 
     /// Replaces the library's election timeout with a seeded one, to keep runs deterministic. The library redraws it
     /// from thread-local randomness whenever term, role or leader changes.
-    fn settle(&mut self) {
+    fn override_election_timeout(&mut self) {
         let raft = &self.node.raft;
         if self.drawn_at != (raft.term, raft.state, raft.leader_id) {
-            self.draw();
+            self.draw_election_timeout();
         } else {
             self.node.raft.set_randomized_election_timeout(self.timeout);
         }
     }
 
-    fn draw(&mut self) {
+    fn draw_election_timeout(&mut self) {
         let range = self.election_ticks..2 * self.election_ticks;
         self.timeout = self.jitter.random_range(range);
         let raft = &mut self.node.raft;
@@ -492,13 +513,14 @@ impl RaftPeer {
 }
 
 fn messages(all: Vec<raft::eraftpb::Message>) -> Vec<Message> {
-    all.into_iter().filter_map(convert::message_out).collect()
+    all.into_iter().filter_map(convert::message_from_pb).collect()
 }
 
 fn entries(all: Vec<raft::eraftpb::Entry>) -> Result<Vec<Entry>, RaftError> {
-    convert::entries_out(all).ok_or_else(|| RaftError::BadStart("an entry was not written by netd".into()))
+    convert::entries_from_pb(all).ok_or_else(|| RaftError::BadStart("an entry was not written by netd".into()))
 }
 
+/// Refuses settings that Raft cannot work with, and a recovered log that is inconsistent.
 fn check_start(options: &Options, start: &Start) -> Result<(), RaftError> {
     let bad = |why: &str| Err(RaftError::BadStart(why.into()));
     if options.id == 0 || options.heartbeat_ticks == 0 {
@@ -510,21 +532,25 @@ fn check_start(options: &Options, start: &Start) -> Result<(), RaftError> {
     if !start.conf.is_sound() {
         return bad("its list of voters is inconsistent");
     }
-    let mut last = start.base;
-    for e in &start.entries {
-        if e.index != last.0 + 1 || e.term < last.1 {
+
+    let (base_index, mut last_term) = start.base;
+    let mut last_index = base_index;
+    for entry in &start.entries {
+        if entry.index != last_index + 1 || entry.term < last_term {
             return bad("its entries are not consecutive");
         }
-        last = (e.index, e.term);
+        last_index = entry.index;
+        last_term = entry.term;
     }
-    if start.hard.commit > last.0 {
+
+    if start.hard.commit > last_index {
         return bad("entries that were committed are missing");
     }
-    if start.snapshot.is_none() && start.base.0 > 0 {
+    if start.snapshot.is_none() && base_index > 0 {
         return bad("its first entries are missing and there is no snapshot");
     }
-    if let Some(s) = &start.snapshot
-        && (s.index < start.base.0 || s.index > last.0)
+    if let Some(snapshot) = &start.snapshot
+        && !(base_index..=last_index).contains(&snapshot.index)
     {
         return bad("there is a gap between its snapshot and its entries");
     }

@@ -4,6 +4,7 @@ use raft::{ProgressState, StateRole};
 
 use super::{Entry, HardState, RaftPeer, convert};
 
+/// A peer's role and log position at one moment.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RaftStatus {
     pub term: u64,
@@ -27,7 +28,7 @@ pub struct Progress {
     pub id: u64,
     /// Last entry that it is known to have written.
     pub matched: u64,
-    /// It waits for a snapshot that is under way.
+    /// Whether a snapshot is in flight to the member.
     pub snapshot: bool,
 }
 
@@ -83,7 +84,7 @@ impl RaftPeer {
         if self.node.raft.raft_log.unstable.snapshot.is_some() {
             return None;
         }
-        self.node.store().entry(index).and_then(convert::entry_out)
+        self.node.store().entry(index).and_then(convert::entry_from_pb)
     }
 
     pub fn is_leader(&self) -> bool {
@@ -95,7 +96,8 @@ impl RaftPeer {
         self.is_leader() && self.node.raft.commit_to_current_term()
     }
 
-    /// Whether a change of voters is in the log and not applied yet, or a new leader cannot know that none is.
+    /// Whether a membership change may be waiting in the log. A new leader assumes so until it has applied the
+    /// entries that it inherited.
     pub fn changing(&self) -> bool {
         self.node.raft.has_pending_conf()
     }
@@ -107,7 +109,7 @@ impl RaftPeer {
 
     /// Whether `ready` has work.
     pub fn has_ready(&self) -> bool {
-        self.writing.is_none() && (self.summons.is_some() || self.node.has_ready())
+        self.writing.is_none() && (self.deferred_timeout_now.is_some() || self.node.has_ready())
     }
 
     /// The other members' progress, by id. Only a leader has it.
@@ -118,13 +120,13 @@ impl RaftPeer {
         let all = self.node.raft.prs().iter();
         let mut out: Vec<Progress> = all
             .filter(|(id, _)| **id != self.id)
-            .map(|(id, p)| Progress {
+            .map(|(id, progress)| Progress {
                 id: *id,
-                matched: p.matched,
-                snapshot: p.state == ProgressState::Snapshot,
+                matched: progress.matched,
+                snapshot: progress.state == ProgressState::Snapshot,
             })
             .collect();
-        out.sort_unstable_by_key(|p| p.id);
+        out.sort_unstable_by_key(|progress| progress.id);
         out
     }
 }

@@ -9,10 +9,10 @@ fn ticks_follow_the_distance() {
     let case = |pace: &mut Pace, trips: &[u64], others: &[u64], quorum| {
         for (id, t) in others.iter().zip(trips) {
             for _ in 0..9 {
-                pace.measured(*id, ms(*t));
+                pace.record_round_trip(*id, ms(*t));
             }
         }
-        pace.choose(others, quorum);
+        pace.update_tick(others, quorum);
         pace.tick()
     };
     assert_eq!(case(&mut pace, &[], &[], 1), MIN_TICK);
@@ -33,8 +33,8 @@ fn ticks_follow_the_distance() {
     // A single outlier has no effect.
     let mut pace = Pace::new(1);
     case(&mut pace, &[1, 1], &[2, 3], 2);
-    pace.measured(2, ms(400));
-    pace.choose(&[2, 3], 2);
+    pace.record_round_trip(2, ms(400));
+    pace.update_tick(&[2, 3], 2);
     assert_eq!(pace.tick(), MIN_TICK);
 }
 
