@@ -1,4 +1,5 @@
-//! Asks living nodes whether an address can become a floating address.
+//! Checks a floating address before the leader accepts it. A *floating address* is an IP address that one node at a
+//! time holds on its Ethernet link. It must be unused there, and some node on that link must be eligible to hold it.
 
 use std::net::IpAddr;
 
@@ -13,19 +14,22 @@ impl Manager {
     pub async fn check_address(&self, intent: &Intent, address: IpAddr, spec: &AddressSpec) -> Result<(), ApiError> {
         let on_link = match intent.fields.cluster.addresses.get(&address) {
             Some(existing) if existing == spec => return Ok(()),
+            // The cluster holds the address already, so a probe would find it taken. Gossip says who is on its link.
             Some(_) => Vec::from_iter(floating::rows(&self.node.facts(), address).iter().map(|(id, _)| *id)),
             None => self.nodes_on_free_link(intent, address).await?,
         };
+
         let eligibility = Eligibility::new(intent, spec);
         if on_link.iter().any(|node| eligibility.may_take(*node)) {
             return Ok(());
         }
+
         Err(match on_link.first() {
             Some(node) => ApiError::new(
                 Code::Invalid,
                 format!(
                     "no node on the link of {address} may hold it, such as {}: {}",
-                    name(intent, *node),
+                    describe_node(intent, *node),
                     eligibility.obstacle(*node).unwrap_or_default()
                 ),
                 "netctl node ls -o wide",
@@ -38,11 +42,12 @@ impl Manager {
         })
     }
 
+    /// Has every living node probe `address`. Returns the nodes on its link, or an error if any finds it in use.
     async fn nodes_on_free_link(&self, intent: &Intent, address: IpAddr) -> Result<Vec<NodeId>, ApiError> {
         let mut on_link = Vec::new();
         let mut owners = Vec::new();
         for (node, answer) in self.ask_all(NodeQuery::AddressFree(address)).await {
-            let name = name(intent, node);
+            let name = describe_node(intent, node);
             match answer {
                 Ok(NodeAnswer::Free) => on_link.push(node),
                 Ok(NodeAnswer::NotHere) => {}
@@ -72,7 +77,7 @@ impl Manager {
     }
 }
 
-fn name(intent: &Intent, id: NodeId) -> String {
+fn describe_node(intent: &Intent, id: NodeId) -> String {
     intent
         .nodes
         .get(&id)

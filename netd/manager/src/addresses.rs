@@ -1,4 +1,7 @@
-//! The leader frees the addresses that a command needs, by the steps of [`cluster::addresses`].
+//! Frees the IP addresses that a command needs before the leader proposes it.
+//!
+//! An address may be in another node's block, in quarantine after its last use, or held by a task that is stopping.
+//! [`cluster::addresses`] decides each step towards reclaiming it. This module proposes the steps and waits.
 
 use std::time::{Duration, Instant};
 
@@ -10,30 +13,35 @@ use model::{ApiError, NodeId, Vni};
 use netd_util::clock::unix_secs;
 use tokio::sync::MutexGuard;
 
-use crate::{AGAIN, Manager};
+use crate::{Manager, RETRY_DELAY};
 
-/// Covers the default stop grace of removed tasks, and stays below the clients' timeout.
-pub(crate) const CLIENT_PATIENCE: Duration = Duration::from_secs(15);
-/// Stays below the timeout of a node's request.
-const NODE_PATIENCE: Duration = Duration::from_secs(6);
-/// The row of an endpoint that was just removed may take this long to go.
+/// How long a client's change waits for addresses. It covers the default stop grace of removed tasks, and stays below
+/// the clients' timeout.
+pub(crate) const CLIENT_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long a node's request waits for addresses. It stays below the timeout of that request.
+const NODE_TIMEOUT: Duration = Duration::from_secs(6);
+/// How long gossip may still show an endpoint that was just removed.
 const ROW_DELAY: Duration = Duration::from_secs(1);
 
 impl Manager {
-    /// Hold the result until the command is applied, or another one may take the freed address.
+    /// Reclaims addresses until `command` can succeed, or `timeout` passes.
+    ///
+    /// Hold the returned guard until the command is applied, or another command may take the freed address. Returns
+    /// `None` if the command competes for no address.
     pub(crate) async fn make_room(
         &self,
         command: &Command,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<Option<MutexGuard<'_, ()>>, ApiError> {
         if !self.store.with(|state| state.competes_for_addresses(command)) {
             return Ok(None);
         }
+
         let began = Instant::now();
-        let mut turn = self.address_turn.lock().await;
-        while let Some((vni, step)) = self.room_step(command) {
-            if began.elapsed() > patience {
-                // Log time passes only with commands, and a node that lags leaves quarantines to run out.
+        let mut guard = self.address_lock.lock().await;
+        while let Some((vni, step)) = self.next_reclaim_step(command) {
+            if began.elapsed() > timeout {
+                // If a node lags, quarantines must expire by time. The log's clock advances only with a command.
                 self.change_addresses(vni, AddressChange::Open).await?;
                 break;
             }
@@ -42,16 +50,16 @@ impl Manager {
                 Step::Propose(change) => self.change_addresses(vni, change).await?,
                 Step::Held(refusal) if began.elapsed() > ROW_DELAY => return Err(refusal),
                 Step::Held(_) | Step::Wait => {
-                    drop(turn);
-                    tokio::time::sleep(AGAIN).await;
-                    turn = self.address_turn.lock().await;
+                    drop(guard);
+                    tokio::time::sleep(RETRY_DELAY).await;
+                    guard = self.address_lock.lock().await;
                 }
             }
         }
-        Ok(Some(turn))
+        Ok(Some(guard))
     }
 
-    /// Returns the revision that has the result.
+    /// Takes or returns single addresses for a node. Returns the revision that has the result.
     pub(crate) async fn request_addresses(
         &self,
         node: NodeId,
@@ -62,16 +70,17 @@ impl Manager {
             self.await_survivors().await?;
             self.check_encrypted(vni)?;
         }
+
         let change = AddressChange::Request(node, request);
         let command = Command::Addresses { vni, change };
-        let _room = self.make_room(&command, NODE_PATIENCE).await?;
+        let _room = self.make_room(&command, NODE_TIMEOUT).await?;
         match self.store.with(|state| state.address_refusal(&command)) {
             Some(refusal) => Err(refusal),
             None => Ok(self.propose(command).await?.0),
         }
     }
 
-    fn room_step(&self, command: &Command) -> Option<(Vni, Step)> {
+    fn next_reclaim_step(&self, command: &Command) -> Option<(Vni, Step)> {
         let facts = self.node.facts();
         let nodes = self.progress(0, &self.node.intent(), &facts, self.node.me).nodes;
         let observed = Observed {
@@ -91,7 +100,7 @@ impl Manager {
     }
 
     async fn change_addresses(&self, vni: Vni, change: AddressChange) -> Result<(), ApiError> {
-        // Under an id of its own, so that a repeat of a client's request finds its commands under theirs.
+        // Use a random id. Taking one from the client's request would shift the ids of its commands on a retry.
         self.propose_as(None, Command::Addresses { vni, change })
             .await
             .map(drop)

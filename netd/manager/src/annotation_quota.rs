@@ -1,6 +1,7 @@
 //! Limits the annotations of the whole cluster.
 //!
-//! The leader checks before it proposes. `State::apply` cannot, because the entries of existing logs must keep their outcome.
+//! The leader checks before it proposes. `State::apply` cannot, because the entries of existing logs must keep
+//! their outcome.
 
 use std::sync::{
     Arc, Mutex,
@@ -14,7 +15,8 @@ use model::{
 };
 use netd_util::IgnorePoison;
 
-/// In bytes of JSON. A node gets the whole intent in one message, and a service in an update is in it three times.
+/// The total size allowed, in bytes of JSON. A node gets the whole intent (the cluster's desired state) in one
+/// message, and a service that is being updated appears in it three times.
 const LIMIT: usize = netd_rpc::MAX_DOWN / 4;
 
 #[derive(Default)]
@@ -24,14 +26,14 @@ pub(crate) struct AnnotationQuota {
     reserved: AtomicUsize,
 }
 
-/// The bytes in an intent. The next count reads only the objects that have changed since.
+/// A cached count of the annotation bytes in `intent`. The next count reads only the objects that have changed since.
 #[derive(Default)]
 struct Stored {
     intent: Arc<Intent>,
     bytes: usize,
 }
 
-/// Keep it until the command is applied or refused.
+/// The share of the quota that a command in flight holds. Keep it until the command is applied or refused.
 pub(crate) struct Reservation<'q> {
     quota: &'q AnnotationQuota,
     bytes: usize,
@@ -44,19 +46,21 @@ impl Drop for Reservation<'_> {
 }
 
 impl AnnotationQuota {
-    /// A command that adds nothing always passes, also in a cluster that is above the limit.
+    /// Reserves the bytes that `command` adds, or refuses it if they exceed the limit.
+    ///
+    /// Returns `None` for a command that adds nothing. That always passes, even in a cluster that is above the limit.
     pub(crate) fn reserve(
         &self,
         command: &Command,
-        newest: impl Fn() -> Arc<Intent>,
+        current_intent: impl Fn() -> Arc<Intent>,
     ) -> Result<Option<Reservation<'_>>, ApiError> {
-        let bytes = growth(&newest(), command);
+        let bytes = added_bytes(&current_intent(), command);
         if bytes == 0 {
             return Ok(None);
         }
         let mut stored = self.stored.lock().ignore_poison();
         // In this order, a command that ends meanwhile is in at least one of the two.
-        let taken = self.reserved.load(Ordering::SeqCst) + stored.count(newest());
+        let taken = self.reserved.load(Ordering::SeqCst) + stored.count(current_intent());
         if taken + bytes > LIMIT {
             let message = format!(
                 "the cluster holds {taken} bytes of annotations, and this change adds {bytes}; the limit is {LIMIT}"
@@ -68,17 +72,19 @@ impl AnnotationQuota {
             );
             return Err(error.because("exhausted").about("cluster", "self"));
         }
+
         self.reserved.fetch_add(bytes, Ordering::SeqCst);
         Ok(Some(Reservation { quota: self, bytes }))
     }
 }
 
 impl Stored {
+    /// Brings the count up to date with `intent`, and returns it.
     fn count(&mut self, intent: Arc<Intent>) -> usize {
         for (_, old, new) in self.intent.services.diff(&intent.services) {
             self.bytes = self.bytes + new.map_or(0, service_size) - old.map_or(0, service_size);
         }
-        let record_size = |record: &ObjectRecord| size(&record.annotations);
+        let record_size = |record: &ObjectRecord| annotations_size(&record.annotations);
         for (_, old, new) in self.intent.records.diff(&intent.records) {
             self.bytes = self.bytes + new.map_or(0, record_size) - old.map_or(0, record_size);
         }
@@ -87,10 +93,10 @@ impl Stored {
     }
 }
 
-fn growth(intent: &Intent, command: &Command) -> usize {
+fn added_bytes(intent: &Intent, command: &Command) -> usize {
     match command {
         Command::CreateService { name, spec } | Command::ReplaceService { name, spec, .. } => {
-            size(&spec.annotations).saturating_sub(intent.services.get(name).map_or(0, service_size))
+            annotations_size(&spec.annotations).saturating_sub(intent.services.get(name).map_or(0, service_size))
         }
         Command::Annotated { annotations, .. } => command.object().map_or(0, |object| {
             let old = &intent.record(&object).annotations;
@@ -107,13 +113,13 @@ fn growth(intent: &Intent, command: &Command) -> usize {
     }
 }
 
-/// The larger of its two specifications counts, so that a rollback always has room.
+/// Returns the larger size of the current and the previous specification, so that a rollback always fits the quota.
 fn service_size(service: &Service) -> usize {
-    let spec_size = |spec: &ServiceSpec| size(&spec.annotations);
+    let spec_size = |spec: &ServiceSpec| annotations_size(&spec.annotations);
     spec_size(&service.spec).max(service.previous.as_deref().map_or(0, spec_size))
 }
 
-fn size(annotations: &Annotations) -> usize {
+fn annotations_size(annotations: &Annotations) -> usize {
     annotations.iter().map(entry_size).sum()
 }
 

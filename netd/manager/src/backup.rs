@@ -19,10 +19,10 @@ use serde::{Deserialize, Serialize};
 
 const MAGIC: &[u8; 8] = b"netdbkup";
 const FORMAT: u32 = 1;
-const HEAD: usize = 56;
-const PIECE: usize = 64 << 10;
-const TAG: usize = 16;
-const DIGEST: usize = 32;
+const HEADER_LEN: usize = 56;
+const PIECE_LEN: usize = 64 << 10;
+const TAG_LEN: usize = 16;
+const DIGEST_LEN: usize = 32;
 /// Rounds of PBKDF2-HMAC-SHA256: about a quarter of a second, as OWASP advises for 2023.
 const ROUNDS: u32 = 600_000;
 /// Most rounds that a file may ask for.
@@ -62,7 +62,8 @@ pub struct BackupContent {
     pub made_ms: Option<u64>,
 }
 
-fn derive(secret: &[u8], salt: &[u8], rounds: u32) -> Option<(LessSafeKey, [u8; 16])> {
+/// Derives the encryption key, and the check value by which a wrong passphrase is told from a damaged file.
+fn derive_key(secret: &[u8], salt: &[u8], rounds: u32) -> Option<(LessSafeKey, [u8; 16])> {
     let mut out = [0; 64];
     pbkdf2::derive(
         pbkdf2::PBKDF2_HMAC_SHA256,
@@ -96,23 +97,28 @@ fn seal_with(content: &BackupContent, secret: &[u8], rounds: u32) -> Result<Vec<
     if secret.len() < MIN_SECRET {
         return Err(BackupError::Short);
     }
+
     let plain = postcard::to_allocvec(&(content, content.made_ms)).map_err(|_| BackupError::Seal)?;
     let salt: [u8; 16] = netd_identity::random().map_err(|_| BackupError::Seal)?;
-    let (key, check) = derive(secret, &salt, rounds).ok_or(BackupError::Seal)?;
-    let mut out = Vec::with_capacity(HEAD + plain.len() + plain.len() / PIECE * TAG + TAG + DIGEST);
+    let (key, check) = derive_key(secret, &salt, rounds).ok_or(BackupError::Seal)?;
+
+    let mut out =
+        Vec::with_capacity(HEADER_LEN + plain.len() + plain.len() / PIECE_LEN * TAG_LEN + TAG_LEN + DIGEST_LEN);
     out.extend_from_slice(MAGIC);
     out.extend_from_slice(&FORMAT.to_le_bytes());
     out.extend_from_slice(&rounds.to_le_bytes());
     out.extend_from_slice(&salt);
     out.extend_from_slice(&check);
     out.extend_from_slice(&(plain.len() as u64).to_le_bytes());
-    let pieces = plain.chunks(PIECE).len();
-    for (i, piece) in plain.chunks(PIECE).enumerate() {
+
+    let pieces = plain.chunks(PIECE_LEN).len();
+    for (i, piece) in plain.chunks(PIECE_LEN).enumerate() {
         let mut sealed = piece.to_vec();
         key.seal_in_place_append_tag(nonce(i), aad(i + 1 == pieces), &mut sealed)
             .map_err(|_| BackupError::Seal)?;
         out.extend_from_slice(&sealed);
     }
+
     let sum = digest(&SHA256, &out);
     out.extend_from_slice(sum.as_ref());
     Ok(out)
@@ -133,6 +139,7 @@ fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
     Some(u32::from_le_bytes(*bytes.get(at..)?.first_chunk()?))
 }
 
+/// Verifies and decrypts a backup file.
 pub fn open(file: &[u8], secret: &[u8]) -> Result<BackupContent, BackupError> {
     if file.get(..8) != Some(MAGIC.as_slice()) {
         return Err(BackupError::Foreign);
@@ -142,39 +149,43 @@ pub fn open(file: &[u8], secret: &[u8]) -> Result<BackupContent, BackupError> {
         FORMAT => {}
         f => return Err(BackupError::Newer(f)),
     }
+
     let body_end = file
         .len()
-        .checked_sub(DIGEST)
-        .filter(|n| *n >= HEAD)
+        .checked_sub(DIGEST_LEN)
+        .filter(|n| *n >= HEADER_LEN)
         .ok_or_else(short)?;
     let (body, sum) = file.split_at(body_end);
     if digest(&SHA256, body).as_ref() != sum {
         return Err(BackupError::Damaged("its checksum does not match"));
     }
+
     let rounds = u32_at(file, 12).filter(|r| (1..=MAX_ROUNDS).contains(r));
     let rounds = rounds.ok_or(BackupError::Damaged("its header is invalid"))?;
     let salt = body.get(16..32).ok_or_else(short)?;
-    let (key, check) = derive(secret, salt, rounds).ok_or(BackupError::Seal)?;
+    let (key, check) = derive_key(secret, salt, rounds).ok_or(BackupError::Seal)?;
     if body.get(32..48) != Some(check.as_slice()) {
         return Err(BackupError::WrongSecret);
     }
-    let octets = body
+
+    let declared_len = body
         .get(48..)
         .and_then(|b| b.first_chunk())
         .map(|b| u64::from_le_bytes(*b));
-    let sealed = body.get(HEAD..).ok_or_else(short)?;
-    let pieces = sealed.chunks(PIECE + TAG).len();
+    let sealed = body.get(HEADER_LEN..).ok_or_else(short)?;
+    let pieces = sealed.chunks(PIECE_LEN + TAG_LEN).len();
     let mut plain = Vec::with_capacity(sealed.len());
-    for (i, piece) in sealed.chunks(PIECE + TAG).enumerate() {
+    for (i, piece) in sealed.chunks(PIECE_LEN + TAG_LEN).enumerate() {
         let mut piece = piece.to_vec();
         let opened = key
             .open_in_place(nonce(i), aad(i + 1 == pieces), &mut piece)
             .map_err(|_| BackupError::Damaged("a chunk failed authentication"))?;
         plain.extend_from_slice(opened);
     }
-    if octets != Some(plain.len() as u64) {
+    if declared_len != Some(plain.len() as u64) {
         return Err(BackupError::Damaged("its length does not match its header"));
     }
+
     let (content, rest) =
         postcard::take_from_bytes(&plain).map_err(|_| BackupError::Damaged("its content cannot be read"))?;
     Ok(BackupContent {
@@ -200,20 +211,20 @@ impl From<BackupError> for ApiError {
 mod tests {
     use super::*;
 
-    fn content(octets: usize) -> BackupContent {
+    fn content(declared_len: usize) -> BackupContent {
         BackupContent {
             made_ms: None,
             cluster: "c1".into(),
             version: "1".into(),
-            state: (0..octets).map(|i| (i * 7) as u8).collect(),
+            state: (0..declared_len).map(|i| (i * 7) as u8).collect(),
         }
     }
 
     #[test]
     fn what_was_sealed_is_opened_by_its_secret_alone() {
-        for octets in [0, 1, PIECE - 10, PIECE * 2 + 5] {
-            let file = seal_with(&content(octets), b"long enough", 2).unwrap();
-            assert_eq!(open(&file, b"long enough").unwrap().state, content(octets).state);
+        for declared_len in [0, 1, PIECE_LEN - 10, PIECE_LEN * 2 + 5] {
+            let file = seal_with(&content(declared_len), b"long enough", 2).unwrap();
+            assert_eq!(open(&file, b"long enough").unwrap().state, content(declared_len).state);
             assert!(matches!(open(&file, b"another one"), Err(BackupError::WrongSecret)));
         }
         assert!(matches!(seal(&content(1), b"short"), Err(BackupError::Short)));

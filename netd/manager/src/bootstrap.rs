@@ -1,4 +1,5 @@
-//! Prepares a new cluster in memory: its secrets and its first log entry.
+//! Prepares a new cluster in memory, for `netctl cluster init`: its id, its secrets, the founding manager's
+//! certificate, and the first log entry.
 
 use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
@@ -8,14 +9,15 @@ use model::{ApiError, ClusterSettings, NetworkSpec, NodeId, intent::Role};
 use netd_identity::{ClusterSecrets, Credentials, Csr, NodeKey, Subject, UnlockKey};
 use netd_util::clock::unix_ms;
 
+/// What the founding manager needs to create its log.
 pub struct FirstCommand {
     /// The first entry of the log.
     pub command: InitCluster,
-    /// Set with `autolock`.
+    /// The key that unlocks the managers' disks, if the setting `autolock` is on.
     pub unlock: Option<UnlockKey>,
 }
 
-/// Prepares a new cluster without writing anything.
+/// Prepares a new cluster without writing anything. `avoid` lists the subnets that its networks must not overlap.
 pub fn found(
     hostname: &str,
     key: &NodeKey,
@@ -29,15 +31,16 @@ pub fn found(
     if settings.autolock {
         secrets.unlock = Some(UnlockKey::create()?);
     }
+
     // The log gives ids from 1 on, so the founder's is known.
     let node = NodeId(1);
-    let who = Subject {
+    let subject = Subject {
         cluster: cluster.clone(),
         node,
         role: Role::Manager,
     };
-    let life = Duration::from_millis(settings.cert_expiry_ms);
-    let issued = secrets.ca.sign(&Csr::parse(&key.csr(hostname)?)?, &who, life)?;
+    let lifetime = Duration::from_millis(settings.cert_expiry_ms);
+    let issued = secrets.ca.sign(&Csr::parse(&key.csr(hostname)?)?, &subject, lifetime)?;
     let credentials = Credentials {
         cluster: cluster.clone(),
         node,
@@ -48,10 +51,12 @@ pub fn found(
         gossip: secrets.gossip.keys().to_vec(),
         managers: vec![rpc.to_string()],
     };
+
     if settings.default_addr_pool6.is_none() {
         settings.default_addr_pool6 = Some(random_ula()?);
     }
     cluster::state::check_settings(&settings)?;
+
     let command = InitCluster {
         cluster,
         node: NewNode {
@@ -66,7 +71,7 @@ pub fn found(
         secrets: secrets
             .to_map()?
             .into_iter()
-            .filter_map(|(k, v)| Some((k, Secret(v?))))
+            .filter_map(|(name, value)| Some((name, Secret(value?))))
             .chain([wall_clock(unix_ms())])
             .collect(),
     };
@@ -76,9 +81,9 @@ pub fn found(
 
 /// A random /48 of fd00::/8 (RFC 4193 3.2).
 fn random_ula() -> Result<Ipv6Net, ApiError> {
-    let r: [u8; 5] = netd_identity::random()?;
+    let global_id: [u8; 5] = netd_identity::random()?;
     let mut octets = [0u8; 16];
     octets[0] = 0xfd;
-    octets[1..6].copy_from_slice(&r);
+    octets[1..6].copy_from_slice(&global_id);
     Ipv6Net::new(octets.into(), 48).map_err(|e| ApiError::internal("the ULA prefix", e))
 }

@@ -1,4 +1,4 @@
-//! Gathers the firewall rules that the nodes report as bypassed.
+//! Gathers the host firewall rules that published ports bypass. Each node reports its own as [`PortGuard`]s.
 
 use std::collections::BTreeMap;
 
@@ -9,25 +9,34 @@ use model::{
 
 use crate::Manager;
 
+/// The most characters shown of a guard's list of firewall chains.
+const MAX_CHAINS_LEN: usize = 200;
+
 impl Manager {
+    /// Lists the bypassed rules, with one entry for each group of nodes that report the same ones.
     pub fn bypassed_rules(&self, intent: &Intent) -> Vec<BypassedRules> {
         let reports = self.dispatcher.snapshot();
-        let mut alike: BTreeMap<Vec<PortGuard>, Vec<String>> = BTreeMap::new();
+        let mut hostnames_by_guards: BTreeMap<Vec<PortGuard>, Vec<String>> = BTreeMap::new();
+
         for (id, node) in &intent.nodes {
             let reported = reports.get(id).into_iter().flat_map(|node| &node.report.bypassed);
-            // No worker may make the answer long.
+            // Workers are not trusted, so limit how much each can add to the response.
             let bounded = reported
                 .filter(|guard| guard.refused.len() <= PortGuard::MAX_RANGES)
                 .take(PortGuard::MAX);
             let guards = Vec::from_iter(bounded.map(|guard| PortGuard {
-                chains: format!("{:.200}", guard.chains),
+                chains: guard.chains.chars().take(MAX_CHAINS_LEN).collect(),
                 ..guard.clone()
             }));
             if !guards.is_empty() {
-                alike.entry(guards).or_default().push(node.hostname.clone());
+                hostnames_by_guards
+                    .entry(guards)
+                    .or_default()
+                    .push(node.hostname.clone());
             }
         }
-        alike
+
+        hostnames_by_guards
             .into_iter()
             .map(|(guards, nodes)| BypassedRules { nodes, guards })
             .collect()

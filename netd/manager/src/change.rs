@@ -1,4 +1,8 @@
-//! A client's change on the leader: it takes effect once, and only if its condition holds.
+//! Carries out a client's change on the leader, so that it takes effect once, and only if its precondition holds.
+//!
+//! The API calls [`Manager::settle_term`], wraps its handler in [`Manager::bind_request`], and the handler calls
+//! [`Manager::change`]. The state machine remembers the outcome of recent commands by their id, with a [`Note`] about
+//! each. A retried request derives the same ids (see `request_id`), and so gets its first outcome again.
 
 use std::sync::atomic::Ordering;
 
@@ -11,7 +15,7 @@ use crate::{
     store::ProposeError,
 };
 
-/// A client's demand on the object that it changes.
+/// A client's precondition on the object that it changes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Condition {
     /// Creating an equal object, or removing a missing one, succeeds with [`Applied::Unchanged`].
@@ -33,10 +37,8 @@ pub struct Changed {
 impl Manager {
     /// Waits, once a term, until this leader knows the requests that its predecessors applied.
     pub async fn settle_term(&self) -> Result<(), ProposeError> {
-        let (term, settled) = (
-            self.store.watch_status().borrow().term,
-            &self.open_requests.settled_term,
-        );
+        let term = self.store.watch_status().borrow().term;
+        let settled = &self.open_requests.settled_term;
         if settled.load(Ordering::Acquire) != term {
             self.store.settle().await?;
             self.catch_up();
@@ -45,13 +47,16 @@ impl Manager {
         Ok(())
     }
 
-    /// Runs `handler` with the id of the `client` bound to `content`. `None`: the id was another request's. Call
-    /// [`Manager::settle_term`] first.
+    /// Runs `handler` so that its commands get ids derived from the request id `client` and the request's `content`.
+    ///
+    /// Returns `None` if the client has used that id for a different request. Call [`Manager::settle_term`] first.
     pub async fn bind_request<T>(&self, client: u128, content: &[u8], handler: impl Future<Output = T>) -> Option<T> {
         let id = RequestId::bound(client, content);
         let _open = self.open_requests.open(client, &id)?;
-        let earlier = self.store.with(|state| state.remembered_in(id.namesakes()).next());
-        if earlier.is_some_and(|earlier| !id.own().contains(&earlier)) {
+        let earlier = self
+            .store
+            .with(|state| state.remembered_in(id.ids_with_same_client_id()).next());
+        if earlier.is_some_and(|earlier| !id.command_ids().contains(&earlier)) {
             return None;
         }
         Some(REQUEST.scope(id, handler).await)
@@ -64,18 +69,23 @@ impl Manager {
         if needed.is_none() || intent.fields.cluster.extended_syntax {
             return Ok(());
         }
+
         self.store.with(State::clone).try_with_extended_syntax(command)?;
-        // Under an id of its own, so that a repeat of the request finds its commands under theirs.
+        // Use a random id. Taking one from the client's request would shift the ids of its commands on a retry.
         self.propose_as(None, extended_syntax::switch()).await.map(drop)
     }
 
-    /// Adds the object's entity tag if `tags` has its version. `apply` must not depend on stamps.
+    /// Adds the object's entity tag if `tags` names its current version number. The leader translates this before it
+    /// proposes, because `State::apply` must not depend on version numbers.
     fn resolve_version(&self, mut tags: Vec<String>, command: &Command) -> Vec<String> {
         let current = self.store.with(|state| {
             let key = command.object()?;
-            state
-                .tag(&key)
-                .filter(|tag| !tags.contains(tag) && tags.contains(&state.intent().meta(&key).version.to_string()))
+            let tag = state.tag(&key)?;
+            if tags.contains(&tag) {
+                return None;
+            }
+            let version = state.intent().meta(&key).version.to_string();
+            tags.contains(&version).then_some(tag)
         });
         tags.extend(current);
         tags
@@ -93,6 +103,7 @@ impl Manager {
         if let Some(first) = remembered() {
             return Ok(first?);
         }
+
         let checked = async {
             self.await_survivors().await?;
             let command = prepare.await?;
@@ -101,14 +112,20 @@ impl Manager {
                 .reserve(&command, || self.store.with(State::intent))?;
             self.own_ports_free(&command).await?;
             self.allow_syntax(&command).await?;
-            let room = self.make_room(&command, crate::addresses::CLIENT_PATIENCE).await?;
+            let room = self.make_room(&command, crate::addresses::CLIENT_TIMEOUT).await?;
             Ok::<_, E>((command, room, reservation))
         };
         let (command, _room, _reservation) = match checked.await {
             Ok(checked) => checked,
             // A concurrent try of this request may have overtaken the checks.
-            Err(e) => return Ok(remembered().ok_or(e)??),
+            Err(e) => {
+                return match remembered() {
+                    Some(first) => Ok(first?),
+                    None => Err(e),
+                };
+            }
         };
+
         let command = match condition {
             Condition::Tags(tags) => Command::IfMatch {
                 tags: self.resolve_version(tags.clone(), &command),
@@ -119,20 +136,23 @@ impl Manager {
         let note = Note::of(&command);
         let result = self.propose_as(id, command).await;
         if result.as_ref().is_err_and(|e| !e.retryable) && !self.leads() {
-            // A successor refused it, and its note is not here yet. Without the note the refusal stands.
-            let _ = tokio::time::timeout(crate::ASK, self.settle()).await;
+            // A new leader refused the command. Catch up with its log, because the note there may say that the object
+            // was in the wanted state already, which counts as success.
+            let _ = tokio::time::timeout(crate::QUERY_TIMEOUT, self.settle()).await;
         }
-        let changed = remembered().unwrap_or_else(|| {
-            let (revision, applied) = result?;
-            Ok(Changed {
-                revision,
-                applied,
-                note,
-            })
-        });
-        Ok(changed?)
+
+        if let Some(outcome) = remembered() {
+            return Ok(outcome?);
+        }
+        let (revision, applied) = result?;
+        Ok(Changed {
+            revision,
+            applied,
+            note,
+        })
     }
 
+    /// Returns the outcome of the command `id`, if the state machine has applied it and still remembers that.
     fn remembered(&self, id: u128, condition: &Condition) -> Option<Result<Changed, ApiError>> {
         let (outcome, note) = self.store.with(|state| state.remembered(id))?;
         let (revision, applied) = match (outcome, &note, condition) {
@@ -149,10 +169,12 @@ impl Manager {
 
     /// The revision of a command that an earlier try of the current request has applied.
     pub fn took_effect(&self) -> Option<u64> {
-        let own = REQUEST.try_with(RequestId::own).ok()?;
-        let done = self
-            .store
-            .with(|state| state.remembered_in(own).find_map(|id| state.remembered(id)?.0.ok()));
+        let command_ids = REQUEST.try_with(RequestId::command_ids).ok()?;
+        let done = self.store.with(|state| {
+            state
+                .remembered_in(command_ids)
+                .find_map(|id| state.remembered(id)?.0.ok())
+        });
         done.map(|(revision, _)| revision)
     }
 }

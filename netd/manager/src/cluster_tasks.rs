@@ -1,4 +1,8 @@
-//! The managers' task board: each slot's node, task status and history. Its cost grows with events, not with slots.
+//! The leader's *task board*: where each task of a service runs, its status, and the tasks that ran before it.
+//!
+//! A *slot* is one replica of a service, and a *task* is one run of that slot on a node. The board combines the
+//! placements in the intent (the cluster's desired state) with the nodes' reports. The node monitor updates it, and the
+//! API reads it. It lives in memory only, and an update costs time in proportion to what has changed.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,27 +22,29 @@ use netd_rpc::task_reports::PastTasks;
 use netd_util::clock::unix_secs;
 
 /// Maximum task ends synthesised for one placement change.
-const MADE: usize = 10_000;
+const MAX_INFERRED_ENDS: usize = 10_000;
 /// Maximum slots of one service with a history. The most recent are kept.
-const SLOTS: usize = 10_000;
+const MAX_SLOT_HISTORIES: usize = 10_000;
 
 /// Task statuses by reporting node.
 pub(crate) type ReportedTasks = BTreeMap<NodeId, BTreeMap<EndpointId, TaskStatus>>;
 
+/// A task that has ended: one entry in the history of a slot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct TaskEnd {
     node: NodeId,
     hostname: String,
     status: TaskStatus,
     /// Inferred from the placement, until the node reports the real end.
-    made: bool,
+    inferred: bool,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct ClusterTasks {
-    seen: Arc<Intent>,
+    intent: Arc<Intent>,
     /// When each service's placement changed last.
     placed: BTreeMap<Name, Instant>,
+    /// The ended tasks by service and slot, the newest first.
     past: BTreeMap<Name, BTreeMap<u32, Vec<TaskEnd>>>,
     /// The ends in each node's last report that are already recorded.
     recorded: BTreeMap<NodeId, PastTasks>,
@@ -50,16 +56,17 @@ pub(crate) struct ClusterTasks {
 
 impl ClusterTasks {
     /// Sets the nodes that have started no task.
-    pub(crate) fn idle(&mut self, nodes: BTreeSet<NodeId>) {
+    pub(crate) fn set_idle_nodes(&mut self, nodes: BTreeSet<NodeId>) {
         self.idle = nodes;
     }
 
     /// Applies a new placement. A slot that left a node counts as ended there.
-    pub(crate) fn place(&mut self, intent: &Arc<Intent>, now: Instant) {
-        if self.seen.revision == intent.revision {
+    pub(crate) fn apply_placement(&mut self, intent: &Arc<Intent>, now: Instant) {
+        if self.intent.revision == intent.revision {
             return;
         }
-        let before = std::mem::replace(&mut self.seen, intent.clone());
+
+        let before = std::mem::replace(&mut self.intent, intent.clone());
         let services = before.services.diff(&intent.services);
         for (name, _, _) in services.filter(|(_, _, now)| now.is_none()) {
             self.past.remove(name);
@@ -67,37 +74,42 @@ impl ClusterTasks {
         }
         self.stuck.retain(|(name, node), _| intent.slots(name, *node).is_some());
         self.recorded.retain(|node, _| intent.nodes.contains_key(node));
-        let mut left = MADE;
+
+        let mut budget = MAX_INFERRED_ENDS;
         let placed = before.placements.diff(&intent.placements).map(|(name, _, _)| name);
         let moving = before.leaving.diff(&intent.leaving).map(|(name, _, _)| name);
         let changed: BTreeSet<&Name> = placed.chain(moving).collect();
         for name in changed.into_iter().filter(|name| intent.services.contains_key(*name)) {
-            let (old, new) = (before.placements.get(name), intent.placements.get(name));
-            let (left_before, leaving) = (before.leaving.get(name), intent.leaving.get(name));
+            let old = before.placements.get(name);
+            let new = intent.placements.get(name);
+            let left_before = before.leaving.get(name);
+            let leaving = intent.leaving.get(name);
             if old != new {
                 self.placed.insert(name.clone(), now);
             }
+
             // A moving slot ends on its old node once it is no longer listed as leaving.
             for (node, slots) in old.into_iter().chain(left_before).flatten() {
                 let stays = new.and_then(|n| n.get(node));
                 let leaves = leaving.and_then(|n| n.get(node));
-                let gone = slots.iter().filter(|s| {
-                    let has = |set: Option<&SlotSet>| set.is_some_and(|set| set.contains(*s));
-                    !has(stays) && !has(leaves)
-                });
-                for slot in gone.take(left) {
-                    left -= 1;
-                    self.moved(&before, name, slot, *node);
+                let gone = slots
+                    .iter()
+                    .filter(|slot| !stays.into_iter().chain(leaves).any(|set| set.contains(*slot)));
+                for slot in gone.take(budget) {
+                    budget -= 1;
+                    self.infer_end(&before, name, slot, *node);
                 }
             }
         }
     }
 
-    fn moved(&mut self, before: &Intent, name: &Name, slot: u32, from: NodeId) {
-        if self.idle.contains(&from) || self.seen.jobs.get(name).is_some_and(|job| job.has_ended(slot)) {
+    /// Adds a history entry for a slot that has left the node `from`, which may never report the end itself.
+    fn infer_end(&mut self, before: &Intent, name: &Name, slot: u32, from: NodeId) {
+        if self.idle.contains(&from) || self.intent.jobs.get(name).is_some_and(|job| job.has_ended(slot)) {
             return;
         }
-        let intent = self.seen.clone();
+
+        let intent = self.intent.clone();
         let mut to = intent.placements.get(name).into_iter().flat_map(|p| p.iter());
         let to = to.find(|(_, s)| s.contains(slot)).map(|(n, _)| n);
         let lost = intent.nodes.get(&from).is_none_or(|n| n.down);
@@ -107,6 +119,7 @@ impl ClusterTasks {
             // The node has reported the end already.
             return;
         }
+
         let (state, message) = match (lost, to) {
             (true, Some(to)) => (TaskState::Orphaned, format!("its node is lost; placed on {to}")),
             (true, None) => (TaskState::Orphaned, "its node is lost".to_owned()),
@@ -114,7 +127,7 @@ impl ClusterTasks {
             (false, None) => (TaskState::Shutdown, "no longer wanted".to_owned()),
         };
         let host = |i: &Intent| i.nodes.get(&from).map(|n| n.hostname.clone());
-        let line = TaskEnd {
+        let end = TaskEnd {
             node: from,
             hostname: host(&intent).or_else(|| host(before)).unwrap_or_default(),
             status: TaskStatus {
@@ -122,26 +135,28 @@ impl ClusterTasks {
                 at: unix_secs(),
                 ..TaskStatus::of(state)
             },
-            made: true,
+            inferred: true,
         };
-        self.keep(name, slot, line);
+        self.insert_end(name, slot, end);
     }
 
     /// Records the ended tasks in a node's report.
-    pub(crate) fn ended(&mut self, node: NodeId, past: &PastTasks) {
+    pub(crate) fn record_ends(&mut self, node: NodeId, past: &PastTasks) {
         if self.recorded.get(&node) == Some(past) {
             return;
         }
+
         let mut recorded = self.recorded.remove(&node).unwrap_or_default();
         recorded.retain(|id, ends| past.get(id) == Some(&*ends));
         let hostname = self
-            .seen
+            .intent
             .nodes
             .get(&node)
             .map(|n| n.hostname.clone())
             .unwrap_or_default();
+
         for (id, ends) in past {
-            let Some((name, slot)) = id.slot().filter(|(n, _)| self.seen.services.contains_key(n)) else {
+            let Some((name, slot)) = id.slot().filter(|(n, _)| self.intent.services.contains_key(n)) else {
                 continue;
             };
             if recorded.insert(id.clone(), ends.clone()).is_some() {
@@ -153,48 +168,52 @@ impl ClusterTasks {
                 .rev()
                 .filter(|s| s.state.is_end() && s.state.is_told_by_nodes())
             {
-                let line = TaskEnd {
+                let end = TaskEnd {
                     node,
                     hostname: hostname.clone(),
                     status: status.clone(),
-                    made: false,
+                    inferred: false,
                 };
-                self.keep(&name, slot, line);
+                self.insert_end(&name, slot, end);
             }
         }
         self.recorded.insert(node, recorded);
     }
 
-    fn keep(&mut self, name: &Name, slot: u32, line: TaskEnd) {
-        let limit = usize::try_from(self.seen.settings.task_history_limit).unwrap_or(usize::MAX);
+    /// Adds an end to a slot's history, or updates the entry for the same task.
+    fn insert_end(&mut self, name: &Name, slot: u32, end: TaskEnd) {
+        let limit = usize::try_from(self.intent.settings.task_history_limit).unwrap_or(usize::MAX);
         let slots = self.past.entry(name.clone()).or_default();
-        let lines = slots.entry(slot).or_default();
-        let same = |l: &TaskEnd| {
-            (l.made, l.node, l.status.restarts, l.status.at)
-                == (line.made, line.node, line.status.restarts, line.status.at)
+        let history = slots.entry(slot).or_default();
+
+        let same = |other: &TaskEnd| {
+            (other.inferred, other.node, other.status.restarts, other.status.at)
+                == (end.inferred, end.node, end.status.restarts, end.status.at)
         };
-        if let Some(known) = lines.iter_mut().find(|l| same(l)) {
-            *known = line;
+        if let Some(known) = history.iter_mut().find(|other| same(other)) {
+            *known = end;
             return;
         }
-        if !line.made {
+
+        if !end.inferred {
             // The node's report replaces an inferred end.
-            let (node, at) = (line.node, line.status.at);
-            lines.retain(|l| !(l.made && l.node == node && l.status.at <= at.saturating_add(1)));
+            let node = end.node;
+            let at = end.status.at;
+            history.retain(|other| !(other.inferred && other.node == node && other.status.at <= at.saturating_add(1)));
         }
-        let at = lines.partition_point(|l| l.status.at > line.status.at);
-        lines.insert(at, line);
-        lines.truncate(limit);
+        let at = history.partition_point(|other| other.status.at > end.status.at);
+        history.insert(at, end);
+        history.truncate(limit);
     }
 
     /// Drops the oldest histories of each service that has too many. Call it once per round.
     pub(crate) fn evict(&mut self) {
-        for slots in self.past.values_mut().filter(|slots| slots.len() > SLOTS) {
+        for slots in self.past.values_mut().filter(|slots| slots.len() > MAX_SLOT_HISTORIES) {
             let ages = slots
                 .iter()
                 .map(|(slot, ends)| (ends.first().map_or(0, |end| end.status.at), *slot));
             let mut ages: Vec<_> = ages.collect();
-            let (oldest, _, _) = ages.select_nth_unstable(slots.len() - SLOTS);
+            let (oldest, _, _) = ages.select_nth_unstable(slots.len() - MAX_SLOT_HISTORIES);
             for (_, slot) in &*oldest {
                 slots.remove(slot);
             }
@@ -202,18 +221,18 @@ impl ClusterTasks {
     }
 
     /// Slots that have used up their restarts, by service and node.
-    pub(crate) fn used_up(&self, reported: &ReportedTasks) -> BTreeMap<(Name, NodeId), SlotSet> {
+    pub(crate) fn exhausted_slots(&self, reported: &ReportedTasks) -> BTreeMap<(Name, NodeId), SlotSet> {
         let mut out: BTreeMap<(Name, NodeId), Vec<u32>> = BTreeMap::new();
         for (node, tasks) in reported {
-            for (id, status) in tasks.iter().filter(|(_, t)| t.exhausted) {
-                if let Some((name, slot)) = id.slot()
-                    && self
-                        .seen
-                        .services
-                        .get(&name)
-                        .is_none_or(|s| !job::is_final(s, slot, status))
-                    && self.seen.slots(&name, *node).is_some_and(|s| s.contains(slot))
-                {
+            for (id, status) in tasks.iter().filter(|(_, task)| task.exhausted) {
+                let Some((name, slot)) = id.slot() else { continue };
+                let service = self.intent.services.get(&name);
+                let is_final = service.is_some_and(|service| job::is_final(service, slot, status));
+                let is_placed_here = self
+                    .intent
+                    .slots(&name, *node)
+                    .is_some_and(|slots| slots.contains(slot));
+                if is_placed_here && !is_final {
                     out.entry((name, *node)).or_default().push(slot);
                 }
             }
@@ -224,7 +243,7 @@ impl ClusterTasks {
     }
 
     /// Records why slots that have used up their restarts cannot leave `node`. `None` clears the reason.
-    pub(crate) fn stays(&mut self, name: &Name, node: NodeId, why: Option<String>) {
+    pub(crate) fn set_stuck_reason(&mut self, name: &Name, node: NodeId, why: Option<String>) {
         match why {
             Some(why) => self.stuck.insert((name.clone(), node), why),
             None => self.stuck.remove(&(name.clone(), node)),
@@ -239,13 +258,20 @@ impl ClusterTasks {
 
     /// Up to `count` slots from `first` on that have a task or a history.
     pub(crate) fn slots(&self, name: &Name, first: u32, count: usize) -> Vec<u32> {
-        let places = [&self.seen.placements, &self.seen.leaving];
+        let places = [&self.intent.placements, &self.intent.leaving];
         let sets = places
             .into_iter()
             .filter_map(|map| map.get(name))
             .flat_map(|placed| placed.values())
-            .chain(self.seen.jobs.get(name).into_iter().flat_map(|job| job.ran_on.values()));
+            .chain(
+                self.intent
+                    .jobs
+                    .get(name)
+                    .into_iter()
+                    .flat_map(|job| job.ran_on.values()),
+            );
         let mut slots: BTreeSet<u32> = sets.flat_map(|set| set.iter_from(first).take(count)).collect();
+
         let past = self.past.get(name).into_iter().flat_map(|past| past.range(first..));
         slots.extend(
             past.filter(|(_, ends)| !ends.is_empty())
@@ -264,72 +290,92 @@ impl ClusterTasks {
         facts: &Facts,
         now: Instant,
     ) -> Vec<TaskView> {
-        let intent = &self.seen;
-        let mut lines: BTreeMap<u32, Vec<TaskView>> = BTreeMap::new();
-        let placed_s = self
+        let intent = &self.intent;
+        let mut views: BTreeMap<u32, Vec<TaskView>> = BTreeMap::new();
+        let since_placed = self
             .placed
             .get(name)
             .map_or(Duration::ZERO, |at| now.saturating_duration_since(*at));
+
         let places = [(&intent.placements, true), (&intent.leaving, false)];
         for (map, desired) in places {
             for (node, slots) in map.get(name).into_iter().flatten() {
                 let hostname = intent.nodes.get(node).map(|n| n.hostname.clone()).unwrap_or_default();
                 for slot in slots.iter_from(*range.start()).take_while(|slot| range.contains(slot)) {
                     let id = EndpointId::task(name, slot);
-                    let told = reported(*node, &id);
-                    let mut status = told.unwrap_or_else(|| TaskStatus {
-                        at: unix_secs().saturating_sub(placed_s.as_secs()),
+                    let last_report = reported(*node, &id);
+                    let mut status = last_report.unwrap_or_else(|| TaskStatus {
+                        at: unix_secs().saturating_sub(since_placed.as_secs()),
                         ..TaskStatus::of(TaskState::Assigned)
                     });
-                    if status.exhausted
-                        && let Some(why) = self.stuck.get(&(name.clone(), *node))
-                    {
-                        status.message = format!("{}; {why}", status.message);
-                    }
-                    if status.state == TaskState::Assigned
-                        && let Some(service) = intent.services.get(name)
-                        && let Some(outage) = cluster::outage::affecting(facts, *node, &service.spec)
-                    {
-                        status.message = cluster::outage::describe_wait(intent, *node, outage);
-                    }
-                    if !desired && !status.state.is_end() && status.message.is_empty() {
-                        status.message = "keeps running until it is ready elsewhere".to_owned();
-                    }
-                    if status.state == TaskState::Running && status.message.is_empty() {
-                        status.message = view::silence(intent, facts, *node, &id).unwrap_or_default();
-                    }
-                    let mut line = shown(name, slot, *node, &hostname, &status, desired);
-                    line.addresses = addresses(facts, *node, &id);
-                    lines.entry(slot).or_default().push(line);
+                    self.explain_status(&mut status, name, &id, *node, desired, facts);
+
+                    let mut task = task_view(name, slot, *node, &hostname, &status, desired);
+                    task.addresses = addresses(facts, *node, &id);
+                    views.entry(slot).or_default().push(task);
                 }
             }
         }
-        let limit = usize::try_from(intent.settings.task_history_limit).unwrap_or(usize::MAX);
-        for (slot, past) in self
-            .past
-            .get(name)
-            .into_iter()
-            .flat_map(|past| past.range(range.clone()))
-        {
-            let lines = lines.entry(*slot).or_default();
-            let current = lines.len();
-            for line in past {
-                let known = |t: &TaskView| {
-                    t.state.is_end()
-                        && (t.node, t.state, t.restarts) == (line.node, line.status.state, line.status.restarts)
-                };
-                // A task that ended without a restart is already its slot's current row.
-                if lines.len() < limit && !lines[..current].iter().any(known) {
-                    lines.push(shown(name, *slot, line.node, &line.hostname, &line.status, false));
-                }
-            }
-        }
-        add_job_ends(intent, name, &range, &mut lines);
+
+        self.add_history(name, &range, &mut views);
+        add_job_ends(intent, name, &range, &mut views);
+
         let with_image = |task: TaskView| TaskView {
             image: image(intent, &task),
             ..task
         };
-        lines.into_values().flatten().map(with_image).collect()
+        views.into_values().flatten().map(with_image).collect()
+    }
+
+    /// Adds what only the leader knows to a task's message. `desired` is false for a task that is moving away.
+    fn explain_status(
+        &self,
+        status: &mut TaskStatus,
+        name: &Name,
+        id: &EndpointId,
+        node: NodeId,
+        desired: bool,
+        facts: &Facts,
+    ) {
+        let intent = &self.intent;
+        if status.exhausted
+            && let Some(why) = self.stuck.get(&(name.clone(), node))
+        {
+            status.message = format!("{}; {why}", status.message);
+        }
+        if status.state == TaskState::Assigned
+            && let Some(service) = intent.services.get(name)
+            && let Some(outage) = cluster::outage::affecting(facts, node, &service.spec)
+        {
+            status.message = cluster::outage::describe_wait(intent, node, outage);
+        }
+        if !desired && !status.state.is_end() && status.message.is_empty() {
+            status.message = "keeps running until it is ready elsewhere".to_owned();
+        }
+        if status.state == TaskState::Running && status.message.is_empty() {
+            status.message = view::silence(intent, facts, node, id).unwrap_or_default();
+        }
+    }
+
+    /// Appends each slot's ended tasks to its current ones, up to the cluster's history limit.
+    fn add_history(&self, name: &Name, range: &RangeInclusive<u32>, views: &mut BTreeMap<u32, Vec<TaskView>>) {
+        let Some(histories) = self.past.get(name) else { return };
+        let limit = usize::try_from(self.intent.settings.task_history_limit).unwrap_or(usize::MAX);
+
+        for (slot, history) in histories.range(range.clone()) {
+            let tasks = views.entry(*slot).or_default();
+            let current = tasks.len();
+            for end in history {
+                // A task that ended without a restart is already its slot's current row.
+                let is_listed = tasks[..current].iter().any(|task| {
+                    task.state.is_end()
+                        && (task.node, task.state, task.restarts) == (end.node, end.status.state, end.status.restarts)
+                });
+                if tasks.len() < limit && !is_listed {
+                    tasks.push(task_view(name, *slot, end.node, &end.hostname, &end.status, false));
+                }
+            }
+        }
     }
 }
 
@@ -345,32 +391,33 @@ fn image(intent: &Intent, task: &TaskView) -> Option<String> {
 }
 
 /// Adds the slots that have ended for good, if no report names them any more.
-fn add_job_ends(intent: &Intent, name: &Name, range: &RangeInclusive<u32>, lines: &mut BTreeMap<u32, Vec<TaskView>>) {
+fn add_job_ends(intent: &Intent, name: &Name, range: &RangeInclusive<u32>, views: &mut BTreeMap<u32, Vec<TaskView>>) {
     let (Some(job), Some(service)) = (intent.jobs.get(name), intent.services.get(name)) else {
         return;
     };
     for (node, slots) in &job.ran_on {
         let hostname = intent.nodes.get(node).map_or("", |n| &n.hostname);
         for slot in slots.iter().filter(|slot| range.contains(slot)) {
-            let (failed, generation) = (job.failed.contains(slot), service.generation);
-            let lines = lines.entry(slot).or_default();
-            let tells_the_end = |t: &TaskView| match service.spec.job {
-                Some(_) => (t.generation, t.state.is_failure()) == (generation, failed),
-                None => t.desired || t.state.is_end(),
+            let failed = job.failed.contains(slot);
+            let generation = service.generation;
+            let views = views.entry(slot).or_default();
+            let tells_the_end = |task: &TaskView| match service.spec.job {
+                Some(_) => (task.generation, task.state.is_failure()) == (generation, failed),
+                None => task.desired || task.state.is_end(),
             };
-            if !lines.iter().any(|t| t.node == *node && tells_the_end(t)) {
+            if !views.iter().any(|task| task.node == *node && tells_the_end(task)) {
                 let state = if failed { TaskState::Failed } else { TaskState::Complete };
                 let status = TaskStatus {
                     generation,
                     ..TaskStatus::of(state)
                 };
-                lines.insert(0, shown(name, slot, *node, hostname, &status, false));
+                views.insert(0, task_view(name, slot, *node, hostname, &status, false));
             }
         }
     }
 }
 
-fn shown(name: &Name, slot: u32, node: NodeId, hostname: &str, s: &TaskStatus, desired: bool) -> TaskView {
+fn task_view(name: &Name, slot: u32, node: NodeId, hostname: &str, status: &TaskStatus, desired: bool) -> TaskView {
     TaskView {
         id: EndpointId::task(name, slot),
         service: name.clone(),
@@ -378,18 +425,18 @@ fn shown(name: &Name, slot: u32, node: NodeId, hostname: &str, s: &TaskStatus, d
         node,
         hostname: hostname.to_owned(),
         desired,
-        state: s.state,
-        since_s: match s.at {
+        state: status.state,
+        since_s: match status.at {
             0 => 0,
             at => unix_secs().saturating_sub(at),
         },
-        message: s.message.clone(),
+        message: status.message.clone(),
         addresses: Vec::new(),
-        restarts: s.restarts,
-        generation: s.generation,
-        health: s.health,
-        pid: s.pid,
-        exhausted: s.exhausted,
+        restarts: status.restarts,
+        generation: status.generation,
+        health: status.health,
+        pid: status.pid,
+        exhausted: status.exhausted,
         image: None,
     }
 }
@@ -478,21 +525,21 @@ mod tests {
     #[test]
     fn a_slot_that_moves_leaves_its_story() {
         let (t0, mut b) = (Instant::now(), ClusterTasks::default());
-        b.place(&intent(1, 1, false), t0);
+        b.apply_placement(&intent(1, 1, false), t0);
         assert_eq!(told(&b, &ReportedTasks::new()), [(1, true, Assigned, 0)]);
         // A report from a node that does not hold the slot is ignored.
         let mut reported = report(2, status(Failed, 0, 5));
         assert_eq!(told(&b, &reported), [(1, true, Assigned, 0)]);
         reported.extend(report(1, status(Running, 0, 5)));
         assert_eq!(told(&b, &reported), [(1, true, Running, 0)]);
-        b.place(&intent(2, 2, true), t0);
+        b.apply_placement(&intent(2, 2, true), t0);
         let reported = ReportedTasks::new();
         assert_eq!(told(&b, &reported), [(2, true, Assigned, 0), (1, false, Orphaned, 0)]);
         // The node was only presumed lost, and reports the real end.
         let past = |s: TaskStatus| PastTasks::from([("web.1".parse().unwrap(), vec![s])]);
-        b.ended(NodeId(1), &past(status(Shutdown, 0, unix_secs() + 1)));
+        b.record_ends(NodeId(1), &past(status(Shutdown, 0, unix_secs() + 1)));
         assert_eq!(told(&b, &reported), [(2, true, Assigned, 0), (1, false, Shutdown, 0)]);
-        b.place(
+        b.apply_placement(
             &Arc::new(Intent {
                 revision: 3,
                 ..Intent::default()
@@ -505,21 +552,21 @@ mod tests {
     #[test]
     fn a_slot_leaves_no_story_where_nothing_started_it() {
         let (t0, mut b) = (Instant::now(), ClusterTasks::default());
-        b.place(&intent(1, 1, false), t0);
-        b.idle(BTreeSet::from([NodeId(1)]));
-        b.place(&intent(2, 2, true), t0);
+        b.apply_placement(&intent(1, 1, false), t0);
+        b.set_idle_nodes(BTreeSet::from([NodeId(1)]));
+        b.apply_placement(&intent(2, 2, true), t0);
         assert_eq!(told(&b, &ReportedTasks::new()), [(2, true, Assigned, 0)]);
     }
 
     #[test]
     fn a_new_leader_hears_the_story_again_and_keeps_as_much_as_is_wanted() {
         let mut b = ClusterTasks::default();
-        b.place(&intent(1, 1, false), Instant::now());
+        b.apply_placement(&intent(1, 1, false), Instant::now());
         let ends: Vec<TaskStatus> = (0..8).rev().map(|n| status(Failed, n, 100 + u64::from(n))).collect();
         let past = PastTasks::from([("web.1".parse().unwrap(), ends), ("nope.1".parse().unwrap(), vec![])]);
         let reported = report(1, status(Running, 8, 200));
         for _ in 0..2 {
-            b.ended(NodeId(1), &past);
+            b.record_ends(NodeId(1), &past);
             let lines = told(&b, &reported);
             assert_eq!(
                 lines,
@@ -534,14 +581,14 @@ mod tests {
         }
         // A task that ended without a restart is listed once.
         let done = status(Complete, 8, 300);
-        b.ended(
+        b.record_ends(
             NodeId(1),
             &PastTasks::from([("web.1".parse().unwrap(), vec![done.clone()])]),
         );
         let lines = told(&b, &report(1, done));
         assert_eq!(lines[..2], [(1, true, Complete, 8), (1, false, Failed, 7)]);
         // States that nodes may not report are ignored.
-        b.ended(
+        b.record_ends(
             NodeId(1),
             &PastTasks::from([("web.1".parse().unwrap(), vec![status(Orphaned, 9, 400)])]),
         );
@@ -551,16 +598,16 @@ mod tests {
     #[test]
     fn slots_whose_restarts_are_used_up() {
         let mut b = ClusterTasks::default();
-        b.place(&intent(1, 1, false), Instant::now());
+        b.apply_placement(&intent(1, 1, false), Instant::now());
         let mut gone = status(Failed, 3, 5);
         gone.exhausted = true;
         let mut reported = report(1, gone.clone());
         // A report about a slot placed elsewhere does not count.
         reported.extend(report(2, gone));
         let web: Name = "web".parse().unwrap();
-        let used: Vec<_> = b.used_up(&reported).into_iter().collect();
+        let used: Vec<_> = b.exhausted_slots(&reported).into_iter().collect();
         assert_eq!(used, [((web.clone(), NodeId(1)), SlotSet::from_iter([1]))]);
-        b.stays(&web, NodeId(1), Some("no other node may take it".into()));
+        b.set_stuck_reason(&web, NodeId(1), Some("no other node may take it".into()));
         let lines = b.view(&web, &reported, &Facts::default(), Instant::now());
         assert!(lines[0].message.ends_with("no other node may take it"), "{lines:?}");
     }
@@ -571,12 +618,12 @@ mod tests {
         let end = |slot| (EndpointId::task(&web, slot), vec![status(Complete, 0, u64::from(slot))]);
         let mut past: PastTasks = (1..=10_005).map(end).collect();
         // A report may arrive before its service.
-        b.ended(NodeId(1), &past);
-        b.place(&intent(1, 1, false), Instant::now());
-        b.ended(NodeId(1), &past);
+        b.record_ends(NodeId(1), &past);
+        b.apply_placement(&intent(1, 1, false), Instant::now());
+        b.record_ends(NodeId(1), &past);
         b.evict();
         past.extend([end(10_006)]);
-        b.ended(NodeId(1), &past);
+        b.record_ends(NodeId(1), &past);
         assert!(b.past[&web].keys().copied().eq(6..=10_006));
     }
 }

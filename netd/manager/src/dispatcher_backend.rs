@@ -1,4 +1,5 @@
-//! The dispatcher's access to the log and the local node.
+//! Connects the manager's two network servers to its Raft log: implements [`DispatcherBackend`] for the dispatcher,
+//! which serves the nodes' streams, and [`Inbox`] for the Raft transport.
 
 use std::{
     net::SocketAddr,
@@ -24,19 +25,20 @@ use crate::{
     dispatcher::{DispatcherBackend, Leader, Newcomer, PeerStream},
     leader_client,
     own_node::OwnNode,
-    raft_transport::{Inbox, Standing},
+    raft_transport::{Inbox, LogPosition},
     store::Store,
 };
 
 pub(crate) struct ManagerBackend {
+    /// Weak, because the manager owns the dispatcher. Calls fail once the manager is gone.
     manager: Weak<Manager>,
     node: Arc<OwnNode>,
-    known: IntentWatch,
+    intent: IntentWatch,
 }
 
 impl ManagerBackend {
-    pub(crate) fn new(manager: Weak<Manager>, node: Arc<OwnNode>, known: IntentWatch) -> ManagerBackend {
-        ManagerBackend { manager, node, known }
+    pub(crate) fn new(manager: Weak<Manager>, node: Arc<OwnNode>, intent: IntentWatch) -> ManagerBackend {
+        ManagerBackend { manager, node, intent }
     }
 
     fn manager(&self) -> Result<Arc<Manager>, ApiError> {
@@ -61,7 +63,8 @@ impl ManagerBackend {
             .about("cluster", "self"))
     }
 
-    /// Encryption may have been turned off since `before`, which undoes the join.
+    /// Records that a node which has just joined is behind NAT. That needs encryption, which may have been turned off
+    /// since the intent `before`. If it fails, a new node is removed again.
     async fn mark_behind_nat(&self, node: NodeId, before: &Intent) -> Result<(), ApiError> {
         let patch = nat::mark(node);
         let marked = self.propose(Command::SetFields { patch, command: None }).await;
@@ -78,21 +81,22 @@ impl ManagerBackend {
 
 impl DispatcherBackend for ManagerBackend {
     fn intent(&self) -> watch::Receiver<Arc<Intent>> {
-        self.known.watch()
+        self.intent.watch()
     }
 
     fn secrets(&self) -> Result<Arc<ClusterSecrets>, ApiError> {
-        let m = self.manager()?;
-        m.secrets.now(&m.store)
+        let manager = self.manager()?;
+        manager.secrets.now(&manager.store)
     }
 
     fn certify(&self, csr: Csr, node: NodeId, role: Role) -> BoxFuture<'_, Result<Issued, ApiError>> {
         Box::pin(async move {
-            let m = self.manager()?;
-            let (secrets, intent) = (self.secrets()?, self.known.now());
+            let manager = self.manager()?;
+            let secrets = self.secrets()?;
+            let intent = self.intent.now();
             let signer = CertificateSigner {
                 ca: &secrets.ca,
-                tls: &m.tls,
+                tls: &manager.tls,
                 outside: &intent.settings.external_ca,
                 life: Duration::from_millis(intent.settings.cert_expiry_ms),
             };
@@ -109,6 +113,7 @@ impl DispatcherBackend for ManagerBackend {
             if node.behind_nat {
                 nat::check_join(&before.fields, &node.hostname, node.role)?;
             }
+
             let command = Command::Join {
                 node: NewNode {
                     hostname: node.hostname,
@@ -139,7 +144,7 @@ impl DispatcherBackend for ManagerBackend {
             self.manager()?.await_survivors().await?;
             self.manager()?.check_encrypted(vni)?;
             match self.propose(Command::AssignBlock { node, vni }).await? {
-                Applied::Block(k) => Ok(k),
+                Applied::Block(number) => Ok(number),
                 other => Err(ApiError::internal("a block", format!("the log answered {other:?}"))),
             }
         })
@@ -163,9 +168,9 @@ impl DispatcherBackend for ManagerBackend {
 
     fn lease(&self) -> BoxFuture<'_, Result<u64, ApiError>> {
         Box::pin(async {
-            let m = self.manager()?;
-            m.settle().await?;
-            Ok(m.store.with(|state| state.intent().revision))
+            let manager = self.manager()?;
+            manager.settle().await?;
+            Ok(manager.store.with(|state| state.intent().revision))
         })
     }
 
@@ -182,30 +187,26 @@ impl DispatcherBackend for ManagerBackend {
     }
 
     fn gossip_of(&self, node: NodeId) -> Option<SocketAddr> {
-        let c = &self.node;
-        match c.me == node {
-            true => Some(c.addresses.borrow().gossip),
-            false => c.node_row(&c.facts(), node).map(|r| r.gossip),
+        if node == self.node.me {
+            return Some(self.node.addresses.borrow().gossip);
         }
+        self.node.node_row(&self.node.facts(), node).map(|row| row.gossip)
     }
 
     fn health(&self, node: NodeId) -> NodeHealth {
-        match self.node.me == node {
-            true => NodeHealth::Ready,
-            false if cluster::view::is_stuck(&self.node.facts(), node) => NodeHealth::Unknown,
-            false => self
-                .node
-                .facts()
-                .health
-                .get(&node)
-                .copied()
-                .unwrap_or(NodeHealth::Unknown),
+        if node == self.node.me {
+            return NodeHealth::Ready;
         }
+        let facts = self.node.facts();
+        if cluster::view::is_stuck(&facts, node) {
+            return NodeHealth::Unknown;
+        }
+        facts.health.get(&node).copied().unwrap_or(NodeHealth::Unknown)
     }
 
     fn leader(&self) -> watch::Receiver<Leader> {
         match self.manager.upgrade() {
-            Some(m) => m.leader(),
+            Some(manager) => manager.leader(),
             // Ends at once: its sender is gone.
             None => watch::channel(Leader::Nobody).1,
         }
@@ -224,15 +225,15 @@ impl DispatcherBackend for ManagerBackend {
 
     fn http(&self, stream: PeerStream, peer: PeerId) -> BoxFuture<'_, std::io::Result<()>> {
         Box::pin(async move {
-            admit_manager(&self.known.now(), &peer).map_err(std::io::Error::other)?;
+            admit_manager(&self.intent.now(), &peer).map_err(std::io::Error::other)?;
             leader_client::serve_http(stream, peer, self.node.router.clone()).await
         })
     }
 }
 
 impl Inbox for Store {
-    fn message(&self, m: Message) -> bool {
-        Store::message(self, m)
+    fn message(&self, message: Message) -> bool {
+        Store::message(self, message)
     }
 
     fn unreachable(&self, raft: u64) {
@@ -247,12 +248,12 @@ impl Inbox for Store {
         self.input(netd_raft::node::Input::RoundTrip { id: raft, took });
     }
 
-    fn standing(&self) -> Standing {
-        let s = self.status();
-        Standing {
-            term: s.term,
-            last_index: s.last_index,
-            applied: s.applied,
+    fn standing(&self) -> LogPosition {
+        let status = self.status();
+        LogPosition {
+            term: status.term,
+            last_index: status.last_index,
+            applied: status.applied,
         }
     }
 }

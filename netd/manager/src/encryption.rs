@@ -1,4 +1,7 @@
-//! The leader records the nodes' WireGuard keys, and moves the phase of encryption.
+//! Drives the switching of WireGuard encryption between nodes, on the leader.
+//!
+//! The cluster turns encryption on and off in phases. [`cluster::encryption`] decides from the nodes' reports when the
+//! next phase may begin, and this module writes that to the log. The node monitor calls it in each round.
 
 use cluster::{
     encryption::{self, Reports},
@@ -13,36 +16,43 @@ use model::{
 
 use crate::Manager;
 
-/// The name of [`advance`] among the failed steps.
+/// How a failure of [`advance`] is named in `netctl status`.
 pub(crate) const STEP: &str = "advance encryption";
 
-pub(crate) async fn advance(m: &Manager, intent: &Intent) -> Result<(), ApiError> {
+/// Records the nodes' new WireGuard keys, then enters the next phase if the nodes are ready for it.
+pub(crate) async fn advance(manager: &Manager, intent: &Intent) -> Result<(), ApiError> {
     if intent.fields.cluster.encryption_phase == EncryptionPhase::Off && !intent.fields.wants_encryption() {
         return Ok(());
     }
-    let reports = m.encryption_reports();
+
+    let reports = manager.encryption_reports();
     for (node, report) in &reports {
-        let patch = encryption::register(&m.store.with(State::intent), *node, report);
+        let patch = encryption::register(&manager.store.with(State::intent), *node, report);
         if let Some(patch) = patch {
-            m.propose(Command::SetFields { patch, command: None }).await?;
+            manager.propose(Command::SetFields { patch, command: None }).await?;
         }
     }
-    let (intent, tag) = m.store.with(|state| (state.intent(), state.tag(&ObjectKey::Cluster)));
+
+    let (intent, tag) = manager
+        .store
+        .with(|state| (state.intent(), state.tag(&ObjectKey::Cluster)));
     if let Some(patch) = encryption::advance(&intent, &reports) {
         // The tag stops a step that arrives after a user or another leader has decided otherwise.
         let command = Box::new(Command::SetFields { patch, command: None });
-        m.propose(Command::IfMatch {
-            tags: Vec::from_iter(tag),
-            command,
-        })
-        .await?;
-        let phase = m.store.with(State::intent).fields.cluster.encryption_phase;
+        manager
+            .propose(Command::IfMatch {
+                tags: Vec::from_iter(tag),
+                command,
+            })
+            .await?;
+        let phase = manager.store.with(State::intent).fields.cluster.encryption_phase;
         tracing::info!(%phase, "encryption entered a phase");
     }
     Ok(())
 }
 
 impl Manager {
+    /// Reports the current phase, and what keeps it from ending.
     pub fn encryption_progress(&self) -> EncryptionProgress {
         let intent = self.store.with(State::intent);
         let mut progress = encryption::progress(&intent, &self.encryption_reports());
@@ -53,7 +63,7 @@ impl Manager {
         progress
     }
 
-    /// Refuses addresses of a network that waits for encryption. Without one, no node can make an endpoint there.
+    /// Refuses to give out addresses of a network that waits for encryption, so that no endpoint can start on it.
     pub(crate) fn check_encrypted(&self, vni: Vni) -> Result<(), ApiError> {
         let intent = self.store.with(State::intent);
         // The asking node may have a newer view than a manager that has just been elected.
@@ -64,6 +74,7 @@ impl Manager {
         if !intent.fields.awaits_encryption(name) {
             return Ok(());
         }
+
         let mut message = format!("network {name} waits for encryption between nodes");
         if let Some(wait) = self.encryption_progress().waits_for.first() {
             message += &format!(": {}", model::hint::split(&wait.reason).0);

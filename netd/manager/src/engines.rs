@@ -1,4 +1,5 @@
-//! Writes the nodes' Docker engines from their reports to the log.
+//! Copies the description of each node's Docker engine from its status report into an annotation of the node, where
+//! placement can read it. The leader's node monitor calls this in each round.
 
 use std::collections::BTreeMap;
 
@@ -7,14 +8,20 @@ use model::{ApiError, Intent, api::EngineDescription, intent::ObjectKey};
 
 use crate::Manager;
 
-/// A node whose engine is away keeps its last description, and so its tasks.
-pub(crate) async fn record(m: &Manager, intent: &Intent) -> Result<(), ApiError> {
-    let (name, mut changed) = (EngineDescription::ANNOTATION, Vec::new());
-    m.dispatcher.each(|node, report| {
-        let Some(engine) = report.engine.as_ref().filter(|_| intent.nodes.contains_key(&node)) else {
+/// Proposes the descriptions that have changed.
+///
+/// A node that reports no engine keeps its last description, so that it does not lose its tasks while Docker is down.
+pub(crate) async fn record(manager: &Manager, intent: &Intent) -> Result<(), ApiError> {
+    let name = EngineDescription::ANNOTATION;
+    let mut changed = Vec::new();
+    manager.dispatcher.each(|node, report| {
+        let Some(engine) = &report.engine else { return };
+        if !intent.nodes.contains_key(&node) {
             return;
-        };
-        let (key, text) = (ObjectKey::Node(node), engine.to_annotation());
+        }
+
+        let key = ObjectKey::Node(node);
+        let text = engine.to_annotation();
         let annotations = &intent.record(&key).annotations;
         if annotations.get(name) != Some(&text) && has_room_for(&key, annotations, name, &text) {
             changed.push((node, text));
@@ -23,10 +30,11 @@ pub(crate) async fn record(m: &Manager, intent: &Intent) -> Result<(), ApiError>
     if changed.is_empty() {
         return Ok(());
     }
+
     let commands = changed.into_iter().map(|(node, text)| {
         let update = NodeUpdate::default();
         let annotations = BTreeMap::from([(name.to_owned(), Some(text))]);
         Command::UpdateNode { node, update }.annotated(annotations)
     });
-    m.propose_some(commands.collect()).await
+    manager.propose_some(commands.collect()).await
 }

@@ -1,4 +1,4 @@
-//! The leader's periodic steps whose last try has failed, for `netctl status`.
+//! Remembers which steps of the leader's node monitor failed on their last attempt, so that `netctl status` shows them.
 
 use std::{
     collections::BTreeMap,
@@ -8,19 +8,22 @@ use std::{
 use model::ApiError;
 use netd_util::IgnorePoison;
 
-/// A problem for each step. A step's name completes "the leader cannot".
+/// The error message of each failing step. A step's name, such as "advance encryption", completes the sentence
+/// "the leader cannot ...".
 #[derive(Default)]
 pub(crate) struct FailedSteps(Mutex<BTreeMap<&'static str, String>>);
 
 impl FailedSteps {
-    /// Logs a failure once, however often it repeats.
+    /// Records the result of a step. A success clears its problem. A failure is logged once, however often it repeats.
     pub(crate) fn note(&self, step: &'static str, result: Result<(), ApiError>) {
         let Err(e) = result else {
             self.problems().remove(step);
             return;
         };
+
         let problem = model::hint::inline(&format!("the leader cannot {step}: {}", e.message), &e.hint);
-        if self.problems().insert(step, problem.clone()).as_ref() != Some(&problem) {
+        let previous = self.problems().insert(step, problem.clone());
+        if previous.as_ref() != Some(&problem) {
             tracing::warn!("{problem}");
         }
     }

@@ -1,4 +1,7 @@
-//! Stores which slots each node has held, so that a restarted manager accepts the history of tasks that have moved.
+//! Saves which slots (service replicas) each node has ever held.
+//!
+//! A *confined* worker is trusted to report only on such slots; see `dispatcher::report_filter`. The Raft log has only
+//! the current placement, so without this file a restarted manager would reject the history of tasks that have moved.
 
 use std::{
     path::{Path, PathBuf},
@@ -11,19 +14,21 @@ use netd_sync::watch;
 
 use crate::dispatcher::{Dispatcher, HeldSlots};
 
+/// The file's name in the state directory.
 pub const FILE: &str = "held-slots.json";
 
 /// Least time between two writes.
 const SAVE_DELAY: Duration = Duration::from_secs(2);
 
-/// Without the file, only that history is missing.
+/// Reads the file. A missing or damaged one counts as empty, which loses only task history.
 pub(crate) fn load(state_dir: &Path) -> HeldSlots {
     let json = std::fs::read(state_dir.join(FILE)).unwrap_or_default();
     serde_json::from_slice(&json).unwrap_or_default()
 }
 
-/// Repeats a failed write, and keeps its cause in `problem` meanwhile.
-pub(crate) async fn keep(
+/// Rewrites the file whenever the slots change, as long as the cluster has a confined worker. Retries a failed write,
+/// and publishes its cause in `problem` meanwhile.
+pub(crate) async fn save_on_change(
     state_dir: PathBuf,
     dispatcher: Dispatcher,
     mut intents: watch::Receiver<Arc<Intent>>,
@@ -38,6 +43,7 @@ pub(crate) async fn keep(
             problem.send_replace(None);
             continue;
         }
+
         let path = state_dir.join(FILE);
         let write = move || netd_config::write_atomic(&path, &serde_json::to_vec(&slots)?, 0o600).map(|()| slots);
         match tokio::task::spawn_blocking(write).await {
@@ -53,6 +59,7 @@ pub(crate) async fn keep(
                 if problem.send_replace(Some(message.clone())).is_none() {
                     tracing::warn!("{message}");
                 }
+                // Retry without waiting for the next change.
                 intents.mark_changed();
             }
             Err(_) => return,

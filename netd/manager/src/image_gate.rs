@@ -1,4 +1,7 @@
-//! Holds an update back until its nodes have its pushed image. `images` in `netd-leader` makes the copies.
+//! Holds a rolling update back until its nodes have the new image.
+//!
+//! A *pushed* image was uploaded to the cluster instead of a registry, so nodes cannot pull it. `images` in
+//! `netd-leader` copies it to them, and publishes its progress as an [`ImageGate`]. The rollout loop reads that.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,32 +11,50 @@ use model::{Intent, Name, NodeId, api::TaskState, intent::Service, pushed_image}
 /// An entry for each service that is being updated to a pushed image.
 pub type ImageGates = BTreeMap<Name, ImageGate>;
 
+/// How far a service's image has been distributed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ImageGate {
-    /// The service's `changed` and its image, when the nodes were asked.
+    /// The version of the service that this gate describes: its `Service::changed` and its image.
     pub of: (u64, String),
+    /// The nodes that have the image.
     pub holders: BTreeSet<NodeId>,
     /// The nodes that cannot get the image now.
     pub failing: BTreeSet<NodeId>,
-    /// For people.
+    /// Progress messages for the user.
     pub progress: Vec<String>,
 }
 
-/// Why the update must wait.
+impl ImageGate {
+    /// Whether the update need not wait for this slot's node.
+    fn admits(&self, slot: &SlotNode) -> bool {
+        // A node that cannot get the image blocks the update only if that would stop a running task.
+        let is_idle = slot.seen.as_ref().is_none_or(|task| task.state != TaskState::Running);
+        self.holders.contains(&slot.node) || (is_idle && self.failing.contains(&slot.node))
+    }
+}
+
+/// Returns why the service's update must wait for its image, or `None` if it may proceed.
 pub(crate) fn obstacle(
     gate: Option<&ImageGate>,
     intent: &Intent,
     service: &Service,
     slots: &[SlotNode],
 ) -> Option<String> {
-    service.rollout.as_ref().filter(|rollout| rollout.is_moving())?;
+    if !service.rollout.as_ref()?.is_moving() {
+        return None;
+    }
     let image = pushed_image::of_spec(&service.spec)?;
-    let gate = gate.filter(|gate| gate.of.0 == service.changed && gate.of.1 == image);
-    let lacking = slots.iter().filter(|slot| slot.alive && !slot.leaving).find(|slot| {
-        // Where no task runs, none can be lost.
-        let is_idle = slot.seen.as_ref().is_none_or(|task| task.state != TaskState::Running);
-        !gate.is_some_and(|gate| gate.holders.contains(&slot.node) || (is_idle && gate.failing.contains(&slot.node)))
-    })?;
+
+    // A gate for an earlier version of the service says nothing about this image.
+    let gate = gate.filter(
+        |ImageGate {
+             of: (changed, gated_image),
+             ..
+         }| *changed == service.changed && *gated_image == image,
+    );
+    let mut live_slots = slots.iter().filter(|slot| slot.alive && !slot.leaving);
+    let lacking = live_slots.find(|slot| gate.is_none_or(|gate| !gate.admits(slot)))?;
+
     let mut text = format!(
         "the update waits until {} has the image",
         intent.nodes.get(&lacking.node)?.hostname

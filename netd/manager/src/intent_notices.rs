@@ -1,4 +1,4 @@
-//! Tells the rest of this node about the log's newest intent.
+//! Notifies the rest of this node when the Raft log yields a new intent (the cluster's desired state).
 //!
 //! Each notice wakes a dozen tasks on every manager, and costs as much CPU as several writes. So the first change of a
 //! burst goes out at once, and the later ones share notices.
@@ -13,20 +13,22 @@ use netd_sync::watch;
 const PAUSE_PER_CHANGE: Duration = Duration::from_millis(5);
 const MAX_PAUSE: Duration = Duration::from_millis(25);
 
-/// A client that waits for the effect of each change keeps the pauses short.
+/// Returns the pause after a notice. It grows with the burst, so a client that makes one change at a time and waits
+/// for its effect sees only the shortest pause.
 fn pause(changes: u64) -> Duration {
     let changes = u32::try_from(changes).unwrap_or(u32::MAX).max(1);
     PAUSE_PER_CHANGE.saturating_mul(changes).min(MAX_PAUSE)
 }
 
-/// Runs until the log is closed.
-pub(crate) async fn run(mut log: watch::Receiver<Arc<Intent>>, known: IntentWatch) {
-    let mut told = log.borrow().revision;
+/// Forwards each new intent from `log` to `subscribers`, until the log is closed.
+pub(crate) async fn run(mut log: watch::Receiver<Arc<Intent>>, subscribers: IntentWatch) {
+    let mut notified_revision = log.borrow().revision;
     loop {
         let intent = log.borrow_and_update().clone();
-        known.offer(&intent);
-        let changes = intent.revision.saturating_sub(told);
-        told = intent.revision;
+        subscribers.offer(&intent);
+
+        let changes = intent.revision.saturating_sub(notified_revision);
+        notified_revision = intent.revision;
         tokio::time::sleep(pause(changes)).await;
         if log.changed().await.is_err() {
             return;

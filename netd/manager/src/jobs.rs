@@ -1,4 +1,7 @@
-//! The leader writes the slots that have ended for good from the nodes' reports to the log.
+//! Records in the log which slots (service replicas) have ended for good, such as the completed tasks of a job.
+//!
+//! Task states exist only in the nodes' reports. A final state must be in the log, or the slot would run again when
+//! its node is lost. The leader's node monitor calls this module.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +19,7 @@ use model::{
 use crate::Manager;
 
 /// Most slots in one round, so that a command stays within its limit.
-const BATCH: usize = 20_000;
+const MAX_ENDS_PER_ROUND: usize = 20_000;
 
 /// Ends by service and generation.
 #[derive(Default)]
@@ -32,21 +35,26 @@ impl Ends {
         *set = slots::union(set, &SlotSet(vec![(slot, slot)]));
     }
 
-    async fn propose(self, m: &Manager, intent: &Intent) -> Result<(), ApiError> {
+    async fn propose(self, manager: &Manager, intent: &Intent) -> Result<(), ApiError> {
         for ((service, generation), ends) in self.0 {
-            let command = match intent.services.get(&service).is_some_and(|s| s.spec.job.is_some()) {
-                true => Command::EndJobTasks {
+            let is_job = intent
+                .services
+                .get(&service)
+                .is_some_and(|service| service.spec.job.is_some());
+            let command = if is_job {
+                Command::EndJobTasks {
                     service,
                     generation,
                     ends,
-                },
-                false => Command::EndTasks {
+                }
+            } else {
+                Command::EndTasks {
                     service,
                     generation,
                     ends,
-                },
+                }
             };
-            m.propose(command).await?;
+            manager.propose(command).await?;
         }
         Ok(())
     }
@@ -58,11 +66,13 @@ pub(crate) fn any_can_end(intent: &Intent) -> bool {
     specs.any(|spec| job::can_complete(spec) || job::can_fail(spec))
 }
 
-pub(crate) async fn record_ends(m: &Manager, intent: &Intent) -> Result<(), ApiError> {
-    let (mut ends, mut count) = (Ends::default(), 0);
-    m.dispatcher.each(|node, report| {
+/// Proposes the final states that the nodes report and the log lacks.
+pub(crate) async fn record_ends(manager: &Manager, intent: &Intent) -> Result<(), ApiError> {
+    let mut ends = Ends::default();
+    let mut count = 0;
+    manager.dispatcher.each(|node, report| {
         for (id, status) in report.tasks.iter().filter(|(_, status)| status.state.is_end()) {
-            if count < BATCH
+            if count < MAX_ENDS_PER_ROUND
                 && let Some((name, slot)) = id.slot()
                 && is_new_end(intent, &name, node, slot, status)
             {
@@ -71,36 +81,46 @@ pub(crate) async fn record_ends(m: &Manager, intent: &Intent) -> Result<(), ApiE
             }
         }
     });
-    ends.propose(m, intent).await
+    ends.propose(manager, intent).await
 }
 
+/// Whether `status` is final, comes from a node that holds the slot, and is not in the log yet.
 fn is_new_end(intent: &Intent, name: &Name, node: NodeId, slot: u32, status: &TaskStatus) -> bool {
-    let service = intent.services.get(name);
-    let Some(service) = service.filter(|_| job::logged_end(intent, name, slot).is_none()) else {
+    let Some(service) = intent.services.get(name) else {
         return false;
     };
-    match intent.slots(name, node).is_some_and(|slots| slots.contains(slot)) {
-        true => job::is_final(service, slot, status),
-        false => intent.holds(name, node, slot) && job::is_final_on_old_node(service, slot, status),
+    if job::logged_end(intent, name, slot).is_some() {
+        return false;
+    }
+
+    let is_placed_here = intent.slots(name, node).is_some_and(|slots| slots.contains(slot));
+    if is_placed_here {
+        job::is_final(service, slot, status)
+    } else {
+        intent.holds(name, node, slot) && job::is_final_on_old_node(service, slot, status)
     }
 }
 
 /// Ends the slots of a dead node that may run only once, unless it has reported that they never began.
-pub(crate) async fn record_lost(m: &Manager, intent: &Intent, node: NodeId) -> Result<(), ApiError> {
-    let report = m.dispatcher.snapshot().remove(&node);
+pub(crate) async fn record_lost(manager: &Manager, intent: &Intent, node: NodeId) -> Result<(), ApiError> {
+    let report = manager.dispatcher.snapshot().remove(&node);
     let mut ends = Ends::default();
-    let once = intent.tasks_on(node).filter(|(name, service, slot)| {
+    let at_most_once = intent.tasks_on(node).filter(|(name, service, slot)| {
         job::runs_at_most_once(service, *slot) && job::logged_end(intent, name, *slot).is_none()
     });
-    for (name, service, slot) in once.take(BATCH) {
+
+    for (name, service, slot) in at_most_once.take(MAX_ENDS_PER_ROUND) {
         let status = report
             .as_ref()
             .and_then(|r| r.report.tasks.get(&EndpointId::task(name, slot)));
-        // A node that has reported all along, but not this task, died before it got it.
-        let began = status.map_or(report.is_none(), |status| status.state > TaskState::Accepted);
+        let began = match status {
+            Some(status) => status.state > TaskState::Accepted,
+            // A node whose report lacks the task died before it got it. Without any report, assume that it ran.
+            None => report.is_none(),
+        };
         if began {
             ends.add(name.clone(), service.generation, node, slot, TaskState::Orphaned);
         }
     }
-    ends.propose(m, intent).await
+    ends.propose(manager, intent).await
 }

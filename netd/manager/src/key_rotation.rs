@@ -1,7 +1,7 @@
 //! Changes the cluster's secrets: tokens, the CA, gossip keys and the unlock key.
 //!
-//! The leader proposes the steps that [`cluster::key_rotation`] decides. The log refuses a step if the secrets have changed
-//! meanwhile, so the leader may change at any point.
+//! The leader proposes the steps that [`cluster::key_rotation`] decides. The log refuses a step if the secrets have
+//! changed meanwhile, so the leader may change at any point.
 
 use std::{
     collections::BTreeMap,
@@ -25,11 +25,11 @@ use netd_watchdog::with_keepalive;
 use crate::{Manager, store::Store};
 
 /// Check interval when nothing changes.
-const LOOK: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum pause between checks.
-const PAUSE: Duration = Duration::from_millis(50);
+const MIN_CHECK_PAUSE: Duration = Duration::from_millis(50);
 /// Attempts when concurrent changes of the secrets conflict.
-const TRIES: usize = 5;
+const MAX_ATTEMPTS: usize = 5;
 
 /// A consistent read of the secrets in the log.
 pub struct SecretsSnapshot {
@@ -38,34 +38,35 @@ pub struct SecretsSnapshot {
     seen: u64,
     /// Index of the last removal of a node.
     pub removed_at: u64,
+    /// The encoded secrets as they were read, to find out what a caller has changed.
     old: BTreeMap<String, Option<Vec<u8>>>,
 }
 
 /// Caches the decoded secrets, which every joining or renewing node needs.
 #[derive(Debug, Default)]
-pub(crate) struct LastRead(Mutex<Option<(u64, Arc<ClusterSecrets>)>>);
+pub(crate) struct SecretsCache(Mutex<Option<(u64, Arc<ClusterSecrets>)>>);
 
-impl LastRead {
+impl SecretsCache {
     /// Returns the secrets, decoding them only if they have changed.
     pub(crate) fn now(&self, store: &Store) -> Result<Arc<ClusterSecrets>, ApiError> {
         let mut last = self.0.lock().ignore_poison();
-        let read = store.with(|s: &State| match &*last {
-            Some((at, secrets)) if *at == s.secrets_at() => Ok((*at, secrets.clone())),
-            _ => ClusterSecrets::from_map(|name| s.secret(name)).map(|new| (s.secrets_at(), Arc::new(new))),
+        let read = store.with(|state: &State| match &*last {
+            Some((at, secrets)) if *at == state.secrets_at() => Ok((*at, secrets.clone())),
+            _ => ClusterSecrets::from_map(|name| state.secret(name)).map(|new| (state.secrets_at(), Arc::new(new))),
         })?;
         *last = Some(read.clone());
         Ok(read.1)
     }
 }
 
-pub(crate) fn held(store: &Store) -> Result<SecretsSnapshot, ApiError> {
-    let read = store.with(|s: &State| {
-        let secrets = ClusterSecrets::from_map(|name| s.secret(name))?;
+pub(crate) fn read_secrets(store: &Store) -> Result<SecretsSnapshot, ApiError> {
+    let read = store.with(|state: &State| {
+        let secrets = ClusterSecrets::from_map(|name| state.secret(name))?;
         let old = secrets.to_map()?;
         Ok::<_, IdentityError>(SecretsSnapshot {
             secrets,
-            seen: s.secrets_at(),
-            removed_at: s.removed_at(),
+            seen: state.secrets_at(),
+            removed_at: state.removed_at(),
             old,
         })
     });
@@ -93,13 +94,13 @@ impl LogClock {
     }
 }
 
-fn changed(
+fn diff_secrets(
     old: BTreeMap<String, Option<Vec<u8>>>,
     new: BTreeMap<String, Option<Vec<u8>>>,
 ) -> BTreeMap<String, Option<Secret>> {
     new.into_iter()
-        .filter(|(name, v)| old.get(name) != Some(v))
-        .map(|(name, v)| (name, v.map(Secret)))
+        .filter(|(name, value)| old.get(name) != Some(value))
+        .map(|(name, value)| (name, value.map(Secret)))
         .collect()
 }
 
@@ -109,13 +110,15 @@ impl Manager {
         &self,
         mut change: impl FnMut(&mut SecretsSnapshot) -> Result<Option<T>, ApiError>,
     ) -> Result<Option<T>, ApiError> {
-        for _ in 0..TRIES {
-            let mut now = held(&self.store)?;
-            let Some(out) = change(&mut now)? else { return Ok(None) };
+        for _ in 0..MAX_ATTEMPTS {
+            let mut snapshot = read_secrets(&self.store)?;
+            let Some(out) = change(&mut snapshot)? else {
+                return Ok(None);
+            };
             let command = Command::ReplaceSecrets {
-                seen: now.seen,
-                secrets: changed(now.old, now.secrets.to_map()?),
-                trust: now.secrets.trust(),
+                seen: snapshot.seen,
+                secrets: diff_secrets(snapshot.old, snapshot.secrets.to_map()?),
+                trust: snapshot.secrets.trust(),
             };
             match self.propose(command).await {
                 Ok(_) => return Ok(Some(out)),
@@ -132,13 +135,13 @@ impl Manager {
 
     /// The join token for a role.
     pub fn token(&self, role: Role) -> Result<String, ApiError> {
-        Ok(held(&self.store)?.secrets.token(role)?.to_string())
+        Ok(read_secrets(&self.store)?.secrets.token(role)?.to_string())
     }
 
     /// Revokes a role's join token and returns the new one.
     pub async fn rotate_token(&self, role: Role) -> Result<String, ApiError> {
-        self.change_secrets(|h| {
-            h.secrets.rotate_token(role)?;
+        self.change_secrets(|snapshot| {
+            snapshot.secrets.rotate_token(role)?;
             Ok(Some(()))
         })
         .await?;
@@ -151,6 +154,7 @@ impl Manager {
         if self.took_effect().is_some() {
             return Ok(());
         }
+
         let given = match (&request.ca_cert, &request.ca_key) {
             (None, None) => None,
             (Some(cert), None) => Some(Root::given(cert)?),
@@ -172,9 +176,10 @@ impl Manager {
             .because("wrong_state")
             .about("cluster", "self"));
         }
+
         let now_ms = self.clock.now_ms(&self.store);
-        self.change_secrets(|h| {
-            h.secrets.ca.begin(&intent.cluster, given.clone(), now_ms)?;
+        self.change_secrets(|snapshot| {
+            snapshot.secrets.ca.begin(&intent.cluster, given.clone(), now_ms)?;
             Ok(Some(()))
         })
         .await?;
@@ -194,19 +199,19 @@ impl Manager {
             .about("cluster", "self"));
         }
         self.new_unlock_key(rotate).await?;
-        let made = held(&self.store)?.secrets.unlock;
+        let made = read_secrets(&self.store)?.secrets.unlock;
         made.ok_or_else(|| ApiError::internal("the unlock key", "autolock was switched off meanwhile"))
     }
 
-    /// Creates an unlock key if there is none or `another` is set. Each manager reseals its disk when it sees the key.
-    async fn new_unlock_key(&self, another: bool) -> Result<(), ApiError> {
+    /// Creates an unlock key if there is none or `replace` is set. Each manager reseals its disk when it sees the key.
+    async fn new_unlock_key(&self, replace: bool) -> Result<(), ApiError> {
         let key = UnlockKey::create()?;
-        self.change_secrets(|h| {
+        self.change_secrets(|snapshot| {
             // Keep a key created meanwhile: a user may already have been shown it.
-            if h.secrets.unlock.is_some() && !another {
+            if snapshot.secrets.unlock.is_some() && !replace {
                 return Ok(None);
             }
-            h.secrets.unlock = Some(key.clone());
+            snapshot.secrets.unlock = Some(key.clone());
             Ok(Some(()))
         })
         .await?;
@@ -215,35 +220,38 @@ impl Manager {
 
     /// The status of the CA, gossip keys and certificates.
     pub fn custody(&self) -> Result<CustodyView, ApiError> {
-        let (intent, h) = (self.node.intent(), held(&self.store)?);
+        let intent = self.node.intent();
+        let snapshot = read_secrets(&self.store)?;
         let nodes = self.key_holders(&intent);
         let now = self.clock.now_ms(&self.store);
-        let (s, ago) = (&h.secrets, |since: u64| now.saturating_sub(since) / 1000);
+        let secrets = &snapshot.secrets;
+        let seconds_since = |since_ms: u64| now.saturating_sub(since_ms) / 1000;
         let root = |r: &Root| RootView {
             fingerprint: r.fingerprint(),
             key_here: r.signs(),
         };
+
         Ok(CustodyView {
             ca: CaView {
-                signs: root(s.ca.root()),
-                trusted: s.ca.trusted().into_iter().map(root).collect(),
-                phase: s.ca.change.as_ref().map(|c| match c.phase {
+                signs: root(secrets.ca.root()),
+                trusted: secrets.ca.trusted().into_iter().map(root).collect(),
+                phase: secrets.ca.change.as_ref().map(|change| match change.phase {
                     CaPhase::Trust => "trust".to_owned(),
                     CaPhase::Renew => "renew".to_owned(),
                 }),
-                since_s: s.ca.change.as_ref().map(|c| ago(c.since_ms)),
-                waits_for: s.rotation().ca_waits(&nodes),
+                since_s: secrets.ca.change.as_ref().map(|change| seconds_since(change.since_ms)),
+                waits_for: secrets.rotation().ca_waits(&nodes),
             },
             gossip: GossipKeysView {
-                keys: s.gossip.keys().iter().map(|k| k.id).collect(),
-                phase: s.gossip.phase.map(|p| match p {
+                keys: secrets.gossip.keys().iter().map(|k| k.id).collect(),
+                phase: secrets.gossip.phase.map(|p| match p {
                     GossipPhase::Receive => "receive".to_owned(),
                     GossipPhase::Send => "send".to_owned(),
                 }),
-                age_s: ago(s.gossip.made_ms),
-                waits_for: s.rotation().gossip_waits(&nodes),
+                age_s: seconds_since(secrets.gossip.made_ms),
+                waits_for: secrets.rotation().gossip_waits(&nodes),
             },
-            autolock: s.unlock.is_some(),
+            autolock: secrets.unlock.is_some(),
             certificates: nodes
                 .iter()
                 .filter_map(|(id, n)| Some((*id, n.holds.as_ref()?.until)))
@@ -252,7 +260,8 @@ impl Manager {
     }
 
     fn key_holders(&self, intent: &Intent) -> BTreeMap<NodeId, KeyHolder> {
-        let (facts, reports) = (self.node.facts(), self.dispatcher.snapshot());
+        let facts = self.node.facts();
+        let reports = self.dispatcher.snapshot();
         key_holders(intent, self.node.me, &facts.health, |id| {
             // A report from a closed stream may be stale.
             let report = reports.get(&id).filter(|r| r.connected);
@@ -260,46 +269,60 @@ impl Manager {
         })
     }
 
+    /// Seals or unseals this manager's keys on disk as the log requires. The leader then advances any rotation.
     async fn maintain_keys(&self) -> Result<(), ApiError> {
         let intent = self.node.intent();
-        let mut now = held(&self.store)?;
-        if vault_differs(&self.node.vault, now.secrets.unlock.as_ref()) {
+        let mut snapshot = read_secrets(&self.store)?;
+        if vault_differs(&self.node.vault, snapshot.secrets.unlock.as_ref()) {
             // A freshly opened log may lack its newest entries. Catch up first, or keys could be unsealed, or sealed
             // with an old key. The next check retries.
             if self.settle().await.is_err() {
                 return Ok(());
             }
-            now = held(&self.store)?;
+            snapshot = read_secrets(&self.store)?;
         }
-        let unlock = now.secrets.unlock.clone();
+
+        let unlock = snapshot.secrets.unlock.clone();
         if vault_differs(&self.node.vault, unlock.as_ref()) {
             let sealed = unlock.is_some();
             with_keepalive(self.node.seal(unlock)).await?;
             tracing::info!(sealed, "applied autolock to this manager's keys on disk");
         }
+
         if !self.leads() {
             return Ok(());
         }
-        let settings = &intent.settings;
-        if settings.autolock != now.secrets.unlock.is_some() {
-            return match settings.autolock {
-                true => self.new_unlock_key(false).await,
-                false => self.forget_unlock_key().await,
-            };
+        self.advance_rotation(&intent, &snapshot).await
+    }
+
+    /// Creates or removes the unlock key if `autolock` has changed. Otherwise proposes the rotation step that is due.
+    async fn advance_rotation(&self, intent: &Intent, snapshot: &SecretsSnapshot) -> Result<(), ApiError> {
+        match (intent.settings.autolock, &snapshot.secrets.unlock) {
+            (true, None) => return self.new_unlock_key(false).await,
+            (false, Some(_)) => return self.forget_unlock_key().await,
+            _ => {}
         }
-        let nodes = match now.secrets.rotation().in_progress() {
-            true => self.key_holders(&intent),
-            false => BTreeMap::new(),
+
+        let nodes = if snapshot.secrets.rotation().in_progress() {
+            self.key_holders(intent)
+        } else {
+            BTreeMap::new()
         };
         let now_ms = self.clock.now_ms(&self.store);
-        let due = |h: &SecretsSnapshot| h.secrets.rotation().next_step(now_ms, &intent, h.removed_at, &nodes);
-        let Some(step) = due(&now) else { return Ok(()) };
-        self.change_secrets(|h| {
+        let due = |snapshot: &SecretsSnapshot| {
+            snapshot
+                .secrets
+                .rotation()
+                .next_step(now_ms, intent, snapshot.removed_at, &nodes)
+        };
+        let Some(step) = due(snapshot) else { return Ok(()) };
+
+        self.change_secrets(|snapshot| {
             // Check again: the step may have been taken meanwhile.
-            if due(h) != Some(step) {
+            if due(snapshot) != Some(step) {
                 return Ok(None);
             }
-            h.secrets.step(step, h.removed_at, now_ms)?;
+            snapshot.secrets.step(step, snapshot.removed_at, now_ms)?;
             tracing::info!(?step, "proposing a step of key rotation");
             Ok(Some(()))
         })
@@ -309,8 +332,8 @@ impl Manager {
 
     /// Removes the unlock key, so that managers unseal their disks.
     pub async fn forget_unlock_key(&self) -> Result<(), ApiError> {
-        self.change_secrets(|h| {
-            h.secrets.unlock = None;
+        self.change_secrets(|snapshot| {
+            snapshot.secrets.unlock = None;
             Ok(Some(()))
         })
         .await?;
@@ -320,12 +343,16 @@ impl Manager {
 
 /// Takes rotation steps as they fall due, and seals this manager's disk as the log requires. Ends when the manager
 /// stops.
-pub(crate) async fn keep(m: Weak<Manager>) {
-    let Some((mut intents, mut reports)) = m.upgrade().map(|m| (m.store.intent(), m.dispatcher.changed())) else {
+pub(crate) async fn run(manager: Weak<Manager>) {
+    let Some((mut intents, mut reports)) = manager
+        .upgrade()
+        .map(|manager| (manager.store.intent(), manager.dispatcher.changed()))
+    else {
         return;
     };
-    let mut tick = tokio::time::interval(LOOK);
+    let mut tick = tokio::time::interval(CHECK_INTERVAL);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+
     loop {
         let mut ticked = false;
         tokio::select! {
@@ -335,20 +362,22 @@ pub(crate) async fn keep(m: Weak<Manager>) {
                }
         intents.mark_unchanged();
         reports.mark_unchanged();
-        let Some(m) = m.upgrade() else {
+
+        let Some(manager) = manager.upgrade() else {
             return;
         };
         // A new manager's log is empty until the leader fills it.
-        if m.store.with(|s| !s.is_initialised()) {
+        if manager.store.with(|s| !s.is_initialised()) {
             continue;
         }
-        if let Err(e) = m.maintain_keys().await {
+        if let Err(e) = manager.maintain_keys().await {
             tracing::warn!("cannot update the cluster's secrets: {}", e.message);
         }
-        drop(m);
+        drop(manager);
+
         // Coalesce a burst of reports.
         if !ticked {
-            let pause = PAUSE.max(netd_rpc::report_interval(&intents.borrow()));
+            let pause = MIN_CHECK_PAUSE.max(netd_rpc::report_interval(&intents.borrow()));
             with_keepalive(tokio::time::sleep(pause)).await;
         }
     }
@@ -391,7 +420,7 @@ mod tests {
             secrets: given.filter_map(|(k, v)| Some((k, Secret(v?)))).collect(),
         };
         let store = Store::create(&dir.join("raft"), [5; 32], init, crate::store::nobody()).unwrap();
-        let read = LastRead::default();
+        let read = SecretsCache::default();
         let old = read.now(&store).unwrap();
         // Other log entries do not invalidate the cache.
         let id = model::NodeId(1);
@@ -402,11 +431,11 @@ mod tests {
         };
         store.propose(other).await.unwrap();
         assert!(Arc::ptr_eq(&old, &read.now(&store).unwrap()));
-        let mut rotated = held(&store).unwrap();
+        let mut rotated = read_secrets(&store).unwrap();
         rotated.secrets.rotate_token(Role::Worker).unwrap();
         let command = Command::ReplaceSecrets {
             seen: rotated.seen,
-            secrets: changed(rotated.old, rotated.secrets.to_map().unwrap()),
+            secrets: diff_secrets(rotated.old, rotated.secrets.to_map().unwrap()),
             trust: rotated.secrets.trust(),
         };
         store.propose(command).await.unwrap();

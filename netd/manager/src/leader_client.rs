@@ -37,9 +37,9 @@ pub const NOT_LEADER: HeaderName = HeaderName::from_static("netd-not-leader");
 /// Connections kept open to one manager between requests.
 const MAX_IDLE: usize = 64;
 /// Response timeout, except for a client's change; a little longer than a write may take.
-const ANSWER: Duration = Duration::from_secs(15);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Longest time for a request's head to arrive; an idle connection ends after it.
-const HEAD: Duration = Duration::from_secs(60);
+const HEADER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Marks a forwarded request with its sender. Such a request is not forwarded again.
 #[derive(Debug, Clone)]
@@ -53,7 +53,7 @@ pub async fn serve_http(stream: PeerStream, peer: PeerId, router: Router) -> Res
     });
     hyper::server::conn::http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(HEAD)
+        .header_read_timeout(HEADER_TIMEOUT)
         .serve_connection(TokioIo::new(stream), TowerToHyperService::new(service))
         .await
         .map_err(Error::other)
@@ -67,7 +67,7 @@ pub struct LeaderClient {
     intent: watch::Receiver<Arc<Intent>>,
     idle: Mutex<BTreeMap<SocketAddr, Vec<Sender>>>,
     /// The certificate generation of the idle connections. They are dropped when it changes.
-    made_with: AtomicU64,
+    cert_generation: AtomicU64,
 }
 
 impl LeaderClient {
@@ -77,7 +77,7 @@ impl LeaderClient {
             tls,
             intent,
             idle: Mutex::default(),
-            made_with: AtomicU64::new(0),
+            cert_generation: AtomicU64::new(0),
         }
     }
 
@@ -93,59 +93,63 @@ impl LeaderClient {
     /// Sends a request and reads the whole response. After an error, the request may or may not have been executed.
     pub async fn send(&self, node: NodeId, addr: SocketAddr, request: Request<Full<Bytes>>) -> Result<Response<Bytes>> {
         let is_change = !request.method().is_safe() && request.uri().path().starts_with("/v1/");
-        let limit = if is_change { CHANGE_TIMEOUT } else { ANSWER };
+        let limit = if is_change { CHANGE_TIMEOUT } else { RESPONSE_TIMEOUT };
+
         let exchange = async {
-            let mut sender = match self.take(addr) {
-                Some(s) => s,
+            let mut sender = match self.take_idle(addr) {
+                Some(sender) => sender,
                 None => self.connect(node, addr).await?,
             };
             let answer = sender.send_request(request).await.map_err(Error::other)?;
             let (head, body) = answer.into_parts();
             let body = Limited::new(body, MAX_DOWN).collect().await.map_err(Error::other)?;
-            self.put(addr, sender);
+            self.return_to_pool(addr, sender);
             Ok(Response::from_parts(head, body.to_bytes()))
         };
+
         let mut intent = self.intent.clone();
-        let elsewhere = |i: &Arc<Intent>| {
-            let at = i
+        let has_moved = |intent: &Arc<Intent>| {
+            let current = intent
                 .nodes
                 .get(&node)
                 .and_then(|n| n.rpc.as_ref()?.parse::<SocketAddr>().ok());
-            at.is_some_and(|at| at != addr)
+            current.is_some_and(|current| current != addr)
         };
+
         tokio::select! {
             answer = timeout(limit, exchange) => {
                 answer.unwrap_or_else(|_| Err(Error::new(ErrorKind::TimedOut, "no answer")))
             }
             // No response will come from the old address.
-            Ok(_) = intent.wait_for(elsewhere) => Err(Error::new(ErrorKind::NotConnected, "its address changed")),
+            Ok(_) = intent.wait_for(has_moved) => Err(Error::new(ErrorKind::NotConnected, "its address changed")),
             // A controller that waits here for a slow manager does not hang.
             never = with_keepalive(std::future::pending()) => never,
         }
     }
 
-    fn take(&self, addr: SocketAddr) -> Option<Sender> {
+    fn take_idle(&self, addr: SocketAddr) -> Option<Sender> {
         let mut idle = self.idle();
-        let now = *self.tls.replaced().borrow();
-        if self.made_with.swap(now, Ordering::Relaxed) != now {
+        let generation = *self.tls.replaced().borrow();
+        if self.cert_generation.swap(generation, Ordering::Relaxed) != generation {
             idle.clear();
         }
-        let all = idle.get_mut(&addr)?;
-        while let Some(s) = all.pop() {
-            if s.is_ready() {
-                return Some(s);
+
+        let pool = idle.get_mut(&addr)?;
+        while let Some(sender) = pool.pop() {
+            if sender.is_ready() {
+                return Some(sender);
             }
         }
         None
     }
 
-    fn put(&self, addr: SocketAddr, sender: Sender) {
+    fn return_to_pool(&self, addr: SocketAddr, sender: Sender) {
         let mut idle = self.idle();
         // Drop connections to former leaders.
         idle.retain(|a, _| *a == addr);
-        let all = idle.entry(addr).or_default();
-        if all.len() < MAX_IDLE {
-            all.push(sender);
+        let pool = idle.entry(addr).or_default();
+        if pool.len() < MAX_IDLE {
+            pool.push(sender);
         }
     }
 
@@ -153,21 +157,22 @@ impl LeaderClient {
         let open = async {
             let tcp = TcpStream::connect(addr).await?;
             tcp.set_nodelay(true)?;
-            let (mut stream, who) = self.tls.connect(tcp).await?;
-            if who.node != node {
+            let (mut stream, peer) = self.tls.connect(tcp).await?;
+            if peer.node != node {
                 let other = IdentityError::Other {
                     want: node,
-                    got: who.node,
+                    got: peer.node,
                 };
                 return Err(Error::other(other));
             }
-            admit_manager(&self.intent.borrow(), &who).map_err(Error::other)?;
+            admit_manager(&self.intent.borrow(), &peer).map_err(Error::other)?;
             frame::write(&mut stream, &ToManager::Http).await?;
             Ok(stream)
         };
         let stream = timeout(HANDSHAKE, open)
             .await
             .unwrap_or_else(|_| Err(Error::new(ErrorKind::TimedOut, "it does not answer")))?;
+
         let (sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
             .await
             .map_err(Error::other)?;
@@ -179,13 +184,13 @@ impl LeaderClient {
     }
 }
 
-/// Served only on the managers' port.
+/// Proposes a forwarded command. Served only on the managers' port.
 pub const COMMAND_PATH: &str = "/internal/command";
 
 /// Returns the read index. Served only on the managers' port.
 pub const SETTLED_PATH: &str = "/internal/settled";
 
-/// Encodes the body of a request to [`PATH`].
+/// Encodes the body of a request to [`COMMAND_PATH`].
 pub(crate) fn encode_command(request: u128, command: &Command) -> std::result::Result<Vec<u8>, ApiError> {
     postcard::to_allocvec(&(request, command))
         .map_err(|e| ApiError::new(Code::Internal, format!("cannot forward a command: {e}"), ""))

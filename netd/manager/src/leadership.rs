@@ -1,4 +1,4 @@
-//! Tracks the leader and transfers leadership.
+//! Tracks which manager is the Raft leader, and transfers leadership on request or before a shutdown.
 
 use std::{
     sync::{Arc, Weak},
@@ -12,49 +12,51 @@ use netd_sync::watch;
 use crate::{Manager, dispatcher::Leader};
 
 /// Longest wait for another manager to lead.
-const HAND_OVER: Duration = Duration::from_secs(5);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Retry interval of a leadership transfer.
-const ASK_AGAIN: Duration = Duration::from_millis(200);
+const TRANSFER_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// Transfer timeout at shutdown. Short, because an election follows anyway.
-const IN_PASSING: Duration = Duration::from_millis(1500);
+const SHUTDOWN_TRANSFER_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// Tracks the leader. `reach` is the intent with the managers' current addresses.
-pub(crate) async fn follow(m: Weak<Manager>, mut reach: watch::Receiver<Arc<Intent>>) {
-    let Some(mut status) = m.upgrade().map(|m| m.store.watch_status()) else {
+/// Keeps [`Manager::leader`] up to date. `intent` must carry the managers' current addresses.
+pub(crate) async fn follow(manager: Weak<Manager>, mut intent: watch::Receiver<Arc<Intent>>) {
+    let Some(mut status) = manager.upgrade().map(|manager| manager.store.watch_status()) else {
         return;
     };
     loop {
-        let r = tokio::select! {
-            r = status.changed() => r,
-            r = reach.changed() => r,
-        };
-        let Some(m) = m.upgrade().filter(|_| r.is_ok()) else {
-            return;
-        };
+        tokio::select! {
+            changed = status.changed() => if changed.is_err() { return },
+            changed = intent.changed() => if changed.is_err() { return },
+        }
+        let Some(manager) = manager.upgrade() else { return };
+
         status.mark_unchanged();
-        let now = reach.borrow_and_update().clone();
-        m.update_leader(&now);
+        let now = intent.borrow_and_update().clone();
+        manager.update_leader(&now);
     }
 }
 
 /// The manager with an id in Raft.
-pub(crate) fn by_raft(intent: &Intent, raft: u64) -> Option<(NodeId, &Node)> {
+pub(crate) fn find_by_raft_id(intent: &Intent, raft: u64) -> Option<(NodeId, &Node)> {
     let found = intent.nodes.iter().find(|(_, n)| n.raft == Some(raft));
     found.map(|(id, n)| (*id, n))
 }
 
 impl Manager {
+    /// Translates Raft's leader into a node and its address, and notifies subscribers if that has changed.
     pub(crate) fn update_leader(&self, intent: &Intent) {
         let status = self.store.status();
         let other = || {
-            let (node, n) = by_raft(intent, status.leader?)?;
+            let (node, n) = find_by_raft_id(intent, status.leader?)?;
             let addr = n.rpc.clone()?;
             Some(Leader::Other { node, addr })
         };
-        let now = match status.leads {
-            true => Leader::Me,
-            false => other().unwrap_or_default(),
+        let now = if status.leads {
+            Leader::Me
+        } else {
+            other().unwrap_or_default()
         };
+
         self.leader.send_if_modified(|old| {
             let changed = *old != now;
             if changed {
@@ -83,7 +85,7 @@ impl Manager {
     /// Transfers leadership to `to`, or to the most up-to-date manager. Returns the new leader.
     pub async fn transfer(&self, intent: &Intent, to: Option<NodeId>) -> Result<NodeId, ApiError> {
         let raft = match to {
-            Some(node) => Some(self.voter(intent, node)?),
+            Some(node) => Some(self.voter_raft_id(intent, node)?),
             None => None,
         };
         if raft.is_some_and(|r| r == self.raft()) {
@@ -99,15 +101,17 @@ impl Manager {
             .because("wrong_state")
             .about("cluster", "self"));
         }
-        if !self.hand_over(raft, Instant::now() + HAND_OVER).await {
+
+        if !self.hand_over(raft, Instant::now() + TRANSFER_TIMEOUT).await {
             return Err(ApiError::new(
                 Code::Unavailable,
-                format!("no other manager became leader within {} s", HAND_OVER.as_secs()),
+                format!("no other manager became leader within {} s", TRANSFER_TIMEOUT.as_secs()),
                 "netctl cluster members\nit shows whether that node is reachable and has the whole log",
             ));
         }
+
         let leader = self.store.status().leader;
-        let node = leader.and_then(|l| by_raft(intent, l)).map(|(id, _)| id);
+        let node = leader.and_then(|l| find_by_raft_id(intent, l)).map(|(id, _)| id);
         node.ok_or_else(|| {
             ApiError::new(
                 Code::Unavailable,
@@ -117,7 +121,7 @@ impl Manager {
         })
     }
 
-    fn voter(&self, intent: &Intent, node: NodeId) -> Result<u64, ApiError> {
+    fn voter_raft_id(&self, intent: &Intent, node: NodeId) -> Result<u64, ApiError> {
         let raft = intent.nodes.get(&node).and_then(|n| n.raft);
         raft.filter(|r| self.store.status().conf.voters.contains(r))
             .ok_or_else(|| {
@@ -135,8 +139,8 @@ impl Manager {
         membership::successor(&self.store.status())
     }
 
-    /// Transfers leadership to `to`, or to any suitable voter.
-    async fn hand_over(&self, to: Option<u64>, until: Instant) -> bool {
+    /// Transfers leadership to `to`, or to any suitable voter. Returns whether another manager leads by `deadline`.
+    async fn hand_over(&self, to: Option<u64>, deadline: Instant) -> bool {
         let mut status = self.store.watch_status();
         loop {
             // Retry, because Raft abandons a transfer after an election timeout, e.g. if the target is busy or has just
@@ -144,11 +148,12 @@ impl Manager {
             if let Some(to) = to.or_else(|| self.successor()) {
                 self.store.input(Input::Transfer { to });
             }
-            let left = until.saturating_duration_since(Instant::now());
+
+            let remaining = deadline.saturating_duration_since(Instant::now());
             let done = status.wait_for(|s| !s.leads && s.leader.is_some());
-            match tokio::time::timeout(left.min(ASK_AGAIN), done).await {
+            match tokio::time::timeout(remaining.min(TRANSFER_RETRY_INTERVAL), done).await {
                 Ok(done) => return done.is_ok(),
-                Err(_) if left > ASK_AGAIN => {}
+                Err(_) if remaining > TRANSFER_RETRY_INTERVAL => {}
                 Err(_) => return false,
             }
         }
@@ -156,20 +161,22 @@ impl Manager {
 
     /// The error for a write without a leader. `last` is the result of the last attempt.
     pub fn no_leader(&self, last: &str) -> ApiError {
-        let (status, peers) = (self.store.status(), self.peers.views());
-        let heard = |id: &&u64| **id == status.id || peers.get(id).is_some_and(|p| p.reached);
-        let (voters, quorum) = (status.conf.voters.len(), status.conf.quorum());
-        let reached = status.conf.voters.iter().filter(heard).count();
+        let status = self.store.status();
+        let peers = self.peers.views();
+        let is_reachable = |id: &&u64| **id == status.id || peers.get(id).is_some_and(|p| p.reached);
+        let voters = status.conf.voters.len();
+        let quorum = status.conf.quorum();
+        let reached = status.conf.voters.iter().filter(is_reachable).count();
+
         let mut message =
             format!("the managers have no leader: {reached} of {voters} voters can be reached, {quorum} must agree");
         if !last.is_empty() {
             message.push_str(&format!(" (last tried: {last})"));
         }
-        let hint = match reached < quorum {
-            true => {
-                "netctl cluster members\nstart the managers that are away; if they are lost for good: netctl cluster init --force-new"
-            }
-            false => "again in a moment; netctl cluster members",
+        let hint = if reached < quorum {
+            "netctl cluster members\nstart the managers that are away; if they are lost for good: netctl cluster init --force-new"
+        } else {
+            "again in a moment; netctl cluster members"
         };
         ApiError::new(Code::Unavailable, message, hint)
     }
@@ -177,7 +184,7 @@ impl Manager {
     /// Transfers leadership before this manager stops.
     pub async fn step_down(&self) {
         if self.leads() && self.successor().is_some() {
-            let done = self.hand_over(None, Instant::now() + IN_PASSING).await;
+            let done = self.hand_over(None, Instant::now() + SHUTDOWN_TRANSFER_TIMEOUT).await;
             tracing::info!(done, "handing over leadership before stopping");
         }
     }

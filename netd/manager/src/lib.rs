@@ -1,5 +1,18 @@
-//! The manager role: creates the cluster, serves nodes' streams and maintains Raft's membership. The leader also moves
-//! the slots of dead nodes.
+//! The manager role: the I/O around the replicated state machine, and the control loops of the Raft leader.
+//!
+//! A [`Manager`] works with three kinds of data. The *intent* is the desired state, replicated in the Raft log. The
+//! *facts* are what gossip says about the nodes and their endpoints. A *report* is the status that a node sends to the
+//! leader. A *slot* is one replica of a service, and a *task* is one run of it.
+//!
+//! | modules | purpose |
+//! |---|---|
+//! | [`store`], [`raft_transport`] | run Raft on a thread, a disk and the network |
+//! | `dispatcher` | serves the nodes' streams, and keeps their reports |
+//! | `change`, `request_id`, `read_index`, [`leader_client`] | writes that apply once, and consistent reads |
+//! | `port_check`, `address_check`, `task_check` | ask the nodes before a change is accepted |
+//! | `node_monitor`, `rollouts`, `raft_members`, `key_rotation` | the control loops |
+//! | `cluster_tasks`, `task_pages`, `task_trouble`, `log_gathering` | views of tasks for the API |
+//! | `bootstrap`, [`backup`], `survivors` | create and restore a cluster |
 #![allow(clippy::disallowed_types, reason = "this crate is outside the deterministic core")]
 
 mod address_check;
@@ -59,7 +72,7 @@ use dispatcher::Dispatcher;
 use futures_util::future::join_all;
 use http_body_util::Full;
 use ipnet::IpNet;
-use key_rotation::{LastRead, LogClock};
+use key_rotation::{LogClock, SecretsCache};
 use leader_client::LeaderClient;
 use model::{
     ApiError, Code, Intent, Name, NodeId,
@@ -76,7 +89,7 @@ use netd_util::IgnorePoison;
 use netd_watchdog::{watch_controller, watch_task};
 use raft_transport::RaftTransportConfig;
 use store::{ProposeError, Store};
-use task_trouble::{TaskTrouble, says_something};
+use task_trouble::{TaskTrouble, is_complete_or_failing};
 use tokio::{net::TcpListener, task::JoinSet};
 
 pub use bootstrap::{FirstCommand, found};
@@ -89,15 +102,15 @@ pub use request_id::RequestId;
 pub use task_check::{ResolvedImage, without_binds};
 
 /// How long a living node has to answer a question.
-const ASK: Duration = Duration::from_secs(3);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often the wait for a node's answer checks whether that node has died.
-const DEATH_CHECK: Duration = Duration::from_millis(250);
+const LIVENESS_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Longest wait for a leader to carry a command out.
-const PATIENCE: Duration = Duration::from_secs(10);
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Retry delay, unless an event prompts a retry.
-const AGAIN: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Commands about nodes that share a write of the log. A larger batch would delay the handling of a death.
-const BATCH: usize = 256;
+const MAX_BATCH: usize = 256;
 
 /// A running manager. Starts on promotion and stops completely on demotion.
 pub struct Manager {
@@ -121,15 +134,16 @@ pub struct Manager {
     held_slots_problem: watch::Sender<Option<String>>,
     addresses: watch::Receiver<NodeAddresses>,
     leader: watch::Sender<Leader>,
-    secrets: LastRead,
+    secrets: SecretsCache,
     members: Mutex<Members>,
     /// Serialises the commands that compete for scarce addresses.
-    address_turn: tokio::sync::Mutex<()>,
+    address_lock: tokio::sync::Mutex<()>,
     annotation_quota: annotation_quota::AnnotationQuota,
     open_requests: request_id::OpenRequests,
     running: Mutex<JoinSet<()>>,
 }
 
+/// What [`Manager::start`] needs from the daemon.
 pub struct ManagerParts {
     pub store: Store,
     /// The manager installs its Raft transport here.
@@ -148,13 +162,14 @@ pub struct ManagerParts {
 impl From<ProposeError> for ApiError {
     fn from(e: ProposeError) -> ApiError {
         match e {
-            ProposeError::Refused(r) => r.into(),
+            ProposeError::Refused(refusal) => refusal.into(),
             other => ApiError::new(Code::Unavailable, other.to_string(), "netctl cluster members"),
         }
     }
 }
 
 impl Manager {
+    /// Connects to the other managers, and spawns the server and the control loops.
     pub fn start(parts: ManagerParts, node: Arc<OwnNode>) -> Arc<Manager> {
         let ManagerParts {
             store,
@@ -165,6 +180,7 @@ impl Manager {
             known,
             reach,
         } = parts;
+
         let peers = RaftTransport::start(RaftTransportConfig {
             raft: store.status().id,
             tls: tls.clone(),
@@ -172,7 +188,8 @@ impl Manager {
             inbox: Arc::new(store.clone()),
         });
         let _ = transport.set(peers.clone());
-        let m = Arc::new_cyclic(|me: &Weak<Manager>| Manager {
+
+        let manager = Arc::new_cyclic(|me: &Weak<Manager>| Manager {
             dispatcher: Dispatcher::new(Arc::new(dispatcher_backend::ManagerBackend::new(
                 me.clone(),
                 node.clone(),
@@ -191,25 +208,27 @@ impl Manager {
             held_slots_problem: watch::Sender::new(None),
             addresses,
             leader: watch::Sender::new(Leader::Nobody),
-            secrets: LastRead::default(),
+            secrets: SecretsCache::default(),
             members: Mutex::default(),
-            address_turn: tokio::sync::Mutex::default(),
+            address_lock: tokio::sync::Mutex::default(),
             annotation_quota: annotation_quota::AnnotationQuota::default(),
             open_requests: request_id::OpenRequests::default(),
             running: Mutex::default(),
             node: node.clone(),
             store,
         });
-        m.update_leader(&reach.borrow().clone());
-        let weak = Arc::downgrade(&m);
-        let dispatcher = m.dispatcher.clone();
+        manager.update_leader(&reach.borrow().clone());
+
+        let weak = Arc::downgrade(&manager);
+        let dispatcher = manager.dispatcher.clone();
         dispatcher.restore_held_slots(held_slots_file::load(&node.state_dir));
-        let mut running = m.running();
-        running.spawn(held_slots_file::keep(
+
+        let mut running = manager.running();
+        running.spawn(held_slots_file::save_on_change(
             node.state_dir.clone(),
             dispatcher.clone(),
             known.watch(),
-            m.held_slots_problem.clone(),
+            manager.held_slots_problem.clone(),
         ));
         running.spawn(watch_task("the managers' port", async move {
             dispatcher.serve(listener, tls).await
@@ -222,15 +241,15 @@ impl Manager {
         running.spawn(watch_controller("the rollouts", rollouts::run(weak.clone())));
         running.spawn(watch_controller(
             "Raft's membership",
-            raft_members::keep(weak.clone(), known.clone()),
+            raft_members::run(weak.clone(), known.clone()),
         ));
-        running.spawn(watch_controller("the rotation of keys", key_rotation::keep(weak)));
+        running.spawn(watch_controller("the rotation of keys", key_rotation::run(weak)));
         running.spawn(watch_task(
             "the notices of the intent",
-            intent_notices::run(m.store.intent(), known),
+            intent_notices::run(manager.store.intent(), known),
         ));
         drop(running);
-        m
+        manager
     }
 
     fn running(&self) -> MutexGuard<'_, JoinSet<()>> {
@@ -261,9 +280,10 @@ impl Manager {
         self.propose_as(request_id::next(), command).await
     }
 
-    /// Proposes the first [`BATCH`] of these independent commands at once. The caller's next round repeats the others.
+    /// Proposes the first [`MAX_BATCH`] of these independent commands at once. The caller's next round repeats the
+    /// others.
     async fn propose_some(&self, mut commands: Vec<Command>) -> Result<(), ApiError> {
-        commands.truncate(BATCH);
+        commands.truncate(MAX_BATCH);
         let outcomes = join_all(commands.into_iter().map(|command| self.propose(command))).await;
         outcomes.into_iter().try_for_each(|outcome| outcome.map(drop))
     }
@@ -274,32 +294,34 @@ impl Manager {
             Some(id) => id,
             None => u128::from_le_bytes(netd_identity::random()?),
         };
-        let until = Instant::now() + PATIENCE;
+
+        let deadline = Instant::now() + PROPOSE_TIMEOUT;
         let mut leader = self.leader();
         loop {
-            let now = leader.borrow_and_update().clone();
-            let failed = match now {
-                Leader::Other { node, addr } => self.pass_on(node, &addr, request, &command).await,
+            let current_leader = leader.borrow_and_update().clone();
+            let outcome = match current_leader {
+                Leader::Other { node, addr } => self.forward_to_leader(node, &addr, request, &command).await,
                 // This manager may have just been elected without knowing it yet.
                 Leader::Me | Leader::Nobody => self.propose_here(request, command.clone()).await,
             };
-            let e = match failed {
+            let e = match outcome {
                 Ok((revision, applied)) => {
-                    self.has(revision).await;
+                    self.wait_until_applied(revision).await;
                     return Ok((revision, applied));
                 }
                 Err(e @ (ProposeError::NotLeader { .. } | ProposeError::Unknown(_))) => e,
                 Err(e) => return Err(e.into()),
             };
-            let left = until.saturating_duration_since(Instant::now());
-            if left.is_zero() {
+
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            if remaining.is_zero() {
                 return Err(self.no_leader(&e.to_string()));
             }
-            let _ = tokio::time::timeout(left.min(AGAIN), leader.changed()).await;
+            let _ = tokio::time::timeout(remaining.min(RETRY_DELAY), leader.changed()).await;
         }
     }
 
-    async fn pass_on(
+    async fn forward_to_leader(
         &self,
         node: NodeId,
         addr: &str,
@@ -313,6 +335,7 @@ impl Manager {
             .header(hyper::header::HOST, "netd")
             .body(Full::new(body.into()))
             .map_err(|e| unknown(e.to_string()))?;
+
         let answer = self
             .leader_client
             .send(node, to, http)
@@ -321,16 +344,17 @@ impl Manager {
         if answer.status().is_success() {
             return serde_json::from_slice(answer.body()).map_err(|e| unknown(e.to_string()));
         }
-        let elsewhere = answer.headers().contains_key(leader_client::NOT_LEADER);
+
+        let not_leader = answer.headers().contains_key(leader_client::NOT_LEADER);
         match serde_json::from_slice::<ApiError>(answer.body()) {
-            Ok(e) if !e.retryable && !elsewhere => Err(ProposeError::Refused(e.into())),
+            Ok(e) if !e.retryable && !not_leader => Err(ProposeError::Refused(e.into())),
             _ => Err(unknown(format!("{node} is no longer the leader"))),
         }
     }
 
     /// Waits until this manager has applied `revision`, so that clients read their own writes.
-    async fn has(&self, revision: u64) {
-        let _ = tokio::time::timeout(PATIENCE, self.store.reached(revision)).await;
+    async fn wait_until_applied(&self, revision: u64) {
+        let _ = tokio::time::timeout(PROPOSE_TIMEOUT, self.store.reached(revision)).await;
         self.catch_up();
     }
 
@@ -352,27 +376,44 @@ impl Manager {
         let nodes: Vec<NodeProgress> = intent
             .nodes
             .iter()
-            .map(|(id, n)| {
+            .map(|(id, node)| {
                 let report = reports.get(id);
                 let health = facts.health.get(id).copied().unwrap_or(NodeHealth::Unknown);
-                let mut problems = report.map(|r| r.report.problems.clone()).unwrap_or_default();
+
+                let mut problems = report
+                    .map(|received| received.report.problems.clone())
+                    .unwrap_or_default();
                 problems.extend(copies.remove(id));
-                let seen_as = report.filter(|r| r.connected).and_then(|r| r.from);
+                let seen_as = report
+                    .filter(|received| received.connected)
+                    .and_then(|received| received.from);
                 problems
                     .extend(seen_as.and_then(|from| cluster::verdict::undeclared_nat(intent, facts, *id, from.ip())));
+
+                // While gossip has no opinion on a node, its open stream shows that it lives.
+                let is_living = match health {
+                    _ if *id == me => true,
+                    NodeHealth::Ready => !cluster::view::is_stuck(facts, *id),
+                    NodeHealth::Unknown => report.is_some_and(|received| received.connected),
+                    _ => false,
+                };
                 NodeProgress {
                     id: *id,
-                    hostname: n.hostname.clone(),
-                    living: *id == me
-                        || (health == NodeHealth::Ready && !cluster::view::is_stuck(facts, *id))
-                        || (health == NodeHealth::Unknown && report.is_some_and(|r| r.connected)),
-                    applied: report.map_or(0, |r| r.report.applied),
+                    hostname: node.hostname.clone(),
+                    living: is_living,
+                    applied: report.map_or(0, |received| received.report.applied),
                     problems,
-                    datapath: report.map(|r| r.report.datapath.clone()).unwrap_or_default(),
+                    datapath: report
+                        .map(|received| received.report.datapath.clone())
+                        .unwrap_or_default(),
                 }
             })
             .collect();
-        let converged = nodes.iter().filter(|n| n.living).all(|n| n.applied >= revision);
+
+        let converged = nodes
+            .iter()
+            .filter(|node| node.living)
+            .all(|node| node.applied >= revision);
         Convergence {
             revision,
             converged,
@@ -382,32 +423,37 @@ impl Manager {
 
     /// A service's current and past tasks.
     pub fn tasks(&self, service: &Name, facts: &Facts) -> Vec<TaskView> {
-        let told = self
+        let reported = self
             .dispatcher
             .tasks(|id, _| id.slot().is_some_and(|(name, _)| name == *service));
         self.with_board(|board| {
-            let (intent, now) = (self.node.intent(), Instant::now());
+            let intent = self.node.intent();
+            let now = Instant::now();
             // Whoever has seen a job end asks for its tasks at once, before the monitor's next round.
             if intent.jobs.contains_key(service) {
-                board.place(&intent, now);
-                self.dispatcher.each(|node, report| board.ended(node, &report.past));
+                board.apply_placement(&intent, now);
+                self.dispatcher
+                    .each(|node, report| board.record_ends(node, &report.past));
             }
-            board.view(service, &told, facts, now)
+            board.view(service, &reported, facts, now)
         })
     }
 
     /// Summarises the nodes' task reports by service.
     pub fn task_trouble(&self, intent: &Intent) -> BTreeMap<Name, TaskTrouble> {
-        task_trouble::task_trouble(intent, &self.dispatcher.tasks(|_, status| says_something(status)))
+        task_trouble::task_trouble(
+            intent,
+            &self.dispatcher.tasks(|_, status| is_complete_or_failing(status)),
+        )
     }
 
     /// Up to [`MAX_TASKS`] tasks of any service that match `wanted`.
     pub fn all_tasks(&self, intent: &Intent, facts: &Facts, wanted: impl Fn(&TaskView) -> bool) -> Vec<TaskView> {
-        let told = self.dispatcher.tasks(|_, _| true);
+        let reported = self.dispatcher.tasks(|_, _| true);
         let now = Instant::now();
         let mut out = Vec::new();
         for name in intent.services.keys() {
-            let lines = self.with_board(|b| b.view(name, &told, facts, now));
+            let lines = self.with_board(|board| board.view(name, &reported, facts, now));
             out.extend(lines.into_iter().filter(|t| wanted(t)));
             if out.len() > MAX_TASKS {
                 out.truncate(MAX_TASKS);
@@ -421,8 +467,8 @@ impl Manager {
         self.progress(0, intent, facts, me)
             .nodes
             .into_iter()
-            .filter(|n| n.living)
-            .map(|n| n.id)
+            .filter(|node| node.living)
+            .map(|node| node.id)
             .collect()
     }
 
@@ -434,10 +480,10 @@ impl Manager {
     }
 
     async fn ask_while_living(&self, node: NodeId, ask: NodeQuery) -> Option<(NodeId, Result<NodeAnswer, String>)> {
-        let mut answer = pin!(self.dispatcher.ask(node, ask, ASK));
+        let mut answer = pin!(self.dispatcher.ask(node, ask, QUERY_TIMEOUT));
         loop {
             // Polled, because a wait on the facts would wake one future for each node at each change.
-            if let Ok(answer) = tokio::time::timeout(DEATH_CHECK, answer.as_mut()).await {
+            if let Ok(answer) = tokio::time::timeout(LIVENESS_CHECK_INTERVAL, answer.as_mut()).await {
                 return Some((node, answer.map_err(|e| e.to_string())));
             }
 

@@ -1,4 +1,7 @@
-//! Collects task logs from their nodes.
+//! Collects the output of a service's tasks from the nodes that run or ran them.
+//!
+//! The client reads in chunks. Each response carries the position reached in every log, which the client sends back
+//! with its next request. A node that fails to answer is listed as a problem, and does not fail the request.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,30 +23,38 @@ use netd_rpc::{
 use crate::Manager;
 
 /// Approximate size of one response, in bytes.
-const PIECE: usize = 512 << 10;
+const RESPONSE_SIZE: usize = 512 << 10;
 /// Maximum tasks per request, including past ones on any node. Their positions must fit into the next request.
 const MAX_TASKS: usize = 10_000;
 /// How long a node has to answer.
-const PATIENCE: Duration = Duration::from_secs(3);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Manager {
-    /// Returns the next chunk of the logs of a service, or of one slot. A confined `reader` gets only its own.
+    /// Returns the next chunk of the logs of a service, or of one of its replicas (`slot`).
+    ///
+    /// `reader` is the node through which the request came. A confined (untrusted) worker gets only its own tasks'
+    /// logs.
     pub async fn logs(
         &self,
         service: &Name,
         slot: Option<u32>,
-        ask: &LogsRequest,
+        request: &LogsRequest,
         facts: &Facts,
         reader: Option<NodeId>,
     ) -> Result<Logs, ApiError> {
         let mut wanted: BTreeMap<NodeId, (String, BTreeSet<EndpointId>)> = BTreeMap::new();
         let mut count = 0;
-        for t in self.tasks(service, facts) {
-            if slot.is_none_or(|s| s == t.slot) {
-                let of_node = wanted.entry(t.node).or_insert_with(|| (t.hostname, BTreeSet::new()));
-                count += usize::from(of_node.1.insert(t.id));
+        for task in self.tasks(service, facts) {
+            if slot.is_none_or(|s| s == task.slot) {
+                let (_, ids) = wanted
+                    .entry(task.node)
+                    .or_insert_with(|| (task.hostname, BTreeSet::new()));
+                if ids.insert(task.id) {
+                    count += 1;
+                }
             }
         }
+
         let mut withheld = Vec::new();
         if let Some(reader) = reader
             && wanted.keys().any(|node| *node != reader)
@@ -62,33 +73,15 @@ impl Manager {
                 format!("netctl task logs {service}.1"),
             ));
         }
-        let each = PIECE / wanted.len().max(1);
+
+        let bytes_per_node = RESPONSE_SIZE / wanted.len().max(1);
         let asked = wanted.into_iter().map(|(node, (hostname, ids))| async move {
-            let known = ask.after.get(&node);
-            let from = |id: &EndpointId| match (known.and_then(|k| k.get(id)), ask.tail) {
-                (Some(position), _) => LogFrom::At(*position),
-                (None, Some(n)) => LogFrom::Tail(n),
-                (None, None) => LogFrom::Start,
-            };
-            let question = NodeQuery::Logs {
-                from: ids.iter().map(|id| (id.clone(), from(id))).collect(),
-                since_ms: ask.since_ms,
-                tail_before_ms: ask.tail_before_ms,
-                max: each,
-                follow: ask.follow,
-            };
-            let answer = match self.dispatcher.is_connected(node) {
-                true => self
-                    .dispatcher
-                    .ask(node, question, PATIENCE)
-                    .await
-                    .map_err(|e| e.to_string()),
-                false => Err("it is not connected".to_owned()),
-            };
+            let answer = self.query_logs(node, &ids, request, bytes_per_node).await;
             (node, hostname, ids, answer)
         });
+
         let mut out = Logs {
-            after: ask.after.clone(),
+            after: request.after.clone(),
             problems: withheld,
             ..Logs::default()
         };
@@ -109,20 +102,58 @@ impl Manager {
                 .into_iter()
                 .map(|(id, why)| format!("{id} on {node} ({hostname}): {why}"));
             out.problems.extend(why);
-            // A node has no word on other nodes' tasks.
+
+            // Ignore logs that this node was not asked for, so that it cannot forge the output of other nodes' tasks.
             for (task, part) in parts.into_iter().filter(|(task, _)| ids.contains(task)) {
                 out.more |= part.more;
                 out.after.entry(node).or_default().insert(task.clone(), part.position);
-                out.lines.extend(part.lines.into_iter().map(|mut line| LogLine {
-                    task: task.clone(),
-                    node,
-                    hostname: hostname.clone(),
-                    at_ms: line.at_ms,
-                    stderr: line.text.ends_with(char::from(STDERR_MARK)) && line.text.pop().is_some(),
-                    line: line.text,
-                }));
+                for mut line in part.lines {
+                    let stderr = line.text.ends_with(char::from(STDERR_MARK));
+                    if stderr {
+                        line.text.pop();
+                    }
+                    out.lines.push(LogLine {
+                        task: task.clone(),
+                        node,
+                        hostname: hostname.clone(),
+                        at_ms: line.at_ms,
+                        stderr,
+                        line: line.text,
+                    });
+                }
             }
         }
         Ok(out)
+    }
+
+    /// Asks one node for about `max` bytes of the logs of `tasks`.
+    async fn query_logs(
+        &self,
+        node: NodeId,
+        tasks: &BTreeSet<EndpointId>,
+        request: &LogsRequest,
+        max: usize,
+    ) -> Result<NodeAnswer, String> {
+        if !self.dispatcher.is_connected(node) {
+            return Err("it is not connected".to_owned());
+        }
+
+        let positions = request.after.get(&node);
+        let start_of = |id: &EndpointId| match (positions.and_then(|positions| positions.get(id)), request.tail) {
+            (Some(position), _) => LogFrom::At(*position),
+            (None, Some(lines)) => LogFrom::Tail(lines),
+            (None, None) => LogFrom::Start,
+        };
+        let query = NodeQuery::Logs {
+            from: tasks.iter().map(|id| (id.clone(), start_of(id))).collect(),
+            since_ms: request.since_ms,
+            tail_before_ms: request.tail_before_ms,
+            max,
+            follow: request.follow,
+        };
+        self.dispatcher
+            .ask(node, query, QUERY_TIMEOUT)
+            .await
+            .map_err(|e| e.to_string())
     }
 }

@@ -1,9 +1,13 @@
-//! The leader's node monitor: updates the task board, and moves the slots of nodes that stay dead beyond their grace
-//! period.
+//! The leader's main control loop. It moves the slots (service replicas) of nodes that stay dead beyond their grace
+//! period, or that cannot run them, and copies what nodes report about themselves into the log.
+//!
+//! [`cluster::node_monitor`] makes the decisions. Each round feeds it the intent (the desired state), the facts from
+//! gossip and the nodes' reports, and proposes the resulting commands. A step that fails shows in `netctl status`, and
+//! is tried again in the next round.
 
 use std::{
     collections::BTreeSet,
-    sync::Weak,
+    sync::{Arc, Weak},
     time::{Duration, Instant},
 };
 
@@ -16,57 +20,102 @@ use cluster::{
     view,
 };
 use model::{ApiError, Code, Intent, NodeId, intent::Machine};
+use netd_sync::watch;
 use netd_util::IgnorePoison;
 
 use crate::{
     Manager, cluster_tasks::ClusterTasks, dispatcher::Leader, jobs, placement_log, raft_transport, removed_networks,
-    stranded::stranded, survivors,
+    stranded::find_stranded_slots, survivors,
 };
 
 /// Interval between checks for dead nodes.
-const OVERSEE: Duration = Duration::from_millis(500);
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Minimum interval between rounds, to coalesce bursts of changes.
-const ROUNDS_APART: Duration = Duration::from_millis(20);
+const MIN_ROUND_INTERVAL: Duration = Duration::from_millis(20);
 
-pub(crate) async fn run(m: Weak<Manager>) {
-    let Some((mut intents, mut reports, mut leader)) = m
+/// Runs rounds while this manager leads, until it stops.
+pub(crate) async fn run(manager: Weak<Manager>) {
+    let Some((mut intents, mut reports, mut leader)) = manager
         .upgrade()
-        .map(|m| (m.store.intent(), m.dispatcher.changed(), m.leader()))
+        .map(|manager| (manager.store.intent(), manager.dispatcher.changed(), manager.leader()))
     else {
         return;
     };
-    let (mut monitor, started) = (NodeMonitor::default(), Instant::now());
-    let (mut checked_revision, mut any_can_end) = (None, false);
-    let mut fences = FenceTimers::default();
-    let mut outages = OutageTimers::default();
-    let mut explained = intents.borrow().clone();
-    let mut tick = tokio::time::interval(OVERSEE);
+    let started = Instant::now();
+    let mut state = MonitorState::new(intents.borrow().clone());
+    let mut tick = tokio::time::interval(CHECK_INTERVAL);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+
     loop {
         let leads = *leader.borrow() == Leader::Me;
         let mut ticked = false;
         tokio::select! {
-            r = intents.changed(), if leads => if r.is_err() { return },
-            r = reports.changed(), if leads => if r.is_err() { return },
-            r = leader.changed() => if r.is_err() { return },
+            changed = intents.changed(), if leads => if changed.is_err() { return },
+            changed = reports.changed(), if leads => if changed.is_err() { return },
+            changed = leader.changed() => if changed.is_err() { return },
             _ = tick.tick() => ticked = true,
         }
-        let Some(m) = m.upgrade() else {
+
+        let Some(manager) = manager.upgrade() else {
             return;
         };
         if *leader.borrow_and_update() != Leader::Me {
             // The next leader starts afresh from the nodes' reports.
-            monitor = NodeMonitor::default();
-            fences = FenceTimers::default();
-            outages = OutageTimers::default();
-            explained = m.node.intent();
-            m.failed_steps.problems().clear();
-            m.with_board(|b| *b = ClusterTasks::default());
+            state = MonitorState::new(manager.node.intent());
+            manager.failed_steps.problems().clear();
+            manager.with_board(|board| *board = ClusterTasks::default());
             continue;
         }
-        let (intent, facts, now) = (m.node.intent(), m.node.facts(), Instant::now());
-        let (mut idle, mut reported) = (BTreeSet::new(), BTreeSet::new());
-        m.dispatcher.each(|node, report| {
+
+        let intent = manager.node.intent();
+        state.run_round(&manager, &intent, &intents, started, ticked).await;
+        drop(manager);
+
+        if !ticked {
+            // A round reads every report, so pause for longer in a large cluster.
+            tokio::time::sleep(netd_rpc::report_interval(&intent).clamp(MIN_ROUND_INTERVAL, CHECK_INTERVAL)).await;
+        }
+    }
+}
+
+/// What the leader remembers between rounds.
+struct MonitorState {
+    monitor: NodeMonitor,
+    fences: FenceTimers,
+    outages: OutageTimers,
+    /// The result of [`jobs::any_can_end`] at `checked_revision`.
+    any_can_end: bool,
+    checked_revision: Option<u64>,
+    /// The intent up to which placement decisions have been logged.
+    explained: Arc<Intent>,
+}
+
+impl MonitorState {
+    fn new(intent: Arc<Intent>) -> MonitorState {
+        MonitorState {
+            monitor: NodeMonitor::default(),
+            fences: FenceTimers::default(),
+            outages: OutageTimers::default(),
+            any_can_end: false,
+            checked_revision: None,
+            explained: intent,
+        }
+    }
+
+    /// Runs every step once. `ticked` says that the timer, and not an event, has caused this round.
+    async fn run_round(
+        &mut self,
+        manager: &Manager,
+        intent: &Arc<Intent>,
+        log_intent: &watch::Receiver<Arc<Intent>>,
+        started: Instant,
+        ticked: bool,
+    ) {
+        let facts = manager.node.facts();
+        let now = Instant::now();
+        let mut idle = BTreeSet::new();
+        let mut reported = BTreeSet::new();
+        manager.dispatcher.each(|node, report| {
             if report.idle {
                 idle.insert(node);
             }
@@ -75,86 +124,113 @@ pub(crate) async fn run(m: Weak<Manager>) {
                 reported.insert(node);
             }
         });
-        m.with_board(|board| {
-            board.idle(idle.clone());
-            // A reader may have moved the board past `intent`.
-            board.place(&m.node.intent(), now);
-            m.dispatcher.each(|node, report| board.ended(node, &report.past));
-            board.evict();
-        });
-        let streamless = streamless(&m, &intent);
+        update_task_board(manager, &idle, now);
+
+        let streamless = disconnected_nodes(manager, intent);
         if ticked {
-            m.node.streamless.send_replace(streamless.clone());
+            manager.node.streamless.send_replace(streamless.clone());
         }
+
+        let now = now - started;
+        let failed = &manager.failed_steps;
+        // This comes first, or the completed slots of a dead node would be placed again.
+        self.record_task_ends(manager, intent).await;
+
+        // This comes before slots move, so that they go to no node without its daemons.
+        let daemons = DaemonView {
+            outages: &manager.outages(intent, &facts),
+            streamless: &streamless,
+        };
+        // The log's own intent is never older than one that a node has got. It is read after the streams.
+        let newest = log_intent.borrow().clone();
+        let changes = self.outages.handle_round(now, &newest, daemons);
+        failed.note("record that a node lacks a daemon", manager.propose_some(changes).await);
+
         let view = HealthView {
-            leader: m.node.me,
+            leader: manager.node.me,
             health: &facts.health,
             verdicts: &facts.verdicts,
             reported: &reported,
             idle: &idle,
         };
-        let now = now - started;
-        let failed = &m.failed_steps;
-        if checked_revision != Some(intent.revision) {
-            (checked_revision, any_can_end) = (Some(intent.revision), jobs::any_can_end(&intent));
-        }
-        // This comes first, or the completed slots of a dead node would be placed again.
-        if any_can_end {
-            failed.note("record the end of tasks", jobs::record_ends(&m, &intent).await);
-        }
-        // This comes before slots move, so that they go to no node without its daemons.
-        let daemons = DaemonView {
-            outages: &m.outages(&intent, &facts),
-            streamless: &streamless,
-        };
-        // The log's own intent is never older than one that a node has got. It is read after the streams.
-        let newest = intents.borrow().clone();
-        let changes = outages.handle_round(now, &newest, daemons);
-        failed.note("record that a node lacks a daemon", m.propose_some(changes).await);
-        failed.note(
-            "mark a node as up or down",
-            mark_nodes(&m, &intent, monitor.handle_health(now, &intent, view)).await,
-        );
-        let expired = fences
-            .expired(now, &intent)
+        let actions = self.monitor.handle_health(now, intent, view);
+        failed.note("mark a node as up or down", mark_nodes(manager, intent, actions).await);
+
+        let expired = self
+            .fences
+            .expired(now, intent)
             .into_iter()
             .map(Command::LiftFence)
             .collect();
         failed.note(
             "let the successor of a cut-off task start",
-            m.propose_some(expired).await,
+            manager.propose_some(expired).await,
         );
-        failed.note(
-            "end the wait after a restore",
-            survivors::end_wait(&m, &intent, now).await,
-        );
-        failed.note("record a node's machine details", machines(&m, &intent).await);
-        failed.note(
-            "record a node's Docker engine",
-            crate::engines::record(&m, &intent).await,
-        );
-        failed.note("record a node's new hostname", names(&m, &intent, &facts).await);
-        failed.note(
-            "delete a removed network",
-            removed_networks::delete_unused(&m, &intent, &facts).await,
-        );
-        failed.note(crate::encryption::STEP, crate::encryption::advance(&m, &intent).await);
-        failed.note(
-            "move tasks that cannot run on their node",
-            move_exhausted(&m, &intent, &facts, &mut monitor, &outages, now).await,
-        );
-        placement_log::explain(&explained, &intent);
-        explained = intent.clone();
-        drop(m);
-        if !ticked {
-            // A round reads every report.
-            tokio::time::sleep(netd_rpc::report_interval(&intent).clamp(ROUNDS_APART, OVERSEE)).await;
+
+        run_housekeeping(manager, intent, &facts, now).await;
+
+        let moved = move_exhausted(manager, intent, &facts, &mut self.monitor, &self.outages, now).await;
+        failed.note("move tasks that cannot run on their node", moved);
+
+        placement_log::explain(&self.explained, intent);
+        self.explained = intent.clone();
+    }
+
+    async fn record_task_ends(&mut self, manager: &Manager, intent: &Intent) {
+        if self.checked_revision != Some(intent.revision) {
+            self.checked_revision = Some(intent.revision);
+            self.any_can_end = jobs::any_can_end(intent);
+        }
+        if self.any_can_end {
+            let result = jobs::record_ends(manager, intent).await;
+            manager.failed_steps.note("record the end of tasks", result);
         }
     }
 }
 
-fn streamless(m: &Manager, intent: &Intent) -> BTreeSet<NodeId> {
-    let reports = m.dispatcher.snapshot();
+fn update_task_board(manager: &Manager, idle: &BTreeSet<NodeId>, now: Instant) {
+    manager.with_board(|board| {
+        board.set_idle_nodes(idle.clone());
+        // Read the intent anew, because a reader may have moved the board past that of this round.
+        board.apply_placement(&manager.node.intent(), now);
+        manager
+            .dispatcher
+            .each(|node, report| board.record_ends(node, &report.past));
+        board.evict();
+    });
+}
+
+/// Runs the steps that keep no state between rounds.
+async fn run_housekeeping(manager: &Manager, intent: &Intent, facts: &Facts, now: Duration) {
+    let failed = &manager.failed_steps;
+    failed.note(
+        "end the wait after a restore",
+        survivors::end_wait(manager, intent, now).await,
+    );
+    failed.note(
+        "record a node's machine details",
+        record_machines(manager, intent).await,
+    );
+    failed.note(
+        "record a node's Docker engine",
+        crate::engines::record(manager, intent).await,
+    );
+    failed.note(
+        "record a node's new hostname",
+        record_hostnames(manager, intent, facts).await,
+    );
+    failed.note(
+        "delete a removed network",
+        removed_networks::delete_unused(manager, intent, facts).await,
+    );
+    failed.note(
+        crate::encryption::STEP,
+        crate::encryption::advance(manager, intent).await,
+    );
+}
+
+fn disconnected_nodes(manager: &Manager, intent: &Intent) -> BTreeSet<NodeId> {
+    let reports = manager.dispatcher.snapshot();
     let nodes = intent.nodes.keys().copied();
     nodes
         .filter(|id| reports.get(id).is_none_or(|report| !report.connected))
@@ -163,16 +239,16 @@ fn streamless(m: &Manager, intent: &Intent) -> BTreeSet<NodeId> {
 
 /// Moves slots that cannot start, or have used up their restarts, to other nodes, where possible.
 async fn move_exhausted(
-    m: &Manager,
+    manager: &Manager,
     intent: &Intent,
     facts: &Facts,
     monitor: &mut NodeMonitor,
     outages: &OutageTimers,
     now: Duration,
 ) -> Result<(), ApiError> {
-    let reported = m.dispatcher.tasks(|_, t| t.exhausted);
-    let mut all = m.with_board(|b| b.used_up(&reported));
-    let mut stranded = stranded(m, intent, facts, outages, now);
+    let reported = manager.dispatcher.tasks(|_, t| t.exhausted);
+    let mut exhausted = manager.with_board(|board| board.exhausted_slots(&reported));
+    let mut stranded = find_stranded_slots(manager, intent, facts, outages, now);
     for (name, node, slot) in monitor.evacuated(intent) {
         stranded
             .entry((name, node))
@@ -180,16 +256,17 @@ async fn move_exhausted(
             .insert(slot, "the node is isolated".to_owned());
     }
     for (key, more) in &stranded {
-        let slots = all.entry(key.clone()).or_default();
+        let slots = exhausted.entry(key.clone()).or_default();
         *slots = slots.iter().chain(more.keys().copied()).collect();
     }
-    for due in monitor.handle_exhausted(now, intent, all) {
+
+    for due in monitor.handle_exhausted(now, intent, exhausted) {
         let ExhaustedSlots { service, node, .. } = &due;
         let cause = stranded
             .get(&(service.clone(), *node))
             .and_then(|slots| slots.values().next());
         let cause = cause.map_or("their restarts are used up", String::as_str);
-        let why = match m.propose(due.command()).await {
+        let why = match manager.propose(due.command()).await {
             Ok(_) => {
                 tracing::info!(%service, %node, "moved tasks off a node: {cause}");
                 None
@@ -198,9 +275,10 @@ async fn move_exhausted(
             Err(e) if e.code == Code::NotFound => continue,
             Err(e) => return Err(e),
         };
+
         let _span = tracing::debug_span!(target: DECISIONS, "placement", %service).entered();
         tracing::debug!(target: DECISIONS, %node, cause, "{}", why.as_deref().unwrap_or("the service avoids the node"));
-        m.with_board(|b| b.stays(service, *node, why));
+        manager.with_board(|board| board.set_stuck_reason(service, *node, why));
         monitor.handle_answered(now, due);
     }
     Ok(())
@@ -224,9 +302,9 @@ impl Manager {
 }
 
 /// Writes changed machine details from the nodes' reports to the log.
-async fn machines(m: &Manager, intent: &Intent) -> Result<(), ApiError> {
+async fn record_machines(manager: &Manager, intent: &Intent) -> Result<(), ApiError> {
     let mut commands = Vec::new();
-    m.dispatcher.each(|node, report| {
+    manager.dispatcher.each(|node, report| {
         let machine = &report.machine;
         if *machine != Machine::default() && intent.nodes.get(&node).is_some_and(|n| n.machine != *machine) {
             commands.push(Command::SetMachine {
@@ -235,11 +313,12 @@ async fn machines(m: &Manager, intent: &Intent) -> Result<(), ApiError> {
             });
         }
     });
-    m.propose_some(commands).await
+    manager.propose_some(commands).await
 }
 
-/// Writes changed host names to the log. A confined worker keeps its name, or it could attract tasks with their secrets.
-async fn names(m: &Manager, intent: &Intent, facts: &Facts) -> Result<(), ApiError> {
+/// Writes changed host names to the log. A confined worker keeps its name, or it could attract tasks with their
+/// secrets.
+async fn record_hostnames(manager: &Manager, intent: &Intent, facts: &Facts) -> Result<(), ApiError> {
     for (id, node) in intent.nodes.iter().filter(|(id, _)| !intent.is_confined(**id)) {
         let Some(row) = view::node_row(facts, *id).filter(|row| row.hostname != node.hostname) else {
             continue;
@@ -251,18 +330,19 @@ async fn names(m: &Manager, intent: &Intent, facts: &Facts) -> Result<(), ApiErr
             rpc: node.rpc.clone(),
         };
         tracing::info!(node = %id, was = node.hostname, name = row.hostname, "a node's hostname changed");
+
         // `AddNode` with a known key updates that node. If the node was removed meanwhile, it creates a new one.
-        if let (_, Applied::Node(made)) = m.propose(Command::AddNode(renamed)).await?
-            && made != *id
+        if let (_, Applied::Node(added)) = manager.propose(Command::AddNode(renamed)).await?
+            && added != *id
         {
-            m.propose(Command::RemoveNode { node: made }).await?;
+            manager.propose(Command::RemoveNode { node: added }).await?;
         }
     }
     Ok(())
 }
 
 /// Records in the log which nodes may have tasks.
-async fn mark_nodes(m: &Manager, intent: &Intent, actions: Vec<MonitorAction>) -> Result<(), ApiError> {
+async fn mark_nodes(manager: &Manager, intent: &Intent, actions: Vec<MonitorAction>) -> Result<(), ApiError> {
     let decided = Instant::now();
     for action in actions {
         match action {
@@ -271,12 +351,12 @@ async fn mark_nodes(m: &Manager, intent: &Intent, actions: Vec<MonitorAction>) -
                 tracing::warn!(%node, "the node gets no tasks: neither netd-run nor another runner runs there");
             }
             // The node may have returned while others were marked. The next round decides anew.
-            MonitorAction::SetDown { .. } if decided.elapsed() > OVERSEE => {}
+            MonitorAction::SetDown { .. } if decided.elapsed() > CHECK_INTERVAL => {}
             MonitorAction::SetDown { node, down } => {
                 if down {
-                    jobs::record_lost(m, intent, node).await?;
+                    jobs::record_lost(manager, intent, node).await?;
                 }
-                m.propose(Command::SetNodeDown { node, down }).await?;
+                manager.propose(Command::SetNodeDown { node, down }).await?;
             }
         }
     }

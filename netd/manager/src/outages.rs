@@ -1,4 +1,7 @@
-//! The nodes that lack netd or netd-run, as the leader knows them, and the updates that must wait for them.
+//! Finds the nodes with an *outage*, and the rolling updates that must wait for them.
+//!
+//! In an outage the host is alive, but netd or the task runner netd-run is not running. Its tasks keep serving, but it
+//! can start no new ones. Without netd, its firewall policy also stays as it was last written.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +15,7 @@ use policy::{RuleSet, frozen};
 use crate::Manager;
 
 impl Manager {
-    /// The outages by this manager's verdicts, and by the nodes' own reports.
+    /// Returns each node's outage, as this manager observes it or else as the node itself reports it.
     pub fn outages(&self, intent: &Intent, facts: &Facts) -> BTreeMap<NodeId, Outage> {
         let reports = self.dispatcher.snapshot();
         let mut outages = BTreeMap::new();
@@ -20,23 +23,25 @@ impl Manager {
             let lacks_runner = reports
                 .get(&node)
                 .is_some_and(|received| received.connected && (received.report.lacks_netd_run || received.report.idle));
-            let reported = (lacks_runner && view::forwards(facts, node)).then_some(Outage::NoRunner);
-            if let Some(outage) = outage::observed(facts, node).or(reported) {
+            if let Some(outage) = outage::observed(facts, node) {
                 outages.insert(node, outage);
+            } else if lacks_runner && view::forwards(facts, node) {
+                outages.insert(node, Outage::NoRunner);
             }
         }
         outages
     }
 }
 
-/// Why an update must replace no task now: a node without netd would deny the new tasks, whose addresses it cannot learn.
+/// Returns why an update must not replace tasks now, if a node without netd would deny the traffic of new tasks. Such
+/// a node cannot learn their addresses.
 ///
 /// A rollback does not wait, because the tasks that it replaces are failing already.
 pub(crate) fn policy_obstacle(intent: &Intent, facts: &Facts, name: &Name, service: &Service) -> Option<String> {
-    service
-        .rollout
-        .as_ref()
-        .filter(|rollout| rollout.is_moving() && !rollout.is_rollback() && !rollout.pending.is_empty())?;
+    let rollout = service.rollout.as_ref()?;
+    if !rollout.is_moving() || rollout.is_rollback() || rollout.pending.is_empty() {
+        return None;
+    }
 
     // The servers on a node that is down or drained are being replaced elsewhere.
     let staying = outage::frozen_endpoints(facts).filter(|(id, ..)| {
@@ -66,9 +71,12 @@ pub(crate) fn policy_obstacle(intent: &Intent, facts: &Facts, name: &Name, servi
     Some(hint::inline(&message, &advice))
 }
 
-/// Names a node whose outage keeps an update from ending.
+/// Returns a message that names a node whose outage keeps the service's update from ending, if there is one.
 pub(crate) fn awaited_node(intent: &Intent, facts: &Facts, service: &Service, slots: &[SlotNode]) -> Option<String> {
-    service.rollout.as_ref().filter(|rollout| rollout.is_moving())?;
+    if !service.rollout.as_ref()?.is_moving() {
+        return None;
+    }
+
     slots.iter().filter(|slot| !slot.leaving).find_map(|slot| {
         let outage = outage::affecting(facts, slot.node, &service.spec)?;
         Some(format!(

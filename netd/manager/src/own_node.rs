@@ -1,4 +1,5 @@
-//! The manager's interface to the node that it runs on.
+//! The manager's interface to the node that it runs on. The daemon fills an [`OwnNode`] when it starts the manager, so
+//! that this package needs no dependency on the agent or the API.
 
 use std::{collections::BTreeSet, path::PathBuf, sync::Arc};
 
@@ -15,11 +16,14 @@ pub type QueryHandler = fn(axum::Router, NodeId, String) -> BoxFuture<'static, (
 /// The node that a manager runs on.
 pub struct OwnNode {
     pub me: NodeId,
+    /// The cluster's desired state, as this node knows it.
     pub intent: watch::Receiver<Arc<Intent>>,
+    /// What gossip says about the nodes: their health and their endpoints.
     pub facts: watch::Receiver<Arc<Facts>>,
     pub addresses: watch::Receiver<NodeAddresses>,
-    /// Tells the node's judge which nodes have no stream to this leader.
+    /// The nodes that have no stream to this leader. The manager writes it, and the agent's failure detection reads it.
     pub streamless: watch::Sender<BTreeSet<NodeId>>,
+    /// The node's keys on disk.
     pub vault: Arc<Vault>,
     pub state_dir: PathBuf,
     /// The socket's API, which answers other nodes too.
@@ -36,6 +40,7 @@ impl OwnNode {
         self.facts.borrow().clone()
     }
 
+    /// Returns the record that `node` gossips about itself.
     pub fn node_row<'a>(&self, facts: &'a Facts, node: NodeId) -> Option<&'a NodeRow> {
         view::node_row(facts, node)
     }
@@ -47,7 +52,7 @@ impl OwnNode {
             node: self.me,
         };
         let vault = self.vault.clone();
-        let done = tokio::task::spawn_blocking(move || vault.keep_sealed(key.as_ref(), &about)).await;
-        Ok(done.map_err(|e| ApiError::internal("sealing", e))??)
+        let result = tokio::task::spawn_blocking(move || vault.keep_sealed(key.as_ref(), &about)).await;
+        Ok(result.map_err(|e| ApiError::internal("sealing", e))??)
     }
 }

@@ -1,4 +1,7 @@
-//! Asks live nodes whether a port is free before publishing it.
+//! Asks all living nodes whether a port is free before the leader publishes it.
+//!
+//! The state machine knows only the ports that netd has published. Whether another program on some host listens on a
+//! port, only that node can say.
 
 use std::collections::BTreeSet;
 
@@ -47,6 +50,7 @@ impl Manager {
         if ranges.is_empty() {
             return Ok(());
         }
+
         self.store.with(|state| state.check_ranges(name, spec))?;
         let parts = self
             .store
@@ -101,15 +105,16 @@ impl Manager {
         written: &str,
         refusal: impl Fn(NodeId, &str) -> Option<ApiError>,
     ) -> Result<(), ApiError> {
-        let (mut asked, mut here) = (0, 0);
+        let mut asked = 0;
+        let mut usable_on = 0;
         for (node, answer) in self.ask_all(query).await {
             asked += 1;
             match answer {
-                Ok(NodeAnswer::Free) => here += 1,
+                Ok(NodeAnswer::Free) => usable_on += 1,
                 Ok(NodeAnswer::NotHere) => {}
                 Ok(NodeAnswer::Taken { owner }) => match refusal(node, &owner) {
                     Some(error) => return Err(error),
-                    None => here += 1,
+                    None => usable_on += 1,
                 },
                 Ok(NodeAnswer::Failed { why }) | Err(why) => {
                     return Err(ApiError::new(
@@ -121,6 +126,7 @@ impl Manager {
                 Ok(_) => return Err(ApiError::internal("port", format!("{node} sent an unexpected answer"))),
             }
         }
+
         let what = match port.on {
             PublishAddress::All => return Ok(()),
             // A floating address may be between two holders.
@@ -128,7 +134,7 @@ impl Manager {
             PublishAddress::Address(a) => format!("the address {a}"),
             PublishAddress::Device(d) => format!("a device {d} with an address"),
         };
-        if asked > 0 && here == 0 {
+        if asked > 0 && usable_on == 0 {
             return Err(ApiError::new(
                 Code::NotFound,
                 format!("none of {asked} living nodes has {what}: {written} would answer nowhere"),
@@ -155,6 +161,7 @@ impl Manager {
                 Ok(_) => return Err(ApiError::internal("ports", format!("{node} sent an unexpected answer"))),
             }
         }
+
         // Under an id of its own, since a repeat of the request skips this command.
         self.propose_as(None, Command::SeePorts(seen.into_iter().collect()))
             .await?;

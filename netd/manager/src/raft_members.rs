@@ -19,39 +19,46 @@ use netd_rpc::{
 };
 use netd_util::IgnorePoison;
 
-use crate::{ASK, Manager, store::ProposeError};
+use crate::{Manager, QUERY_TIMEOUT, store::ProposeError};
 
-/// Check interval.
-const LOOK: Duration = Duration::from_millis(500);
+/// The longest time between two checks of the membership.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-pub(crate) async fn keep(m: Weak<Manager>, known: IntentWatch) {
-    let Some((mut status, mut peers)) = m.upgrade().map(|m| (m.store.watch_status(), m.peers.changed())) else {
+/// Brings Raft's membership in line with the nodes' roles, one step at a time, while this manager leads.
+pub(crate) async fn run(manager: Weak<Manager>, known: IntentWatch) {
+    let Some((mut status, mut peers)) = manager
+        .upgrade()
+        .map(|manager| (manager.store.watch_status(), manager.peers.changed()))
+    else {
         return;
     };
     let mut intent = known.watch();
-    let mut tick = tokio::time::interval(LOOK);
+    let mut tick = tokio::time::interval(CHECK_INTERVAL);
+
     loop {
         tokio::select! {
-            r = status.changed() => if r.is_err() { return },
-            r = intent.changed() => if r.is_err() { return },
-            r = peers.changed() => if r.is_err() { return },
+            changed = status.changed() => if changed.is_err() { return },
+            changed = intent.changed() => if changed.is_err() { return },
+            changed = peers.changed() => if changed.is_err() { return },
             _ = tick.tick() => {}
         }
-        let Some(m) = m.upgrade() else { return };
-        if !m.leads() {
+        let Some(manager) = manager.upgrade() else { return };
+        if !manager.leads() {
             continue;
         }
+
         // Read the log directly: the node's copy of the intent may lag.
-        let wanted = m.store.intent().borrow().clone();
+        let wanted = manager.store.intent().borrow().clone();
         let view = ManagersView {
             intent: &wanted,
-            status: &m.store.status(),
-            reached: &m.reached(),
+            status: &manager.store.status(),
+            reached: &manager.reached(),
         };
-        let Some(change) = m.members().next_change(view) else {
+        let Some(change) = manager.members().next_change(view) else {
             continue;
         };
-        match m.store.change(change.clone(), false).await {
+
+        match manager.store.change(change.clone(), false).await {
             Ok(conf) => {
                 tracing::info!(?change, voters = ?conf.voters, learners = ?conf.learners, "the managers changed")
             }
@@ -64,9 +71,14 @@ pub(crate) async fn keep(m: Weak<Manager>, known: IntentWatch) {
 }
 
 impl Manager {
+    /// Returns the Raft ids of the managers that answer on the transport.
     fn reached(&self) -> BTreeSet<u64> {
         let views = self.peers.views();
-        views.into_iter().filter(|(_, v)| v.reached).map(|(id, _)| id).collect()
+        views
+            .into_iter()
+            .filter(|(_, view)| view.reached)
+            .map(|(id, _)| id)
+            .collect()
     }
 
     fn members(&self) -> MutexGuard<'_, Members> {
@@ -77,17 +89,18 @@ impl Manager {
     /// revision.
     pub async fn promote(&self, node: NodeId) -> Result<u64, ApiError> {
         let intent = self.node.intent();
-        let n = known_node(&intent, node)?;
-        if n.role == Role::Manager {
+        let member = known_node(&intent, node)?;
+        if member.role == Role::Manager {
             return Ok(intent.revision);
         }
+
         cluster::nat::check_promotion(&intent, node)?;
         if self.node.facts().health.get(&node) != Some(&NodeHealth::Ready) {
             return Err(ApiError::new(
                 Code::Conflict,
                 format!(
                     "{node} ({}) is not ready: an absent manager makes a quorum harder to reach",
-                    n.hostname
+                    member.hostname
                 ),
                 "netctl node ls",
             )
@@ -95,14 +108,19 @@ impl Manager {
             .about("node", node));
         }
         if let Some(row) = node_row(&self.node.facts(), node) {
-            upgrade::admit(&intent, &n.hostname, Some(&row.version))?;
+            upgrade::admit(&intent, &member.hostname, Some(&row.version))?;
         }
-        let rpc = match self.dispatcher.ask(node, NodeQuery::ManagerAddress, ASK).await {
+
+        let rpc = match self
+            .dispatcher
+            .ask(node, NodeQuery::ManagerAddress, QUERY_TIMEOUT)
+            .await
+        {
             Ok(NodeAnswer::Address { addr }) => addr.to_string(),
             Ok(NodeAnswer::Failed { why }) => {
                 return Err(ApiError::new(
                     Code::Conflict,
-                    format!("{node} ({}) cannot be a manager: {why}", n.hostname),
+                    format!("{node} ({}) cannot be a manager: {why}", member.hostname),
                     "ss -ltnp",
                 )
                 .because("wrong_state")
@@ -116,6 +134,7 @@ impl Manager {
             }
             Err(e) => return Err(ApiError::new(Code::Unavailable, e.to_string(), "netctl node ls")),
         };
+
         let command = Command::SetRole {
             node,
             role: Role::Manager,
@@ -136,8 +155,12 @@ impl Manager {
         let Some(demotion) = self.members().begin_demotion(Duration::ZERO, view, node, force)? else {
             return Ok(intent.revision);
         };
-        let guard = DemotionGuard(self, demotion);
-        let demotion = &guard.1;
+        let guard = DemotionGuard {
+            manager: self,
+            demotion,
+        };
+        let demotion = &guard.demotion;
+
         loop {
             let change = match demotion.next_step(&self.store.status()) {
                 DemotionStep::Change(change) => change,
@@ -151,7 +174,7 @@ impl Manager {
                 {
                     tokio::time::sleep(RETRY_PAUSE).await;
                 }
-                Err(ProposeError::Refused(r)) => return Err(demotion.refusal(&r.message, &r.hint)),
+                Err(ProposeError::Refused(refusal)) => return Err(demotion.refusal(&refusal.message, &refusal.hint)),
                 Err(e) => return Err(e.into()),
             }
         }
@@ -168,11 +191,19 @@ impl Manager {
                 "netctl cluster members",
             ));
         }
-        let mine = self.store.intent().borrow().nodes.get(&node).and_then(|n| n.raft);
+
+        let assigned = self
+            .store
+            .intent()
+            .borrow()
+            .nodes
+            .get(&node)
+            .and_then(|member| member.raft);
         let unused = self.store.with(|state| state.raft_is_unused(old));
-        if mine == Some(old) && unused && !self.store.status().conf.contains(old) {
+        if assigned == Some(old) && unused && !self.store.status().conf.contains(old) {
             return Ok(old);
         }
+
         match self.propose(Command::RenewRaft { node, old }).await? {
             (_, Applied::Raft(id)) => Ok(id),
             (_, other) => Err(ApiError::internal(
@@ -184,11 +215,14 @@ impl Manager {
 }
 
 /// Ends a demotion also when its request is cancelled.
-struct DemotionGuard<'a>(&'a Manager, Demotion);
+struct DemotionGuard<'a> {
+    manager: &'a Manager,
+    demotion: Demotion,
+}
 
 impl Drop for DemotionGuard<'_> {
     fn drop(&mut self) {
-        self.0.members().end_demotion(&self.1);
+        self.manager.members().end_demotion(&self.demotion);
     }
 }
 

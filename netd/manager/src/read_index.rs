@@ -1,4 +1,4 @@
-//! Linearizable reads on any manager.
+//! Linearizable reads on any manager, by Raft's read index (Ongaro, Raft thesis, 6.4).
 
 use http_body_util::Full;
 use hyper::body::Bytes;
@@ -13,7 +13,10 @@ impl Manager {
         let leader = self.leader().borrow().clone();
         match leader {
             Leader::Other { node, addr } => {
-                let index = self.settled_at(node, &addr).await.map_err(ProposeError::Unavailable)?;
+                let index = self
+                    .fetch_read_index(node, &addr)
+                    .await
+                    .map_err(ProposeError::Unavailable)?;
                 self.store.reached(index).await;
             }
             // This manager may have just been elected without knowing it yet.
@@ -24,17 +27,22 @@ impl Manager {
     }
 
     /// Asks the leader for its commit index.
-    async fn settled_at(&self, node: NodeId, addr: &str) -> Result<u64, String> {
+    async fn fetch_read_index(&self, node: NodeId, addr: &str) -> Result<u64, String> {
         let to = addr.parse().map_err(|_| format!("{addr} is not an address"))?;
-        let http = hyper::Request::get(SETTLED_PATH)
+        let request = hyper::Request::get(SETTLED_PATH)
             .header(hyper::header::HOST, "netd")
             .body(Full::new(Bytes::new()))
             .map_err(|e| e.to_string())?;
-        let silent = |e| format!("the leader, {node} ({addr}), cannot be asked: {e}");
-        let answer = self.leader_client.send(node, to, http).await.map_err(silent)?;
-        if !answer.status().is_success() {
+
+        let describe_failure = |e| format!("the leader, {node} ({addr}), cannot be asked: {e}");
+        let response = self
+            .leader_client
+            .send(node, to, request)
+            .await
+            .map_err(describe_failure)?;
+        if !response.status().is_success() {
             return Err(format!("{node} is no longer the leader, or no majority answers it"));
         }
-        serde_json::from_slice(answer.body()).map_err(|e| format!("{node} ({addr}): {e}"))
+        serde_json::from_slice(response.body()).map_err(|e| format!("{node} ({addr}): {e}"))
     }
 }

@@ -1,7 +1,7 @@
 //! Derives command ids from an API request's id, so that a retry after a leader change takes effect once.
 //!
-//! A command's id is *bound* to its request: 72 bits hash the client's id, 48 bits hash the request, and 8 bits count its
-//! commands. So the ids that the log remembers reveal a reuse, and nothing more is stored.
+//! A command's id is *bound* to its request: 72 bits hash the client's id, 48 bits hash the request, and 8 bits
+//! count its commands. So the ids that the log remembers reveal a reuse, and nothing more is stored.
 
 use std::{
     cell::Cell,
@@ -19,9 +19,9 @@ tokio::task_local! {
 }
 
 /// The bits that count commands.
-const COUNTER: u128 = 0xff;
+const COUNTER_MASK: u128 = 0xff;
 /// The bits that do not come from the client's id.
-const CONTENT: u128 = (1 << 56) - 1;
+const CONTENT_MASK: u128 = (1 << 56) - 1;
 
 /// Ids for the commands of one request.
 #[derive(Debug)]
@@ -37,11 +37,15 @@ impl RequestId {
     /// Reads a client's id. A hexadecimal number stays itself, since nodes pass ids on in that form.
     pub fn parse(text: &str) -> Option<u128> {
         let valid = (1..=RequestId::MAX_TEXT).contains(&text.len()) && text.bytes().all(|b| b.is_ascii_graphic());
-        valid.then(|| u128::from_str_radix(text, 16).unwrap_or_else(|_| hash(text.as_bytes())))
+        if !valid {
+            return None;
+        }
+        Some(u128::from_str_radix(text, 16).unwrap_or_else(|_| hash(text.as_bytes())))
     }
 
+    /// Derives the ids for the request with the client's id `client` and this `content`.
     pub(crate) fn bound(client: u128, content: &[u8]) -> RequestId {
-        let first = (hash(&client.to_be_bytes()) & !CONTENT) | (hash(content) & CONTENT & !COUNTER);
+        let first = (hash(&client.to_be_bytes()) & !CONTENT_MASK) | (hash(content) & CONTENT_MASK & !COUNTER_MASK);
         RequestId {
             first,
             used: Cell::new(0),
@@ -49,13 +53,13 @@ impl RequestId {
     }
 
     /// The ids of this request's commands.
-    pub(crate) fn own(&self) -> RangeInclusive<u128> {
-        self.first..=(self.first | COUNTER)
+    pub(crate) fn command_ids(&self) -> RangeInclusive<u128> {
+        self.first..=(self.first | COUNTER_MASK)
     }
 
     /// The ids of all requests with the same id of the client.
-    pub(crate) fn namesakes(&self) -> RangeInclusive<u128> {
-        (self.first & !CONTENT)..=(self.first | CONTENT)
+    pub(crate) fn ids_with_same_client_id(&self) -> RangeInclusive<u128> {
+        (self.first & !CONTENT_MASK)..=(self.first | CONTENT_MASK)
     }
 }
 
@@ -72,10 +76,10 @@ fn hash(bytes: &[u8]) -> u128 {
 /// The id for the current request's next command, or `None` outside a request.
 pub(crate) fn next() -> Option<u128> {
     REQUEST
-        .try_with(|r| {
-            let n = r.used.get();
-            r.used.set(n.wrapping_add(1));
-            r.first.wrapping_add(n)
+        .try_with(|request| {
+            let n = request.used.get();
+            request.used.set(n.wrapping_add(1));
+            request.first.wrapping_add(n)
         })
         .ok()
 }
@@ -90,14 +94,16 @@ pub(crate) struct OpenRequests {
 }
 
 impl OpenRequests {
-    /// `None` if another request has the client's id.
+    /// Registers a handler of the request until the result is dropped. Returns `None` if a different request with the
+    /// same client's id is in progress.
     pub(crate) fn open(&self, client: u128, id: &RequestId) -> Option<OpenRequest<'_>> {
         let mut handlers = self.handlers();
         let (first, count) = handlers.entry(client).or_insert((id.first, 0));
-        (*first == id.first).then(|| {
-            *count += 1;
-            OpenRequest(self, client)
-        })
+        if *first != id.first {
+            return None;
+        }
+        *count += 1;
+        Some(OpenRequest { requests: self, client })
     }
 
     fn handlers(&self) -> MutexGuard<'_, BTreeMap<u128, (u128, usize)>> {
@@ -105,13 +111,18 @@ impl OpenRequests {
     }
 }
 
-pub(crate) struct OpenRequest<'a>(&'a OpenRequests, u128);
+/// Unregisters a handler when dropped.
+pub(crate) struct OpenRequest<'a> {
+    requests: &'a OpenRequests,
+    client: u128,
+}
 
 impl Drop for OpenRequest<'_> {
     fn drop(&mut self) {
-        if let Entry::Occupied(mut entry) = self.0.handlers().entry(self.1) {
-            entry.get_mut().1 -= 1;
-            if entry.get().1 == 0 {
+        if let Entry::Occupied(mut entry) = self.requests.handlers().entry(self.client) {
+            let (_, count) = entry.get_mut();
+            *count -= 1;
+            if *count == 0 {
                 entry.remove();
             }
         }

@@ -1,4 +1,7 @@
-//! Drives rollouts and moves on the leader. Feeds task observations to the rollout core and proposes its decisions.
+//! The leader's control loop for *rollouts* (rolling updates and rollbacks) and for moves of tasks between nodes.
+//!
+//! In each round it observes every *slot* (replica) of the services concerned, from the nodes' reports and from gossip.
+//! [`cluster::rollout`] decides the next step from that, and this loop proposes it to the log.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,95 +29,127 @@ use tokio::time::sleep_until;
 use crate::{Manager, dispatcher::Leader, image_gate, outages};
 
 /// Minimum interval between rounds, to coalesce bursts of changes.
-const ROUNDS_APART: Duration = Duration::from_millis(20);
+const MIN_ROUND_INTERVAL: Duration = Duration::from_millis(20);
 /// Retry delay after a failed proposal.
-const AGAIN: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-pub(crate) async fn run(m: Weak<Manager>) {
-    let Some((mut intents, mut reports, mut leader)) = m
-        .upgrade()
-        .map(|m| (m.store.intent(), m.dispatcher.changed(), m.leader()))
-    else {
-        return;
-    };
-    let Some((mut facts, mut gates)) = m.upgrade().map(|m| (m.node.facts.clone(), m.image_gates.subscribe())) else {
-        return;
-    };
-    let (began, mut rollouts, mut due) = (Instant::now(), Rollouts::default(), None::<Duration>);
-    let (mut open, mut served) = (OpenRollouts::default(), BTreeMap::new());
-    let mut gated = BTreeSet::new();
+/// Runs rounds while this manager leads, until it stops.
+pub(crate) async fn run(weak: Weak<Manager>) {
+    let Some(manager) = weak.upgrade() else { return };
+    let mut intents = manager.store.intent();
+    let mut reports = manager.dispatcher.changed();
+    let mut leader = manager.leader();
+    let mut facts = manager.node.facts.clone();
+    let mut gates = manager.image_gates.subscribe();
+    drop(manager);
+
+    let started = Instant::now();
+    let mut open = OpenRollouts::default();
+    let mut driver = RolloutDriver::default();
     loop {
-        let timer = began + due.unwrap_or_default();
+        let timer = started + driver.due.unwrap_or_default();
         let leads = *leader.borrow() == Leader::Me;
+        let any_open = !open.names.is_empty();
         tokio::select! {
-            r = intents.changed(), if leads => if r.is_err() { return },
-            r = reports.changed(), if !open.names.is_empty() => if r.is_err() { return },
-            r = facts.changed(), if !open.names.is_empty() => if r.is_err() { return },
-            r = gates.changed(), if !open.names.is_empty() => if r.is_err() { return },
-            r = leader.changed() => if r.is_err() { return },
-            () = sleep_until(timer.into()), if due.is_some() => {}
+            changed = intents.changed(), if leads => if changed.is_err() { return },
+            changed = reports.changed(), if any_open => if changed.is_err() { return },
+            changed = facts.changed(), if any_open => if changed.is_err() { return },
+            changed = gates.changed(), if any_open => if changed.is_err() { return },
+            changed = leader.changed() => if changed.is_err() { return },
+            () = sleep_until(timer.into()), if driver.due.is_some() => {}
             // Without a rollout, nothing else would show the watchdog that this loop still runs.
             () = with_keepalive(std::future::pending()) => {}
         }
-        let Some(m) = m.upgrade() else {
-            return;
-        };
-        due = None;
+
+        let Some(manager) = weak.upgrade() else { return };
+        driver.due = None;
         if *leader.borrow_and_update() != Leader::Me {
             // The next leader continues from the current state.
-            (rollouts, open) = (Rollouts::default(), OpenRollouts::default());
-            served.clear();
-            m.stuck.lock().clear();
+            open = OpenRollouts::default();
+            driver.rollouts = Rollouts::default();
+            driver.served.clear();
+            manager.stuck.lock().clear();
             continue;
         }
+
         let intent = intents.borrow_and_update().clone();
-        let (known, now) = (m.node.facts(), began.elapsed());
-        for name in open.follow(&intent) {
-            rollouts.forget(&name);
-            served.remove(&name);
-            gated.remove(&name);
-            m.stuck.lock().remove(&name);
+        let current_facts = manager.node.facts();
+        let now = started.elapsed();
+        for finished in open.follow(&intent) {
+            driver.forget(&finished);
+            manager.stuck.lock().remove(&finished);
         }
-        for (name, service) in open.names.iter().filter_map(|n| intent.services.get_key_value(n)) {
-            let slot_nodes = slot_nodes(
-                &m,
-                m.node.me,
-                &intent,
-                &known,
-                name,
-                served.entry(name.clone()).or_default(),
-            );
-            rollouts.differs_by_slot = cluster::rollout::differs_by_slot(&intent, &service.spec);
-            let mut step = rollouts.step(now, name, service, &slot_nodes);
-            let obstacle = image_gate::obstacle(gates.borrow().get(name), &intent, service, &slot_nodes);
-            if let Some(why) = obstacle.or_else(|| outages::policy_obstacle(&intent, &known, name, service)) {
-                // The time of the wait does not count against a new task.
-                rollouts.forget(name);
-                step.commands
-                    .retain(|command| !matches!(command, Command::Advance { .. }));
-                m.stuck.lock().insert(name.clone(), why);
-                gated.insert(name.clone());
-            } else if let Some(why) = outages::awaited_node(&intent, &known, service, &slot_nodes) {
-                m.stuck.lock().insert(name.clone(), why);
-                gated.insert(name.clone());
-            } else if gated.remove(name) {
-                m.stuck.lock().remove(name);
-            }
-            due = [due, step.next].into_iter().flatten().min();
-            for command in step.commands {
-                tracing::info!(service = %name, ?command, "rolling");
-                log_step(name, service, &command, &slot_nodes);
-                let outcome = m.propose(command).await;
-                m.stuck.note(name, service, outcome.as_ref().err());
-                if outcome.is_err() {
-                    rollouts.forget(name);
-                    due = Some(due.map_or(now + AGAIN, |at| at.min(now + AGAIN)));
-                    break;
-                }
+        for name in &open.names {
+            driver.advance(&manager, &intent, &current_facts, name, now).await;
+        }
+
+        drop(manager);
+        tokio::time::sleep(MIN_ROUND_INTERVAL).await;
+    }
+}
+
+/// What the loop remembers between rounds.
+#[derive(Default)]
+struct RolloutDriver {
+    rollouts: Rollouts,
+    /// The published ports that each service has served; see [`observe_slots`].
+    served: BTreeMap<Name, BTreeSet<PortKey>>,
+    /// The services that are listed as stuck because they wait for an image or a node.
+    waiting: BTreeSet<Name>,
+    /// When the next round is due even without an event, since the start of the loop.
+    due: Option<Duration>,
+}
+
+impl RolloutDriver {
+    fn forget(&mut self, name: &Name) {
+        self.rollouts.forget(name);
+        self.served.remove(name);
+        self.waiting.remove(name);
+    }
+
+    fn wake_by(&mut self, time: Duration) {
+        self.due = Some(self.due.map_or(time, |due| due.min(time)));
+    }
+
+    /// Proposes the next step of one service, or records why it must wait.
+    async fn advance(&mut self, manager: &Manager, intent: &Intent, facts: &Facts, name: &Name, now: Duration) {
+        let Some(service) = intent.services.get(name) else {
+            return;
+        };
+        let served = self.served.entry(name.clone()).or_default();
+        let slots = observe_slots(manager, manager.node.me, intent, facts, name, served);
+        self.rollouts.differs_by_slot = cluster::rollout::differs_by_slot(intent, &service.spec);
+        let mut step = self.rollouts.step(now, name, service, &slots);
+
+        let obstacle = image_gate::obstacle(manager.image_gates.borrow().get(name), intent, service, &slots)
+            .or_else(|| outages::policy_obstacle(intent, facts, name, service));
+        if obstacle.is_some() {
+            // The time of the wait does not count against a new task.
+            self.rollouts.forget(name);
+            step.commands
+                .retain(|command| !matches!(command, Command::Advance { .. }));
+        }
+        if let Some(why) = obstacle.or_else(|| outages::awaited_node(intent, facts, service, &slots)) {
+            manager.stuck.lock().insert(name.clone(), why);
+            self.waiting.insert(name.clone());
+        } else if self.waiting.remove(name) {
+            manager.stuck.lock().remove(name);
+        }
+
+        if let Some(next) = step.next {
+            self.wake_by(next);
+        }
+        for command in step.commands {
+            tracing::info!(service = %name, ?command, "rolling");
+            log_step(name, service, &command, &slots);
+            let outcome = manager.propose(command).await;
+            manager.stuck.note(name, service, outcome.as_ref().err());
+            if outcome.is_err() {
+                self.rollouts.forget(name);
+                self.wake_by(now + RETRY_DELAY);
+                break;
             }
         }
-        drop(m);
-        tokio::time::sleep(ROUNDS_APART).await;
     }
 }
 
@@ -142,16 +177,17 @@ fn log_step(name: &Name, service: &Service, command: &Command, slots: &[SlotNode
 /// Services with a rollout or move in progress.
 #[derive(Default)]
 struct OpenRollouts {
-    seen: Arc<Intent>,
+    intent: Arc<Intent>,
     names: BTreeSet<Name>,
 }
 
 impl OpenRollouts {
     /// Updates the set incrementally. Returns the services that have finished.
     fn follow(&mut self, intent: &Arc<Intent>) -> Vec<Name> {
-        let before = std::mem::replace(&mut self.seen, intent.clone());
+        let before = std::mem::replace(&mut self.intent, intent.clone());
         let services = before.services.diff(&intent.services).map(|(name, _, _)| name);
         let moves = before.leaving.diff(&intent.leaving).map(|(name, _, _)| name);
+
         let mut closed = Vec::new();
         for name in services.chain(moves) {
             let service = intent.services.get(name);
@@ -180,6 +216,7 @@ impl StuckServices {
             self.lock().remove(name);
             return;
         };
+
         let moving = service.rollout.as_ref().filter(|r| r.is_moving());
         let what = match moving.map(|r| r.is_rollback()) {
             Some(false) => "the update",
@@ -201,8 +238,8 @@ impl Manager {
 
 /// Observes each of a service's slots on each node. `served` holds the published ports that its tasks have served since
 /// the rollout or move began. A new task must serve those to be ready; other ports do not block it.
-fn slot_nodes(
-    m: &Manager,
+fn observe_slots(
+    manager: &Manager,
     me: NodeId,
     intent: &Intent,
     facts: &Facts,
@@ -214,14 +251,16 @@ fn slot_nodes(
     let nodes = maps
         .iter()
         .flat_map(|(_, map)| map.get(name).into_iter().flat_map(|on| on.keys()));
-    let all: BTreeMap<NodeId, BTreeMap<u32, Option<BTreeSet<PortKey>>>> = nodes
+    let ports_by_node: BTreeMap<NodeId, BTreeMap<u32, Option<BTreeSet<PortKey>>>> = nodes
         .map(|node| (*node, ready_slots(intent, facts, *node, name)))
         .collect();
     served.extend(
-        all.values()
+        ports_by_node
+            .values()
             .flat_map(|slots| slots.values().flatten().flatten().cloned()),
     );
-    let reports = m.dispatcher.snapshot();
+
+    let reports = manager.dispatcher.snapshot();
     for (leaving, map) in maps {
         for (node, slots) in map.get(name).into_iter().flatten() {
             let health = facts.health.get(node);
@@ -231,17 +270,18 @@ fn slot_nodes(
                 .get(name)
                 .is_some_and(|service| outage::affecting(facts, *node, &service.spec) == Some(Outage::NoRunner));
             let alive = answers && !lacks_runner;
-            let told = reports.get(node).map(|r| &r.report.tasks);
+
+            let statuses = reports.get(node).map(|r| &r.report.tasks);
             out.extend(slots.iter().map(|slot| {
-                let status = told.and_then(|t| t.get(&EndpointId::task(name, slot)));
-                let ports = all.get(node).and_then(|slots| slots.get(&slot)?.as_ref());
+                let status = statuses.and_then(|t| t.get(&EndpointId::task(name, slot)));
+                let ports = ports_by_node.get(node).and_then(|slots| slots.get(&slot)?.as_ref());
                 let ready = ports.is_some_and(|ports| served.is_subset(ports));
                 SlotNode {
                     slot,
                     node: *node,
                     leaving,
                     alive,
-                    seen: status.map(|s| seen(intent.services.get(name), s, ready, ports.is_some())),
+                    seen: status.map(|status| observe_task(intent.services.get(name), status, ready, ports.is_some())),
                 }
             }));
         }
@@ -249,7 +289,8 @@ fn slot_nodes(
     out
 }
 
-fn seen(service: Option<&Service>, status: &TaskStatus, ready: bool, fit: bool) -> ObservedTask {
+/// `fit` says that all of the task's endpoints are ready, and `ready` that it also serves the required ports.
+fn observe_task(service: Option<&Service>, status: &TaskStatus, ready: bool, fit: bool) -> ObservedTask {
     let once = service.is_some_and(|s| s.spec.restart.condition == Condition::None);
     ObservedTask {
         state: status.state,
@@ -269,15 +310,17 @@ fn seen(service: Option<&Service>, status: &TaskStatus, ready: bool, fit: bool) 
 fn ready_slots(intent: &Intent, facts: &Facts, node: NodeId, name: &Name) -> BTreeMap<u32, Option<BTreeSet<PortKey>>> {
     let mut out = BTreeMap::new();
     for row in facts.rows.get(&node).into_iter().flat_map(|rows| rows.values()) {
-        if let RowBody::Endpoint(e) = &row.body
-            && e.service.as_ref() == Some(name)
-            && let Some(slot) = e.slot
+        if let RowBody::Endpoint(endpoint) = &row.body
+            && endpoint.service.as_ref() == Some(name)
+            && let Some(slot) = endpoint.slot
         {
-            let ports = view::served(intent, e);
-            // All of its endpoints are in one namespace.
-            out.entry(slot)
-                .and_modify(|known: &mut Option<_>| *known = known.take().filter(|_| ports.is_some()))
-                .or_insert_with(|| ports.clone());
+            let ports = view::served(intent, endpoint);
+            if ports.is_some() {
+                // All endpoints of a slot are in one namespace, so the ports of the first stand for all.
+                out.entry(slot).or_insert(ports);
+            } else {
+                out.insert(slot, None);
+            }
         }
     }
     out

@@ -1,7 +1,9 @@
-//! Reads from the nodes' reports which slots should try another node.
+//! Finds *stranded* slots: service replicas that their node has rejected, or cannot start because of an outage. The
+//! leader's node monitor then tries to move them to another node.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    sync::Arc,
     time::Duration,
 };
 
@@ -11,18 +13,22 @@ use cluster::{
 };
 use model::{EndpointId, Intent, Name, NodeId, api::TaskState};
 
-use crate::Manager;
+use crate::{Manager, ReceivedReport};
+
+/// The reason for each stranded slot, by service and node.
+type StrandedSlots = BTreeMap<(Name, NodeId), BTreeMap<u32, String>>;
+type Reports = BTreeMap<NodeId, Arc<ReceivedReport>>;
 
 /// The slots that their nodes cannot start, each with the reason.
-pub(crate) fn stranded(
-    m: &Manager,
+pub(crate) fn find_stranded_slots(
+    manager: &Manager,
     intent: &Intent,
     facts: &Facts,
     timers: &OutageTimers,
     now: Duration,
-) -> BTreeMap<(Name, NodeId), BTreeMap<u32, String>> {
-    let mut found = BTreeMap::<_, BTreeMap<_, _>>::new();
-    m.dispatcher.each(|node, report| {
+) -> StrandedSlots {
+    let mut found = StrandedSlots::new();
+    manager.dispatcher.each(|node, report| {
         for (id, status) in report.tasks.iter().filter(|(_, status)| !status.message.is_empty()) {
             let past = report.past.get(id).map_or(&[][..], Vec::as_slice);
             if is_rejected(intent, node, id, status, past)
@@ -38,52 +44,11 @@ pub(crate) fn stranded(
     if found.is_empty() && facts.verdicts.is_empty() && timers.overdue(now).is_empty() {
         return found;
     }
-    let reports = m.dispatcher.snapshot();
-    // While a service runs nowhere, one slot looks for a node. If all did, a broken registry would gather them on the last.
-    let runs = |name: &&Name| {
-        let mut placed = intent
-            .placements
-            .get(*name)
-            .into_iter()
-            .flat_map(|placed| placed.iter());
-        placed.any(|(node, slots)| {
-            let state = |slot| {
-                Some(
-                    reports
-                        .get(node)?
-                        .report
-                        .tasks
-                        .get(&EndpointId::task(name, slot))?
-                        .state,
-                )
-            };
-            slots.iter().any(|slot| state(slot) == Some(TaskState::Running))
-        })
-    };
-    let names = BTreeSet::from_iter(found.keys().map(|(name, _)| name));
-    let running = BTreeSet::from_iter(names.into_iter().filter(runs).cloned());
-    for ((name, _), slots) in found.iter_mut().filter(|((name, _), _)| !running.contains(name)) {
-        let placed = intent
-            .placements
-            .get(name)
-            .into_iter()
-            .flat_map(|placed| placed.values());
-        let first = placed.filter_map(|slots| slots.iter().next()).min();
-        slots.retain(|slot, _| Some(*slot) == first);
-    }
-    found.retain(|_, slots| !slots.is_empty());
 
-    let is_new = |node, task: &EndpointId| {
-        reports.get(&node).is_some_and(|received| {
-            let report = &received.report;
-            report.applied > 0
-                && !report.past.contains_key(task)
-                && report
-                    .tasks
-                    .get(task)
-                    .is_none_or(|status| status.state == TaskState::Accepted)
-        })
-    };
+    let reports = manager.dispatcher.snapshot();
+    limit_services_that_run_nowhere(&mut found, intent, &reports);
+
+    let is_new = |node, task: &EndpointId| has_never_started(&reports, node, task);
     for (name, node, slot) in unstarted(now, intent, facts, timers, is_new) {
         found
             .entry((name, node))
@@ -91,4 +56,54 @@ pub(crate) fn stranded(
             .insert(slot, "the node can start no task".to_owned());
     }
     found
+}
+
+/// Lets only the lowest slot of a service move while none of its tasks runs. If all slots moved, a fault that affects
+/// every node, such as a broken registry, would pile them up on the last node tried.
+fn limit_services_that_run_nowhere(found: &mut StrandedSlots, intent: &Intent, reports: &Reports) {
+    let names = BTreeSet::from_iter(found.keys().map(|(name, _)| name));
+    let running = BTreeSet::from_iter(
+        names
+            .into_iter()
+            .filter(|name| runs_anywhere(intent, reports, name))
+            .cloned(),
+    );
+
+    for ((name, _), slots) in found.iter_mut() {
+        if running.contains(name) {
+            continue;
+        }
+        let placed = intent.placements.get(name).into_iter().flatten();
+        let lowest = placed.filter_map(|(_, slots)| slots.iter().next()).min();
+        slots.retain(|slot, _| Some(*slot) == lowest);
+    }
+    found.retain(|_, slots| !slots.is_empty());
+}
+
+fn runs_anywhere(intent: &Intent, reports: &Reports, service: &Name) -> bool {
+    for (node, slots) in intent.placements.get(service).into_iter().flatten() {
+        let Some(received) = reports.get(node) else { continue };
+        let mut statuses = slots
+            .iter()
+            .filter_map(|slot| received.report.tasks.get(&EndpointId::task(service, slot)));
+        if statuses.any(|status| status.state == TaskState::Running) {
+            return true;
+        }
+    }
+    false
+}
+
+/// Whether the node's report shows that the task has never started there.
+fn has_never_started(reports: &Reports, node: NodeId, task: &EndpointId) -> bool {
+    let Some(received) = reports.get(&node) else {
+        return false;
+    };
+    let report = &received.report;
+    // A stream begins with an empty report, which shows nothing.
+    report.applied > 0
+        && !report.past.contains_key(task)
+        && report
+            .tasks
+            .get(task)
+            .is_none_or(|status| status.state == TaskState::Accepted)
 }

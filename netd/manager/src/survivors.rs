@@ -1,4 +1,7 @@
-//! A restored log waits for the nodes that have survived, and takes their reports (docs/design/restore.md).
+//! Merges what the nodes know into a log that was restored from a backup (docs/design/restore.md).
+//!
+//! *Survivors* are the nodes that kept running while the managers were lost. They may use addresses and run tasks that
+//! the backup does not know. So a restored leader holds changes back until all have reported, or a timeout passes.
 
 use std::time::Duration;
 
@@ -11,23 +14,21 @@ use model::{ApiError, Code, Intent, NodeId};
 
 use crate::Manager;
 
-/// A node dials every 5 s at the latest. One that comes later still reports.
-const WAIT: Duration = Duration::from_secs(12);
+/// How long the leader waits for survivors. A node dials at least every 5 s, and one that comes later still reports.
+const SURVIVOR_WAIT: Duration = Duration::from_secs(12);
 /// Time for this host's netd-run to confirm the volumes that it had under its former id.
-const OWN_VOLUMES: Duration = Duration::from_secs(4);
-/// A log in the format of 0.3 cannot note who has reported. A confined worker may do so for this many entries.
+const OWN_VOLUMES_WAIT: Duration = Duration::from_secs(4);
+/// A log in the format of 0.3 cannot record who has reported. There, a confined (untrusted) worker may report only
+/// within this many entries after the restore.
 const EARLY_ENTRIES: u64 = 1000;
 
 impl Manager {
-    /// Until then, an address or a slot that looks free may be in use.
+    /// Waits until the leader has stopped waiting for survivors. Before that, an address or a slot that looks free may
+    /// be in use.
     pub(crate) async fn await_survivors(&self) -> Result<(), ApiError> {
         let mut intents = self.store.intent();
-        match tokio::time::timeout(
-            WAIT * 2,
-            intents.wait_for(|intent| !intent.fields.cluster.awaits_survivors),
-        )
-        .await
-        {
+        let wait_ended = intents.wait_for(|intent| !intent.fields.cluster.awaits_survivors);
+        match tokio::time::timeout(SURVIVOR_WAIT * 2, wait_ended).await {
             Ok(_) => Ok(()),
             Err(_) => Err(ApiError::new(
                 Code::Unavailable,
@@ -37,14 +38,18 @@ impl Manager {
         }
     }
 
+    /// Writes a survivor's report to the log. Returns the revision that has the result.
     pub(crate) async fn meet(&self, node: NodeId, survivor: Box<Survivor>) -> Result<u64, ApiError> {
         let intent = self.store.with(State::intent);
         if intent.fields.node(node).unmet {
             return Ok(self.propose(Command::Meet { node, survivor }).await?.0);
         }
+
+        // A log in the format of 0.3 has no record of its recovery, and takes only the node's tunnel settings. A
+        // restore continues at a multiple of `EPOCH`, so the revision shows whether and how long ago one happened.
         let mut revision = intent.revision;
-        let is_believed = !intent.is_confined(node) || revision % EPOCH < EARLY_ENTRIES;
-        if intent.fields.cluster.recovery.is_none() && revision >= EPOCH && is_believed {
+        let is_trusted = !intent.is_confined(node) || revision % EPOCH < EARLY_ENTRIES;
+        if intent.fields.cluster.recovery.is_none() && revision >= EPOCH && is_trusted {
             for patch in survivor.keep_tunnel(&intent, node) {
                 revision = self.propose(Command::SetFields { patch, command: None }).await?.0;
             }
@@ -53,19 +58,21 @@ impl Manager {
     }
 }
 
-/// `waited` is the time since this manager started.
-pub(crate) async fn end_wait(m: &Manager, intent: &Intent, waited: Duration) -> Result<(), ApiError> {
+/// Ends the wait once nothing is missing, or it has timed out. `waited` is the time since this manager started.
+pub(crate) async fn end_wait(manager: &Manager, intent: &Intent, waited: Duration) -> Result<(), ApiError> {
     if !intent.fields.cluster.awaits_survivors {
         return Ok(());
     }
+
     let knows_all =
-        recovery::view(intent).unmet.is_empty() && (waited >= OWN_VOLUMES || volumes::orphans(intent).is_empty());
-    if knows_all || waited >= WAIT {
-        m.propose(Command::SetFields {
-            patch: recovery::end_wait(intent),
-            command: None,
-        })
-        .await?;
+        recovery::view(intent).unmet.is_empty() && (waited >= OWN_VOLUMES_WAIT || volumes::orphans(intent).is_empty());
+    if knows_all || waited >= SURVIVOR_WAIT {
+        manager
+            .propose(Command::SetFields {
+                patch: recovery::end_wait(intent),
+                command: None,
+            })
+            .await?;
     }
     Ok(())
 }

@@ -1,6 +1,7 @@
-//! Refuses a specification that no eligible node could run.
+//! Asks nodes whether they could run a service's tasks before the leader accepts it, and resolves its image's digest.
 //!
-//! Only a sure answer refuses. A service may still wait for a node that is silent, or has yet to join.
+//! The service is refused only if the nodes answer with a definite no. It may still wait for a node that is silent, or
+//! has yet to join. Only *trusted* nodes (see [`is_trusted`]) get the registry's credentials and choose the digest.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -18,8 +19,8 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::Manager;
 
-/// For all nodes together. Below the 10 s that other nodes wait for the leader.
-const LIMIT: Duration = Duration::from_millis(8500);
+/// The time for all nodes together to answer. It is below the 10 s that other nodes wait for the leader.
+const CHECK_TIMEOUT: Duration = Duration::from_millis(8500);
 /// Nodes asked at first. Each refusal adds one, up to the maximum.
 const FIRST_IN_FLIGHT: usize = 2;
 const MAX_IN_FLIGHT: usize = 32;
@@ -31,7 +32,7 @@ type Nodes<'a> = Vec<(NodeId, &'a Node)>;
 pub struct ResolvedImage {
     /// The image with its digest.
     pub pinned: Option<String>,
-    /// Empty: unknown.
+    /// The platforms that the image supports. Empty if they are unknown.
     pub platforms: BTreeSet<String>,
 }
 
@@ -44,6 +45,7 @@ enum Outcome {
 }
 
 impl Manager {
+    /// Refuses a specification that no eligible node could run. Otherwise returns what is known about its image.
     pub async fn check_task(
         &self,
         name: &Name,
@@ -51,17 +53,20 @@ impl Manager {
         mut task: TaskCheck,
     ) -> Result<ResolvedImage, ApiError> {
         let auth = self.store.with(|state| state.files().registry_auth(spec))?;
-        task.registry_auth = auth.filter(|_| checks_image(&task));
+        task.registry_auth = if checks_image(&task) { auth } else { None };
+
         let intent = self.node.intent();
         let mut nodes = large_enough(eligible(&intent, name, spec), spec)?;
         if spec.runner.is_some() {
             return Ok(ResolvedImage::default());
         }
+
         let living = BTreeSet::from_iter(self.living(&intent, &self.node.facts(), self.node.me));
         nodes.retain(|(id, _)| living.contains(id));
         if task.registry_auth.is_some() {
             nodes.sort_by_key(|(_, node)| node.role == Role::Manager);
         }
+
         let (trusted, others) = nodes.into_iter().partition(|(id, node)| {
             is_trusted(&task, node.role, self.access_of(*id), intent.slots(name, *id).is_some())
         });
@@ -80,34 +85,41 @@ impl Manager {
         others: Nodes<'_>,
         managers: Nodes<'_>,
     ) -> Result<ResolvedImage, ApiError> {
-        let end = Instant::now() + LIMIT;
-        let first = self.first_fit(trusted, task.clone(), end).await;
+        let deadline = Instant::now() + CHECK_TIMEOUT;
+        let first = self.first_fit(trusted, task.clone(), deadline).await;
         if let Outcome::Fits(image) = first {
             return Ok(image);
         }
+
         let managers = if others.is_empty() { Vec::new() } else { managers };
         let (second, digest) = tokio::join!(
-            self.first_fit(others, without_credentials(task), end),
-            self.first_fit(managers, without_binds(task), end)
+            self.first_fit(others, without_credentials(task), deadline),
+            self.first_fit(managers, without_binds(task), deadline)
         );
         conclude(first, second, digest)
     }
 
-    /// Asks the last of `nodes` first.
-    async fn first_fit(&self, mut nodes: Nodes<'_>, task: TaskCheck, end: Instant) -> Outcome {
+    /// Asks `nodes`, from the last to the first, until one can run the task.
+    async fn first_fit(&self, mut nodes: Nodes<'_>, task: TaskCheck, deadline: Instant) -> Outcome {
         let query = NodeQuery::CanRun(Box::new(task));
-        let (mut in_flight, mut refusals, mut unsure) = (FuturesUnordered::new(), Vec::new(), false);
+        let mut in_flight = FuturesUnordered::new();
+        let mut refusals = Vec::new();
+        let mut unsure = false;
+
         loop {
             while in_flight.len() < MAX_IN_FLIGHT.min(FIRST_IN_FLIGHT + refusals.len())
                 && let Some((id, node)) = nodes.pop()
             {
-                let (dispatcher, query, hostname) = (self.dispatcher.clone(), query.clone(), node.hostname.clone());
+                let dispatcher = self.dispatcher.clone();
+                let query = query.clone();
+                let hostname = node.hostname.clone();
                 // A question must run to its end, where the dispatcher forgets it.
                 in_flight.push(tokio::spawn(async move {
-                    (hostname, dispatcher.ask(id, query, LIMIT).await)
+                    (hostname, dispatcher.ask(id, query, CHECK_TIMEOUT).await)
                 }));
             }
-            let Ok(answer) = timeout_at(end, in_flight.next()).await else {
+
+            let Ok(answer) = timeout_at(deadline, in_flight.next()).await else {
                 return Outcome::Unsure;
             };
             match answer {
@@ -126,6 +138,7 @@ impl Manager {
     }
 }
 
+/// Refuses the task if both groups of eligible nodes did. Otherwise returns the image as a manager resolved it.
 fn conclude(trusted: Outcome, others: Outcome, managers: Outcome) -> Result<ResolvedImage, ApiError> {
     if let (Outcome::Refused(first), Outcome::Refused(second)) = (trusted, others)
         && let Some((hostname, why)) = first.or(second)
@@ -149,7 +162,7 @@ fn is_trusted(task: &TaskCheck, role: Role, worker_access: CallerRole, runs_serv
     role == Role::Manager || !checks_image(task) || (may_see && worker_access >= CallerRole::Operate)
 }
 
-/// A node cannot judge a private image without them, so it checks only its host.
+/// Removes the registry's credentials. A node cannot judge a private image without them, so it checks only its host.
 fn without_credentials(task: &TaskCheck) -> TaskCheck {
     let mut task = task.clone();
     task.skip_image |= task.registry_auth.take().is_some();
@@ -174,26 +187,34 @@ fn eligible<'a>(intent: &'a Intent, name: &Name, spec: &ServiceSpec) -> Nodes<'a
         .collect()
 }
 
+/// Keeps the nodes whose capacity covers the resource limits. Fails if there are nodes, and all are too small.
 fn large_enough<'a>(nodes: Nodes<'a>, spec: &ServiceSpec) -> Result<Nodes<'a>, ApiError> {
     let limits = spec.limits;
     let (small, large): (Nodes<'_>, Nodes<'_>) = nodes
         .into_iter()
         .partition(|(_, node)| !spec.fields.swarm_placement && limits.exceed(node.machine.capacity));
+    if !large.is_empty() {
+        return Ok(large);
+    }
+
     let largest = small.iter().max_by_key(|(_, node)| {
         (
             node.machine.capacity.cpu_milli.min(limits.cpu_milli),
             node.machine.capacity.memory,
         )
     });
-    let Some((_, node)) = largest.filter(|_| large.is_empty()) else {
+    let Some((_, node)) = largest else {
         return Ok(large);
     };
-    let (name, has) = (&node.hostname, node.machine.capacity);
+    let name = &node.hostname;
+    let has = node.machine.capacity;
+
     let cpus = |milli: u64| format!("{} CPUs", milli as f64 / 1000.0);
     let mib = |bytes: u64| format!("{} MiB", bytes >> 20);
-    let (flag, wanted, has) = match limits.cpu_milli > has.cpu_milli {
-        true => ("--limit-cpu", cpus(limits.cpu_milli), cpus(has.cpu_milli)),
-        false => ("--limit-memory", mib(limits.memory), mib(has.memory)),
+    let (flag, wanted, has) = if limits.cpu_milli > has.cpu_milli {
+        ("--limit-cpu", cpus(limits.cpu_milli), cpus(has.cpu_milli))
+    } else {
+        ("--limit-memory", mib(limits.memory), mib(has.memory))
     };
     Err(refusal(
         &format!("the limit is {wanted}, but the largest, {name}, has {has}"),

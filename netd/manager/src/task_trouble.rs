@@ -11,11 +11,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster_tasks::ReportedTasks;
 
+/// The summary of one service's tasks.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct TaskTrouble {
     /// Tasks that succeeded and will not restart.
     pub complete: u32,
-    /// The first task with a reason not to be ready.
+    /// Describes the first task that is failing or held up, if there is one.
     pub failing: Option<String>,
     /// The number of further failing tasks.
     pub more: u32,
@@ -29,8 +30,8 @@ impl TaskTrouble {
     }
 }
 
-/// Whether a report is relevant to [`told`].
-pub(crate) fn says_something(status: &TaskStatus) -> bool {
+/// Whether a status is relevant to [`task_trouble`].
+pub(crate) fn is_complete_or_failing(status: &TaskStatus) -> bool {
     status.state == TaskState::Complete || fails(status)
 }
 
@@ -45,21 +46,24 @@ pub(crate) fn task_trouble(intent: &Intent, reported: &ReportedTasks) -> BTreeMa
     let mut out: BTreeMap<Name, TaskTrouble> = BTreeMap::new();
     for (node, tasks) in reported {
         let hostname = intent.nodes.get(node).map_or("", |n| n.hostname.as_str());
-        let tasks = tasks.iter().filter(|(_, s)| says_something(s));
+        let tasks = tasks.iter().filter(|(_, s)| is_complete_or_failing(s));
         for ((name, slot), status) in tasks.filter_map(|(id, s)| Some((id.slot()?, s))) {
             if !intent.slots(&name, *node).is_some_and(|slots| slots.contains(slot)) {
                 continue;
             }
+
             let id = EndpointId::task(&name, slot);
-            let told = out.entry(name).or_default();
-            match (status.state, &told.failing) {
-                (TaskState::Complete, _) => told.complete += 1,
-                (_, Some(_)) => told.more += 1,
+            let summary = out.entry(name).or_default();
+            match (status.state, &summary.failing) {
+                (TaskState::Complete, _) => summary.complete += 1,
+                (_, Some(_)) => summary.more += 1,
                 (TaskState::Running, None) if status.message.is_empty() => {
-                    told.failing = Some(format!("{id} on {hostname} is unhealthy"))
+                    summary.failing = Some(format!("{id} on {hostname} is unhealthy"))
                 }
-                (_, None) if status.message.is_empty() => told.failing = Some(format!("{id} on {hostname} has failed")),
-                (_, None) => told.failing = Some(format!("{id} on {hostname}: {}", status.message)),
+                (_, None) if status.message.is_empty() => {
+                    summary.failing = Some(format!("{id} on {hostname} has failed"))
+                }
+                (_, None) => summary.failing = Some(format!("{id} on {hostname}: {}", status.message)),
             }
         }
     }

@@ -1,6 +1,7 @@
-//! Tells the log the time of day, from which it stamps objects.
+//! Writes the time of day to the log, so that the deterministic state machine can put timestamps on objects.
 //!
-//! Log time runs evenly within a term. So one entry a term is enough, and another if the clock is set.
+//! Each entry carries a monotonic *log time*, which advances evenly within a Raft term. One reading of the wall clock
+//! per term is therefore enough to convert it, and another whenever the leader's clock is set.
 
 use std::time::Instant;
 
@@ -21,6 +22,7 @@ pub(crate) struct ClockReading {
 }
 
 impl ClockReading {
+    /// Whether this reading still holds at `later`: the term is the same, and the wall clock has not jumped.
     fn predicts(&self, later: &ClockReading) -> bool {
         let expected = u128::from(self.unix_ms) + later.at.saturating_duration_since(self.at).as_millis();
         self.term == later.term && expected.abs_diff(later.unix_ms.into()) <= MAX_DRIFT_MS
@@ -35,6 +37,7 @@ impl Manager {
             .store
             .with(|state| cluster::upgrade::check_command(state, &facts, &command));
         readable.map_err(|refusal| ProposeError::Refused(refusal.into()))?;
+
         if command.object().is_some() || matches!(command, Command::Join { .. }) {
             self.write_clock().await?;
         }
@@ -52,6 +55,7 @@ impl Manager {
         if written().is_some_and(|last| last.predicts(&now)) {
             return Ok(());
         }
+
         let (name, time) = wall_clock(now.unix_ms);
         self.store
             .propose(Command::SetSecrets([(name, Some(time))].into()))

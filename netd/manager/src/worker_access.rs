@@ -1,4 +1,5 @@
-//! Reads and writes the setting `worker-access` in the log.
+//! Reads and writes the setting `worker-access`, which limits what API requests made on a worker may do. A worker that
+//! may only read is *confined*: it is not trusted with other nodes' data either.
 
 use std::collections::BTreeMap;
 
@@ -12,30 +13,36 @@ use model::{
 use crate::{Changed, Condition, Manager};
 
 impl Manager {
-    /// The highest role of a request that comes through a worker.
+    /// Returns the cluster's default for the highest role of a request that comes through a worker.
     pub fn worker_access(&self) -> CallerRole {
         self.store.with(|state| {
             let intent = state.intent();
             match intent.fields.cluster.worker_access {
                 Some(role) => role,
+                // The format of 0.3 has no such field; see `change_with_older_worker_access`.
                 None if intent.confines_workers() => CallerRole::Read,
                 None => from_stored(state.secret(KEY)),
             }
         })
     }
 
-    /// The same for one worker, which may have a value of its own.
+    /// Returns the highest role for one worker, whose own setting overrides the default.
     pub fn access_of(&self, worker: NodeId) -> CallerRole {
         let own = self.store.with(|state| state.intent().fields.node(worker).access);
         own.unwrap_or_else(|| self.worker_access())
     }
 
-    /// Refuses a read that may show another node's secrets.
+    /// Fails if `reader` is confined. Call it before a read that may show another node's secrets. `action` describes
+    /// that read in the error.
     pub fn refuse_confined(&self, reader: NodeId, action: &str) -> Result<(), ApiError> {
         let intent = self.store.with(|state| state.intent());
-        let Some(node) = intent.nodes.get(&reader).filter(|_| intent.is_confined(reader)) else {
+        if !intent.is_confined(reader) {
+            return Ok(());
+        }
+        let Some(node) = intent.nodes.get(&reader) else {
             return Ok(());
         };
+
         let mut refusal = confined(&node.hostname, action);
         refusal.hint.insert_str(0, "the same command on a manager\n");
         Err(refusal)
@@ -54,6 +61,7 @@ impl Manager {
         annotations.insert(Intent::CONFINES_WORKERS.to_owned(), mark);
         let prepare = async { Ok::<_, ApiError>(command.annotated(annotations)) };
         let mut changed = self.change(&Condition::None, prepare).await?;
+
         // The log may refuse the other settings but never this one, so it comes last.
         let secret = (KEY.to_owned(), Some(Secret(role.name().into())));
         self.propose(Command::SetSecrets([secret].into())).await?;

@@ -1,15 +1,16 @@
-//! The addresses at which other nodes reach a node.
+//! The addresses at which other nodes reach this node. Control traffic (RPC and gossip) uses the *advertised* address.
+//! The containers' VXLAN traffic uses the *data-path* address, which may be on another interface.
 
 use std::net::{IpAddr, SocketAddr};
 
 /// This node's current addresses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeAddresses {
-    /// Address that others reach it by.
+    /// The address that this node announces to the others.
     pub advertise: IpAddr,
     /// The interface with that address; `None` behind NAT.
     pub interface: Option<String>,
-    /// Address and port of its managers' RPC, as others reach it.
+    /// Where other nodes reach this node's RPC port, if it is a manager.
     pub rpc: SocketAddr,
     /// The advertised gossip address.
     pub gossip: SocketAddr,
@@ -19,21 +20,23 @@ pub struct NodeAddresses {
     pub source: IpAddr,
     /// The device of `data_path`, and how it was chosen.
     pub named_device: Option<NamedDevice>,
-    /// A configured address that the host has had and has lost, with what to do.
+    /// A message for the user if the host has lost a configured address.
     pub problem: Option<String>,
 }
 
+/// The name of the interface that carries VXLAN, by how it was chosen.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum NamedDevice {
+    /// The user configured it for the data path.
     DataPath(String),
-    /// The data-path address only follows the advertised one.
+    /// The user configured it for the advertised address, which the data path follows.
     Advertised(String),
-    /// Nobody has named it, but it has the advertised address.
+    /// The user named no interface, but this one has the advertised address.
     Holder(String),
 }
 
 impl NodeAddresses {
-    /// The loopback address that the node advertises. Such a node cannot have peers.
+    /// Returns the advertised or data-path address if it is a loopback address. Such a node cannot have peers.
     pub fn loopback(&self) -> Option<IpAddr> {
         [self.advertise, self.data_path].into_iter().find(IpAddr::is_loopback)
     }

@@ -1,6 +1,7 @@
-//! An increment of the intent whose size does not grow with the number of nodes.
+//! An update of the intent (the cluster's desired state) whose size does not grow with the number of nodes.
 //!
-//! An [`IntentDelta`] repeats all blocks of a network, and all places of a service, if one of them changes.
+//! An [`IntentDelta`] repeats all address blocks of a network, and all placements of a service, if one of them
+//! changes. A manager sends only the changed entries of those maps, and the node expands them again.
 
 use std::collections::BTreeMap;
 
@@ -11,30 +12,35 @@ use model::{
 };
 use serde::{Deserialize, Serialize};
 
-/// `None` removes an entry.
+/// The changed entries of a map. `None` removes an entry.
 type Patch<K, V> = BTreeMap<K, Option<V>>;
 
+/// An [`IntentDelta`] whose per-node maps are replaced by patches.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct CompactDelta {
-    /// Without the maps that the patches cover.
+    /// The delta without the maps that the patches cover. Added and removed maps stay in here.
     rest: IntentDelta,
     blocks: BTreeMap<Vni, Patch<u32, NodeId>>,
     placements: BTreeMap<Name, Patch<NodeId, SlotSet>>,
 }
 
 impl CompactDelta {
+    /// Computes the update from `old` to `new`.
     pub fn between(old: &Intent, new: &Intent) -> CompactDelta {
         let mut rest = old.delta_to(new);
+
         let blocks = rest
             .blocks
             .keys()
             .filter_map(|vni| Some((*vni, diff(old.blocks.get(vni)?, new.blocks.get(vni)?))));
         let blocks = BTreeMap::from_iter(blocks);
+
         let placements = old
             .placements
             .diff(&new.placements)
-            .filter_map(|(name, was, is)| Some((name.clone(), diff(&**was?, &**is?))));
+            .filter_map(|(name, before, after)| Some((name.clone(), diff(&**before?, &**after?))));
         let placements = BTreeMap::from_iter(placements);
+
         rest.blocks.retain(|vni, _| !blocks.contains_key(vni));
         rest.placements.retain(|name, _| !placements.contains_key(name));
         CompactDelta {
@@ -44,6 +50,8 @@ impl CompactDelta {
         }
     }
 
+    /// Rebuilds the full delta by applying the patches to the maps of `base`.
+    ///
     /// [`Intent::apply`] refuses the result if `base` is not the intent that this was made from.
     pub fn expand(self, base: &Intent) -> IntentDelta {
         let mut delta = self.rest;

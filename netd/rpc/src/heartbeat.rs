@@ -1,11 +1,13 @@
-//! When either end of a stream sends its next ping.
+//! Schedules the pings on the stream between a node and a manager. Both ends send them, and close a stream that has
+//! been silent for [`MISSED`](crate::MISSED) intervals.
 
 use std::time::{Duration, Instant};
 
 use model::Intent;
 
-use crate::beat;
+use crate::heartbeat_interval;
 
+/// The ping timer of one end. Its period is the cluster's setting `dispatcher-heartbeat`.
 #[derive(Debug)]
 pub struct Heartbeat {
     period: Duration,
@@ -13,17 +15,17 @@ pub struct Heartbeat {
 }
 
 impl Heartbeat {
-    /// The first ping is due at once.
+    /// Creates a timer whose first ping is due at once.
     pub fn new(now: Instant, intent: &Intent) -> Heartbeat {
         Heartbeat {
-            period: beat(intent),
+            period: heartbeat_interval(intent),
             next: now,
         }
     }
 
     /// Restarts if `dispatcher-heartbeat` has changed, since the peer may already apply a shorter timeout.
     pub fn configure(&mut self, now: Instant, intent: &Intent) {
-        if self.period != beat(intent) {
+        if self.period != heartbeat_interval(intent) {
             *self = Heartbeat::new(now, intent);
         }
     }
@@ -37,6 +39,7 @@ impl Heartbeat {
         due
     }
 
+    /// Returns when [`Self::tick`] must be called next.
     pub fn next_timer(&self) -> Instant {
         self.next
     }

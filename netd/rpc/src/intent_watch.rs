@@ -1,4 +1,5 @@
-//! The newest intent on this node, from any source: a manager's stream, the local log or the disk.
+//! Shares the newest intent (the cluster's desired state) among this node's tasks. It can come from any source: a
+//! manager's stream, the local Raft log or the disk. The highest revision wins.
 
 use std::sync::{
     Arc,
@@ -16,19 +17,19 @@ pub struct IntentWatch(Arc<LatestIntent>);
 struct LatestIntent {
     intent: watch::Sender<Arc<Intent>>,
     /// Subscribers have not yet been notified of the current intent.
-    untold: AtomicBool,
+    notification_pending: AtomicBool,
 }
 
 impl IntentWatch {
     pub fn new(last: Arc<Intent>) -> IntentWatch {
         IntentWatch(Arc::new(LatestIntent {
             intent: watch::Sender::new(last),
-            untold: AtomicBool::new(false),
+            notification_pending: AtomicBool::new(false),
         }))
     }
 
     /// Stores an intent if it is newer, and notifies subscribers. All sources reflect the same log, with different
-    /// delays.
+    /// delays. Returns whether subscribers were notified.
     pub fn offer(&self, intent: &Arc<Intent>) -> bool {
         self.0.intent.send_if_modified(|old| {
             // Release 0.1 stored the intent without its records.
@@ -37,7 +38,7 @@ impl IntentWatch {
             if newer {
                 *old = intent.clone();
             }
-            self.0.untold.swap(false, Ordering::Relaxed) || newer
+            self.0.notification_pending.swap(false, Ordering::Relaxed) || newer
         })
     }
 
@@ -46,16 +47,18 @@ impl IntentWatch {
         self.0.intent.send_if_modified(|old| {
             if intent.revision > old.revision {
                 *old = intent.clone();
-                self.0.untold.store(true, Ordering::Relaxed);
+                self.0.notification_pending.store(true, Ordering::Relaxed);
             }
             false
         });
     }
 
+    /// Returns the current intent.
     pub fn now(&self) -> Arc<Intent> {
         self.0.intent.borrow().clone()
     }
 
+    /// Subscribes to changes of the intent.
     pub fn watch(&self) -> watch::Receiver<Arc<Intent>> {
         self.0.intent.subscribe()
     }

@@ -5,6 +5,12 @@
 //! The manager's `Dispatcher` holds the reports in memory, never in the log.
 //!
 //! Messages are length-prefixed JSON. Unknown messages from newer releases are skipped.
+//!
+//! This package holds what both ends share. The client is in `netd-agent`, and the server in `netd-manager`.
+//!
+//! - [`message`] and [`task_reports`] define the messages, and [`frame`] puts them on the wire.
+//! - [`IntentWatch`] holds a node's copy of the *intent*, the cluster's desired state. [`CompactDelta`] updates it.
+//! - [`node_stream`] opens byte streams from one node to another.
 #![allow(clippy::disallowed_types, reason = "this crate is outside the deterministic core")]
 
 mod addresses;
@@ -31,7 +37,7 @@ pub use local_manager::{LocalDispatcher, LocalManager};
 pub const HANDSHAKE: Duration = Duration::from_secs(5);
 /// Longest wait for the leader's answer to a change. That may wait 25 s for stopping tasks; clients give up after 30 s.
 pub const CHANGE_TIMEOUT: Duration = Duration::from_secs(28);
-/// A stream on which nothing came for so many heartbeats is closed.
+/// A stream is closed after this many heartbeat intervals without a message.
 pub const MISSED: u32 = 4;
 /// Longest time that writing one message may take.
 pub const IDLE: Duration = Duration::from_secs(20);
@@ -49,7 +55,7 @@ pub const MAX_UP: usize = 4 << 20;
 pub const MAX_DOWN: usize = 64 << 20;
 
 /// The heartbeat interval of both sides: the setting `dispatcher-heartbeat`.
-fn beat(intent: &Intent) -> Duration {
+fn heartbeat_interval(intent: &Intent) -> Duration {
     intent.settings.dispatcher_heartbeat()
 }
 

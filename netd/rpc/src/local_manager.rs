@@ -1,4 +1,5 @@
-//! A node's access to its own manager part, without a socket.
+//! Lets a node's agent reach the manager in the same process without a socket. `netd-manager` implements the trait and
+//! `netd-agent` calls it. The *dispatcher* is the part of a manager that serves the nodes' streams.
 
 use std::sync::Arc;
 
@@ -11,7 +12,7 @@ use tokio::io::DuplexStream;
 pub trait LocalDispatcher: Send + Sync {
     /// Opens a stream for this node, which knows the intent of `revision`.
     fn open(&self, node: NodeId, revision: u64, version: String) -> DuplexStream;
-    /// Certifies this node, even if no other manager is reachable.
+    /// Issues a certificate for this node, even if no other manager is reachable.
     fn certify(&self, csr: Csr, node: NodeId, role: Role) -> BoxFuture<'_, Result<Issued, ApiError>>;
 }
 
@@ -19,7 +20,7 @@ pub trait LocalDispatcher: Send + Sync {
 #[derive(Clone)]
 pub struct LocalManager {
     pub dispatcher: Arc<dyn LocalDispatcher>,
-    /// A leader's own stream stays inside this process.
+    /// Whether this manager is the Raft leader. If so, the node's stream stays inside this process.
     pub leads: bool,
 }
 

@@ -1,4 +1,11 @@
 //! The messages between nodes and managers.
+//!
+//! A client without a valid certificate sends one [`Opening`]. A member keeps a stream open, on which it sends
+//! [`ToManager`] and receives [`ToNode`]. Either end can ask the other: a [`ManagerRequest`] gets a [`ManagerReply`],
+//! and a [`NodeQuery`] gets a [`NodeAnswer`].
+//!
+//! The *intent* is the cluster's desired state. *Rows* are the records that each node publishes by gossip, such as
+//! its endpoints. The names of fields and variants are the wire format, which older releases must still understand.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -34,6 +41,7 @@ pub enum Opening {
     List(Vec<u8>),
 }
 
+/// The cluster's id and the addresses of its managers.
 #[derive(Serialize, Deserialize)]
 pub struct ListAnswer {
     pub cluster: String,
@@ -51,6 +59,7 @@ pub struct ReturnRequest {
     pub proof: Vec<u8>,
 }
 
+/// Asks to join the cluster with a token.
 #[derive(Serialize, Deserialize)]
 pub struct JoinRequest {
     /// The token's secret.
@@ -59,20 +68,21 @@ pub struct JoinRequest {
     pub csr: String,
     /// Host name.
     pub hostname: String,
-    /// Where it would serve the managers' RPC, `ip:port`.
+    /// Where the node would serve RPC as a manager, `ip:port`.
     #[serde(default)]
     pub rpc: Option<String>,
     /// Applies only to a new node.
     #[serde(default)]
     pub availability: Availability,
-    /// Its release. Release 0.1 sends none.
+    /// The node's release. Release 0.1 sends none.
     #[serde(default)]
     pub version: Option<String>,
-    /// Managers before 0.3 ignore it, so the node checks the intent too.
+    /// Whether the node is behind NAT. Managers before 0.3 ignore this, so the node checks the intent too.
     #[serde(default)]
     pub behind_nat: bool,
 }
 
+/// The identity that a manager grants to a joining node, and how to reach the cluster.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct JoinAnswer {
     pub cluster: String,
@@ -89,7 +99,7 @@ pub struct JoinAnswer {
 /// A node's status. Each report replaces the previous one.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct NodeReport {
-    /// Revision of the intent that its kernel holds.
+    /// The revision of the intent that the node has applied to its kernel.
     pub applied: u64,
     pub problems: Vec<String>,
     /// All tasks placed on the node.
@@ -100,7 +110,7 @@ pub struct NodeReport {
     /// The highest applied row version of each owner, including itself. Only owners with draining endpoints are
     /// required.
     pub held: BTreeMap<NodeId, u64>,
-    /// Its certificates and keys.
+    /// Which certificates and keys the node has. Key rotation waits on this.
     #[serde(default)]
     pub holds: Holding,
     #[serde(default)]
@@ -125,7 +135,7 @@ pub struct NodeReport {
     pub bypassed: Vec<model::api::PortGuard>,
 }
 
-/// The reason of the refusal that a copy of a connected node gets.
+/// The error reason with which a manager refuses a second host that claims the identity of a connected node.
 pub const DUPLICATE: &str = "duplicate";
 
 /// Node to manager.
@@ -166,7 +176,7 @@ pub enum ToManager {
 /// A node's request to a manager.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum ManagerRequest {
-    /// One more address block.
+    /// Requests one more address block of a network.
     NeedBlock { vni: Vni },
     /// A read of the manager's memory, or a request that a worker relays. The package `netd-api` defines the text.
     Query { path: QueryText },
@@ -182,12 +192,13 @@ pub enum ManagerRequest {
     Addresses { vni: Vni, request: AddressRequest },
     /// Asks for a revision that a majority confirms as the newest. Since release 0.4, like the following.
     Lease,
-    /// This node runs no task behind its own fence.
+    /// Confirms that this node has stopped the tasks behind its fence, so that their replacements may start.
     LiftFence(FenceId),
-    /// What this node knows beyond a restored log.
+    /// After a restore from a backup, reports what this node knows that the restored log lacks.
     Survived(#[serde(with = "model::json_text")] Box<Survivor>),
 }
 
+/// The successful result of a [`ManagerRequest`].
 #[derive(Debug, Serialize, Deserialize)]
 pub enum ManagerReply {
     Block { number: u32 },
@@ -279,6 +290,7 @@ pub enum NodeQuery {
     },
 }
 
+/// A node's answer to a [`NodeQuery`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NodeAnswer {
     /// The port is free.
@@ -319,7 +331,7 @@ pub enum NodeAnswer {
 }
 
 impl JoinAnswer {
-    /// The gossip keys are added later.
+    /// Builds the node's credentials. `addr` is the manager that answered. The gossip keys are added later.
     pub fn into_credentials(self, addr: SocketAddr) -> Credentials {
         Credentials {
             cluster: self.cluster,
@@ -334,7 +346,7 @@ impl JoinAnswer {
     }
 }
 
-/// The address that worked comes first.
+/// Moves or adds `addr` to the front of `managers`, so that the address that worked is tried first.
 pub fn with(mut managers: Vec<String>, addr: SocketAddr) -> Vec<String> {
     let addr = addr.to_string();
     managers.retain(|m| *m != addr);

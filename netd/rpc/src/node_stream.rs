@@ -17,7 +17,7 @@ pub const MAX_OPENING: usize = 16 << 10;
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum LocalSocket {
-    /// `None` means netd-run.
+    /// The socket of the named task runner. `None` means the default runner, netd-run.
     Runner(Option<Name>),
     /// `streams/NAME.sock` beside netd's socket. Its program may give the caller root on its node.
     Program(Name),
@@ -26,19 +26,21 @@ pub enum LocalSocket {
 }
 
 impl LocalSocket {
-    /// The least role of a caller. It belongs to the socket, because a stream can carry any request.
-    pub fn role(&self, on: Option<&Node>) -> CallerRole {
+    /// Returns the least role that may open this socket on the node `target`. The role depends on the socket and not on
+    /// the request, because a stream can carry any request.
+    pub fn role(&self, target: Option<&Node>) -> CallerRole {
         let takes_tasks = |node: &Node| node.availability == Availability::Active && node.max_tasks != Some(0);
         match self {
             LocalSocket::Runner(_) => CallerRole::Operate,
-            // There, `operate` can become root by a task anyway.
-            LocalSocket::Program(_) if on.is_some_and(takes_tasks) => CallerRole::Operate,
+            // On a node that takes tasks, the role `operate` can become root anyway, by starting a task.
+            LocalSocket::Program(_) if target.is_some_and(takes_tasks) => CallerRole::Operate,
             LocalSocket::Program(_) => CallerRole::Administer,
             LocalSocket::Api(role) => *role,
         }
     }
 }
 
+/// Asks the node `to` to connect this stream to one of its local sockets.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct StreamRequest<Caller> {
     /// The node whose socket took the client's request. Only a manager may name another than itself.
@@ -46,14 +48,15 @@ pub struct StreamRequest<Caller> {
     pub to: NodeId,
     pub socket: LocalSocket,
     pub caller: Caller,
-    /// With `path`, the client's request for the audit log.
+    /// The HTTP method of the client's request. It is recorded in the audit log, with `path`.
     pub method: String,
     pub path: String,
 }
 
 pub type StreamAnswer = Result<(), ApiError>;
 
-/// Whether a frame opens a stream. A gossip message begins with the small number of its variant.
+/// Whether a first frame is a [`StreamRequest`] rather than gossip. A request is a JSON object, whereas a gossip
+/// message begins with the small number of its variant.
 pub fn is_request(frame: &[u8]) -> bool {
     frame.starts_with(b"{") && frame.len() <= MAX_OPENING
 }

@@ -1,4 +1,5 @@
-//! Task states and log lines, as nodes report them to managers.
+//! Task states and log lines, as nodes report them to managers. A *slot* is one replica of a service, and a *task* is
+//! one run of its container.
 
 use std::collections::BTreeMap;
 
@@ -19,9 +20,10 @@ pub enum LogFrom {
     At(LogPosition),
 }
 
+/// One line of a task's log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReadLine {
-    /// When it was written, ms since 1970; none: not known.
+    /// When the line was written, in ms since 1970, if known.
     pub at_ms: Option<u64>,
     /// Without the line terminator.
     pub text: String,
@@ -43,8 +45,12 @@ pub type PastTasks = BTreeMap<EndpointId, Vec<TaskStatus>>;
 
 /// Whether a report may follow the slot's previous one: a valid transition, or a new task.
 pub fn follows(before: &TaskStatus, next: &TaskStatus) -> bool {
-    let same = before.restarts == next.restarts && [0, before.generation].contains(&next.generation);
-    let begins = before.state.is_end() && next.state < TaskState::Running;
+    let same_task = before.restarts == next.restarts && [0, before.generation].contains(&next.generation);
+    if !same_task {
+        return true;
+    }
+
+    let starts_again = before.state.is_end() && next.state < TaskState::Running;
     let resumes = (before.state, next.state) == (TaskState::Shutdown, TaskState::Running);
-    !same || begins || resumes || before.state == next.state || before.state.may_become(next.state)
+    starts_again || resumes || before.state == next.state || before.state.may_become(next.state)
 }

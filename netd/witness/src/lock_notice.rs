@@ -1,4 +1,5 @@
-//! Lets a locked netd say that it is locked. Its keys are sealed, so it cannot gossip, and would look like a stopped one.
+//! Tells other nodes that this netd is locked: its keys are encrypted until the user supplies the unlock key. Without
+//! keys it cannot gossip, and would look like a stopped netd.
 
 use std::{io, sync::Arc, thread};
 
@@ -11,11 +12,12 @@ use crate::{
 /// Answers the question whether this node is locked, until a second after it is dropped.
 #[derive(Debug)]
 pub struct LockNotice {
+    /// The thread holds a weak reference to this, and ends when it is gone.
     _alive: Arc<()>,
 }
 
 impl LockNotice {
-    /// `node` says who this node is, and where its gossip would listen.
+    /// Starts the thread that answers. `node` says who this node is, and where its gossip would listen.
     pub fn start(node: DaemonPulse) -> io::Result<LockNotice> {
         let alive = Arc::new(());
         let owner = Arc::downgrade(&alive);

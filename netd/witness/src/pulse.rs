@@ -1,4 +1,7 @@
-//! Files beside netd's socket by which netd and netd-run show each other that they run. A reboot removes them.
+//! Heartbeat files ("pulses") by which netd and the task runner netd-run show each other that they run.
+//!
+//! Each program rewrites its file every second with a new counter, and reads the other's with a [`PulseReader`]. The
+//! files are in the directory of netd's socket, so a reboot removes them.
 
 use std::{
     fs::{self, File},
@@ -11,15 +14,17 @@ use std::{
 use model::NodeId;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-/// Between two beats, and between two readings.
+/// How often a heartbeat is written, and how often it is read.
 pub const INTERVAL: Duration = Duration::from_secs(1);
-/// A beat overwrites so many bytes in place, so it needs no room on a full file system.
-const LENGTH: usize = 1024;
+/// Each heartbeat is padded to this length and written in place, so it succeeds on a full file system.
+const FILE_LEN: usize = 1024;
 
+/// The content of one program's heartbeat file.
 pub trait Pulse: Serialize + DeserializeOwned {
     const FILE: &str;
 }
 
+/// netd's heartbeat, with what netd-run needs to answer probes in its place.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DaemonPulse {
     pub cluster: String,
@@ -33,10 +38,11 @@ impl Pulse for DaemonPulse {
     const FILE: &str = "netd.pulse";
 }
 
+/// netd-run's heartbeat.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunnerPulse {
     pub pid: u32,
-    /// It may open the sockets of a witness.
+    /// Whether netd-run has the right to open the raw sockets of a [`Witness`](crate::Witness).
     pub is_witness: bool,
     /// Docker has answered before, and no longer does.
     pub is_engine_silent: bool,
@@ -46,26 +52,27 @@ impl Pulse for RunnerPulse {
     const FILE: &str = "netd-run.pulse";
 }
 
-/// `count` must differ from that of the last beat.
-pub fn beat<P: Pulse>(folder: &Path, count: u64, pulse: &P) -> io::Result<()> {
+/// Writes a heartbeat. `count` must differ from that of the previous one.
+pub fn beat<P: Pulse>(directory: &Path, count: u64, pulse: &P) -> io::Result<()> {
     let mut bytes = serde_json::to_vec(&(count, pulse))?;
-    bytes.resize(bytes.len().max(LENGTH), b' ');
+    bytes.resize(bytes.len().max(FILE_LEN), b' ');
     let file = File::options()
         .write(true)
         .create(true)
         .truncate(false)
         .mode(0o600)
-        .open(folder.join(P::FILE))?;
+        .open(directory.join(P::FILE))?;
     file.write_all_at(&bytes, 0)
 }
 
-/// Says that no further beat is to be expected.
-pub fn end<P: Pulse>(folder: &Path) {
+/// Removes the heartbeat file, which tells the reader to expect no further heartbeat.
+pub fn end<P: Pulse>(directory: &Path) {
     // The file is missing if there was no beat.
-    let _ = fs::remove_file(folder.join(P::FILE));
+    let _ = fs::remove_file(directory.join(P::FILE));
 }
 
-/// Counts readings, not seconds, so that a stall of the whole host is no silence.
+/// Detects missed heartbeats. It counts readings instead of seconds, so that a pause of the whole host is not taken
+/// for the other program's silence.
 #[derive(Debug)]
 pub struct PulseReader<P> {
     path: PathBuf,
@@ -74,20 +81,22 @@ pub struct PulseReader<P> {
 }
 
 impl<P: Pulse> PulseReader<P> {
-    pub fn new(folder: &Path) -> Self {
+    pub fn new(directory: &Path) -> Self {
         PulseReader {
-            path: folder.join(P::FILE),
+            path: directory.join(P::FILE),
             last: None,
             missed: 0,
         }
     }
 
-    /// The last pulse, and the number of readings since that have found no new beat.
+    /// Returns the latest heartbeat, and how many readings in a row have found no newer one. Returns `None` if the file
+    /// cannot be read, or has never been valid.
     pub fn read(&mut self) -> Option<(&P, u32)> {
         let bytes = fs::read(&self.path).ok()?;
         match serde_json::from_slice::<(u64, P)>(&bytes) {
-            Ok(new) if self.last.as_ref().is_none_or(|(count, _)| *count != new.0) => {
-                (self.last, self.missed) = (Some(new), 0)
+            Ok((count, pulse)) if self.last.as_ref().is_none_or(|(previous, _)| *previous != count) => {
+                self.last = Some((count, pulse));
+                self.missed = 0;
             }
             _ => self.missed = self.missed.saturating_add(1),
         }

@@ -1,4 +1,5 @@
-//! Answers on gossip's port while netd's pulse is missing.
+//! The witness: a thread in netd-run that answers other nodes' probes on the gossip port while netd's heartbeat is
+//! missing. Its answers say which tasks still run, so that a stopped netd is not taken for a dead host.
 
 use std::{
     io,
@@ -19,56 +20,69 @@ use crate::{
     wire::{self, Answer},
 };
 
-/// Every node asks twice in this time.
-const FAREWELL: Duration = Duration::from_millis(2200);
+/// How long a stopping witness keeps answering. Every node probes twice in this time.
+const SHUTDOWN_LINGER: Duration = Duration::from_millis(2200);
 
 #[derive(Debug, Default)]
 struct Flags {
+    /// Whether a probe has arrived since netd fell silent.
     was_asked: AtomicBool,
     is_stopping: AtomicBool,
 }
 
-/// It has a thread of its own, so that a busy netd-run still answers.
+/// A handle to the witness. It has a thread of its own, so that a busy netd-run still answers.
 #[derive(Debug)]
 pub struct Witness(Arc<Flags>);
 
 impl Witness {
-    /// `observe` describes the tasks, at most once a second. Fails without the right to open raw sockets.
-    pub fn start(folder: &Path, observe: impl Fn() -> Answer + Send + 'static) -> io::Result<Witness> {
+    /// Starts to watch netd's heartbeat in `directory`. `observe` describes the tasks, at most once a second.
+    ///
+    /// Fails without the right to open raw sockets.
+    pub fn start(directory: &Path, observe: impl Fn() -> Answer + Send + 'static) -> io::Result<Witness> {
         MarkedDatagrams::open(false, &[])?;
-        let (mut daemon, flags) = (PulseReader::<DaemonPulse>::new(folder), Arc::<Flags>::default());
+
+        let heartbeat = PulseReader::new(directory);
+        let flags = Arc::<Flags>::default();
         let witness = Witness(flags.clone());
-        thread::Builder::new().name("witness".to_owned()).spawn(move || {
-            let mut listeners = Vec::new();
-            loop {
-                match daemon.read() {
-                    Some((pulse, 1..)) if listeners.is_empty() => {
-                        listeners = listen(pulse, &wire::mark(&pulse.cluster, pulse.node))
-                    }
-                    Some((_, 1..)) => {}
-                    _ => {
-                        listeners.clear();
-                        flags.was_asked.store(false, Ordering::Relaxed);
-                    }
-                }
-                testify_one_interval(&listeners, &flags, &observe);
-            }
-        })?;
+        thread::Builder::new()
+            .name("witness".to_owned())
+            .spawn(move || run(heartbeat, &flags, observe))?;
         Ok(witness)
     }
 
-    /// Tells the nodes that ask that the coming silence is no death. Returns how long the program must stay for that.
+    /// Marks all further answers as final, so that other nodes do not take the coming silence for a crash. Returns how
+    /// long the program must keep running for them to learn that.
     pub fn take_leave(&self) -> Duration {
         self.0.is_stopping.store(true, Ordering::Relaxed);
         if self.0.was_asked.load(Ordering::Relaxed) {
-            FAREWELL
+            SHUTDOWN_LINGER
         } else {
             Duration::ZERO
         }
     }
 }
 
-fn testify_one_interval(listeners: &[Listener], flags: &Flags, observe: impl Fn() -> Answer) {
+/// Keeps the sockets open for as long as netd misses heartbeats.
+fn run(mut heartbeat: PulseReader<DaemonPulse>, flags: &Flags, observe: impl Fn() -> Answer) {
+    let mut listeners = Vec::new();
+    loop {
+        match heartbeat.read() {
+            Some((pulse, missed)) if missed > 0 => {
+                if listeners.is_empty() {
+                    listeners = listen(pulse, &wire::mark(&pulse.cluster, pulse.node));
+                }
+            }
+            _ => {
+                listeners.clear();
+                flags.was_asked.store(false, Ordering::Relaxed);
+            }
+        }
+        // Without listeners, this only sleeps.
+        answer_for_one_interval(&listeners, flags, &observe);
+    }
+}
+
+fn answer_for_one_interval(listeners: &[Listener], flags: &Flags, observe: impl Fn() -> Answer) {
     let mut answer = None;
     serve_one_interval(listeners, |nonce| {
         flags.was_asked.store(true, Ordering::Relaxed);

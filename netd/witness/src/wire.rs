@@ -1,7 +1,12 @@
-//! The datagrams to and from a witness.
+//! The UDP probes ("questions") that nodes send to a node whose netd is silent, and the answers of its netd-run.
 //!
-//! netd-run has no key. An answer counts because it repeats the random number of a question that only its node has got.
-//! A question names the cluster, so that strangers get no answer.
+//! ```text
+//! question: magic, node id, cluster id (up to 32 bytes), nonce
+//! answer:   magic, nonce, flags (1 byte), digests of the ended tasks (4 bytes each)
+//! ```
+//!
+//! netd-run has no key to sign with. An answer is trusted because it echoes the random nonce, which was sent only to
+//! that node. A question must name the cluster, so that strangers get no answer.
 
 use model::{EndpointId, NodeId};
 
@@ -9,9 +14,12 @@ const QUESTION: &[u8] = b"netd?\x01";
 const ANSWER: &[u8] = b"netd!\x01";
 const LOCK_QUESTION: &[u8] = b"netd?\x02";
 const LOCK_ANSWER: &[u8] = b"netd!\x02";
+
+// The bits of an answer's flags.
 const HAS_TASKS: u8 = 1;
 const IS_LAST: u8 = 2;
-/// An answer with so many tasks still fits the encrypted tunnel.
+
+/// The most tasks that an answer lists, so that it still fits a packet of the encrypted tunnel.
 const MAX_ENDED: usize = 256;
 
 pub type Nonce = [u8; 8];
@@ -47,11 +55,12 @@ fn question_about(kind: &[u8], cluster: &str, node: NodeId) -> Vec<u8> {
         .collect()
 }
 
-/// Stands for a task, whose name should not cross the network in clear.
+/// Hashes a task's name, which should not cross the network in clear.
 pub fn digest(task: &EndpointId) -> u32 {
     crc32c::crc32c(task.as_str().as_bytes())
 }
 
+/// The state of a node's tasks, as its netd-run sees it.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Answer {
     /// Some task has a process, or a result that waits for netd.
@@ -70,6 +79,7 @@ impl Answer {
         bytes
     }
 
+    /// Returns `None` if `bytes` is not an answer.
     pub fn decode(bytes: &[u8]) -> Option<(Nonce, Answer)> {
         let (nonce, rest) = bytes.strip_prefix(ANSWER)?.split_first_chunk()?;
         let (flags, tasks) = rest.split_first()?;

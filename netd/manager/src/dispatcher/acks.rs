@@ -1,25 +1,29 @@
-//! Tracks which row versions all live nodes have applied. A drain waits for that (docs/design/contracts.md,
-//! "Draining").
+//! Tracks which row versions all live nodes have applied.
+//!
+//! Each node publishes its endpoints as versioned *rows* by gossip, and is their *owner*. Before it stops a draining
+//! endpoint, the owner waits until every other node has applied the version that announced the drain
+//! (docs/design/contracts.md, "Draining").
 
 use std::collections::BTreeMap;
 
 use model::ids::NodeId;
 
-/// Per owner, per node: the highest version that this node's kernel holds.
+/// By owner, then by reporting node: the highest version of the owner's rows that the node has applied to its kernel.
 #[derive(Debug, Default)]
 pub(super) struct AckTracker(BTreeMap<NodeId, BTreeMap<NodeId, u64>>);
 
 impl AckTracker {
     /// Records a node's report, and forgets owners that it no longer lists. Returns the owners whose version changed.
-    pub(super) fn report(&mut self, node: NodeId, held: &BTreeMap<NodeId, u64>) -> Vec<NodeId> {
-        self.0.retain(|owner, by| {
-            if !held.contains_key(owner) {
-                by.remove(&node);
+    pub(super) fn report(&mut self, node: NodeId, applied: &BTreeMap<NodeId, u64>) -> Vec<NodeId> {
+        self.0.retain(|owner, versions| {
+            if !applied.contains_key(owner) {
+                versions.remove(&node);
             }
-            !by.is_empty()
+            !versions.is_empty()
         });
+
         let mut changed = Vec::new();
-        for (owner, version) in held {
+        for (owner, version) in applied {
             let old = self.0.entry(*owner).or_default().insert(node, *version);
             if old != Some(*version) {
                 changed.push(*owner);
@@ -30,14 +34,17 @@ impl AckTracker {
 
     /// The highest version of an owner's rows that any node has reported, or 0.
     pub(super) fn newest(&self, owner: NodeId) -> u64 {
-        let by = self.0.get(&owner);
-        by.and_then(|by| by.values().max()).copied().unwrap_or(0)
+        let versions = self.0.get(&owner);
+        versions
+            .and_then(|versions| versions.values().max())
+            .copied()
+            .unwrap_or(0)
     }
 
     /// The version of an owner's rows that all of `living` hold. `None` if one has not reported it.
     pub(super) fn by_all(&self, owner: NodeId, mut living: impl Iterator<Item = NodeId>) -> Option<u64> {
-        let by = self.0.get(&owner)?;
-        living.try_fold(u64::MAX, |least, node| Some(least.min(*by.get(&node)?)))
+        let versions = self.0.get(&owner)?;
+        living.try_fold(u64::MAX, |least, node| Some(least.min(*versions.get(&node)?)))
     }
 }
 

@@ -1,4 +1,4 @@
-//! Broadcasts the intent to streams in rounds.
+//! Broadcasts the intent (the cluster's desired state) to the nodes' streams in rounds.
 //!
 //! An isolated change goes out at once. Changes that follow closely merge into the next round's increment, which is
 //! encoded once for all streams. A slow stream skips rounds and gets one combined increment. So a burst does not cost
@@ -23,10 +23,11 @@ use super::backend::DispatcherBackend;
 /// times the cost of one send.
 const PER_STREAM: Duration = Duration::from_micros(100);
 /// Maximum interval between rounds.
-const APART_MAX: Duration = Duration::from_millis(500);
+const MAX_ROUND_INTERVAL: Duration = Duration::from_millis(500);
 /// Shorter intervals are not worth a sleep.
-const APART_MIN: Duration = Duration::from_millis(1);
+const MIN_ROUND_INTERVAL: Duration = Duration::from_millis(1);
 
+/// A cache of encoded increments, by the revision that they start from.
 type Frames = Mutex<BTreeMap<u64, Arc<[u8]>>>;
 
 fn encode_once(frames: &Frames, from: u64, message: impl FnOnce() -> ToNode) -> Result<Arc<[u8]>> {
@@ -60,11 +61,11 @@ impl IntentBroadcast {
     }
 
     /// Gossip keys, at least as new as the intent.
-    pub(super) fn keys(&self, port: &dyn DispatcherBackend) -> std::result::Result<Arc<[GossipKey]>, ApiError> {
+    pub(super) fn keys(&self, backend: &dyn DispatcherBackend) -> std::result::Result<Arc<[GossipKey]>, ApiError> {
         if let Some(keys) = self.keys.get() {
             return Ok(keys.clone());
         }
-        let keys: Arc<[GossipKey]> = port.secrets()?.gossip.keys().into();
+        let keys: Arc<[GossipKey]> = backend.secrets()?.gossip.keys().into();
         Ok(self.keys.get_or_init(|| keys).clone())
     }
 
@@ -75,6 +76,7 @@ impl IntentBroadcast {
         })
     }
 
+    /// Like [`Self::frame`], but encodes a [`CompactDelta`].
     pub(super) fn compact_frame(&self, from: &Intent) -> Result<Arc<[u8]>> {
         encode_once(&self.compact_frames, from.revision, || {
             ToNode::CompactDelta(Box::new(CompactDelta::between(from, &self.intent)))
@@ -88,31 +90,34 @@ impl IntentBroadcast {
 }
 
 /// The minimum interval between rounds.
-fn apart(streams: usize) -> Duration {
+fn round_interval(streams: usize) -> Duration {
     let streams = u32::try_from(streams).unwrap_or(u32::MAX);
-    PER_STREAM.saturating_mul(streams).min(APART_MAX)
+    PER_STREAM.saturating_mul(streams).min(MAX_ROUND_INTERVAL)
 }
 
 /// Broadcasts rounds until all receivers are gone. Calls `changed` with each intent before sending it.
 pub(super) fn start(
-    port: &Arc<dyn DispatcherBackend>,
+    backend: &Arc<dyn DispatcherBackend>,
     changed: impl Fn(&Intent) + Send + 'static,
 ) -> watch::Receiver<Arc<IntentBroadcast>> {
-    let mut intent = port.intent();
+    let mut intent = backend.intent();
     let first = IntentBroadcast::new(intent.borrow_and_update().clone());
     let (tx, rx) = watch::channel(Arc::new(first));
+
     tokio::spawn(async move {
         loop {
             tokio::select! {
                 r = intent.changed() => if r.is_err() { return },
                 () = tx.closed() => return,
             }
-            let now = intent.borrow_and_update().clone();
-            changed(&now);
-            tx.send_replace(Arc::new(IntentBroadcast::new(now)));
-            let apart = apart(tx.receiver_count());
-            if apart >= APART_MIN {
-                tokio::time::sleep(apart).await;
+
+            let newest = intent.borrow_and_update().clone();
+            changed(&newest);
+            tx.send_replace(Arc::new(IntentBroadcast::new(newest)));
+
+            let round_interval = round_interval(tx.receiver_count());
+            if round_interval >= MIN_ROUND_INTERVAL {
+                tokio::time::sleep(round_interval).await;
             }
         }
     });
@@ -125,9 +130,9 @@ mod tests {
 
     #[test]
     fn rounds_are_further_apart_for_more_streams() {
-        assert_eq!(apart(3), Duration::from_micros(300));
-        assert_eq!(apart(1000), Duration::from_millis(100));
-        assert_eq!(apart(usize::MAX), APART_MAX);
+        assert_eq!(round_interval(3), Duration::from_micros(300));
+        assert_eq!(round_interval(1000), Duration::from_millis(100));
+        assert_eq!(round_interval(usize::MAX), MAX_ROUND_INTERVAL);
     }
 
     #[test]

@@ -22,37 +22,39 @@ use ring::signature::{ED25519, UnparsedPublicKey};
 use super::Dispatcher;
 
 /// How long after expiry a certificate can still be exchanged.
-const BOUND: Duration = Duration::from_secs(365 * 24 * 3600);
+const MAX_TIME_EXPIRED: Duration = Duration::from_secs(365 * 24 * 3600);
 
 impl Dispatcher {
     /// Verifies an old certificate and issues its replacement.
-    pub(super) async fn take_back(
+    pub(super) async fn reissue_certificate(
         &self,
-        r: ReturnRequest,
-        bound: &[u8],
+        request: ReturnRequest,
+        tls_binding: &[u8],
         from: IpAddr,
-        gate: &Mutex<TokenLimiter>,
+        limiter: &Mutex<TokenLimiter>,
     ) -> Result<JoinAnswer, ApiError> {
-        let gate = || gate.lock().ignore_poison();
-        if !gate().open(Instant::now(), from) {
+        let limiter = || limiter.lock().ignore_poison();
+        if !limiter().open(Instant::now(), from) {
             return Err(ApiError::new(
                 Code::Unavailable,
                 "too many wrong tokens or certificates came from that address",
                 "again in a minute",
             ));
         }
-        let admitted = self.verify_request(&r, bound);
+
+        let admitted = self.verify_request(&request, tls_binding);
         let (csr, node, role) = match admitted {
-            Ok(x) => x,
+            Ok(verified) => verified,
             Err(e) => {
-                gate().failed(Instant::now(), from);
+                limiter().failed(Instant::now(), from);
                 let mut refusal = ApiError::from(e);
                 refusal.code = Code::Forbidden;
                 return Err(refusal);
             }
         };
-        let issued = self.port.certify(csr, node, role).await?;
-        let intent = self.port.intent().borrow().clone();
+
+        let issued = self.backend.certify(csr, node, role).await?;
+        let intent = self.backend.intent().borrow().clone();
         let managers = intent.nodes.values().filter(|n| n.role == Role::Manager);
         tracing::info!(%node, %from, ?role, "a node returned with a certificate that was no longer valid");
         Ok(JoinAnswer {
@@ -65,21 +67,25 @@ impl Dispatcher {
         })
     }
 
+    /// Checks that the client owns the key of a current member, and an old certificate of this cluster for that key.
+    /// Returns the certificate request with the member's id and present role.
     fn verify_request(
         &self,
-        r: &ReturnRequest,
-        bound: &[u8],
+        request: &ReturnRequest,
+        tls_binding: &[u8],
     ) -> Result<(Csr, model::ids::NodeId, Role), IdentityError> {
-        let csr = Csr::parse(&r.csr)?;
+        let csr = Csr::parse(&request.csr)?;
         UnparsedPublicKey::new(&ED25519, csr.key())
-            .verify(bound, &r.proof)
+            .verify(tls_binding, &request.proof)
             .map_err(|_| IdentityError::NotOurs("it does not prove that it has its key"))?;
-        let secrets = self.port.secrets().map_err(|_| IdentityError::Locked)?;
-        let old = former(&r.certificate, secrets.ca.known())?;
+
+        let secrets = self.backend.secrets().map_err(|_| IdentityError::Locked)?;
+        let old = former(&request.certificate, secrets.ca.known())?;
         if old.key != csr.key() {
             return Err(IdentityError::NotOurs("its certificate is for another key"));
         }
-        let intent = self.port.intent().borrow().clone();
+
+        let intent = self.backend.intent().borrow().clone();
         if old.cluster != intent.cluster {
             return Err(IdentityError::NotOurs("its certificate names another cluster"));
         }
@@ -87,9 +93,10 @@ impl Dispatcher {
         if node.key != csr.key() {
             return Err(IdentityError::NotOurs("its key is not the one it joined with"));
         }
-        let ago = SystemTime::now().duration_since(old.until).unwrap_or_default();
-        if ago > BOUND {
-            return Err(IdentityError::TooOld(ago.as_secs() / 86_400));
+
+        let expired_for = SystemTime::now().duration_since(old.until).unwrap_or_default();
+        if expired_for > MAX_TIME_EXPIRED {
+            return Err(IdentityError::TooOld(expired_for.as_secs() / 86_400));
         }
         Ok((csr, old.node, node.role))
     }

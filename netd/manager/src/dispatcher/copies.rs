@@ -1,4 +1,7 @@
-//! Tells a restarted node from a second host with a copy of its disk: only in the second case does the old stream answer.
+//! Detects a second host that runs with a copy of a node's disk, and so with its identity.
+//!
+//! Each run of netd picks a random *instance* number. A stream with a new number comes from a restarted node or from a
+//! copy. The dispatcher then probes the old stream: if that still answers, the newcomer is a copy and is refused.
 
 use std::{
     collections::BTreeMap,
@@ -13,33 +16,37 @@ use netd_rpc::message::{DUPLICATE, NodeQuery};
 use super::Dispatcher;
 
 /// Longest wait for the old stream. A node that has rebooted with another address waits so long.
-const ANSWER: Duration = Duration::from_secs(2);
-/// A refused copy stops asking, so nothing tells when it is gone.
-const SHOWN: Duration = Duration::from_secs(120);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a refusal shows as a problem of the node. A refused copy stops dialling, so nothing says when it is gone.
+const PROBLEM_LIFETIME: Duration = Duration::from_secs(120);
 
 #[derive(Default)]
 pub(super) struct Copies {
     /// The run of netd that has last opened each node's stream.
     instances: BTreeMap<NodeId, u64>,
+    /// When a copy of each node was last refused, and the message for the user.
     refused: BTreeMap<NodeId, (Instant, String)>,
 }
 
 impl Dispatcher {
-    /// Call it for a member, before its new stream replaces the old one.
+    /// Fails if the stream from `from` comes from a copy of `node`. Call it for a member of the cluster, before the new
+    /// stream replaces the old one. `instance` is 0 for releases that send none.
     pub(super) async fn refuse_copy(&self, node: NodeId, instance: u64, from: SocketAddr) -> Result<(), ApiError> {
         let known = self.lock().copies.instances.get(&node).copied();
         if instance == 0 || known.is_none_or(|known| known == instance) || !self.still_answers(node).await {
             self.lock().copies.instances.insert(node, instance);
             return Ok(());
         }
+
         let name = self
-            .port
+            .backend
             .intent()
             .borrow()
             .nodes
             .get(&node)
             .map(|node| node.hostname.clone())
             .unwrap_or_default();
+
         let mut state = self.lock();
         let first = state.nodes.get(&node).and_then(|report| report.from);
         let first = first.map_or("its own".to_owned(), |at| at.ip().to_canonical().to_string());
@@ -58,19 +65,20 @@ impl Dispatcher {
             .about("node", node))
     }
 
+    /// Whether the node's existing stream is alive. The content of the answer does not matter.
     async fn still_answers(&self, node: NodeId) -> bool {
         let mut changes = self.changed();
         let closed = async { while self.is_connected(node) && changes.changed().await.is_ok() {} };
         tokio::select! {
             () = closed => false,
-            answer = self.ask(node, NodeQuery::HostRoutes, ANSWER) => answer.is_ok(),
+            answer = self.ask(node, NodeQuery::HostRoutes, PROBE_TIMEOUT) => answer.is_ok(),
         }
     }
 
-    /// A problem for each node of which a copy was refused lately.
+    /// Returns a problem message for each node of which a copy was refused recently.
     pub(crate) fn recent_copies(&self) -> BTreeMap<NodeId, String> {
         let refused = &mut self.lock().copies.refused;
-        refused.retain(|_, (at, _)| at.elapsed() < SHOWN);
+        refused.retain(|_, (at, _)| at.elapsed() < PROBLEM_LIFETIME);
         refused
             .iter()
             .map(|(node, (_, problem))| (*node, problem.clone()))

@@ -1,20 +1,28 @@
-//! The last increments of the intent, for nodes that were away for a while.
+//! Keeps the latest encoded increments of the intent (the cluster's desired state), so that a node that reconnects
+//! can catch up without receiving the whole intent.
 
 use std::{collections::VecDeque, sync::Arc};
 
 use model::Intent;
 
 /// Size of the history, in bytes.
-const MAX_RECENT: usize = 4 << 20;
+const MAX_HISTORY_BYTES: usize = 4 << 20;
 
 /// Consecutive increments as frames, and the resulting intent.
 pub(super) type DeltaPath = (Vec<Arc<[u8]>>, Arc<Intent>);
 
+/// The encoded change of the intent between two revisions.
+struct Increment {
+    from: u64,
+    to: u64,
+    frame: Arc<[u8]>,
+}
+
 /// The last increments that were sent, each beginning where the one before it ends.
 #[derive(Default)]
 pub(super) struct DeltaHistory {
-    chain: VecDeque<(u64, u64, Arc<[u8]>)>,
-    octets: usize,
+    chain: VecDeque<Increment>,
+    total_bytes: usize,
     /// The intent after the last increment.
     tip: Arc<Intent>,
 }
@@ -22,33 +30,37 @@ pub(super) struct DeltaHistory {
 impl DeltaHistory {
     /// Appends an increment. Streams advance in different steps, so the chain is cut back to where this one begins.
     pub(super) fn push(&mut self, from: u64, to: &Arc<Intent>, frame: &Arc<[u8]>) {
+        // An increment from revision 0 is the whole intent.
         if from == 0 || to.revision <= self.tip.revision {
             return;
         }
-        while self.chain.back().is_some_and(|(_, end, _)| *end != from) {
-            self.drop_one(VecDeque::pop_back);
+
+        while let Some(dropped) = self.chain.pop_back_if(|last| last.to != from) {
+            self.total_bytes -= dropped.frame.len();
         }
-        self.chain.push_back((from, to.revision, frame.clone()));
-        self.octets += frame.len();
+        self.chain.push_back(Increment {
+            from,
+            to: to.revision,
+            frame: frame.clone(),
+        });
+        self.total_bytes += frame.len();
         self.tip = to.clone();
-        while self.octets > MAX_RECENT {
-            self.drop_one(VecDeque::pop_front);
+
+        while self.total_bytes > MAX_HISTORY_BYTES
+            && let Some(oldest) = self.chain.pop_front()
+        {
+            self.total_bytes -= oldest.frame.len();
         }
+
         if self.chain.is_empty() {
             self.tip = Arc::default();
         }
     }
 
-    fn drop_one(&mut self, pop: impl FnOnce(&mut VecDeque<(u64, u64, Arc<[u8]>)>) -> Option<(u64, u64, Arc<[u8]>)>) {
-        if let Some((_, _, frame)) = pop(&mut self.chain) {
-            self.octets -= frame.len();
-        }
-    }
-
-    /// The increments from `revision` to the tip.
+    /// Returns the increments from `revision` to the tip, or `None` if none of them starts at `revision`.
     pub(super) fn since(&self, revision: u64) -> Option<DeltaPath> {
-        let at = self.chain.iter().position(|(from, _, _)| *from == revision)?;
-        let frames = self.chain.iter().skip(at).map(|(_, _, frame)| frame.clone());
+        let start = self.chain.iter().position(|increment| increment.from == revision)?;
+        let frames = self.chain.iter().skip(start).map(|increment| increment.frame.clone());
         Some((frames.collect(), self.tip.clone()))
     }
 }
@@ -64,8 +76,8 @@ mod tests {
         })
     }
 
-    fn frame(octets: usize) -> Arc<[u8]> {
-        vec![0; octets].into()
+    fn frame(total_bytes: usize) -> Arc<[u8]> {
+        vec![0; total_bytes].into()
     }
 
     #[test]
@@ -93,19 +105,19 @@ mod tests {
         // An unconnected increment restarts the chain.
         r.push(20, &at(21), &frame(15));
         assert_eq!((lengths(&r, 7), lengths(&r, 20)), (None, Some((vec![15], 21))));
-        assert_eq!(r.octets, 15);
+        assert_eq!(r.total_bytes, 15);
     }
 
     #[test]
     fn what_is_kept_is_bounded() {
         let mut r = DeltaHistory::default();
         for n in 1..=10 {
-            r.push(n, &at(n + 1), &frame(MAX_RECENT / 4));
+            r.push(n, &at(n + 1), &frame(MAX_HISTORY_BYTES / 4));
         }
         assert_eq!(r.chain.len(), 4);
         assert!(r.since(6).is_none() && r.since(7).is_some());
-        r.push(11, &at(12), &frame(MAX_RECENT + 1));
-        assert!(r.chain.is_empty() && r.octets == 0 && r.since(11).is_none());
+        r.push(11, &at(12), &frame(MAX_HISTORY_BYTES + 1));
+        assert!(r.chain.is_empty() && r.total_bytes == 0 && r.since(11).is_none());
         r.push(12, &at(13), &frame(1));
         assert!(r.since(12).is_some());
     }

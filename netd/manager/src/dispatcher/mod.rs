@@ -1,4 +1,10 @@
-//! The dispatcher: holds the nodes' streams and latest reports, and sends them queries.
+//! The dispatcher: the part of a manager that serves the nodes' streams.
+//!
+//! Each node keeps one stream open, normally to the leader. The dispatcher sends it the *intent* (the cluster's desired
+//! state) and queries, and keeps its latest status *report* in memory for the controllers and the API.
+//!
+//! `server` accepts connections and joins, `session` runs one stream, and `broadcast` prepares the updates that all
+//! streams share. This file holds the state that they have in common.
 
 mod acks;
 mod backend;
@@ -77,22 +83,24 @@ pub enum AskError {
 /// Maximum messages queued for a node. Beyond that it has stopped reading, and its stream is closed.
 pub(crate) const MAX_WAITING: usize = 256;
 /// Delay before repeating a query to a node that has reconnected.
-const ANEW: Duration = Duration::from_millis(20);
+const QUERY_RETRY_DELAY: Duration = Duration::from_millis(20);
 
 struct OpenStream {
+    /// Tells this stream from earlier and later ones of the same node.
     number: u64,
     to: mpsc::Sender<ToNode>,
     /// Notified when a node acknowledges a different version of this node's rows.
-    held: Arc<Notify>,
+    acks_changed: Arc<Notify>,
 }
 
 #[derive(Default)]
 struct DispatcherState {
     nodes: BTreeMap<NodeId, Arc<ReceivedReport>>,
     sessions: BTreeMap<NodeId, OpenStream>,
-    count: u64,
-    asked: BTreeMap<u64, (NodeId, oneshot::Sender<NodeAnswer>)>,
-    held: AckTracker,
+    /// The last number given to a stream or a query.
+    last_id: u64,
+    pending_queries: BTreeMap<u64, (NodeId, oneshot::Sender<NodeAnswer>)>,
+    acks: AckTracker,
     /// Increments for nodes that reconnect.
     recent: DeltaHistory,
     filter: ReportFilter,
@@ -102,7 +110,7 @@ struct DispatcherState {
 /// A handle shared by all streams.
 #[derive(Clone)]
 pub struct Dispatcher {
-    pub(crate) port: Arc<dyn DispatcherBackend>,
+    pub(crate) backend: Arc<dyn DispatcherBackend>,
     state: Arc<Mutex<DispatcherState>>,
     changed: Arc<watch::Sender<u64>>,
     /// Shared by all clones, so that every other receiver counts as a stream.
@@ -117,27 +125,26 @@ impl std::fmt::Debug for Dispatcher {
 
 impl Dispatcher {
     /// Spawns the task that broadcasts the intent. Panics outside an async runtime.
-    pub fn new(port: Arc<dyn DispatcherBackend>) -> Dispatcher {
-        let (state, changed) = (
-            Arc::<Mutex<DispatcherState>>::default(),
-            Arc::new(watch::Sender::new(0)),
-        );
-        let rounds = broadcast::start(&port, {
-            let (state, changed) = (state.clone(), changed.clone());
+    pub fn new(backend: Arc<dyn DispatcherBackend>) -> Dispatcher {
+        let state = Arc::<Mutex<DispatcherState>>::default();
+        let changed = Arc::new(watch::Sender::new(0));
+        let rounds = broadcast::start(&backend, {
+            let state = state.clone();
+            let changed = changed.clone();
             move |intent| retain(&state, &changed, intent)
         });
         Dispatcher {
-            port,
+            backend,
             state,
             changed,
             rounds: Arc::new(rounds),
         }
     }
 
-    /// Call it before the first stream opens.
+    /// Restores the record of which slots each node has held. Call it before the first stream opens.
     pub(crate) fn restore_held_slots(&self, slots: HeldSlots) {
         let mut state = self.lock();
-        state.filter = ReportFilter::new(slots, &self.port.intent().borrow());
+        state.filter = ReportFilter::new(slots, &self.backend.intent().borrow());
     }
 
     pub(crate) fn held_slots(&self) -> HeldSlots {
@@ -158,10 +165,10 @@ impl Dispatcher {
         self.lock().nodes.clone()
     }
 
-    /// Calls `look` with each node's last report. The dispatcher is not locked meanwhile.
-    pub fn each(&self, mut look: impl FnMut(NodeId, &NodeReport)) {
+    /// Calls `visit` with each node's last report. The dispatcher is not locked meanwhile.
+    pub fn each(&self, mut visit: impl FnMut(NodeId, &NodeReport)) {
         for (id, received) in self.snapshot() {
-            look(id, &received.report);
+            visit(id, &received.report);
         }
     }
 
@@ -169,9 +176,9 @@ impl Dispatcher {
     pub fn tasks(&self, wanted: impl Fn(&EndpointId, &TaskStatus) -> bool) -> ReportedTasks {
         let mut out = ReportedTasks::new();
         self.each(|node, report| {
-            let some = report.tasks.iter().filter(|(id, t)| wanted(id, t));
-            let some: BTreeMap<_, _> = some.map(|(id, t)| (id.clone(), t.clone())).collect();
-            out.insert(node, some);
+            let matching = report.tasks.iter().filter(|(id, t)| wanted(id, t));
+            let matching: BTreeMap<_, _> = matching.map(|(id, t)| (id.clone(), t.clone())).collect();
+            out.insert(node, matching);
         });
         out
     }
@@ -189,29 +196,31 @@ impl Dispatcher {
     /// Sends a query to a node and waits for its answer.
     pub async fn ask(&self, node: NodeId, ask: NodeQuery, timeout: Duration) -> Result<NodeAnswer, AskError> {
         let id = {
-            let mut s = self.lock();
-            s.count += 1;
-            s.count
+            let mut state = self.lock();
+            state.last_id += 1;
+            state.last_id
         };
         let _forget = ForgetQuery { dispatcher: self, id };
-        let until = Instant::now() + timeout * 2;
+
+        let deadline = Instant::now() + timeout * 2;
         loop {
             let (tx, rx) = oneshot::channel();
-            self.lock().asked.insert(id, (node, tx));
+            self.lock().pending_queries.insert(id, (node, tx));
             // A disconnected node retries only every few seconds, so allow it twice the time to connect.
-            let left = until.saturating_duration_since(Instant::now());
-            let Ok(Some(to)) = tokio::time::timeout(left, self.session(node)).await else {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            let Ok(Some(to)) = tokio::time::timeout(remaining, self.session(node)).await else {
                 break Err(AskError::NotConnected(node));
             };
-            let talk = async {
+
+            let exchange = async {
                 let ask = ask.clone();
                 to.send(ToNode::Ask { id, ask }).await.ok()?;
                 rx.await.ok()
             };
-            match tokio::time::timeout(timeout, talk).await {
-                Ok(Some(a)) => break Ok(a),
+            match tokio::time::timeout(timeout, exchange).await {
+                Ok(Some(answer)) => break Ok(answer),
                 // The node has reconnected or is about to, because it or this manager has moved.
-                Ok(None) => tokio::time::sleep(ANEW).await,
+                Ok(None) => tokio::time::sleep(QUERY_RETRY_DELAY).await,
                 Err(_) => break Err(AskError::Timeout(node)),
             }
         }
@@ -221,7 +230,7 @@ impl Dispatcher {
     async fn session(&self, node: NodeId) -> Option<mpsc::Sender<ToNode>> {
         let mut changed = self.changed.subscribe();
         loop {
-            let to = self.lock().sessions.get(&node).map(|s| s.to.clone());
+            let to = self.lock().sessions.get(&node).map(|session| session.to.clone());
             if to.is_some() {
                 return to;
             }
@@ -229,7 +238,8 @@ impl Dispatcher {
         }
     }
 
-    /// Registers a node's stream and ends its previous one.
+    /// Registers a node's stream and ends its previous one. Returns the stream's number for [`Self::close`], the queue
+    /// of messages to send on it, and the signal that acknowledgements have changed.
     pub(crate) fn open(
         &self,
         node: NodeId,
@@ -237,19 +247,20 @@ impl Dispatcher {
         from: Option<SocketAddr>,
     ) -> (u64, mpsc::Receiver<ToNode>, Arc<Notify>) {
         let (to, rx) = mpsc::channel(MAX_WAITING);
-        let held = Arc::new(Notify::new());
-        let mut s = self.lock();
-        s.count += 1;
-        let number = s.count;
+        let acks_changed = Arc::new(Notify::new());
+        let mut state = self.lock();
+        state.last_id += 1;
+        let number = state.last_id;
         let open = OpenStream {
             number,
             to,
-            held: held.clone(),
+            acks_changed: acks_changed.clone(),
         };
-        if s.sessions.insert(node, open).is_some() {
+        if state.sessions.insert(node, open).is_some() {
             // Queries on the old stream will get no answer.
-            s.asked.retain(|_, (of, _)| *of != node);
+            state.pending_queries.retain(|_, (target, _)| *target != node);
         }
+
         let new = || ReceivedReport {
             report: NodeReport::default(),
             at: Instant::now(),
@@ -257,47 +268,55 @@ impl Dispatcher {
             connected: true,
             from,
         };
-        let entry = Arc::make_mut(s.nodes.entry(node).or_insert_with(|| new().into()));
+        let entry = Arc::make_mut(state.nodes.entry(node).or_insert_with(|| new().into()));
         entry.connected = true;
         entry.version = version;
         entry.from = from;
-        drop(s);
-        self.bump();
-        (number, rx, held)
+        drop(state);
+
+        self.notify_changed();
+        (number, rx, acks_changed)
     }
 
-    /// A node's stream has ended.
+    /// Marks a node as disconnected, unless a newer stream has replaced the stream `number`.
     pub(crate) fn close(&self, node: NodeId, number: u64) {
-        let mut s = self.lock();
-        if s.sessions.get(&node).is_some_and(|s| s.number == number) {
-            s.sessions.remove(&node);
-            s.asked.retain(|_, (of, _)| *of != node);
-            if let Some(n) = s.nodes.get_mut(&node) {
+        let mut state = self.lock();
+        if state
+            .sessions
+            .get(&node)
+            .is_some_and(|session| session.number == number)
+        {
+            state.sessions.remove(&node);
+            state.pending_queries.retain(|_, (target, _)| *target != node);
+            if let Some(n) = state.nodes.get_mut(&node) {
                 Arc::make_mut(n).connected = false;
             }
         }
-        drop(s);
-        self.bump();
+        drop(state);
+        self.notify_changed();
     }
 
+    /// Stores a node's report, and wakes the sessions of the nodes whose rows it acknowledges.
     pub(crate) fn report(&self, node: NodeId, mut report: NodeReport) {
         let now = Instant::now();
-        let mut s = self.lock();
+        let mut state = self.lock();
         let DispatcherState {
             nodes,
-            held,
+            acks,
             sessions,
             filter,
             ..
-        } = &mut *s;
+        } = &mut *state;
         let Some(entry) = nodes.get_mut(&node).map(Arc::make_mut) else {
             return;
         };
-        for owner in held.report(node, &report.held) {
-            if let Some(s) = sessions.get(&owner) {
-                s.held.notify_one();
+
+        for owner in acks.report(node, &report.held) {
+            if let Some(session) = sessions.get(&owner) {
+                session.acks_changed.notify_one();
             }
         }
+
         for (id, next) in &mut report.tasks {
             // Ignore impossible state changes. After a final state, the report is of a new task whose start was missed.
             if let Some(before) = entry.report.tasks.get(id)
@@ -306,17 +325,22 @@ impl Dispatcher {
                 next.clone_from(before);
             }
         }
+
         entry.report = filter.admit(node, report);
         entry.at = now;
-        drop(s);
-        self.bump();
+        drop(state);
+        self.notify_changed();
     }
 
+    /// Hands a node's answer to the caller of [`Self::ask`].
     pub(crate) fn answered(&self, node: NodeId, id: u64, answer: NodeAnswer) {
-        let mut s = self.lock();
+        let mut state = self.lock();
         // Another node's answer to this question does not count.
-        if s.asked.get(&id).is_some_and(|(of, _)| *of == node)
-            && let Some((_, tx)) = s.asked.remove(&id)
+        if state
+            .pending_queries
+            .get(&id)
+            .is_some_and(|(target, _)| *target == node)
+            && let Some((_, tx)) = state.pending_queries.remove(&id)
         {
             let _ = tx.send(answer);
         }
@@ -326,9 +350,9 @@ impl Dispatcher {
     pub(crate) fn held(&self, owner: NodeId, intent: &Intent) -> (Option<u64>, u64) {
         let living = intent.nodes.keys().copied();
         // Collected first, so that the backend is not called under the dispatcher's lock.
-        let living = Vec::from_iter(living.filter(|n| self.port.health(*n) == NodeHealth::Ready));
-        let held = &self.lock().held;
-        (held.by_all(owner, living.into_iter()), held.newest(owner))
+        let living = Vec::from_iter(living.filter(|n| self.backend.health(*n) == NodeHealth::Ready));
+        let acks = &self.lock().acks;
+        (acks.by_all(owner, living.into_iter()), acks.newest(owner))
     }
 
     /// Forgets nodes that the intent no longer has.
@@ -337,7 +361,7 @@ impl Dispatcher {
     }
 
     /// Encodes the increment from `from` to a round once for all streams, and keeps it for nodes that reconnect.
-    fn step(&self, from: &Intent, round: &IntentBroadcast) -> std::io::Result<Arc<[u8]>> {
+    fn encode_delta(&self, from: &Intent, round: &IntentBroadcast) -> std::io::Result<Arc<[u8]>> {
         let frame = round.frame(from)?;
         self.lock().recent.push(from.revision, &round.intent, &frame);
         Ok(frame)
@@ -348,8 +372,8 @@ impl Dispatcher {
         self.lock().recent.since(revision)
     }
 
-    fn bump(&self) {
-        bump(&self.changed);
+    fn notify_changed(&self) {
+        notify_changed(&self.changed);
     }
 }
 
@@ -361,7 +385,7 @@ struct ForgetQuery<'a> {
 
 impl Drop for ForgetQuery<'_> {
     fn drop(&mut self) {
-        self.dispatcher.lock().asked.remove(&self.id);
+        self.dispatcher.lock().pending_queries.remove(&self.id);
     }
 }
 
@@ -379,7 +403,7 @@ impl LocalDispatcher for Dispatcher {
     }
 
     fn certify(&self, csr: Csr, node: NodeId, role: Role) -> BoxFuture<'_, Result<Issued, ApiError>> {
-        self.port.certify(csr, node, role)
+        self.backend.certify(csr, node, role)
     }
 }
 
@@ -388,25 +412,28 @@ fn lock(state: &Mutex<DispatcherState>) -> MutexGuard<'_, DispatcherState> {
     state.lock().ignore_poison()
 }
 
-fn bump(changed: &watch::Sender<u64>) {
+fn notify_changed(changed: &watch::Sender<u64>) {
     changed.send_modify(|n| *n += 1);
 }
 
+/// Forgets the nodes that `intent` lacks, and filters the stored reports again by its placements.
 fn retain(state: &Mutex<DispatcherState>, changed: &watch::Sender<u64>, intent: &Intent) {
-    let mut s = lock(state);
-    let gone = Vec::from_iter(s.nodes.extract_if(.., |id, _| !intent.nodes.contains_key(id)));
+    let mut state = lock(state);
+    let gone = Vec::from_iter(state.nodes.extract_if(.., |id, _| !intent.nodes.contains_key(id)));
     for (node, _) in &gone {
-        s.held.report(*node, &BTreeMap::new());
+        state.acks.report(*node, &BTreeMap::new());
     }
-    let admitted = s.filter.follow(intent);
-    let differs = !gone.is_empty() || !admitted.is_empty();
+
+    let admitted = state.filter.follow(intent);
+    let reports_changed = !gone.is_empty() || !admitted.is_empty();
     for (node, report) in admitted {
-        if let Some(entry) = s.nodes.get_mut(&node) {
+        if let Some(entry) = state.nodes.get_mut(&node) {
             Arc::make_mut(entry).report = report;
         }
     }
-    drop(s);
-    if differs {
-        bump(changed);
+    drop(state);
+
+    if reports_changed {
+        notify_changed(changed);
     }
 }

@@ -1,6 +1,7 @@
-//! Keeps a confined worker's reports to the slots that it holds or has held.
+//! Drops what an untrusted worker reports about other nodes' tasks.
 //!
-//! The log forgets where a slot was. So every manager notes that by itself, for the day that it leads.
+//! A *confined* worker may speak only for the slots (service replicas) that it holds or has held. The log records only
+//! where a slot is now, so every manager tracks the earlier places by itself, in case it becomes the leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +19,7 @@ pub(crate) struct ServiceSlots {
     /// Tells the service from an earlier one of its name.
     index: u32,
     held: Placed,
-    /// Additional slots of updates. Only their tasks stand in for others.
+    /// The temporary extra slots of rolling updates. Only their tasks may claim to stand in for another slot.
     surge: SlotSet,
 }
 
@@ -26,13 +27,15 @@ pub(crate) type HeldSlots = Map<Name, ServiceSlots>;
 
 #[derive(Default)]
 pub(super) struct ReportFilter {
-    seen: Intent,
+    intent: Intent,
     pub(super) slots: HeldSlots,
-    /// The reports that lost a part. A node may know a placement before a new leader does, and repeats no report.
-    cut: BTreeMap<NodeId, NodeReport>,
+    /// The originals of the reports from which tasks were dropped. A node may learn of a placement before a new leader
+    /// does, and does not repeat its report, so these are filtered again when the node gains slots.
+    unfiltered: BTreeMap<NodeId, NodeReport>,
 }
 
 impl ReportFilter {
+    /// Resumes from the saved `slots`, without the services that have been removed since.
     pub(super) fn new(mut slots: HeldSlots, intent: &Intent) -> ReportFilter {
         let removed = slots
             .keys()
@@ -40,6 +43,7 @@ impl ReportFilter {
         for name in Vec::from_iter(removed.cloned()) {
             slots.remove(&name);
         }
+
         let mut filter = ReportFilter {
             slots,
             ..ReportFilter::default()
@@ -48,31 +52,34 @@ impl ReportFilter {
         filter
     }
 
-    /// Notes new placements. Returns the reports of which more may count now.
+    /// Records the placements of a newer intent. Returns the reports that were filtered again as a result.
     pub(super) fn follow(&mut self, intent: &Intent) -> Vec<(NodeId, NodeReport)> {
-        if intent.revision <= self.seen.revision {
+        if intent.revision <= self.intent.revision {
             return Vec::new();
         }
-        let before = std::mem::replace(&mut self.seen, intent.clone());
+
+        let before = std::mem::replace(&mut self.intent, intent.clone());
         let services = before.services.diff(&intent.services).map(|(name, _, _)| name);
         let placed = before.placements.diff(&intent.placements).map(|(name, _, _)| name);
-        let mut gainers = BTreeSet::new();
+        let mut nodes_with_new_slots = BTreeSet::new();
         for name in BTreeSet::from_iter(services.chain(placed)) {
-            self.note(intent, name, &mut gainers);
+            self.record_placements(intent, name, &mut nodes_with_new_slots);
         }
-        self.cut.retain(|node, _| intent.nodes.contains_key(node));
-        let again = gainers.into_iter().filter_map(|node| {
-            let report = self.cut.remove(&node)?;
+
+        self.unfiltered.retain(|node, _| intent.nodes.contains_key(node));
+        let refiltered = nodes_with_new_slots.into_iter().filter_map(|node| {
+            let report = self.unfiltered.remove(&node)?;
             Some((node, self.admit(node, report)))
         });
-        again.collect()
+        refiltered.collect()
     }
 
-    fn note(&mut self, intent: &Intent, name: &Name, gainers: &mut BTreeSet<NodeId>) {
+    fn record_placements(&mut self, intent: &Intent, name: &Name, nodes_with_new_slots: &mut BTreeSet<NodeId>) {
         let Some(service) = intent.services.get(name) else {
             self.slots.remove(name);
             return;
         };
+
         let known = self.slots.or_default(name.clone());
         if known.index != service.index {
             *known = ServiceSlots {
@@ -84,45 +91,50 @@ impl ReportFilter {
         if let Some(rollout) = &service.rollout {
             known.surge = slots::union(&known.surge, &rollout.surge);
         }
+
         let placed = intent.placements.get(name).into_iter().chain(intent.leaving.get(name));
         let ended = intent.jobs.get(name).into_iter().flat_map(|job| &job.ran_on);
-        for (node, now) in placed.flatten().chain(ended) {
+        for (node, current) in placed.flatten().chain(ended) {
             let held = known.held.entry(*node).or_default();
-            let all = slots::union(held, now);
+            let all = slots::union(held, current);
             if all != *held {
                 *held = all;
-                gainers.insert(*node);
+                nodes_with_new_slots.insert(*node);
             }
         }
     }
 
-    /// The part of a report that counts.
+    /// Returns the part of a report that the node is entitled to make.
     pub(super) fn admit(&mut self, node: NodeId, mut report: NodeReport) -> NodeReport {
-        self.cut.remove(&node);
-        if !self.seen.is_confined(node) {
+        self.unfiltered.remove(&node);
+        if !self.intent.is_confined(node) {
             return report;
         }
-        if !report
-            .tasks
-            .keys()
-            .chain(report.past.keys())
-            .all(|id| self.has_held(node, id))
-        {
-            self.cut.insert(node, report.clone());
+
+        let mut reported_ids = report.tasks.keys().chain(report.past.keys());
+        if !reported_ids.all(|id| self.has_held(node, id)) {
+            self.unfiltered.insert(node, report.clone());
             report.tasks.retain(|id, _| self.has_held(node, id));
             report.past.retain(|id, _| self.has_held(node, id));
         }
+
         let past = report
             .past
             .iter_mut()
             .flat_map(|(id, ends)| ends.iter_mut().map(move |end| (id, end)));
         for (id, status) in report.tasks.iter_mut().chain(past) {
-            if let Some(run) = &mut status.run {
-                run.stands_for
-                    .take_if(|_| !self.find(id).is_some_and(|(known, slot)| known.surge.contains(slot)));
+            if let Some(run) = &mut status.run
+                && run.stands_for.is_some()
+                && !self.is_surge(id)
+            {
+                run.stands_for = None;
             }
         }
         report
+    }
+
+    fn is_surge(&self, task: &EndpointId) -> bool {
+        self.find(task).is_some_and(|(known, slot)| known.surge.contains(slot))
     }
 
     fn has_held(&self, node: NodeId, task: &EndpointId) -> bool {

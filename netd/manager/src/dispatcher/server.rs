@@ -1,4 +1,7 @@
-//! The managers' listening side: handshakes, joins, streams.
+//! Accepts connections on the managers' port.
+//!
+//! A client without a certificate may send one message, to join or to replace an invalid certificate. A client with
+//! one says in its first message what follows: a node's stream, Raft messages, or forwarded HTTP requests.
 
 use std::{
     io::{Error, ErrorKind, Result},
@@ -29,19 +32,21 @@ use tokio_rustls::server::TlsStream;
 use super::{Dispatcher, backend::Newcomer, session};
 
 /// How long to wait for a newly joined node to appear in this manager's intent.
-const CATCH_UP: Duration = Duration::from_secs(2);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum size of a node's first message, in bytes.
-const MAX_FIRST: usize = 4 << 10;
+const MAX_HELLO_LEN: usize = 4 << 10;
 /// How long the log and an external signer may take to let a node in.
-const ANSWER: Duration = Duration::from_secs(12);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(12);
 /// Pause when connections or file descriptors run out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+/// The limit of a DNS name.
+const MAX_HOSTNAME_LEN: usize = 253;
 
 enum AcceptedConnection {
     /// A node of the cluster, by its certificate.
     Node(Box<TlsStream<TcpStream>>, PeerId),
     /// A client without a certificate, its message, and the TLS binding that its proof must sign.
-    Stranger(Box<TlsStream<TcpStream>>, Opening, [u8; 32]),
+    Anonymous(Box<TlsStream<TcpStream>>, Opening, [u8; 32]),
 }
 
 impl Dispatcher {
@@ -49,14 +54,15 @@ impl Dispatcher {
     pub async fn serve(&self, listener: TcpListener, tls: Arc<Tls>) {
         let handshakes = Arc::new(Semaphore::new(MAX_HANDSHAKES));
         let streams = Arc::new(Semaphore::new(MAX_STREAMS));
-        let gate = Arc::new(Mutex::new(TokenLimiter::default()));
+        let limiter = Arc::new(Mutex::new(TokenLimiter::default()));
+
         loop {
             // Never closed, so it cannot fail.
-            let Ok(shaking) = handshakes.clone().acquire_owned().await else {
+            let Ok(handshake_permit) = handshakes.clone().acquire_owned().await else {
                 return;
             };
             let (tcp, from) = match listener.accept().await {
-                Ok(x) => x,
+                Ok(accepted) => accepted,
                 Err(e) => {
                     tracing::warn!(error = %e, "RPC: a connection was not accepted");
                     tokio::time::sleep(ACCEPT_PAUSE).await;
@@ -67,16 +73,22 @@ impl Dispatcher {
                 tracing::warn!(%from, "RPC: {MAX_STREAMS} streams are open, one more is refused");
                 continue;
             };
-            let (dispatcher, tls, gate) = (self.clone(), tls.clone(), gate.clone());
+
+            let dispatcher = self.clone();
+            let tls = tls.clone();
+            let limiter = limiter.clone();
             tokio::spawn(async move {
                 let _permit = conn_permit;
-                let begun = timeout(HANDSHAKE, dispatcher.greet(tcp, &tls)).await;
-                drop(shaking);
-                let ended = match begun {
-                    Ok(Ok(AcceptedConnection::Node(stream, peer))) => dispatcher.stream(*stream, peer, from).await,
-                    Ok(Ok(AcceptedConnection::Stranger(stream, opening, bound))) => {
-                        let answered = dispatcher.answer(*stream, opening, &bound, from, &gate);
-                        timeout(ANSWER, answered).await.unwrap_or_else(|e| Err(e.into()))
+                let handshake = timeout(HANDSHAKE, dispatcher.handshake(tcp, &tls)).await;
+                drop(handshake_permit);
+
+                let ended = match handshake {
+                    Ok(Ok(AcceptedConnection::Node(stream, peer))) => {
+                        dispatcher.serve_member(*stream, peer, from).await
+                    }
+                    Ok(Ok(AcceptedConnection::Anonymous(stream, opening, tls_binding))) => {
+                        let answered = dispatcher.serve_anonymous(*stream, opening, &tls_binding, from, &limiter);
+                        timeout(JOIN_TIMEOUT, answered).await.unwrap_or_else(|e| Err(e.into()))
                     }
                     Ok(Err(e)) => Err(e),
                     Err(_) => Err(Error::other("the handshake took too long")),
@@ -89,32 +101,33 @@ impl Dispatcher {
     }
 
     /// Performs the handshake. A client without a certificate may send exactly one message.
-    async fn greet(&self, tcp: TcpStream, tls: &Tls) -> Result<AcceptedConnection> {
+    async fn handshake(&self, tcp: TcpStream, tls: &Tls) -> Result<AcceptedConnection> {
         tcp.set_nodelay(true)?;
         let mut stream = tls.open_acceptor().accept(tcp).await?;
         if stream.get_ref().1.peer_certificates().is_some() {
             let peer = PeerId::of(stream.get_ref().1).map_err(Error::other)?;
             return Ok(AcceptedConnection::Node(Box::new(stream), peer));
         }
-        let bound = binding(stream.get_ref().1).map_err(Error::other)?;
+
+        let tls_binding = binding(stream.get_ref().1).map_err(Error::other)?;
         let opening = frame::read(&mut stream, MAX_JOIN).await?;
-        Ok(AcceptedConnection::Stranger(Box::new(stream), opening, bound))
+        Ok(AcceptedConnection::Anonymous(Box::new(stream), opening, tls_binding))
     }
 
     /// Answers a client without a certificate.
-    async fn answer(
+    async fn serve_anonymous(
         &self,
         mut stream: TlsStream<TcpStream>,
         opening: Opening,
-        bound: &[u8],
+        tls_binding: &[u8],
         from: SocketAddr,
-        gate: &Mutex<TokenLimiter>,
+        limiter: &Mutex<TokenLimiter>,
     ) -> Result<()> {
         let answer = match opening {
-            Opening::Join(request) => self.join(request, from.ip(), gate).await,
-            Opening::Return(request) => self.take_back(request, bound, from.ip(), gate).await,
+            Opening::Join(request) => self.join(request, from.ip(), limiter).await,
+            Opening::Return(request) => self.reissue_certificate(request, tls_binding, from.ip(), limiter).await,
             Opening::List(secret) => {
-                let answer = self.list(&secret, from.ip(), gate);
+                let answer = self.list(&secret, from.ip(), limiter);
                 frame::write(&mut stream, &answer).await?;
                 return tokio::io::AsyncWriteExt::shutdown(&mut stream).await;
             }
@@ -127,17 +140,22 @@ impl Dispatcher {
     }
 
     /// Returns the role that a token grants. Wrong tokens count towards the rate limit.
-    fn let_in(&self, secret: &[u8], from: IpAddr, gate: &Mutex<TokenLimiter>) -> std::result::Result<Role, ApiError> {
-        let gate = || gate.lock().ignore_poison();
-        if !gate().open(Instant::now(), from) {
+    fn check_token(
+        &self,
+        secret: &[u8],
+        from: IpAddr,
+        limiter: &Mutex<TokenLimiter>,
+    ) -> std::result::Result<Role, ApiError> {
+        let limiter = || limiter.lock().ignore_poison();
+        if !limiter().open(Instant::now(), from) {
             return Err(ApiError::new(
                 Code::Unavailable,
                 "too many wrong tokens were tried",
                 "again in a minute, with the token of netctl cluster token worker",
             ));
         }
-        self.port.secrets()?.role_of(secret).ok_or_else(|| {
-            gate().failed(Instant::now(), from);
+        self.backend.secrets()?.role_of(secret).ok_or_else(|| {
+            limiter().failed(Instant::now(), from);
             ApiError::new(
                 Code::Forbidden,
                 "the token's secret is not valid, or not any more",
@@ -151,10 +169,10 @@ impl Dispatcher {
         &self,
         secret: &[u8],
         from: IpAddr,
-        gate: &Mutex<TokenLimiter>,
+        limiter: &Mutex<TokenLimiter>,
     ) -> std::result::Result<ListAnswer, ApiError> {
-        self.let_in(secret, from, gate)?;
-        let intent = self.port.intent().borrow().clone();
+        self.check_token(secret, from, limiter)?;
+        let intent = self.backend.intent().borrow().clone();
         let managers = intent.nodes.values().filter(|n| n.role == Role::Manager);
         Ok(ListAnswer {
             cluster: intent.cluster.clone(),
@@ -162,58 +180,63 @@ impl Dispatcher {
         })
     }
 
+    /// Adds a node with a valid token to the cluster, and issues its certificate.
     async fn join(
         &self,
-        r: JoinRequest,
+        request: JoinRequest,
         from: IpAddr,
-        gate: &Mutex<TokenLimiter>,
+        limiter: &Mutex<TokenLimiter>,
     ) -> std::result::Result<JoinAnswer, ApiError> {
-        let role = self.let_in(&r.secret, from, gate)?;
-        let csr = Csr::parse(&r.csr)?;
-        let good = |c: char| c.is_ascii_graphic();
-        if r.hostname.is_empty() || r.hostname.len() > 253 || !r.hostname.chars().all(good) {
+        let role = self.check_token(&request.secret, from, limiter)?;
+        let csr = Csr::parse(&request.csr)?;
+        let hostname = &request.hostname;
+        if !(1..=MAX_HOSTNAME_LEN).contains(&hostname.len()) || !hostname.chars().all(|c| c.is_ascii_graphic()) {
             return Err(ApiError::new(
                 Code::Invalid,
                 "the host name is empty, too long, or has invalid characters",
                 "node.name in netd's configuration",
             ));
         }
+
         let newcomer = Newcomer {
-            secret: Secret(r.secret),
-            hostname: r.hostname,
+            secret: Secret(request.secret),
+            hostname: request.hostname,
             role,
             key: csr.key().to_vec(),
-            rpc: r.rpc.filter(|_| role == Role::Manager),
-            availability: r.availability,
-            version: r.version,
-            behind_nat: r.behind_nat,
+            rpc: if role == Role::Manager { request.rpc } else { None },
+            availability: request.availability,
+            version: request.version,
+            behind_nat: request.behind_nat,
         };
-        let node = self.port.add_node(newcomer).await?;
-        let intent = self.port.intent().borrow().clone();
+        let node = self.backend.add_node(newcomer).await?;
+
+        let intent = self.backend.intent().borrow().clone();
         // The role in the log overrides the token's.
         let role = intent.nodes.get(&node).map_or(role, |n| n.role);
-        let issued = self.port.certify(csr, node, role).await?;
+        let issued = self.backend.certify(csr, node, role).await?;
+
         let managers = || intent.nodes.iter().filter(|(_, n)| n.role == Role::Manager);
         tracing::info!(%node, %from, ?role, "a node has joined");
         Ok(JoinAnswer {
             cluster: intent.cluster.clone(),
             node,
             issued,
-            gossip: managers().filter_map(|(id, _)| self.port.gossip_of(*id)).collect(),
+            gossip: managers().filter_map(|(id, _)| self.backend.gossip_of(*id)).collect(),
             managers: managers().filter_map(|(_, n)| n.rpc.clone()).collect(),
             seen: from.to_canonical(),
         })
     }
 
-    async fn stream(&self, mut stream: TlsStream<TcpStream>, peer: PeerId, from: SocketAddr) -> Result<()> {
-        match timeout(HANDSHAKE, frame::read(&mut stream, MAX_FIRST)).await?? {
+    /// Serves a client with a certificate, in the protocol that its first message selects.
+    async fn serve_member(&self, mut stream: TlsStream<TcpStream>, peer: PeerId, from: SocketAddr) -> Result<()> {
+        match timeout(HANDSHAKE, frame::read(&mut stream, MAX_HELLO_LEN)).await?? {
             ToManager::Hello {
                 revision,
                 version,
                 instance,
             } => {
                 self.wait_for(peer.node).await;
-                let is_member = netd_identity::admit_node(&self.port.intent().borrow(), &peer).is_ok();
+                let is_member = netd_identity::admit_node(&self.backend.intent().borrow(), &peer).is_ok();
                 if is_member && let Err(refusal) = self.refuse_copy(peer.node, instance, from).await {
                     let refuse = async {
                         frame::write(&mut stream, &netd_rpc::message::ToNode::Refused(refusal)).await?;
@@ -225,10 +248,10 @@ impl Dispatcher {
                 session::serve(self, stream, peer.node, Some(peer), Some(from), revision, version).await
             }
             // The transport's refusal includes the revision, since the peer may be a manager from before a recovery.
-            ToManager::Raft { from, to } => self.port.raft(stream, peer, from, to).await,
+            ToManager::Raft { from, to } => self.backend.raft(stream, peer, from, to).await,
             ToManager::Http => {
-                self.managers_only(&peer)?;
-                self.port.http(stream, peer).await
+                self.require_manager(&peer)?;
+                self.backend.http(stream, peer).await
             }
             _ => Err(Error::new(
                 ErrorKind::InvalidData,
@@ -237,16 +260,16 @@ impl Dispatcher {
         }
     }
 
-    /// Only the first check: each later message and request is checked again, since the role may change.
-    fn managers_only(&self, peer: &PeerId) -> Result<()> {
-        let intent = self.port.intent().borrow().clone();
+    /// Refuses a peer that is no manager. Each later request is checked again, since the role may change.
+    fn require_manager(&self, peer: &PeerId) -> Result<()> {
+        let intent = self.backend.intent().borrow().clone();
         admit_manager(&intent, peer).map_err(Error::other)
     }
 
     /// Waits briefly for the intent to list a node. The stream checks the outcome.
     async fn wait_for(&self, node: NodeId) {
-        let mut intent = self.port.intent();
+        let mut intent = self.backend.intent();
         let known = intent.wait_for(|i| i.nodes.contains_key(&node));
-        let _ = timeout(CATCH_UP, known).await;
+        let _ = timeout(CATCH_UP_TIMEOUT, known).await;
     }
 }

@@ -1,4 +1,5 @@
-//! Receives the Raft stream of another manager.
+//! Receives the Raft stream that another manager has opened: checks the sender, hands its messages to the Raft thread,
+//! reassembles snapshots from their pieces, and answers pings.
 
 use std::{
     collections::BTreeMap,
@@ -23,6 +24,7 @@ pub(super) type AcceptedStreams = BTreeMap<u64, oneshot::Sender<()>>;
 /// A partly received snapshot.
 pub(super) struct SnapshotReceive {
     message: Message,
+    /// The declared length of the data.
     octets: u64,
     data: Vec<u8>,
 }
@@ -40,7 +42,8 @@ impl RaftTransport {
 
     async fn receive(self, stream: TlsStream<TcpStream>, peer: PeerId, from: u64, to: u64) -> Result<()> {
         let shared = &self.0.shared;
-        let (mut rd, mut wr) = tokio::io::split(stream);
+        let (mut reader, mut writer) = tokio::io::split(stream);
+
         let refusal = match shared.is_manager(&peer, from) {
             Err(e) => Some(e.into()),
             Ok(()) if to != shared.raft => Some(ApiError::new(
@@ -51,85 +54,99 @@ impl RaftTransport {
             Ok(()) => None,
         };
         if let Some(e) = refusal {
-            return refuse(shared, &mut wr, &e).await;
+            return refuse(shared, &mut writer, &e).await;
         }
         let (tx, mut ended) = oneshot::channel();
         shared.accepted.lock().ignore_poison().insert(from, tx);
         let mut out = Vec::new();
-        let mut coming = None;
+        let mut partial_snapshot = None;
         loop {
-            let f = tokio::select! {
-                f = wire::read(&mut rd) => f?,
+            let frame = tokio::select! {
+                frame = wire::read(&mut reader) => frame?,
                 _ = &mut ended => return Err(Error::other("the manager has opened another stream")),
             };
+
             // Check every message: the peer may have been demoted or removed since the last one.
             if let Err(e) = shared.is_manager(&peer, from) {
-                return refuse(shared, &mut wr, &e.into()).await;
+                return refuse(shared, &mut writer, &e.into()).await;
             }
-            take(shared.raft, &*shared.inbox, f, from, &mut coming, &mut out)?;
+            handle_frame(
+                shared.raft,
+                &*shared.inbox,
+                frame,
+                from,
+                &mut partial_snapshot,
+                &mut out,
+            )?;
             if !out.is_empty() {
-                flush(&mut wr, &mut out).await?;
+                flush(&mut writer, &mut out).await?;
             }
         }
     }
 }
 
-async fn refuse(shared: &TransportShared, wr: &mut (impl AsyncWrite + Unpin), e: &ApiError) -> Result<()> {
+/// Tells the peer why its stream is refused, and returns that as an error.
+async fn refuse(shared: &TransportShared, writer: &mut (impl AsyncWrite + Unpin), e: &ApiError) -> Result<()> {
     let mut out = Vec::new();
     let revision = shared.intent.borrow().revision;
-    let why = wire::told(e);
+    let why = wire::error_text(e);
     Frame::Refused {
         revision,
         why: why.clone(),
     }
     .put(&mut out)?;
-    flush(wr, &mut out).await?;
+    flush(writer, &mut out).await?;
     Err(Error::new(ErrorKind::PermissionDenied, why))
 }
 
 /// Handles a frame from manager `from` to this manager, `raft`. Appends replies to `out`.
-pub(super) fn take(
+pub(super) fn handle_frame(
     raft: u64,
     inbox: &dyn Inbox,
-    f: Frame,
+    frame: Frame,
     from: u64,
-    coming: &mut Option<SnapshotReceive>,
+    partial_snapshot: &mut Option<SnapshotReceive>,
     out: &mut Vec<u8>,
 ) -> Result<()> {
     let invalid_data = |why: &str| Err(Error::new(ErrorKind::InvalidData, why.to_owned()));
-    match f {
+    match frame {
         Frame::Ping(sent) => Frame::pong(sent, inbox.standing()).put(out)?,
         Frame::Message(bytes) => {
-            let m = Message::decode(&bytes).map_err(Error::other)?;
-            if m.from != from || m.to != raft || m.snapshot.is_some() {
+            let message = Message::decode(&bytes).map_err(Error::other)?;
+            if message.from != from || message.to != raft || message.snapshot.is_some() {
                 return invalid_data("a Raft message has the wrong sender or recipient");
             }
             // A full inbox counts as packet loss; Raft resends.
-            inbox.message(m);
+            inbox.message(message);
         }
         Frame::Snapshot { message, octets } => {
             let message = Message::decode(&message).map_err(Error::other)?;
-            let empty = message.snapshot.as_ref().is_some_and(|s| s.data.is_empty());
+            let empty = message
+                .snapshot
+                .as_ref()
+                .is_some_and(|snapshot| snapshot.data.is_empty());
             if message.from != from || message.to != raft || !empty || octets > MAX_SNAPSHOT {
                 return invalid_data("an invalid snapshot");
             }
-            *coming = Some(SnapshotReceive {
+
+            *partial_snapshot = Some(SnapshotReceive {
                 message,
                 octets,
                 data: Vec::new(),
             });
-            arrive(inbox, coming, out)?;
+            deliver_if_complete(inbox, partial_snapshot, out)?;
         }
         Frame::Piece(piece) => {
-            let Some(c) = coming else {
+            let Some(transfer) = partial_snapshot else {
                 return invalid_data("a snapshot chunk arrived with no transfer in progress");
             };
-            if c.data.len() as u64 + piece.len() as u64 > c.octets {
+            if transfer.data.len() as u64 + piece.len() as u64 > transfer.octets {
                 return invalid_data("a snapshot exceeds its declared length");
             }
-            c.data.extend_from_slice(&piece);
+
+            transfer.data.extend_from_slice(&piece);
             Frame::Taken.put(out)?;
-            arrive(inbox, coming, out)?;
+            deliver_if_complete(inbox, partial_snapshot, out)?;
         }
         Frame::Pong { .. } | Frame::Taken | Frame::Arrived | Frame::Refused { .. } => {
             return invalid_data("an unexpected frame");
@@ -138,15 +155,23 @@ pub(super) fn take(
     Ok(())
 }
 
-fn arrive(inbox: &dyn Inbox, coming: &mut Option<SnapshotReceive>, out: &mut Vec<u8>) -> Result<()> {
-    if coming.as_ref().is_none_or(|c| (c.data.len() as u64) < c.octets) {
+/// Hands the snapshot to Raft and acknowledges it, once all its data has arrived.
+fn deliver_if_complete(
+    inbox: &dyn Inbox,
+    partial_snapshot: &mut Option<SnapshotReceive>,
+    out: &mut Vec<u8>,
+) -> Result<()> {
+    if partial_snapshot
+        .as_ref()
+        .is_none_or(|transfer| (transfer.data.len() as u64) < transfer.octets)
+    {
         return Ok(());
     }
-    if let Some(mut c) = coming.take() {
-        if let Some(s) = &mut c.message.snapshot {
-            s.data = c.data;
+    if let Some(mut transfer) = partial_snapshot.take() {
+        if let Some(snapshot) = &mut transfer.message.snapshot {
+            snapshot.data = transfer.data;
         }
-        if !inbox.message(c.message) {
+        if !inbox.message(transfer.message) {
             return Err(Error::other("cannot queue the snapshot"));
         }
         Frame::Arrived.put(out)?;

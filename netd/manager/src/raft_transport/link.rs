@@ -1,4 +1,5 @@
-//! Keeps the outgoing stream to one manager connected.
+//! Keeps the outgoing Raft stream to one manager connected. One task runs for each other manager: it dials with
+//! backoff, writes queued messages and snapshot pieces, and pings to measure the round trip and to detect silence.
 
 use std::{
     future::poll_fn,
@@ -20,31 +21,31 @@ use tokio::{
 };
 
 use super::{
-    OtherManager, Standing, TransportShared,
+    LogPosition, OtherManager, TransportShared,
     queue::Dropped,
-    wire::{self, Frame, PIECE},
+    wire::{self, Frame, PIECE_LEN},
     writer::StreamWriter,
 };
 
 /// TCP connect and TLS handshake may take this long.
-const CONNECT: Duration = Duration::from_secs(3);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Pause after the first failure to connect; it doubles with each one.
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 /// Short enough to reach a returning manager within one election timeout.
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
 /// Pause after a refusal, where a quick retry would not help.
-const REFUSED: Duration = Duration::from_secs(2);
+const REFUSAL_DELAY: Duration = Duration::from_secs(2);
 /// Ping interval.
-const PING: Duration = Duration::from_millis(250);
+const PING_INTERVAL: Duration = Duration::from_millis(250);
 /// A ping that is not answered for so long ends the stream.
-const SILENT: Duration = Duration::from_secs(5);
+const PONG_TIMEOUT: Duration = Duration::from_secs(5);
 /// Snapshot pieces in flight. Few, because data in the kernel's buffers delays heartbeats.
-const UNDER_WAY: usize = 4;
+const MAX_PIECES_IN_FLIGHT: usize = 4;
 
 pub(super) async fn run(shared: Arc<TransportShared>, peer: Arc<OtherManager>) {
     let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
     loop {
-        let ended = once(&shared, &peer, &mut backoff).await;
+        let ended = connect_and_serve(&shared, &peer, &mut backoff).await;
         if ended.is_ok() {
             // Reconnect with the new certificate before the old one expires.
             continue;
@@ -53,12 +54,13 @@ pub(super) async fn run(shared: Arc<TransportShared>, peer: Arc<OtherManager>) {
             .err()
             .map_or_else(|| "the stream ended".to_owned(), |e| e.to_string());
         tracing::debug!(manager = %peer.node, addr = %peer.addr, "no stream to a manager: {why}");
+
         let was_reached = {
             let mut view = peer.view();
             view.problem = Some(why);
             std::mem::take(&mut view.reached)
         };
-        let dropped = peer.queue().broke(Instant::now());
+        let dropped = peer.queue().clear_after_failure(Instant::now());
         if was_reached {
             shared.changed.send_modify(|n| *n += 1);
         }
@@ -71,19 +73,20 @@ pub(super) async fn run(shared: Arc<TransportShared>, peer: Arc<OtherManager>) {
 }
 
 /// Runs one stream. Returns `Ok` if it ended because this node's certificate was renewed.
-async fn once(shared: &TransportShared, peer: &OtherManager, backoff: &mut Backoff) -> Result<()> {
+async fn connect_and_serve(shared: &TransportShared, peer: &OtherManager, backoff: &mut Backoff) -> Result<()> {
     let replaced = shared.tls.replaced();
-    let connected = timeout(CONNECT, async {
+    let connected = timeout(CONNECT_TIMEOUT, async {
         let tcp = TcpStream::connect(peer.addr).await?;
         tcp.set_nodelay(true)?;
-        let (mut stream, who) = shared.tls.connect(tcp).await?;
-        if who.node != peer.node {
+        let (mut stream, identity) = shared.tls.connect(tcp).await?;
+        if identity.node != peer.node {
             return Err(Error::other(IdentityError::Other {
                 want: peer.node,
-                got: who.node,
+                got: identity.node,
             }));
         }
-        shared.is_manager(&who, peer.raft).map_err(Error::other)?;
+        shared.is_manager(&identity, peer.raft).map_err(Error::other)?;
+
         let hello = ToManager::Raft {
             from: shared.raft,
             to: peer.raft,
@@ -94,23 +97,25 @@ async fn once(shared: &TransportShared, peer: &OtherManager, backoff: &mut Backo
     let stream = connected
         .await
         .unwrap_or_else(|_| Err(Error::new(ErrorKind::TimedOut, "it does not answer")))?;
+
     Link {
         shared,
         peer,
         begun: Instant::now(),
         sending: None,
     }
-    .talk(stream, replaced, backoff)
+    .serve(stream, replaced, backoff)
     .await
 }
 
 /// A partly sent snapshot.
 struct SnapshotSend {
     data: Vec<u8>,
-    at: usize,
-    under_way: usize,
+    offset: usize,
+    pieces_in_flight: usize,
 }
 
+/// One open stream. Dropping it closes the writer, and reports an unfinished snapshot as failed.
 struct Link<'a> {
     shared: &'a TransportShared,
     peer: &'a OtherManager,
@@ -128,22 +133,23 @@ impl Drop for Link<'_> {
 }
 
 impl Link<'_> {
-    fn clock(&self) -> u64 {
+    fn elapsed_micros(&self) -> u64 {
         u64::try_from(self.begun.elapsed().as_micros()).unwrap_or(u64::MAX)
     }
 
-    async fn talk(
+    async fn serve(
         &mut self,
         stream: impl AsyncRead + AsyncWrite + Send + 'static,
         mut replaced: watch::Receiver<u64>,
         backoff: &mut Backoff,
     ) -> Result<()> {
-        let (rd, wr) = tokio::io::split(stream);
-        self.peer.out().open(Box::new(wr));
-        let mut frames = wire::read_all(rd);
-        let mut ping = interval(PING);
+        let (reader, writer) = tokio::io::split(stream);
+        self.peer.out().open(Box::new(writer));
+        let mut frames = wire::read_all(reader);
+        let mut ping = interval(PING_INTERVAL);
         ping.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut heard = Instant::now();
+        let mut last_pong = Instant::now();
+
         loop {
             if self.fill()? {
                 // A peer that does not read is cut off.
@@ -153,21 +159,22 @@ impl Link<'_> {
             if self.sending.is_none() && replaced.has_changed().unwrap_or(false) {
                 return Ok(());
             }
+
             tokio::select! {
                 () = self.peer.wake.notified() => {}
                 _ = replaced.changed(), if self.sending.is_none() => return Ok(()),
-                f = frames.recv() => {
-                    let f = f.unwrap_or(Err(ErrorKind::UnexpectedEof.into()))?;
-                    if let Frame::Pong { .. } = f {
-                        heard = Instant::now();
+                frame = frames.recv() => {
+                    let frame = frame.unwrap_or(Err(ErrorKind::UnexpectedEof.into()))?;
+                    if let Frame::Pong { .. } = frame {
+                        last_pong = Instant::now();
                     }
-                    self.take(f, backoff)?;
+                    self.handle_frame(frame, backoff)?;
                 }
                 _ = ping.tick() => {
-                    if heard.elapsed() > SILENT {
+                    if last_pong.elapsed() > PONG_TIMEOUT {
                         return Err(Error::new(ErrorKind::TimedOut, "it has stopped answering"));
                     }
-                    self.peer.out().put(&Frame::Ping(self.clock()))?;
+                    self.peer.out().put(&Frame::Ping(self.elapsed_micros()))?;
                 }
             }
         }
@@ -180,6 +187,7 @@ impl Link<'_> {
         if let Some(e) = out.take_failure() {
             return Err(e);
         }
+
         let snapshot = {
             let mut queue = peer.queue();
             out.fill(&mut queue, Instant::now())?;
@@ -188,42 +196,45 @@ impl Link<'_> {
                 Some(_) => None,
             }
         };
-        if let Some(m) = snapshot {
-            self.begin(m, &mut out)?;
+        if let Some(message) = snapshot {
+            self.begin_snapshot(message, &mut out)?;
         }
-        if let Some(s) = &mut self.sending
-            && s.under_way < UNDER_WAY
-            && s.at < s.data.len()
+
+        if let Some(snapshot) = &mut self.sending
+            && snapshot.pieces_in_flight < MAX_PIECES_IN_FLIGHT
+            && snapshot.offset < snapshot.data.len()
         {
-            let end = (s.at + PIECE).min(s.data.len());
-            out.put(&Frame::Piece(s.data.get(s.at..end).unwrap_or_default().to_vec()))?;
-            s.at = end;
-            s.under_way += 1;
+            let end = (snapshot.offset + PIECE_LEN).min(snapshot.data.len());
+            out.put(&Frame::Piece(
+                snapshot.data.get(snapshot.offset..end).unwrap_or_default().to_vec(),
+            ))?;
+            snapshot.offset = end;
+            snapshot.pieces_in_flight += 1;
         }
-        Ok(out.waits())
+        Ok(out.has_pending())
     }
 
-    fn begin(&mut self, mut m: Message, out: &mut StreamWriter) -> Result<()> {
-        let data = m
+    fn begin_snapshot(&mut self, mut message: Message, out: &mut StreamWriter) -> Result<()> {
+        let data = message
             .snapshot
             .as_mut()
-            .map(|s| std::mem::take(&mut s.data))
+            .map(|snapshot| std::mem::take(&mut snapshot.data))
             .unwrap_or_default();
         tracing::info!(manager = %self.peer.node, octets = data.len(), "sending a snapshot");
         out.put(&Frame::Snapshot {
-            message: m.encode().map_err(Error::other)?,
+            message: message.encode().map_err(Error::other)?,
             octets: data.len() as u64,
         })?;
         self.sending = Some(SnapshotSend {
             data,
-            at: 0,
-            under_way: 0,
+            offset: 0,
+            pieces_in_flight: 0,
         });
         Ok(())
     }
 
-    fn take(&mut self, f: Frame, backoff: &mut Backoff) -> Result<()> {
-        match f {
+    fn handle_frame(&mut self, frame: Frame, backoff: &mut Backoff) -> Result<()> {
+        match frame {
             Frame::Pong {
                 sent,
                 term,
@@ -231,31 +242,19 @@ impl Link<'_> {
                 applied,
             } => {
                 backoff.reset();
-                let sample = Duration::from_micros(self.clock().saturating_sub(sent));
-                let (smooth, first) = {
-                    let mut view = self.peer.view();
-                    let smooth = match view.round_trip.filter(|_| view.reached) {
-                        Some(old) => (old * 7 + sample) / 8,
-                        None => sample,
-                    };
-                    view.round_trip = Some(smooth);
-                    view.standing = Some(Standing {
+                let sample = Duration::from_micros(self.elapsed_micros().saturating_sub(sent));
+                self.record_pong(
+                    sample,
+                    LogPosition {
                         term,
                         last_index,
                         applied,
-                    });
-                    view.problem = None;
-                    (smooth, !std::mem::replace(&mut view.reached, true))
-                };
-                self.shared.inbox.round_trip(self.peer.raft, smooth);
-                if first {
-                    tracing::info!(manager = %self.peer.node, addr = %self.peer.addr, "connected to a manager");
-                    self.shared.changed.send_modify(|n| *n += 1);
-                }
+                    },
+                );
             }
             Frame::Taken => {
-                if let Some(s) = &mut self.sending {
-                    s.under_way = s.under_way.saturating_sub(1);
+                if let Some(snapshot) = &mut self.sending {
+                    snapshot.pieces_in_flight = snapshot.pieces_in_flight.saturating_sub(1);
                 }
             }
             Frame::Arrived => {
@@ -264,8 +263,9 @@ impl Link<'_> {
                 }
             }
             Frame::Refused { revision, why } => {
-                backoff.set_next(REFUSED);
+                backoff.set_next(REFUSAL_DELAY);
                 if revision / EPOCH > self.shared.intent.borrow().revision / EPOCH {
+                    // Recovery starts a new epoch of revisions, so the cluster was recovered without this manager.
                     self.shared.superseded.send_replace(Some(self.peer.addr));
                 }
                 return Err(Error::other(why));
@@ -276,5 +276,27 @@ impl Link<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Marks the peer as reachable, and updates its log position and round-trip time.
+    fn record_pong(&self, sample: Duration, standing: LogPosition) {
+        let mut view = self.peer.view();
+        let was_reached = view.reached;
+        let smoothed = match view.round_trip {
+            // The same weights as TCP's smoothed round-trip time (RFC 6298).
+            Some(old) if was_reached => (old * 7 + sample) / 8,
+            _ => sample,
+        };
+        view.round_trip = Some(smoothed);
+        view.standing = Some(standing);
+        view.problem = None;
+        view.reached = true;
+        drop(view);
+
+        self.shared.inbox.round_trip(self.peer.raft, smoothed);
+        if !was_reached {
+            tracing::info!(manager = %self.peer.node, addr = %self.peer.addr, "connected to a manager");
+            self.shared.changed.send_modify(|n| *n += 1);
+        }
     }
 }

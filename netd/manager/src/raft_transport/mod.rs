@@ -38,7 +38,7 @@ use writer::StreamWriter;
 
 /// A manager's log position, as carried in a pong.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Standing {
+pub struct LogPosition {
     pub term: u64,
     /// Last entry.
     pub last_index: u64,
@@ -49,7 +49,7 @@ pub struct Standing {
 /// The transport's interface to the Raft thread. No method may block.
 pub trait Inbox: Send + Sync + 'static {
     /// Delivers a message. Returns `false` if it was dropped for lack of room.
-    fn message(&self, m: Message) -> bool;
+    fn message(&self, message: Message) -> bool;
     /// Messages to a manager were dropped.
     fn unreachable(&self, raft: u64);
     /// Reports whether a snapshot arrived.
@@ -57,18 +57,18 @@ pub trait Inbox: Send + Sync + 'static {
     /// Reports the smoothed round-trip time.
     fn round_trip(&self, raft: u64, time: Duration);
     /// This manager's log position.
-    fn standing(&self) -> Standing;
+    fn standing(&self) -> LogPosition;
 }
 
 /// The status of the link to another manager.
 #[derive(Debug, Clone, Default)]
 pub struct PeerView {
-    /// It answers now.
+    /// Whether the manager answers pings.
     pub reached: bool,
-    /// Smoothed.
+    /// The smoothed round-trip time.
     pub round_trip: Option<Duration>,
     /// Its log position in the last pong.
-    pub standing: Option<Standing>,
+    pub standing: Option<LogPosition>,
     /// Why there is no stream to it.
     pub problem: Option<String>,
 }
@@ -107,10 +107,10 @@ impl OtherManager {
     }
 
     /// Queues a message, and writes it at once if that does not block.
-    fn send(&self, m: Message) -> Option<queue::Dropped> {
+    fn send(&self, message: Message) -> Option<queue::Dropped> {
         let now = Instant::now();
-        let snapshot = m.snapshot.is_some();
-        let dropped = self.queue().push(m, now);
+        let snapshot = message.snapshot.is_some();
+        let dropped = self.queue().push(message, now);
         // If another thread holds the writer, the wake-up makes it check the queue again.
         let sent = !snapshot
             && self
@@ -173,13 +173,14 @@ impl RaftTransport {
             superseded: watch::Sender::new(None),
             accepted: Mutex::default(),
         });
-        shared.follow_once();
+
+        shared.sync_links();
         let follow = thread::handle().spawn({
             let shared = shared.clone();
             let mut intent = shared.intent.clone();
             async move {
                 while intent.changed().await.is_ok() {
-                    shared.follow_once();
+                    shared.sync_links();
                 }
             }
         });
@@ -187,12 +188,12 @@ impl RaftTransport {
     }
 
     /// Never blocks. Drops the message if the recipient is unknown or its queue is full.
-    pub fn send(&self, m: Message) {
-        let to = m.to;
-        let snapshot = m.snapshot.is_some();
-        let peer = self.0.shared.table().get(&to).map(|(p, _)| p.clone());
+    pub fn send(&self, message: Message) {
+        let to = message.to;
+        let snapshot = message.snapshot.is_some();
+        let peer = self.0.shared.table().get(&to).map(|(peer, _)| peer.clone());
         let dropped = match peer {
-            Some(peer) => peer.send(m),
+            Some(peer) => peer.send(message),
             None => Some(queue::Dropped { snapshot }),
         };
         if let Some(dropped) = dropped {
@@ -203,7 +204,10 @@ impl RaftTransport {
     /// Link status by Raft id.
     pub fn views(&self) -> BTreeMap<u64, PeerView> {
         let peers = self.0.shared.table();
-        peers.iter().map(|(raft, (p, _))| (*raft, p.view().clone())).collect()
+        peers
+            .iter()
+            .map(|(raft, (peer, _))| (*raft, peer.view().clone()))
+            .collect()
     }
 
     /// Increments when a manager becomes reachable or unreachable.
@@ -221,7 +225,7 @@ impl RaftTransport {
         for (_, (_, task)) in std::mem::take(&mut *self.0.shared.table()) {
             task.abort();
         }
-        self.0.shared.follow_once();
+        self.0.shared.sync_links();
     }
 
     /// Ends all streams.
@@ -237,13 +241,14 @@ impl TransportShared {
     }
 
     /// Begins and ends links, so that there is one to every other manager of the intent.
-    fn follow_once(self: &Arc<Self>) {
+    fn sync_links(self: &Arc<Self>) {
         let intent = self.intent.borrow().clone();
         let wanted = intent.nodes.iter().filter_map(|(node, n)| {
             let raft = n.raft.filter(|r| n.role == Role::Manager && *r != self.raft)?;
             Some((raft, (*node, n.rpc.as_ref()?.parse().ok()?)))
         });
         let wanted: BTreeMap<u64, (NodeId, SocketAddr)> = wanted.collect();
+
         let mut peers = self.table();
         peers.retain(|raft, (peer, task)| {
             let stays = wanted.get(raft) == Some(&(peer.node, peer.addr));
@@ -257,6 +262,7 @@ impl TransportShared {
             }
             stays
         });
+
         for (raft, (node, addr)) in wanted {
             peers.entry(raft).or_insert_with(|| {
                 let peer = Arc::new(OtherManager {
@@ -281,6 +287,7 @@ impl TransportShared {
         self.accepted.lock().ignore_poison().clear();
     }
 
+    /// Tells Raft that messages to the manager `raft` were dropped.
     fn lost(&self, raft: u64, dropped: queue::Dropped) {
         self.inbox.unreachable(raft);
         if dropped.snapshot {

@@ -1,4 +1,5 @@
-//! The bounded send queue for one manager.
+//! The bounded queue of Raft messages for one manager. It drops messages instead of blocking the Raft thread, which is
+//! safe because Raft tolerates loss.
 
 use std::{
     collections::VecDeque,
@@ -7,12 +8,12 @@ use std::{
 
 use netd_raft::peer::Message;
 
-use crate::store::octets;
+use crate::store::estimate_size;
 
-/// Further messages are dropped.
+/// Maximum number of queued messages. Further ones are dropped.
 const MAX_MESSAGES: usize = 4096;
 /// Maximum bytes of queued entries.
-const MAX_OCTETS: usize = 16 << 20;
+const MAX_BYTES: usize = 16 << 20;
 /// Older messages are dropped, because Raft has superseded them by then.
 pub(super) const STALE: Duration = Duration::from_secs(1);
 
@@ -24,6 +25,7 @@ pub(super) struct Queue {
     pub(super) snapshot: Option<Message>,
 }
 
+/// Says that messages were dropped. The caller must report that to Raft.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Dropped {
     /// Whether a snapshot was dropped.
@@ -37,26 +39,27 @@ impl Queue {
     }
 
     /// Queues a message. Returns `Some` if one was dropped.
-    pub(super) fn push(&mut self, m: Message, now: Instant) -> Option<Dropped> {
-        if m.snapshot.is_some() {
-            let before = self.snapshot.replace(m);
+    pub(super) fn push(&mut self, message: Message, now: Instant) -> Option<Dropped> {
+        if message.snapshot.is_some() {
+            let before = self.snapshot.replace(message);
             return before.map(|_| Dropped { snapshot: true });
         }
-        let len = octets(&m);
-        if self.messages.len() >= MAX_MESSAGES || self.octets + len > MAX_OCTETS {
+
+        let len = estimate_size(&message);
+        if self.messages.len() >= MAX_MESSAGES || self.octets + len > MAX_BYTES {
             return Some(Dropped { snapshot: false });
         }
         self.octets += len;
-        self.messages.push_back((now, m));
+        self.messages.push_back((now, message));
         None
     }
 
     /// The next message that is still worth sending.
     pub(super) fn pop(&mut self, now: Instant) -> Option<Message> {
-        while let Some((at, m)) = self.messages.pop_front() {
-            self.octets = self.octets.saturating_sub(octets(&m));
-            if now.saturating_duration_since(at) < STALE {
-                return Some(m);
+        while let Some((queued_at, message)) = self.messages.pop_front() {
+            self.octets = self.octets.saturating_sub(estimate_size(&message));
+            if now.saturating_duration_since(queued_at) < STALE {
+                return Some(message);
             }
         }
         None
@@ -64,11 +67,13 @@ impl Queue {
 
     /// Clears the queue after a connection failure. Keeps fresh messages without entries, such as votes, because a
     /// candidate does not ask twice.
-    pub(super) fn broke(&mut self, now: Instant) -> Option<Dropped> {
+    pub(super) fn clear_after_failure(&mut self, now: Instant) -> Option<Dropped> {
         let before = self.messages.len();
-        let fresh = |at: &Instant| now.saturating_duration_since(*at) < STALE;
-        self.messages.retain(|(at, m)| fresh(at) && m.entries.is_empty());
-        self.octets = self.messages.iter().map(|(_, m)| octets(m)).sum();
+        let fresh = |queued_at: &Instant| now.saturating_duration_since(*queued_at) < STALE;
+        self.messages
+            .retain(|(queued_at, message)| fresh(queued_at) && message.entries.is_empty());
+        self.octets = self.messages.iter().map(|(_, message)| estimate_size(message)).sum();
+
         let snapshot = self.snapshot.take().is_some();
         (self.messages.len() < before || snapshot).then_some(Dropped { snapshot })
     }

@@ -36,8 +36,8 @@ impl Inbox for Box_ {
     fn round_trip(&self, _: u64, time: Duration) {
         self.rtt.send_replace(Some(time));
     }
-    fn standing(&self) -> Standing {
-        Standing {
+    fn standing(&self) -> LogPosition {
+        LogPosition {
             term: 3,
             last_index: 9,
             applied: 8,

@@ -1,4 +1,7 @@
-//! The transport's own thread. Behind the streams of thousands of nodes, a heartbeat would wait until the next election.
+//! A dedicated runtime thread for the Raft transport.
+//!
+//! On the daemon's runtime, a heartbeat could queue behind the streams of thousands of nodes for long enough to cause
+//! an election. If the thread cannot be started, the transport falls back to the daemon's runtime.
 
 use std::{io, os::fd::AsFd, sync::LazyLock};
 
@@ -15,7 +18,7 @@ static RUNTIME: LazyLock<io::Result<Runtime>> = LazyLock::new(|| {
         .build()
 });
 
-/// Why the transport shares the daemon's threads.
+/// Returns a message for `netctl status` if the thread could not be started.
 pub(crate) fn problem() -> Option<String> {
     let e = RUNTIME.as_ref().err()?;
     Some(format!(
@@ -23,13 +26,15 @@ pub(crate) fn problem() -> Option<String> {
     ))
 }
 
+/// Returns the runtime on which the transport spawns its tasks.
 pub(super) fn handle() -> Handle {
     RUNTIME
         .as_ref()
         .map_or_else(|_| Handle::current(), |runtime| runtime.handle().clone())
 }
 
-/// Makes this thread wait for the socket's events.
+/// Moves a socket that the daemon's runtime has accepted to the transport's reactor, by registering a duplicate of its
+/// descriptor there.
 pub(super) fn adopt(socket: &mut TcpStream) -> io::Result<()> {
     let handle = handle();
     let _entered = handle.enter();

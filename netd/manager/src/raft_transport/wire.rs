@@ -12,15 +12,17 @@ use tokio::{
     time::timeout,
 };
 
-use super::Standing;
+use super::LogPosition;
 
 /// In bytes. A Raft message holds one large entry, or up to 1 MiB of small ones.
 pub(super) const MAX_FRAME: usize = 8 << 20;
 /// Size of a snapshot piece, in bytes.
-pub(super) const PIECE: usize = 64 << 10;
+pub(super) const PIECE_LEN: usize = 64 << 10;
 /// In bytes; the same limit as in the log.
 pub(super) const MAX_SNAPSHOT: u64 = 1 << 30;
 
+/// The dialling manager sends the first four kinds, and the accepting one the others. The order of the variants is the
+/// wire format.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Frame {
     /// An encoded Raft message.
@@ -47,17 +49,17 @@ pub(super) enum Frame {
 }
 
 impl Frame {
-    pub(super) fn pong(sent: u64, s: Standing) -> Frame {
+    pub(super) fn pong(sent: u64, standing: LogPosition) -> Frame {
         Frame::Pong {
             sent,
-            term: s.term,
-            last_index: s.last_index,
-            applied: s.applied,
+            term: standing.term,
+            last_index: standing.last_index,
+            applied: standing.applied,
         }
     }
 
-    pub(super) fn message(m: &Message) -> Result<Frame> {
-        m.encode().map(Frame::Message).map_err(Error::other)
+    pub(super) fn message(message: &Message) -> Result<Frame> {
+        message.encode().map(Frame::Message).map_err(Error::other)
     }
 
     /// Appends the frame to a buffer.
@@ -69,10 +71,10 @@ impl Frame {
 }
 
 /// Writes what is in a buffer, and empties it. A peer that does not read is cut off.
-pub(super) async fn flush(to: &mut (impl AsyncWrite + Unpin), buffer: &mut Vec<u8>) -> Result<()> {
+pub(super) async fn flush(writer: &mut (impl AsyncWrite + Unpin), buffer: &mut Vec<u8>) -> Result<()> {
     timeout(IDLE, async {
-        to.write_all(buffer).await?;
-        to.flush().await
+        writer.write_all(buffer).await?;
+        writer.flush().await
     })
     .await??;
     buffer.clear();
@@ -80,22 +82,22 @@ pub(super) async fn flush(to: &mut (impl AsyncWrite + Unpin), buffer: &mut Vec<u
 }
 
 /// Reads a frame. Not cancel-safe. Fails after [`IDLE`] of silence.
-pub(super) async fn read(rd: &mut (impl AsyncRead + Unpin)) -> Result<Frame> {
-    let bytes = timeout(IDLE, frame::read_bytes(rd, MAX_FRAME)).await??;
+pub(super) async fn read(reader: &mut (impl AsyncRead + Unpin)) -> Result<Frame> {
+    let bytes = timeout(IDLE, frame::read_bytes(reader, MAX_FRAME)).await??;
     postcard::from_bytes(&bytes).map_err(|e| Error::new(ErrorKind::InvalidData, e))
 }
 
 /// Reads frames in a separate task, until the stream ends or the receiver is dropped.
-pub(super) fn read_all(mut rd: impl AsyncRead + Unpin + Send + 'static) -> mpsc::Receiver<Result<Frame>> {
+pub(super) fn read_all(mut reader: impl AsyncRead + Unpin + Send + 'static) -> mpsc::Receiver<Result<Frame>> {
     let (tx, rx) = mpsc::channel(64);
     tokio::spawn(async move {
         loop {
-            let got = tokio::select! {
-                got = read(&mut rd) => got,
+            let frame = tokio::select! {
+                frame = read(&mut reader) => frame,
                 () = tx.closed() => return,
             };
-            let end = got.is_err();
-            if tx.send(got).await.is_err() || end {
+            let failed = frame.is_err();
+            if tx.send(frame).await.is_err() || failed {
                 return;
             }
         }
@@ -104,6 +106,6 @@ pub(super) fn read_all(mut rd: impl AsyncRead + Unpin + Send + 'static) -> mpsc:
 }
 
 /// The text of an error with its hint.
-pub(super) fn told(e: &ApiError) -> String {
+pub(super) fn error_text(e: &ApiError) -> String {
     model::hint::inline(&e.message, &e.hint)
 }

@@ -14,32 +14,32 @@ use tokio::io::AsyncWrite;
 
 use super::{
     queue::Queue,
-    wire::{Frame, PIECE},
+    wire::{Frame, PIECE_LEN},
 };
 
 /// Bytes to buffer before a write.
-const BATCH: usize = 256 << 10;
+const BATCH_BYTES: usize = 256 << 10;
 /// The link task sends anything larger, because encrypting it would stall the Raft thread.
-const MAX_AT_ONCE: usize = PIECE;
+const MAX_DIRECT_WRITE: usize = PIECE_LEN;
 
 type Writer = Box<dyn AsyncWrite + Send + Unpin>;
 
 #[derive(Default)]
 pub(super) struct StreamWriter {
     /// The stream, while one is open.
-    to: Option<Writer>,
-    /// Encoded frames. The bytes before `at` are already written.
+    stream: Option<Writer>,
+    /// Encoded frames. The bytes before `written` are already written.
     buffer: Vec<u8>,
-    at: usize,
+    written: usize,
     /// The link task's waker is registered with the stream, so no one else may poll it.
     blocked: bool,
     failed: Option<Error>,
 }
 
 impl StreamWriter {
-    pub(super) fn open(&mut self, to: Writer) {
+    pub(super) fn open(&mut self, stream: Writer) {
         *self = StreamWriter {
-            to: Some(to),
+            stream: Some(stream),
             ..StreamWriter::default()
         };
     }
@@ -56,17 +56,17 @@ impl StreamWriter {
 
     /// Moves queued messages to the buffer.
     pub(super) fn fill(&mut self, queue: &mut Queue, now: Instant) -> Result<()> {
-        while self.buffer.len() < BATCH
-            && let Some(m) = queue.pop(now)
+        while self.buffer.len() < BATCH_BYTES
+            && let Some(message) = queue.pop(now)
         {
-            Frame::message(&m)?.put(&mut self.buffer)?;
+            Frame::message(&message)?.put(&mut self.buffer)?;
         }
         Ok(())
     }
 
     /// Whether something waits to be written.
-    pub(super) fn waits(&self) -> bool {
-        self.blocked || self.at < self.buffer.len()
+    pub(super) fn has_pending(&self) -> bool {
+        self.blocked || self.written < self.buffer.len()
     }
 
     /// Takes the error of a direct write by another thread.
@@ -76,20 +76,23 @@ impl StreamWriter {
 
     /// Writes queued messages without blocking. Returns `false` if the link task must take over.
     pub(super) fn send_now(&mut self, queue: &mut Queue, now: Instant) -> bool {
-        if self.to.is_none() || self.waits() || self.failed.is_some() || queue.octets() > MAX_AT_ONCE {
+        if self.stream.is_none() || self.has_pending() || self.failed.is_some() || queue.octets() > MAX_DIRECT_WRITE {
             return false;
         }
-        let sent = self.fill(queue, now).and_then(|()| {
-            let mut nobody = Context::from_waker(Waker::noop());
-            match self.poll(&mut nobody) {
-                Poll::Ready(done) => done.map(|()| true),
-                Poll::Pending => Ok(false),
+
+        let result = match self.fill(queue, now) {
+            // No waker is needed: if the write is pending, the link task polls again with its own.
+            Ok(()) => self.poll(&mut Context::from_waker(Waker::noop())),
+            Err(e) => Poll::Ready(Err(e)),
+        };
+        match result {
+            Poll::Ready(Ok(())) => true,
+            Poll::Ready(Err(e)) => {
+                self.failed = Some(e);
+                false
             }
-        });
-        sent.unwrap_or_else(|e| {
-            self.failed = Some(e);
-            false
-        })
+            Poll::Pending => false,
+        }
     }
 
     /// Writes the buffer.
@@ -100,18 +103,19 @@ impl StreamWriter {
     }
 
     fn write(&mut self, cx: &mut Context<'_>) -> Poll<Result<()>> {
-        let Some(to) = &mut self.to else {
+        let Some(stream) = &mut self.stream else {
             return Poll::Ready(Err(ErrorKind::NotConnected.into()));
         };
-        while let Some(rest) = self.buffer.get(self.at..).filter(|r| !r.is_empty()) {
-            match ready!(Pin::new(&mut *to).poll_write(cx, rest))? {
+        while let Some(rest) = self.buffer.get(self.written..).filter(|r| !r.is_empty()) {
+            match ready!(Pin::new(&mut *stream).poll_write(cx, rest))? {
                 0 => return Poll::Ready(Err(ErrorKind::WriteZero.into())),
-                n => self.at += n,
+                n => self.written += n,
             }
         }
+
         self.buffer.clear();
-        self.at = 0;
-        Pin::new(to).poll_flush(cx)
+        self.written = 0;
+        Pin::new(stream).poll_flush(cx)
     }
 }
 
@@ -153,7 +157,7 @@ mod tests {
         assert!(!out.send_now(&mut queue, now), "there is no stream");
         out.open(Box::new(to));
         assert!(!out.send_now(&mut queue, now), "it does not fit");
-        assert!(out.waits());
+        assert!(out.has_pending());
         queue.push(message(1), now);
         assert!(!out.send_now(&mut queue, now), "the link has the turn");
         let read = async {
@@ -168,7 +172,7 @@ mod tests {
             poll_fn(|cx| out.poll(cx)).await.unwrap();
         };
         let (got, ()) = tokio::join!(read, written);
-        assert!(!out.waits());
+        assert!(!out.has_pending());
         let indices = got.iter().map(|b| match postcard::from_bytes(b).unwrap() {
             Frame::Message(m) => Message::decode(&m).unwrap().index,
             other => panic!("{other:?}"),
@@ -183,7 +187,7 @@ mod tests {
         let now = Instant::now();
         out.open(Box::new(to));
         queue.push(message(3), now);
-        assert!(out.send_now(&mut queue, now) && !out.waits());
+        assert!(out.send_now(&mut queue, now) && !out.has_pending());
         let bytes = netd_rpc::frame::read_bytes(&mut from, 4096).await.unwrap();
         assert!(matches!(postcard::from_bytes(&bytes).unwrap(), Frame::Message(_)));
         from.shutdown().await.unwrap();

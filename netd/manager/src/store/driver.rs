@@ -26,10 +26,11 @@ use super::{
 };
 
 /// Maximum inputs that share one disk write.
-pub(super) const BATCH: usize = 512;
+pub(super) const MAX_BATCH: usize = 512;
 
 pub(super) type ReplyTo<T> = oneshot::Sender<Result<T, ProposeError>>;
 
+/// A request from a `Store` handle to the thread.
 pub(super) enum StoreRequest {
     Propose {
         request: u128,
@@ -64,29 +65,30 @@ pub(super) struct StoreShared {
     pub(super) inbound: AtomicUsize,
 }
 
+/// The state that the Raft thread owns: the node, and the callers that wait for its answers.
 pub(super) struct StoreThread<D> {
-    manager: RaftNode<D>,
+    node: RaftNode<D>,
     shared: Arc<StoreShared>,
     transport: RaftSender,
     proposals: BTreeMap<u128, VecDeque<ReplyTo<RequestOutcome>>>,
     reads: BTreeMap<u64, ReplyTo<u64>>,
     changes: BTreeMap<u128, ReplyTo<Conf>>,
     /// The last id assigned to a read or membership change.
-    count: u64,
+    last_id: u64,
     started: Instant,
 }
 
 impl<D: Disk> StoreThread<D> {
     /// Creates a single-manager cluster. The first proposal must be the `init` command.
     pub(super) fn create(disk: D, key: &[u8; 32], transport: RaftSender) -> Result<StoreThread<D>, StoreError> {
-        let manager = RaftNode::create(Duration::ZERO, disk, key, random()?, Options::default())?;
-        StoreThread::start(manager, transport)
+        let node = RaftNode::create(Duration::ZERO, disk, key, random()?, Options::default())?;
+        StoreThread::start(node, transport)
     }
 
     /// Creates an empty log, under a Raft id assigned by the existing managers.
     pub(super) fn join(disk: D, key: &[u8; 32], id: u64, transport: RaftSender) -> Result<StoreThread<D>, StoreError> {
-        let manager = RaftNode::join(Duration::ZERO, disk, key, random()?, Options::default(), id)?;
-        StoreThread::start(manager, transport)
+        let node = RaftNode::join(Duration::ZERO, disk, key, random()?, Options::default(), id)?;
+        StoreThread::start(node, transport)
     }
 
     /// Creates a log from a recovered state.
@@ -109,10 +111,10 @@ impl<D: Disk> StoreThread<D> {
         StoreThread::start(found.manager, transport).map(Some)
     }
 
-    fn start(manager: RaftNode<D>, transport: RaftSender) -> Result<StoreThread<D>, StoreError> {
+    fn start(node: RaftNode<D>, transport: RaftSender) -> Result<StoreThread<D>, StoreError> {
         let shared = StoreShared {
-            state: manager.state(),
-            intent: watch::Sender::new(manager.read().intent()),
+            state: node.state(),
+            intent: watch::Sender::new(node.read().intent()),
             status: watch::Sender::new(Status::default()),
             applied: watch::Sender::new(0),
             fatal: watch::Sender::new(None),
@@ -120,16 +122,16 @@ impl<D: Disk> StoreThread<D> {
             inbound: AtomicUsize::new(0),
         };
         let mut driver = StoreThread {
-            manager,
+            node,
             shared: Arc::new(shared),
             transport: withhold_claims_while_stalled(transport),
             proposals: BTreeMap::new(),
             reads: BTreeMap::new(),
             changes: BTreeMap::new(),
-            count: 0,
+            last_id: 0,
             started: Instant::now(),
         };
-        driver.work()?;
+        driver.process_ready()?;
         Ok(driver)
     }
 
@@ -138,38 +140,39 @@ impl<D: Disk> StoreThread<D> {
     }
 
     pub(super) fn read<T>(&self, f: impl FnOnce(&State) -> T) -> T {
-        f(&self.manager.read())
+        f(&self.node.read())
     }
 
     /// Whether this manager joined an existing cluster.
     pub(super) fn joins(&self) -> bool {
-        self.manager.id() != FOUNDER
+        self.node.id() != FOUNDER
     }
 
     /// Runs until it is stopped, all handles are dropped, or a fatal error occurs.
-    pub(super) fn run(mut self, asks: &Receiver<StoreRequest>) {
-        if let Err(e) = self.serve(asks) {
+    pub(super) fn run(mut self, requests: &Receiver<StoreRequest>) {
+        if let Err(e) = self.serve(requests) {
             tracing::error!("this manager stops: {e}");
             self.shared.fatal.send_replace(Some(e.to_string()));
         }
     }
 
-    fn serve(&mut self, asks: &Receiver<StoreRequest>) -> Result<(), RaftNodeError> {
+    fn serve(&mut self, requests: &Receiver<StoreRequest>) -> Result<(), RaftNodeError> {
         loop {
-            let wait = self.manager.next().saturating_sub(self.now());
-            let first = match asks.recv_timeout(wait) {
+            let wait = self.node.next().saturating_sub(self.now());
+            let first = match requests.recv_timeout(wait) {
                 Err(RecvTimeoutError::Disconnected) => return Ok(()),
                 first => first.ok(),
             };
-            for ask in first.into_iter().chain(asks.try_iter()).take(BATCH) {
-                match ask {
+            for request in first.into_iter().chain(requests.try_iter()).take(MAX_BATCH) {
+                match request {
                     StoreRequest::Stop => return Ok(()),
-                    ask => self.take(ask),
+                    request => self.accept(request),
                 }
             }
+
             netd_watchdog::check_if_overdue();
             self.handle(Input::Tick);
-            self.work()?;
+            self.process_ready()?;
         }
     }
 
@@ -177,8 +180,9 @@ impl<D: Disk> StoreThread<D> {
         self.started.elapsed()
     }
 
-    pub(super) fn take(&mut self, ask: StoreRequest) {
-        match ask {
+    /// Passes a request to the node, and remembers where its answer must go.
+    pub(super) fn accept(&mut self, request: StoreRequest) {
+        match request {
             StoreRequest::Propose {
                 request,
                 command,
@@ -189,13 +193,13 @@ impl<D: Disk> StoreThread<D> {
                 self.handle(Input::Propose { request, command });
             }
             StoreRequest::Read(answer) => {
-                self.count += 1;
-                self.reads.insert(self.count, answer);
-                self.handle(Input::Read { id: self.count });
+                self.last_id += 1;
+                self.reads.insert(self.last_id, answer);
+                self.handle(Input::Read { id: self.last_id });
             }
             StoreRequest::Change { change, force, answer } => {
-                self.count += 1;
-                let request = u128::from(self.count);
+                self.last_id += 1;
+                let request = u128::from(self.last_id);
                 self.changes.insert(request, answer);
                 self.handle(Input::Change { request, change, force });
             }
@@ -212,59 +216,60 @@ impl<D: Disk> StoreThread<D> {
 
     fn handle(&mut self, input: Input) {
         let now = self.now();
-        if let Err(e) = self.manager.handle(now, input) {
+        if let Err(e) = self.node.handle(now, input) {
             tracing::warn!("{e}");
         }
     }
 
     /// Advances Raft, publishes the state, then answers callers, so that they see their own writes. Commit notices to
     /// followers and notifications of subscribers come last, since no caller waits for them.
-    pub(super) fn work(&mut self) -> Result<(), RaftNodeError> {
+    pub(super) fn process_ready(&mut self) -> Result<(), RaftNodeError> {
         let mut answers = Vec::new();
-        let mut later = Vec::new();
+        let mut commit_notices = Vec::new();
         let now = self.now();
         let transport = &mut self.transport;
-        let done = self.manager.process_ready(now, &mut |output| match output {
+        let result = self.node.process_ready(now, &mut |output| match output {
             Output::Send(message) if message.kind == MessageKind::Append && message.entries.is_empty() => {
-                later.push(message)
+                commit_notices.push(message)
             }
             Output::Send(message) => {
                 // Preserve message order.
-                later.drain(..).for_each(&mut *transport);
+                commit_notices.drain(..).for_each(&mut *transport);
                 transport(message);
             }
             answer => answers.push(answer),
         });
-        let news = self.publish();
+
+        let changed = self.publish();
         for answer in answers {
             self.answer(answer);
         }
-        later.into_iter().for_each(&mut self.transport);
-        self.notify_subscribers(news);
-        done
+        commit_notices.into_iter().for_each(&mut self.transport);
+        self.notify_subscribers(changed);
+        result
     }
 
     fn answer(&mut self, output: Output) {
         // The caller may have given up; the result stands regardless.
         match output {
             Output::Answer { request, answer } => {
-                if let Some(all) = self.proposals.get_mut(&request) {
-                    if let Some(asker) = all.pop_front() {
-                        let _ = asker.send(answer.map_err(ProposeError::from));
+                if let Some(callers) = self.proposals.get_mut(&request) {
+                    if let Some(caller) = callers.pop_front() {
+                        let _ = caller.send(answer.map_err(ProposeError::from));
                     }
-                    if all.is_empty() {
+                    if callers.is_empty() {
                         self.proposals.remove(&request);
                     }
                 }
             }
             Output::Read { id, answer } => {
-                if let Some(asker) = self.reads.remove(&id) {
-                    let _ = asker.send(answer.map_err(ProposeError::from));
+                if let Some(caller) = self.reads.remove(&id) {
+                    let _ = caller.send(answer.map_err(ProposeError::from));
                 }
             }
             Output::Changed { request, answer } => {
-                if let Some(asker) = self.changes.remove(&request) {
-                    let _ = asker.send(answer.map_err(ProposeError::from));
+                if let Some(caller) = self.changes.remove(&request) {
+                    let _ = caller.send(answer.map_err(ProposeError::from));
                 }
             }
             Output::Send(_) => {}
@@ -274,18 +279,21 @@ impl<D: Disk> StoreThread<D> {
     /// Makes the current state visible to handles. `notify_subscribers` notifies subscribers later.
     fn publish(&mut self) -> ChangedParts {
         let intent = self.read(State::intent);
-        self.manager.set_limits(Limits {
+        self.node.set_limits(Limits {
             entries: intent.settings.snapshot_interval,
             retain: intent.settings.log_retention,
             ..Limits::default()
         });
-        let mut news = ChangedParts::default();
+
+        let mut changed = ChangedParts::default();
+        // These closures return `false`, which stores the value without waking subscribers.
         self.shared.intent.send_if_modified(|old| {
-            news.intent = old.revision != intent.revision;
+            changed.intent = old.revision != intent.revision;
             *old = intent;
             false
         });
-        let status = self.manager.status(self.now());
+
+        let status = self.node.status(self.now());
         let applied = status.applied;
         self.shared.status.send_if_modified(|old| {
             if (old.term, old.leader) != (status.term, status.leader) {
@@ -294,22 +302,23 @@ impl<D: Disk> StoreThread<D> {
             if old.conf != status.conf {
                 tracing::info!(conf = ?status.conf, "the managers changed");
             }
-            news.status = is_news(old, &status);
+            changed.status = is_notable_change(old, &status);
             *old = status;
             false
         });
+
         // Notify now, because these waiters have clients waiting on them.
         self.shared
             .applied
             .send_if_modified(|old| std::mem::replace(old, applied) != applied);
-        news
+        changed
     }
 
-    fn notify_subscribers(&self, news: ChangedParts) {
-        if news.intent {
+    fn notify_subscribers(&self, changed: ChangedParts) {
+        if changed.intent {
             self.shared.intent.send_modify(|_| {});
         }
-        if news.status {
+        if changed.status {
             self.shared.status.send_modify(|_| {});
         }
     }
@@ -323,10 +332,20 @@ struct ChangedParts {
 }
 
 /// Whether the status changed in more than the voters' log progress.
-fn is_news(old: &Status, new: &Status) -> bool {
-    let whole = |s: &Status| (s.id, s.term, s.leader, s.leads, s.disk_full, s.tick_ms);
-    let seat = |m: &MemberStatus| (m.id, m.voter, m.heard, m.snapshot, m.matched.filter(|_| !m.voter));
-    whole(old) != whole(new) || old.conf != new.conf || !old.members.iter().map(seat).eq(new.members.iter().map(seat))
+fn is_notable_change(old: &Status, new: &Status) -> bool {
+    let summary = |s: &Status| (s.id, s.term, s.leader, s.leads, s.disk_full, s.tick_ms);
+    let member_summary = |member: &MemberStatus| {
+        // A learner's progress decides its promotion. A voter's changes with every write.
+        let progress = if member.voter { None } else { member.matched };
+        (member.id, member.voter, member.heard, member.snapshot, progress)
+    };
+    summary(old) != summary(new)
+        || old.conf != new.conf
+        || !old
+            .members
+            .iter()
+            .map(member_summary)
+            .eq(new.members.iter().map(member_summary))
 }
 
 impl From<RequestError> for ProposeError {

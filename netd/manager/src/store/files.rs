@@ -12,10 +12,11 @@ use netd_raft::log::Disk;
 use nix::fcntl::{Flock, FlockArg};
 
 /// Suffix of a file that is still being created.
-const UNFINISHED: &str = ".new";
-/// Held as long as the folder is open.
-const LOCK: &str = "lock";
+const TEMP_SUFFIX: &str = ".new";
+/// The file that is locked as long as the directory is open.
+const LOCK_FILE: &str = "lock";
 
+/// The [`Disk`] of a real Raft log.
 pub(super) struct LogFiles {
     dir: PathBuf,
     /// Files open for writing.
@@ -32,20 +33,23 @@ impl LogFiles {
                 File::open(parent)?.sync_all()?;
             }
         }
+
         let lock = OpenOptions::new()
             .write(true)
             .create(true)
             .truncate(false)
             .mode(0o600)
-            .open(dir.join(LOCK))?;
+            .open(dir.join(LOCK_FILE))?;
         let lock = Flock::lock(lock, FlockArg::LockExclusiveNonblock).map_err(|(_, e)| io::Error::from(e))?;
         let files = LogFiles {
             dir: dir.to_owned(),
             open: BTreeMap::new(),
             _lock: lock,
         };
+
+        // Remove what a crash during `create` has left behind.
         for name in files.names()? {
-            if name.ends_with(UNFINISHED) {
+            if name.ends_with(TEMP_SUFFIX) {
                 fs::remove_file(files.dir.join(name))?;
             }
         }
@@ -84,7 +88,7 @@ impl LogFiles {
 impl Disk for LogFiles {
     fn list(&self) -> io::Result<Vec<String>> {
         let mut names = self.names()?;
-        names.retain(|n| n != LOCK && !n.ends_with(UNFINISHED));
+        names.retain(|n| n != LOCK_FILE && !n.ends_with(TEMP_SUFFIX));
         Ok(names)
     }
 
@@ -93,8 +97,8 @@ impl Disk for LogFiles {
     }
 
     fn create(&mut self, name: &str, head: &[u8], len: u64) -> io::Result<()> {
-        let unfinished = self.dir.join(format!("{name}{UNFINISHED}"));
-        if let Err(e) = fill(&unfinished, head, len) {
+        let unfinished = self.dir.join(format!("{name}{TEMP_SUFFIX}"));
+        if let Err(e) = write_zero_padded(&unfinished, head, len) {
             // On a full disk, the partial file would waste needed space.
             let _ = fs::remove_file(&unfinished);
             return Err(e);
@@ -119,7 +123,7 @@ impl Disk for LogFiles {
 }
 
 /// Durably creates a file of `len` bytes that starts with `head`.
-fn fill(path: &Path, head: &[u8], len: u64) -> io::Result<()> {
+fn write_zero_padded(path: &Path, head: &[u8], len: u64) -> io::Result<()> {
     static ZEROS: [u8; 1 << 16] = [0; 1 << 16];
     let mut file = OpenOptions::new()
         .write(true)
@@ -128,6 +132,7 @@ fn fill(path: &Path, head: &[u8], len: u64) -> io::Result<()> {
         .mode(0o600)
         .open(path)?;
     file.write_all(head)?;
+
     let mut left = len.saturating_sub(head.len() as u64);
     while left > 0 {
         let n = left.min(ZEROS.len() as u64);

@@ -39,7 +39,7 @@ use tokio::sync::oneshot;
 pub use stall_filter::RaftSender;
 
 /// Longest wait for a proposal. Afterwards its outcome is unknown; the same request id may be sent again.
-const PATIENCE: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Most proposals that wait for the thread; more are refused as overload.
 const MAX_QUEUED: usize = 4096;
 
@@ -106,7 +106,7 @@ impl From<CodecError> for ProposeError {
 /// A shared handle to this manager's log. The thread ends on [`Store::shutdown`] or with the last clone.
 #[derive(Clone)]
 pub struct Store {
-    asks: mpsc::Sender<StoreRequest>,
+    requests: mpsc::Sender<StoreRequest>,
     shared: Arc<StoreShared>,
     thread: Arc<Mutex<Option<JoinHandle<()>>>>,
 }
@@ -121,18 +121,20 @@ impl Store {
         init: InitCluster,
         transport: RaftSender,
     ) -> Result<Store, StoreError> {
-        if Store::opened(dir, &log_key, nobody())?.is_some() {
+        if Store::open_initialised(dir, &log_key, nobody())?.is_some() {
             return Err(StoreError::Exists(dir.display().to_string()));
         }
+
         let mut driver = StoreThread::create(Store::files(dir)?, &log_key, transport)?;
         let (answer, mut answered) = oneshot::channel();
         driver.shared().queued.fetch_add(1, Ordering::Relaxed);
-        driver.take(StoreRequest::Propose {
-            request: request()?,
+        driver.accept(StoreRequest::Propose {
+            request: random_request_id()?,
             command: Box::new(Command::InitCluster(init)),
             answer,
         });
-        driver.work()?;
+        driver.process_ready()?;
+
         let refused = match answered.try_recv() {
             Ok(Ok(Ok(_))) => return Store::spawn(driver),
             Ok(Ok(Err(refusal)) | Err(ProposeError::Refused(refusal))) => refusal,
@@ -143,15 +145,16 @@ impl Store {
                 "netctl cluster init",
             ),
         };
+
         drop(driver);
         let mut files = Store::files(dir)?;
-        files.wipe().map_err(|e| folder(dir, e))?;
+        files.wipe().map_err(|e| directory_error(dir, e))?;
         Err(StoreError::Refused(refused))
     }
 
     /// Opens the existing log. Returns `None` if this node is not a manager. Blocks on the disk.
     pub fn open(dir: &Path, log_key: [u8; 32], transport: RaftSender) -> Result<Option<Store>, StoreError> {
-        match Store::opened(dir, &log_key, transport)? {
+        match Store::open_initialised(dir, &log_key, transport)? {
             Some(driver) => Store::spawn(driver).map(Some),
             None => Ok(None),
         }
@@ -177,25 +180,26 @@ impl Store {
             ..Default::default()
         };
         let (_, id) = state.alone(me, restart).map_err(StoreError::Refused)?;
-        let mut beside = dir.as_os_str().to_owned();
-        beside.push(".anew");
-        let beside = std::path::PathBuf::from(beside);
-        match std::fs::remove_dir_all(&beside) {
-            Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(folder(&beside, e)),
+
+        let mut staging = dir.as_os_str().to_owned();
+        staging.push(".anew");
+        let staging = std::path::PathBuf::from(staging);
+        match std::fs::remove_dir_all(&staging) {
+            Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(directory_error(&staging, e)),
             _ => {}
         }
-        Store::restore(&beside, log_key, id, &state)?;
+        Store::restore(&staging, log_key, id, &state)?;
+
         nix::fcntl::renameat2(
             nix::fcntl::AT_FDCWD,
-            &beside,
+            &staging,
             nix::fcntl::AT_FDCWD,
             dir,
             nix::fcntl::RenameFlags::RENAME_EXCHANGE,
         )
-        .map_err(|e| folder(dir, e.into()))?;
-        // `beside` now holds the old log, which is useless and full of secrets.
-        let gone = std::fs::remove_dir_all(&beside);
-        gone.map_err(|e| folder(&beside, e))
+        .map_err(|e| directory_error(dir, e.into()))?;
+        // `staging` now holds the old log, which is useless and full of secrets.
+        std::fs::remove_dir_all(&staging).map_err(|e| directory_error(&staging, e))
     }
 
     /// Deletes the log in a folder, if there is one. Blocks on the disk.
@@ -203,10 +207,15 @@ impl Store {
         if !dir.is_dir() {
             return Ok(());
         }
-        Store::files(dir)?.wipe().map_err(|e| folder(dir, e))
+        Store::files(dir)?.wipe().map_err(|e| directory_error(dir, e))
     }
 
-    fn opened(dir: &Path, key: &[u8; 32], transport: RaftSender) -> Result<Option<StoreThread<LogFiles>>, StoreError> {
+    /// Opens the log, if there is one. Deletes a founder's log whose first command never committed.
+    fn open_initialised(
+        dir: &Path,
+        key: &[u8; 32],
+        transport: RaftSender,
+    ) -> Result<Option<StoreThread<LogFiles>>, StoreError> {
         if !dir.is_dir() {
             return Ok(None);
         }
@@ -217,28 +226,29 @@ impl Store {
         if driver.read(State::is_initialised) || driver.joins() {
             return Ok(Some(driver));
         }
+
         drop(driver);
         tracing::info!("removing the log of a cluster that was never initialised");
-        Store::files(dir)?.wipe().map_err(|e| folder(dir, e))?;
+        Store::files(dir)?.wipe().map_err(|e| directory_error(dir, e))?;
         Ok(None)
     }
 
     fn files(dir: &Path) -> Result<LogFiles, StoreError> {
         LogFiles::open(dir).map_err(|e| match e.kind() {
             io::ErrorKind::WouldBlock => StoreError::Locked(dir.display().to_string()),
-            _ => folder(dir, e),
+            _ => directory_error(dir, e),
         })
     }
 
     fn spawn<D: Disk + Send + 'static>(driver: StoreThread<D>) -> Result<Store, StoreError> {
-        let (asks, queue) = mpsc::channel();
+        let (requests, queue) = mpsc::channel();
         let shared = driver.shared();
         let thread = std::thread::Builder::new()
             .name("raft".into())
             .spawn(move || driver.run(&queue))
             .map_err(StoreError::Thread)?;
         Ok(Store {
-            asks,
+            requests,
             shared,
             thread: Arc::new(Mutex::new(Some(thread))),
         })
@@ -246,7 +256,7 @@ impl Store {
 
     /// Proposes a command and waits until it is applied here. Returns its revision and result.
     pub async fn propose(&self, command: Command) -> Result<(u64, Applied), ProposeError> {
-        let request = request().map_err(|e| ProposeError::Unavailable(e.to_string()))?;
+        let request = random_request_id().map_err(|e| ProposeError::Unavailable(e.to_string()))?;
         self.propose_as(request, command).await
     }
 
@@ -257,6 +267,7 @@ impl Store {
             self.shared.queued.fetch_sub(1, Ordering::Relaxed);
             return Err(ProposeError::Unavailable("too many changes are pending".into()));
         }
+
         let (answer, answered) = oneshot::channel();
         let ask = StoreRequest::Propose {
             request,
@@ -282,18 +293,18 @@ impl Store {
     /// Passes an event to Raft: a message, a delivery report, a round-trip time or a transfer request.
     pub fn input(&self, input: Input) {
         // `Store::fatal` reports a stopped store.
-        let _ = self.asks.send(StoreRequest::Input(input));
+        let _ = self.requests.send(StoreRequest::Input(input));
     }
 
     /// Queues another manager's message. Returns `false` if the queue is full; Raft will resend it.
     pub fn message(&self, message: Message) -> bool {
-        let octets = octets(&message);
+        let octets = estimate_size(&message);
         if self.shared.inbound.fetch_add(octets, Ordering::Relaxed) > MAX_INBOUND {
             self.shared.inbound.fetch_sub(octets, Ordering::Relaxed);
             return false;
         }
         let message = Box::new(message);
-        self.asks.send(StoreRequest::Message { message, octets }).is_ok()
+        self.requests.send(StoreRequest::Message { message, octets }).is_ok()
     }
 
     async fn ask<T>(
@@ -302,18 +313,18 @@ impl Store {
         answered: oneshot::Receiver<Result<T, ProposeError>>,
     ) -> Result<T, ProposeError> {
         let unavailable = |why: &str| Err(ProposeError::Unavailable(why.into()));
-        if self.asks.send(ask).is_err() {
-            return unavailable(&self.why_gone());
+        if self.requests.send(ask).is_err() {
+            return unavailable(&self.stop_reason());
         }
-        match with_keepalive(tokio::time::timeout(PATIENCE, answered)).await {
+        match with_keepalive(tokio::time::timeout(REQUEST_TIMEOUT, answered)).await {
             Ok(Ok(answer)) => answer,
-            Ok(Err(_)) => unavailable(&self.why_gone()),
+            Ok(Err(_)) => unavailable(&self.stop_reason()),
             Err(_) if self.status().disk_full => unavailable("the disk of this manager's log is full"),
             Err(_) => unavailable("no majority of the managers agreed in time"),
         }
     }
 
-    fn why_gone(&self) -> String {
+    fn stop_reason(&self) -> String {
         let why = self.shared.fatal.borrow().clone();
         why.unwrap_or_else(|| "this manager's log is closed".into())
     }
@@ -356,7 +367,7 @@ impl Store {
 
     /// Stops the thread and closes the files. Acknowledged writes are already durable; pending ones get no answer.
     pub async fn shutdown(&self) {
-        let _ = self.asks.send(StoreRequest::Stop);
+        let _ = self.requests.send(StoreRequest::Stop);
         let thread = self.thread.lock().ignore_poison().take();
         if let Some(thread) = thread {
             let _ = tokio::task::spawn_blocking(move || thread.join()).await;
@@ -364,7 +375,7 @@ impl Store {
     }
 }
 
-fn folder(dir: &Path, source: io::Error) -> StoreError {
+fn directory_error(dir: &Path, source: io::Error) -> StoreError {
     StoreError::Folder {
         dir: dir.display().to_string(),
         source,
@@ -376,17 +387,20 @@ pub fn nobody() -> RaftSender {
     Box::new(|_| {})
 }
 
-fn request() -> Result<u128, StoreError> {
+fn random_request_id() -> Result<u128, StoreError> {
     Ok(u128::from_le_bytes(driver::random()?))
 }
 
 /// Approximate size of a message, in bytes.
-pub(crate) fn octets(m: &Message) -> usize {
-    let body = |e: &Entry| match &e.body {
-        EntryBody::Command(bytes) => bytes.len(),
-        EntryBody::Empty | EntryBody::Conf(_) => 0,
+pub(crate) fn estimate_size(message: &Message) -> usize {
+    const MESSAGE_OVERHEAD: usize = 64;
+    const ENTRY_OVERHEAD: usize = 32;
+
+    let entry_size = |entry: &Entry| match &entry.body {
+        EntryBody::Command(bytes) => ENTRY_OVERHEAD + bytes.len(),
+        EntryBody::Empty | EntryBody::Conf(_) => ENTRY_OVERHEAD,
     };
-    64 + m.context.len()
-        + m.snapshot.as_ref().map_or(0, |s| s.data.len())
-        + m.entries.iter().map(|e| 32 + body(e)).sum::<usize>()
+    let entries: usize = message.entries.iter().map(entry_size).sum();
+    let snapshot = message.snapshot.as_ref().map_or(0, |snapshot| snapshot.data.len());
+    MESSAGE_OVERHEAD + message.context.len() + snapshot + entries
 }

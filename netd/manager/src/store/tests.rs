@@ -358,9 +358,9 @@ async fn no_request_is_lost_between_two_batches() {
         .unwrap()
         .shutdown()
         .await;
-    let thread = Store::opened(&dir.raft(), &KEY, nobody()).unwrap().unwrap();
+    let thread = Store::open_initialised(&dir.raft(), &KEY, nobody()).unwrap().unwrap();
     let (asks, queue) = mpsc::channel();
-    let reads = Vec::from_iter((0..=driver::BATCH).map(|_| {
+    let reads = Vec::from_iter((0..=driver::MAX_BATCH).map(|_| {
         let (answer, answered) = oneshot::channel();
         assert!(asks.send(StoreRequest::Read(answer)).is_ok());
         answered

@@ -31,10 +31,11 @@ use tokio::{
 
 use super::{Dispatcher, broadcast::IntentBroadcast};
 
-/// A shorter increment is not worth a second encoding. In bytes.
+/// An increment of more bytes than this is sent as a `CompactDelta`. A shorter one is not worth a second encoding.
 const COMPACT_ABOVE: usize = 1024;
 
-/// Serves a stream until it ends. `revision` and `version` come from the node's hello. `peer` is `None` for this process.
+/// Serves a stream until it ends. `revision` and `version` come from the node's hello. `peer` is `None` for this
+/// process.
 pub(super) async fn serve<S>(
     dispatcher: &Dispatcher,
     stream: S,
@@ -48,9 +49,10 @@ where
     S: AsyncRead + AsyncWrite + Send + 'static,
 {
     let (reader, mut writer) = tokio::io::split(stream);
-    let intent = dispatcher.port.intent();
+    let intent = dispatcher.backend.intent();
+
     // Check before registering: an impostor must not end the stream of the real node.
-    let admitted = peer.as_ref().map_or(Ok(()), |p| admit_node(&intent.borrow(), p));
+    let admitted = peer.as_ref().map_or(Ok(()), |peer| admit_node(&intent.borrow(), peer));
     let result = match admitted {
         Err(e) => Err(Error::other(e)),
         Ok(()) => {
@@ -62,6 +64,7 @@ where
                 return Err(Error::other(refusal));
             }
             drop(known);
+
             let (number, queue, acks_changed) = dispatcher.open(node, version, from);
             let mut session = NodeSession {
                 machine: SessionMachine::new(Instant::now(), node, peer, revision),
@@ -78,11 +81,13 @@ where
             result
         }
     };
+
     // The stream of a removed node can end before the broadcast that drops its report.
     let newest = intent.borrow().clone();
     if !newest.nodes.contains_key(&node) {
         dispatcher.retain(&newest);
     }
+
     if let Err(e) = &result
         && let Some(why) = e.get_ref().and_then(|e| e.downcast_ref::<IdentityError>())
     {
@@ -92,6 +97,7 @@ where
     result
 }
 
+/// The I/O around one [`SessionMachine`].
 struct NodeSession<'a, W> {
     machine: SessionMachine,
     dispatcher: &'a Dispatcher,
@@ -106,7 +112,7 @@ struct NodeSession<'a, W> {
 impl<W: AsyncWrite + Unpin> NodeSession<'_, W> {
     async fn run(&mut self, reader: impl AsyncRead + Unpin + Send + 'static, revision: u64) -> Result<()> {
         let newest = self.intent.borrow().revision;
-        let mut leader = self.dispatcher.port.leader();
+        let mut leader = self.dispatcher.backend.leader();
         let event = SessionEvent::LeaderChanged(leader.borrow_and_update().clone());
         self.step(event).await?;
 
@@ -126,7 +132,7 @@ impl<W: AsyncWrite + Unpin> NodeSession<'_, W> {
                 }
             } else {
                 tokio::select! {
-                    m = messages.recv() => SessionEvent::Received(m.ok_or(ErrorKind::UnexpectedEof)??),
+                    message = messages.recv() => SessionEvent::Received(message.ok_or(ErrorKind::UnexpectedEof)??),
                     changed = broadcasts.changed() => {
                         changed.map_err(Error::other)?;
                         let broadcast = broadcasts.borrow_and_update().clone();
@@ -136,8 +142,8 @@ impl<W: AsyncWrite + Unpin> NodeSession<'_, W> {
                         changed.map_err(Error::other)?;
                         SessionEvent::LeaderChanged(leader.borrow_and_update().clone())
                     }
-                    m = self.queue.recv() => {
-                        SessionEvent::Queued(m.ok_or_else(|| Error::other("the node has opened another stream"))?)
+                    message = self.queue.recv() => {
+                        SessionEvent::Queued(message.ok_or_else(|| Error::other("the node has opened another stream"))?)
                     }
                     Some((id, reply)) = self.requests.finished() => SessionEvent::Executed(id, reply),
                     () = self.acks_changed.notified(), if self.machine.acks_due().is_none() => SessionEvent::AcksChanged,
@@ -150,7 +156,7 @@ impl<W: AsyncWrite + Unpin> NodeSession<'_, W> {
     }
 
     fn with_keys(&self, broadcast: Arc<IntentBroadcast>) -> IntentUpdate {
-        let keys = broadcast.keys(&*self.dispatcher.port);
+        let keys = broadcast.keys(&*self.dispatcher.backend);
         IntentUpdate { broadcast, keys }
     }
 
@@ -174,13 +180,15 @@ impl<W: AsyncWrite + Unpin> NodeSession<'_, W> {
         }
     }
 
+    /// Performs an action. Returns the event that carries its result, if that is known at once.
     async fn perform(&mut self, action: SessionAction) -> Result<Option<SessionEvent>> {
-        let (dispatcher, writer) = (self.dispatcher, &mut self.writer);
+        let dispatcher = self.dispatcher;
+        let writer = &mut self.writer;
         match action {
             SessionAction::Send(message) => frame::send(writer, &frame::encode(&message)?).await?,
             SessionAction::SendFrame(bytes) => frame::send(writer, &bytes).await?,
             SessionAction::SendDelta { from, to } => {
-                let mut bytes = dispatcher.step(&from, &to)?;
+                let mut bytes = dispatcher.encode_delta(&from, &to)?;
                 if from.revision > 0 && bytes.len() > COMPACT_ABOVE {
                     bytes = to.compact_frame(&from)?;
                 }

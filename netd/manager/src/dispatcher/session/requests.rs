@@ -21,11 +21,16 @@ const LARGE_QUERY: &str = "/internal/task-files/";
 /// Most large replies that wait for one node. Further queries wait before they run.
 const MAX_LARGE: usize = 2;
 
-/// Held until the session takes the reply. The second is for a large one.
-type Permits = (OwnedSemaphorePermit, Option<OwnedSemaphorePermit>);
+/// A request's share of the limits, held until the session takes the reply.
+struct Permits {
+    _request: OwnedSemaphorePermit,
+    _large_reply: Option<OwnedSemaphorePermit>,
+}
+
 /// A request's id and its reply.
 type FinishedRequest = (u64, Result<ManagerReply, ApiError>);
 
+/// The requests in progress on one node's stream.
 pub(super) struct RunningRequests {
     permits: Arc<Semaphore>,
     large: Arc<Semaphore>,
@@ -45,7 +50,8 @@ impl RunningRequests {
         }
     }
 
-    /// The request runs to its end even if the stream closes.
+    /// Starts a request in its own task, which runs to its end even if the stream closes. Fails if the node has too
+    /// many.
     pub(super) fn start(
         &self,
         dispatcher: &Dispatcher,
@@ -74,25 +80,32 @@ impl RunningRequests {
             let message = format!("node {node} already has {MAX_REQUESTS} requests in progress");
             ApiError::new(Code::Unavailable, message, "again in a second")
         })?;
-        let (sender, large) = (self.sender.clone(), self.large.clone());
+
+        let sender = self.sender.clone();
+        let large = self.large.clone();
         tokio::spawn(async move {
-            let large = match is_large {
-                true => large.acquire_owned().await.ok(),
-                false => None,
+            let permits = Permits {
+                _request: permit,
+                _large_reply: if is_large {
+                    large.acquire_owned().await.ok()
+                } else {
+                    None
+                },
             };
-            let reply = reply.await;
-            let _ = sender.send(((id, reply), (permit, large))).await;
+            let finished = (id, reply.await);
+            let _ = sender.send((finished, permits)).await;
         });
         Ok(())
     }
 
+    /// Waits for the next reply, and releases its permits.
     pub(super) async fn finished(&mut self) -> Option<FinishedRequest> {
         self.finished.recv().await.map(|(finished, _permits)| finished)
     }
 }
 
 async fn execute(dispatcher: &Dispatcher, node: NodeId, request: ManagerRequest) -> Result<ManagerReply, ApiError> {
-    let backend = &dispatcher.port;
+    let backend = &dispatcher.backend;
     match request {
         ManagerRequest::NeedBlock { vni } => {
             let number = backend.need_block(node, vni).await?;
@@ -136,6 +149,7 @@ async fn execute(dispatcher: &Dispatcher, node: NodeId, request: ManagerRequest)
                     "netctl cluster leave\nthen join again",
                 )
             })?;
+
             Ok(ManagerReply::Certificate(backend.certify(csr, node, role).await?))
         }
     }

@@ -1,5 +1,8 @@
 //! Decides what a manager sends on one node's stream, and when it closes the stream. No IO and no clock.
 //!
+//! The session sends the node the gossip keys and each change of the *intent*, the cluster's desired state. It also
+//! tells the node which version of its *rows* (the endpoints that it gossips) all other nodes have acknowledged.
+//!
 //! ```text
 //! Opening -> Serving -> (closed)
 //!               +-> Leaving -> (closed)     if the node was removed at its own request
@@ -47,6 +50,7 @@ pub(super) struct IntentUpdate {
     pub(super) keys: Result<Arc<[GossipKey]>, ApiError>,
 }
 
+/// An input of [`SessionMachine::handle`].
 pub(super) enum SessionEvent {
     /// The first broadcast, and the stored deltas since the node's revision, if the history reaches back that far.
     Opened(IntentUpdate, Option<DeltaPath>),
@@ -59,7 +63,8 @@ pub(super) enum SessionEvent {
     Executed(u64, Result<ManagerReply, ApiError>),
     /// Some node has acknowledged other rows of this node than before.
     AcksChanged,
-    /// The result of [`SessionAction::CountAcks`]: the row version that all living nodes hold, and the newest that any holds.
+    /// The result of [`SessionAction::CountAcks`]: the row version that all living nodes hold, and the newest that
+    /// any holds.
     AcksCounted {
         by_all: Option<u64>,
         newest: u64,
@@ -67,6 +72,7 @@ pub(super) enum SessionEvent {
     Timer,
 }
 
+/// I/O for the caller to perform, in order.
 pub(super) enum SessionAction {
     Send(ToNode),
     SendFrame(Arc<[u8]>),
@@ -92,6 +98,7 @@ enum SessionPhase {
     Closed,
 }
 
+/// When the acknowledgements were last counted, or will be counted next.
 enum AckCount {
     Idle { since: Instant },
     Due { at: Instant },
@@ -130,6 +137,7 @@ impl SessionMachine {
         }
     }
 
+    /// Handles an event, and returns the actions that follow from it.
     pub(super) fn handle(&mut self, now: &SessionNow, event: SessionEvent) -> Vec<SessionAction> {
         match self.phase {
             SessionPhase::Opening | SessionPhase::Serving(_) => self.serve(now, event),
@@ -139,6 +147,7 @@ impl SessionMachine {
         std::mem::take(&mut self.actions)
     }
 
+    /// Returns when [`SessionEvent::Timer`] is due, or `None` if the session is not open.
     pub(super) fn next_timer(&self) -> Option<Instant> {
         match &self.phase {
             SessionPhase::Opening | SessionPhase::Closed => None,
@@ -196,12 +205,14 @@ impl SessionMachine {
         if !self.admit(now) || !self.send_keys(update.keys) {
             return;
         }
+
         let intent = &update.broadcast.intent;
         self.phase = SessionPhase::Serving(Heartbeat::new(now.time, intent));
         if intent.revision == self.hello_revision {
             self.sent_intent = intent.clone();
             return;
         }
+
         if let Some((frames, tip)) = missed {
             self.actions.extend(frames.into_iter().map(SessionAction::SendFrame));
             self.sent_intent = tip;
@@ -213,10 +224,12 @@ impl SessionMachine {
         if !self.admit(now) || !self.send_keys(update.keys) {
             return;
         }
+
         let intent = &update.broadcast.intent;
         if let SessionPhase::Serving(heartbeat) = &mut self.phase {
             heartbeat.configure(now.time, intent);
         }
+
         let is_manager = |i: &Intent| i.nodes.get(&self.node).is_some_and(|n| n.role == Role::Manager);
         let batch = self.batch.take();
         if is_manager(intent) && is_manager(&self.sent_intent) {
@@ -253,9 +266,11 @@ impl SessionMachine {
             }
             self.send(ToNode::Ping);
         }
+
         if let Some((_, broadcast)) = self.batch.take_if(|(at, _)| *at <= now.time) {
             self.send_intent(broadcast);
         }
+
         if self.acks_due().is_some_and(|at| at <= now.time) {
             self.acks = AckCount::Idle { since: now.time };
             self.actions.push(SessionAction::CountAcks);
@@ -264,10 +279,12 @@ impl SessionMachine {
 
     fn acks_counted(&mut self, now: Instant, by_all: Option<u64>, newest: u64) {
         // Poll while a node lags: it may die, and no report announces that.
-        self.acks = match newest > by_all.unwrap_or(0) {
-            true => AckCount::Due { at: now + ACK_INTERVAL },
-            false => AckCount::Idle { since: now },
+        self.acks = if newest > by_all.unwrap_or(0) {
+            AckCount::Due { at: now + ACK_INTERVAL }
+        } else {
+            AckCount::Idle { since: now }
         };
+
         if let Some(version) = by_all
             && by_all != self.sent_ack
         {
@@ -290,6 +307,7 @@ impl SessionMachine {
             SessionEvent::Timer => *until <= now,
             _ => false,
         };
+
         if finished
             && let SessionPhase::Leaving { refusal, .. } = std::mem::replace(&mut self.phase, SessionPhase::Closed)
         {
