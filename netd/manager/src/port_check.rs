@@ -64,9 +64,14 @@ impl Manager {
         Ok(())
     }
 
-    /// Refuses the ports of `spec` that `had` lacks, if any is in use.
-    pub async fn new_ports_free(&self, name: &Name, spec: &ServiceSpec, had: &ServiceSpec) -> Result<(), ApiError> {
-        for port in spec.publish.iter().filter(|port| !had.publish.contains(port)) {
+    /// Refuses the ports of `spec` that `old_spec` lacks, if any is in use.
+    pub async fn new_ports_free(
+        &self,
+        name: &Name,
+        spec: &ServiceSpec,
+        old_spec: &ServiceSpec,
+    ) -> Result<(), ApiError> {
+        for port in spec.publish.iter().filter(|port| !old_spec.publish.contains(port)) {
             self.port_free(*port).await?;
         }
         self.ranges_free(name, spec, &[]).await
@@ -75,17 +80,11 @@ impl Manager {
     /// Refuses a command that would move a tunnel to a port in use. A node that cannot say reports the conflict later.
     pub(crate) async fn own_ports_free(&self, command: &Command) -> Result<(), ApiError> {
         for (setting, range) in self.store.with(|state| state.gained_ports(command))? {
-            // That is netd's own WireGuard, if it has not ended yet.
+            // netd's own WireGuard process may still hold the port from an earlier setting.
             let except = vec!["wireguard-go".to_owned()];
             for (node, answer) in self.ask_all(NodeQuery::RangeFree { range, except }).await {
                 if let Ok(NodeAnswer::Taken { owner }) = answer {
-                    let hostname = self
-                        .node
-                        .intent()
-                        .nodes
-                        .get(&node)
-                        .map(|n| n.hostname.clone())
-                        .unwrap_or_default();
+                    let hostname = hostname_of(&self.node, node);
                     return Err(own_port_held(
                         setting,
                         &range,
@@ -97,7 +96,10 @@ impl Manager {
         Ok(())
     }
 
-    /// `refusal` judges a node's holder of the port. `written` is the port as the user knows it.
+    /// Sends `query` to all living nodes. Fails if the port is taken on one, or if none has the address to publish on.
+    ///
+    /// `refusal` returns the error for a program that holds the port, or `None` to tolerate that program. `written` is
+    /// the port as the user wrote it.
     async fn free_on_nodes(
         &self,
         query: NodeQuery,
@@ -130,9 +132,11 @@ impl Manager {
         let what = match port.on {
             PublishAddress::All => return Ok(()),
             // A floating address may be between two holders.
-            PublishAddress::Address(a) if self.node.intent().fields.cluster.addresses.contains_key(&a) => return Ok(()),
-            PublishAddress::Address(a) => format!("the address {a}"),
-            PublishAddress::Device(d) => format!("a device {d} with an address"),
+            PublishAddress::Address(address) if self.node.intent().fields.cluster.addresses.contains_key(&address) => {
+                return Ok(());
+            }
+            PublishAddress::Address(address) => format!("the address {address}"),
+            PublishAddress::Device(device) => format!("a device {device} with an address"),
         };
         if asked > 0 && usable_on == 0 {
             return Err(ApiError::new(
@@ -147,10 +151,10 @@ impl Manager {
     /// Records the ports that must not be allocated. Always proposes exactly one command, so that a retried request
     /// proposes the same number.
     async fn see_ports(&self) -> Result<(), ApiError> {
-        let mut seen = BTreeSet::new();
+        let mut in_use = BTreeSet::new();
         for (node, answer) in self.ask_all(NodeQuery::PortsInUse).await {
             match answer {
-                Ok(NodeAnswer::Ports { ports }) => seen.extend(ports),
+                Ok(NodeAnswer::Ports { ports }) => in_use.extend(ports),
                 Ok(NodeAnswer::Failed { why }) | Err(why) => {
                     return Err(ApiError::new(
                         Code::Unavailable,
@@ -163,15 +167,16 @@ impl Manager {
         }
 
         // Under an id of its own, since a repeat of the request skips this command.
-        self.propose_as(None, Command::SeePorts(seen.into_iter().collect()))
+        self.propose_as(None, Command::SeePorts(in_use.into_iter().collect()))
             .await?;
         Ok(())
     }
 }
 
-fn taken(c: &OwnNode, node: NodeId, port: PortSpec, owner: &str) -> ApiError {
-    let hostname = c.intent().nodes.get(&node).map(|n| n.hostname.clone());
-    let other = PortSpec {
+fn taken(own_node: &OwnNode, node: NodeId, port: PortSpec, owner: &str) -> ApiError {
+    let hostname = hostname_of(own_node, node);
+    // Suggest the customary alternative, such as 8080 for 80.
+    let suggestion = PortSpec {
         published: port.published.checked_add(8000).unwrap_or(8080),
         ..port
     };
@@ -180,21 +185,16 @@ fn taken(c: &OwnNode, node: NodeId, port: PortSpec, owner: &str) -> ApiError {
         format!(
             "port {} is already listened on by {owner} on node {node} ({})",
             port.key(),
-            hostname.unwrap_or_default()
+            hostname
         ),
-        format!("{other} instead of {port}"),
+        format!("{suggestion} instead of {port}"),
     )
     .because("port_held")
     .about("port", port.key())
 }
 
-fn range_taken(c: &OwnNode, node: NodeId, range: PortRange, owner: &str) -> ApiError {
-    let hostname = c
-        .intent()
-        .nodes
-        .get(&node)
-        .map(|n| n.hostname.clone())
-        .unwrap_or_default();
+fn range_taken(own_node: &OwnNode, node: NodeId, range: PortRange, owner: &str) -> ApiError {
+    let hostname = hostname_of(own_node, node);
     let message = format!(
         "a port of {} is already listened on by {owner} on node {node} ({hostname})",
         range.key()
@@ -206,4 +206,13 @@ fn range_taken(c: &OwnNode, node: NodeId, range: PortRange, owner: &str) -> ApiE
     )
     .because("port_held")
     .about("port", range.key())
+}
+
+fn hostname_of(own_node: &OwnNode, id: NodeId) -> String {
+    let intent = own_node.intent();
+    intent
+        .nodes
+        .get(&id)
+        .map(|node| node.hostname.clone())
+        .unwrap_or_default()
 }
