@@ -7,41 +7,43 @@ const LOCK: &str = "ebpf/objects.lock";
 const PROGRAMS: [&str; 6] = ["datapath", "ipvs", "names", "packet", "policy", "sockets"];
 
 fn main() {
-    let here = std::env::var("CARGO_MANIFEST_DIR").expect("cargo sets CARGO_MANIFEST_DIR");
-    if let Err(what) = check(&Path::new(&here).join("..")) {
-        eprintln!("{what}\n  try: cargo xtask ebpf");
+    let manifest_dir = std::env::var("CARGO_MANIFEST_DIR").expect("cargo sets CARGO_MANIFEST_DIR");
+    if let Err(message) = verify_lock(&Path::new(&manifest_dir).join("..")) {
+        eprintln!("{message}\n  try: cargo xtask ebpf");
         exit(1);
     }
 }
 
 /// Verifies every hash in the lock, and passes the objects' hashes to the compiler.
-fn check(root: &Path) -> Result<(), String> {
+fn verify_lock(root: &Path) -> Result<(), String> {
     let watch = |path: &str| println!("cargo:rerun-if-changed={}", root.join(path).display());
     watch(LOCK);
     let lock = fs::read_to_string(root.join(LOCK)).map_err(|e| format!("{LOCK}: {e}"))?;
-    let mut known = Vec::new();
+
+    let mut listed = Vec::new();
     for line in lock.lines() {
         let words: Vec<&str> = line.split(' ').collect();
         let [kind @ ("object" | "input"), hash, path] = words[..] else {
             continue;
         };
         watch(path);
-        compare(root, path, hash)?;
-        known.push(path.to_owned());
+        verify_hash(root, path, hash)?;
+        listed.push(path.to_owned());
         if kind == "object" {
             let program = path.trim_start_matches("ebpf/").trim_end_matches(".bpf.o");
             println!("cargo:rustc-env=NETD_{}_OBJECT={hash}", program.to_uppercase());
         }
     }
+
     let programs = PROGRAMS.map(|program| format!("ebpf/prog/{program}/src"));
     for sources in programs.iter().map(String::as_str).chain(["ebpf/abi/src"]) {
         watch(sources);
-        unknown(root, sources, &known)?;
+        reject_unlisted_sources(root, sources, &listed)?;
     }
     Ok(())
 }
 
-fn compare(root: &Path, path: &str, wanted: &str) -> Result<(), String> {
+fn verify_hash(root: &Path, path: &str, wanted: &str) -> Result<(), String> {
     let bytes = fs::read(root.join(path)).map_err(|e| format!("eBPF sources changed: {path}: {e}"))?;
     if sha256(&bytes) == wanted {
         Ok(())
@@ -51,13 +53,13 @@ fn compare(root: &Path, path: &str, wanted: &str) -> Result<(), String> {
 }
 
 /// Fails if a source file is missing from the lock.
-fn unknown(root: &Path, dir: &str, known: &[String]) -> Result<(), String> {
+fn reject_unlisted_sources(root: &Path, dir: &str, listed: &[String]) -> Result<(), String> {
     for entry in fs::read_dir(root.join(dir)).map_err(|e| format!("{dir}: {e}"))? {
         let entry = entry.map_err(|e| format!("{dir}: {e}"))?;
         let path = format!("{dir}/{}", entry.file_name().to_string_lossy());
         if entry.path().is_dir() {
-            unknown(root, &path, known)?;
-        } else if path.ends_with(".rs") && !known.contains(&path) {
+            reject_unlisted_sources(root, &path, listed)?;
+        } else if path.ends_with(".rs") && !listed.contains(&path) {
             return Err(format!("eBPF sources changed: {path} is not in {LOCK}"));
         }
     }
@@ -66,8 +68,8 @@ fn unknown(root: &Path, dir: &str, known: &[String]) -> Result<(), String> {
 
 fn sha256(bytes: &[u8]) -> String {
     let digest = hmac_sha256::Hash::hash(bytes);
-    digest.iter().fold(String::new(), |mut s, b| {
-        let _ = write!(s, "{b:02x}");
-        s
+    digest.iter().fold(String::new(), |mut hex, byte| {
+        let _ = write!(hex, "{byte:02x}");
+        hex
     })
 }

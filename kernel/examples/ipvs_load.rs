@@ -37,7 +37,7 @@ struct Load {
 
 fn main() -> ExitCode {
     let args: Vec<String> = env::args().skip(1).collect();
-    let done = parse(&args).and_then(|load| netns::run_in_new(|| run(&load))?);
+    let done = parse_args(&args).and_then(|load| netns::run_in_new(|| run(&load))?);
     match done {
         Ok(()) => ExitCode::SUCCESS,
         Err(e) => {
@@ -47,7 +47,7 @@ fn main() -> ExitCode {
     }
 }
 
-fn parse(args: &[String]) -> Result<Load, Failure> {
+fn parse_args(args: &[String]) -> Result<Load, Failure> {
     let usage = "try: ipvs_load SERVICES BACKENDS mh|rr|... [4|6]";
     let [services, backends, scheduler, rest @ ..] = args else {
         return Err(usage.into());
@@ -58,8 +58,8 @@ fn parse(args: &[String]) -> Result<Load, Failure> {
         scheduler: Scheduler::named(scheduler),
         family: match rest {
             [] => Family::V4,
-            [f] if f == "4" => Family::V4,
-            [f] if f == "6" => Family::V6,
+            [version] if version == "4" => Family::V4,
+            [version] if version == "6" => Family::V6,
             _ => return Err(usage.into()),
         },
     };
@@ -96,7 +96,9 @@ impl Load {
                         _ => SchedFlags::default(),
                     },
                     timeout: 0,
-                    dests: (0..self.backends).map(|b| (self.dest(n, b), weight(1))).collect(),
+                    dests: (0..self.backends)
+                        .map(|backend| (self.dest(n, backend), dest_with_weight(1)))
+                        .collect(),
                 },
             ))
         };
@@ -107,7 +109,7 @@ impl Load {
     }
 }
 
-fn weight(weight: u32) -> Dest {
+fn dest_with_weight(weight: u32) -> Dest {
     Dest {
         weight,
         forward: Forward::Masquerade,
@@ -123,31 +125,31 @@ fn run(load: &Load) -> Result<(), Failure> {
 
     // The first service loads the scheduler's module. Keep that out of the timing.
     let first = load.key(0)?;
-    let mut one = wanted.clone();
-    one.services.retain(|key, _| *key == first);
-    fine(ipvs.apply(&plan(&IpvsTable::default(), &one)))?;
-    fine(ipvs.apply(&plan(&one, &IpvsTable::default())))?;
+    let mut warm_up = wanted.clone();
+    warm_up.services.retain(|key, _| *key == first);
+    check_report(ipvs.apply(&plan(&IpvsTable::default(), &warm_up)))?;
+    check_report(ipvs.apply(&plan(&warm_up, &IpvsTable::default())))?;
 
-    let free = available()?;
+    let free = available_kib()?;
     let begin = Instant::now();
-    let seen = ipvs.observe()?;
-    let steps = plan(&seen, &wanted);
-    fine(ipvs.apply(&steps))?;
+    let observed = ipvs.observe()?;
+    let steps = plan(&observed, &wanted);
+    check_report(ipvs.apply(&steps))?;
     let took = begin.elapsed();
     println!("program_steps={}", steps.len());
     println!("program_s={:.4}", took.as_secs_f64());
-    println!("memory_kib={}", free.saturating_sub(available()?));
+    println!("memory_kib={}", free.saturating_sub(available_kib()?));
 
     // Like a restarting daemon: read everything, write nothing.
     let begin = Instant::now();
-    let seen = Ipvs::open()?.observe()?;
+    let observed = Ipvs::open()?.observe()?;
     let read = begin.elapsed();
     let begin = Instant::now();
-    let steps = plan(&seen, &wanted);
+    let steps = plan(&observed, &wanted);
     println!("observe_s={:.4}", read.as_secs_f64());
     println!("plan_again_s={:.4}", begin.elapsed().as_secs_f64());
     println!("plan_again_steps={}", steps.len());
-    if seen != wanted {
+    if observed != wanted {
         return Err("IPVS does not hold what it was told".into());
     }
 
@@ -156,56 +158,62 @@ fn run(load: &Load) -> Result<(), Failure> {
     let mut swaps = Vec::new();
     for i in 0..CHANGES {
         let n = i * (load.services / CHANGES).max(1) % load.services;
-        let (service, dest) = (load.key(n)?, load.dest(n, 0));
+        let service = load.key(n)?;
+        let dest = load.dest(n, 0);
         let set = |weight, new| IpvsStep::SetDest {
             service,
             dest,
             value: weight,
             new,
         };
-        drains.push(timed(&mut ipvs, &[set(weight(0), false)])?);
-        fine(ipvs.apply(&[set(weight(1), false)]))?;
-        let swap = [IpvsStep::RemoveDest { service, dest }, set(weight(1), true)];
-        swaps.push(timed(&mut ipvs, &swap)?);
+        drains.push(time_steps(&mut ipvs, &[set(dest_with_weight(0), false)])?);
+        check_report(ipvs.apply(&[set(dest_with_weight(1), false)]))?;
+        let swap = [IpvsStep::RemoveDest { service, dest }, set(dest_with_weight(1), true)];
+        swaps.push(time_steps(&mut ipvs, &swap)?);
     }
     println!("changes={CHANGES}");
-    println!("change_us={:.1}", median(&mut drains));
-    println!("change_max_us={:.1}", most(&drains));
-    println!("swap_us={:.1}", median(&mut swaps));
+    println!("change_us={:.1}", median_micros(&mut drains));
+    println!("change_max_us={:.1}", max_micros(&drains));
+    println!("swap_us={:.1}", median_micros(&mut swaps));
 
     let begin = Instant::now();
-    fine(ipvs.apply(&plan(&wanted, &IpvsTable::default())))?;
+    check_report(ipvs.apply(&plan(&wanted, &IpvsTable::default())))?;
     println!("remove_s={:.4}", begin.elapsed().as_secs_f64());
     Ok(())
 }
 
-fn timed(ipvs: &mut Ipvs, steps: &[IpvsStep]) -> Result<Duration, Failure> {
+fn time_steps(ipvs: &mut Ipvs, steps: &[IpvsStep]) -> Result<Duration, Failure> {
     let begin = Instant::now();
-    fine(ipvs.apply(steps))?;
+    check_report(ipvs.apply(steps))?;
     Ok(begin.elapsed())
 }
 
-fn fine(report: Report) -> Result<(), Failure> {
+fn check_report(report: Report) -> Result<(), Failure> {
     match report.failed.into_iter().next() {
         None => Ok(()),
         Some((step, e)) => Err(format!("{step:?}: {e}").into()),
     }
 }
 
-/// The median in microseconds. Sorts `all`.
-fn median(all: &mut [Duration]) -> f64 {
-    all.sort_unstable();
-    all.get(all.len() / 2).map_or(0.0, |d| d.as_secs_f64() * 1e6)
+/// The median in microseconds. Sorts `durations`.
+fn median_micros(durations: &mut [Duration]) -> f64 {
+    durations.sort_unstable();
+    durations
+        .get(durations.len() / 2)
+        .map_or(0.0, |duration| duration.as_secs_f64() * 1e6)
 }
 
-fn most(all: &[Duration]) -> f64 {
-    all.iter().max().map_or(0.0, |d| d.as_secs_f64() * 1e6)
+fn max_micros(durations: &[Duration]) -> f64 {
+    durations
+        .iter()
+        .max()
+        .map_or(0.0, |duration| duration.as_secs_f64() * 1e6)
 }
 
 /// `MemAvailable` of /proc/meminfo, KiB.
-fn available() -> Result<u64, Failure> {
+fn available_kib() -> Result<u64, Failure> {
     let text = fs::read_to_string("/proc/meminfo")?;
-    let line = text.lines().find_map(|l| l.strip_prefix("MemAvailable:"));
-    let kib = line.and_then(|l| l.split_whitespace().next()?.parse().ok());
+    let line = text.lines().find_map(|line| line.strip_prefix("MemAvailable:"));
+    let kib = line.and_then(|line| line.split_whitespace().next()?.parse().ok());
     Ok(kib.ok_or("/proc/meminfo has no MemAvailable")?)
 }

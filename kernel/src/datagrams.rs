@@ -1,4 +1,7 @@
 //! Receives and answers many UDP datagrams with one system call each: recvmmsg(2) and sendmmsg(2).
+//!
+//! The DNS server calls [`DatagramBatch::serve`] whenever a socket is readable. The buffers are reused
+//! between calls.
 
 use std::{
     io, mem,
@@ -21,12 +24,14 @@ pub struct DatagramBatch {
 }
 
 impl DatagramBatch {
-    /// Longer requests than `max_request` bytes arrive truncated.
+    /// Allocates the buffers. A request longer than `max_request` bytes arrives truncated.
     pub fn new(max_request: usize) -> Self {
         let size = max_request.max(1);
-        let (mut requests, mut incoming) = (vec![0; BATCH * size], Headers::new());
+        let mut requests = vec![0; BATCH * size];
+        let mut incoming = Headers::new();
         for (i, buffer) in incoming.buffers.iter_mut().enumerate() {
-            (buffer.iov_base, buffer.iov_len) = (requests.as_mut_ptr().wrapping_add(i * size).cast(), size);
+            buffer.iov_base = requests.as_mut_ptr().wrapping_add(i * size).cast();
+            buffer.iov_len = size;
         }
         DatagramBatch {
             requests,
@@ -66,11 +71,13 @@ impl DatagramBatch {
                 replies += 1;
             }
         }
+
         let mut next = 0;
         while next < replies {
             let messages = self.outgoing.messages[next..].as_mut_ptr();
             // SAFETY: each of the messages points to an address and a reply, which have not moved since.
             let sent = unsafe { libc::sendmmsg(socket.as_raw_fd(), messages, (replies - next) as _, 0) };
+            // An error concerns the first message, so skip that one.
             next += sent.max(1) as usize;
         }
         Ok(received)

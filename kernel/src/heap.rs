@@ -5,7 +5,7 @@
 #[cfg(target_env = "gnu")]
 const ARENAS: libc::c_int = 2;
 
-/// Lets threads share a few arenas. To be called before there are threads.
+/// Limits the number of arenas that threads allocate from. Call it before starting any thread.
 pub fn share_arenas() {
     #[cfg(target_env = "gnu")]
     // SAFETY: mallopt(3) takes two numbers, and may be called at any time. Refused, it changes nothing.
@@ -14,8 +14,11 @@ pub fn share_arenas() {
     }
 }
 
-/// Makes `free` return blocks from 1 MiB, and an arena's free end from 2 MiB. By default glibc raises these limits up to
-/// 32 and 64 MiB, and [`trim`] does not reach the free end of a second arena. Large answers pay with page faults.
+/// Makes `free` return memory to the kernel early: blocks of 1 MiB or more, and the free top of an arena
+/// once it reaches 2 MiB.
+///
+/// By default glibc raises these thresholds up to 32 and 64 MiB, and [`trim`] does not reach the top of a
+/// second arena. The price is page faults for large responses.
 pub fn return_large_blocks() {
     #[cfg(target_env = "gnu")]
     // SAFETY: as in `share_arenas`.
@@ -25,7 +28,8 @@ pub fn return_large_blocks() {
     }
 }
 
-/// Returns free memory to the kernel. Startup and the loading of programs need many times the memory of normal operation.
+/// Returns free memory to the kernel. Startup and the loading of programs need many times the memory of normal
+/// operation.
 pub fn trim() {
     #[cfg(target_env = "gnu")]
     // SAFETY: malloc_trim(3) takes a number and touches only free memory.

@@ -1,7 +1,18 @@
 //! The only package that uses netlink, bpf(2), setns and `unsafe` in user space.
 //!
-//! Each module wraps one kernel interface and holds no policy. The cores (`overlay`, `mesh`, `dns`) decide what should
-//! exist and pass plain plans.
+//! Each module wraps one kernel interface and holds no policy. The pure packages `overlay`, `mesh` and
+//! `dns` decide what should exist, and pass plans as plain data. Calls are synchronous, and most act on the
+//! calling thread's network namespace.
+//!
+//! | Purpose | Modules |
+//! |---|---|
+//! | Building the overlay network | [`fabric`], on top of [`rtnl`], [`netns`] and [`sysctl`] |
+//! | Balancing, filtering and encrypting traffic | [`bpf`], [`ipvs`], [`firewall`], [`wireguard`] |
+//! | Finding out what the host supports | [`features`], [`modules`], [`rights`], [`xfrm`] |
+//! | Observing sockets and packets | [`sockdiag`], [`tap`], [`traffic`], [`underlay`] |
+//! | Running processes | [`isolation`], [`cgroup`], [`pty`], [`lab_host`] |
+//! | Socket helpers | [`datagrams`], [`peer_groups`], [`socket_activation`], [`socket_option`] |
+//! | Tuning glibc | [`heap`], [`nss`] |
 #![allow(clippy::disallowed_methods, reason = "the I/O shell may read the clock")]
 #![allow(clippy::disallowed_types, reason = "this crate is outside the deterministic core")]
 

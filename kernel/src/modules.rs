@@ -1,10 +1,14 @@
-//! Says how this host can get a feature that its kernel lacks. `modprobe` helps only if the module is installed.
+//! Advises the operator how to get a feature that the kernel lacks.
+//!
+//! `modprobe` helps only if the module is installed. Otherwise the advice is to install a package, to
+//! reboot, or to use another kernel.
 
 use std::{fmt, fs, path::Path};
 
 /// A feature that the kernel lacks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Lack {
+    /// The feature's name, as it appears in messages.
     pub what: &'static str,
     /// Kernel configuration options, separated by commas.
     pub option: &'static str,
@@ -13,6 +17,10 @@ pub struct Lack {
 }
 
 impl Lack {
+    pub(crate) const fn new(what: &'static str, option: &'static str, module: &'static str) -> Lack {
+        Lack { what, option, module }
+    }
+
     pub fn advice(&self) -> String {
         advice(self.module, self.option)
     }
@@ -27,7 +35,8 @@ impl fmt::Display for Lack {
     }
 }
 
-/// A command or a hint that gives this host the `modules`, which `options` build.
+/// Returns a command or a hint that gives this host the `modules`. `options` are the configuration options
+/// that build them. Both are lists separated by commas.
 pub fn advice(modules: &str, options: &str) -> String {
     Installation::read().advice(modules, options)
 }
@@ -57,6 +66,11 @@ impl Installation {
         }
     }
 
+    /// Whether the kernel was configured with `option`, as a module or built in.
+    fn is_enabled(&self, option: &str) -> bool {
+        self.config.contains(&format!("{option}=m")) || self.config.contains(&format!("{option}=y"))
+    }
+
     fn advice(&self, modules: &str, options: &str) -> String {
         let is_in = |list: &str, module: &str| list.contains(&format!("/{module}.ko"));
         let modules = Vec::from_iter(
@@ -68,19 +82,16 @@ impl Installation {
         if modules.is_empty() || !self.can_load_modules {
             return other_kernel;
         }
-        let (load, release) = (format!("modprobe -a {}", modules.join(" ")), &self.release);
-        let is_built = |option| {
-            ["m", "y"]
-                .iter()
-                .any(|value| self.config.contains(&format!("{option}={value}")))
-        };
+
+        let load = format!("modprobe -a {}", modules.join(" "));
+        let release = &self.release;
         if self.loadable.is_empty() {
             format!(
                 "the modules of Linux {release} are not installed. After an upgrade of the kernel, reboot. In a container, run on its host: {load}"
             )
         } else if modules.iter().all(|module| is_in(&self.loadable, module)) {
             load
-        } else if !options.split(", ").all(is_built) {
+        } else if !options.split(", ").all(|option| self.is_enabled(option)) {
             other_kernel
         } else if release.contains(".el") || release.contains(".fc") {
             format!("sudo dnf install kernel-modules-{release} kernel-modules-extra-{release}")

@@ -8,6 +8,7 @@ use std::{
 /// The groups that the peer had when it connected (`SO_PEERGROUPS`, Linux 4.13). Unlike `/proc/PID/status`, this cannot
 /// describe another process that has reused the pid.
 pub fn peer_groups(socket: BorrowedFd<'_>) -> io::Result<Vec<u32>> {
+    // The first call has no room. If there are groups, it fails with ERANGE and reports the size needed.
     let mut groups: Vec<libc::gid_t> = Vec::new();
     loop {
         let mut bytes = size_of_val(groups.as_slice()) as libc::socklen_t;
@@ -21,6 +22,7 @@ pub fn peer_groups(socket: BorrowedFd<'_>) -> io::Result<Vec<u32>> {
                 &raw mut bytes,
             )
         };
+
         let needed = bytes as usize / size_of::<libc::gid_t>();
         match nix::errno::Errno::result(result) {
             Ok(_) => {

@@ -1,4 +1,4 @@
-//! Pseudo-terminals (ioctl_tty(2)).
+//! Opens and controls pseudo-terminals (ioctl_tty(2)), for tasks and commands that run with a terminal.
 
 use std::{
     fs::File,
@@ -13,7 +13,8 @@ use std::{
 use model::api::TerminalSize;
 use nix::errno::Errno;
 
-/// Returns master and slave. Unlike those of openpty(3), they are close-on-exec from the start.
+/// Opens a terminal, and returns its master and slave. Unlike those of openpty(3), they are close-on-exec
+/// from the start.
 pub fn open() -> io::Result<(OwnedFd, OwnedFd)> {
     let master = File::options()
         .read(true)
@@ -22,6 +23,7 @@ pub fn open() -> io::Result<(OwnedFd, OwnedFd)> {
         .open("/dev/ptmx")?;
     // SAFETY: unlockpt takes a descriptor and touches no memory of ours.
     Errno::result(unsafe { libc::unlockpt(master.as_raw_fd()) })?;
+
     let flags = libc::O_RDWR | libc::O_NOCTTY | libc::O_CLOEXEC;
     // SAFETY: TIOCGPTPEER takes a number and touches no memory of ours.
     let slave = Errno::result(unsafe { libc::ioctl(master.as_raw_fd(), libc::TIOCGPTPEER, flags) })?;
@@ -29,7 +31,7 @@ pub fn open() -> io::Result<(OwnedFd, OwnedFd)> {
     Ok((master.into(), unsafe { OwnedFd::from_raw_fd(slave) }))
 }
 
-/// The kernel sends SIGWINCH to the terminal's foreground processes.
+/// Sets the terminal's size. The kernel sends SIGWINCH to its foreground processes.
 pub fn resize(master: BorrowedFd<'_>, size: TerminalSize) -> io::Result<()> {
     let size = libc::winsize {
         ws_row: size.rows,
@@ -48,12 +50,13 @@ pub fn attach(command: &mut Command, slave: &OwnedFd) -> io::Result<()> {
         .stdin(slave.try_clone()?)
         .stdout(slave.try_clone()?)
         .stderr(slave.try_clone()?);
-    let control = || {
+
+    let set_controlling_terminal = || {
         // SAFETY: TIOCSCTTY takes a number and touches no memory of ours.
         Errno::result(unsafe { libc::ioctl(libc::STDIN_FILENO, libc::TIOCSCTTY, 0) })?;
         Ok(())
     };
     // SAFETY: between fork and exec the closure makes one system call and allocates nothing.
-    unsafe { command.pre_exec(control) };
+    unsafe { command.pre_exec(set_controlling_terminal) };
     Ok(())
 }

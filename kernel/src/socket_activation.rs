@@ -1,20 +1,26 @@
 //! Tells whether a connection to a Unix socket would make systemd start a daemon, without connecting.
 //!
-//! A daemon closes its copy of the listening socket when it begins to stop. From then on a connection waits in systemd's
-//! copy, and starts the daemon again.
+//! A daemon closes its copy of the listening socket when it begins to stop. From then on a connection waits in
+//! systemd's copy, and starts the daemon again.
+//!
+//! netd's clients of dockerd check this first, so that they do not restart a Docker that the operator has
+//! stopped.
 
 use std::{
     fs,
     path::{Path, PathBuf},
-    sync::{Mutex, PoisonError},
+    sync::Mutex,
     time::{Duration, Instant},
 };
 
-/// Least time between two searches that find no daemon.
-const SEARCHES_APART: Duration = Duration::from_millis(500);
-/// `__SO_ACCEPTCON`, as /proc/net/unix shows it.
-const LISTENS: &str = "00010000";
+use netd_util::IgnorePoison;
 
+/// Least time between two searches that find no daemon.
+const SEARCH_INTERVAL: Duration = Duration::from_millis(500);
+/// `__SO_ACCEPTCON`, as /proc/net/unix shows it.
+const LISTENING_FLAGS: &str = "00010000";
+
+/// Finds out from /proc who holds a daemon's listening socket.
 #[derive(Debug)]
 pub struct SocketActivation {
     socket: PathBuf,
@@ -22,11 +28,11 @@ pub struct SocketActivation {
     daemon: &'static str,
     /// The folder of the service manager in /proc.
     manager: PathBuf,
-    known: Mutex<Known>,
+    cache: Mutex<SearchCache>,
 }
 
 #[derive(Debug, Default)]
-struct Known {
+struct SearchCache {
     /// The daemon's descriptor in /proc when it was last found, and its target.
     descriptor: Option<(PathBuf, PathBuf)>,
     /// The time of the last search that found no daemon, and whether the manager had the socket.
@@ -39,41 +45,47 @@ impl SocketActivation {
             socket: socket.to_owned(),
             daemon,
             manager: "/proc/1".into(),
-            known: Mutex::default(),
+            cache: Mutex::default(),
         }
     }
 
-    /// Whether systemd listens in the daemon's place.
+    /// Whether only systemd listens, so that a connection would start the daemon.
     pub fn is_asleep(&self) -> bool {
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_open = |(link, target): &(PathBuf, PathBuf)| fs::read_link(link).is_ok_and(|now| now == *target);
-        if known.descriptor.as_ref().is_some_and(is_open) {
+        let mut cache = self.cache.lock().ignore_poison();
+        let is_open = |(link, target): &(PathBuf, PathBuf)| fs::read_link(link).is_ok_and(|current| current == *target);
+        if cache.descriptor.as_ref().is_some_and(is_open) {
             return false;
         }
-        if let Some((_, asleep)) = known.absent.filter(|(at, _)| at.elapsed() < SEARCHES_APART) {
+        if let Some((searched_at, asleep)) = cache.absent
+            && searched_at.elapsed() < SEARCH_INTERVAL
+        {
             return asleep;
         }
+
         let listeners = self.listeners();
         // The search reads the name of every process, and a host without the daemon would repeat it for ever.
         if listeners.is_empty() {
-            known.absent = Some((Instant::now(), false));
+            cache.absent = Some((Instant::now(), false));
             return false;
         }
-        if let Some(found) = self.daemons().find_map(|process| descriptor(&process, &listeners)) {
-            (known.descriptor, known.absent) = (Some(found), None);
+        if let Some(found) = self.daemons().find_map(|process| find_descriptor(&process, &listeners)) {
+            cache.descriptor = Some(found);
+            cache.absent = None;
             return false;
         }
-        let asleep = descriptor(&self.manager, &listeners).is_some();
-        known.absent = Some((Instant::now(), asleep));
+
+        let asleep = find_descriptor(&self.manager, &listeners).is_some();
+        cache.absent = Some((Instant::now(), asleep));
         asleep
     }
 
     /// Whether it is asleep although an earlier call found the daemon.
     pub fn was_stopped(&self) -> bool {
-        self.is_asleep() && self.known.lock().is_ok_and(|known| known.descriptor.is_some())
+        self.is_asleep() && self.cache.lock().is_ok_and(|cache| cache.descriptor.is_some())
     }
 
-    /// The sockets that listen at the path, as targets of descriptors.
+    /// Returns the sockets that listen at the path, in the form `socket:[INODE]` of the links in
+    /// `/proc/PID/fd`.
     fn listeners(&self) -> Vec<PathBuf> {
         let Ok(wanted) = fs::canonicalize(&self.socket) else {
             return Vec::new();
@@ -81,9 +93,10 @@ impl SocketActivation {
         let is_wanted = |path: &Path| {
             path.file_name() == wanted.file_name() && fs::canonicalize(path).is_ok_and(|path| path == wanted)
         };
+
         let table = fs::read("/proc/net/unix").unwrap_or_default();
         let listener = |line: &str| match Vec::from_iter(line.split_whitespace())[..] {
-            [_, _, _, LISTENS, _, _, inode, path] if is_wanted(Path::new(path)) => {
+            [_, _, _, LISTENING_FLAGS, _, _, inode, path] if is_wanted(Path::new(path)) => {
                 Some(format!("socket:[{inode}]").into())
             }
             _ => None,
@@ -91,6 +104,7 @@ impl SocketActivation {
         String::from_utf8_lossy(&table).lines().filter_map(listener).collect()
     }
 
+    /// Returns the /proc directories of the processes with the daemon's name.
     fn daemons(&self) -> impl Iterator<Item = PathBuf> {
         let processes = fs::read_dir("/proc")
             .into_iter()
@@ -102,7 +116,8 @@ impl SocketActivation {
     }
 }
 
-fn descriptor(process: &Path, sockets: &[PathBuf]) -> Option<(PathBuf, PathBuf)> {
+/// Finds a descriptor of `process` for one of `sockets`. Returns its link in /proc, and the link's target.
+fn find_descriptor(process: &Path, sockets: &[PathBuf]) -> Option<(PathBuf, PathBuf)> {
     let links = fs::read_dir(process.join("fd"))
         .ok()?
         .flatten()
@@ -130,7 +145,7 @@ mod tests {
             ..SocketActivation::new(&path, "sleep")
         };
         let state = || {
-            std::thread::sleep(SEARCHES_APART);
+            std::thread::sleep(SEARCH_INTERVAL);
             (activation.is_asleep(), activation.was_stopped())
         };
         assert_eq!(state(), (false, false), "nobody listens");

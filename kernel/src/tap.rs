@@ -1,4 +1,6 @@
-//! Copies chosen IP packets from all devices of a namespace (packet(7)). The kernel filters them.
+//! Captures chosen IP packets on all devices of a namespace (packet(7)), for `netctl trace`.
+//!
+//! A [`Match`] is compiled to classic BPF, so the kernel does the filtering.
 
 use std::{
     io,
@@ -10,20 +12,20 @@ use nix::sys::socket::{AddressFamily, LinkAddr, SockFlag, SockType, recvfrom, se
 use crate::socket_option;
 
 /// Bytes kept of each packet: enough for TCP in IPv6 in VXLAN in IPv6.
-const SNAP: usize = 160;
+const SNAP_LEN: usize = 160;
 /// The kernel drops copies that exceed this queue, in bytes.
-const QUEUE: usize = 512 << 10;
+const RECEIVE_BUFFER_SIZE: usize = 512 << 10;
 /// Most packets of one [`Tap::read`].
-const BATCH: usize = 2048;
+const MAX_PACKETS_PER_READ: usize = 2048;
 
 /// A condition on a packet. Offsets count from its IP header. A test past the end rejects the packet.
 #[derive(Debug, Clone)]
 pub enum Match {
-    /// Offset, mask, value.
+    /// The byte at an offset, under a mask, has a value.
     Byte(u32, u8, u8),
-    /// Offset, value.
+    /// The big-endian 16 bits at an offset have a value.
     Half(u32, u16),
-    /// Offset, value.
+    /// The big-endian 32 bits at an offset have a value.
     Word(u32, u32),
     All(Vec<Match>),
     Any(Vec<Match>),
@@ -48,14 +50,17 @@ impl Tap {
         let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
         // Without a protocol the socket receives nothing, so no packet gets ahead of the filter.
         let fd = socket(AddressFamily::Packet, SockType::Datagram, flags, None)?;
-        setsockopt(&fd, sockopt::RcvBufForce, &QUEUE).or_else(|_| setsockopt(&fd, sockopt::RcvBuf, &QUEUE))?;
+        setsockopt(&fd, sockopt::RcvBufForce, &RECEIVE_BUFFER_SIZE)
+            .or_else(|_| setsockopt(&fd, sockopt::RcvBuf, &RECEIVE_BUFFER_SIZE))?;
+
         let mut code = compile(filter).ok_or_else(|| io::Error::other("the packet filter is too long"))?;
         let program = libc::sock_fprog {
             len: code.len() as u16,
             filter: code.as_mut_ptr(),
         };
         socket_option::set(&fd, libc::SOL_SOCKET, libc::SO_ATTACH_FILTER, &program)?;
-        let all = libc::sockaddr_ll {
+
+        let all_devices = libc::sockaddr_ll {
             sll_family: libc::AF_PACKET as u16,
             sll_protocol: (libc::ETH_P_ALL as u16).to_be(),
             sll_ifindex: 0,
@@ -64,30 +69,39 @@ impl Tap {
             sll_halen: 0,
             sll_addr: [0; 8],
         };
-        // SAFETY: `all` is readable for the size given.
-        let bound = unsafe { libc::bind(fd.as_raw_fd(), (&raw const all).cast(), size_of_val(&all) as u32) };
+        // SAFETY: `all_devices` is readable for the size given.
+        let bound = unsafe {
+            libc::bind(
+                fd.as_raw_fd(),
+                (&raw const all_devices).cast(),
+                size_of_val(&all_devices) as u32,
+            )
+        };
         nix::Error::result(bound)?;
         Ok(Tap(fd))
     }
 
     /// Takes the queued packets, without waiting.
     pub fn read(&self) -> Vec<Copied> {
-        let next = || {
-            let mut bytes = vec![0; SNAP];
-            let (length, link) = recvfrom::<LinkAddr>(self.0.as_raw_fd(), &mut bytes).ok()?;
+        let mut packets = Vec::new();
+        for _ in 0..MAX_PACKETS_PER_READ {
+            let mut bytes = vec![0; SNAP_LEN];
+            let Ok((length, link)) = recvfrom::<LinkAddr>(self.0.as_raw_fd(), &mut bytes) else {
+                break;
+            };
+            let Some(link) = link else { continue };
             bytes.truncate(length);
-            Some((bytes, link))
-        };
-        let ours = |(bytes, link): (Vec<u8>, Option<LinkAddr>)| {
-            let link = link?;
+
             let ethertype = i32::from(u16::from_be(link.protocol()));
-            matches!(ethertype, libc::ETH_P_IP | libc::ETH_P_IPV6).then(|| Copied {
-                ifindex: link.ifindex() as u32,
-                outgoing: link.pkttype() == libc::PACKET_OUTGOING,
-                bytes,
-            })
-        };
-        std::iter::from_fn(next).take(BATCH).filter_map(ours).collect()
+            if matches!(ethertype, libc::ETH_P_IP | libc::ETH_P_IPV6) {
+                packets.push(Copied {
+                    ifindex: link.ifindex() as u32,
+                    outgoing: link.pkttype() == libc::PACKET_OUTGOING,
+                    bytes,
+                });
+            }
+        }
+        packets
     }
 }
 
@@ -103,8 +117,13 @@ fn instruction(code: u32, k: u32) -> libc::sock_filter {
 /// Compiles to classic BPF. Returns `None` if a jump does not fit its 8 bits.
 fn compile(filter: &Match) -> Option<Vec<libc::sock_filter>> {
     // Jumps lead forward only, so the program is written from its end.
-    let mut code = vec![instruction(libc::BPF_RET, 0), instruction(libc::BPF_RET, SNAP as u32)];
-    let start = emit(&mut code, filter, 1, 0)?;
+    const REJECT: usize = 0;
+    const ACCEPT: usize = 1;
+    let mut code = vec![
+        instruction(libc::BPF_RET, 0),
+        instruction(libc::BPF_RET, SNAP_LEN as u32),
+    ];
+    let start = emit(&mut code, filter, ACCEPT, REJECT)?;
     code.push(instruction(
         libc::BPF_JMP | libc::BPF_JA,
         (code.len() - 1 - start) as u32,
@@ -113,22 +132,32 @@ fn compile(filter: &Match) -> Option<Vec<libc::sock_filter>> {
     Some(code)
 }
 
-/// Adds code that continues at position `yes` or `no`, and returns the position of its start.
-fn emit(code: &mut Vec<libc::sock_filter>, filter: &Match, yes: usize, no: usize) -> Option<usize> {
-    let (size, at, mask, value) = match *filter {
-        Match::All(ref all) => return all.iter().try_rfold(yes, |next, m| emit(code, m, next, no)),
-        Match::Any(ref any) => return any.iter().try_rfold(no, |next, m| emit(code, m, yes, next)),
-        Match::Byte(at, mask, value) => (libc::BPF_B, at, Some(mask), value.into()),
-        Match::Half(at, value) => (libc::BPF_H, at, None, value.into()),
-        Match::Word(at, value) => (libc::BPF_W, at, None, value),
+/// Adds the test of `filter` to the reversed program, and returns the position of its start. The test
+/// continues at the position `on_match` or `on_mismatch`.
+fn emit(code: &mut Vec<libc::sock_filter>, filter: &Match, on_match: usize, on_mismatch: usize) -> Option<usize> {
+    let (size, offset, mask, value) = match *filter {
+        Match::All(ref all) => {
+            return all
+                .iter()
+                .try_rfold(on_match, |next, part| emit(code, part, next, on_mismatch));
+        }
+        Match::Any(ref any) => {
+            return any
+                .iter()
+                .try_rfold(on_mismatch, |next, part| emit(code, part, on_match, next));
+        }
+        Match::Byte(offset, mask, value) => (libc::BPF_B, offset, Some(mask), value.into()),
+        Match::Half(offset, value) => (libc::BPF_H, offset, None, value.into()),
+        Match::Word(offset, value) => (libc::BPF_W, offset, None, value),
     };
+
     let next = code.len() - 1;
     code.push(libc::sock_filter {
-        jt: u8::try_from(next - yes).ok()?,
-        jf: u8::try_from(next - no).ok()?,
+        jt: u8::try_from(next - on_match).ok()?,
+        jf: u8::try_from(next - on_mismatch).ok()?,
         ..instruction(libc::BPF_JMP | libc::BPF_JEQ, value)
     });
     code.extend(mask.map(|mask| instruction(libc::BPF_ALU | libc::BPF_AND, mask.into())));
-    code.push(instruction(libc::BPF_LD | libc::BPF_ABS | size, at));
+    code.push(instruction(libc::BPF_LD | libc::BPF_ABS | size, offset));
     Some(code.len() - 1)
 }

@@ -12,9 +12,9 @@ use crate::netns;
 const PREFIX: &str = "netd-test-";
 
 /// Receives a datagram, retrying if the exit of another test's child process interrupts the wait.
-pub(crate) fn hear(at: &UdpSocket, buffer: &mut [u8]) -> io::Result<(usize, SocketAddr)> {
+pub(crate) fn hear(socket: &UdpSocket, buffer: &mut [u8]) -> io::Result<(usize, SocketAddr)> {
     loop {
-        match at.recv_from(buffer) {
+        match socket.recv_from(buffer) {
             Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
             other => return other,
         }
@@ -29,11 +29,12 @@ impl Folder {
     pub(crate) fn new(test: &str) -> Self {
         assert!(nix::unistd::geteuid().is_root(), "this test needs root");
         static SWEPT: std::sync::Once = std::sync::Once::new();
-        SWEPT.call_once(sweep_the_dead);
+        SWEPT.call_once(remove_leftovers);
         let path = PathBuf::from(format!("/run/{PREFIX}{}-{test}", std::process::id()));
         std::fs::create_dir_all(&path).unwrap();
         Folder(path)
     }
+
     pub(crate) fn path(&self) -> &Path {
         &self.0
     }
@@ -41,28 +42,32 @@ impl Folder {
 
 impl Drop for Folder {
     fn drop(&mut self) {
-        sweep(&self.0);
+        remove_tree(&self.0);
     }
 }
 
-fn sweep(folder: &Path) {
-    for entry in std::fs::read_dir(folder).into_iter().flatten().flatten() {
+/// Removes a directory, unmounting the namespaces in it.
+fn remove_tree(dir: &Path) {
+    for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
         let path = entry.path();
         if path.is_dir() {
-            sweep(&path);
+            remove_tree(&path);
         } else if netns::remove(&path).is_err() {
             let _ = std::fs::remove_file(&path);
         }
     }
-    let _ = std::fs::remove_dir(folder);
+    let _ = std::fs::remove_dir(dir);
 }
 
-fn sweep_the_dead() {
+/// Removes the directories of test processes that no longer run.
+fn remove_leftovers() {
     for entry in std::fs::read_dir("/run").into_iter().flatten().flatten() {
         let name = entry.file_name();
-        let pid = name.to_str().and_then(|n| n.strip_prefix(PREFIX)?.split('-').next());
-        if pid.is_some_and(|p| p.parse::<u32>().is_ok() && !Path::new("/proc").join(p).exists()) {
-            sweep(&entry.path());
+        let pid = name
+            .to_str()
+            .and_then(|name| name.strip_prefix(PREFIX)?.split('-').next());
+        if pid.is_some_and(|pid| pid.parse::<u32>().is_ok() && !Path::new("/proc").join(pid).exists()) {
+            remove_tree(&entry.path());
         }
     }
 }

@@ -1,4 +1,7 @@
-//! Reads the traffic counters of namespaces: the sandboxes of IPVS, and tasks.
+//! Reads the kernel's traffic counters inside namespaces, for netd's flow statistics.
+//!
+//! A task's namespace shows what its own network stack has seen. A *sandbox*, the namespace in which the
+//! IPVS data path routes a network, shows what was balanced or dropped on the way.
 
 use std::{
     collections::BTreeMap,
@@ -18,13 +21,13 @@ use crate::{
 /// Reasons of drops, each with its counters as `nstat` names them.
 type Reasons = &'static [(&'static str, &'static [&'static str])];
 
-const IN_TASK: Reasons = &[
+const TASK_DROPS: Reasons = &[
     ("accept_queue_full", &["TcpExtListenOverflows"]),
     ("udp_buffer_full", &["UdpRcvbufErrors", "Udp6RcvbufErrors"]),
 ];
 
 /// IPVS does not count refusals (`ip_vs_leave`), so its ICMP answers stand for them.
-const IN_SANDBOX: Reasons = &[
+const SANDBOX_DROPS: Reasons = &[
     ("unreachable", &["IcmpOutDestUnreachs", "Icmp6OutDestUnreachs"]),
     ("too_big_for_tunnel", &["Icmp6OutPktTooBigs"]),
     ("task_source_not_its_own", &["TcpExtIPReversePathFilter"]),
@@ -56,9 +59,9 @@ pub fn clock_ms() -> u64 {
 /// Bytes, retransmissions and drops in a task's own network stack.
 pub fn of_task(netns: &Path) -> Result<FlowCounts<u64>, TrafficError> {
     let mut counts = FlowCounts::default();
-    if_present(netns, || {
+    read_in_namespace(netns, || {
         let mib = Mib::read()?;
-        counts = mib.drops(IN_TASK);
+        counts = mib.drops(TASK_DROPS);
         counts.retransmissions = mib.sum(&["TcpRetransSegs"]);
         (counts.bytes_in, counts.bytes_out) = interface_bytes(&fs::read_to_string("/proc/thread-self/net/dev")?);
         Ok(())
@@ -68,6 +71,9 @@ pub fn of_task(netns: &Path) -> Result<FlowCounts<u64>, TrafficError> {
 
 /// Received and sent bytes of all devices but `lo`. See `dev_seq_printf_stats()` in net/core/net-procfs.c.
 fn interface_bytes(table: &str) -> (u64, u64) {
+    const RECEIVED_COLUMN: usize = 0;
+    const SENT_COLUMN: usize = 8;
+
     let devices = table
         .lines()
         .filter_map(|line| line.split_once(':'))
@@ -78,37 +84,39 @@ fn interface_bytes(table: &str) -> (u64, u64) {
             .filter_map(|(_, cells)| cells.split_whitespace().nth(column)?.parse::<u64>().ok())
             .sum()
     };
-    (sum(0), sum(8))
+    (sum(RECEIVED_COLUMN), sum(SENT_COLUMN))
 }
 
 /// The IPVS data path's equivalent of [`FlowCounters::read`].
 pub fn of_sandboxes(sandboxes: &[PathBuf]) -> Result<FlowCounters, TrafficError> {
-    let mut out = FlowCounters::default();
+    let mut totals = FlowCounters::default();
     for sandbox in sandboxes {
-        if_present(sandbox, || add_sandbox(&mut out))?;
+        read_in_namespace(sandbox, || add_sandbox(&mut totals))?;
     }
-    Ok(out)
+    Ok(totals)
 }
 
-fn add_sandbox(out: &mut FlowCounters) -> Result<(), TrafficError> {
+/// Adds the counters of the calling thread's namespace.
+fn add_sandbox(totals: &mut FlowCounters) -> Result<(), TrafficError> {
     for (address, counted) in Ipvs::open()?.counted_by_backend()? {
-        let counts = out.backends.entry(address).or_default();
+        let counts = totals.backends.entry(address).or_default();
         counts.connections += counted.flows;
         counts.bytes_in += counted.octets_in;
         counts.bytes_out += counted.octets_out;
     }
-    out.node += &Mib::read()?.drops(IN_SANDBOX);
+
+    totals.node += &Mib::read()?.drops(SANDBOX_DROPS);
     // Only the tunnel's filters have the action `drop`.
     let filtered = Rtnl::open()?.filter_drops()?;
     if filtered > 0 {
         let reason = "inner_source_not_of_that_node".to_owned();
-        *out.node.drops.entry(reason).or_default() += filtered;
+        *totals.node.drops.entry(reason).or_default() += filtered;
     }
     Ok(())
 }
 
 /// Runs `read` inside a namespace, unless that is gone.
-fn if_present(path: &Path, read: impl FnOnce() -> Result<(), TrafficError> + Send) -> Result<(), TrafficError> {
+fn read_in_namespace(path: &Path, read: impl FnOnce() -> Result<(), TrafficError> + Send) -> Result<(), TrafficError> {
     match Netns::open(path) {
         Err(e) if e.is_absent() => Ok(()),
         opened => netns::run_in(&opened?, read)?,
@@ -128,17 +136,24 @@ impl Mib {
 
     /// `tables` has a line of names above each line of values. `pairs` has a name and a value on each line.
     fn parse(tables: &str, pairs: &str) -> Mib {
-        let mut out = BTreeMap::new();
-        let mut insert = |name: String, value: &str| out.extend(value.trim().parse::<u64>().map(|n| (name, n)));
+        let mut mib = Mib(BTreeMap::new());
         let mut lines = tables.lines().filter_map(|line| line.split_once(':'));
         while let (Some((group, names)), Some((_, values))) = (lines.next(), lines.next()) {
-            let cells = names.split_whitespace().zip(values.split_whitespace());
-            cells.for_each(|(name, value)| insert(format!("{group}{name}"), value));
+            for (name, value) in names.split_whitespace().zip(values.split_whitespace()) {
+                mib.insert(format!("{group}{name}"), value);
+            }
         }
         for (name, value) in pairs.lines().filter_map(|line| line.split_once(char::is_whitespace)) {
-            insert(name.to_owned(), value);
+            mib.insert(name.to_owned(), value);
         }
-        Mib(out)
+        mib
+    }
+
+    /// Stores a counter, unless its value is not an unsigned number.
+    fn insert(&mut self, name: String, value: &str) {
+        if let Ok(count) = value.trim().parse() {
+            self.0.insert(name, count);
+        }
     }
 
     fn sum(&self, names: &[&str]) -> u64 {
@@ -150,7 +165,7 @@ impl Mib {
             .iter()
             .map(|(reason, names)| ((*reason).to_owned(), self.sum(names)));
         FlowCounts {
-            drops: all.filter(|(_, n)| *n > 0).collect(),
+            drops: all.filter(|(_, count)| *count > 0).collect(),
             ..FlowCounts::default()
         }
     }
@@ -163,7 +178,7 @@ mod tests {
     #[test]
     fn the_kernel_has_every_counter() {
         let mib = Mib::read().unwrap();
-        for name in IN_TASK.iter().chain(IN_SANDBOX).flat_map(|(_, names)| *names) {
+        for name in TASK_DROPS.iter().chain(SANDBOX_DROPS).flat_map(|(_, names)| *names) {
             assert!(mib.0.contains_key(*name), "{name}");
         }
     }

@@ -1,4 +1,7 @@
 //! The maps behind the traffic options: allow lists and weights, timeouts, and the loads of backends.
+//!
+//! The programs raise a backend's load for each new flow, and the least-connection schedulers compare these
+//! loads. User space recounts them periodically from `affinity`, the map from each flow to its backend.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,25 +15,27 @@ use ebpf_abi::{
     options::OptionKey,
 };
 
-use super::{BpfError, MirroredMap, batch, clock, sys};
+use super::{BpfError, MirroredMap, batch, clock, error::map_error, sys};
 
+/// The balancing maps of a [`DataPath`](super::DataPath).
 #[derive(Debug)]
 pub struct Balancing {
+    /// The trie of allow lists, weights and port ranges.
     pub options: MirroredMap<OptionKey, u32>,
-    /// By VNI.
+    /// The idle timeouts of each network, by VNI.
     pub timeouts: MirroredMap<u32, IdleTimeouts>,
     loads: OwnedFd,
     affinity: OwnedFd,
 }
 
 impl Balancing {
-    pub(super) fn open(map: impl Fn(&'static str) -> Result<OwnedFd, BpfError>) -> Result<Self, BpfError> {
-        fill_crc_factors(&map("crc_factors")?).map_err(failed("crc_factors", "write"))?;
+    pub(super) fn open(open_map: impl Fn(&'static str) -> Result<OwnedFd, BpfError>) -> Result<Self, BpfError> {
+        fill_crc_factors(&open_map("crc_factors")?).map_err(map_error("crc_factors", "write"))?;
         Ok(Balancing {
-            options: MirroredMap::open("options", map("options")?, false)?,
-            timeouts: MirroredMap::open("timeouts", map("timeouts")?, false)?,
-            loads: map("port_loads")?,
-            affinity: map("affinity")?,
+            options: MirroredMap::open("options", open_map("options")?)?,
+            timeouts: MirroredMap::open("timeouts", open_map("timeouts")?)?,
+            loads: open_map("port_loads")?,
+            affinity: open_map("affinity")?,
         })
     }
 
@@ -40,10 +45,15 @@ impl Balancing {
         let mut sums: BTreeMap<LoadKey, u64> = BTreeMap::new();
         let mut expired = Vec::new();
         batch::read_all(self.affinity.as_fd(), |flow: Flow, entry: AffVal| {
-            let (proto, state) = (flow.net_proto & 0xff, entry.state());
-            let Some(backend) = backends.get(&entry.backend).filter(|_| state & COUNTED != 0) else {
+            let proto = flow.net_proto & 0xff;
+            let state = entry.state();
+            if state & COUNTED == 0 {
+                return;
+            }
+            let Some(backend) = backends.get(&entry.backend) else {
                 return;
             };
+
             let timeouts = self.timeouts.get_all().get(&backend.vni).copied().unwrap_or_default();
             if exceeds(ticks_since(entry.ts, now), timeouts.of(proto, state)) {
                 expired.push((flow, entry));
@@ -51,15 +61,16 @@ impl Balancing {
                 *sums.entry(LoadKey::new(entry.backend, &flow, state)).or_default() += load(proto, state);
             }
         })
-        .map_err(failed("affinity", "read"))?;
+        .map_err(map_error("affinity", "read"))?;
+
         batch::purge(&self.loads, "port_loads", |key: &LoadKey, _: &u64| {
             !sums.contains_key(key)
         })?;
         let (keys, sums): (Vec<LoadKey>, Vec<u64>) = sums.into_iter().unzip();
-        batch::update_all(self.loads.as_fd(), &keys, &sums)
-            .1
-            .map_err(failed("port_loads", "write"))?;
-        self.remove_unchanged(&expired).map_err(failed("affinity", "delete"))
+        let (_, outcome) = batch::update_all(self.loads.as_fd(), &keys, &sums);
+        outcome.map_err(map_error("port_loads", "write"))?;
+
+        self.remove_unchanged(&expired).map_err(map_error("affinity", "delete"))
     }
 
     /// Removes entries that no longer count, unless a new flow has taken them over.
@@ -72,6 +83,7 @@ impl Balancing {
         Ok(())
     }
 
+    /// Deletes the loads of the backends at these indices of the `backends` array.
     pub(super) fn clear_loads(&self, cells: &BTreeSet<u32>) -> Result<(), BpfError> {
         batch::purge(&self.loads, "port_loads", |key: &LoadKey, _: &u64| {
             cells.contains(&key.backend)
@@ -80,14 +92,11 @@ impl Balancing {
     }
 }
 
+/// Writes the factors with which the programs update SCTP checksums, unless the last one is already set.
 fn fill_crc_factors(map: &OwnedFd) -> io::Result<()> {
     if sys::lookup(map.as_fd(), &(crc32c::FACTORS - 1))? != Some(0u32) {
         return Ok(());
     }
     let (cells, factors): (Vec<u32>, Vec<u32>) = (0u32..).zip(crc32c::factors()).unzip();
     batch::update_all(map.as_fd(), &cells, &factors).1
-}
-
-fn failed(map: &'static str, what: &'static str) -> impl Fn(io::Error) -> BpfError {
-    move |source| BpfError::Map { map, what, source }
 }

@@ -1,23 +1,27 @@
 //! Reads, writes and deletes many entries of a map with few system calls.
+//!
+//! Not every map type supports the batch commands of bpf(2), so each operation falls back to one call per
+//! entry. [`Entries`] works on bytes, and the free functions on typed keys and values.
 
 use std::{
     io,
     os::fd::{AsFd as _, BorrowedFd, OwnedFd},
 };
 
-use super::BpfError;
 use super::sys::{
     ENOTSUPP, Element, MAP_LOOKUP_ELEM, MAP_UPDATE_ELEM, Plain, addr, bpf, delete, raw, retry_allocation,
 };
+use super::{BpfError, error::map_error};
 
 const MAP_GET_NEXT_KEY: libc::c_int = 4;
 const MAP_LOOKUP_BATCH: libc::c_int = 24;
 const MAP_UPDATE_BATCH: libc::c_int = 26;
 const MAP_DELETE_BATCH: libc::c_int = 27;
 
+/// The `batch` member of `union bpf_attr`.
 #[repr(C)]
 #[derive(Default)]
-struct Batch {
+struct BatchAttr {
     in_batch: u64,
     out_batch: u64,
     keys: u64,
@@ -29,10 +33,10 @@ struct Batch {
 }
 
 /// Entries per batch.
-const BATCH: usize = 4096;
+const BATCH_SIZE: usize = 4096;
 
 /// Whether the error means that the map does not support batches.
-fn no_batch(e: &io::Error) -> bool {
+fn is_batch_unsupported(e: &io::Error) -> bool {
     matches!(e.raw_os_error(), Some(ENOTSUPP | libc::EOPNOTSUPP | libc::EINVAL))
 }
 
@@ -46,29 +50,36 @@ pub(super) struct Entries<'a> {
 
 impl<'a> Entries<'a> {
     fn of<K, V>(map: BorrowedFd<'a>) -> Self {
-        let (key, value) = (size_of::<K>(), size_of::<V>());
-        Entries { map, key, value }
+        Entries {
+            map,
+            key: size_of::<K>(),
+            value: size_of::<V>(),
+        }
     }
 
-    /// Passes each key and value. May miss entries that are added or deleted meanwhile, but never sees a torn one.
-    pub(super) fn read(self, mut see: impl FnMut(&[u8], &[u8])) -> io::Result<()> {
-        let mut size = BATCH;
-        let (mut keys, mut values) = (vec![0; size * self.key], vec![0; size * self.value]);
+    /// Calls `visit` with each key and value. May miss entries that are added or deleted meanwhile, but never
+    /// sees a torn one.
+    pub(super) fn read(self, mut visit: impl FnMut(&[u8], &[u8])) -> io::Result<()> {
+        let mut size = BATCH_SIZE;
+        let mut keys = vec![0; size * self.key];
+        let mut values = vec![0; size * self.value];
         // The cursor is the kernel's: a bucket number for hashes, a key for others.
-        let (mut cursor, mut next) = ([0u64; 32], [0u64; 32]);
-        let mut first = true;
+        let mut cursor = [0u64; 32];
+        let mut next = cursor;
+        let mut is_first_batch = true;
+
         loop {
-            let mut a = Batch {
-                in_batch: if first { 0 } else { addr(cursor.as_ptr()) },
+            let mut attr = BatchAttr {
+                in_batch: if is_first_batch { 0 } else { addr(cursor.as_ptr()) },
                 out_batch: addr(next.as_mut_ptr()),
                 keys: addr(keys.as_mut_ptr()),
                 values: addr(values.as_mut_ptr()),
                 count: size as u32,
                 map_fd: raw(self.map),
-                ..Batch::default()
+                ..BatchAttr::default()
             };
             // SAFETY: keys and values are writable for `count` entries, the cursors are larger than any key of ours.
-            let end = match unsafe { bpf(MAP_LOOKUP_BATCH, &mut a) } {
+            let is_last_batch = match unsafe { bpf(MAP_LOOKUP_BATCH, &mut attr) } {
                 Ok(_) => false,
                 Err(e) if e.raw_os_error() == Some(libc::ENOENT) => true,
                 Err(e) if e.raw_os_error() == Some(libc::ENOSPC) => {
@@ -78,30 +89,34 @@ impl<'a> Entries<'a> {
                     values.resize(size * self.value, 0);
                     continue;
                 }
-                Err(e) if first && no_batch(&e) => return self.read_singly(see),
+                Err(e) if is_first_batch && is_batch_unsupported(&e) => return self.read_singly(visit),
                 Err(e) => return Err(e),
             };
+
             for (key, value) in keys
                 .chunks(self.key)
                 .zip(values.chunks(self.value))
-                .take(a.count as usize)
+                .take(attr.count as usize)
             {
-                see(key, value);
+                visit(key, value);
             }
-            if end {
+            if is_last_batch {
                 return Ok(());
             }
-            first = false;
+            is_first_batch = false;
             cursor = next;
         }
     }
 
-    fn read_singly(self, mut see: impl FnMut(&[u8], &[u8])) -> io::Result<()> {
-        let (mut key, mut next, mut value) = (vec![0; self.key], vec![0; self.key], vec![0; self.value]);
+    fn read_singly(self, mut visit: impl FnMut(&[u8], &[u8])) -> io::Result<()> {
+        let mut key = vec![0; self.key];
+        let mut next = vec![0; self.key];
+        let mut value = vec![0; self.value];
+
         let mut more = self.fetch(MAP_GET_NEXT_KEY, None, &mut key)?;
         while more {
             if self.fetch(MAP_LOOKUP_ELEM, Some(&key), &mut value)? {
-                see(&key, &value);
+                visit(&key, &value);
             }
             more = self.fetch(MAP_GET_NEXT_KEY, Some(&key), &mut next)?;
             std::mem::swap(&mut key, &mut next);
@@ -111,24 +126,24 @@ impl<'a> Entries<'a> {
 
     /// Reads a key's value, or the key after it. Returns false if there is none.
     fn fetch(self, command: libc::c_int, key: Option<&[u8]>, out: &mut [u8]) -> io::Result<bool> {
-        let mut a = Element {
+        let mut attr = Element {
             map_fd: raw(self.map),
             key: key.map_or(0, |key| addr(key.as_ptr())),
             value: addr(out.as_mut_ptr()),
             ..Element::default()
         };
         // SAFETY: `read_singly` passes buffers of the map's sizes.
-        match unsafe { bpf(command, &mut a) } {
+        match unsafe { bpf(command, &mut attr) } {
             Ok(_) => Ok(true),
             Err(e) if e.raw_os_error() == Some(libc::ENOENT) => Ok(false),
             Err(e) => Err(e),
         }
     }
 
-    /// `flags` are those of `BPF_MAP_UPDATE_ELEM`.
+    /// Writes one entry. `flags` are those of `BPF_MAP_UPDATE_ELEM`.
     pub(super) fn write_one(self, key: &[u8], value: &[u8], flags: u64) -> io::Result<()> {
         assert_eq!((key.len(), value.len()), (self.key, self.value));
-        let mut a = Element {
+        let mut attr = Element {
             map_fd: raw(self.map),
             key: addr(key.as_ptr()),
             value: addr(value.as_ptr()),
@@ -136,25 +151,29 @@ impl<'a> Entries<'a> {
             ..Element::default()
         };
         // SAFETY: key and value are readable for the map's sizes.
-        retry_allocation(|| unsafe { bpf(MAP_UPDATE_ELEM, &mut a) }.map(drop))
+        retry_allocation(|| unsafe { bpf(MAP_UPDATE_ELEM, &mut attr) }.map(drop))
     }
 
-    /// Returns how many entries were written, and the error that stopped it.
+    /// Writes the entries whose keys and values are concatenated in the two slices. Returns how many were
+    /// written, and the error that stopped it.
     pub(super) fn write(self, keys: &[u8], values: &[u8]) -> (usize, io::Result<()>) {
         let mut done = 0;
-        for (keys, values) in keys.chunks(BATCH * self.key).zip(values.chunks(BATCH * self.value)) {
-            let wanted = (keys.len() / self.key).min(values.len() / self.value);
-            let mut a = Batch {
+        for (keys, values) in keys
+            .chunks(BATCH_SIZE * self.key)
+            .zip(values.chunks(BATCH_SIZE * self.value))
+        {
+            let count = (keys.len() / self.key).min(values.len() / self.value);
+            let mut attr = BatchAttr {
                 keys: addr(keys.as_ptr()),
                 values: addr(values.as_ptr()),
-                count: wanted as u32,
+                count: count as u32,
                 map_fd: raw(self.map),
-                ..Batch::default()
+                ..BatchAttr::default()
             };
             // SAFETY: keys and values are readable for `count` entries.
-            match unsafe { bpf(MAP_UPDATE_BATCH, &mut a) } {
-                Ok(_) => done += wanted,
-                Err(e) if no_batch(&e) || e.kind() == io::ErrorKind::OutOfMemory => {
+            match unsafe { bpf(MAP_UPDATE_BATCH, &mut attr) } {
+                Ok(_) => done += count,
+                Err(e) if is_batch_unsupported(&e) || e.kind() == io::ErrorKind::OutOfMemory => {
                     for (key, value) in keys.chunks(self.key).zip(values.chunks(self.value)) {
                         if let Err(e) = self.write_one(key, value, 0) {
                             return (done, Err(e));
@@ -162,7 +181,7 @@ impl<'a> Entries<'a> {
                         done += 1;
                     }
                 }
-                Err(e) => return (done + (a.count as usize).min(wanted), Err(e)),
+                Err(e) => return (done + (attr.count as usize).min(count), Err(e)),
             }
         }
         (done, Ok(()))
@@ -170,11 +189,11 @@ impl<'a> Entries<'a> {
 }
 
 /// [`Entries::read`] with types.
-pub(super) fn read_all<K: Plain, V: Plain>(map: BorrowedFd<'_>, mut see: impl FnMut(K, V)) -> io::Result<()> {
+pub(super) fn read_all<K: Plain, V: Plain>(map: BorrowedFd<'_>, mut visit: impl FnMut(K, V)) -> io::Result<()> {
     Entries::of::<K, V>(map).read(|key, value| {
         // SAFETY: the slices have the sizes of the types, and any bytes are a valid `Plain`.
         unsafe {
-            see(
+            visit(
                 key.as_ptr().cast::<K>().read_unaligned(),
                 value.as_ptr().cast::<V>().read_unaligned(),
             )
@@ -184,70 +203,65 @@ pub(super) fn read_all<K: Plain, V: Plain>(map: BorrowedFd<'_>, mut see: impl Fn
 
 /// [`Entries::write`] with types.
 pub(super) fn update_all<K: Plain, V: Plain>(map: BorrowedFd<'_>, keys: &[K], values: &[V]) -> (usize, io::Result<()>) {
-    Entries::of::<K, V>(map).write(bytes(keys), bytes(values))
+    Entries::of::<K, V>(map).write(as_bytes(keys), as_bytes(values))
 }
 
-fn bytes<T: Plain>(all: &[T]) -> &[u8] {
+fn as_bytes<T: Plain>(items: &[T]) -> &[u8] {
     // SAFETY: a `Plain` has no padding.
-    unsafe { std::slice::from_raw_parts(all.as_ptr().cast(), size_of_val(all)) }
+    unsafe { std::slice::from_raw_parts(items.as_ptr().cast(), size_of_val(items)) }
 }
 
 /// Deletes entries, ignoring missing ones. Returns how many were processed, and the error that stopped it.
 pub(super) fn delete_all<K: Plain>(map: BorrowedFd<'_>, keys: &[K]) -> (usize, io::Result<()>) {
     let mut done = 0;
-    while let Some(rest) = keys.get(done..).filter(|r| !r.is_empty()) {
-        let chunk = rest.get(..BATCH).unwrap_or(rest);
-        let mut a = Batch {
+    while done < keys.len() {
+        let rest = &keys[done..];
+        let chunk = rest.get(..BATCH_SIZE).unwrap_or(rest);
+        let mut attr = BatchAttr {
             keys: addr(chunk.as_ptr()),
             count: chunk.len() as u32,
             map_fd: raw(map),
-            ..Batch::default()
+            ..BatchAttr::default()
         };
         // SAFETY: keys are readable for `count` entries.
-        match unsafe { bpf(MAP_DELETE_BATCH, &mut a) } {
+        match unsafe { bpf(MAP_DELETE_BATCH, &mut attr) } {
             Ok(_) => done += chunk.len(),
             // The batch stops at a missing key: skip that key.
-            Err(e) if e.raw_os_error() == Some(libc::ENOENT) => done += (a.count as usize).min(chunk.len() - 1) + 1,
-            Err(e) if no_batch(&e) => {
-                for k in chunk {
-                    if let Err(e) = delete(map, k) {
+            Err(e) if e.raw_os_error() == Some(libc::ENOENT) => done += (attr.count as usize).min(chunk.len() - 1) + 1,
+            Err(e) if is_batch_unsupported(&e) => {
+                for key in chunk {
+                    if let Err(e) = delete(map, key) {
                         return (done, Err(e));
                     }
                     done += 1;
                 }
             }
-            Err(e) => return (done + (a.count as usize).min(chunk.len()), Err(e)),
+            Err(e) => return (done + (attr.count as usize).min(chunk.len()), Err(e)),
         }
     }
     (done, Ok(()))
 }
 
-/// Deletes the entries that `goes` picks.
+/// Deletes the entries that `should_delete` picks, and returns their number. `name` names the map in
+/// errors.
 pub(super) fn purge<K, V>(
     map: &OwnedFd,
     name: &'static str,
-    mut goes: impl FnMut(&K, &V) -> bool,
+    mut should_delete: impl FnMut(&K, &V) -> bool,
 ) -> Result<usize, BpfError>
 where
     K: Plain + Default,
     V: Plain + Default,
 {
     let mut keys = Vec::new();
-    read_all(map.as_fd(), |k: K, v: V| {
-        if goes(&k, &v) {
-            keys.push(k);
+    read_all(map.as_fd(), |key: K, value: V| {
+        if should_delete(&key, &value) {
+            keys.push(key);
         }
     })
-    .map_err(|source| BpfError::Map {
-        map: name,
-        what: "read",
-        source,
-    })?;
+    .map_err(map_error(name, "read"))?;
+
     let (done, outcome) = delete_all(map.as_fd(), &keys);
-    outcome.map_err(|source| BpfError::Map {
-        map: name,
-        what: "delete",
-        source,
-    })?;
+    outcome.map_err(map_error(name, "delete"))?;
     Ok(done)
 }

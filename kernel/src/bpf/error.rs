@@ -2,6 +2,8 @@
 
 use std::{io, path::PathBuf};
 
+/// A failure to load, pin, attach or access a BPF object. Where an operator can help, the message has a
+/// hint.
 #[derive(Debug, thiserror::Error)]
 pub enum BpfError {
     /// The kernel lacks a feature that the data path needs.
@@ -51,7 +53,8 @@ pub enum BpfError {
         /// The end of the verifier's log.
         reason: String,
     },
-    #[error("cannot {what} in map {map}: {source}{hint}", hint = full(source))]
+    /// An operation on a map failed.
+    #[error("cannot {what} in map {map}: {source}{hint}", hint = map_hint(source))]
     Map {
         map: &'static str,
         what: &'static str,
@@ -77,7 +80,13 @@ pub enum BpfError {
     },
 }
 
-fn full(e: &io::Error) -> &'static str {
+/// Returns a function for `map_err` that names the map and the operation that failed, such as "read".
+pub(super) fn map_error(map: &'static str, what: &'static str) -> impl Fn(io::Error) -> BpfError {
+    move |source| BpfError::Map { map, what, source }
+}
+
+/// Explains the errnos whose standard text is misleading for a map.
+fn map_hint(e: &io::Error) -> &'static str {
     match e.raw_os_error() {
         Some(libc::E2BIG | libc::ENOSPC) => {
             " (the map is full); hint: use fewer services, networks or endpoints on this node"

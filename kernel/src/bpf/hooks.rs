@@ -4,7 +4,7 @@
 //! pins the program that a filter runs.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     ffi::CStr,
     io,
     os::fd::{AsFd as _, BorrowedFd},
@@ -37,6 +37,7 @@ pub enum Hook {
 impl Hook {
     pub const ALL: [Hook; 4] = [Hook::Netdev, Hook::Host, Hook::Overlay, Hook::Endpoint];
 
+    /// Returns the name of the program that runs at this hook.
     pub fn program(self) -> &'static str {
         match self {
             Hook::Netdev => "from_netdev",
@@ -69,28 +70,32 @@ pub(super) enum AttachKind {
 /// Attachments by hook and ifindex.
 pub(super) type Devices = BTreeMap<(Hook, u32), AttachKind>;
 
-pub(super) fn pin(dir: &Path, hook: Hook, ifindex: u32, kind: AttachKind) -> PathBuf {
-    let word = match kind {
+/// Returns the path of the pin that records an attachment.
+pub(super) fn pin_path(dir: &Path, hook: Hook, ifindex: u32, kind: AttachKind) -> PathBuf {
+    let prefix = match kind {
         AttachKind::Link => "link",
         AttachKind::Filter => "filter",
     };
-    dir.join(format!("{word}_{}_{ifindex}", hook.program()))
+    dir.join(format!("{prefix}_{}_{ifindex}", hook.program()))
 }
 
 /// Reads the attachments from the pins in `dir`.
-pub(super) fn read(dir: &Path) -> Result<Devices, BpfError> {
-    Ok(bpffs::names(dir)?.iter().filter_map(|n| parse(n)).collect())
+pub(super) fn read_attachments(dir: &Path) -> Result<Devices, BpfError> {
+    Ok(bpffs::list_pins(dir)?
+        .iter()
+        .filter_map(|name| parse_pin_name(name))
+        .collect())
 }
 
-fn parse(name: &str) -> Option<((Hook, u32), AttachKind)> {
-    let (word, rest) = name.split_once('_')?;
-    let kind = match word {
+fn parse_pin_name(name: &str) -> Option<((Hook, u32), AttachKind)> {
+    let (prefix, rest) = name.split_once('_')?;
+    let kind = match prefix {
         "link" => AttachKind::Link,
         "filter" => AttachKind::Filter,
         _ => return None,
     };
     let (program, ifindex) = rest.rsplit_once('_')?;
-    let hook = Hook::ALL.into_iter().find(|h| h.program() == program)?;
+    let hook = Hook::ALL.into_iter().find(|hook| hook.program() == program)?;
     Some(((hook, ifindex.parse().ok()?), kind))
 }
 
@@ -108,29 +113,23 @@ pub(super) enum HookState {
 }
 
 /// Checks one pin against the kernel.
-pub(super) fn state(
+pub(super) fn check_state(
     dir: &Path,
     hook: Hook,
     ifindex: u32,
     kind: AttachKind,
     program: &SchedClassifier,
 ) -> Result<HookState, BpfError> {
-    let at = pin(dir, hook, ifindex, kind);
-    let fail = |what| {
-        move |source| BpfError::Attach {
-            what,
-            program: hook.program(),
-            ifindex,
-            source,
-        }
-    };
-    let fd = match sys::get(&at) {
+    let pin = pin_path(dir, hook, ifindex, kind);
+    let fail = |what| move |source| attach_error(what, hook, ifindex, source);
+    let fd = match sys::open_pin(&pin) {
         Ok(fd) => fd,
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(HookState::Dead),
         Err(e) => return Err(fail("open the pin of")(e)),
     };
-    let ours = sys::program_id(fd_of(program, hook, ifindex)?).map_err(fail("identify"))?;
-    let runs = match kind {
+
+    let current_id = sys::program_id(program_fd(program, hook, ifindex)?).map_err(fail("identify"))?;
+    let running_id = match kind {
         AttachKind::Link => {
             let link = sys::link_info(fd.as_fd()).map_err(fail("examine"))?;
             if link.ifindex != ifindex {
@@ -139,28 +138,29 @@ pub(super) fn state(
             link.program
         }
         AttachKind::Filter => {
-            let order = match name(ifindex) {
+            let order = match device_name(ifindex) {
                 Ok(_) => tc_filter::order(ifindex).map_err(fail("look for"))?,
                 Err(_) => return Ok(HookState::Dead),
             };
             if order.ours.is_empty() {
                 return Ok(HookState::Dead);
             }
-            let runs = sys::program_id(fd.as_fd()).map_err(fail("identify"))?;
-            if runs == ours && order.ahead.is_some() {
+            let running_id = sys::program_id(fd.as_fd()).map_err(fail("identify"))?;
+            if running_id == current_id && order.ahead.is_some() {
                 return Ok(HookState::Behind);
             }
-            runs
+            running_id
         }
     };
-    Ok(if runs == ours {
+
+    Ok(if running_id == current_id {
         HookState::Current
     } else {
         HookState::Other
     })
 }
 
-fn fd_of(program: &SchedClassifier, hook: Hook, ifindex: u32) -> Result<BorrowedFd<'_>, BpfError> {
+fn program_fd(program: &SchedClassifier, hook: Hook, ifindex: u32) -> Result<BorrowedFd<'_>, BpfError> {
     let fd = program
         .fd()
         .map_err(|e| attach_error("use", hook, ifindex, io::Error::other(e.to_string())))?;
@@ -176,20 +176,20 @@ fn attach_error(what: &'static str, hook: Hook, ifindex: u32, source: io::Error)
     }
 }
 
-/// Attaches the program to a device that has no pin.
-pub(super) fn create(
+/// Attaches the program to a device that has no pin. Prefers a tcx link, unless `force_clsact` is set.
+pub(super) fn attach(
     dir: &Path,
     hook: Hook,
     ifindex: u32,
     program: &mut SchedClassifier,
-    clsact: bool,
+    force_clsact: bool,
 ) -> Result<AttachKind, BpfError> {
-    if !clsact {
-        match sys::attach_tcx(fd_of(program, hook, ifindex)?, ifindex) {
+    if !force_clsact {
+        match sys::attach_tcx(program_fd(program, hook, ifindex)?, ifindex) {
             Ok(link) => {
-                let at = pin(dir, hook, ifindex, AttachKind::Link);
-                bpffs::unpin(&at)?;
-                sys::pin(link.as_fd(), &at).map_err(|e| bpffs::path("pin a link at", &at, e))?;
+                let path = pin_path(dir, hook, ifindex, AttachKind::Link);
+                bpffs::unpin(&path)?;
+                sys::pin(link.as_fd(), &path).map_err(|e| bpffs::path_error("pin a link at", &path, e))?;
                 return Ok(AttachKind::Link);
             }
             // Linux before 6.6 knows no such attach type.
@@ -197,7 +197,14 @@ pub(super) fn create(
             Err(e) => return Err(attach_error("attach", hook, ifindex, e)),
         }
     }
-    let device = name(ifindex).map_err(|e| attach_error("attach", hook, ifindex, e))?;
+
+    attach_filter(dir, hook, ifindex, program)?;
+    Ok(AttachKind::Filter)
+}
+
+/// Attaches the program as a clsact filter, ahead of foreign filters if that is possible.
+fn attach_filter(dir: &Path, hook: Hook, ifindex: u32, program: &mut SchedClassifier) -> Result<(), BpfError> {
+    let device = device_name(ifindex).map_err(|e| attach_error("attach", hook, ifindex, e))?;
     match tc::qdisc_add_clsact(&device) {
         Ok(()) | Err(tc::TcError::AlreadyAttached) => {}
         Err(e) if tc_filter::has_clsact(ifindex).unwrap_or(false) => {
@@ -211,21 +218,21 @@ pub(super) fn create(
             });
         }
     }
+
     let order = tc_filter::order(ifindex).map_err(|e| attach_error("look for", hook, ifindex, e))?;
     if !order.ours.is_empty() {
         // Unlike a link, a filter outlives its pin.
-        replace(dir, hook, ifindex, AttachKind::Filter, program)?;
-        return Ok(AttachKind::Filter);
+        return replace(dir, hook, ifindex, AttachKind::Filter, program);
     }
+
     let first = add_filter(hook, ifindex, &device, program, order.first());
     if order.ahead.is_some() && first.is_err() {
         // A foreign filter of another kind holds the first priority.
-        add_filter(hook, ifindex, &device, program, FilterOrder::home())?;
+        add_filter(hook, ifindex, &device, program, FilterOrder::default_position())?;
     } else {
         first?;
     }
-    remember_filter(dir, hook, ifindex, program)?;
-    Ok(AttachKind::Filter)
+    pin_filter_program(dir, hook, ifindex, program)
 }
 
 fn add_filter(
@@ -250,13 +257,14 @@ fn add_filter(
 }
 
 /// Moves netd's filter ahead of foreign ones without a gap. Returns `Ok(false)` if no position ahead is free.
-pub(super) fn advance(hook: Hook, ifindex: u32, program: &mut SchedClassifier) -> Result<bool, BpfError> {
+pub(super) fn move_to_front(hook: Hook, ifindex: u32, program: &mut SchedClassifier) -> Result<bool, BpfError> {
     let fail = |e| attach_error("move", hook, ifindex, e);
-    let device = name(ifindex).map_err(fail)?;
+    let device = device_name(ifindex).map_err(fail)?;
     let before = tc_filter::order(ifindex).map_err(fail)?;
     if add_filter(hook, ifindex, &device, program, before.first()).is_err() {
         return Ok(false);
     }
+
     for position in before.ours {
         detach_filter(&device, position).map_err(fail)?;
     }
@@ -264,14 +272,14 @@ pub(super) fn advance(hook: Hook, ifindex: u32, program: &mut SchedClassifier) -
 }
 
 fn detach_filter(device: &str, position: FilterPosition) -> io::Result<()> {
-    let link = attached(device, position)?;
+    let link = open_filter(device, position)?;
     aya::programs::links::Link::detach(link).map_err(|e| io::Error::other(e.to_string()))
 }
 
-fn remember_filter(dir: &Path, hook: Hook, ifindex: u32, program: &SchedClassifier) -> Result<(), BpfError> {
-    let at = pin(dir, hook, ifindex, AttachKind::Filter);
-    bpffs::unpin(&at)?;
-    sys::pin(fd_of(program, hook, ifindex)?, &at).map_err(|e| bpffs::path("pin a program at", &at, e))
+fn pin_filter_program(dir: &Path, hook: Hook, ifindex: u32, program: &SchedClassifier) -> Result<(), BpfError> {
+    let path = pin_path(dir, hook, ifindex, AttachKind::Filter);
+    bpffs::unpin(&path)?;
+    sys::pin(program_fd(program, hook, ifindex)?, &path).map_err(|e| bpffs::path_error("pin a program at", &path, e))
 }
 
 /// Atomically replaces another version of the program.
@@ -282,29 +290,29 @@ pub(super) fn replace(
     kind: AttachKind,
     program: &mut SchedClassifier,
 ) -> Result<(), BpfError> {
+    let fail = |e| attach_error("replace", hook, ifindex, e);
     match kind {
         AttachKind::Link => {
-            let link = sys::get(&pin(dir, hook, ifindex, kind));
-            link.and_then(|l| sys::replace(l.as_fd(), fd_of(program, hook, ifindex).map_err(io::Error::other)?))
-                .map_err(|e| attach_error("replace", hook, ifindex, e))
+            let link = sys::open_pin(&pin_path(dir, hook, ifindex, kind)).map_err(fail)?;
+            let program = program_fd(program, hook, ifindex).map_err(|e| fail(io::Error::other(e)))?;
+            sys::replace_link_program(link.as_fd(), program).map_err(fail)
         }
         AttachKind::Filter => {
-            let device = name(ifindex).map_err(|e| attach_error("replace", hook, ifindex, e))?;
-            let fail = |e| attach_error("replace", hook, ifindex, e);
+            let device = device_name(ifindex).map_err(fail)?;
             let order = tc_filter::order(ifindex).map_err(fail)?;
-            let position = order.ours.first().copied().unwrap_or(FilterOrder::home());
-            let old = attached(&device, position).map_err(fail)?;
+            let position = order.ours.first().copied().unwrap_or(FilterOrder::default_position());
+            let old = open_filter(&device, position).map_err(fail)?;
             let link = program
                 .attach_to_link(old)
                 .and_then(|id| program.take_link(id))
                 .map_err(|e| attach_error("replace", hook, ifindex, io::Error::other(e.to_string())))?;
             std::mem::forget(link);
-            remember_filter(dir, hook, ifindex, program)
+            pin_filter_program(dir, hook, ifindex, program)
         }
     }
 }
 
-fn attached(device: &str, position: FilterPosition) -> io::Result<SchedClassifierLink> {
+fn open_filter(device: &str, position: FilterPosition) -> io::Result<SchedClassifierLink> {
     SchedClassifierLink::attached(
         device,
         TcAttachType::Ingress,
@@ -316,27 +324,27 @@ fn attached(device: &str, position: FilterPosition) -> io::Result<SchedClassifie
 
 /// Detaches a program. The device may be gone.
 pub(super) fn remove(dir: &Path, hook: Hook, ifindex: u32, kind: AttachKind) -> Result<(), BpfError> {
-    let at = pin(dir, hook, ifindex, kind);
+    let path = pin_path(dir, hook, ifindex, kind);
     let fail = |source| attach_error("detach", hook, ifindex, source);
     match kind {
-        AttachKind::Link => match sys::get(&at) {
-            Ok(link) => sys::detach(link.as_fd()).map_err(fail)?,
+        AttachKind::Link => match sys::open_pin(&path) {
+            Ok(link) => sys::detach_link(link.as_fd()).map_err(fail)?,
             Err(e) if e.kind() == io::ErrorKind::NotFound => {}
             Err(e) => return Err(fail(e)),
         },
         AttachKind::Filter => {
-            if let Ok(device) = name(ifindex) {
+            if let Ok(device) = device_name(ifindex) {
                 for position in tc_filter::order(ifindex).unwrap_or_default().ours {
                     detach_filter(&device, position).map_err(fail)?;
                 }
             }
         }
     }
-    bpffs::unpin(&at)
+    bpffs::unpin(&path)
 }
 
 /// Name of a device of the calling thread's network namespace.
-fn name(ifindex: u32) -> io::Result<String> {
+fn device_name(ifindex: u32) -> io::Result<String> {
     let mut name = [0 as libc::c_char; libc::IF_NAMESIZE];
     // SAFETY: `name` is writable for IF_NAMESIZE bytes, and the call NUL-terminates it.
     let found = unsafe { libc::if_indextoname(ifindex, name.as_mut_ptr()) };
@@ -346,8 +354,4 @@ fn name(ifindex: u32) -> io::Result<String> {
     // SAFETY: terminated by the call.
     let name = unsafe { CStr::from_ptr(name.as_ptr()) };
     Ok(name.to_string_lossy().into_owned())
-}
-
-pub(super) fn keys(devices: &Devices) -> BTreeSet<(Hook, u32)> {
-    devices.keys().copied().collect()
 }

@@ -1,5 +1,10 @@
 //! Brings the pinned maps and programs to one build and one set of sizes, without losing a packet.
 //!
+//! A map cannot change its *shape* (type, key and value size, capacity), so a *successor* replaces it. Most
+//! maps are simply copied. The maps of flows change with every packet, so the old one stays pinned as the
+//! *former* map, and *bridging* programs use both until its entries are merged. Then the final programs
+//! take over.
+//!
 //! docs/design/ebpf-maps.md gives the steps. netd may die after any of them, and the next one finishes the work.
 
 use std::{
@@ -28,7 +33,10 @@ use super::{
 
 /// `NodeCfg::object` while an installation is under way. No build has this hash, so each one starts over.
 const UNFINISHED: [u32; 2] = [0; 2];
+/// The value size that [`Lut`] needs in order to copy a table through memory.
+const LUT_VALUE_SIZE: u32 = size_of::<u32>() as u32;
 
+/// The result of [`Installation::finish`].
 pub(super) struct Installed {
     pub(super) programs: BTreeMap<Hook, SchedClassifier>,
     pub(super) sizes: Sizes,
@@ -36,6 +44,12 @@ pub(super) struct Installed {
     pub(super) adopted_maps: bool,
     /// Other programs were attached to a device.
     pub(super) replaced_programs: bool,
+}
+
+/// A replaced map of flows, which the bridging programs still use.
+struct FormerMap {
+    pin: PathBuf,
+    value_size: u32,
 }
 
 /// Verified programs and empty maps, ready to replace the running ones.
@@ -48,74 +62,88 @@ pub struct Installation {
     /// Pinned maps that get a successor of another shape.
     changed: Vec<String>,
     /// Programs that also use the former maps of flows, if there are any.
-    bridging: Option<aya::Ebpf>,
+    bridging_programs: Option<aya::Ebpf>,
     /// `None` if the right programs run already.
-    lasting: Option<aya::Ebpf>,
+    final_programs: Option<aya::Ebpf>,
 }
 
 impl Installation {
-    /// The slow part, which changes nothing that runs. `choose` gets the sizes of the pinned maps, or else the build's
-    /// own. Fails if the maps have another ABI, or if the kernel refuses a map or a program.
-    pub(super) fn prepare(dir: &Path, build: Build<'_>, choose: impl FnOnce(Sizes) -> Sizes) -> Result<Self, BpfError> {
-        bpffs::ensure(dir)?;
+    /// Creates the maps and loads the programs. This is the slow part, and changes nothing that runs.
+    ///
+    /// `choose_sizes` gets the sizes of the pinned maps, or else the build's own. Fails if the maps have
+    /// another ABI, or if the kernel refuses a map or a program.
+    pub(super) fn prepare(
+        dir: &Path,
+        build: Build<'_>,
+        choose_sizes: impl FnOnce(Sizes) -> Sizes,
+    ) -> Result<Self, BpfError> {
+        bpffs::ensure_dir(dir)?;
         let mut wanted = build.shapes()?;
         let found = pinned_shapes(dir, &wanted)?;
         let running = running_object(dir)?;
-        let sizes = choose(sizes_of(&found));
+        let sizes = choose_sizes(sizes_of(&found));
         resize(&mut wanted, sizes);
+
         let changed = found.iter().filter(|(name, shape)| wanted.get(*name) != Some(shape));
-        let mut work = Installation {
+        let mut installation = Installation {
             dir: dir.to_owned(),
             hash: build.hash,
             sizes,
             adopted_maps: found == wanted,
             changed: changed.map(|(name, _)| name.clone()).collect(),
             wanted,
-            bridging: None,
-            lasting: None,
+            bridging_programs: None,
+            final_programs: None,
         };
-        if !work.adopted_maps || running != build.hash || !object::all_pinned(dir) {
-            work.unpin_successors()?;
-            if let Err(e) = work.load_both(build) {
-                work.unpin_successors()?;
+
+        if !installation.adopted_maps || running != build.hash || !object::all_pinned(dir) {
+            installation.unpin_successors()?;
+            if let Err(e) = installation.load_programs(build) {
+                installation.unpin_successors()?;
                 return Err(e);
             }
         }
-        Ok(work)
+        Ok(installation)
     }
 
     /// Exchanges maps and programs. Nothing may have replaced a map since [`Installation::prepare`].
     pub(super) fn finish(mut self) -> Result<Installed, BpfError> {
         let mut replaced_programs = false;
-        if let Some(lasting) = self.lasting.take() {
+        if let Some(final_programs) = self.final_programs.take() {
             let dir = &self.dir;
             record_object(dir, UNFINISHED)?;
-            self.changed.iter().try_for_each(|name| self.succeed(name))?;
-            if let Some(bridging) = self.bridging.take() {
-                switch(dir, bridging)?;
+            self.changed.iter().try_for_each(|name| self.promote_successor(name))?;
+            if let Some(bridging_programs) = self.bridging_programs.take() {
+                switch_programs(dir, bridging_programs)?;
                 FLOW_MAPS.iter().try_for_each(|name| merge_former(dir, name))?;
             }
-            replaced_programs = switch(dir, lasting)?;
-            for pin in bpffs::names(dir)? {
-                if pin
-                    .strip_prefix("map_")
-                    .is_some_and(|name| !self.wanted.contains_key(name))
-                {
-                    bpffs::unpin(&dir.join(pin))?;
-                }
-            }
+            replaced_programs = switch_programs(dir, final_programs)?;
+            self.unpin_unwanted_maps()?;
             record_object(dir, self.hash)?;
         }
+
         Ok(Installed {
-            programs: object::pinned(&self.dir)?,
+            programs: object::open_pinned_programs(&self.dir)?,
             sizes: self.sizes,
             adopted_maps: self.adopted_maps,
             replaced_programs,
         })
     }
 
-    /// Programs hold on to their maps, so the lasting ones must not know the former maps.
-    fn load_both(&mut self, build: Build<'_>) -> Result<(), BpfError> {
+    fn unpin_unwanted_maps(&self) -> Result<(), BpfError> {
+        for pin in bpffs::list_pins(&self.dir)? {
+            if let Some(name) = pin.strip_prefix("map_")
+                && !self.wanted.contains_key(name)
+            {
+                bpffs::unpin(&self.dir.join(pin))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Loads the final programs, and bridging ones if there are former maps. Programs hold on to their maps, so
+    /// the final ones must not know the former maps.
+    fn load_programs(&mut self, build: Build<'_>) -> Result<(), BpfError> {
         let mut formers = BTreeMap::new();
         for name in FLOW_MAPS {
             // A former map that is already there stems from an unfinished installation.
@@ -125,47 +153,63 @@ impl Installation {
             } else {
                 former_pin(&self.dir, name)
             };
-            formers.extend(open(&pin)?.map(|map| (name, (pin, map.shape.value))));
+            if let Some(map) = open_map(&pin)? {
+                formers.insert(
+                    name,
+                    FormerMap {
+                        pin,
+                        value_size: map.shape.value,
+                    },
+                );
+            }
         }
+
         if !formers.is_empty() {
-            self.bridging = Some(self.load(build, &formers)?);
+            self.bridging_programs = Some(self.load(build, &formers)?);
         }
-        self.lasting = Some(self.load(build, &BTreeMap::new())?);
+        self.final_programs = Some(self.load(build, &BTreeMap::new())?);
         Ok(())
     }
 
-    /// `formers` has a pin and the bytes of a value.
-    fn load(&self, build: Build<'_>, formers: &BTreeMap<&str, (PathBuf, u32)>) -> Result<aya::Ebpf, BpfError> {
-        let pin = |name: &str| match self.is_changed(name) {
-            true => successor_pin(&self.dir, name),
-            false => map_pin(&self.dir, name),
-        };
-        let current = self.wanted.keys().map(|name| (name.clone(), pin(name)));
-        let former = formers
-            .iter()
-            .map(|(name, (pin, _))| (format!("former_{name}"), pin.clone()));
+    /// Loads the programs with the wanted maps and with `formers`.
+    fn load(&self, build: Build<'_>, formers: &BTreeMap<&str, FormerMap>) -> Result<aya::Ebpf, BpfError> {
+        let mut pins = BTreeMap::new();
+        for name in self.wanted.keys() {
+            let pin = if self.is_changed(name) {
+                successor_pin(&self.dir, name)
+            } else {
+                map_pin(&self.dir, name)
+            };
+            pins.insert(name.clone(), pin);
+        }
+        for (name, former) in formers {
+            pins.insert(format!("former_{name}"), former.pin.clone());
+        }
+
         let settings = LoadSettings {
             flows: self.sizes.flows,
-            former_value: FLOW_MAPS.map(|name| formers.get(name).map_or(0, |(_, bytes)| *bytes)),
+            former_value: FLOW_MAPS.map(|name| formers.get(name).map_or(0, |former| former.value_size)),
         };
-        build.load(&self.dir, &self.wanted, &current.chain(former).collect(), &settings)
+        build.load(&self.dir, &self.wanted, &pins, &settings)
     }
 
     /// Puts a map's successor in its place.
-    fn succeed(&self, name: &str) -> Result<(), BpfError> {
-        let (pin, next) = (map_pin(&self.dir, name), successor_pin(&self.dir, name));
-        if let Some((old, new)) = open(&pin)?.zip(open(&next)?) {
+    fn promote_successor(&self, name: &str) -> Result<(), BpfError> {
+        let pin = map_pin(&self.dir, name);
+        let next = successor_pin(&self.dir, name);
+        if let Some((old, new)) = open_map(&pin)?.zip(open_map(&next)?) {
             if FLOW_MAPS.contains(&name) {
                 let former = former_pin(&self.dir, name);
                 bpffs::unpin(&former)?;
-                sys::pin(old.fd.as_fd(), &former).map_err(|e| bpffs::path("pin a map at", &former, e))?;
-            } else if name == "lut" && [old.shape.value, new.shape.value] == [4; 2] {
+                sys::pin(old.fd.as_fd(), &former).map_err(|e| bpffs::path_error("pin a map at", &former, e))?;
+            } else if name == "lut" && old.shape.value == LUT_VALUE_SIZE && new.shape.value == LUT_VALUE_SIZE {
                 Lut::new(old.fd, old.shape.entries).copy_to(&mut Lut::new(new.fd, new.shape.entries))?;
             } else {
-                old.copy_to(&new).map_err(|e| bpffs::path("copy the map", &pin, e))?;
+                old.copy_to(&new)
+                    .map_err(|e| bpffs::path_error("copy the map", &pin, e))?;
             }
         }
-        fs::rename(&next, &pin).map_err(|e| bpffs::path("rename", &next, e))
+        fs::rename(&next, &pin).map_err(|e| bpffs::path_error("rename", &next, e))
     }
 
     fn is_changed(&self, name: &str) -> bool {
@@ -180,13 +224,13 @@ impl Installation {
 
 /// Pins the programs and exchanges the attached ones. Returns whether there were any. Leaves vanished devices to
 /// `DataPath::sweep`, since their ifindex may have been reused.
-fn switch(dir: &Path, mut loaded: aya::Ebpf) -> Result<bool, BpfError> {
+fn switch_programs(dir: &Path, mut loaded: aya::Ebpf) -> Result<bool, BpfError> {
     object::pin_programs(dir, &mut loaded)?;
-    let mut programs = object::pinned(dir)?;
+    let mut programs = object::open_pinned_programs(dir)?;
     let mut replaced = false;
-    for ((hook, ifindex), kind) in hooks::read(dir)? {
+    for ((hook, ifindex), kind) in hooks::read_attachments(dir)? {
         let program = programs.get_mut(&hook).ok_or_else(|| object::no_program(hook))?;
-        if hooks::state(dir, hook, ifindex, kind, program)? == HookState::Other {
+        if hooks::check_state(dir, hook, ifindex, kind, program)? == HookState::Other {
             hooks::replace(dir, hook, ifindex, kind, program)?;
             replaced = true;
         }
@@ -194,12 +238,13 @@ fn switch(dir: &Path, mut loaded: aya::Ebpf) -> Result<bool, BpfError> {
     Ok(replaced)
 }
 
+/// Copies the flows that the map `name` lacks from its former map, if it has one.
 fn merge_former(dir: &Path, name: &str) -> Result<(), BpfError> {
     let pin = former_pin(dir, name);
-    match open(&pin)?.zip(open(&map_pin(dir, name))?) {
+    match open_map(&pin)?.zip(open_map(&map_pin(dir, name))?) {
         Some((former, current)) => former
             .merge_into(&current)
-            .map_err(|e| bpffs::path("copy the map", &pin, e)),
+            .map_err(|e| bpffs::path_error("copy the map", &pin, e)),
         None => Ok(()),
     }
 }
@@ -212,8 +257,8 @@ fn successor_pin(dir: &Path, name: &str) -> PathBuf {
     map_pin(dir, &format!("next_{name}"))
 }
 
-fn open(pin: &Path) -> Result<Option<UntypedMap>, BpfError> {
-    UntypedMap::open(pin).map_err(|e| object::syscall("open pinned maps", e, pin))
+fn open_map(pin: &Path) -> Result<Option<UntypedMap>, BpfError> {
+    UntypedMap::open(pin).map_err(|e| object::syscall_error("open pinned maps", e, pin))
 }
 
 /// The shapes of those `wanted` maps that are pinned. Fails if one cannot be copied.
@@ -221,7 +266,7 @@ fn pinned_shapes(dir: &Path, wanted: &Shapes) -> Result<Shapes, BpfError> {
     let mut found = Shapes::new();
     for (name, wanted) in wanted {
         let path = map_pin(dir, name);
-        let Some(UntypedMap { shape, .. }) = open(&path)? else {
+        let Some(UntypedMap { shape, .. }) = open_map(&path)? else {
             continue;
         };
         if (shape.kind, shape.key) != (wanted.kind, wanted.key) {
@@ -234,18 +279,16 @@ fn pinned_shapes(dir: &Path, wanted: &Shapes) -> Result<Shapes, BpfError> {
 }
 
 fn sizes_of(found: &Shapes) -> Sizes {
-    let (of, own) = (
-        |name: &str, own| found.get(name).map_or(own, |s| s.entries),
-        Sizes::default(),
-    );
+    let defaults = Sizes::default();
+    let capacity = |name: &str, default| found.get(name).map_or(default, |shape| shape.entries);
     Sizes {
-        flows: of("affinity", own.flows),
-        services: of("services", own.services),
-        backends: of("backends", own.backends),
-        lut: of("lut", own.lut),
-        targets: of("targets", own.targets),
-        options: of("options", own.options),
-        routes: of("routes", own.routes),
+        flows: capacity("affinity", defaults.flows),
+        services: capacity("services", defaults.services),
+        backends: capacity("backends", defaults.backends),
+        lut: capacity("lut", defaults.lut),
+        targets: capacity("targets", defaults.targets),
+        options: capacity("options", defaults.options),
+        routes: capacity("routes", defaults.routes),
     }
 }
 
@@ -265,50 +308,55 @@ fn resize(shapes: &mut Shapes, sizes: Sizes) {
     }
 }
 
-/// The value of map `config`, which may be longer than this build's. Passes it to `change`, and writes it if that did.
+/// Passes the value of the map `config` to `change`, and writes it back if it changed. Does nothing without
+/// that map. The value is a slice of words, because another build's `NodeCfg` may be longer than this
+/// one's.
 fn edit_config(dir: &Path, change: impl FnOnce(&mut [[u8; 4]])) -> Result<(), BpfError> {
     let pin = map_pin(dir, "config");
-    let map = open(&pin)?;
+    let map = open_map(&pin)?;
     let Some(entries) = map.as_ref().and_then(UntypedMap::entries) else {
         return Ok(());
     };
-    let edit = || -> io::Result<()> {
-        let mut before = Vec::new();
-        entries.read(|_, value| before = value.to_vec())?;
-        let mut after = before.clone();
-        change(after.as_chunks_mut().0);
-        if after == before {
-            Ok(())
-        } else {
-            entries.write_one(&[0; 4], &after, 0)
-        }
-    };
-    edit().map_err(|e| bpffs::path("access", &pin, e))
+
+    let access_error = |e: io::Error| bpffs::path_error("access", &pin, e);
+    let mut before = Vec::new();
+    entries.read(|_, value| before = value.to_vec()).map_err(access_error)?;
+    let mut after = before.clone();
+    change(after.as_chunks_mut().0);
+    if after == before {
+        return Ok(());
+    }
+    entries.write_one(&0u32.to_ne_bytes(), &after, 0).map_err(access_error)
 }
 
 /// Position of `NodeCfg::object` in words.
-const OBJECT: usize = offset_of!(NodeCfg, object) / 4;
+const OBJECT_WORD: usize = offset_of!(NodeCfg, object) / 4;
+const ABI_WORD: usize = offset_of!(NodeCfg, abi) / 4;
 
 /// The hash of the build that was installed last. Fails if it has another ABI.
 fn running_object(dir: &Path) -> Result<[u32; 2], BpfError> {
-    let mut read = [0; 3];
+    let mut abi = 0;
+    let mut hash = UNFINISHED;
     edit_config(dir, |words| {
-        let at = [offset_of!(NodeCfg, abi) / 4, OBJECT, OBJECT + 1];
-        read = at.map(|at| words.get(at).map_or(0, |word| u32::from_ne_bytes(*word)));
+        let word = |index: usize| words.get(index).map_or(0, |word| u32::from_ne_bytes(*word));
+        abi = word(ABI_WORD);
+        hash = [word(OBJECT_WORD), word(OBJECT_WORD + 1)];
     })?;
-    match read {
-        [0 | ABI, object @ ..] => Ok(object),
-        [found, ..] => Err(BpfError::Abi {
+
+    // The ABI is 0 until a configuration has been written.
+    if abi != 0 && abi != ABI {
+        return Err(BpfError::Abi {
             path: dir.to_owned(),
-            found,
+            found: abi,
             wanted: ABI,
-        }),
+        });
     }
+    Ok(hash)
 }
 
 fn record_object(dir: &Path, hash: [u32; 2]) -> Result<(), BpfError> {
     edit_config(dir, |words| {
-        for (word, half) in words.iter_mut().skip(OBJECT).zip(hash) {
+        for (word, half) in words.iter_mut().skip(OBJECT_WORD).zip(hash) {
             *word = half.to_ne_bytes();
         }
     })

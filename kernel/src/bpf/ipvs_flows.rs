@@ -1,4 +1,9 @@
 //! User space side of the flow program, which the IPVS data path runs at tasks' veths (`ebpf/prog/ipvs`).
+//!
+//! The program admits a flow from outside only to a *target*: an address and port to which a published port
+//! leads. It remembers the node at which the flow entered, and returns the replies there. Its *shortcut*
+//! redirects packets straight between the tunnel and a task, if its maps know that task and the other node.
+//! The reconciler fills the maps through [`FlowProgram`]. See docs/design/datapaths.md.
 
 use std::{
     collections::BTreeMap,
@@ -19,6 +24,8 @@ use overlay::ipvs::Shortcuts;
 pub use super::pinned_program::remove;
 use super::{
     BpfError, MirroredMap, batch, bpffs,
+    error::map_error,
+    instruction,
     pinned_program::PinnedProgram,
     sys::{self, Plain},
 };
@@ -49,10 +56,8 @@ static PINNED: PinnedProgram = PinnedProgram {
     abi: ebpf_abi::ipvs::ABI,
 };
 
-/// Commands of bpf(2), and `BPF_PROG_TYPE_SCHED_CLS`.
-const PROG_LOAD: libc::c_int = 5;
+/// A command of bpf(2).
 const PROG_GET_FD_BY_ID: libc::c_int = 13;
-const CLASSIFIER: u32 = 3;
 
 // SAFETY: it has only integers, and `ebpf_abi::ipvs` checks its size at compile time.
 unsafe impl Plain for TargetKey {}
@@ -69,6 +74,7 @@ pub struct FlowProgram {
     ranges: MirroredMap<TargetRangeKey, u32>,
     tasks: MirroredMap<Addr, ShortcutTask>,
     members: MirroredMap<u32, Mac>,
+    /// The maps must be reread before the next write.
     is_stale: bool,
 }
 
@@ -77,12 +83,12 @@ impl FlowProgram {
     pub fn open(dir: &Path) -> Result<FlowProgram, BpfError> {
         let program = PINNED.open(dir, || write_factors(dir))?;
         Ok(FlowProgram {
-            id: sys::program_id(program.as_fd()).map_err(|e| bpffs::path("examine the program in", dir, e))?,
+            id: sys::program_id(program.as_fd()).map_err(|e| bpffs::path_error("examine the program in", dir, e))?,
             _program: program,
-            targets: MirroredMap::open(TARGETS, PINNED.map(dir, TARGETS)?, false)?,
-            ranges: MirroredMap::open(TARGET_RANGES, PINNED.map(dir, TARGET_RANGES)?, false)?,
-            tasks: MirroredMap::open(TASKS, PINNED.map(dir, TASKS)?, false)?,
-            members: MirroredMap::open(MEMBERS, PINNED.map(dir, MEMBERS)?, true)?,
+            targets: MirroredMap::open(TARGETS, PINNED.map(dir, TARGETS)?)?,
+            ranges: MirroredMap::open(TARGET_RANGES, PINNED.map(dir, TARGET_RANGES)?)?,
+            tasks: MirroredMap::open(TASKS, PINNED.map(dir, TASKS)?)?,
+            members: MirroredMap::open_array(MEMBERS, PINNED.map(dir, MEMBERS)?)?,
             is_stale: false,
         })
     }
@@ -111,19 +117,19 @@ impl FlowProgram {
     /// Admits exactly these targets, each with its flows' idle timeout in seconds. Returns the number of writes.
     pub fn set_targets(&mut self, targets: &BTreeMap<Target, u32>) -> Result<usize, BpfError> {
         self.refresh()?;
-        let mut wanted = keys(targets);
-        // The marker goes in last.
-        let is_first = !self.targets.get_all().contains_key(&TargetKey::COMPLETE);
-        let early = if is_first { self.add_targets(targets)? } else { 0 };
+        let mut wanted = target_keys(targets);
+        // The program admits every port until the map has the key `COMPLETE`, so that key goes in last.
+        let is_first_fill = !self.targets.get_all().contains_key(&TargetKey::COMPLETE);
+        let early_writes = if is_first_fill { self.add_targets(targets)? } else { 0 };
         wanted.insert(TargetKey::COMPLETE, 0);
         let count = self.targets.sync(&wanted)?;
-        Ok(early + count.added + count.changed + count.removed)
+        Ok(early_writes + count.added + count.changed + count.removed)
     }
 
     /// Admits these targets too. Returns the number of writes.
     pub fn add_targets(&mut self, targets: &BTreeMap<Target, u32>) -> Result<usize, BpfError> {
         self.refresh()?;
-        Ok(self.targets.add(&keys(targets))?.added)
+        Ok(self.targets.add(&target_keys(targets))?.added)
     }
 
     /// Like [`FlowProgram::set_targets`], for ranges.
@@ -156,16 +162,18 @@ impl FlowProgram {
         self.tasks.replace(&before.tasks, &after.tasks)
     }
 
-    /// For a view that may be old: keeps the entries that it confirms, and leaves other packets to the filters.
+    /// Keeps only the shortcut's entries that `wanted` confirms, for a caller whose view of the cluster may be
+    /// old. The tc filters handle the other packets. Returns the number of writes.
     pub fn confirm_shortcuts(&mut self, mut wanted: Shortcuts) -> Result<usize, BpfError> {
-        let (tasks, members) = (self.tasks.get_all(), self.members.get_all());
+        let tasks = self.tasks.get_all();
+        let members = self.members.get_all();
         wanted.tasks.retain(|address, task| tasks.get(address) == Some(&*task));
         wanted.members.retain(|id, mac| members.get(id) == Some(&*mac));
         self.set_shortcuts(&wanted)
     }
 }
 
-fn words(address: IpAddr) -> [u32; 4] {
+fn address_words(address: IpAddr) -> [u32; 4] {
     match address {
         IpAddr::V4(address) => Addr::v4(address.octets()).w,
         IpAddr::V6(address) => Addr::v6(address.octets()).w,
@@ -176,59 +184,47 @@ fn range_keys(ranges: &BTreeMap<TargetRange, u32>) -> BTreeMap<TargetRangeKey, u
     let mut keys = BTreeMap::new();
     for (range, idle_s) in ranges {
         let blocks = PortBlock::covering(range.proto.number(), range.first, range.last);
-        keys.extend(blocks.map(|block| (TargetRangeKey::new(&words(range.address), block), *idle_s)));
+        keys.extend(blocks.map(|block| (TargetRangeKey::new(&address_words(range.address), block), *idle_s)));
     }
     keys
 }
 
-fn keys(targets: &BTreeMap<Target, u32>) -> BTreeMap<TargetKey, u32> {
+fn target_keys(targets: &BTreeMap<Target, u32>) -> BTreeMap<TargetKey, u32> {
     let key = |target: &Target| TargetKey {
-        address: words(target.address),
+        address: address_words(target.address),
         port: target.port.to_be(),
         protocol: Transport::from(target.proto).number().into(),
     };
     targets.iter().map(|(target, idle_s)| (key(target), *idle_s)).collect()
 }
 
+/// Writes the factors with which the program updates SCTP checksums.
 fn write_factors(dir: &Path) -> Result<(), BpfError> {
     let (cells, factors): (Vec<u32>, Vec<u32>) = (0..).zip(ebpf_abi::crc32c::factors()).take(CRC_FACTORS).unzip();
     let (_, written) = batch::update_all(PINNED.map(dir, FACTORS)?.as_fd(), &cells, &factors);
-    written.map_err(|source| BpfError::Map {
-        map: FACTORS,
-        what: "write",
-        source,
-    })
+    written.map_err(map_error(FACTORS, "write"))
 }
 
+/// Opens a loaded program by the kernel's id.
 pub(crate) fn program_by_id(id: u32) -> io::Result<OwnedFd> {
     // SAFETY: the attributes hold no address. The command returns a new descriptor.
     unsafe { sys::bpf(PROG_GET_FD_BY_ID, &mut [id, 0, 0]).map(|fd| OwnedFd::from_raw_fd(fd as i32)) }
 }
 
-/// A classifier that passes every packet, to probe for the kernel's support.
+/// Loads a classifier that passes every packet, to probe for the kernel's support.
 pub(crate) fn empty_program() -> io::Result<OwnedFd> {
-    #[repr(C)]
-    struct Load {
-        kind: u32,
-        count: u32,
-        instructions: u64,
-        licence: u64,
-    }
     // r0 = 0; exit.
-    let instructions = [[0xb7u8, 0, 0, 0, 0, 0, 0, 0], [0x95, 0, 0, 0, 0, 0, 0, 0]];
-    let mut load = Load {
-        kind: CLASSIFIER,
-        count: 2,
-        instructions: sys::addr(instructions.as_ptr()),
-        licence: sys::addr(c"Dual MIT/GPL".as_ptr()),
-    };
+    let instructions = [
+        instruction::encode(instruction::MOVE_IMMEDIATE, 0, 0, 0, 0),
+        instruction::encode(instruction::EXIT, 0, 0, 0, 0),
+    ];
+
     // The verifier aborts with EAGAIN whenever its thread has a signal pending.
-    let mut attempts = 0..100;
-    loop {
-        // SAFETY: both addresses are readable during the call. The command returns a new descriptor.
-        match unsafe { sys::bpf(PROG_LOAD, &mut load).map(|fd| OwnedFd::from_raw_fd(fd as i32)) } {
-            Err(e) if e.raw_os_error() == Some(libc::EAGAIN) && attempts.next().is_some() => {}
-            done => return done,
+    for _ in 0..sys::LOAD_RETRIES {
+        match sys::load_classifier(&instructions) {
+            Err(e) if e.raw_os_error() == Some(libc::EAGAIN) => {}
+            outcome => return outcome,
         }
     }
+    sys::load_classifier(&instructions)
 }

@@ -1,4 +1,7 @@
 //! Looks up single entries in the pinned maps, with the keys that the programs use. Writes nothing.
+//!
+//! `netctl trace` uses this to explain what the eBPF data path does with a packet. docs/design/ebpf-maps.md
+//! describes the maps.
 
 use std::{
     io,
@@ -18,6 +21,9 @@ use model::Proto;
 
 use super::{object, sys};
 
+/// The prefix length of one address in `routes`: all bits of the VNI and of the address.
+const HOST_PREFIX_LEN: u32 = 32 + 128;
+
 /// Where the programs send a packet for an endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NextHop {
@@ -35,7 +41,7 @@ impl PinnedMaps<'_> {
     /// Whether `services` has an entry for this destination. Published ports have the network 0.
     pub fn has_service(self, vni: u32, proto: Proto, to: SocketAddr) -> io::Result<bool> {
         let any_port = SvcKey {
-            addr: addr(to.ip()),
+            addr: to_map_addr(to.ip()),
             vni,
             port: 0,
             proto: 0,
@@ -45,19 +51,21 @@ impl PinnedMaps<'_> {
             proto: proto.number().into(),
             ..any_port
         };
-        let has = |key| self.get::<SvcKey, SvcVal>("services", key).map(|entry| entry.is_some());
-        Ok(has(exact)? || has(any_port)? || has(self.widen(exact)?)?)
+
+        let has_entry = |key| self.get::<SvcKey, SvcVal>("services", key).map(|entry| entry.is_some());
+        Ok(has_entry(exact)? || has_entry(any_port)? || has_entry(self.range_key(exact)?)?)
     }
 
-    /// The key of the range or the `local` route that `key` lies in.
-    fn widen(self, mut key: SvcKey) -> io::Result<SvcKey> {
-        let option = |key| self.get::<OptionKey, u32>("options", key);
+    /// Returns the key of the port range or the `local` route that `key` lies in, or else `key` itself.
+    fn range_key(self, mut key: SvcKey) -> io::Result<SvcKey> {
+        let lookup_option = |key| self.get::<OptionKey, u32>("options", key);
         let block = PortBlock::single(key.proto as u8, key.port);
         let v6 = !key.addr.is_v4();
-        let mut handle = option(OptionKey::port_block(&key.addr, block))?;
-        if handle.is_none() && option(OptionKey::local_route(v6, key.addr, 0))?.is_some() {
+
+        let mut handle = lookup_option(OptionKey::port_block(&key.addr, block))?;
+        if handle.is_none() && lookup_option(OptionKey::local_route(v6, key.addr, 0))?.is_some() {
             key.addr = routed_address(v6);
-            handle = option(OptionKey::port_block(&key.addr, block))?;
+            handle = lookup_option(OptionKey::port_block(&key.addr, block))?;
         }
         if let Some(handle) = handle {
             key.set_handle(handle);
@@ -65,7 +73,8 @@ impl PinnedMaps<'_> {
         Ok(key)
     }
 
-    /// The backend that a flow's entry in `affinity` names.
+    /// Returns the address of a flow's backend and the next hop to it. `None` if the flow is unknown, or its
+    /// backend is gone.
     pub fn backend_of(
         self,
         vni: u32,
@@ -74,8 +83,8 @@ impl PinnedMaps<'_> {
         to: SocketAddr,
     ) -> io::Result<Option<(IpAddr, NextHop)>> {
         let flow = Flow {
-            saddr: addr(from.ip()),
-            daddr: addr(to.ip()),
+            saddr: to_map_addr(from.ip()),
+            daddr: to_map_addr(to.ip()),
             sport: from.port().to_be(),
             dport: to.port().to_be(),
             net_proto: vni << 8 | u32::from(proto.number()),
@@ -84,47 +93,50 @@ impl PinnedMaps<'_> {
             return Ok(None);
         };
         let backend = self.get::<_, Backend>("backends", entry.backend)?;
-        let Some(backend) = backend.filter(|b| b.state != BACKEND_GONE) else {
+        let Some(backend) = backend.filter(|backend| backend.state != BACKEND_GONE) else {
             return Ok(None);
         };
+
         let address = if to.is_ipv4() {
             Addr::v4_word(backend.addr4)
         } else {
             backend.addr6
         };
+        // A local backend has no tunnel endpoint (VTEP).
         let next = match backend.vtep {
             0 => NextHop::Device(backend.ifindex),
-            vtep => self.node(vtep)?,
+            vtep => self.hop_to_node(vtep)?,
         };
-        Ok(Some((ip(address), next)))
+        Ok(Some((to_ip_addr(address), next)))
     }
 
-    /// The way to an endpoint's address, by `routes` and `ep_by_addr`.
+    /// Returns the next hop to an endpoint's address, or `None` if there is no route.
     pub fn next_hop(self, vni: u32, to: IpAddr) -> io::Result<Option<NextHop>> {
-        let addr = addr(to);
+        let addr = to_map_addr(to);
         let key = RouteKey {
-            prefix_len: 32 + 128,
+            prefix_len: HOST_PREFIX_LEN,
             vni_be: vni.to_be(),
             addr,
         };
         match self.get::<_, RouteVal>("routes", key)? {
-            Some(route) if route.kind == ROUTE_NODE => self.node(route.vtep).map(Some),
+            Some(route) if route.kind == ROUTE_NODE => self.hop_to_node(route.vtep).map(Some),
             Some(route) if route.kind == ROUTE_LOCAL => {
                 let endpoint = self.get::<_, EpAddrVal>("ep_by_addr", EpAddrKey { addr, vni })?;
-                Ok(endpoint.map(|e| NextHop::Device(e.ifindex)))
+                Ok(endpoint.map(|endpoint| NextHop::Device(endpoint.ifindex)))
             }
             _ => Ok(None),
         }
     }
 
-    /// Those of these cells of `backends` that take new flows, each with its IPv4 address.
+    /// Scans the indices `cells` of the `backends` array. Returns the IPv4 address and index of each backend
+    /// that takes new flows.
     pub fn active_backends(self, cells: Range<u32>) -> io::Result<Vec<(IpAddr, u32)>> {
         let map = self.open::<u32, Backend>("backends")?;
         let mut active = Vec::new();
         for cell in cells {
             match sys::lookup::<_, Backend>(map.as_fd(), &cell)? {
                 Some(backend) if backend.state == BACKEND_ACTIVE => {
-                    active.push((ip(Addr::v4_word(backend.addr4)), cell))
+                    active.push((to_ip_addr(Addr::v4_word(backend.addr4)), cell))
                 }
                 Some(_) => {}
                 None => break,
@@ -133,10 +145,10 @@ impl PinnedMaps<'_> {
         Ok(active)
     }
 
-    fn node(self, vtep: u32) -> io::Result<NextHop> {
+    fn hop_to_node(self, vtep: u32) -> io::Result<NextHop> {
         // On an IPv6 underlay, `vtep` is a handle.
         let address = self.get("vtep_addrs", vtep)?.unwrap_or(Addr::v4_word(vtep));
-        Ok(NextHop::Node(ip(address)))
+        Ok(NextHop::Node(to_ip_addr(address)))
     }
 
     fn get<K: sys::Plain, V: sys::Plain + Default>(self, name: &str, key: K) -> io::Result<Option<V>> {
@@ -144,7 +156,7 @@ impl PinnedMaps<'_> {
     }
 
     fn open<K, V>(self, name: &str) -> io::Result<OwnedFd> {
-        let map = sys::get(&object::map_pin(self.0, name))?;
+        let map = sys::open_pin(&object::map_pin(self.0, name))?;
         // The kernel copies as many bytes as the map says, and the pin may have been replaced.
         let shape = sys::shape(map.as_fd())?;
         if (shape.key as usize, shape.value as usize) != (size_of::<K>(), size_of::<V>()) {
@@ -154,13 +166,13 @@ impl PinnedMaps<'_> {
     }
 }
 
-fn addr(ip: IpAddr) -> Addr {
+fn to_map_addr(ip: IpAddr) -> Addr {
     match ip {
         IpAddr::V4(ip) => Addr::v4(ip.octets()),
         IpAddr::V6(ip) => Addr::v6(ip.octets()),
     }
 }
 
-fn ip(addr: Addr) -> IpAddr {
+fn to_ip_addr(addr: Addr) -> IpAddr {
     Ipv6Addr::from(addr.octets()).to_canonical()
 }

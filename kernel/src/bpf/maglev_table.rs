@@ -1,4 +1,7 @@
-//! The lookup table: Maglev rows, written through memory that the programs read.
+//! Writes `lut`, the lookup table from which the programs pick a backend.
+//!
+//! The table is one BPF array of *cells*, each of which names a backend. A *row* is the range of cells that
+//! a service uses, such as its Maglev table. Rows are large, so they are written through mmap(2).
 
 use std::{os::fd::OwnedFd, sync::atomic::Ordering};
 
@@ -17,8 +20,8 @@ pub struct Lut {
     fd: OwnedFd,
     cells: u32,
     pub(super) known: KnownRows,
-    /// The row that was compared last.
-    repaired: u32,
+    /// The offset of the row that [`Lut::repair`] compared last.
+    last_repaired: u32,
 }
 
 impl Lut {
@@ -27,7 +30,7 @@ impl Lut {
             fd,
             cells,
             known: KnownRows::default(),
-            repaired: 0,
+            last_repaired: 0,
         }
     }
 
@@ -37,18 +40,20 @@ impl Lut {
     }
 
     /// Like [`Lut::write_row`], and remembers the row.
-    pub fn set(&mut self, off: u32, row: &RowContent) -> Result<usize, BpfError> {
-        let changed = self.write_row(off, &row.cells())?;
-        self.known.insert(off, row.clone());
+    pub fn set(&mut self, offset: u32, row: &RowContent) -> Result<usize, BpfError> {
+        let changed = self.write_row(offset, &row.cells())?;
+        self.known.insert(offset, row.clone());
         Ok(changed)
     }
 
-    /// Undoes other programs' changes to the next known rows. Returns how many cells changed.
+    /// Undoes other programs' changes to the known rows. Each call compares a part of the table, and the next
+    /// one continues there. Returns how many cells changed.
     pub fn repair(&mut self) -> Result<usize, BpfError> {
-        let (mut compared, mut changed) = (0, 0);
-        for (off, row) in self.known.clone().after(self.repaired) {
-            changed += self.write_row(*off, &row.cells())?;
-            self.repaired = *off;
+        let mut compared = 0;
+        let mut changed = 0;
+        for (offset, row) in self.known.clone().after(self.last_repaired) {
+            changed += self.write_row(*offset, &row.cells())?;
+            self.last_repaired = *offset;
             compared += row.length();
             if compared >= REPAIR_CELLS {
                 break;
@@ -57,26 +62,27 @@ impl Lut {
         Ok(changed)
     }
 
-    /// Fills an empty table, as far as both reach. Through bpf(2), each cell would take a third of a microsecond.
+    /// Copies the cells that both tables have into the empty table `to`. Through bpf(2), each cell would take a
+    /// third of a microsecond.
     pub(super) fn copy_to(&self, to: &mut Lut) -> Result<(), BpfError> {
         let end = self.cells.min(to.cells);
-        for off in (0..end).step_by(COPY_CELLS as usize) {
-            to.write_row(off, &self.read_row(off, COPY_CELLS.min(end - off))?)?;
+        for offset in (0..end).step_by(COPY_CELLS as usize) {
+            to.write_row(offset, &self.read_row(offset, COPY_CELLS.min(end - offset))?)?;
         }
         Ok(())
     }
 
-    /// Cells of the whole table.
+    /// Returns the table's capacity in cells.
     pub fn cells(&self) -> u32 {
         self.cells
     }
 
     /// Maps a row into memory. Returns `None` for an empty row.
-    fn row(&self, off: u32, len: usize) -> Result<Option<Words>, BpfError> {
-        let end = u64::from(off) + len as u64;
+    fn map_row(&self, offset: u32, len: usize) -> Result<Option<Words>, BpfError> {
+        let end = u64::from(offset) + len as u64;
         if end > u64::from(self.cells) {
             return Err(BpfError::Row {
-                off,
+                off: offset,
                 end,
                 cells: self.cells,
             });
@@ -84,7 +90,7 @@ impl Lut {
         if len == 0 {
             return Ok(None);
         }
-        Words::map(&self.fd, off as usize, len)
+        Words::map(&self.fd, offset as usize, len)
             .map(Some)
             .map_err(|source| BpfError::Map {
                 map: "lut",
@@ -93,12 +99,12 @@ impl Lut {
             })
     }
 
-    /// Writes a row starting at cell `off` and returns how many cells changed. Fails if the row is out of bounds.
+    /// Writes a row starting at cell `offset` and returns how many cells changed. Fails if the row is out of bounds.
     ///
     /// Only single cells are atomic. That suffices, because the programs check the state of the backend that a stale
     /// cell points at.
-    pub fn write_row(&mut self, off: u32, row: &[u32]) -> Result<usize, BpfError> {
-        let Some(words) = self.row(off, row.len())? else {
+    pub fn write_row(&mut self, offset: u32, row: &[u32]) -> Result<usize, BpfError> {
+        let Some(words) = self.map_row(offset, row.len())? else {
             return Ok(0);
         };
         let mut changed = 0;
@@ -111,10 +117,10 @@ impl Lut {
         Ok(changed)
     }
 
-    /// Fails if the row is out of bounds or cannot be mapped.
-    pub fn read_row(&self, off: u32, len: u32) -> Result<Vec<u32>, BpfError> {
-        let words = self.row(off, len as usize)?;
+    /// Reads `len` cells from `offset`. Fails if the row is out of bounds or cannot be mapped.
+    pub fn read_row(&self, offset: u32, len: u32) -> Result<Vec<u32>, BpfError> {
+        let words = self.map_row(offset, len as usize)?;
         let cells = words.iter().flat_map(Words::cells);
-        Ok(cells.map(|c| c.load(Ordering::Relaxed)).collect())
+        Ok(cells.map(|cell| cell.load(Ordering::Relaxed)).collect())
     }
 }

@@ -12,6 +12,7 @@ fn is_full(e: &io::Error) -> bool {
     matches!(e.raw_os_error(), Some(libc::E2BIG | libc::ENOSPC))
 }
 
+/// How many entries a [`MirroredMap::sync`] has added, changed and removed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct SyncCount {
     pub added: usize,
@@ -36,18 +37,28 @@ impl SyncCount {
 pub struct MirroredMap<K, V> {
     name: &'static str,
     fd: OwnedFd,
-    array: bool,
+    is_array: bool,
     mirror: BTreeMap<K, V>,
     /// A write failed midway, so the map must be reread before the next diff.
     stale: bool,
 }
 
 impl<K: Plain + Ord + Default, V: Plain + Eq + Default> MirroredMap<K, V> {
-    pub(super) fn open(name: &'static str, fd: OwnedFd, array: bool) -> Result<Self, BpfError> {
+    /// Reads the hash map or trie `fd`. `name` names it in errors and logs.
+    pub(super) fn open(name: &'static str, fd: OwnedFd) -> Result<Self, BpfError> {
+        Self::load(name, fd, false)
+    }
+
+    /// Like [`MirroredMap::open`], for an array.
+    pub(super) fn open_array(name: &'static str, fd: OwnedFd) -> Result<Self, BpfError> {
+        Self::load(name, fd, true)
+    }
+
+    fn load(name: &'static str, fd: OwnedFd, is_array: bool) -> Result<Self, BpfError> {
         let mut table = MirroredMap {
             name,
             fd,
-            array,
+            is_array,
             mirror: BTreeMap::new(),
             stale: true,
         };
@@ -62,73 +73,78 @@ impl<K: Plain + Ord + Default, V: Plain + Eq + Default> MirroredMap<K, V> {
 
     /// Rereads the map. Returns whether it differed from the mirror.
     pub fn refresh(&mut self) -> Result<bool, BpfError> {
-        let mut seen = BTreeMap::new();
-        let array = self.array;
-        batch::read_all(self.fd.as_fd(), |k: K, v: V| {
-            if !array || v != V::default() {
-                seen.insert(k, v);
+        let mut entries = BTreeMap::new();
+        let is_array = self.is_array;
+        batch::read_all(self.fd.as_fd(), |key: K, value: V| {
+            if !is_array || value != V::default() {
+                entries.insert(key, value);
             }
         })
         .map_err(self.error("read"))?;
-        let differs = seen != self.mirror;
-        self.mirror = seen;
+
+        let differs = entries != self.mirror;
+        self.mirror = entries;
         self.stale = false;
         Ok(differs)
     }
 
-    /// Makes the map equal to `want`, writing before it deletes. After an error, partial writes stay and the next call
-    /// rereads the map.
-    pub fn sync(&mut self, want: &BTreeMap<K, V>) -> Result<SyncCount, BpfError> {
+    /// Makes the map equal to `wanted`, writing before it deletes. After an error, partial writes stay and the
+    /// next call rereads the map.
+    pub fn sync(&mut self, wanted: &BTreeMap<K, V>) -> Result<SyncCount, BpfError> {
         if self.stale {
             self.refresh()?;
         }
+
         let mut count = SyncCount::default();
-        let (mut keys, mut values) = (Vec::new(), Vec::new());
-        for (k, v) in want {
+        let mut keys = Vec::new();
+        let mut values = Vec::new();
+        for (key, value) in wanted {
             // A wanted cell of zeros is an absent one.
-            if self.array && *v == V::default() {
+            if self.is_array && *value == V::default() {
                 continue;
             }
-            match self.mirror.get(k) {
-                Some(there) if there == v => continue,
+            match self.mirror.get(key) {
+                Some(current) if current == value => continue,
                 Some(_) => count.changed += 1,
                 None => count.added += 1,
             }
-            keys.push(*k);
-            values.push(*v);
+            keys.push(*key);
+            values.push(*value);
         }
-        let array = self.array;
-        let gone: Vec<K> = self
+
+        let is_array = self.is_array;
+        let obsolete: Vec<K> = self
             .mirror
             .keys()
-            .filter(|k| want.get(k).is_none_or(|v| array && *v == V::default()))
+            .filter(|key| wanted.get(key).is_none_or(|value| is_array && *value == V::default()))
             .copied()
             .collect();
-        count.removed = gone.len();
-        match self.put(&keys, &values, "write") {
+        count.removed = obsolete.len();
+
+        match self.write_entries(&keys, &values, "write") {
             // The map is full: delete first to make room.
-            Err(BpfError::Map { source, .. }) if !gone.is_empty() && is_full(&source) => {
-                self.take(&gone)?;
-                self.put(&keys, &values, "write")?;
+            Err(BpfError::Map { source, .. }) if !obsolete.is_empty() && is_full(&source) => {
+                self.delete_entries(&obsolete)?;
+                self.write_entries(&keys, &values, "write")?;
             }
             outcome => {
                 outcome?;
-                self.take(&gone)?;
+                self.delete_entries(&obsolete)?;
             }
         }
         Ok(count)
     }
 
-    /// Adds the missing entries of `want`, and leaves existing ones unchanged.
-    pub fn add(&mut self, want: &BTreeMap<K, V>) -> Result<SyncCount, BpfError> {
+    /// Adds the missing entries of `wanted`, and leaves existing ones unchanged.
+    pub fn add(&mut self, wanted: &BTreeMap<K, V>) -> Result<SyncCount, BpfError> {
         if self.stale {
             self.refresh()?;
         }
-        let mut all = self.mirror.clone();
-        for (k, v) in want {
-            all.entry(*k).or_insert(*v);
+        let mut merged = self.mirror.clone();
+        for (key, value) in wanted {
+            merged.entry(*key).or_insert(*value);
         }
-        self.sync(&all)
+        self.sync(&merged)
     }
 
     /// Replaces the entries `before` by those `after`, and leaves all others. Returns the number of writes.
@@ -143,7 +159,7 @@ impl<K: Plain + Ord + Default, V: Plain + Eq + Default> MirroredMap<K, V> {
         Ok(writes)
     }
 
-    /// Returns false if the entry already had this value.
+    /// Inserts or updates an entry. Returns false if it already had this value.
     pub fn upsert(&mut self, key: K, value: V) -> Result<bool, BpfError> {
         if self.stale {
             self.refresh()?;
@@ -151,11 +167,11 @@ impl<K: Plain + Ord + Default, V: Plain + Eq + Default> MirroredMap<K, V> {
         if self.mirror.get(&key) == Some(&value) {
             return Ok(false);
         }
-        self.put(&[key], &[value], "write")?;
+        self.write_entries(&[key], &[value], "write")?;
         Ok(true)
     }
 
-    /// Returns false if the entry did not exist.
+    /// Removes an entry. Returns false if it did not exist.
     pub fn remove(&mut self, key: &K) -> Result<bool, BpfError> {
         if self.stale {
             self.refresh()?;
@@ -163,11 +179,11 @@ impl<K: Plain + Ord + Default, V: Plain + Eq + Default> MirroredMap<K, V> {
         if !self.mirror.contains_key(key) {
             return Ok(false);
         }
-        self.take(&[*key])?;
+        self.delete_entries(&[*key])?;
         Ok(true)
     }
 
-    fn put(&mut self, keys: &[K], values: &[V], what: &'static str) -> Result<(), BpfError> {
+    fn write_entries(&mut self, keys: &[K], values: &[V], what: &'static str) -> Result<(), BpfError> {
         let (done, outcome) = batch::update_all(self.fd.as_fd(), keys, values);
         if done > 0 {
             tracing::debug!(map = self.name, entries = done, "written");
@@ -178,18 +194,19 @@ impl<K: Plain + Ord + Default, V: Plain + Eq + Default> MirroredMap<K, V> {
         outcome.map_err(self.error(what))
     }
 
-    fn take(&mut self, keys: &[K]) -> Result<(), BpfError> {
+    fn delete_entries(&mut self, keys: &[K]) -> Result<(), BpfError> {
         if !keys.is_empty() {
             tracing::debug!(map = self.name, entries = keys.len(), "deleting");
         }
-        let (done, outcome) = if self.array {
+        let (done, outcome) = if self.is_array {
             let zeros = vec![V::default(); keys.len()];
             batch::update_all(self.fd.as_fd(), keys, &zeros)
         } else {
             batch::delete_all(self.fd.as_fd(), keys)
         };
-        for k in keys.iter().take(done) {
-            self.mirror.remove(k);
+
+        for key in keys.iter().take(done) {
+            self.mirror.remove(key);
         }
         self.stale |= outcome.is_err();
         outcome.map_err(self.error("delete"))

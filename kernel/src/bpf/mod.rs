@@ -4,6 +4,10 @@
 //! differences; it never clears anything first.
 //!
 //! Interfaces are those of the calling thread's network namespace. Only this module uses aya.
+//!
+//! [`DataPath`] is the reconciler's handle. `install` and `object` load it, `hooks` attaches it, and `sys`
+//! and `batch` wrap bpf(2). [`ipvs_flows`], [`names`], [`policy`] and [`socket_events`] manage netd's other
+//! BPF programs. Throughout, a *cell* is an element of a BPF array, or its index.
 
 mod balancing;
 mod batch;
@@ -13,6 +17,7 @@ mod error;
 mod flow_counters;
 mod hooks;
 mod install;
+mod instruction;
 pub mod ipvs_flows;
 pub mod lookup;
 mod maglev_table;
@@ -57,6 +62,7 @@ pub use self::{
 };
 use self::{
     batch::purge,
+    error::map_error,
     hooks::{Devices, HookState},
     object::no_program,
 };
@@ -96,7 +102,7 @@ pub struct DataPath {
     reverse_map: OwnedFd,
     forward_map: OwnedFd,
     counters_map: OwnedFd,
-    /// For tests of the path that kernels before 6.6 take.
+    /// Attaches clsact filters even if the kernel has tcx, so that tests cover what kernels before 6.6 do.
     clsact: bool,
     /// VIPs and published ports.
     pub services: MirroredMap<SvcKey, SvcVal>,
@@ -142,53 +148,51 @@ impl DataPath {
 
     fn adopt(dir: &Path, installation: Installation) -> Result<(DataPath, OpenReport), BpfError> {
         let installed = installation.finish()?;
-        let map = |name: &'static str| -> Result<OwnedFd, BpfError> {
+        let open_map = |name: &'static str| -> Result<OwnedFd, BpfError> {
             let path = object::map_pin(dir, name);
-            sys::get(&path).map_err(|e| bpffs::path("open the map at", &path, e))
+            sys::open_pin(&path).map_err(|e| bpffs::path_error("open the map at", &path, e))
         };
-        let config_map = map("config")?;
-        let config = sys::lookup(config_map.as_fd(), &0u32).map_err(|source| BpfError::Map {
-            map: "config",
-            what: "read",
-            source,
-        })?;
-        let path = DataPath {
+        let config_map = open_map("config")?;
+        let config = sys::lookup(config_map.as_fd(), &0u32).map_err(map_error("config", "read"))?;
+
+        let datapath = DataPath {
             dir: dir.to_owned(),
             programs: installed.programs,
             sizes: installed.sizes,
-            devices: hooks::read(dir)?,
+            devices: hooks::read_attachments(dir)?,
             behind: BTreeSet::new(),
             config: config.unwrap_or_default(),
             cpus: sys::possible_cpus()
-                .map_err(|e| bpffs::path("read", Path::new("/sys/devices/system/cpu/possible"), e))?,
+                .map_err(|e| bpffs::path_error("read", Path::new("/sys/devices/system/cpu/possible"), e))?,
             config_map,
-            affinity_map: map("affinity")?,
-            reverse_map: map("reverse")?,
-            forward_map: map("forward")?,
-            counters_map: map("counters")?,
+            affinity_map: open_map("affinity")?,
+            reverse_map: open_map("reverse")?,
+            forward_map: open_map("forward")?,
+            counters_map: open_map("counters")?,
             clsact: false,
-            services: MirroredMap::open("services", map("services")?, false)?,
-            balancing: Balancing::open(map)?,
-            backends: MirroredMap::open("backends", map("backends")?, true)?,
-            ep_by_mac: MirroredMap::open("ep_by_mac", map("ep_by_mac")?, false)?,
-            ep_by_addr: MirroredMap::open("ep_by_addr", map("ep_by_addr")?, false)?,
-            ep_config: MirroredMap::open("ep_config", map("ep_config")?, false)?,
-            ep_extra: MirroredMap::open("ep_extra", map("ep_extra")?, false)?,
-            routes: MirroredMap::open("routes", map("routes")?, false)?,
-            members: MirroredMap::open("members", map("members")?, false)?,
-            vtep_addrs: MirroredMap::open("vtep_addrs", map("vtep_addrs")?, false)?,
-            vtep_handles: MirroredMap::open("vtep_handles", map("vtep_handles")?, false)?,
-            l3_devices: MirroredMap::open("l3_devices", map("l3_devices")?, false)?,
-            pools: MirroredMap::open("pools", map("pools")?, false)?,
-            targets: MirroredMap::open("targets", map("targets")?, false)?,
-            lut: Lut::new(map("lut")?, installed.sizes.lut),
+            services: MirroredMap::open("services", open_map("services")?)?,
+            balancing: Balancing::open(open_map)?,
+            backends: MirroredMap::open_array("backends", open_map("backends")?)?,
+            ep_by_mac: MirroredMap::open("ep_by_mac", open_map("ep_by_mac")?)?,
+            ep_by_addr: MirroredMap::open("ep_by_addr", open_map("ep_by_addr")?)?,
+            ep_config: MirroredMap::open("ep_config", open_map("ep_config")?)?,
+            ep_extra: MirroredMap::open("ep_extra", open_map("ep_extra")?)?,
+            routes: MirroredMap::open("routes", open_map("routes")?)?,
+            members: MirroredMap::open("members", open_map("members")?)?,
+            vtep_addrs: MirroredMap::open("vtep_addrs", open_map("vtep_addrs")?)?,
+            vtep_handles: MirroredMap::open("vtep_handles", open_map("vtep_handles")?)?,
+            l3_devices: MirroredMap::open("l3_devices", open_map("l3_devices")?)?,
+            pools: MirroredMap::open("pools", open_map("pools")?)?,
+            targets: MirroredMap::open("targets", open_map("targets")?)?,
+            lut: Lut::new(open_map("lut")?, installed.sizes.lut),
         };
+
         let report = OpenReport {
             adopted_maps: installed.adopted_maps,
             replaced_programs: installed.replaced_programs,
             loaded_object: object::HASH,
         };
-        Ok((path, report))
+        Ok((datapath, report))
     }
 
     pub fn sizes(&self) -> Sizes {
@@ -200,29 +204,30 @@ impl DataPath {
         self.finish_resize(self.prepare_resize(sizes)()?)
     }
 
-    /// The slow part of [`DataPath::resize`], which may run in another thread. Only one may be under way.
+    /// Returns the slow part of [`DataPath::resize`] as a job for another thread. Only one may be under way.
     pub fn prepare_resize(&self, sizes: Sizes) -> impl FnOnce() -> Result<Installation, BpfError> + use<> {
         let dir = self.dir.clone();
         move || Installation::prepare(&dir, object::THIS_BUILD, |_| sizes)
     }
 
+    /// Switches to the maps that the job of [`DataPath::prepare_resize`] has created.
     pub fn finish_resize(&mut self, prepared: Installation) -> Result<(), BpfError> {
-        let (mut path, outcome) = match DataPath::adopt(&self.dir, prepared) {
-            Ok((path, _)) => (path, Ok(())),
+        let (mut datapath, outcome) = match DataPath::adopt(&self.dir, prepared) {
+            Ok((datapath, _)) => (datapath, Ok(())),
             Err(e) => (DataPath::open(&self.dir)?.0, Err(e)),
         };
-        if outcome.is_ok() && path.sizes.lut >= self.sizes.lut {
-            path.lut.known = std::mem::take(&mut self.lut.known);
+        if outcome.is_ok() && datapath.sizes.lut >= self.sizes.lut {
+            datapath.lut.known = std::mem::take(&mut self.lut.known);
         }
         *self = DataPath {
             clsact: self.clsact,
             behind: std::mem::take(&mut self.behind),
-            ..path
+            ..datapath
         };
         outcome
     }
 
-    /// The node's configuration as the programs read it; `abi` 0: none yet.
+    /// Returns the node's configuration as the programs read it. Its `abi` is 0 until one has been written.
     pub fn config(&self) -> &NodeCfg {
         &self.config
     }
@@ -237,11 +242,7 @@ impl DataPath {
         if cfg == self.config {
             return Ok(false);
         }
-        sys::update(self.config_map.as_fd(), &0u32, &cfg).map_err(|source| BpfError::Map {
-            map: "config",
-            what: "write",
-            source,
-        })?;
+        sys::update(self.config_map.as_fd(), &0u32, &cfg).map_err(map_error("config", "write"))?;
         self.config = cfg;
         Ok(true)
     }
@@ -252,14 +253,14 @@ impl DataPath {
         let program = self.programs.get_mut(&hook).ok_or_else(|| no_program(hook))?;
         self.behind.remove(&ifindex);
         if let Some(kind) = self.devices.get(&(hook, ifindex)).copied() {
-            match hooks::state(&self.dir, hook, ifindex, kind, program)? {
+            match hooks::check_state(&self.dir, hook, ifindex, kind, program)? {
                 HookState::Current => return Ok(Attached::Kept),
                 HookState::Other => {
                     hooks::replace(&self.dir, hook, ifindex, kind, program)?;
                     return Ok(Attached::Replaced);
                 }
                 HookState::Behind => {
-                    if hooks::advance(hook, ifindex, program)? {
+                    if hooks::move_to_front(hook, ifindex, program)? {
                         return Ok(Attached::Replaced);
                     }
                     self.behind.insert(ifindex);
@@ -272,12 +273,13 @@ impl DataPath {
                 }
             }
         }
-        let kind = hooks::create(&self.dir, hook, ifindex, program, self.clsact)?;
+
+        let kind = hooks::attach(&self.dir, hook, ifindex, program, self.clsact)?;
         self.devices.insert((hook, ifindex), kind);
         Ok(Attached::New)
     }
 
-    /// Returns false if the program was not attached.
+    /// Detaches the hook's program from a device. Returns false if it was not attached.
     pub fn detach(&mut self, hook: Hook, ifindex: u32) -> Result<bool, BpfError> {
         let Some(kind) = self.devices.get(&(hook, ifindex)).copied() else {
             return Ok(false);
@@ -295,7 +297,7 @@ impl DataPath {
 
     /// The hook and ifindex of each attachment.
     pub fn attached(&self) -> BTreeSet<(Hook, u32)> {
-        hooks::keys(&self.devices)
+        self.devices.keys().copied().collect()
     }
 
     /// Unpins and returns the attachments whose device is gone.
@@ -303,7 +305,7 @@ impl DataPath {
         let mut gone = Vec::new();
         for ((hook, ifindex), kind) in self.devices.clone() {
             let program = self.programs.get(&hook).ok_or_else(|| no_program(hook))?;
-            if hooks::state(&self.dir, hook, ifindex, kind, program)? == HookState::Dead {
+            if hooks::check_state(&self.dir, hook, ifindex, kind, program)? == HookState::Dead {
                 hooks::remove(&self.dir, hook, ifindex, kind)?;
                 self.devices.remove(&(hook, ifindex));
                 gone.push((hook, ifindex));
@@ -319,11 +321,12 @@ impl DataPath {
             .iter()
             .filter(|(_, kind)| **kind == hooks::AttachKind::Link);
         links.any(|(&(hook, ifindex), &kind)| {
-            let state = |program| hooks::state(&self.dir, hook, ifindex, kind, program).ok();
+            let state = |program| hooks::check_state(&self.dir, hook, ifindex, kind, program).ok();
             self.programs.get(&hook).and_then(state) != Some(HookState::Current)
         })
     }
 
+    /// Returns the lookup table from which the programs pick backends.
     pub fn lut(&mut self) -> &mut Lut {
         &mut self.lut
     }
@@ -338,37 +341,37 @@ impl DataPath {
 
     /// One cell of the counters, summed over the CPUs.
     pub fn counter(&self, cell: u32) -> Result<u64, BpfError> {
-        sys::lookup_per_cpu(self.counters_map.as_fd(), cell, self.cpus).map_err(|source| BpfError::Map {
-            map: "counters",
-            what: "read",
-            source,
-        })
+        sys::lookup_per_cpu(self.counters_map.as_fd(), cell, self.cpus).map_err(map_error("counters", "read"))
     }
 
     /// Deletes the flow entries of removed backends, so that their cells and addresses can be reused. Safe to retry.
     pub fn purge_backends(&mut self, gone: &[PurgedBackend]) -> Result<PurgeCount, BpfError> {
-        let cells: BTreeSet<u32> = gone.iter().map(|g| g.cell).collect();
+        let cells: BTreeSet<u32> = gone.iter().map(|purged| purged.cell).collect();
         // No flow has the zeros that stand for a missing address.
         let addresses = |b: &Backend| [(b.vni, Addr::v4_word(b.addr4)), (b.vni, b.addr6)];
-        let addresses: BTreeSet<(u32, Addr)> = gone.iter().flat_map(|g| addresses(&g.backend)).collect();
-        let affinity = purge(&self.affinity_map, "affinity", |_: &Flow, v: &AffVal| {
-            cells.contains(&v.backend)
+        let addresses: BTreeSet<(u32, Addr)> = gone.iter().flat_map(|purged| addresses(&purged.backend)).collect();
+
+        let affinity = purge(&self.affinity_map, "affinity", |_: &Flow, value: &AffVal| {
+            cells.contains(&value.backend)
         })?;
         self.balancing.clear_loads(&cells)?;
+
+        // A flow whose client port was rewritten has an entry in `forward` too.
         let mut rewritten = BTreeSet::new();
-        let reverse = purge(&self.reverse_map, "reverse", |k: &Flow, v: &RevVal| {
-            let its = addresses.contains(&(k.net_proto >> 8, k.saddr));
-            if its && v.flags & ebpf_abi::REV_PORT != 0 {
-                rewritten.insert((v.caddr, v.oaddr, v.cport, v.oport, v.vtep));
+        let reverse = purge(&self.reverse_map, "reverse", |key: &Flow, value: &RevVal| {
+            let vni = key.net_proto >> 8;
+            let is_removed = addresses.contains(&(vni, key.saddr));
+            if is_removed && value.flags & ebpf_abi::REV_PORT != 0 {
+                rewritten.insert((value.caddr, value.oaddr, value.cport, value.oport, value.vtep));
             }
-            its
+            is_removed
         })?;
         let forward = if rewritten.is_empty() {
             0
         } else {
-            purge(&self.forward_map, "forward", |k: &FwdKey, _: &FwdVal| {
-                let f = &k.flow;
-                rewritten.contains(&(f.saddr, f.daddr, f.sport, f.dport, k.vtep))
+            purge(&self.forward_map, "forward", |key: &FwdKey, _: &FwdVal| {
+                let flow = &key.flow;
+                rewritten.contains(&(flow.saddr, flow.daddr, flow.sport, flow.dport, key.vtep))
             })?
         };
         Ok(PurgeCount {
@@ -383,39 +386,43 @@ impl DataPath {
     ///
     /// Call this before adding the new addresses to `members`, or an early packet would look like another flow.
     pub fn move_nodes(&mut self, moved: &BTreeMap<u32, u32>) -> Result<usize, BpfError> {
-        let failed = |map: &'static str| {
-            move |source| BpfError::Map {
-                map,
-                what: "write",
-                source,
-            }
-        };
-        let (mut keys, mut values) = (Vec::new(), Vec::new());
-        batch::read_all(self.reverse_map.as_fd(), |k: Flow, mut v: RevVal| {
-            if let Some(new) = moved.get(&v.vtep) {
-                v.vtep = *new;
-                keys.push(k);
-                values.push(v);
+        Ok(self.move_reverse_entries(moved)? + self.move_forward_entries(moved)?)
+    }
+
+    fn move_reverse_entries(&self, moved: &BTreeMap<u32, u32>) -> Result<usize, BpfError> {
+        let mut keys = Vec::new();
+        let mut values = Vec::new();
+        batch::read_all(self.reverse_map.as_fd(), |key: Flow, mut value: RevVal| {
+            if let Some(new) = moved.get(&value.vtep) {
+                value.vtep = *new;
+                keys.push(key);
+                values.push(value);
             }
         })
-        .map_err(failed("reverse"))?;
+        .map_err(map_error("reverse", "write"))?;
         let (reverse, outcome) = batch::update_all(self.reverse_map.as_fd(), &keys, &values);
-        outcome.map_err(failed("reverse"))?;
-        // Here the address is part of the key.
-        let (mut old, mut new, mut values) = (Vec::new(), Vec::new(), Vec::new());
-        batch::read_all(self.forward_map.as_fd(), |k: FwdKey, v: FwdVal| {
-            if let Some(vtep) = moved.get(&k.vtep) {
-                old.push(k);
-                new.push(FwdKey { vtep: *vtep, ..k });
-                values.push(v);
+        outcome.map_err(map_error("reverse", "write"))?;
+        Ok(reverse)
+    }
+
+    /// Deletes and reinserts the entries, because in `forward` the node's address is part of the key.
+    fn move_forward_entries(&self, moved: &BTreeMap<u32, u32>) -> Result<usize, BpfError> {
+        let mut old_keys = Vec::new();
+        let mut new_keys = Vec::new();
+        let mut values = Vec::new();
+        batch::read_all(self.forward_map.as_fd(), |key: FwdKey, value: FwdVal| {
+            if let Some(vtep) = moved.get(&key.vtep) {
+                old_keys.push(key);
+                new_keys.push(FwdKey { vtep: *vtep, ..key });
+                values.push(value);
             }
         })
-        .map_err(failed("forward"))?;
-        let (_, outcome) = batch::delete_all(self.forward_map.as_fd(), &old);
-        outcome.map_err(failed("forward"))?;
-        let (forward, outcome) = batch::update_all(self.forward_map.as_fd(), &new, &values);
-        outcome.map_err(failed("forward"))?;
-        Ok(reverse + forward)
+        .map_err(map_error("forward", "write"))?;
+        let (_, outcome) = batch::delete_all(self.forward_map.as_fd(), &old_keys);
+        outcome.map_err(map_error("forward", "write"))?;
+        let (forward, outcome) = batch::update_all(self.forward_map.as_fd(), &new_keys, &values);
+        outcome.map_err(map_error("forward", "write"))?;
+        Ok(forward)
     }
 
     /// Detaches all programs and removes all pins, when the node leaves its cluster.
@@ -429,22 +436,23 @@ impl DataPath {
 /// Detaches all programs pinned in `dir` and removes all pins. Loads no program, so it works on kernels that reject
 /// them. Idempotent.
 pub fn remove(dir: &Path) -> Result<(), BpfError> {
-    let gone = |e: &io::Error| e.kind() == io::ErrorKind::NotFound;
+    let is_not_found = |e: &io::Error| e.kind() == io::ErrorKind::NotFound;
     match fs::metadata(dir) {
-        Err(e) if gone(&e) => return Ok(()),
-        Err(e) => return Err(bpffs::path("examine", dir, e)),
+        Err(e) if is_not_found(&e) => return Ok(()),
+        Err(e) => return Err(bpffs::path_error("examine", dir, e)),
         Ok(_) => {}
     }
-    for ((hook, ifindex), kind) in hooks::read(dir)? {
+
+    for ((hook, ifindex), kind) in hooks::read_attachments(dir)? {
         hooks::remove(dir, hook, ifindex, kind)?;
     }
-    for name in bpffs::names(dir)? {
+    for name in bpffs::list_pins(dir)? {
         if name.starts_with("map_") || name.starts_with("prog_") {
             bpffs::unpin(&dir.join(name))?;
         }
     }
     match fs::remove_dir(dir) {
-        Err(e) if !gone(&e) => Err(bpffs::path("remove", dir, e)),
+        Err(e) if !is_not_found(&e) => Err(bpffs::path_error("remove", dir, e)),
         _ => Ok(()),
     }
 }

@@ -1,4 +1,8 @@
 //! The embedded BPF object: the shapes of its maps, and the loading of its programs.
+//!
+//! The object is compiled ahead of time and committed. A map's *shape* is its type, key and value size, and
+//! capacity. `install` compares the shapes with those of the pinned maps to decide what it must replace.
+//! The loaders of netd's other objects share the helpers for errors and retries.
 
 use std::{
     collections::BTreeMap,
@@ -24,9 +28,10 @@ pub(super) static THIS_BUILD: Build<'static> = Build {
 };
 
 /// First eight bytes of the object's SHA-256, as stored in `NodeCfg`.
-pub(super) const HASH: [u32; 2] = hash(env!("NETD_DATAPATH_OBJECT").as_bytes());
+pub(super) const HASH: [u32; 2] = parse_hash(env!("NETD_DATAPATH_OBJECT").as_bytes());
 
-const fn hash(hex: &[u8]) -> [u32; 2] {
+/// Parses the first 16 lower-case hex digits of `hex`.
+const fn parse_hash(hex: &[u8]) -> [u32; 2] {
     let mut words = [0u32; 2];
     let mut i = 0;
     while i < 16 {
@@ -57,16 +62,17 @@ pub(super) struct Build<'a> {
 }
 
 impl Build<'_> {
+    /// Returns the shapes of the object's maps that get a pin.
     pub(super) fn shapes(self) -> Result<Shapes, BpfError> {
-        let object = Object::parse(self.elf).map_err(text)?;
+        let object = Object::parse(self.elf).map_err(object_error)?;
         let pinned = object.maps.iter().filter(|(name, _)| !is_transient(name));
-        let shape = |m: &aya_obj::Map| sys::Shape {
-            kind: m.map_type(),
-            key: m.key_size(),
-            value: m.value_size(),
-            entries: m.max_entries(),
+        let shape = |map: &aya_obj::Map| sys::Shape {
+            kind: map.map_type(),
+            key: map.key_size(),
+            value: map.value_size(),
+            entries: map.max_entries(),
         };
-        Ok(pinned.map(|(name, m)| (name.clone(), shape(m))).collect())
+        Ok(pinned.map(|(name, map)| (name.clone(), shape(map))).collect())
     }
 
     /// Loads the programs with the maps at `pins`. Creates and pins the missing ones, in the sizes of `shapes`.
@@ -86,13 +92,14 @@ impl Build<'_> {
         }
         let words = [&[settings.flows][..], &settings.former_value].concat();
         loader.override_global("LOAD_SETTINGS", words.as_slice(), true);
-        let object = clock::adapt(self.elf).map_err(text)?;
+
+        let object = clock::adapt_to_kernel(self.elf).map_err(object_error)?;
         let mut bpf = create_maps(loader, &object, dir)?;
         for hook in Hook::ALL {
-            let program = program(&mut bpf, hook)?;
-            undisturbed(|| program.load()).map_err(|e| BpfError::Program {
+            let program = classifier_mut(&mut bpf, hook)?;
+            retry_interrupted_load(|| program.load()).map_err(|e| BpfError::Program {
                 program: hook.program(),
-                reason: tail(&chain(&e)),
+                reason: log_tail(&format_with_causes(&e)),
             })?;
         }
         Ok(bpf)
@@ -108,8 +115,8 @@ pub(super) fn pin_programs(dir: &Path, bpf: &mut aya::Ebpf) -> Result<(), BpfErr
     for hook in Hook::ALL {
         let pin = program_pin(dir, hook);
         bpffs::unpin(&pin)?;
-        let fd = program(bpf, hook)?.fd().map_err(text)?;
-        sys::pin(fd.as_fd(), &pin).map_err(|e| bpffs::path("pin a program at", &pin, e))?;
+        let fd = classifier_mut(bpf, hook)?.fd().map_err(object_error)?;
+        sys::pin(fd.as_fd(), &pin).map_err(|e| bpffs::path_error("pin a program at", &pin, e))?;
     }
     Ok(())
 }
@@ -120,8 +127,8 @@ pub(super) fn no_program(hook: Hook) -> BpfError {
 
 /// Retries a load on EAGAIN. The verifier aborts whenever its thread has a signal pending (`do_check` in
 /// kernel/bpf/verifier.c).
-pub(super) fn undisturbed(mut load: impl FnMut() -> Result<(), ProgramError>) -> Result<(), ProgramError> {
-    for _ in 0..100 {
+pub(super) fn retry_interrupted_load(mut load: impl FnMut() -> Result<(), ProgramError>) -> Result<(), ProgramError> {
+    for _ in 0..sys::LOAD_RETRIES {
         match load() {
             Err(ProgramError::LoadError { io_error, .. }) if io_error.raw_os_error() == Some(libc::EAGAIN) => {}
             done => return done,
@@ -130,19 +137,20 @@ pub(super) fn undisturbed(mut load: impl FnMut() -> Result<(), ProgramError>) ->
     load()
 }
 
-fn program(bpf: &mut aya::Ebpf, hook: Hook) -> Result<&mut SchedClassifier, BpfError> {
+fn classifier_mut(bpf: &mut aya::Ebpf, hook: Hook) -> Result<&mut SchedClassifier, BpfError> {
     let program = bpf.program_mut(hook.program()).ok_or_else(|| no_program(hook))?;
-    program.try_into().map_err(text)
+    program.try_into().map_err(object_error)
 }
 
 /// Opens the pinned programs.
-pub(super) fn pinned(dir: &Path) -> Result<BTreeMap<Hook, SchedClassifier>, BpfError> {
+pub(super) fn open_pinned_programs(dir: &Path) -> Result<BTreeMap<Hook, SchedClassifier>, BpfError> {
     Hook::ALL
         .into_iter()
         .map(|hook| {
             let pin = program_pin(dir, hook);
-            let program = SchedClassifier::from_pin(&pin)
-                .map_err(|e| bpffs::path("open the program at", &pin, io::Error::other(chain(&e))))?;
+            let program = SchedClassifier::from_pin(&pin).map_err(|e| {
+                bpffs::path_error("open the program at", &pin, io::Error::other(format_with_causes(&e)))
+            })?;
             Ok((hook, program))
         })
         .collect()
@@ -151,7 +159,7 @@ pub(super) fn pinned(dir: &Path) -> Result<BTreeMap<Hook, SchedClassifier>, BpfE
 pub(super) fn all_pinned(dir: &Path) -> bool {
     Hook::ALL
         .into_iter()
-        .all(|hook| sys::get(&program_pin(dir, hook)).is_ok())
+        .all(|hook| sys::open_pin(&program_pin(dir, hook)).is_ok())
 }
 
 /// Creates or opens the maps of an object, and links its programs to them.
@@ -160,24 +168,25 @@ pub(super) fn create_maps(mut loader: EbpfLoader<'_>, object: &[u8], dir: &Path)
     // The loader holds the kernel's BTF, some 20 MiB, which glibc would keep.
     drop(loader);
     crate::heap::trim();
-    loaded.map_err(|e| loading(&e, dir))
+    loaded.map_err(|e| load_error(&e, dir))
 }
 
-fn loading(e: &aya::EbpfError, dir: &Path) -> BpfError {
+/// Converts aya's error. If a cause shows that bpf(2) is missing or forbidden, reports that cause.
+fn load_error(e: &aya::EbpfError, dir: &Path) -> BpfError {
     let mut source: Option<&(dyn std::error::Error + 'static)> = Some(e);
-    while let Some(s) = source {
-        match s.downcast_ref::<io::Error>().and_then(io::Error::raw_os_error) {
+    while let Some(cause) = source {
+        match cause.downcast_ref::<io::Error>().and_then(io::Error::raw_os_error) {
             Some(code @ (libc::ENOSYS | libc::EPERM | libc::EACCES)) => {
-                return syscall("create BPF maps", io::Error::from_raw_os_error(code), dir);
+                return syscall_error("create BPF maps", io::Error::from_raw_os_error(code), dir);
             }
-            _ => source = s.source(),
+            _ => source = cause.source(),
         }
     }
-    BpfError::Object(chain(e))
+    BpfError::Object(format_with_causes(e))
 }
 
-/// An error of bpf(2) itself.
-pub(super) fn syscall(what: &'static str, source: io::Error, path: &Path) -> BpfError {
+/// Converts an error of bpf(2) itself, with a hint if the call is missing or forbidden.
+pub(super) fn syscall_error(what: &'static str, source: io::Error, path: &Path) -> BpfError {
     match source.raw_os_error() {
         Some(libc::ENOSYS) => BpfError::Missing {
             feature: "bpf(2)",
@@ -185,28 +194,28 @@ pub(super) fn syscall(what: &'static str, source: io::Error, path: &Path) -> Bpf
             source,
         },
         Some(libc::EPERM | libc::EACCES) => BpfError::Denied { what, source },
-        _ => bpffs::path(what, path, source),
+        _ => bpffs::path_error(what, path, source),
     }
 }
 
-pub(super) fn text(e: impl Display) -> BpfError {
+pub(super) fn object_error(e: impl Display) -> BpfError {
     BpfError::Object(e.to_string())
 }
 
 /// Formats an error with its causes.
-fn chain(e: &(dyn std::error::Error + 'static)) -> String {
+fn format_with_causes(e: &(dyn std::error::Error + 'static)) -> String {
     let mut text = e.to_string();
     let mut source = e.source();
-    while let Some(s) = source {
-        text = format!("{text}: {s}");
-        source = s.source();
+    while let Some(cause) = source {
+        text = format!("{text}: {cause}");
+        source = cause.source();
     }
     text
 }
 
-/// The end of the verifier's log says what it objects to.
-pub(super) fn tail(log: &str) -> String {
-    const KEEP: usize = 2000;
-    let from = log.char_indices().rev().nth(KEEP).map_or(0, |(i, _)| i);
+/// Returns the end of the verifier's log, which says what it objects to.
+pub(super) fn log_tail(log: &str) -> String {
+    const MAX_CHARS: usize = 2000;
+    let from = log.char_indices().rev().nth(MAX_CHARS).map_or(0, |(i, _)| i);
     log.get(from..).unwrap_or(log).to_owned()
 }

@@ -1,6 +1,8 @@
-//! Loads an object with fixed maps, or adopts its pins.
+//! Loads a BPF object whose maps have fixed sizes, or adopts what an earlier netd has pinned. The DNS,
+//! policy and IPVS flow programs use this.
 //!
-//! The names of the pins carry versions. So a new program adopts the maps, and no netd opens foreign layouts.
+//! A program's pin is named after the object's hash, and a map's after the version of its layout. So a new
+//! program keeps the existing maps, and no netd opens a map with a layout that it does not know.
 
 use std::{
     fs,
@@ -12,8 +14,10 @@ use aya::{EbpfLoader, programs::SchedClassifier};
 
 use super::{BpfError, bpffs, clock, object, sys};
 
+/// The pin of the second program of [`PinnedProgram::open_pair`].
 const OTHER_PIN: &str = "prog_other";
 
+/// An embedded object, with the names of the program and maps to pin.
 pub(super) struct PinnedProgram {
     pub(super) object: &'static [u8],
     /// The object's hash.
@@ -25,12 +29,13 @@ pub(super) struct PinnedProgram {
 }
 
 impl PinnedProgram {
-    /// Returns the program. `fill` writes the maps before a program is loaded.
+    /// Opens the program pinned in `dir`, and loads it first if a pin is missing. `fill` then writes the maps
+    /// before the load.
     pub(super) fn open(&self, dir: &Path, fill: impl FnOnce() -> Result<(), BpfError>) -> Result<OwnedFd, BpfError> {
         self.open_with(dir, None, fill)
     }
 
-    /// Returns the program, and another one of its object.
+    /// Like [`PinnedProgram::open`], and also returns the program `other` of the same object.
     pub(super) fn open_pair(&self, dir: &Path, other: &'static str) -> Result<[OwnedFd; 2], BpfError> {
         Ok([
             self.open_with(dir, Some(other), || Ok(()))?,
@@ -44,10 +49,13 @@ impl PinnedProgram {
         other: Option<&'static str>,
         fill: impl FnOnce() -> Result<(), BpfError>,
     ) -> Result<OwnedFd, BpfError> {
-        bpffs::ensure(dir)?;
+        bpffs::ensure_dir(dir)?;
         let pin = dir.join(format!("prog_{}", self.hash));
         let maps = Vec::from_iter(self.maps.iter().map(|map| self.map_pin(dir, map)));
-        if !pin.exists() || (other.is_some() && !dir.join(OTHER_PIN).exists()) || !maps.iter().all(|map| map.exists()) {
+
+        let is_fully_pinned =
+            pin.exists() && (other.is_none() || dir.join(OTHER_PIN).exists()) && maps.iter().all(|map| map.exists());
+        if !is_fully_pinned {
             // A running program keeps its maps without their pins, until its filters are replaced.
             unpin_except(dir, &maps)?;
             let mut loaded = self.create_maps(dir)?;
@@ -65,6 +73,7 @@ impl PinnedProgram {
         dir.join(format!("map_{map}_{}", self.abi))
     }
 
+    /// Opens one of the pinned maps.
     pub(super) fn map(&self, dir: &Path, map: &str) -> Result<OwnedFd, BpfError> {
         open_pin(&self.map_pin(dir, map))
     }
@@ -74,18 +83,24 @@ impl PinnedProgram {
         for map in self.maps {
             loader.map_pin_path(map, self.map_pin(dir, map));
         }
-        object::create_maps(loader, &clock::adapt(self.object).map_err(object::text)?, dir)
+        object::create_maps(
+            loader,
+            &clock::adapt_to_kernel(self.object).map_err(object::object_error)?,
+            dir,
+        )
     }
 
     fn load_program(loaded: &mut aya::Ebpf, name: &'static str, pin: &Path) -> Result<(), BpfError> {
         let program = loaded.program_mut(name);
         let program = program.ok_or_else(|| BpfError::Object(format!("it has no program {name}")))?;
-        let program: &mut SchedClassifier = program.try_into().map_err(object::text)?;
-        object::undisturbed(|| program.load()).map_err(|e| BpfError::Program {
+        let program: &mut SchedClassifier = program.try_into().map_err(object::object_error)?;
+        object::retry_interrupted_load(|| program.load()).map_err(|e| BpfError::Program {
             program: name,
-            reason: object::tail(&model::error::chain(&e)),
+            reason: object::log_tail(&model::error::chain(&e)),
         })?;
-        sys::pin(program.fd().map_err(object::text)?.as_fd(), pin).map_err(|e| bpffs::path("pin a program at", pin, e))
+
+        let fd = program.fd().map_err(object::object_error)?;
+        sys::pin(fd.as_fd(), pin).map_err(|e| bpffs::path_error("pin a program at", pin, e))
     }
 }
 
@@ -95,19 +110,20 @@ pub fn remove(dir: &Path) -> Result<(), BpfError> {
         return Ok(());
     }
     unpin_except(dir, &[])?;
-    fs::remove_dir(dir).map_err(|e| bpffs::path("remove", dir, e))
+    fs::remove_dir(dir).map_err(|e| bpffs::path_error("remove", dir, e))
 }
 
 fn open_pin(pin: &Path) -> Result<OwnedFd, BpfError> {
-    sys::get(pin).map_err(|e| object::syscall("open", e, pin))
+    sys::open_pin(pin).map_err(|e| object::syscall_error("open", e, pin))
 }
 
 fn unpin_except(dir: &Path, kept: &[PathBuf]) -> Result<(), BpfError> {
-    let is_ours = |name: &String| name.starts_with("map_") || name.starts_with("prog_");
-    let pins = bpffs::names(dir)?
-        .into_iter()
-        .filter(is_ours)
-        .map(|name| dir.join(name));
-    pins.filter(|pin| !kept.contains(pin))
-        .try_for_each(|pin| bpffs::unpin(&pin))
+    for name in bpffs::list_pins(dir)? {
+        let is_ours = name.starts_with("map_") || name.starts_with("prog_");
+        let pin = dir.join(name);
+        if is_ours && !kept.contains(&pin) {
+            bpffs::unpin(&pin)?;
+        }
+    }
+    Ok(())
 }

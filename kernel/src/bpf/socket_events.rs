@@ -1,5 +1,8 @@
 //! Learns from a cgroup's socket hooks that a namespace's listeners may have changed (Linux 5.15).
 //!
+//! Events are one-shot: the agent *arms* a namespace, reads its sockets, and gets at most one event for
+//! each protocol until it arms it again.
+//!
 //! Nothing is pinned, so the programs end with this process.
 
 use std::{
@@ -10,7 +13,7 @@ use std::{
         unix::net::UnixDatagram,
     },
     path::Path,
-    sync::{Mutex, PoisonError},
+    sync::Mutex,
 };
 
 use aya::{
@@ -20,6 +23,7 @@ use aya::{
 };
 use ebpf_abi::sockets::{KIND_BITS, SCTP, TCP, UDP};
 use model::{Proto, error::chain};
+use netd_util::IgnorePoison;
 
 use super::{BpfError, object, sys};
 
@@ -34,7 +38,8 @@ pub struct NetnsCookie(u64);
 impl NetnsCookie {
     fn current() -> io::Result<Self> {
         let socket = UnixDatagram::unbound()?;
-        let (mut cookie, mut size) = (0u64, size_of::<u64>() as libc::socklen_t);
+        let mut cookie = 0u64;
+        let mut size = size_of::<u64>() as libc::socklen_t;
         let value = (&raw mut cookie).cast();
         // SAFETY: `value` is writable for `size` bytes.
         let result =
@@ -44,7 +49,7 @@ impl NetnsCookie {
     }
 }
 
-/// Its descriptor is readable while events wait.
+/// The attached socket hooks and their queue of events. The descriptor is readable while events wait.
 pub struct SocketEvents {
     armed: MapData,
     ring: Mutex<RingBuf<MapData>>,
@@ -60,17 +65,17 @@ impl SocketEvents {
     }
 
     fn open_at(path: &Path) -> Result<Self, BpfError> {
-        let cgroup = File::open(path).map_err(|e| object::syscall("open the cgroup", e, path))?;
+        let cgroup = File::open(path).map_err(|e| object::syscall_error("open the cgroup", e, path))?;
         let mut loaded = load(path)?;
         for (name, program) in loaded.programs_mut() {
-            attach(program, &cgroup).map_err(|e| refused(name, &e))?;
+            attach(program, &cgroup).map_err(|e| program_error(name, &e))?;
         }
         let (Some(Map::HashMap(armed)), Some(ring)) = (loaded.take_map("armed"), loaded.take_map("events")) else {
             return Err(BpfError::Object("it lacks the maps of socket events".into()));
         };
         Ok(SocketEvents {
             armed,
-            ring: Mutex::new(RingBuf::try_from(ring).map_err(object::text)?),
+            ring: Mutex::new(RingBuf::try_from(ring).map_err(object::object_error)?),
             _programs: loaded,
         })
     }
@@ -82,14 +87,16 @@ impl SocketEvents {
         Ok(cookie)
     }
 
+    /// Stops the events of a namespace.
     pub fn forget(&self, cookie: NetnsCookie) {
         // A leftover entry costs three events at most.
         let _ = sys::delete(self.armed.fd().as_fd(), &cookie.0);
     }
 
-    /// Returns the waiting events. That of a close comes just before its effect. SCTP reports only new sockets.
+    /// Returns the waiting events. The event of a close comes just before the socket is gone. SCTP reports only
+    /// new sockets.
     pub fn take(&self) -> Vec<(NetnsCookie, Proto)> {
-        let mut ring = self.ring.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut ring = self.ring.lock().ignore_poison();
         let mut events = Vec::new();
         while let Some(item) = ring.next() {
             events.extend(item.first_chunk().map(|bytes| decode(u64::from_ne_bytes(*bytes))));
@@ -100,7 +107,7 @@ impl SocketEvents {
 
 impl AsRawFd for SocketEvents {
     fn as_raw_fd(&self) -> RawFd {
-        self.ring.lock().unwrap_or_else(PoisonError::into_inner).as_raw_fd()
+        self.ring.lock().ignore_poison().as_raw_fd()
     }
 }
 
@@ -113,22 +120,22 @@ fn decode(event: u64) -> (NetnsCookie, Proto) {
     (NetnsCookie(event >> KIND_BITS), proto)
 }
 
-/// Errors name `cgroup`.
+/// Loads the programs without attaching them. `cgroup` appears only in errors.
 fn load(cgroup: &Path) -> Result<aya::Ebpf, BpfError> {
     let mut loaded = object::create_maps(EbpfLoader::new(), OBJECT, cgroup)?;
     for (name, program) in loaded.programs_mut() {
-        let verified = object::undisturbed(|| match program {
+        let verified = object::retry_interrupted_load(|| match program {
             Program::SockOps(program) => program.load(),
             Program::CgroupSock(program) => program.load(),
             _ => Err(ProgramError::UnexpectedProgramType),
         });
-        verified.map_err(|e| refused(name, &e))?;
+        verified.map_err(|e| program_error(name, &e))?;
     }
     Ok(loaded)
 }
 
-fn refused(program: &str, error: &ProgramError) -> BpfError {
-    BpfError::Object(format!("{program}: {}", object::tail(&chain(error))))
+fn program_error(program: &str, error: &ProgramError) -> BpfError {
+    BpfError::Object(format!("{program}: {}", object::log_tail(&chain(error))))
 }
 
 fn attach(program: &mut Program, cgroup: &File) -> Result<(), ProgramError> {
@@ -141,13 +148,15 @@ fn attach(program: &mut Program, cgroup: &File) -> Result<(), ProgramError> {
     }
 }
 
-/// Takes the files `mountinfo` and `cgroup` of proc(5).
+/// Returns the mount point of the highest cgroup v2 that contains this process. The arguments are the
+/// contents of `mountinfo` and `cgroup` in proc(5).
 fn topmost_cgroup<'a>(mounts: &'a str, cgroups: &str) -> Option<&'a Path> {
     let own = Path::new(cgroups.lines().find_map(|line| line.strip_prefix("0::"))?);
     let mounts = mounts.lines().filter(|line| line.contains(" - cgroup2 "));
     let above = mounts.filter_map(|line| {
         let mut words = line.split(' ').skip(3);
-        let (root, point) = (words.next()?, words.next()?);
+        let root = words.next()?;
+        let point = words.next()?;
         own.starts_with(root).then_some((root.len(), Path::new(point)))
     });
     above.min_by_key(|(depth, _)| *depth).map(|(_, point)| point)

@@ -17,9 +17,11 @@ use std::{
     time::Duration,
 };
 
+// Commands of `enum bpf_cmd`, without the prefix `BPF_`.
 pub(super) const MAP_LOOKUP_ELEM: libc::c_int = 1;
 pub(super) const MAP_UPDATE_ELEM: libc::c_int = 2;
 const MAP_DELETE_ELEM: libc::c_int = 3;
+const PROG_LOAD: libc::c_int = 5;
 const OBJ_PIN: libc::c_int = 6;
 const OBJ_GET: libc::c_int = 7;
 pub(super) const PROG_TEST_RUN: libc::c_int = 10;
@@ -28,6 +30,7 @@ const LINK_CREATE: libc::c_int = 28;
 const LINK_UPDATE: libc::c_int = 29;
 const LINK_DETACH: libc::c_int = 34;
 
+const BPF_PROG_TYPE_SCHED_CLS: u32 = 3;
 /// Ingress of a device, as a link (Linux 6.6).
 const BPF_TCX_INGRESS: u32 = 46;
 /// Attach ahead of existing programs.
@@ -35,6 +38,9 @@ const BPF_F_BEFORE: u32 = 1 << 3;
 
 /// A kernel-internal errno that some map types return for batch operations.
 pub(super) const ENOTSUPP: i32 = 524;
+
+/// How often a load is repeated if a pending signal aborts the verifier.
+pub(super) const LOAD_RETRIES: usize = 100;
 
 /// Types that may be copied to and from the kernel as bytes.
 ///
@@ -97,29 +103,38 @@ plain!(
 /// # Safety
 /// Every address in `attr` must be valid for what the command does with it.
 pub(super) unsafe fn bpf<T>(cmd: libc::c_int, attr: &mut T) -> io::Result<libc::c_long> {
-    // The kernel writes a command's results to their places in `union bpf_attr`, also beyond the size that it was given.
+    // The kernel writes a command's results to their places in `union bpf_attr`, also beyond the size that it
+    // was given.
     const UNION_SIZE: usize = 256;
     const { assert!(size_of::<T>() <= UNION_SIZE) };
-    let mut whole = std::mem::MaybeUninit::<[u8; UNION_SIZE]>::zeroed();
-    let (whole, part) = (whole.as_mut_ptr().cast::<u8>(), std::ptr::from_mut(attr).cast::<u8>());
+    let mut buffer = std::mem::MaybeUninit::<[u8; UNION_SIZE]>::zeroed();
+    let buffer = buffer.as_mut_ptr().cast::<u8>();
+    let prefix = std::ptr::from_mut(attr).cast::<u8>();
     // SAFETY: both are readable and writable for the size of `T`; what it points to is the caller's promise.
-    let r = unsafe {
-        whole.copy_from_nonoverlapping(part, size_of::<T>());
-        let r = libc::syscall(libc::SYS_bpf, cmd, whole, size_of::<T>() as libc::c_uint);
-        part.copy_from_nonoverlapping(whole, size_of::<T>());
-        r
+    let result = unsafe {
+        buffer.copy_from_nonoverlapping(prefix, size_of::<T>());
+        let result = libc::syscall(libc::SYS_bpf, cmd, buffer, size_of::<T>() as libc::c_uint);
+        prefix.copy_from_nonoverlapping(buffer, size_of::<T>());
+        result
     };
-    if r < 0 { Err(io::Error::last_os_error()) } else { Ok(r) }
+    if result < 0 {
+        Err(io::Error::last_os_error())
+    } else {
+        Ok(result)
+    }
 }
 
+/// Converts a descriptor to its form in `union bpf_attr`.
 pub(super) fn raw(fd: BorrowedFd<'_>) -> u32 {
     fd.as_raw_fd().cast_unsigned()
 }
 
+/// Converts a pointer to its form in `union bpf_attr`.
 pub(super) fn addr<T>(p: *const T) -> u64 {
     p as usize as u64
 }
 
+/// The attributes of the `MAP_*_ELEM` commands.
 #[repr(C)]
 #[derive(Default)]
 pub(super) struct Element {
@@ -131,14 +146,14 @@ pub(super) struct Element {
 }
 
 pub(super) fn update<K: Plain, V: Plain>(map: BorrowedFd<'_>, key: &K, value: &V) -> io::Result<()> {
-    let mut a = Element {
+    let mut attr = Element {
         map_fd: raw(map),
         key: addr(key),
         value: addr(value),
         ..Element::default()
     };
     // SAFETY: key and value are readable for the sizes that the map was compared with (`Shape`).
-    retry_allocation(|| unsafe { bpf(MAP_UPDATE_ELEM, &mut a) }.map(drop))
+    retry_allocation(|| unsafe { bpf(MAP_UPDATE_ELEM, &mut attr) }.map(drop))
 }
 
 /// Retries ENOMEM for up to 200 ms. Elements come from a small cache, which some kernels refill only at the next timer
@@ -147,37 +162,37 @@ pub(super) fn retry_allocation(mut write: impl FnMut() -> io::Result<()>) -> io:
     for _ in 0..100 {
         match write() {
             Err(e) if e.kind() == io::ErrorKind::OutOfMemory => std::thread::sleep(Duration::from_millis(2)),
-            done => return done,
+            outcome => return outcome,
         }
     }
     write()
 }
 
-/// Deletes one entry; false: it was not there.
+/// Deletes one entry. Returns false if it did not exist.
 pub(super) fn delete<K: Plain>(map: BorrowedFd<'_>, key: &K) -> io::Result<bool> {
-    let mut a = Element {
+    let mut attr = Element {
         map_fd: raw(map),
         key: addr(key),
         ..Element::default()
     };
     // SAFETY: as above.
-    match unsafe { bpf(MAP_DELETE_ELEM, &mut a) } {
+    match unsafe { bpf(MAP_DELETE_ELEM, &mut attr) } {
         Ok(_) => Ok(true),
         Err(e) if e.raw_os_error() == Some(libc::ENOENT) => Ok(false),
         Err(e) => Err(e),
     }
 }
 
-/// Reads one entry into `value`; false: it is not there.
+/// Reads one entry into `value`. Returns false if it does not exist.
 fn lookup_into<K: Plain, V: Plain>(map: BorrowedFd<'_>, key: &K, value: &mut [V]) -> io::Result<bool> {
-    let mut a = Element {
+    let mut attr = Element {
         map_fd: raw(map),
         key: addr(key),
         value: addr(value.as_mut_ptr()),
         ..Element::default()
     };
     // SAFETY: `value` is writable for the map's value size, per possible CPU where the map is per CPU.
-    match unsafe { bpf(MAP_LOOKUP_ELEM, &mut a) } {
+    match unsafe { bpf(MAP_LOOKUP_ELEM, &mut attr) } {
         Ok(_) => Ok(true),
         Err(e) if e.raw_os_error() == Some(libc::ENOENT) => Ok(false),
         Err(e) => Err(e),
@@ -198,61 +213,85 @@ pub(super) fn lookup_per_cpu(map: BorrowedFd<'_>, cell: u32, cpus: usize) -> io:
     Ok(values.iter().fold(0, |sum: u64, v| sum.wrapping_add(*v)))
 }
 
+#[repr(C)]
+struct LoadAttr {
+    program_type: u32,
+    count: u32,
+    instructions: u64,
+    license: u64,
+}
+
+/// Loads a tc classifier that uses no maps.
+pub(super) fn load_classifier(instructions: &[u64]) -> io::Result<OwnedFd> {
+    let mut attr = LoadAttr {
+        program_type: BPF_PROG_TYPE_SCHED_CLS,
+        count: instructions.len() as u32,
+        instructions: addr(instructions.as_ptr()),
+        license: addr(c"Dual MIT/GPL".as_ptr()),
+    };
+    // SAFETY: both addresses are readable during the call.
+    let fd = unsafe { bpf(PROG_LOAD, &mut attr) }?;
+    // SAFETY: the kernel gave this descriptor to us.
+    Ok(unsafe { OwnedFd::from_raw_fd(fd as libc::c_int) })
+}
+
 fn c_path(path: &Path) -> io::Result<CString> {
     CString::new(path.as_os_str().as_bytes()).map_err(|e| io::Error::new(io::ErrorKind::InvalidInput, e))
 }
 
 #[repr(C)]
 #[derive(Default)]
-struct Pinned {
+struct PinAttr {
     path: u64,
     fd: u32,
     flags: u32,
 }
 
 /// Opens what is pinned at a path.
-pub(super) fn get(path: &Path) -> io::Result<OwnedFd> {
+pub(super) fn open_pin(path: &Path) -> io::Result<OwnedFd> {
     let path = c_path(path)?;
-    let mut a = Pinned {
+    let mut attr = PinAttr {
         path: addr(path.as_ptr()),
-        ..Pinned::default()
+        ..PinAttr::default()
     };
     // SAFETY: the path is a C string.
-    let fd = unsafe { bpf(OBJ_GET, &mut a) }?;
+    let fd = unsafe { bpf(OBJ_GET, &mut attr) }?;
     // SAFETY: the kernel gave this descriptor to us.
     Ok(unsafe { OwnedFd::from_raw_fd(fd as libc::c_int) })
 }
 
 pub(super) fn pin(fd: BorrowedFd<'_>, path: &Path) -> io::Result<()> {
     let path = c_path(path)?;
-    let mut a = Pinned {
+    let mut attr = PinAttr {
         path: addr(path.as_ptr()),
         fd: raw(fd),
         flags: 0,
     };
     // SAFETY: the path is a C string.
-    unsafe { bpf(OBJ_PIN, &mut a) }.map(drop)
+    unsafe { bpf(OBJ_PIN, &mut attr) }.map(drop)
 }
 
 #[repr(C)]
-struct Info {
+struct InfoAttr {
     fd: u32,
     len: u32,
     info: u64,
 }
 
-fn info<const N: usize>(fd: BorrowedFd<'_>) -> io::Result<[u32; N]> {
+/// Reads the first `N` words of the `bpf_*_info` struct of a map, program or link.
+fn read_info<const N: usize>(fd: BorrowedFd<'_>) -> io::Result<[u32; N]> {
     let mut words = [0u32; N];
-    let mut a = Info {
+    let mut attr = InfoAttr {
         fd: raw(fd),
         len: (4 * N) as u32,
         info: addr(words.as_mut_ptr()),
     };
     // SAFETY: the buffer is writable for `len` bytes; the kernel writes no more.
-    unsafe { bpf(OBJ_GET_INFO_BY_FD, &mut a) }?;
+    unsafe { bpf(OBJ_GET_INFO_BY_FD, &mut attr) }?;
     Ok(words)
 }
 
+/// A map's type, its key and value sizes in bytes, and its capacity.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Shape {
     pub(super) kind: u32,
@@ -263,7 +302,7 @@ pub(super) struct Shape {
 
 /// Shape of an open map (`struct bpf_map_info`).
 pub(super) fn shape(fd: BorrowedFd<'_>) -> io::Result<Shape> {
-    let [kind, _id, key, value, entries, _flags] = info::<6>(fd)?;
+    let [kind, _id, key, value, entries, _flags] = read_info::<6>(fd)?;
     Ok(Shape {
         kind,
         key,
@@ -274,7 +313,7 @@ pub(super) fn shape(fd: BorrowedFd<'_>) -> io::Result<Shape> {
 
 /// Id of an open program (`struct bpf_prog_info`).
 pub(super) fn program_id(fd: BorrowedFd<'_>) -> io::Result<u32> {
-    let [_kind, id] = info::<2>(fd)?;
+    let [_kind, id] = read_info::<2>(fd)?;
     Ok(id)
 }
 
@@ -283,13 +322,13 @@ pub(super) struct LinkInfo {
     pub(super) id: u32,
     /// Program that it runs.
     pub(super) program: u32,
-    /// Device; 0: it is gone.
+    /// The device, or 0 if it is gone.
     pub(super) ifindex: u32,
 }
 
 /// Reads `struct bpf_link_info` of a tcx link.
 pub(super) fn link_info(fd: BorrowedFd<'_>) -> io::Result<LinkInfo> {
-    let [_kind, id, program, _pad, ifindex, _attach] = info::<6>(fd)?;
+    let [_kind, id, program, _pad, ifindex, _attach] = read_info::<6>(fd)?;
     Ok(LinkInfo { id, program, ifindex })
 }
 
@@ -307,7 +346,7 @@ struct LinkCreate {
 
 /// Attaches a program to the ingress of a device, ahead of the programs there.
 pub(super) fn attach_tcx(program: BorrowedFd<'_>, ifindex: u32) -> io::Result<OwnedFd> {
-    let mut a = LinkCreate {
+    let mut attr = LinkCreate {
         prog_fd: raw(program),
         target: ifindex,
         attach_type: BPF_TCX_INGRESS,
@@ -315,7 +354,7 @@ pub(super) fn attach_tcx(program: BorrowedFd<'_>, ifindex: u32) -> io::Result<Ow
         ..LinkCreate::default()
     };
     // SAFETY: the attributes hold no pointers.
-    let fd = unsafe { bpf(LINK_CREATE, &mut a) }?;
+    let fd = unsafe { bpf(LINK_CREATE, &mut attr) }?;
     // SAFETY: the kernel gave this descriptor to us.
     Ok(unsafe { OwnedFd::from_raw_fd(fd as libc::c_int) })
 }
@@ -330,68 +369,70 @@ struct LinkUpdate {
 }
 
 /// Atomically replaces a link's program.
-pub(super) fn replace(link: BorrowedFd<'_>, program: BorrowedFd<'_>) -> io::Result<()> {
-    let mut a = LinkUpdate {
+pub(super) fn replace_link_program(link: BorrowedFd<'_>, program: BorrowedFd<'_>) -> io::Result<()> {
+    let mut attr = LinkUpdate {
         link_fd: raw(link),
         prog_fd: raw(program),
         ..LinkUpdate::default()
     };
     // SAFETY: the attributes hold no pointers.
-    unsafe { bpf(LINK_UPDATE, &mut a) }.map(drop)
+    unsafe { bpf(LINK_UPDATE, &mut attr) }.map(drop)
 }
 
 /// Detaches a link's program now. Dropping the last reference only does so later, in a kernel worker
 /// (`bpf_link_put_deferred`, kernel/bpf/syscall.c).
-pub(super) fn detach(link: BorrowedFd<'_>) -> io::Result<()> {
+pub(super) fn detach_link(link: BorrowedFd<'_>) -> io::Result<()> {
     let mut fd = raw(link);
     // SAFETY: the attributes hold no pointers.
     unsafe { bpf(LINK_DETACH, &mut fd) }.map(drop)
 }
 
 /// Array stride in bytes, for values of up to 8 bytes (`array_map_alloc`, kernel/bpf/arraymap.c).
-const CELL: usize = 8;
+const CELL_SIZE: usize = 8;
 
 /// A memory-mapped range of a BPF array of `u32`.
 #[derive(Debug)]
 pub(super) struct Words {
-    at: NonNull<AtomicU32>,
+    base: NonNull<AtomicU32>,
     /// Size of the mapping.
-    octets: usize,
+    mapped_bytes: usize,
     /// Index of the first requested cell within the mapping.
     first: usize,
     len: usize,
 }
 
 impl Words {
-    /// Maps `len` cells from `off` of a `BPF_F_MMAPABLE` array of `u32` (Linux 5.5). The range must be in bounds and
+    /// Maps `len` cells from `offset` of a `BPF_F_MMAPABLE` array of `u32` (Linux 5.5). The range must be in bounds and
     /// not empty. Only its pages are mapped, because each mapped page counts as the process's memory.
-    pub(super) fn map(fd: impl AsFd, off: usize, len: usize) -> io::Result<Words> {
+    pub(super) fn map(fd: impl AsFd, offset: usize, len: usize) -> io::Result<Words> {
         let page = nix::unistd::sysconf(nix::unistd::SysconfVar::PAGE_SIZE)?
             .and_then(|p| usize::try_from(p).ok())
             .unwrap_or(4096);
-        let begin = off * CELL / page * page;
-        let octets = (off + len) * CELL - begin;
+        let begin = offset * CELL_SIZE / page * page;
+        let mapped_bytes = (offset + len) * CELL_SIZE - begin;
         let position = libc::off_t::try_from(begin).map_err(io::Error::other)?;
+
         let protection = libc::PROT_READ | libc::PROT_WRITE;
         let fd = fd.as_fd().as_raw_fd();
         let flags = libc::MAP_SHARED | libc::MAP_POPULATE;
         // SAFETY: a new mapping, at an address of the kernel's choice.
-        let at = unsafe { libc::mmap(std::ptr::null_mut(), octets, protection, flags, fd, position) };
-        if at == libc::MAP_FAILED {
+        let base = unsafe { libc::mmap(std::ptr::null_mut(), mapped_bytes, protection, flags, fd, position) };
+        if base == libc::MAP_FAILED {
             return Err(io::Error::last_os_error());
         }
-        let at = NonNull::new(at.cast()).ok_or_else(|| io::Error::other("mapped at address 0"))?;
+
+        let base = NonNull::new(base.cast()).ok_or_else(|| io::Error::other("mapped at address 0"))?;
         Ok(Words {
-            at,
-            octets,
-            first: off - begin / CELL,
+            base,
+            mapped_bytes,
+            first: offset - begin / CELL_SIZE,
             len,
         })
     }
 
     pub(super) fn cells(&self) -> impl Iterator<Item = &AtomicU32> {
         // SAFETY: the mapping is page-aligned, has two words per cell, and lives until drop.
-        let words = unsafe { std::slice::from_raw_parts(self.at.as_ptr(), (self.first + self.len) * 2) };
+        let words = unsafe { std::slice::from_raw_parts(self.base.as_ptr(), (self.first + self.len) * 2) };
         let (cells, _) = words.as_chunks::<2>();
         cells.split_at(self.first).1.iter().map(|[cell, _padding]| cell)
     }
@@ -400,7 +441,7 @@ impl Words {
 impl Drop for Words {
     fn drop(&mut self) {
         // SAFETY: our own mapping, not used afterwards.
-        unsafe { libc::munmap(self.at.as_ptr().cast(), self.octets) };
+        unsafe { libc::munmap(self.base.as_ptr().cast(), self.mapped_bytes) };
     }
 }
 
@@ -410,6 +451,7 @@ pub(super) fn possible_cpus() -> io::Result<usize> {
     if let Some(count) = COUNT.get() {
         return Ok(*count);
     }
+
     let text = std::fs::read_to_string("/sys/devices/system/cpu/possible")?;
     let last = text
         .trim()

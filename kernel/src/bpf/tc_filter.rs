@@ -1,4 +1,7 @@
 //! Reads a device's tc filters and clsact qdisc (linux/pkt_sched.h, linux/rtnetlink.h).
+//!
+//! Before Linux 6.6 the data path's programs are tc filters, and a foreign filter that runs first can hide
+//! packets from them. `hooks` uses [`FilterOrder`] to notice that, and to find a position further ahead.
 
 use std::io;
 
@@ -13,38 +16,41 @@ const TC_H_CLSACT: u32 = 0xffff_fff1;
 /// Ingress of a clsact qdisc: `TC_H_MAKE(TC_H_CLSACT, TC_H_MIN_INGRESS)`.
 const INGRESS: u32 = 0xffff_fff2;
 /// Octets of `struct tcmsg`.
-const TCMSG: usize = 20;
+const TCMSG_LEN: usize = 20;
 
-/// The fixed part of an answer.
-struct Tc {
+/// The fields of `struct tcmsg`.
+struct TcMessage {
     ifindex: u32,
     handle: u32,
     parent: u32,
+    /// For a filter: its priority in the high half, and its protocol in the low one.
     info: u32,
 }
 
-fn dump(kind: u16, ifindex: u32, parent: u32) -> io::Result<Vec<Tc>> {
-    let mut body = vec![0u8; 4];
-    for word in [ifindex, 0, parent, 0] {
+fn dump(kind: u16, ifindex: u32, parent: u32) -> io::Result<Vec<TcMessage>> {
+    // `struct tcmsg`: the family with its padding, then ifindex, handle, parent and info.
+    let mut body = Vec::new();
+    for word in [0, ifindex, 0, parent, 0] {
         body.extend(word.to_ne_bytes());
     }
+
     let mut socket = Socket::open(NETLINK_ROUTE).map_err(io::Error::other)?;
     let request = Request {
         kind,
         flags: NLM_F_REQUEST | NLM_F_DUMP,
         body,
     };
-    let answers = socket.dump(&request).map_err(io::Error::other)?;
-    Ok(answers
+    let replies = socket.dump(&request).map_err(io::Error::other)?;
+    Ok(replies
         .iter()
-        .filter_map(|a| parse(a.body.get(..TCMSG)?))
-        .filter(|t| t.ifindex == ifindex)
+        .filter_map(|reply| parse_header(reply.body.get(..TCMSG_LEN)?))
+        .filter(|message| message.ifindex == ifindex)
         .collect())
 }
 
-fn parse(b: &[u8]) -> Option<Tc> {
-    let word = |at: usize| Some(u32::from_ne_bytes(b.get(at..at + 4)?.try_into().ok()?));
-    Some(Tc {
+fn parse_header(bytes: &[u8]) -> Option<TcMessage> {
+    let word = |offset: usize| Some(u32::from_ne_bytes(bytes.get(offset..offset + 4)?.try_into().ok()?));
+    Some(TcMessage {
         ifindex: word(4)?,
         handle: word(8)?,
         parent: word(12)?,
@@ -60,14 +66,14 @@ pub(super) struct FilterPosition {
 }
 
 /// Default position of netd's filter. Filters that `tc` adds without a priority run after it.
-const HOME: FilterPosition = FilterPosition {
+const DEFAULT_POSITION: FilterPosition = FilterPosition {
     priority: 0x6e64,
     handle: 1,
 };
 /// The priority of the policy program, which must run before the data path.
-pub(super) const POLICY: u16 = 0x6b36;
+pub(super) const POLICY_PRIORITY: u16 = 0x6b36;
 /// Handles of netd's filter at other positions. There are two, so that the new filter exists before the old one goes.
-const MOVED: [u16; 2] = [0x6e64, 0x6e65];
+const MOVED_HANDLES: [u16; 2] = [0x6e64, 0x6e65];
 
 /// The order of netd's ingress filters relative to foreign ones.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -79,11 +85,11 @@ pub(super) struct FilterOrder {
 }
 
 impl FilterOrder {
-    /// `all` must be in execution order.
+    /// Separates netd's filters from foreign ones. `all` must be in execution order.
     fn of(all: impl IntoIterator<Item = FilterPosition>) -> Self {
         let mut order = FilterOrder::default();
         for position in all {
-            if position == HOME || MOVED.contains(&position.handle) {
+            if position == DEFAULT_POSITION || MOVED_HANDLES.contains(&position.handle) {
                 order.ours.push(position);
             } else if order.ours.is_empty() {
                 order.ahead = order.ahead.or(Some(position.priority));
@@ -96,20 +102,20 @@ impl FilterOrder {
     /// first.
     pub(super) fn first(&self) -> FilterPosition {
         match self.ahead {
-            Some(ahead) if ahead <= HOME.priority => FilterPosition {
+            Some(ahead) if ahead <= DEFAULT_POSITION.priority => FilterPosition {
                 priority: ahead.saturating_sub(1).max(1),
-                handle: MOVED
+                handle: MOVED_HANDLES
                     .into_iter()
-                    .find(|handle| self.ours.iter().all(|p| p.handle != *handle))
-                    .unwrap_or(MOVED[0]),
+                    .find(|handle| self.ours.iter().all(|position| position.handle != *handle))
+                    .unwrap_or(MOVED_HANDLES[0]),
             },
-            _ => HOME,
+            _ => DEFAULT_POSITION,
         }
     }
 
     /// The fallback position if netd's filter cannot be first.
-    pub(super) fn home() -> FilterPosition {
-        HOME
+    pub(super) fn default_position() -> FilterPosition {
+        DEFAULT_POSITION
     }
 }
 
@@ -119,16 +125,18 @@ pub(super) fn order(ifindex: u32) -> io::Result<FilterOrder> {
     // The dump has an extra entry with handle 0 for each priority.
     let filters = found
         .iter()
-        .filter(|t| t.handle != 0 && t.info >> 16 != u32::from(POLICY));
-    Ok(FilterOrder::of(filters.map(|t| FilterPosition {
-        priority: (t.info >> 16) as u16,
-        handle: u16::try_from(t.handle).unwrap_or(0),
+        .filter(|message| message.handle != 0 && message.info >> 16 != u32::from(POLICY_PRIORITY));
+    Ok(FilterOrder::of(filters.map(|message| FilterPosition {
+        priority: (message.info >> 16) as u16,
+        handle: u16::try_from(message.handle).unwrap_or(0),
     })))
 }
 
 /// Whether a device has a clsact qdisc.
 pub(super) fn has_clsact(ifindex: u32) -> io::Result<bool> {
-    Ok(dump(RTM_GETQDISC, ifindex, 0)?.iter().any(|t| t.parent == TC_H_CLSACT))
+    Ok(dump(RTM_GETQDISC, ifindex, 0)?
+        .iter()
+        .any(|message| message.parent == TC_H_CLSACT))
 }
 
 #[cfg(test)]
@@ -140,8 +148,12 @@ mod tests {
         let position = |(priority, handle)| FilterPosition { priority, handle };
         let order = |all: &[(u16, u16)]| FilterOrder::of(all.iter().copied().map(position));
         let first = |all: &[(u16, u16)]| order(all).first();
-        assert_eq!(first(&[]), HOME);
-        assert_eq!(first(&[(49152, 1)]), HOME, "who asks for no priority is behind");
+        assert_eq!(first(&[]), DEFAULT_POSITION);
+        assert_eq!(
+            first(&[(49152, 1)]),
+            DEFAULT_POSITION,
+            "who asks for no priority is behind"
+        );
         assert_eq!(first(&[(10, 1), (20, 1)]), position((9, 0x6e64)));
         assert_eq!(first(&[(10, 1), (0x6e64, 1)]), position((9, 0x6e64)));
         assert_eq!(first(&[(1, 1), (1, 0x6e64)]), position((1, 0x6e65)));

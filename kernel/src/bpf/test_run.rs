@@ -4,9 +4,10 @@ use std::{io, os::fd::BorrowedFd};
 
 use super::sys::{PROG_TEST_RUN, addr, bpf, raw};
 
+/// The `test` member of `union bpf_attr`.
 #[repr(C)]
 #[derive(Default)]
-struct Run {
+struct TestRunAttr {
     prog_fd: u32,
     retval: u32,
     size_in: u32,
@@ -44,18 +45,20 @@ pub(super) struct PacketOrigin {
     pub(super) gso_size: u32,
 }
 
-/// Returns the verdict, the resulting packet, and the mean run time in ns.
+/// Runs `program` on `packet`, `repeat` times. Returns the verdict, the resulting packet, and the mean run
+/// time in ns.
 pub(super) fn run(
     program: BorrowedFd<'_>,
     packet: &[u8],
-    came: PacketOrigin,
+    origin: PacketOrigin,
     repeat: u32,
 ) -> io::Result<(i32, Vec<u8>, u32)> {
     let mut out = vec![0u8; packet.len() + 512];
     let mut ctx = Context { words: [0; 48] };
-    ctx.words[IFINDEX] = came.ifindex;
-    ctx.words[GSO_SIZE] = came.gso_size;
-    let mut a = Run {
+    ctx.words[IFINDEX] = origin.ifindex;
+    ctx.words[GSO_SIZE] = origin.gso_size;
+
+    let mut attr = TestRunAttr {
         prog_fd: raw(program),
         size_in: packet.len() as u32,
         size_out: out.len() as u32,
@@ -64,10 +67,10 @@ pub(super) fn run(
         repeat,
         ctx_size_in: size_of::<Context>() as u32,
         ctx_in: addr(&ctx),
-        ..Run::default()
+        ..TestRunAttr::default()
     };
     // SAFETY: all buffers are valid for the sizes given.
-    unsafe { bpf(PROG_TEST_RUN, &mut a) }?;
-    out.truncate(a.size_out as usize);
-    Ok((a.retval.cast_signed(), out, a.duration))
+    unsafe { bpf(PROG_TEST_RUN, &mut attr) }?;
+    out.truncate(attr.size_out as usize);
+    Ok((attr.retval.cast_signed(), out, attr.duration))
 }

@@ -1,4 +1,8 @@
 //! Subscribes to the namespaces that were read, so that only the changed ones are read again.
+//!
+//! A *round* reads the host's namespace, the *sandbox* of each IPVS network, and the namespace of each
+//! task. Entering them all is slow on a full node. [`NamespaceCache`] keeps each reading with an rtnetlink
+//! subscription, and drops the entry when an event arrives. So a missing entry means "changed".
 
 use std::{
     collections::BTreeMap,
@@ -18,13 +22,27 @@ use crate::{
     sysctl,
 };
 
-/// `RTNLGRP_*` of linux/rtnetlink.h: links, neighbours, tc; addresses, routes, rules and netconf of IPv4 and IPv6.
-const GROUPS: [u32; 11] = [1, 3, 4, 5, 9, 7, 11, 8, 19, 24, 25];
-/// Size of `struct ndmsg`, and an attribute of linux/neighbour.h.
-const NDMSG: usize = 12;
+/// The multicast groups of all objects that a round reads.
+const GROUPS: [u32; 11] = [
+    libc::RTNLGRP_LINK,
+    libc::RTNLGRP_NEIGH,
+    libc::RTNLGRP_TC,
+    libc::RTNLGRP_IPV4_IFADDR,
+    libc::RTNLGRP_IPV6_IFADDR,
+    libc::RTNLGRP_IPV4_ROUTE,
+    libc::RTNLGRP_IPV6_ROUTE,
+    libc::RTNLGRP_IPV4_RULE,
+    libc::RTNLGRP_IPV6_RULE,
+    libc::RTNLGRP_IPV4_NETCONF,
+    libc::RTNLGRP_IPV6_NETCONF,
+];
+/// The size of `struct ndmsg`, and the offset of its `ndm_state` (linux/neighbour.h).
+const NDMSG_LEN: usize = 12;
+const NDM_STATE_OFFSET: usize = 8;
 const NDA_PROTOCOL: u16 = 12;
 
-/// What is known since the last round. Most sysctls raise no event, so replace it by an empty one now and then.
+/// The readings of the last round. Most sysctls raise no event, so the caller should replace the cache with
+/// an empty one periodically.
 ///
 /// It keeps the namespaces alive until a round finds them gone or unwanted.
 #[derive(Default)]
@@ -35,8 +53,9 @@ pub struct NamespaceCache {
     tasks: BTreeMap<PathBuf, CachedTask>,
     /// The host's sysctls as last read, without those of its veths.
     host_sysctls: BTreeMap<String, String>,
-    /// The numbers of wanted sandboxes and tasks. One without a subscription counts as changed.
-    wanted: (usize, usize),
+    /// How many sandboxes and tasks the last round wanted. One without a subscription counts as changed.
+    wanted_sandboxes: usize,
+    wanted_tasks: usize,
     /// The wanted tasks that had no namespace.
     absent: Vec<PathBuf>,
 }
@@ -45,7 +64,7 @@ pub(super) struct CachedTask {
     pub(super) subscription: Subscription,
     /// Decides which sysctls were read.
     pub(super) wanted: WantedNamespace,
-    pub(super) seen: ObservedNamespace,
+    pub(super) observed: ObservedNamespace,
 }
 
 pub(super) struct Subscription {
@@ -54,7 +73,8 @@ pub(super) struct Subscription {
 }
 
 impl Subscription {
-    /// Call it inside `netns`, before reading that.
+    /// Subscribes to the changes of `netns`. Call it inside that namespace, before reading it. Returns `None`
+    /// on failure, which leaves the namespace uncached.
     pub(super) fn open(netns: &Netns) -> Option<Self> {
         subscribe().map(|changes| Subscription {
             id: netns.id(),
@@ -62,10 +82,12 @@ impl Subscription {
         })
     }
 
+    /// Whether `path` still leads to the subscribed namespace.
     fn is_at(&self, path: &Path) -> bool {
         fs::metadata(path).is_ok_and(|file| (file.dev(), file.ino()) == (self.id.dev, self.id.inode))
     }
 
+    /// Consumes the waiting events. True if there were none, and the namespace is still at `path`.
     fn is_unchanged(&self, path: &Path) -> bool {
         !self.changes.take() && self.is_at(path)
     }
@@ -75,13 +97,15 @@ impl NamespaceCache {
     /// Whether a round would find anything else than the last did. Costs two system calls for each namespace.
     pub fn has_changes(&mut self) -> bool {
         self.host.take_if(|host| host.take());
-        self.note_sandbox_events();
+        self.drop_changed_sandboxes();
         self.tasks.retain(|path, task| task.subscription.is_unchanged(path));
         self.absent
             .retain(|path| Netns::open(path).is_err_and(|e| e.is_absent()));
+
         let differs = |(key, value): (&String, &String)| sysctl::read(key).ok().flatten().as_ref() != Some(value);
         self.host.is_none()
-            || self.wanted != (self.sandboxes.len(), self.tasks.len() + self.absent.len())
+            || self.wanted_sandboxes != self.sandboxes.len()
+            || self.wanted_tasks != self.tasks.len() + self.absent.len()
             || self.host_sysctls.iter().any(differs)
     }
 
@@ -90,14 +114,18 @@ impl NamespaceCache {
         self.host_reading = HostReading::default();
     }
 
-    /// Precedes a reading of the host and all sandboxes. Drops the tasks that must be read too.
+    /// Subscribes to the host and all sandboxes, which the caller reads next. Drops the tasks that it must read
+    /// too.
     pub(super) fn begin_reading(&mut self, wanted: &WantedObjects) {
-        self.wanted = (wanted.sandboxes.len(), wanted.tasks.len());
+        self.wanted_sandboxes = wanted.sandboxes.len();
+        self.wanted_tasks = wanted.tasks.len();
         self.absent.clear();
+
         if self.host.as_ref().is_none_or(Changes::take) {
             self.host_reading.note_event();
         }
         self.host = self.host.take().or_else(subscribe);
+
         self.sandboxes
             .retain(|path, sandbox| wanted.sandboxes.contains_key(path) && sandbox.is_at(path));
         for path in wanted.sandboxes.keys() {
@@ -108,12 +136,13 @@ impl NamespaceCache {
                 self.sandboxes.insert(path.clone(), subscription);
             }
         }
-        self.skip_sandbox_events();
+        self.discard_sandbox_events();
+
         self.tasks
             .retain(|path, task| wanted.tasks.get(path) == Some(&task.wanted) && task.subscription.is_unchanged(path));
     }
 
-    pub(super) fn note_sandbox_events(&mut self) {
+    pub(super) fn drop_changed_sandboxes(&mut self) {
         self.sandboxes.retain(|path, sandbox| sandbox.is_unchanged(path));
     }
 
@@ -125,29 +154,30 @@ impl NamespaceCache {
         self.tasks.remove(path);
     }
 
-    pub(super) fn skip_sandbox_events(&self) {
+    pub(super) fn discard_sandbox_events(&self) {
         for sandbox in self.sandboxes.values() {
             sandbox.changes.take();
         }
     }
 
     pub(super) fn task(&self, path: &Path) -> Option<&ObservedNamespace> {
-        self.tasks.get(path).map(|task| &task.seen)
+        self.tasks.get(path).map(|task| &task.observed)
     }
 
     pub(super) fn store_task(&mut self, path: &Path, task: CachedTask) {
         self.tasks.insert(path.to_owned(), task);
     }
 
-    pub(super) fn store_host(&mut self, wanted: &WantedNamespace, seen: &ObservedNamespace) {
-        let to_task = |device: &str| {
+    /// Remembers the host's sysctls, which [`NamespaceCache::has_changes`] polls.
+    pub(super) fn store_host(&mut self, wanted: &WantedNamespace, observed: &ObservedNamespace) {
+        let leads_to_task = |device: &str| {
             let kind = wanted.links.get(device).map(|link| &link.kind);
             matches!(kind, Some(overlay::LinkKind::Veth { far: Ns::Task(_), .. }))
         };
-        let shared = seen
+        let shared = observed
             .sysctls
             .iter()
-            .filter(|(key, _)| !overlay::device_of(key).is_some_and(to_task));
+            .filter(|(key, _)| !overlay::device_of(key).is_some_and(leads_to_task));
         self.host_sysctls = shared.map(|(key, value)| (key.clone(), value.clone())).collect();
     }
 
@@ -163,15 +193,17 @@ impl NamespaceCache {
 }
 
 fn subscribe() -> Option<Changes> {
-    Changes::open(NETLINK_ROUTE, &GROUPS, matters).ok()
+    Changes::open(NETLINK_ROUTE, &GROUPS, is_relevant_event).ok()
 }
 
-/// Leaves out the neighbours that the kernel learns by itself.
-fn matters(kind: u16, body: &[u8]) -> bool {
-    let (libc::RTM_NEWNEIGH | libc::RTM_DELNEIGH, Some((header, attrs))) = (kind, body.split_first_chunk::<NDMSG>())
-    else {
+/// Whether an event may concern netd's objects. Neighbours that the kernel learns by itself do not.
+fn is_relevant_event(kind: u16, body: &[u8]) -> bool {
+    if !matches!(kind, libc::RTM_NEWNEIGH | libc::RTM_DELNEIGH) {
+        return true;
+    }
+    let Some((header, attrs)) = body.split_first_chunk::<NDMSG_LEN>() else {
         return true;
     };
-    let state = u16::from_ne_bytes([header[8], header[9]]);
+    let state = u16::from_ne_bytes([header[NDM_STATE_OFFSET], header[NDM_STATE_OFFSET + 1]]);
     state & libc::NUD_PERMANENT != 0 || Attrs(attrs).get(NDA_PROTOCOL) == Some(&[PROTOCOL][..])
 }

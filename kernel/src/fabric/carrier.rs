@@ -13,49 +13,53 @@ use overlay::{Ns, OverlayPlan, OverlayStep};
 
 use crate::{
     netns::{self, Netns},
-    rtnl::Rtnl,
+    rtnl::{Link, Rtnl},
 };
 
 /// Longest wait for all devices of a plan.
-const LIMIT: Duration = Duration::from_secs(2);
-/// Poll interval.
-const AGAIN: Duration = Duration::from_millis(2);
+const TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Waits until the devices that a plan has brought up can send.
 pub(super) fn wait(plan: &OverlayPlan) {
-    let mut up: BTreeMap<&Ns, Vec<&str>> = BTreeMap::new();
+    let mut brought_up: BTreeMap<&Ns, Vec<&str>> = BTreeMap::new();
     for step in &plan.steps {
         if let OverlayStep::ChangeLink { ns, name, change } = step
             && change.up
         {
-            up.entry(ns).or_default().push(name);
+            brought_up.entry(ns).or_default().push(name);
         }
     }
-    let until = Instant::now() + LIMIT;
-    for (ns, names) in up {
+
+    let deadline = Instant::now() + TIMEOUT;
+    for (ns, names) in brought_up {
         match ns {
-            Ns::Host => running(&names, until),
+            Ns::Host => wait_until_running(&names, deadline),
             Ns::Sandbox(path) | Ns::Task(path) => {
                 // A namespace that has vanished needs no wait.
-                let _ = Netns::open(path).and_then(|netns| netns::visit(&netns, || running(&names, until)));
+                let _ =
+                    Netns::open(path).and_then(|netns| netns::visit(&netns, || wait_until_running(&names, deadline)));
             }
         }
     }
 }
 
 /// Waits for devices of the calling thread's namespace.
-fn running(names: &[&str], until: Instant) {
+fn wait_until_running(names: &[&str], deadline: Instant) {
     let Ok(mut rtnl) = Rtnl::open() else {
         return;
     };
     for name in names {
         while let Ok(Some(link)) = rtnl.link(name)
-            && link.up
-            && link.carrier
-            && !link.running
-            && Instant::now() < until
+            && awaits_linkwatch(&link)
+            && Instant::now() < deadline
         {
-            sleep(AGAIN);
+            sleep(POLL_INTERVAL);
         }
     }
+}
+
+/// Whether the device has a carrier, but the kernel has not marked it as running yet.
+fn awaits_linkwatch(link: &Link) -> bool {
+    link.up && link.carrier && !link.running
 }

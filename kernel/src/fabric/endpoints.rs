@@ -1,12 +1,17 @@
-//! A round for the endpoints that come or go. It reads their namespaces and their veths, and nothing else.
+//! The fast path for attaching and detaching endpoints.
+//!
+//! A full round of observe, plan and apply reads every namespace on the node. This one reads only the
+//! namespaces and veths of an [`EndpointPart`]: the part of the overlay that the added or removed endpoints
+//! affect.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use overlay::{EndpointPart, Ns, ObservedNamespace, ObservedObjects, ObservedSandbox, OverlayPlan, PeerIn};
 
-use super::{NamespaceCache, Report, StepError, apply, observe, read_namespace::seen_link, sandbox};
+use super::{NamespaceCache, Report, StepError, apply, observe, read_namespace::to_observed_link, sandbox};
 use crate::{netns::Netns, rtnl::Rtnl};
 
+/// The outcome of [`reconcile_endpoints`].
 #[derive(Debug)]
 pub struct EndpointRound {
     pub plan: OverlayPlan,
@@ -15,7 +20,8 @@ pub struct EndpointRound {
     pub veths: Option<ObservedObjects>,
 }
 
-/// Returns `None`, and has written nothing, if a whole round is needed. That one reports the reason.
+/// Makes the kernel match `part`. Returns `None`, and has written nothing, if a full round is needed. That
+/// round then reports any error.
 ///
 /// The cache takes the events of these writes as changes, so the next periodic check reads the whole node.
 pub fn reconcile_endpoints(part: &EndpointPart, cache: &mut NamespaceCache) -> Option<EndpointRound> {
@@ -23,18 +29,25 @@ pub fn reconcile_endpoints(part: &EndpointPart, cache: &mut NamespaceCache) -> O
     for (path, wanted) in &part.wanted.tasks {
         observed
             .tasks
-            .insert(path.clone(), Some(observe::task(path, wanted, None).ok()?));
+            .insert(path.clone(), Some(observe::read_task(path, wanted, None).ok()?));
     }
+
     let plan = part.plan(&observed)?;
     let report = apply(&plan);
     cache.forget_host();
     for endpoint in part.before.endpoints.values() {
         cache.forget_task(&endpoint.netns);
     }
-    let veths = read_veths(part).ok().filter(|_| report.failed.is_empty());
+
+    let veths = match read_veths(part) {
+        Ok(veths) if report.failed.is_empty() => Some(veths),
+        _ => None,
+    };
     Some(EndpointRound { plan, report, veths })
 }
 
+/// Reads the outer ends of the part's veths. They are in the host, or with IPVS in their network's
+/// namespace.
 fn read_veths(part: &EndpointPart) -> Result<ObservedObjects, StepError> {
     let mut observed = ObservedObjects::default();
     for (ns, names) in &part.veths {
@@ -42,16 +55,18 @@ fn read_veths(part: &EndpointPart) -> Result<ObservedObjects, StepError> {
             observed.host = read_links(&mut Rtnl::open()?, names, |_| PeerIn::Unasked)?;
             continue;
         };
+
         let mut rtnl = Netns::open(path)?.rtnl()?;
         let alias = part.wanted.sandboxes.get(path).map_or("", |sandbox| &sandbox.alias);
         if !sandbox::is_marked(&mut rtnl, alias)? {
             return Err(StepError::Skipped(ns.to_string()));
         }
-        let mut tasks = BTreeMap::new();
+
+        let mut tasks_by_nsid = BTreeMap::new();
         for task in part.wanted.tasks.keys() {
-            tasks.extend(rtnl.number_of(&Netns::open(task)?)?.map(|number| (number, task)));
+            tasks_by_nsid.extend(rtnl.nsid_of(&Netns::open(task)?)?.map(|nsid| (nsid, task)));
         }
-        let peer_in = |number: Option<i32>| match number.and_then(|number| tasks.get(&number)) {
+        let peer_in = |nsid: Option<i32>| match nsid.and_then(|nsid| tasks_by_nsid.get(&nsid)) {
             Some(task) => PeerIn::Known(Ns::Task(task.to_path_buf())),
             None => PeerIn::Elsewhere,
         };
@@ -63,18 +78,19 @@ fn read_veths(part: &EndpointPart) -> Result<ObservedObjects, StepError> {
     Ok(observed)
 }
 
+/// Reads those of the devices `names` that exist. `peer_in` resolves the namespace id of a device's peer.
 fn read_links(
     rtnl: &mut Rtnl,
     names: &BTreeSet<String>,
     peer_in: impl Fn(Option<i32>) -> PeerIn,
 ) -> Result<ObservedNamespace, StepError> {
-    let mut space = ObservedNamespace::default();
+    let mut namespace = ObservedNamespace::default();
     for name in names {
         if let Some(link) = rtnl.link(name)? {
-            let mut seen = seen_link(&link);
-            seen.peer_in = peer_in(link.elsewhere);
-            space.links.insert(link.name, seen);
+            let mut observed = to_observed_link(&link);
+            observed.peer_in = peer_in(link.elsewhere);
+            namespace.links.insert(link.name, observed);
         }
     }
-    Ok(space)
+    Ok(namespace)
 }

@@ -1,4 +1,5 @@
-//! Keeps the last reading of the host, so that the pass for a new endpoint reads only what it has written.
+//! Caches the last reading of the host's namespace, so that the pass for a new endpoint reads only what it
+//! has written.
 
 use std::collections::BTreeMap;
 
@@ -14,8 +15,10 @@ use crate::{
     sysctl::Sysctls,
 };
 
+/// What is still known about the host. The default knows nothing, and so reads everything.
 #[derive(Default)]
 pub(super) struct HostReading {
+    /// Links, addresses and routes. `None` after an event or a write.
     objects: Option<ObservedNamespace>,
     sysctls: BTreeMap<String, String>,
     /// The filter that the kernel's table was equal to.
@@ -23,23 +26,25 @@ pub(super) struct HostReading {
 }
 
 impl HostReading {
-    /// Leaves out the sysctls of the devices that are `passed_over`.
+    /// Returns the host's state, and reads what is not cached. Reads no sysctls of devices that `skip_device`
+    /// picks.
     pub(super) fn read(
         &mut self,
         wanted: &WantedNamespace,
-        passed_over: impl Fn(&str) -> bool,
+        skip_device: impl Fn(&str) -> bool,
     ) -> Result<ObservedNamespace, ObserveError> {
         self.sysctls.retain(|key, _| wanted.sysctls.contains_key(key));
         let mut sysctls = Sysctls::default();
         for key in wanted.sysctls.keys() {
-            if !self.sysctls.contains_key(key) && !overlay::device_of(key).is_some_and(&passed_over) {
+            if !self.sysctls.contains_key(key) && !overlay::device_of(key).is_some_and(&skip_device) {
                 self.sysctls
                     .extend(sysctls.read(key)?.map(|value| (key.clone(), value)));
             }
         }
+
         let objects = match self.objects.take() {
             Some(objects) => objects,
-            None => read_namespace::host(&mut Rtnl::open()?)?,
+            None => read_namespace::read_host(&mut Rtnl::open()?)?,
         };
         Ok(ObservedNamespace {
             sysctls: self.sysctls.clone(),
@@ -47,23 +52,29 @@ impl HostReading {
         })
     }
 
+    /// Compares netd's nf_tables table with `wanted`, unless the last comparison found them equal.
     pub(super) fn compare_filter(&mut self, wanted: Option<&Filter>) -> Result<TableState, FirewallError> {
         if wanted.is_some() && self.filter.as_ref() == wanted {
             return Ok(TableState::Equal);
         }
+
         self.filter = None;
         let state = ebpf_table::compare(wanted)?;
-        self.filter = wanted.filter(|_| state == TableState::Equal).cloned();
+        if state == TableState::Equal {
+            self.filter = wanted.cloned();
+        }
         Ok(state)
     }
 
-    /// The events that follow a plan are taken for its own.
+    /// Forgets the objects and sysctls after a kernel event. Events that follow [`HostReading::invalidate`] are
+    /// attributed to the plan, so the sysctls stay.
     pub(super) fn note_event(&mut self) {
         if self.objects.take().is_some() {
             self.sysctls.clear();
         }
     }
 
+    /// Forgets what applying `plan` may have changed.
     pub(super) fn invalidate(&mut self, plan: &OverlayPlan) {
         self.objects = None;
         for step in &plan.steps {

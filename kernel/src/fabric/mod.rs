@@ -4,7 +4,12 @@
 //! want(desired, abilities()) -> Wanted -> observe(&wanted) -> Observed -> plan() -> apply(&plan) -> Report
 //! ```
 //!
-//! [`reconcile`] runs the whole sequence. Every step is idempotent and safe to interrupt.
+//! [`reconcile`] runs the whole sequence, which is a *round*. Every step is idempotent and safe to
+//! interrupt.
+//!
+//! The objects live in the host's namespace, in those of the tasks, and with IPVS in one *sandbox*
+//! namespace for each network. `observe` reads them and `apply` writes them. `cache` and `endpoints` let
+//! the reconciler skip what has not changed.
 
 mod apply;
 mod cache;
@@ -64,7 +69,7 @@ pub enum ObserveError {
 pub enum StepError {
     #[error("{0}")]
     Refused(Refusal),
-    /// No answer.
+    /// The exchange with the kernel failed, so the step's outcome is unknown.
     #[error("rtnetlink failed")]
     Rtnl(#[from] RtnlError),
     /// The namespace cannot be entered.
@@ -72,7 +77,6 @@ pub enum StepError {
     Netns(#[from] NetnsError),
     #[error("the setting cannot be written")]
     Sysctl(#[from] SysctlError),
-    /// The packet filter.
     #[error("the packet filter cannot be written")]
     Filter(#[from] FirewallError),
     #[error("cannot open the flow program")]
@@ -88,7 +92,7 @@ pub enum StepError {
 impl From<NetlinkError> for StepError {
     fn from(e: NetlinkError) -> Self {
         match e {
-            NetlinkError::Refused(r) => StepError::Refused(r),
+            NetlinkError::Refused(refusal) => StepError::Refused(refusal),
             other => StepError::Rtnl(other.into()),
         }
     }
@@ -133,18 +137,20 @@ impl Round {
 
 /// The kernel features that affect the wanted objects.
 pub fn abilities() -> Abilities {
-    // IPv6 may be a module that comes later, but it never goes.
+    // IPv6 may be a module that is loaded later, but it is never unloaded. So only a result with IPv6 is
+    // cached.
     static WITH_IPV6: OnceLock<Abilities> = OnceLock::new();
     if let Some(known) = WITH_IPV6.get() {
         return *known;
     }
-    let [ipv6, forced] =
-        ["forwarding", "force_forwarding"].map(|key| sysctl::read(&format!("net/ipv6/conf/all/{key}")));
+
+    let ipv6 = sysctl::read("net/ipv6/conf/all/forwarding");
+    let force_forwarding = sysctl::read("net/ipv6/conf/all/force_forwarding");
     let found = Abilities {
         ipv6: matches!(ipv6, Ok(Some(_))),
-        force_forwarding: matches!(forced, Ok(Some(_))),
+        force_forwarding: matches!(force_forwarding, Ok(Some(_))),
     };
-    if found.ipv6 && forced.is_ok() {
+    if found.ipv6 && force_forwarding.is_ok() {
         WITH_IPV6.get_or_init(|| found);
     }
     found
@@ -167,14 +173,14 @@ pub fn routed_lacks() -> Result<Vec<Lack>, NetnsError> {
 /// The overlay variant of each data path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OverlayKind<'a> {
-    /// For the eBPF programs. Sandboxes that the other shape left in the folder are removed.
+    /// For the eBPF programs. Sandboxes that the routed variant has left behind are removed.
     Programs {
-        /// Folder of the namespaces' files.
+        /// The directory in which the namespaces are mounted.
         folder: &'a Path,
     },
     /// Routed by the kernel, for IPVS. The plan excludes the packet filter.
     Routed {
-        /// Folder of the namespaces' files.
+        /// The directory in which the namespaces are mounted.
         folder: &'a Path,
         /// Whether to install tc filters. Without them senders go unchecked, so only tests may pass `false`.
         classifiers: bool,
@@ -196,15 +202,15 @@ impl OverlayKind<'_> {
                 classifiers,
                 program,
             } => {
-                let setting = overlay::ipvs::RoutedOptions {
+                let options = overlay::ipvs::RoutedOptions {
                     folder,
                     abilities: abilities(),
                     connmark: tc_probe::has_connmark(),
-                    ipvs: sysctl::read("net/ipv4/vs/conntrack").is_ok_and(|v| v.is_some()),
+                    ipvs: sysctl::read("net/ipv4/vs/conntrack").is_ok_and(|value| value.is_some()),
                     classifiers,
                     program,
                 };
-                overlay::ipvs::want(desired, &setting)
+                overlay::ipvs::want(desired, &options)
             }
         }
     }
@@ -213,17 +219,17 @@ impl OverlayKind<'_> {
 /// Makes the host's (the calling thread's) and the tasks' namespaces match `desired`. If they already do, reads once
 /// and writes nothing.
 pub fn reconcile(desired: &DesiredOverlay) -> Result<Round, ObserveError> {
-    round(overlay::want(desired, abilities()), None, Extent::All)
+    run_round(overlay::want(desired, abilities()), None, Extent::All)
 }
 
 /// As [`reconcile`], but only what is missing is added: for a view that may be older than what the kernel holds.
 pub fn complete(desired: &DesiredOverlay) -> Result<Round, ObserveError> {
-    round(overlay::want(desired, abilities()), None, Extent::Additions)
+    run_round(overlay::want(desired, abilities()), None, Extent::Additions)
 }
 
 /// The general form of [`reconcile`] and [`complete`], for the result of [`OverlayKind::want`].
 pub fn reconcile_wanted(wanted: WantedObjects, extent: Extent) -> Result<Round, ObserveError> {
-    round(wanted, None, extent)
+    run_round(wanted, None, extent)
 }
 
 /// Like [`reconcile_wanted`], but enters only the tasks that have changed since the last round with this cache.
@@ -232,15 +238,16 @@ pub fn reconcile_cached(
     cache: &mut NamespaceCache,
     extent: Extent,
 ) -> Result<Round, ObserveError> {
-    round(wanted, Some(cache), extent)
+    run_round(wanted, Some(cache), extent)
 }
 
-/// Applies a plan that rests on the last round with this cache. Returns `false` if another round is needed.
+/// Applies a plan that was derived from the last round with this cache, without reading the kernel. Returns
+/// `false` if a step failed, so that another round is needed.
 pub fn apply_unread(plan: &OverlayPlan, cache: &mut NamespaceCache) -> bool {
-    cache.note_sandbox_events();
+    cache.drop_changed_sandboxes();
     let is_applied = apply(plan).failed.is_empty();
     if is_applied {
-        cache.skip_sandbox_events();
+        cache.discard_sandbox_events();
     }
     is_applied
 }
@@ -253,7 +260,11 @@ pub enum Extent {
     Additions,
 }
 
-fn round(wanted: WantedObjects, mut cache: Option<&mut NamespaceCache>, extent: Extent) -> Result<Round, ObserveError> {
+fn run_round(
+    wanted: WantedObjects,
+    mut cache: Option<&mut NamespaceCache>,
+    extent: Extent,
+) -> Result<Round, ObserveError> {
     let survey = observe::observe_with(&wanted, cache.as_deref_mut())?;
     let plan = overlay::plan(&wanted, &survey.observed);
     let plan = match extent {
@@ -268,6 +279,7 @@ fn round(wanted: WantedObjects, mut cache: Option<&mut NamespaceCache>, extent: 
             survey,
         });
     }
+
     let report = apply(&plan);
     if let Some(cache) = &mut cache {
         cache.invalidate(&plan);

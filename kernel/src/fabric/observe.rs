@@ -1,4 +1,7 @@
-//! Reads the kernel's state into the types of `overlay`.
+//! Reads the kernel's state into the types of `overlay`, as the input of a plan.
+//!
+//! A failure to read the host is an error. If a task's namespace or a *sandbox* (the namespace of an IPVS
+//! network) is unreadable, it is only listed in the result, so that it does not hold up the others.
 
 use std::path::Path;
 
@@ -8,7 +11,7 @@ use super::{
     ObserveError, StepError, Survey,
     cache::{CachedTask, NamespaceCache, Subscription},
     host_reading::HostReading,
-    read_namespace::{space, sysctls},
+    read_namespace::{read_objects, read_sysctls},
     sandbox,
 };
 use crate::{
@@ -22,6 +25,7 @@ pub fn observe(wanted: &WantedObjects) -> Result<Survey, ObserveError> {
     observe_with(wanted, None)
 }
 
+/// Like [`observe`], but takes unchanged namespaces from `cache`, and stores the others there.
 pub(super) fn observe_with(
     wanted: &WantedObjects,
     mut cache: Option<&mut NamespaceCache>,
@@ -30,8 +34,9 @@ pub(super) fn observe_with(
         cache.begin_reading(wanted);
     }
     let sandboxes = sandbox::observe(wanted)?;
+
     // The plan leaves the devices of unreadable sandboxes alone, so their settings are not read.
-    let passed_over = |device: &str| match wanted.host.links.get(device).map(|l| &l.kind) {
+    let skip_device = |device: &str| match wanted.host.links.get(device).map(|link| &link.kind) {
         Some(LinkKind::Veth {
             far: Ns::Sandbox(path), ..
         }) => !sandboxes.sandboxes.contains_key(path),
@@ -39,11 +44,16 @@ pub(super) fn observe_with(
     };
     let mut uncached = HostReading::default();
     let reading = cache.as_mut().map_or(&mut uncached, |cache| &mut cache.host_reading);
-    let host = reading.read(&wanted.host, passed_over)?;
-    let filter = (!wanted.filter_elsewhere).then(|| reading.compare_filter(wanted.filter.as_ref()));
+    let host = reading.read(&wanted.host, skip_device)?;
+    let filter = if wanted.filter_elsewhere {
+        None
+    } else {
+        Some(reading.compare_filter(wanted.filter.as_ref()))
+    };
     if let Some(cache) = &mut cache {
         cache.store_host(&wanted.host, &host);
     }
+
     let mut observed = ObservedObjects {
         host,
         sandboxes: sandboxes.sandboxes,
@@ -52,7 +62,10 @@ pub(super) fn observe_with(
     };
     if let Some(compared) = filter {
         match compared {
-            Ok(TableState::Equal) => (observed.filter, observed.filter_present) = (wanted.filter.clone(), true),
+            Ok(TableState::Equal) => {
+                observed.filter = wanted.filter.clone();
+                observed.filter_present = true;
+            }
             Ok(TableState::Different) => observed.filter_present = true,
             Ok(TableState::Absent) => {}
             // A kernel without nf_tables holds no table; the step that makes one says what is missing.
@@ -60,11 +73,12 @@ pub(super) fn observe_with(
             Err(e) => return Err(e.into()),
         }
     }
+
     let mut unreadable = sandboxes.unreadable;
     for (path, wanted) in &wanted.tasks {
-        match task(path, wanted, cache.as_deref_mut()) {
-            Ok(seen) => {
-                observed.tasks.insert(path.clone(), Some(seen));
+        match read_task(path, wanted, cache.as_deref_mut()) {
+            Ok(namespace) => {
+                observed.tasks.insert(path.clone(), Some(namespace));
             }
             Err(StepError::Netns(e)) if e.is_absent() => {
                 observed.tasks.insert(path.clone(), None);
@@ -78,30 +92,30 @@ pub(super) fn observe_with(
     Ok(Survey { observed, unreadable })
 }
 
-pub(super) fn task(
+/// Reads the namespace of a task, unless `cache` has it.
+pub(super) fn read_task(
     path: &Path,
     wanted: &WantedNamespace,
     cache: Option<&mut NamespaceCache>,
 ) -> Result<ObservedNamespace, StepError> {
-    if let Some(seen) = cache.as_ref().and_then(|cache| cache.task(path)) {
-        return Ok(seen.clone());
+    if let Some(namespace) = cache.as_ref().and_then(|cache| cache.task(path)) {
+        return Ok(namespace.clone());
     }
+
     let netns = Netns::open(path)?;
     netns::visit(&netns, || {
+        // Subscribe first, so that no change after the reading is missed.
         let subscribed = cache.and_then(|cache| Some((cache, Subscription::open(&netns)?)));
-        let mut seen = space(&mut Rtnl::open()?)?;
-        seen.sysctls = sysctls(wanted, |device| !seen.links.contains_key(device))?;
+        let mut namespace = read_objects(&mut Rtnl::open()?)?;
+        namespace.sysctls = read_sysctls(wanted, |device| !namespace.links.contains_key(device))?;
         if let Some((cache, subscription)) = subscribed {
-            let (wanted, seen) = (wanted.clone(), seen.clone());
-            cache.store_task(
-                path,
-                CachedTask {
-                    subscription,
-                    wanted,
-                    seen,
-                },
-            );
+            let task = CachedTask {
+                subscription,
+                wanted: wanted.clone(),
+                observed: namespace.clone(),
+            };
+            cache.store_task(path, task);
         }
-        Ok(seen)
+        Ok(namespace)
     })?
 }

@@ -1,4 +1,7 @@
 //! Reads the links, addresses, routes, filters and sysctls of one namespace.
+//!
+//! All links are reported. Of the other objects only netd's are: a device's alias, or the protocol number
+//! of a route, neighbour or rule, marks them.
 
 use std::collections::BTreeMap;
 
@@ -14,81 +17,91 @@ use crate::{
 };
 
 /// Reads the current values of the wanted sysctls in the calling thread's namespace.
-pub(super) fn sysctls(
+pub(super) fn read_sysctls(
     wanted: &WantedNamespace,
-    passed_over: impl Fn(&str) -> bool,
+    skip_device: impl Fn(&str) -> bool,
 ) -> Result<BTreeMap<String, String>, SysctlError> {
-    let (mut out, mut sysctls) = (BTreeMap::new(), Sysctls::default());
-    for key in wanted
-        .sysctls
-        .keys()
-        .filter(|k| !overlay::device_of(k).is_some_and(&passed_over))
-    {
+    let mut values = BTreeMap::new();
+    let mut sysctls = Sysctls::default();
+    for key in wanted.sysctls.keys() {
+        if overlay::device_of(key).is_some_and(&skip_device) {
+            continue;
+        }
         if let Some(value) = sysctls.read(key)? {
-            out.insert(key.clone(), value);
+            values.insert(key.clone(), value);
         }
     }
-    Ok(out)
+    Ok(values)
 }
 
-pub(super) fn seen_link(l: &Link) -> ObservedLink {
-    let vxlan = l.vxlan.filter(|v| v.external && !v.learning);
-    let tunnel = l.vxlan.filter(|v| !v.external && l.lower_elsewhere);
-    let trusts_senders = tunnel.is_some_and(|v| !v.learning);
-    let tunnel = tunnel.and_then(|v| {
+pub(super) fn to_observed_link(link: &Link) -> ObservedLink {
+    // The eBPF data path has one external VXLAN device. IPVS has a tunnel for each network, whose socket is in
+    // another namespace.
+    let vxlan = link.vxlan.filter(|vxlan| vxlan.external && !vxlan.learning);
+    let tunnel = link.vxlan.filter(|vxlan| !vxlan.external && link.lower_elsewhere);
+    let trusts_senders = tunnel.is_some_and(|vxlan| !vxlan.learning);
+    let tunnel = tunnel.and_then(|vxlan| {
         Some(Tunnel {
-            vni: v.vni.try_into().ok()?,
-            port: v.port,
-            local: v.local?,
+            vni: vxlan.vni.try_into().ok()?,
+            port: vxlan.port,
+            local: vxlan.local?,
         })
     });
+    let is_veth = link.kind.as_deref() == Some("veth");
+
     ObservedLink {
-        index: l.index,
-        alias: l.alias.clone(),
-        kind: l.kind.clone(),
-        vxlan_port: vxlan.map(|v| v.port),
+        index: link.index,
+        alias: link.alias.clone(),
+        kind: link.kind.clone(),
+        vxlan_port: vxlan.map(|vxlan| vxlan.port),
         tunnel,
         trusts_senders,
         peer_in: Default::default(),
-        peer: l.lower.filter(|_| l.kind.as_deref() == Some("veth")),
-        mac: l.mac,
-        mtu: l.mtu,
-        up: l.up,
-        generates_addresses: l.generates_addresses,
+        peer: if is_veth { link.lower } else { None },
+        mac: link.mac,
+        mtu: link.mtu,
+        up: link.up,
+        generates_addresses: link.generates_addresses,
     }
 }
 
 /// Reads the FDB entries and tc filters of netd's devices.
-pub(super) fn forwarding(rtnl: &mut Rtnl, out: &mut ObservedNamespace) -> Result<(), RtnlError> {
-    let of = |kind: &str| -> BTreeMap<u32, String> {
-        out.links
+pub(super) fn read_forwarding(rtnl: &mut Rtnl, observed: &mut ObservedNamespace) -> Result<(), RtnlError> {
+    let our_devices = |kind: &str| -> BTreeMap<u32, String> {
+        observed
+            .links
             .iter()
-            .filter(|(_, l)| names::is_ours(l.alias.as_deref()) && l.kind.as_deref() == Some(kind))
-            .map(|(name, l)| (l.index, name.clone()))
+            .filter(|(_, link)| names::is_ours(link.alias.as_deref()) && link.kind.as_deref() == Some(kind))
+            .map(|(name, link)| (link.index, name.clone()))
             .collect()
     };
-    let (tunnels, veths) = (of("vxlan"), of("veth"));
-    for f in rtnl.fdb()? {
-        out.fdb
-            .extend(tunnels.get(&f.index).map(|link| (link.clone(), f.mac, f.to)));
+    let tunnels = our_devices("vxlan");
+    let veths = our_devices("veth");
+    for entry in rtnl.fdb()? {
+        observed.fdb.extend(
+            tunnels
+                .get(&entry.index)
+                .map(|link| (link.clone(), entry.mac, entry.to)),
+        );
     }
+
     let device = |index: u32| tunnels.get(&index).or_else(|| veths.get(&index)).cloned();
     let with_clsact = rtnl.clsact_devices()?;
     for (index, link) in tunnels.clone().into_iter().chain(veths.clone()) {
         if !with_clsact.contains(&index) {
             continue;
         }
-        out.clsact.insert(link.clone());
-        out.classifiers.extend(
+        observed.clsact.insert(link.clone());
+        observed.classifiers.extend(
             rtnl.classifiers(index, &device)?
                 .into_iter()
-                .map(|c| (position(&link, &c), c.classifier)),
+                .map(|filter| (filter_position(&link, &filter), filter.classifier)),
         );
     }
     Ok(())
 }
 
-fn position(link: &str, filter: &ObservedFilter) -> FilterPosition {
+fn filter_position(link: &str, filter: &ObservedFilter) -> FilterPosition {
     FilterPosition {
         link: link.to_owned(),
         hook: filter.hook,
@@ -97,90 +110,108 @@ fn position(link: &str, filter: &ObservedFilter) -> FilterPosition {
     }
 }
 
-/// Like [`space`], with netd's filters at VPN devices. Those have no MAC.
-pub(super) fn host(rtnl: &mut Rtnl) -> Result<ObservedNamespace, RtnlError> {
-    let mut out = space(rtnl)?;
-    let vpns = Vec::from_iter(out.links.iter().filter(|(_, l)| l.mac.is_none() && l.kind.is_some()));
+/// Like [`read_objects`], and also reads netd's filters on VPN devices, which are virtual devices without a
+/// MAC.
+pub(super) fn read_host(rtnl: &mut Rtnl) -> Result<ObservedNamespace, RtnlError> {
+    let mut observed = read_objects(rtnl)?;
+    let vpns = Vec::from_iter(
+        observed
+            .links
+            .iter()
+            .filter(|(_, link)| link.mac.is_none() && link.kind.is_some()),
+    );
     if vpns.is_empty() {
-        return Ok(out);
+        return Ok(observed);
     }
+
     let with_clsact = rtnl.clsact_devices()?;
-    for (name, link) in vpns.into_iter().filter(|(_, l)| with_clsact.contains(&l.index)) {
-        out.clsact.insert(name.clone());
+    for (name, link) in vpns.into_iter().filter(|(_, link)| with_clsact.contains(&link.index)) {
+        observed.clsact.insert(name.clone());
         for filter in rtnl.classifiers(link.index, &|_| None)? {
-            if let Some(Match::Program { role: role::STAMP, .. }) = filter.classifier.map(|c| c.on) {
-                out.classifiers.insert(position(name, &filter), filter.classifier);
+            if let Some(Match::Program { role: role::STAMP, .. }) = filter.classifier.map(|filter| filter.on) {
+                observed
+                    .classifiers
+                    .insert(filter_position(name, &filter), filter.classifier);
             }
         }
     }
-    Ok(out)
+    Ok(observed)
 }
 
 /// Reads everything except sysctls and the objects specific to sandboxes.
-pub(super) fn space(rtnl: &mut Rtnl) -> Result<ObservedNamespace, RtnlError> {
+pub(super) fn read_objects(rtnl: &mut Rtnl) -> Result<ObservedNamespace, RtnlError> {
     let links = rtnl.links()?;
-    let name: BTreeMap<u32, &str> = links.iter().map(|l| (l.index, l.name.as_str())).collect();
-    let name_of = |index: u32| name.get(&index).map(|n| (*n).to_owned());
+    let link_names: BTreeMap<u32, &str> = links.iter().map(|link| (link.index, link.name.as_str())).collect();
+    let name_of = |index: u32| link_names.get(&index).map(|name| (*name).to_owned());
     let ours: BTreeMap<u32, &str> = links
         .iter()
-        .filter(|l| names::is_ours(l.alias.as_deref()))
-        .map(|l| (l.index, l.name.as_str()))
+        .filter(|link| names::is_ours(link.alias.as_deref()))
+        .map(|link| (link.index, link.name.as_str()))
         .collect();
-    let mut out = ObservedNamespace {
-        links: links.iter().map(|l| (l.name.clone(), seen_link(l))).collect(),
+    let mut observed = ObservedNamespace {
+        links: links
+            .iter()
+            .map(|link| (link.name.clone(), to_observed_link(link)))
+            .collect(),
         ..ObservedNamespace::default()
     };
-    for a in rtnl.addresses()?.into_iter().filter(|a| a.no_prefix_route) {
-        out.addresses
-            .extend(ours.get(&a.index).map(|n| ((*n).to_owned(), a.net)));
+
+    for address in rtnl.addresses()?.into_iter().filter(|address| address.no_prefix_route) {
+        if let Some(&link) = ours.get(&address.index) {
+            observed.addresses.insert((link.to_owned(), address.net));
+        }
     }
-    for n in rtnl
+    for neighbour in rtnl
         .neighbours()?
         .into_iter()
-        .filter(|n| n.protocol == PROTOCOL && n.permanent)
+        .filter(|neighbour| neighbour.protocol == PROTOCOL && neighbour.permanent)
     {
-        out.neighbours
-            .extend(name_of(n.index).map(|link| ((link, n.address), n.mac)));
+        observed
+            .neighbours
+            .extend(name_of(neighbour.index).map(|link| ((link, neighbour.address), neighbour.mac)));
     }
-    for r in rtnl
+
+    for route in rtnl
         .routes_of_any_kind()?
         .into_iter()
-        .filter(|r| r.protocol == PROTOCOL)
+        .filter(|route| route.protocol == PROTOCOL)
     {
         let key = RouteKey {
-            table: r.table,
-            to: r.to,
+            table: route.table,
+            to: route.to,
         };
-        let (kind, link) = match r.kind {
-            rtnl::RouteKind::Unicast => (RouteKind::Unicast, name_of(r.index)),
-            rtnl::RouteKind::Local => (RouteKind::Local, name_of(r.index)),
+        let (kind, link) = match route.kind {
+            rtnl::RouteKind::Unicast => (RouteKind::Unicast, name_of(route.index)),
+            rtnl::RouteKind::Local => (RouteKind::Local, name_of(route.index)),
             rtnl::RouteKind::Unreachable => (RouteKind::Unreachable, Some("lo".to_owned())),
         };
-        out.routes.extend(link.map(|link| {
-            let route = Route {
+        let Some(link) = link else { continue };
+        observed.routes.insert(
+            key,
+            Route {
                 kind,
                 link,
-                via: r.via,
-                source: r.source,
-                fallback: r.metric == names::FALLBACK_METRIC,
-            };
-            (key, route)
-        }));
+                via: route.via,
+                source: route.source,
+                fallback: route.metric == names::FALLBACK_METRIC,
+            },
+        );
     }
-    let rules = rtnl.rules()?.into_iter().filter(|r| r.protocol == PROTOCOL);
-    out.rules = rules
-        .map(|r| Rule {
-            from: r.from,
-            mark: (r.mark.1 > 0).then_some(MaskedMark {
-                value: r.mark.0,
-                mask: r.mark.1,
-            }),
-            own: r.own,
-            udp_port: r.udp_port,
-            blackhole_iif: r.blackhole_iif,
-            table: r.table,
-            priority: r.priority,
-        })
-        .collect();
-    Ok(out)
+
+    let rules = rtnl.rules()?.into_iter().filter(|rule| rule.protocol == PROTOCOL);
+    observed.rules = rules.map(to_overlay_rule).collect();
+    Ok(observed)
+}
+
+fn to_overlay_rule(rule: rtnl::PolicyRule) -> Rule {
+    let (value, mask) = rule.mark;
+    Rule {
+        from: rule.from,
+        mark: (mask > 0).then_some(MaskedMark { value, mask }),
+        own: rule.own,
+        udp_port: rule.udp_port,
+        blackhole_iif: rule.blackhole_iif,
+        table: rule.table,
+        priority: rule.priority,
+    }
 }

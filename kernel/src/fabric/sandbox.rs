@@ -1,4 +1,8 @@
-//! Sandboxes, the namespaces of networks: creates and marks them, finds them again, and recognises foreign ones.
+//! Creates and reads *sandboxes*: the network namespaces in which the IPVS data path routes, one for each
+//! network.
+//!
+//! A sandbox is *marked* as netd's by the alias of its loopback device. A namespace at the same path
+//! without that alias is foreign, and netd leaves it alone.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,10 +15,10 @@ use overlay::{LinkKind, Ns, ObservedNamespace, ObservedSandbox, PeerIn, Stray, W
 use super::{ObserveError, StepError, read_namespace};
 use crate::{
     netns::{self, Netns, NetnsError},
-    rtnl::{Rtnl, RtnlError},
+    rtnl::{LOOPBACK_IFINDEX, Rtnl, RtnlError},
 };
 
-/// Succeeds also if a sandbox with this mark already exists.
+/// Creates a sandbox at `path`. Succeeds also if one with this alias already exists.
 pub(super) fn create(path: &Path, alias: &str) -> Result<(), StepError> {
     match netns::create_marked(path, alias) {
         Ok(_) => Ok(()),
@@ -26,8 +30,9 @@ pub(super) fn create(path: &Path, alias: &str) -> Result<(), StepError> {
     }
 }
 
+/// Whether the loopback device in the namespace of `rtnl` has this alias.
 pub(super) fn is_marked(rtnl: &mut Rtnl, alias: &str) -> Result<bool, RtnlError> {
-    let lo = rtnl.link_by_index(1)?;
+    let lo = rtnl.link_by_index(LOOPBACK_IFINDEX)?;
     Ok(lo.is_some_and(|lo| lo.alias.as_deref() == Some(alias)))
 }
 
@@ -39,41 +44,43 @@ pub(super) struct ObservedSandboxes {
 
 /// Reads the wanted sandboxes and netd's leftover ones.
 pub(super) fn observe(wanted: &WantedObjects) -> Result<ObservedSandboxes, ObserveError> {
-    let mut out = ObservedSandboxes {
+    let mut found = ObservedSandboxes {
         sandboxes: BTreeMap::new(),
         strays: BTreeSet::new(),
         unreadable: Vec::new(),
     };
+
     let host = Netns::current()?;
     for (path, sandbox) in &wanted.sandboxes {
-        let seen = one(path, &sandbox.alias, Some(&sandbox.space), wanted, &host);
-        out.note(path, seen);
+        let observed = read_sandbox(path, &sandbox.alias, Some(&sandbox.space), wanted, &host);
+        found.record(path, observed);
     }
-    for (path, alias) in left(wanted)? {
-        match one(&path, &alias, None, wanted, &host) {
+    for (path, alias) in leftover_sandboxes(wanted)? {
+        match read_sandbox(&path, &alias, None, wanted, &host) {
             // Not netd's, so leave it.
             Ok(ObservedSandbox::Foreign | ObservedSandbox::Absent) => {}
-            other => out.note(&path, other),
+            other => found.record(&path, other),
         }
     }
-    out.strays = strays(wanted, &out.sandboxes)?;
-    Ok(out)
+
+    found.strays = find_strays(wanted, &found.sandboxes)?;
+    Ok(found)
 }
 
 impl ObservedSandboxes {
-    fn note(&mut self, path: &Path, seen: Result<ObservedSandbox, StepError>) {
-        match seen {
-            Ok(seen) => {
-                self.sandboxes.insert(path.to_owned(), seen);
+    fn record(&mut self, path: &Path, observed: Result<ObservedSandbox, StepError>) {
+        match observed {
+            Ok(observed) => {
+                self.sandboxes.insert(path.to_owned(), observed);
             }
             Err(e) => self.unreadable.push((path.to_owned(), e)),
         }
     }
 }
 
-/// Tasks whose devices belong into a sandbox.
+/// Returns the namespaces of the tasks that should have a veth in this sandbox.
 fn tasks_of(space: &WantedNamespace) -> impl Iterator<Item = &PathBuf> {
-    space.links.values().filter_map(|l| match &l.kind {
+    space.links.values().filter_map(|link| match &link.kind {
         LinkKind::Veth {
             far: Ns::Task(path), ..
         } => Some(path),
@@ -81,30 +88,35 @@ fn tasks_of(space: &WantedNamespace) -> impl Iterator<Item = &PathBuf> {
     })
 }
 
-/// Unwanted files with sandbox names, each with the mark that it would have if it were netd's.
-fn left(wanted: &WantedObjects) -> Result<Vec<(PathBuf, String)>, ObserveError> {
-    let Some(folder) = &wanted.sandbox_folder else {
+/// Lists the files that are named like a sandbox but not wanted, each with the alias that it would have if
+/// it were netd's.
+fn leftover_sandboxes(wanted: &WantedObjects) -> Result<Vec<(PathBuf, String)>, ObserveError> {
+    let Some(dir) = &wanted.sandbox_folder else {
         return Ok(Vec::new());
     };
     let unreadable = |source| ObserveError::Folder {
-        path: folder.clone(),
+        path: dir.clone(),
         source,
     };
-    let entries = match fs::read_dir(folder) {
+    let entries = match fs::read_dir(dir) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         other => other.map_err(unreadable)?,
     };
-    let mut out = Vec::new();
+
+    let mut leftovers = Vec::new();
     for entry in entries {
         let path = entry.map_err(unreadable)?.path();
-        if let Some(vni) = names::sandbox_of(&path).filter(|_| !wanted.sandboxes.contains_key(&path)) {
-            out.push((path, names::sandbox_alias(vni)));
+        if let Some(vni) = names::sandbox_of(&path)
+            && !wanted.sandboxes.contains_key(&path)
+        {
+            leftovers.push((path, names::sandbox_alias(vni)));
         }
     }
-    Ok(out)
+    Ok(leftovers)
 }
 
-fn one(
+/// Reads the sandbox at `path`. `space` is what it should contain, or `None` for a leftover one.
+fn read_sandbox(
     path: &Path,
     alias: &str,
     space: Option<&WantedNamespace>,
@@ -115,94 +127,110 @@ fn one(
         Err(e) if e.is_absent() => return Ok(ObservedSandbox::Absent),
         other => other?,
     };
+
     netns::visit(&netns, || {
         let mut rtnl = Rtnl::open()?;
         if !is_marked(&mut rtnl, alias)? {
             return Ok(ObservedSandbox::Foreign);
         }
-        let mut seen = read_namespace::space(&mut rtnl)?;
-        read_namespace::forwarding(&mut rtnl, &mut seen)?;
+        let mut observed = read_namespace::read_objects(&mut rtnl)?;
+        read_namespace::read_forwarding(&mut rtnl, &mut observed)?;
         if let Some(space) = space {
-            seen.sysctls = read_namespace::sysctls(space, |_| false)?;
+            observed.sysctls = read_namespace::read_sysctls(space, |_| false)?;
         }
-        peers(&mut rtnl, &mut seen, space, wanted, host)?;
-        Ok(ObservedSandbox::Ours(seen))
+        resolve_veth_peers(&mut rtnl, &mut observed, space, wanted, host)?;
+        Ok(ObservedSandbox::Ours(observed))
     })?
 }
 
 /// Finds the namespaces of a sandbox's veth peers. Checks the sandbox's own tasks first, and the others only if a peer
 /// is still unknown.
-fn peers(
+fn resolve_veth_peers(
     rtnl: &mut Rtnl,
-    seen: &mut ObservedNamespace,
+    observed: &mut ObservedNamespace,
     space: Option<&WantedNamespace>,
     wanted: &WantedObjects,
     host: &Netns,
 ) -> Result<(), RtnlError> {
-    let numbers: BTreeMap<String, i32> = rtnl
+    let peer_nsids: BTreeMap<String, i32> = rtnl
         .links()?
         .into_iter()
-        .filter(|l| l.kind.as_deref() == Some("veth"))
-        .filter_map(|l| Some((l.name, l.elsewhere?)))
+        .filter(|link| link.kind.as_deref() == Some("veth"))
+        .filter_map(|link| Some((link.name, link.elsewhere?)))
         .collect();
+
     let mut known: BTreeMap<i32, Ns> = BTreeMap::new();
-    known.extend(rtnl.number_of(host)?.map(|n| (n, Ns::Host)));
-    let ask = |rtnl: &mut Rtnl, known: &mut BTreeMap<i32, Ns>, task: &PathBuf| -> Result<(), RtnlError> {
-        // A task that is gone has no other end.
-        if let Ok(netns) = Netns::open(task) {
-            known.extend(rtnl.number_of(&netns)?.map(|n| (n, Ns::Task(task.clone()))));
-        }
-        Ok(())
-    };
+    known.extend(rtnl.nsid_of(host)?.map(|nsid| (nsid, Ns::Host)));
     for task in space.into_iter().flat_map(tasks_of) {
-        ask(rtnl, &mut known, task)?;
+        learn_task_nsid(rtnl, &mut known, task)?;
     }
-    let unknown = |(name, link): (&String, &overlay::ObservedLink), known: &BTreeMap<i32, Ns>| {
-        names::is_ours(link.alias.as_deref()) && numbers.get(name).is_some_and(|n| !known.contains_key(n))
-    };
-    if seen.links.iter().any(|link| unknown(link, &known)) {
+
+    let has_unknown_peer = observed.links.iter().any(|(name, link)| {
+        names::is_ours(link.alias.as_deref()) && peer_nsids.get(name).is_some_and(|nsid| !known.contains_key(nsid))
+    });
+    if has_unknown_peer {
         for task in wanted.tasks.keys() {
-            ask(rtnl, &mut known, task)?;
+            learn_task_nsid(rtnl, &mut known, task)?;
         }
     }
-    for (name, link) in seen.links.iter_mut().filter(|(_, l)| l.peer.is_some()) {
-        let ns = numbers.get(name).and_then(|n| known.get(n));
+
+    for (name, link) in observed.links.iter_mut().filter(|(_, link)| link.peer.is_some()) {
+        let ns = peer_nsids.get(name).and_then(|nsid| known.get(nsid));
         link.peer_in = ns.map_or(PeerIn::Elsewhere, |ns| PeerIn::Known(ns.clone()));
+    }
+    Ok(())
+}
+
+/// Adds the id that a task's namespace has in the namespace of `rtnl`. A task that is gone has none.
+fn learn_task_nsid(rtnl: &mut Rtnl, known: &mut BTreeMap<i32, Ns>, task: &Path) -> Result<(), RtnlError> {
+    if let Ok(netns) = Netns::open(task)
+        && let Some(nsid) = rtnl.nsid_of(&netns)?
+    {
+        known.insert(nsid, Ns::Task(task.to_owned()));
     }
     Ok(())
 }
 
 /// Finds VXLAN devices stranded in an unmounted sandbox that a process still holds open. They make creating a
 /// replacement fail with EEXIST.
-fn strays(wanted: &WantedObjects, seen: &BTreeMap<PathBuf, ObservedSandbox>) -> Result<BTreeSet<Stray>, ObserveError> {
+fn find_strays(
+    wanted: &WantedObjects,
+    observed: &BTreeMap<PathBuf, ObservedSandbox>,
+) -> Result<BTreeSet<Stray>, ObserveError> {
+    // The name and alias of each wanted tunnel that is not in its sandbox.
     let mut missing: Vec<(&String, &String)> = Vec::new();
     for (path, sandbox) in &wanted.sandboxes {
-        let there = match seen.get(path) {
+        let existing = match observed.get(path) {
             Some(ObservedSandbox::Ours(space)) => Some(space),
             Some(ObservedSandbox::Absent) => None,
             Some(ObservedSandbox::Foreign) | None => continue,
         };
         let tunnels = sandbox.space.links.iter().filter(|(name, link)| {
-            matches!(link.kind, LinkKind::Tunnel(_)) && there.is_none_or(|s| !s.links.contains_key(*name))
+            matches!(link.kind, LinkKind::Tunnel(_))
+                && existing.is_none_or(|namespace| !namespace.links.contains_key(*name))
         });
         missing.extend(tunnels.map(|(name, link)| (name, &link.alias)));
     }
-    let mut out = BTreeSet::new();
+
+    let mut strays = BTreeSet::new();
     if missing.is_empty() {
-        return Ok(out);
+        return Ok(strays);
     }
+
+    // Search the namespaces that the host has an id for, except those of tasks and sandboxes.
     let mut rtnl = Rtnl::open()?;
     let mut known = BTreeSet::new();
-    for path in wanted.tasks.keys().chain(seen.keys()) {
+    for path in wanted.tasks.keys().chain(observed.keys()) {
         if let Ok(netns) = Netns::open(path) {
-            known.extend(rtnl.number_of(&netns)?);
+            known.extend(rtnl.nsid_of(&netns)?);
         }
     }
-    for nsid in rtnl.numbers()?.into_iter().filter(|n| !known.contains(n)) {
+
+    for nsid in rtnl.nsids()?.into_iter().filter(|nsid| !known.contains(nsid)) {
         for (name, alias) in &missing {
             let link = rtnl.link_of(nsid, name)?;
-            if let Some(link) = link.filter(|l| l.alias.as_ref() == Some(alias) && l.vxlan.is_some()) {
-                out.insert(Stray {
+            if let Some(link) = link.filter(|link| link.alias.as_ref() == Some(alias) && link.vxlan.is_some()) {
+                strays.insert(Stray {
                     nsid,
                     index: link.index,
                     name: (*name).clone(),
@@ -210,5 +238,5 @@ fn strays(wanted: &WantedObjects, seen: &BTreeMap<PathBuf, ObservedSandbox>) -> 
             }
         }
     }
-    Ok(out)
+    Ok(strays)
 }

@@ -1,6 +1,11 @@
-//! Probes which tc features the kernel has.
+//! Probes whether the kernel has the tc classifiers and actions that the IPVS data path needs.
+//!
+//! Each probe adds a filter to the loopback device of a temporary namespace.
 
-use std::{os::fd::AsRawFd as _, sync::OnceLock};
+use std::{
+    os::fd::{AsRawFd as _, OwnedFd},
+    sync::OnceLock,
+};
 
 use model::Mac;
 use overlay::{Classifier, FIRST_PRIORITY, FilterAction, FilterHook, MaskedMark, Match};
@@ -10,112 +15,155 @@ use crate::{
     modules::Lack,
     netns::{self, NetnsError},
     rtnl::{
-        Rtnl,
+        LOOPBACK_IFINDEX, Rtnl, RtnlError,
         tc::{MAC_EDITOR, MacEditor, add, add_clsact, add_with},
     },
 };
 
+/// A filter that the kernel accepts only if it has some feature.
+#[derive(Clone, Copy, PartialEq)]
+struct Probe {
+    hook: FilterHook,
+    on: Match,
+    verdict: FilterAction,
+}
+
+impl Probe {
+    const fn ingress(on: Match, verdict: FilterAction) -> Self {
+        Probe {
+            hook: FilterHook::Ingress,
+            on,
+            verdict,
+        }
+    }
+
+    const fn egress(on: Match, verdict: FilterAction) -> Self {
+        Probe {
+            hook: FilterHook::Egress,
+            on,
+            verdict,
+        }
+    }
+
+    fn at_priority(self, priority: u16) -> Classifier {
+        Classifier {
+            hook: self.hook,
+            priority,
+            on: self.on,
+            verdict: self.verdict,
+        }
+    }
+}
+
+const ANY_FRAME: Match = Match::Frame {
+    mac: None,
+    source: None,
+    destination: None,
+};
+const SAMPLE_MAC: Mac = Mac([2; 6]);
+const SAMPLE_MARK: MaskedMark = MaskedMark {
+    value: 1,
+    mask: u32::MAX,
+};
+
+const DROP_ALL: Probe = Probe::ingress(ANY_FRAME, FilterAction::Drop);
+const SET_MAC: Probe = Probe::egress(ANY_FRAME, FilterAction::SetDestination(SAMPLE_MAC));
+const RESTORE_CONNMARK: Probe = Probe::ingress(ANY_FRAME, FilterAction::Recall);
+
+/// The required features, each with what to report if its probe fails.
+const REQUIRED: [(Probe, Lack); 7] = [
+    (
+        DROP_ALL,
+        Lack::new(
+            "the classifier flower, or the action gact",
+            "CONFIG_NET_CLS_FLOWER, CONFIG_NET_ACT_GACT",
+            "cls_flower, act_gact",
+        ),
+    ),
+    (
+        Probe::ingress(ANY_FRAME, FilterAction::SetMark(1)),
+        Lack::new("the action skbedit", "CONFIG_NET_ACT_SKBEDIT", "act_skbedit"),
+    ),
+    (
+        Probe::egress(Match::Mark(SAMPLE_MARK), FilterAction::Drop),
+        Lack::new("the classifier fw", "CONFIG_NET_CLS_FW", "cls_fw"),
+    ),
+    (
+        SET_MAC,
+        Lack::new("the action pedit", "CONFIG_NET_ACT_PEDIT", "act_pedit"),
+    ),
+    (
+        Probe::egress(Match::Program { id: 0, role: 1 }, FilterAction::OfProgram),
+        Lack::new(
+            "the classifier bpf, or the right to load its program",
+            "CONFIG_BPF_SYSCALL, CONFIG_NET_CLS_BPF",
+            "cls_bpf",
+        ),
+    ),
+    (
+        Probe::ingress(Match::Fragment, FilterAction::Reassemble),
+        Lack::new("the action ct", "CONFIG_NET_ACT_CT", "act_ct"),
+    ),
+    (
+        Probe::ingress(ANY_FRAME, FilterAction::ToHost(SAMPLE_MAC)),
+        Lack::new("the action mirred", "CONFIG_NET_ACT_MIRRED", "act_mirred"),
+    ),
+];
+
 static HAS_CONNMARK: OnceLock<bool> = OnceLock::new();
 
-/// As of the first call of [`lacks`].
+/// Whether the kernel has the optional action connmark. True until the first call of [`lacks`] finds
+/// otherwise.
 pub(super) fn has_connmark() -> bool {
     HAS_CONNMARK.get() != Some(&false)
 }
 
 /// Finds missing tc features by trying them in a temporary namespace. Notes which of the optional ones work.
 pub(crate) fn lacks() -> Result<Vec<Lack>, NetnsError> {
-    let frame = Match::Frame {
-        mac: None,
-        source: None,
-        destination: None,
+    let empty_program = ipvs_flows::empty_program().ok();
+    netns::run_in_new(|| run_probes(empty_program.as_ref()))?.map_err(NetnsError::Rtnl)
+}
+
+fn run_probes(empty_program: Option<&OwnedFd>) -> Result<Vec<Lack>, RtnlError> {
+    let mut rtnl = Rtnl::open()?;
+    if !matches!(rtnl.execute(&[add_clsact(LOOPBACK_IFINDEX)])?.as_slice(), [Ok(())]) {
+        return Ok(vec![Lack::new(
+            "the qdisc clsact",
+            "CONFIG_NET_SCH_INGRESS",
+            "sch_ingress",
+        )]);
+    }
+
+    // The optional features come first, because `add` below uses the chosen MAC editor.
+    let mut priorities = FIRST_PRIORITY..;
+    let mut is_accepted = |editor, probe: Probe| {
+        let classifier = probe.at_priority(priorities.next().unwrap_or_default());
+        let request = add_with(editor, LOOPBACK_IFINDEX, &classifier, LOOPBACK_IFINDEX);
+        rtnl.execute_all(&[request]).is_ok()
     };
-    let drop_all = (FilterHook::Ingress, frame, FilterAction::Drop);
-    let set_mark = (FilterHook::Ingress, frame, FilterAction::SetMark(1));
-    let mark = MaskedMark {
-        value: 1,
-        mask: u32::MAX,
-    };
-    let by_mark = (FilterHook::Egress, Match::Mark(mark), FilterAction::Drop);
-    let set_mac = (FilterHook::Egress, frame, FilterAction::SetDestination(Mac([2; 6])));
-    let program = Match::Program { id: 0, role: 1 };
-    let program = (FilterHook::Egress, program, FilterAction::OfProgram);
-    let reassemble = (FilterHook::Ingress, Match::Fragment, FilterAction::Reassemble);
-    let recall = (FilterHook::Ingress, frame, FilterAction::Recall);
-    let redirect = (FilterHook::Ingress, frame, FilterAction::ToHost(Mac([2; 6])));
-    let trials = [
-        (
-            drop_all,
-            "the classifier flower, or the action gact",
-            "CONFIG_NET_CLS_FLOWER, CONFIG_NET_ACT_GACT",
-            "cls_flower, act_gact",
-        ),
-        (set_mark, "the action skbedit", "CONFIG_NET_ACT_SKBEDIT", "act_skbedit"),
-        (by_mark, "the classifier fw", "CONFIG_NET_CLS_FW", "cls_fw"),
-        (set_mac, "the action pedit", "CONFIG_NET_ACT_PEDIT", "act_pedit"),
-        (
-            program,
-            "the classifier bpf, or the right to load its program",
-            "CONFIG_BPF_SYSCALL, CONFIG_NET_CLS_BPF",
-            "cls_bpf",
-        ),
-        (reassemble, "the action ct", "CONFIG_NET_ACT_CT", "act_ct"),
-        (redirect, "the action mirred", "CONFIG_NET_ACT_MIRRED", "act_mirred"),
-    ];
-    let empty = ipvs_flows::empty_program().ok();
-    netns::run_in_new(|| {
-        let mut rtnl = Rtnl::open()?;
-        let mut out = Vec::new();
-        // The loopback has index 1 in every namespace.
-        if !matches!(rtnl.execute(&[add_clsact(1)])?.as_slice(), [Ok(())]) {
-            return Ok(vec![Lack {
-                what: "the qdisc clsact",
-                option: "CONFIG_NET_SCH_INGRESS",
-                module: "sch_ingress",
-            }]);
-        }
-        let mut priorities = FIRST_PRIORITY..;
-        let mut works = |editor, (hook, on, verdict)| {
-            let priority = priorities.next().unwrap_or_default();
-            rtnl.execute_all(&[add_with(
-                editor,
-                1,
-                &Classifier {
-                    hook,
-                    priority,
-                    on,
-                    verdict,
-                },
-                1,
-            )])
-            .is_ok()
-        };
-        if let Some(editor) = [MacEditor::Skbmod, MacEditor::Pedit]
-            .into_iter()
-            .find(|editor| works(*editor, set_mac))
-        {
+    for editor in [MacEditor::Skbmod, MacEditor::Pedit] {
+        if is_accepted(editor, SET_MAC) {
             MAC_EDITOR.get_or_init(|| editor);
+            break;
         }
-        HAS_CONNMARK.get_or_init(|| works(MacEditor::Skbmod, recall));
-        for (priority, (trial @ (hook, on, verdict), what, option, module)) in priorities.zip(trials) {
-            let classifier = Classifier {
-                hook,
-                priority,
-                on,
-                verdict,
-            };
-            let by = match on {
-                Match::Program { .. } => empty.as_ref().map_or(u32::MAX, |fd| fd.as_raw_fd().cast_unsigned()),
-                _ => 1,
-            };
-            if !matches!(rtnl.execute(&[add(1, &classifier, by)])?.as_slice(), [Ok(())]) {
-                out.push(Lack { what, option, module });
-                // The later trials use flower too.
-                if trial == drop_all {
-                    break;
-                }
+    }
+    HAS_CONNMARK.get_or_init(|| is_accepted(MacEditor::Skbmod, RESTORE_CONNMARK));
+
+    let mut missing = Vec::new();
+    for (priority, (probe, lack)) in priorities.zip(REQUIRED) {
+        let program_or_device = match probe.on {
+            // Without a program, an invalid descriptor makes the probe fail.
+            Match::Program { .. } => empty_program.map_or(u32::MAX, |fd| fd.as_raw_fd().cast_unsigned()),
+            _ => LOOPBACK_IFINDEX,
+        };
+        let request = add(LOOPBACK_IFINDEX, &probe.at_priority(priority), program_or_device);
+        if !matches!(rtnl.execute(&[request])?.as_slice(), [Ok(())]) {
+            missing.push(lack);
+            // The later probes use flower too.
+            if probe == DROP_ALL {
+                break;
             }
         }
-        Ok(out)
-    })?
-    .map_err(NetnsError::Rtnl)
+    }
+    Ok(missing)
 }

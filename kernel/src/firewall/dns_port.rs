@@ -19,21 +19,17 @@ use super::{
     FirewallError,
     nft::{
         batch,
-        clause::{DESTINATION_V4, SOURCE_V4, equal, load, meta_is, rule},
+        clause::{DESTINATION_PORT, DESTINATION_V4, SOURCE_PORT, SOURCE_V4, equal, load, meta_is, rule},
         encode, read,
+        uapi::NF_INET_LOCAL_IN,
     },
 };
 pub use crate::netlink::Changes;
 
 const TABLE: &str = "netd-dns";
-const DNS: u16 = 53;
-/// Offsets in the headers of TCP and UDP.
-const SOURCE_PORT: u32 = 0;
-const DESTINATION_PORT: u32 = 2;
-/// `NF_INET_LOCAL_IN`.
-const INPUT: u32 = 1;
-/// Behind the filters (0) and NAT (100).
-const LAST: i32 = 300;
+const DNS_PORT: u16 = 53;
+/// Runs after the chains that filter (priority 0) and translate (100).
+const INPUT_PRIORITY: i32 = 300;
 
 /// Makes the rules lead queries to this socket. They recognise it by `IP_TRANSPARENT`, which unlike a mark also shows
 /// on half-open connections.
@@ -43,12 +39,15 @@ pub fn receive_on(socket: &impl AsFd) -> io::Result<()> {
 
 /// Writes the rules into the calling thread's namespace, unless it has them.
 pub fn divert(server: Ipv4Addr) -> Result<(), FirewallError> {
-    let chains = chains(server);
-    let wanted = chains.iter().flat_map(|(_, chain)| &chain.rules).map(|r| &r.comment);
+    let chains = build_chains(server);
+    let wanted = chains
+        .iter()
+        .flat_map(|(_, chain)| &chain.rules)
+        .map(|rule| &rule.comment);
     let written = batch::transact::<FirewallError>(&mut batch::open()?, |socket, _| {
         Ok(match read::rule_comments(socket, TABLE)? {
-            Some(held) if held.iter().eq(wanted.clone()) => Vec::new(),
-            held => encode::plain_table(TABLE, held.is_some(), &chains),
+            Some(existing) if existing.iter().eq(wanted.clone()) => Vec::new(),
+            existing => encode::plain_table(TABLE, existing.is_some(), &chains),
         })
     });
     written.map(drop)
@@ -62,56 +61,65 @@ pub fn watch() -> io::Result<Changes> {
 /// Removes the rules from the calling thread's namespace, if it has them.
 pub fn remove() -> Result<(), FirewallError> {
     let removed = batch::transact::<FirewallError>(&mut batch::open()?, |socket, _| {
-        let held = read::rule_comments(socket, TABLE)?;
-        Ok(Vec::from_iter(held.map(|_| encode::delete_table(TABLE))))
+        let existing = read::rule_comments(socket, TABLE)?;
+        Ok(Vec::from_iter(existing.map(|_| encode::delete_table(TABLE))))
     });
     removed.map(drop)
 }
 
-fn chains(server: Ipv4Addr) -> [(&'static str, NftChain); 2] {
-    let (mut queries, mut replies) = (Vec::new(), Vec::new());
-    let own = LISTENER_PORT;
+/// Builds the input chain for queries to `server`, and the output chain for its replies.
+fn build_chains(server: Ipv4Addr) -> [(&'static str, NftChain); 2] {
+    let mut queries = Vec::new();
+    let mut replies = Vec::new();
+    let listener = LISTENER_PORT;
     for proto in [Proto::Udp, Proto::Tcp] {
-        let change = |address, port, from: u16, to| {
+        let rewrite_port = |address_offset, port_offset, from: u16, to| {
             let clauses: [&[Expression]; 5] = [
                 &meta_is(MetaKey::Family, &[libc::AF_INET as u8]),
-                &[load(Header::Network, address, 4), equal(&server.octets())],
+                &[load(Header::Network, address_offset, 4), equal(&server.octets())],
                 &meta_is(MetaKey::Transport, &[proto.number()]),
-                &[load(Header::Transport, port, 2), equal(&from.to_be_bytes())],
-                &set_port(port, to),
+                &[load(Header::Transport, port_offset, 2), equal(&from.to_be_bytes())],
+                &set_port(port_offset, to),
             ];
             clauses.concat()
         };
+
+        // Move the query to netd's port, and accept it if netd's socket is there.
         queries.push(rule(
-            &format!("ip daddr {server} {proto} dport {DNS} {proto} dport set {own} socket transparent 1 accept"),
+            &format!(
+                "ip daddr {server} {proto} dport {DNS_PORT} {proto} dport set {listener} socket transparent 1 accept"
+            ),
             &[
-                &change(DESTINATION_V4, DESTINATION_PORT, DNS, own),
+                &rewrite_port(DESTINATION_V4, DESTINATION_PORT, DNS_PORT, listener),
                 &socket_is(SocketKey::Transparent),
                 &[Expression::Verdict(Verdict::Accept)],
             ],
         ));
-        // netd is down. A task's own server must not get the query: it would deny the cluster's names, or forward the
-        // query to itself.
+
+        // Otherwise netd is down. Restore port 53, unless a socket on the wildcard address would get the query.
+        // That is a task's own server, which would deny the cluster's names, or forward the query to itself.
         queries.push(rule(
             &format!(
-                "ip daddr {server} {proto} dport {own} {proto} dport set {DNS} socket wildcard 1 {proto} dport set {own}"
+                "ip daddr {server} {proto} dport {listener} {proto} dport set {DNS_PORT} socket wildcard 1 {proto} dport set {listener}"
             ),
             &[
-                &change(DESTINATION_V4, DESTINATION_PORT, own, DNS),
+                &rewrite_port(DESTINATION_V4, DESTINATION_PORT, listener, DNS_PORT),
                 &socket_is(SocketKey::Wildcard),
-                &set_port(DESTINATION_PORT, own),
+                &set_port(DESTINATION_PORT, listener),
             ],
         ));
+
         replies.push(rule(
-            &format!("ip saddr {server} {proto} sport {own} {proto} sport set {DNS}"),
-            &[&change(SOURCE_V4, SOURCE_PORT, own, DNS)],
+            &format!("ip saddr {server} {proto} sport {listener} {proto} sport set {DNS_PORT}"),
+            &[&rewrite_port(SOURCE_V4, SOURCE_PORT, listener, DNS_PORT)],
         ));
     }
+
     let input = NftChain {
         kind: "filter",
-        hook: INPUT,
+        hook: NF_INET_LOCAL_IN,
         hook_name: "input",
-        priority: LAST,
+        priority: INPUT_PRIORITY,
         rules: queries,
     };
     [

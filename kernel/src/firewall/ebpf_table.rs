@@ -1,4 +1,7 @@
-//! Table `inet netd` of the eBPF data path, in the calling thread's namespace.
+//! Writes the few nf_tables rules that the eBPF data path needs, in the calling thread's namespace.
+//!
+//! Below, `nv*` are the host's ends of the tasks' veths. VTEP and PORT are this node's VXLAN address and
+//! port.
 //!
 //! ```text
 //! table inet netd {
@@ -33,7 +36,7 @@ use super::{
     FirewallError,
     nft::{
         Nft,
-        clause::{DESTINATION_V4, DESTINATION_V6, SOURCE_V4, SOURCE_V6, equal, load, meta_is, rule},
+        clause::{DESTINATION_PORT, DESTINATION_V4, DESTINATION_V6, SOURCE_V4, SOURCE_V6, equal, load, meta_is, rule},
         read::Unmarked,
     },
 };
@@ -49,17 +52,19 @@ pub(crate) enum TableState {
 pub(crate) fn compare(wanted: Option<&Filter>) -> Result<TableState, FirewallError> {
     Ok(match (Nft::open(Unmarked::Adopt)?.observe()?, wanted) {
         (None, _) => TableState::Absent,
-        (Some(held), Some(filter)) if change(Some(&held), &table(filter)) == Change::None => TableState::Equal,
+        (Some(existing), Some(filter)) if change(Some(&existing), &build_table(filter)) == Change::None => {
+            TableState::Equal
+        }
         _ => TableState::Different,
     })
 }
 
 /// Makes the table hold `filter`. Returns `false` if it already did.
 pub(crate) fn set(filter: &Filter) -> Result<bool, FirewallError> {
-    Nft::open(Unmarked::Adopt)?.apply(table(filter))
+    Nft::open(Unmarked::Adopt)?.apply(build_table(filter))
 }
 
-/// Returns `false` if there was no table.
+/// Removes the table. Returns `false` if there was none.
 pub(crate) fn remove() -> Result<bool, FirewallError> {
     Nft::open(Unmarked::Adopt)?.remove()
 }
@@ -69,27 +74,47 @@ const DROP: Expression = Expression::Verdict(Verdict::Drop);
 /// Bits of `NF_CT_STATE_BIT` (linux/netfilter/nf_conntrack_common.h): established 2, related 4.
 const REPLY_STATES: u32 = 2 | 4;
 
-fn table(filter: &Filter) -> NftTable {
-    let from_task = meta_is(MetaKey::In, VETH_PREFIX.as_bytes());
-    let to_task = meta_is(MetaKey::Out, VETH_PREFIX.as_bytes());
+/// The source or the destination address of a packet.
+struct AddressField {
+    /// nft's name for it.
+    name: &'static str,
+    offset_v4: u32,
+    offset_v6: u32,
+}
+
+const SOURCE: AddressField = AddressField {
+    name: "saddr",
+    offset_v4: SOURCE_V4,
+    offset_v6: SOURCE_V6,
+};
+const DESTINATION: AddressField = AddressField {
+    name: "daddr",
+    offset_v4: DESTINATION_V4,
+    offset_v6: DESTINATION_V6,
+};
+
+fn tunnel_rules(filter: &Filter) -> Vec<NftRule> {
+    let mut rules = Vec::new();
+    if let Some((address, port)) = filter.tunnel {
+        if let Some(device) = &filter.tunnel_device {
+            rules.push(confine_tunnel(port, "oifname", MetaKey::Out, device));
+        }
+        rules.push(notrack_tunnel(address, port, SOURCE));
+    }
+    rules
+}
+
+fn spoof_rules(filter: &Filter) -> Vec<NftRule> {
+    let mut rules = Vec::new();
+    if let Some((address, port)) = filter.tunnel {
+        if let Some(device) = &filter.tunnel_device {
+            rules.push(confine_tunnel(port, "iifname", MetaKey::In, device));
+        }
+        rules.push(notrack_tunnel(address, port, DESTINATION));
+    }
+
     let mut loopback = b"lo".to_vec();
     loopback.resize(libc::IFNAMSIZ, 0);
-    let no_reply = [
-        Expression::Flow(FlowKey::State, 0),
-        Expression::And(0, REPLY_STATES.to_ne_bytes().to_vec()),
-        equal(&[0; 4]),
-    ];
-
-    let mut tunnel = Vec::from_iter(filter.tunnel.map(|t| untracked(t, "saddr", (SOURCE_V4, SOURCE_V6))));
-    let mut spoof = Vec::from_iter(
-        filter
-            .tunnel
-            .map(|t| untracked(t, "daddr", (DESTINATION_V4, DESTINATION_V6))),
-    );
-    if let Some(((_, port), device)) = filter.tunnel.zip(filter.tunnel_device.as_deref()) {
-        tunnel.insert(0, confined(port, "oifname", MetaKey::Out, device));
-        spoof.insert(0, confined(port, "iifname", MetaKey::In, device));
-    }
     // The names come last, since the kernel copies one for each comparison.
     let from_outside = [
         Expression::Meta(MetaKey::In, 0),
@@ -99,37 +124,55 @@ fn table(filter: &Filter) -> NftTable {
     ];
     for (ip, key, set) in [("ip", Field::V4, "pools4"), ("ip6", Field::V6, "pools6")] {
         let text = format!("{ip} saddr @{set} iifname != nv* iifname != lo drop");
-        spoof.push(rule(&text, &[&source_in(key, set), &from_outside, &[DROP]]));
+        rules.push(rule(&text, &[&source_in(key, set), &from_outside, &[DROP]]));
     }
+    rules
+}
+
+fn guard_rules(filter: &Filter) -> Vec<NftRule> {
+    let from_task = meta_is(MetaKey::In, VETH_PREFIX.as_bytes());
+    let to_task = meta_is(MetaKey::Out, VETH_PREFIX.as_bytes());
+    let no_reply = [
+        Expression::Flow(FlowKey::State, 0),
+        Expression::And(0, REPLY_STATES.to_ne_bytes().to_vec()),
+        equal(&[0; 4]),
+    ];
+
     // Without the programs, the host would route packets between tasks to its gateway, past any encryption.
-    let stray = |text, key, set| rule(text, &[&from_task, &destination_in(key, set), &[DROP]]);
-    let mut guard = vec![
+    let drop_stray = |text, key, set| rule(text, &[&from_task, &destination_in(key, set), &[DROP]]);
+    let mut rules = vec![
         rule(
             "oifname nv* ct state ! established,related drop",
             &[&to_task, &no_reply, &[DROP]],
         ),
         rule("oifname nv* accept", &[&to_task, &[ACCEPT]]),
-        stray("iifname nv* ip daddr @pools4 drop", Field::V4, "pools4"),
-        stray("iifname nv* ip6 daddr @pools6 drop", Field::V6, "pools6"),
+        drop_stray("iifname nv* ip daddr @pools4 drop", Field::V4, "pools4"),
+        drop_stray("iifname nv* ip6 daddr @pools6 drop", Field::V6, "pools6"),
     ];
+
     if let Some((_, port)) = filter.tunnel {
         // Masqueraded, it would pass as this node's VXLAN, at any address of another member.
         let text = format!("iifname nv* udp dport {port} drop");
-        guard.push(rule(&text, &[&from_task, &to_udp_port(port), &[DROP]]));
+        rules.push(rule(&text, &[&from_task, &to_udp_port(port), &[DROP]]));
         // A host that has lost its address would pass its peers' packets on to its gateway.
-        guard.extend(
-            filter
-                .tunnel_device
-                .as_deref()
-                .map(|device| confined(port, "oifname", MetaKey::Out, device)),
-        );
+        if let Some(device) = &filter.tunnel_device {
+            rules.push(confine_tunnel(port, "oifname", MetaKey::Out, device));
+        }
     }
+    rules
+}
+
+fn outside_rules() -> Vec<NftRule> {
+    let to_task = meta_is(MetaKey::Out, VETH_PREFIX.as_bytes());
     let masquerade = |text, key, set| rule(text, &[&source_in(key, set), &[Expression::Masquerade]]);
-    let outside = vec![
+    vec![
         rule("oifname nv* accept", &[&to_task, &[ACCEPT]]),
         masquerade("ip saddr @outside4 masquerade", Field::V4, "outside4"),
         masquerade("ip6 saddr @outside6 masquerade", Field::V6, "outside6"),
-    ];
+    ]
+}
+
+fn build_table(filter: &Filter) -> NftTable {
     let sets = [
         ("pools4", address_set(Field::V4, &filter.pools)),
         ("pools6", address_set(Field::V6, &filter.pools)),
@@ -137,10 +180,22 @@ fn table(filter: &Filter) -> NftTable {
         ("outside6", address_set(Field::V6, &filter.outside)),
     ];
     let chains = [
-        ("tunnel", NftChain::new(TableName::Raw, Hook::Output, tunnel)),
-        ("spoof", NftChain::new(TableName::Raw, Hook::Prerouting, spoof)),
-        ("guard", NftChain::new(TableName::Filter, Hook::Forward, guard)),
-        ("outside", NftChain::new(TableName::Nat, Hook::Postrouting, outside)),
+        (
+            "tunnel",
+            NftChain::new(TableName::Raw, Hook::Output, tunnel_rules(filter)),
+        ),
+        (
+            "spoof",
+            NftChain::new(TableName::Raw, Hook::Prerouting, spoof_rules(filter)),
+        ),
+        (
+            "guard",
+            NftChain::new(TableName::Filter, Hook::Forward, guard_rules(filter)),
+        ),
+        (
+            "outside",
+            NftChain::new(TableName::Nat, Hook::Postrouting, outside_rules()),
+        ),
     ];
     NftTable {
         sets: sets.map(|(name, set)| (name.to_owned(), set)).into(),
@@ -163,35 +218,30 @@ fn address_set(key: Field, ranges: &BTreeSet<Range>) -> NftSet {
     }
 }
 
-/// Exempts this node's VXLAN packets from conntrack. `offsets` locate its address in an IPv4 and an IPv6 header.
-fn untracked((address, port): (IpAddr, u16), side: &str, offsets: (u32, u32)) -> NftRule {
-    let (ip, family, field, value) = match address {
-        IpAddr::V4(a) => (
-            "ip",
-            libc::AF_INET,
-            load(Header::Network, offsets.0, 4),
-            equal(&a.octets()),
-        ),
-        IpAddr::V6(a) => (
-            "ip6",
-            libc::AF_INET6,
-            load(Header::Network, offsets.1, 16),
-            equal(&a.octets()),
-        ),
+/// Exempts this node's VXLAN packets from conntrack. They have its `address` in `field`.
+fn notrack_tunnel(address: IpAddr, port: u16, field: AddressField) -> NftRule {
+    let (ip, family) = if address.is_ipv4() {
+        ("ip", libc::AF_INET)
+    } else {
+        ("ip6", libc::AF_INET6)
+    };
+    let has_address = match address {
+        IpAddr::V4(address) => [load(Header::Network, field.offset_v4, 4), equal(&address.octets())],
+        IpAddr::V6(address) => [load(Header::Network, field.offset_v6, 16), equal(&address.octets())],
     };
     rule(
-        &format!("udp dport {port} {ip} {side} {address} notrack accept"),
+        &format!("udp dport {port} {ip} {} {address} notrack accept", field.name),
         &[
             &to_udp_port(port),
             &meta_is(MetaKey::Family, &[family as u8]),
-            &[field, value],
+            &has_address,
             &[Expression::NoTrack, ACCEPT],
         ],
     )
 }
 
 /// Drops tunnel packets on other devices. It names no address, since the VXLAN socket listens on all.
-fn confined(port: u16, side: &str, key: MetaKey, device: &str) -> NftRule {
+fn confine_tunnel(port: u16, side: &str, key: MetaKey, device: &str) -> NftRule {
     let mut name = device.as_bytes().to_vec();
     name.resize(libc::IFNAMSIZ, 0);
     rule(
@@ -209,22 +259,26 @@ fn confined(port: u16, side: &str, key: MetaKey, device: &str) -> NftRule {
 
 fn to_udp_port(port: u16) -> Vec<Expression> {
     let udp = meta_is(MetaKey::Transport, &[Transport::Udp.number()]);
-    [udp, [load(Header::Transport, 2, 2), equal(&port.to_be_bytes())]].concat()
+    [
+        udp,
+        [load(Header::Transport, DESTINATION_PORT, 2), equal(&port.to_be_bytes())],
+    ]
+    .concat()
 }
 
 fn source_in(key: Field, set: &str) -> [Expression; 4] {
-    address_in(key, (SOURCE_V4, SOURCE_V6), set)
+    address_in(key, SOURCE, set)
 }
 
 fn destination_in(key: Field, set: &str) -> [Expression; 4] {
-    address_in(key, (DESTINATION_V4, DESTINATION_V6), set)
+    address_in(key, DESTINATION, set)
 }
 
-/// `offsets` locate the address in an IPv4 and an IPv6 header.
-fn address_in(key: Field, offsets: (u32, u32), set: &str) -> [Expression; 4] {
+/// Matches packets of the family of `key` whose `field` is in `set`.
+fn address_in(key: Field, field: AddressField, set: &str) -> [Expression; 4] {
     let (family, offset) = match key {
-        Field::V6 => (libc::AF_INET6, offsets.1),
-        _ => (libc::AF_INET, offsets.0),
+        Field::V6 => (libc::AF_INET6, field.offset_v6),
+        _ => (libc::AF_INET, field.offset_v4),
     };
     [
         Expression::Meta(MetaKey::Family, 0),

@@ -1,4 +1,5 @@
-//! Errors of the packet filter.
+//! Errors of both packet filter backends, nf_tables and iptables-legacy. Operators read these messages, so
+//! most end with a hint.
 
 use std::{io, path::PathBuf};
 
@@ -9,7 +10,7 @@ use crate::{netlink::NetlinkError, netns::NetnsError};
 /// The rules could not be read or written.
 #[derive(Debug, thiserror::Error)]
 pub enum FirewallError {
-    /// The kernel lacks something.
+    /// The kernel lacks a feature of nf_tables.
     #[error("the kernel cannot make {what} of table inet netd without {option} ({module}){}", model::hint::inline("", &crate::modules::advice(module, option)))]
     Missing {
         /// The refused operation.
@@ -21,7 +22,7 @@ pub enum FirewallError {
         #[source]
         source: NetlinkError,
     },
-    /// The exchange failed.
+    /// A netlink request to nf_tables failed for another reason.
     #[error("cannot {doing} {what} of table inet netd")]
     Netlink {
         doing: &'static str,
@@ -29,12 +30,12 @@ pub enum FirewallError {
         #[source]
         source: NetlinkError,
     },
-    /// Others change nf_tables all the time.
+    /// Concurrent changes by other programs aborted this many transactions in a row.
     #[error(
         "nf_tables was changed by others during each of {0} attempts; hint: find who reloads rules in a loop (nft monitor)"
     )]
     Busy(usize),
-    /// Others change our chains all the time.
+    /// netd's iptables chains were wrong again after each of this many writes.
     #[error(
         "rules of netd in iptables were changed by others after each of {0} writes; hint: find who restores rules in a loop"
     )]
@@ -55,19 +56,19 @@ pub enum FirewallError {
         /// Its first rule.
         rule: String,
     },
-    /// A program is not installed.
+    /// An iptables program is not installed.
     #[error(
         "this kernel has no nf_tables for family inet, and {name} is not installed; hint: a kernel with CONFIG_NF_TABLES_INET, or the package iptables"
     )]
     NoTool { name: &'static str },
-    /// A program could not be run.
+    /// An iptables program could not be run.
     #[error("cannot run {}", path.display())]
     Run {
         path: PathBuf,
         #[source]
         source: io::Error,
     },
-    /// Somebody holds iptables' lock.
+    /// Another process held the xtables lock until the timeout.
     #[error(
         "iptables was locked by {holder} for {seconds} s; netd will retry; hint: stop that program if it hangs: fuser -v {}", lock.display()
     )]
@@ -77,7 +78,7 @@ pub enum FirewallError {
         lock: PathBuf,
         seconds: u32,
     },
-    /// iptables refused.
+    /// An iptables program exited with an error.
     #[error("{tool} refused a change of table {table}: {said}; hint: load the module of that match or target")]
     Refused {
         tool: &'static str,
@@ -87,7 +88,7 @@ pub enum FirewallError {
     },
     /// A table could not be read from the kernel.
     #[error("cannot read iptables; hint: run as root with CAP_NET_ADMIN")]
-    Look(#[source] io::Error),
+    ReadTable(#[source] io::Error),
     /// The namespace could not be entered.
     #[error(transparent)]
     Netns(#[from] NetnsError),

@@ -1,14 +1,16 @@
 //! Packet filters: nf_tables for both data paths, and iptables-legacy for IPVS on kernels without nf_tables.
 //!
-//! The eBPF data path has a few fixed rules (`ebpf_table`). For IPVS, a [`Firewall`] holds the [`Rules`] of one namespace.
-//! [`Firewall::open`] chooses the backend by probing the kernel. Every backend reads first and writes only differences.
+//! The eBPF data path has a few fixed rules (`ebpf_table`). For IPVS, a [`Firewall`] holds the [`Rules`] of one
+//! namespace. [`Firewall::open`] chooses the backend by probing the kernel. Every backend reads first and
+//! writes only differences.
 //!
 //! nf_tables changes table `inet netd` in one transaction. iptables changes the chains `NETD-*` with one run of
 //! `iptables-legacy-restore --noflush` per family. That is atomic only per table, so filters come first and NAT last.
 //!
-//! Other programs' rules stay, but netd adds accepting rules to chains that would drop its traffic ([`foreign_chains`]).
-//! A [`Firewall`] refuses a foreign table or chain that has one of netd's names. [`Firewall::changed`] detects foreign
-//! changes to netd's rules, and the next [`Firewall::apply`] repairs them.
+//! Other programs' rules stay, but netd adds accepting rules to chains that would drop its traffic
+//! ([`foreign_chains`]). A [`Firewall`] refuses a foreign table or chain that has one of netd's names.
+//! [`Firewall::changed`] detects foreign changes to netd's rules, and the next [`Firewall::apply`] repairs
+//! them.
 
 pub mod dns_port;
 pub(crate) mod ebpf_table;
@@ -33,6 +35,7 @@ pub use self::{
 use self::{nft::read::Unmarked, watch::FirewallWatch};
 use crate::netns::{self, Netns};
 
+/// The backend that holds a [`Firewall`]'s rules.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FirewallKind {
     /// nf_tables, over netlink.
@@ -54,7 +57,8 @@ impl std::fmt::Display for FirewallKind {
 pub struct Firewall {
     netns: Netns,
     backend: FirewallBackend,
-    lacks: Option<FirewallError>,
+    /// Why nf_tables was ruled out.
+    missing_feature: Option<FirewallError>,
 }
 
 enum FirewallBackend {
@@ -66,17 +70,20 @@ enum FirewallBackend {
 impl Firewall {
     /// Chooses the backend by the kernel's features. Writes nothing.
     pub fn open(netns: &Netns) -> Result<Self, FirewallError> {
-        let lacks = netns::run_in(netns, nft::probe::lacks)??;
-        let kind = if lacks.is_none() {
+        let missing_feature = netns::run_in(netns, nft::probe::lacks)??;
+        let kind = if missing_feature.is_none() {
             FirewallKind::Nftables
         } else {
             FirewallKind::Iptables
         };
         let opened = Self::open_as(netns, kind)?;
-        Ok(Firewall { lacks, ..opened })
+        Ok(Firewall {
+            missing_feature,
+            ..opened
+        })
     }
 
-    /// Uses the given backend.
+    /// Opens the firewall of `netns` with the given backend, without probing.
     pub fn open_as(netns: &Netns, kind: FirewallKind) -> Result<Self, FirewallError> {
         Ok(Firewall {
             netns: netns.try_clone()?,
@@ -88,7 +95,7 @@ impl Firewall {
                 }
                 FirewallKind::Iptables => FirewallBackend::Iptables(iptables::Iptables::default()),
             },
-            lacks: None,
+            missing_feature: None,
         })
     }
 
@@ -101,7 +108,7 @@ impl Firewall {
 
     /// The missing feature that ruled out nf_tables, if any.
     pub fn why_not_nftables(&self) -> Option<&FirewallError> {
-        self.lacks.as_ref()
+        self.missing_feature.as_ref()
     }
 
     /// Whether rules can match SCTP ports. One unsupported rule would fail the whole ruleset.
@@ -153,7 +160,7 @@ impl Firewall {
     pub fn is_there(&mut self) -> Result<bool, FirewallError> {
         match &mut self.backend {
             FirewallBackend::Nft(nft, _) => Ok(nft.observe()?.is_some()),
-            FirewallBackend::Iptables(iptables) => netns::run_in(&self.netns, || iptables.is_there())?,
+            FirewallBackend::Iptables(iptables) => netns::run_in(&self.netns, || iptables.has_rules())?,
         }
     }
 

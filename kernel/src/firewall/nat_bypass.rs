@@ -1,4 +1,7 @@
 //! Exempts local traffic to one port from another program's NAT rules, without changing them.
+//!
+//! NAT applies only to packets that conntrack tracks, so one `notrack` rule suffices. netd uses it in
+//! Docker's containers, where Docker's own rules would redirect DNS queries.
 
 use std::net::{Ipv4Addr, SocketAddrV4};
 
@@ -11,7 +14,7 @@ use super::{
     FirewallError,
     nft::{
         batch,
-        clause::{DESTINATION_V4, SOURCE_V4, equal, load, meta_is, rule},
+        clause::{DESTINATION_PORT, DESTINATION_V4, SOURCE_V4, equal, load, meta_is, rule},
         encode,
     },
 };
@@ -36,11 +39,15 @@ impl NatBypass {
                 &meta_is(MetaKey::Family, &[libc::AF_INET as u8]),
                 &[load(Header::Network, SOURCE_V4, 4), other_source],
                 &[load(Header::Network, DESTINATION_V4, 4), equal(&to.ip().octets())],
-                &[load(Header::Transport, 2, 2), equal(&to.port().to_be_bytes())],
+                &[
+                    load(Header::Transport, DESTINATION_PORT, 2),
+                    equal(&to.port().to_be_bytes()),
+                ],
                 &[Expression::NoTrack],
             ],
         );
         let chain = NftChain::new(TableName::Raw, Hook::Output, vec![untracked]);
+
         let mut socket = batch::open()?;
         batch::transact::<FirewallError>(&mut socket, |_, _| {
             Ok(encode::owned_table("netd-bypass", "output", &chain))

@@ -1,4 +1,7 @@
 //! Detects changes that other programs make to netd's rules.
+//!
+//! nf_tables sends events, while iptables-legacy must be polled. [`NftEvents`] blocks a thread until
+//! something changes; [`FirewallWatch`] answers without blocking, for either backend.
 
 use std::{
     collections::BTreeSet,
@@ -12,13 +15,14 @@ use nix::sys::socket::{AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType
 
 use super::{
     FirewallError,
-    nft::message::{MessageContext, about},
+    nft::message::{MessageContext, classify_event},
 };
 use crate::netlink::{NetlinkError, Socket};
 
 /// `NFNLGRP_NFTABLES` of linux/netfilter/nfnetlink.h.
 pub(super) const GROUP: u32 = 7;
 
+/// A blocking subscription to the changes of nf_tables.
 pub struct NftEvents(Socket);
 
 /// Whose rules have changed.
@@ -34,34 +38,34 @@ impl NftEvents {
     /// Subscribes in the calling thread's namespace. Fails without nf_tables.
     pub fn open() -> Result<Self, FirewallError> {
         let mut socket = subscribe()?;
-        socket.wait_for_ever().map_err(unseen)?;
+        socket.disable_timeout().map_err(watch_error)?;
         Ok(NftEvents(socket))
     }
 
     /// Blocks until rules change. After an error, no more events come.
     pub fn wait(&mut self) -> Result<ChangedRules, FirewallError> {
         let mut changed = ChangedRules::default();
-        let taken = self.0.receive(MsgFlags::empty(), |header, body| {
-            match about(header.kind, body) {
+        let received = self.0.receive(MsgFlags::empty(), |header, body| {
+            match classify_event(header.kind, body) {
                 MessageContext::Ours => changed.ours = true,
                 MessageContext::Others => changed.others = true,
                 MessageContext::Nothing => {}
             }
             Ok(())
         });
-        match taken {
+        match received {
             Ok(_) => Ok(changed),
             // The lost events may have concerned any table.
             Err(NetlinkError::Overrun) => Ok(ChangedRules {
                 ours: true,
                 others: true,
             }),
-            Err(e) => Err(unseen(e)),
+            Err(e) => Err(watch_error(e)),
         }
     }
 }
 
-fn unseen(source: NetlinkError) -> FirewallError {
+fn watch_error(source: NetlinkError) -> FirewallError {
     FirewallError::Netlink {
         doing: "watch",
         what: "changes".into(),
@@ -70,39 +74,56 @@ fn unseen(source: NetlinkError) -> FirewallError {
 }
 
 fn subscribe() -> Result<Socket, FirewallError> {
-    let mut socket = Socket::open(NETLINK_NETFILTER).map_err(unseen)?;
-    socket.join(GROUP).map_err(unseen)?;
+    let mut socket = Socket::open(NETLINK_NETFILTER).map_err(watch_error)?;
+    socket.join(GROUP).map_err(watch_error)?;
     Ok(socket)
 }
 
 /// Reports whether netd's rules may have changed since the last check.
-pub(super) struct FirewallWatch(Kind);
+pub(super) struct FirewallWatch(Mechanism);
 
-enum Kind {
+enum Mechanism {
     /// nf_tables sends an event for each change.
     Events(Socket),
     /// iptables has no events, so this compares table sizes: two system calls per table and family. Only the next full
     /// read finds a change that keeps the size.
     Poll {
         sockets: Vec<(Family, OwnedFd)>,
-        seen: Vec<(TableName, Family, Option<Info>)>,
+        tables: Vec<PolledTable>,
     },
+}
+
+struct PolledTable {
+    name: TableName,
+    family: Family,
+    /// The result of the last check. `None` if the table could not be read.
+    info: Option<Info>,
 }
 
 impl FirewallWatch {
     /// Watches nf_tables in the calling thread's namespace.
     pub(super) fn events() -> Result<Self, FirewallError> {
-        Ok(FirewallWatch(Kind::Events(subscribe()?)))
+        Ok(FirewallWatch(Mechanism::Events(subscribe()?)))
     }
 
     /// Watches iptables in the calling thread's namespace. Creates missing tables, empty.
     pub(super) fn poll(tables: &BTreeSet<(TableName, Family)>) -> Result<Self, FirewallError> {
-        let families: BTreeSet<Family> = tables.iter().map(|(_, f)| *f).collect();
-        let open = |f: Family| raw_socket(f).map(|s| (f, s)).map_err(FirewallError::Look);
-        let sockets = families.into_iter().map(open).collect::<Result<_, _>>()?;
-        let mut watch = FirewallWatch(Kind::Poll {
+        let families: BTreeSet<Family> = tables.iter().map(|(_, family)| *family).collect();
+        let mut sockets = Vec::new();
+        for family in families {
+            sockets.push((family, raw_socket(family).map_err(FirewallError::ReadTable)?));
+        }
+
+        let mut watch = FirewallWatch(Mechanism::Poll {
             sockets,
-            seen: tables.iter().map(|(t, f)| (*t, *f, None)).collect(),
+            tables: tables
+                .iter()
+                .map(|&(name, family)| PolledTable {
+                    name,
+                    family,
+                    info: None,
+                })
+                .collect(),
         });
         watch.changed()?;
         Ok(watch)
@@ -110,62 +131,63 @@ impl FirewallWatch {
 
     pub(super) fn changed(&mut self) -> Result<bool, FirewallError> {
         match &mut self.0 {
-            Kind::Events(socket) => events(socket),
-            Kind::Poll { sockets, seen } => {
+            Mechanism::Events(socket) => drain_events(socket),
+            Mechanism::Poll { sockets, tables } => {
                 let mut changed = false;
-                for (table, family, held) in seen {
-                    let socket = sockets.iter().find(|(f, _)| f == family);
-                    let now = socket.and_then(|(_, s)| info(s.as_fd(), *family, *table).ok());
-                    changed |= *held != now;
-                    *held = now;
+                for table in tables {
+                    let socket = sockets.iter().find(|(family, _)| *family == table.family);
+                    let current = socket.and_then(|(_, socket)| info(socket.as_fd(), table.family, table.name).ok());
+                    changed |= table.info != current;
+                    table.info = current;
                 }
                 Ok(changed)
             }
         }
     }
 
-    /// Whether each table of iptables has gained exactly so many entries since the last check. This is a check too.
+    /// Checks again, and returns whether each iptables table has gained exactly `growth` entries since the last
+    /// check. That tells netd's own write from a foreign one.
     pub(super) fn has_grown_by(&mut self, growth: impl Fn(TableName, Family) -> i64) -> bool {
-        let entries = |kind: &Kind| match kind {
-            Kind::Events(_) => None,
-            Kind::Poll { seen, .. } => {
-                let counted = seen
-                    .iter()
-                    .map(|(table, family, info)| Some((*table, *family, i64::from((*info)?.entries))));
-                counted.collect::<Option<Vec<_>>>()
-            }
-        };
-        let Some(mut expected) = entries(&self.0) else {
+        let Some(expected) = self.entry_counts(&growth) else {
             return false;
         };
-        for (table, family, count) in &mut expected {
-            *count += growth(*table, *family);
-        }
-        self.changed().is_ok() && entries(&self.0) == Some(expected)
+        self.changed().is_ok() && self.entry_counts(&|_, _| 0) == Some(expected)
+    }
+
+    /// Returns each table's number of entries at the last check, plus `growth`. `None` if one is unknown.
+    fn entry_counts(&self, growth: &dyn Fn(TableName, Family) -> i64) -> Option<Vec<i64>> {
+        let Mechanism::Poll { tables, .. } = &self.0 else {
+            return None;
+        };
+        tables
+            .iter()
+            .map(|table| Some(i64::from(table.info?.entries) + growth(table.name, table.family)))
+            .collect()
     }
 
     /// A descriptor that becomes readable on a possible change.
     pub(super) fn readable(&self) -> Option<BorrowedFd<'_>> {
         match &self.0 {
-            Kind::Events(socket) => Some(socket.as_fd()),
-            Kind::Poll { .. } => None,
+            Mechanism::Events(socket) => Some(socket.as_fd()),
+            Mechanism::Poll { .. } => None,
         }
     }
 }
 
-fn events(socket: &mut Socket) -> Result<bool, FirewallError> {
+/// Consumes the queued events. Returns whether one may have concerned netd's table.
+fn drain_events(socket: &mut Socket) -> Result<bool, FirewallError> {
     let mut changed = false;
     loop {
-        let taken = socket.receive(MsgFlags::MSG_DONTWAIT, |header, body| {
-            changed |= about(header.kind, body) == MessageContext::Ours;
+        let received = socket.receive(MsgFlags::MSG_DONTWAIT, |header, body| {
+            changed |= classify_event(header.kind, body) == MessageContext::Ours;
             Ok(())
         });
-        match taken {
+        match received {
             Ok(true) => {}
             Ok(false) => return Ok(changed),
             // The lost events may have concerned netd's table.
             Err(NetlinkError::Overrun) => changed = true,
-            Err(e) => return Err(unseen(e)),
+            Err(e) => return Err(watch_error(e)),
         }
     }
 }
@@ -184,6 +206,7 @@ pub(super) fn raw_socket(family: Family) -> io::Result<OwnedFd> {
     )?)
 }
 
+/// Returns the level of iptables' socket options.
 pub(super) fn level(family: Family) -> libc::c_int {
     match family {
         Family::V4 => libc::IPPROTO_IP,
@@ -206,6 +229,7 @@ pub(super) struct Info {
 /// `IPT_SO_GET_INFO` and `IP6T_SO_GET_INFO`.
 const GET_INFO: libc::c_int = 64;
 
+/// Reads the size and the chain offsets of an iptables table.
 pub(super) fn info(socket: BorrowedFd<'_>, family: Family, table: TableName) -> io::Result<Info> {
     let mut info = Info {
         name: [0; 32],
@@ -218,10 +242,11 @@ pub(super) fn info(socket: BorrowedFd<'_>, family: Family, table: TableName) -> 
     for (to, from) in info.name.iter_mut().zip(table.as_str().bytes()) {
         *to = from;
     }
+
     let mut length = size_of::<Info>() as libc::socklen_t;
     // SAFETY: the kernel reads the name and writes at most `length` bytes, the size of `info`. Any bytes form a valid
     // `Info`.
-    let answer = unsafe {
+    let result = unsafe {
         libc::getsockopt(
             socket.as_raw_fd(),
             level(family),
@@ -230,7 +255,7 @@ pub(super) fn info(socket: BorrowedFd<'_>, family: Family, table: TableName) -> 
             &raw mut length,
         )
     };
-    if answer == 0 {
+    if result == 0 {
         Ok(info)
     } else {
         Err(io::Error::last_os_error())

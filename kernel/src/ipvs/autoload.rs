@@ -10,26 +10,31 @@ use crate::netlink::{NetlinkError, Request, Socket, Writer};
 
 /// `NFNL_SUBSYS_NFT_COMPAT << 8`, and `NFNL_MSG_COMPAT_GET` of linux/netfilter/nf_tables_compat.h.
 const GET_REVISION: u16 = 11 << 8;
-/// `NFTA_COMPAT_NAME`, `NFTA_COMPAT_REV`, `NFTA_COMPAT_TYPE`.
-const ATTRIBUTES: (u16, u16, u16) = (1, 2, 3);
+const NFTA_COMPAT_NAME: u16 = 1;
+const NFTA_COMPAT_REV: u16 = 2;
+const NFTA_COMPAT_TYPE: u16 = 3;
 /// A match, not a target.
 const MATCH: u32 = 0;
 
-/// Asks for the match. A kernel without it, or without nf_tables, refuses, and has loaded nothing.
+/// Loads `ip_vs` by asking for the match. Fails, and loads nothing, if the kernel lacks the match or
+/// nf_tables.
 pub(super) fn load() -> Result<(), NetlinkError> {
-    Socket::open(NETLINK_NETFILTER)?.get(&revision("ipvs")).map(drop)
+    Socket::open(NETLINK_NETFILTER)?
+        .get(&revision_request("ipvs"))
+        .map(drop)
 }
 
-fn revision(of: &str) -> Request {
+fn revision_request(match_name: &str) -> Request {
     // `struct nfgenmsg`: family, version, resource.
-    let mut w = Writer(vec![libc::AF_INET as u8, 0, 0, 0]);
-    w.string(ATTRIBUTES.0, of)
-        .be32(ATTRIBUTES.1, 0)
-        .be32(ATTRIBUTES.2, MATCH);
+    let mut writer = Writer(vec![libc::AF_INET as u8, 0, 0, 0]);
+    writer
+        .string(NFTA_COMPAT_NAME, match_name)
+        .be32(NFTA_COMPAT_REV, 0)
+        .be32(NFTA_COMPAT_TYPE, MATCH);
     Request {
         kind: GET_REVISION,
         flags: 0,
-        body: w.0,
+        body: writer.0,
     }
 }
 

@@ -8,30 +8,44 @@ use std::{
 
 use model::Proto;
 
-/// The backend of one of `flows` (client, destination) in the calling thread's namespace. Scans the table.
+/// One entry of the connection table.
+struct Connection {
+    proto: Proto,
+    client: SocketAddr,
+    destination: SocketAddr,
+    backend: SocketAddr,
+}
+
+/// Returns the backend that IPVS has chosen for one of `flows`, which are pairs of client and destination.
+/// Scans the table of the calling thread's namespace, and returns `None` if it has none of them.
 pub fn backend_of(proto: Proto, flows: &[(SocketAddr, SocketAddr)]) -> io::Result<Option<SocketAddr>> {
     for line in BufReader::new(File::open("/proc/thread-self/net/ip_vs_conn")?).lines() {
-        if let Some((of, [client, destination, backend])) = parse(&line?)
-            && of == proto
-            && flows.contains(&(client, destination))
+        if let Some(connection) = parse_connection(&line?)
+            && connection.proto == proto
+            && flows.contains(&(connection.client, connection.destination))
         {
-            return Ok(Some(backend));
+            return Ok(Some(connection.backend));
         }
     }
     Ok(None)
 }
 
 /// Reads a line of `ip_vs_conn_seq_show` (net/netfilter/ipvs/ip_vs_conn.c).
-fn parse(line: &str) -> Option<(Proto, [SocketAddr; 3])> {
+fn parse_connection(line: &str) -> Option<Connection> {
     let mut words = line.split_whitespace();
-    let proto = words.next()?.parse().ok()?;
-    let mut next = || {
-        let address = words.next()?;
-        let address: IpAddr = match u32::from_str_radix(address, 16) {
-            Ok(v4) => Ipv4Addr::from(v4).into(),
-            Err(_) => address.parse().ok()?,
-        };
-        Some(SocketAddr::new(address, u16::from_str_radix(words.next()?, 16).ok()?))
+    Some(Connection {
+        proto: words.next()?.parse().ok()?,
+        client: parse_address(words.next()?, words.next()?)?,
+        destination: parse_address(words.next()?, words.next()?)?,
+        backend: parse_address(words.next()?, words.next()?)?,
+    })
+}
+
+/// IPv4 addresses and ports are hexadecimal numbers. IPv6 addresses have their usual form.
+fn parse_address(ip: &str, port: &str) -> Option<SocketAddr> {
+    let ip: IpAddr = match u32::from_str_radix(ip, 16) {
+        Ok(v4) => Ipv4Addr::from(v4).into(),
+        Err(_) => ip.parse().ok()?,
     };
-    Some((proto, [next()?, next()?, next()?]))
+    Some(SocketAddr::new(ip, u16::from_str_radix(port, 16).ok()?))
 }

@@ -1,4 +1,5 @@
-//! The family `IPVS` of generic netlink.
+//! A generic netlink socket for the family `IPVS`. `message` encodes its requests, and `read` parses the
+//! replies.
 
 use netlink_sys::protocols::NETLINK_GENERIC;
 use nix::errno::Errno;
@@ -29,6 +30,8 @@ impl Family {
 }
 
 impl Genl {
+    /// Resolves the family's id, loading `ip_vs` if necessary. The socket stays in the calling thread's
+    /// namespace.
     pub(super) fn open() -> Result<Self, IpvsError> {
         let mut socket = Socket::open(NETLINK_GENERIC).map_err(IpvsError::Missing)?;
         let mut answer = socket.get(&get_family(NAME));
@@ -39,12 +42,13 @@ impl Genl {
             if source.is(Errno::ENOENT) {
                 IpvsError::Missing(source)
             } else {
-                failed("find the family")(source)
+                netlink_error("find the family")(source)
             }
         })?;
+
         let family = family_id(&answer)
             .map(Family)
-            .ok_or_else(|| failed("find the family")(NetlinkError::Short))?;
+            .ok_or_else(|| netlink_error("find the family")(NetlinkError::Short))?;
         Ok(Genl { socket, family })
     }
 
@@ -52,6 +56,7 @@ impl Genl {
         self.family
     }
 
+    /// Sends a command without attributes, and returns its one reply.
     pub(super) fn get(&mut self, command: u8) -> Result<Answer, NetlinkError> {
         let request = self.family.request(command, |_| {});
         self.socket.get(&request)
@@ -66,7 +71,8 @@ impl Genl {
     }
 }
 
-pub(super) fn failed(doing: &'static str) -> impl Fn(NetlinkError) -> IpvsError {
+/// Returns a function for `map_err`. `doing` completes the sentence "cannot ... of IPVS".
+pub(super) fn netlink_error(doing: &'static str) -> impl Fn(NetlinkError) -> IpvsError {
     move |source| {
         if source.is(Errno::EPERM) {
             IpvsError::Denied(source)

@@ -113,120 +113,135 @@ pub(super) enum Forced {
     Change,
 }
 
-pub(super) fn step(genl: genl::Family, step: &IpvsStep, forced: Forced) -> Request {
-    let pick = |new: bool, make, change| if new && forced == Forced::No { make } else { change };
+/// Returns the request for one step of a plan. In IPVS a *dest* is a backend.
+pub(super) fn encode_step(genl: genl::Family, step: &IpvsStep, forced: Forced) -> Request {
     match step {
-        IpvsStep::SetTimeouts(t) => genl.request(command::SET_CONFIG, |w| timeouts(w, t)),
+        IpvsStep::SetTimeouts(timeouts) => genl.request(command::SET_CONFIG, |writer| write_timeouts(writer, timeouts)),
         IpvsStep::SetService { key, settings, new } => {
-            genl.request(pick(*new, command::NEW_SERVICE, command::SET_SERVICE), |w| {
-                w.nest(top::SERVICE, |w| {
-                    service_key(w, key);
-                    service_settings(w, key, settings);
+            let create = *new && forced == Forced::No;
+            let command = if create {
+                command::NEW_SERVICE
+            } else {
+                command::SET_SERVICE
+            };
+            genl.request(command, |writer| {
+                writer.nest(top::SERVICE, |writer| {
+                    write_service_key(writer, key);
+                    write_service_settings(writer, key, settings);
                 });
             })
         }
-        IpvsStep::RemoveService { key } => genl.request(command::DEL_SERVICE, |w| service(w, key)),
+        IpvsStep::RemoveService { key } => genl.request(command::DEL_SERVICE, |writer| write_service(writer, key)),
         IpvsStep::SetDest {
             service: key,
             dest,
             value,
             new,
-        } => genl.request(pick(*new, command::NEW_DEST, command::SET_DEST), |w| {
-            service(w, key);
-            w.nest(top::DEST, |w| {
-                dest_key(w, dest);
-                dest_value(w, value);
-            });
-        }),
-        IpvsStep::RemoveDest { service: key, dest } => genl.request(command::DEL_DEST, |w| {
-            service(w, key);
-            w.nest(top::DEST, |w| dest_key(w, dest));
+        } => {
+            let create = *new && forced == Forced::No;
+            let command = if create { command::NEW_DEST } else { command::SET_DEST };
+            genl.request(command, |writer| {
+                write_service(writer, key);
+                writer.nest(top::DEST, |writer| {
+                    write_dest_key(writer, dest);
+                    write_dest_value(writer, value);
+                });
+            })
+        }
+        IpvsStep::RemoveDest { service: key, dest } => genl.request(command::DEL_DEST, |writer| {
+            write_service(writer, key);
+            writer.nest(top::DEST, |writer| write_dest_key(writer, dest));
         }),
     }
 }
 
-/// The attribute that names a service.
-pub(super) fn service(w: &mut Writer, key: &ServiceKey) {
-    w.nest(top::SERVICE, |w| service_key(w, key));
+/// Writes the attribute that names a service.
+pub(super) fn write_service(writer: &mut Writer, key: &ServiceKey) {
+    writer.nest(top::SERVICE, |writer| write_service_key(writer, key));
 }
 
-fn service_key(w: &mut Writer, key: &ServiceKey) {
+fn write_service_key(writer: &mut Writer, key: &ServiceKey) {
     let family = match key.family {
         Family::V4 => AF_INET,
         Family::V6 => AF_INET6,
     };
-    w.bytes(svc::FAMILY, &family.to_ne_bytes());
+    writer.bytes(svc::FAMILY, &family.to_ne_bytes());
     match key.destination {
-        None => w.bytes(svc::FWMARK, &key.mark.to_ne_bytes()),
-        Some(to) => w
+        None => writer.bytes(svc::FWMARK, &key.mark.to_ne_bytes()),
+        Some(to) => writer
             .bytes(
                 svc::PROTOCOL,
                 &u16::from(Transport::from(to.proto).number()).to_ne_bytes(),
             )
-            .bytes(svc::ADDRESS, &wide(to.address).1)
+            .bytes(svc::ADDRESS, &to_inet_addr(to.address).1)
             .bytes(svc::PORT, &to.port.to_be_bytes()),
     };
 }
 
 /// Always sends every setting, because the kernel zeroes or rejects omitted ones. Omitting the persistence engine
 /// removes any existing one.
-fn service_settings(w: &mut Writer, key: &ServiceKey, s: &Settings) {
-    let on = |is, flag| if is { flag } else { 0 };
-    let flags = on(s.timeout > 0, flag::PERSISTENT)
-        | on(s.flags.port, flag::PORT)
-        | on(s.flags.fallback, flag::FALLBACK)
-        | on(key.destination.is_some(), flag::SCHED3);
-    // A client is one address.
+fn write_service_settings(writer: &mut Writer, key: &ServiceKey, settings: &Settings) {
+    let flag_if = |condition, flag| if condition { flag } else { 0 };
+    let flags = flag_if(settings.timeout > 0, flag::PERSISTENT)
+        | flag_if(settings.flags.port, flag::PORT)
+        | flag_if(settings.flags.fallback, flag::FALLBACK)
+        | flag_if(key.destination.is_some(), flag::SCHED3);
+
+    // Persistence applies to single client addresses, not to subnets.
     let mask: u32 = match key.family {
         Family::V4 => u32::MAX,
         Family::V6 => 128,
     };
-    w.string(svc::SCHED_NAME, s.scheduler.name())
+
+    writer
+        .string(svc::SCHED_NAME, settings.scheduler.name())
         .bytes(svc::FLAGS, &[flags.to_ne_bytes(), flag::ALL.to_ne_bytes()].concat())
-        .bytes(svc::TIMEOUT, &s.timeout.to_ne_bytes())
+        .bytes(svc::TIMEOUT, &settings.timeout.to_ne_bytes())
         .bytes(svc::NETMASK, &mask.to_ne_bytes());
 }
 
 /// The family, and the bytes of `union nf_inet_addr`.
-fn wide(address: IpAddr) -> (u16, [u8; 16]) {
+fn to_inet_addr(address: IpAddr) -> (u16, [u8; 16]) {
     match address {
-        IpAddr::V4(a) => {
-            let mut wide = [0; 16];
-            wide[..4].copy_from_slice(&a.octets());
-            (AF_INET, wide)
+        IpAddr::V4(address) => {
+            let mut padded = [0; 16];
+            padded[..4].copy_from_slice(&address.octets());
+            (AF_INET, padded)
         }
-        IpAddr::V6(a) => (AF_INET6, a.octets()),
+        IpAddr::V6(address) => (AF_INET6, address.octets()),
     }
 }
 
-fn dest_key(w: &mut Writer, dest: &DestKey) {
-    let (family, octets) = wide(dest.address);
-    w.bytes(dst::ADDRESS, &octets)
+fn write_dest_key(writer: &mut Writer, dest: &DestKey) {
+    let (family, octets) = to_inet_addr(dest.address);
+    writer
+        .bytes(dst::ADDRESS, &octets)
         .bytes(dst::PORT, &dest.port.to_be_bytes())
         .bytes(dst::FAMILY, &family.to_ne_bytes());
 }
 
-fn dest_value(w: &mut Writer, dest: &Dest) {
-    let way = match dest.forward {
+fn write_dest_value(writer: &mut Writer, dest: &Dest) {
+    let method = match dest.forward {
         Forward::Direct => forward::DIRECT,
         Forward::Tunnel => forward::TUNNEL,
-        // `Other` is never asked for.
+        // `Other` only describes what was read; no plan contains it.
         Forward::Masquerade | Forward::Other => forward::MASQUERADE,
     };
-    w.bytes(dst::FORWARD, &way.to_ne_bytes())
+    writer
+        .bytes(dst::FORWARD, &method.to_ne_bytes())
         .bytes(dst::WEIGHT, &dest.weight.to_ne_bytes())
         .bytes(dst::UPPER, &0u32.to_ne_bytes())
         .bytes(dst::LOWER, &0u32.to_ne_bytes());
 }
 
 /// Omits timeouts of 0, which leaves them unchanged.
-fn timeouts(w: &mut Writer, t: &IpvsTimeouts) {
-    let told = [
-        (top::TIMEOUT_TCP, t.tcp),
-        (top::TIMEOUT_TCP_FIN, t.tcp_fin),
-        (top::TIMEOUT_UDP, t.udp),
+fn write_timeouts(writer: &mut Writer, timeouts: &IpvsTimeouts) {
+    let attributes = [
+        (top::TIMEOUT_TCP, timeouts.tcp),
+        (top::TIMEOUT_TCP_FIN, timeouts.tcp_fin),
+        (top::TIMEOUT_UDP, timeouts.udp),
     ];
-    for (attr, seconds) in told.into_iter().filter(|(_, seconds)| *seconds > 0) {
-        w.bytes(attr, &seconds.to_ne_bytes());
+    for (attr, seconds) in attributes.into_iter().filter(|(_, seconds)| *seconds > 0) {
+        writer.bytes(attr, &seconds.to_ne_bytes());
     }
 }

@@ -27,7 +27,7 @@ use crate::{
 };
 
 /// Steps encoded at a time, which keeps the messages below 200 KiB.
-const WINDOW: usize = 1024;
+const BATCH_SIZE: usize = 1024;
 
 /// IPVS cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -119,7 +119,7 @@ impl std::ops::AddAssign for Counted {
 /// The outcome of applying a plan.
 #[derive(Debug, Default)]
 pub struct Report {
-    /// Steps carried out, those included that found their object gone or there already.
+    /// Steps carried out, including those whose object was already gone or already there.
     pub done: usize,
     /// Steps that failed, with the reason.
     pub failed: Vec<(IpvsStep, StepError)>,
@@ -129,9 +129,17 @@ impl Report {
     /// The schedulers that were asked for and are not there.
     pub fn missing_schedulers(&self) -> impl Iterator<Item = (ServiceKey, Scheduler)> + '_ {
         self.failed.iter().filter_map(|(step, error)| match (step, error) {
-            (IpvsStep::SetService { key, .. }, StepError::NoScheduler(s)) => Some((*key, *s)),
+            (IpvsStep::SetService { key, .. }, StepError::NoScheduler(scheduler)) => Some((*key, *scheduler)),
             _ => None,
         })
+    }
+
+    /// Records `steps` that got no reply. The first one carries the error.
+    fn record_unanswered(&mut self, steps: &[IpvsStep], error: NetlinkError) {
+        if let Some((first, rest)) = steps.split_first() {
+            self.failed.push((*first, StepError::Unknown(error)));
+            self.failed.extend(rest.iter().map(|step| (*step, StepError::Skipped)));
+        }
     }
 }
 
@@ -167,49 +175,54 @@ impl Ipvs {
     /// Applies steps in order. Continues after a refusal, but stops if no reply comes.
     pub fn apply(&mut self, steps: &[IpvsStep]) -> Report {
         let mut report = Report::default();
-        let mut windows = steps.chunks(WINDOW);
-        for window in windows.by_ref() {
-            if let Err(e) = self.window(window, &mut report) {
-                let mut first = Some(e);
-                let each = |step: &IpvsStep| (*step, first.take().map_or(StepError::Skipped, StepError::Unknown));
-                report.failed.extend(window.iter().map(each));
+        let mut batches = steps.chunks(BATCH_SIZE);
+        for batch in batches.by_ref() {
+            if let Err(e) = self.apply_batch(batch, &mut report) {
+                report.record_unanswered(batch, e);
                 break;
             }
         }
         report
             .failed
-            .extend(windows.flatten().map(|step| (*step, StepError::Skipped)));
+            .extend(batches.flatten().map(|step| (*step, StepError::Skipped)));
         report
     }
 
-    fn window(&mut self, window: &[IpvsStep], report: &mut Report) -> Result<(), NetlinkError> {
+    fn apply_batch(&mut self, batch: &[IpvsStep], report: &mut Report) -> Result<(), NetlinkError> {
         let family = self.0.family();
-        let requests: Vec<Request> = window.iter().map(|s| message::step(family, s, Forced::No)).collect();
+        let requests: Vec<Request> = batch
+            .iter()
+            .map(|step| message::encode_step(family, step, Forced::No))
+            .collect();
         let results = self.0.execute(&requests)?;
-        let mut there = Vec::new();
-        for (step, result) in window.iter().zip(results) {
-            match result.map_err(|refusal| judge(step, refusal)) {
-                Ok(()) | Err(RefusalMeaning::Fine) => report.done += 1,
-                Err(RefusalMeaning::There) => there.push(*step),
+
+        let mut existing = Vec::new();
+        for (step, result) in batch.iter().zip(results) {
+            match result.map_err(|refusal| interpret_refusal(step, refusal)) {
+                Ok(()) | Err(RefusalMeaning::AlreadyDone) => report.done += 1,
+                Err(RefusalMeaning::Exists) => existing.push(*step),
                 Err(RefusalMeaning::Failed(e)) => report.failed.push((*step, e)),
             }
         }
-        if there.is_empty() {
+        if existing.is_empty() {
             return Ok(());
         }
-        let requests: Vec<Request> = there.iter().map(|s| message::step(family, s, Forced::Change)).collect();
+
+        // The dump behind the plan has missed these objects, so update them instead.
+        let requests: Vec<Request> = existing
+            .iter()
+            .map(|step| message::encode_step(family, step, Forced::Change))
+            .collect();
         let results = match self.0.execute(&requests) {
             Ok(results) => results,
             Err(e) => {
-                let mut first = Some(e);
-                let each = |step| (step, first.take().map_or(StepError::Skipped, StepError::Unknown));
-                report.failed.extend(there.into_iter().map(each));
+                report.record_unanswered(&existing, e);
                 return Ok(());
             }
         };
-        for (step, result) in there.into_iter().zip(results) {
-            match result.map_err(|refusal| judge(&step, refusal)) {
-                Ok(()) | Err(RefusalMeaning::Fine | RefusalMeaning::There) => report.done += 1,
+        for (step, result) in existing.into_iter().zip(results) {
+            match result.map_err(|refusal| interpret_refusal(&step, refusal)) {
+                Ok(()) | Err(RefusalMeaning::AlreadyDone | RefusalMeaning::Exists) => report.done += 1,
                 Err(RefusalMeaning::Failed(e)) => report.failed.push((step, e)),
             }
         }
@@ -219,13 +232,13 @@ impl Ipvs {
 
 enum RefusalMeaning {
     /// The wanted state already holds.
-    Fine,
+    AlreadyDone,
     /// The object to create exists, so update it.
-    There,
+    Exists,
     Failed(StepError),
 }
 
-fn judge(step: &IpvsStep, refusal: Refusal) -> RefusalMeaning {
+fn interpret_refusal(step: &IpvsStep, refusal: Refusal) -> RefusalMeaning {
     let failed = RefusalMeaning::Failed;
     match (step, refusal.errno) {
         // A new service gets its scheduler in a later step, which an update now would undo.
@@ -234,12 +247,12 @@ fn judge(step: &IpvsStep, refusal: Refusal) -> RefusalMeaning {
                 settings, new: true, ..
             },
             Errno::EEXIST,
-        ) if settings.scheduler == Scheduler::None => RefusalMeaning::Fine,
+        ) if settings.scheduler == Scheduler::None => RefusalMeaning::AlreadyDone,
         (IpvsStep::SetService { new: true, .. } | IpvsStep::SetDest { new: true, .. }, Errno::EEXIST) => {
-            RefusalMeaning::There
+            RefusalMeaning::Exists
         }
         (IpvsStep::RemoveService { .. } | IpvsStep::RemoveDest { .. }, Errno::ESRCH | Errno::ENOENT) => {
-            RefusalMeaning::Fine
+            RefusalMeaning::AlreadyDone
         }
         (IpvsStep::SetService { settings, .. }, Errno::ENOENT) => failed(StepError::NoScheduler(settings.scheduler)),
         (IpvsStep::SetService { key, .. } | IpvsStep::SetDest { service: key, .. }, Errno::ESRCH) => {
@@ -255,8 +268,8 @@ fn judge(step: &IpvsStep, refusal: Refusal) -> RefusalMeaning {
 /// Makes IPVS in the calling thread's namespace match `wanted`. Writes only differences.
 pub fn reconcile(wanted: &IpvsTable) -> Result<Report, IpvsError> {
     let mut ipvs = Ipvs::open()?;
-    let seen = ipvs.observe()?;
-    Ok(ipvs.apply(&mesh::ipvs::plan(&seen, wanted)))
+    let observed = ipvs.observe()?;
+    Ok(ipvs.apply(&mesh::ipvs::plan(&observed, wanted)))
 }
 
 #[cfg(test)]

@@ -53,7 +53,7 @@ pub fn probe() -> Result<Abilities, IpvsError> {
     // Check this before creating a namespace, since most probed hosts lack IPVS.
     let mut ipvs = Ipvs::open()?;
     let (version, table_rows) = read::version(&mut ipvs.0)?;
-    let (schedulers, ipv6) = netns::run_in_new(try_out)??;
+    let (schedulers, ipv6) = netns::run_in_new(probe_services)??;
     Ok(Abilities {
         version,
         table_rows,
@@ -62,43 +62,48 @@ pub fn probe() -> Result<Abilities, IpvsError> {
     })
 }
 
-fn try_out() -> Result<(BTreeSet<Scheduler>, bool), IpvsError> {
+/// Returns the schedulers that work, and whether IPv6 does.
+fn probe_services() -> Result<(BTreeSet<Scheduler>, bool), IpvsError> {
     let mut ipvs = Ipvs::open()?;
-    let mut make = |scheduler, family| {
-        let key = ServiceKey::by_mark(MARK_BASE, family);
-        let settings = Settings {
-            scheduler,
-            flags: SchedFlags::default(),
-            timeout: 0,
-        };
-        let steps = [
-            IpvsStep::SetService {
-                key,
-                settings,
-                new: true,
-            },
-            IpvsStep::RemoveService { key },
-        ];
-        let report = ipvs.apply(&steps);
-        match report.failed.into_iter().next() {
-            None => Ok(true),
-            Some((_, StepError::NoScheduler(_) | StepError::NoIpv6)) => Ok(false),
-            Some((_, StepError::Unknown(source))) => Err(IpvsError::Netlink {
-                doing: "try out a service",
-                source,
-            }),
-            // Whatever it is, such a service cannot be made here.
-            Some((step, e)) => {
-                tracing::warn!(?step, "{e}");
-                Ok(false)
-            }
-        }
-    };
     let mut schedulers = BTreeSet::new();
     for scheduler in Scheduler::ALL {
-        if make(scheduler, Family::V4)? {
+        if can_create_service(&mut ipvs, scheduler, Family::V4)? {
             schedulers.insert(scheduler);
         }
     }
-    Ok((schedulers, make(Scheduler::None, Family::V6)?))
+    let ipv6 = can_create_service(&mut ipvs, Scheduler::None, Family::V6)?;
+    Ok((schedulers, ipv6))
+}
+
+/// Creates a service and removes it again.
+fn can_create_service(ipvs: &mut Ipvs, scheduler: Scheduler, family: Family) -> Result<bool, IpvsError> {
+    let key = ServiceKey::by_mark(MARK_BASE, family);
+    let settings = Settings {
+        scheduler,
+        flags: SchedFlags::default(),
+        timeout: 0,
+    };
+    let steps = [
+        IpvsStep::SetService {
+            key,
+            settings,
+            new: true,
+        },
+        IpvsStep::RemoveService { key },
+    ];
+
+    let report = ipvs.apply(&steps);
+    match report.failed.into_iter().next() {
+        None => Ok(true),
+        Some((_, StepError::NoScheduler(_) | StepError::NoIpv6)) => Ok(false),
+        Some((_, StepError::Unknown(source))) => Err(IpvsError::Netlink {
+            doing: "try out a service",
+            source,
+        }),
+        // Whatever it is, such a service cannot be made here.
+        Some((step, e)) => {
+            tracing::warn!(?step, "{e}");
+            Ok(false)
+        }
+    }
 }

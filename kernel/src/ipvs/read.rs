@@ -1,4 +1,8 @@
 //! Reads services, backends, timeouts and counters from IPVS.
+//!
+//! A service is netd's if its firewall mark is in netd's range, or if it is keyed by address and has the
+//! flag `SCHED3`. Settings that netd never uses are reported as `Other`, so that the next plan overwrites
+//! them.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,23 +17,26 @@ use model::Proto;
 
 use super::{
     Counted, IpvsError,
-    genl::{Genl, attrs, failed},
+    genl::{Genl, attrs, netlink_error},
     message::{self, AF_INET, AF_INET6, command, dst, flag, forward, info, stats, svc, top},
 };
 use crate::netlink::{Attrs, NetlinkError};
 
 /// The whole table: timeouts, services, and the backends of each.
 pub(super) fn table(genl: &mut Genl) -> Result<IpvsTable, IpvsError> {
-    let config = genl.get(command::GET_CONFIG).map_err(failed("read the timeouts"))?;
+    let config = genl
+        .get(command::GET_CONFIG)
+        .map_err(netlink_error("read the timeouts"))?;
     let mut table = IpvsTable {
-        timeouts: timeouts(attrs(&config)),
+        timeouts: parse_timeouts(attrs(&config)),
         ..IpvsTable::default()
     };
+
     let family = genl.family();
     let list = family.request(command::GET_SERVICE, |_| {});
-    let services = genl.dump(&list).map_err(failed("list the services"))?;
+    let services = genl.dump(&list).map_err(netlink_error("list the services"))?;
     for answer in &services {
-        let Some((key, settings)) = service(attrs(answer)) else {
+        let Some((key, settings)) = parse_service(attrs(answer)) else {
             continue;
         };
         table.services.insert(
@@ -42,6 +49,7 @@ pub(super) fn table(genl: &mut Genl) -> Result<IpvsTable, IpvsError> {
             },
         );
     }
+
     for (key, service) in &mut table.services {
         service.dests = backends(genl, key)?;
     }
@@ -49,51 +57,68 @@ pub(super) fn table(genl: &mut Genl) -> Result<IpvsTable, IpvsError> {
 }
 
 pub(super) fn backends(genl: &mut Genl, key: &ServiceKey) -> Result<BTreeMap<DestKey, Dest>, IpvsError> {
-    let list = genl.family().request(command::GET_DEST, |w| message::service(w, key));
-    let dests = genl.dump(&list).map_err(failed("list the backends"))?;
-    Ok(dests.iter().filter_map(|a| dest(key.family, attrs(a))).collect())
+    let list = genl
+        .family()
+        .request(command::GET_DEST, |writer| message::write_service(writer, key));
+    let dests = genl.dump(&list).map_err(netlink_error("list the backends"))?;
+    Ok(dests
+        .iter()
+        .filter_map(|answer| parse_dest(key.family, attrs(answer)))
+        .collect())
 }
 
 /// Sums the counters of all services.
 pub(super) fn counted(genl: &mut Genl) -> Result<Counted, IpvsError> {
     let list = genl.family().request(command::GET_SERVICE, |_| {});
-    let services = genl.dump(&list).map_err(failed("list the services"))?;
+    let services = genl.dump(&list).map_err(netlink_error("list the services"))?;
     let mut sum = Counted::default();
-    for answer in services.iter().filter(|a| service(attrs(a)).is_some()) {
-        sum += counted_of(attrs(answer)).unwrap_or_default();
+    for answer in services.iter().filter(|answer| parse_service(attrs(answer)).is_some()) {
+        sum += parse_service_counters(attrs(answer)).unwrap_or_default();
     }
     Ok(sum)
 }
 
+/// Reads the counters of each backend. Skips the services without traffic, since each takes a dump of its
+/// own.
 pub(super) fn counted_by_backend(genl: &mut Genl) -> Result<Vec<(IpAddr, Counted)>, IpvsError> {
     let family = genl.family();
     let services = genl.dump(&family.request(command::GET_SERVICE, |_| {}));
-    let services = services.map_err(failed("list the services"))?;
+    let services = services.map_err(netlink_error("list the services"))?;
+
     let used = services
         .iter()
-        .filter(|a| counted_of(attrs(a)).is_some_and(|c| c.packets_in > 0));
+        .filter(|answer| parse_service_counters(attrs(answer)).is_some_and(|counters| counters.packets_in > 0));
     // A dump may repeat a service.
-    let used: BTreeSet<ServiceKey> = used.filter_map(|a| Some(service(attrs(a))?.0)).collect();
-    let mut out = Vec::new();
+    let used: BTreeSet<ServiceKey> = used
+        .filter_map(|answer| Some(parse_service(attrs(answer))?.0))
+        .collect();
+
+    let mut by_backend = Vec::new();
     for key in &used {
-        let list = family.request(command::GET_DEST, |w| message::service(w, key));
-        let dests = genl.dump(&list).map_err(failed("list the backends"))?;
-        out.extend(dests.iter().filter_map(|a| {
-            let counters = Attrs(attrs(a).get(top::DEST)?).get(dst::STATS64)?;
-            Some((dest(key.family, attrs(a))?.0.address, statistics(Attrs(counters))?))
+        let list = family.request(command::GET_DEST, |writer| message::write_service(writer, key));
+        let dests = genl.dump(&list).map_err(netlink_error("list the backends"))?;
+        by_backend.extend(dests.iter().filter_map(|answer| {
+            let counters = Attrs(attrs(answer).get(top::DEST)?).get(dst::STATS64)?;
+            let (backend, _) = parse_dest(key.family, attrs(answer))?;
+            Some((backend.address, parse_counters(Attrs(counters))?))
         }));
     }
-    Ok(out)
+    Ok(by_backend)
 }
 
 /// One service's counters. Linux before 4.0 does not report them.
-pub(super) fn counted_of(attrs: Attrs<'_>) -> Option<Counted> {
+pub(super) fn parse_service_counters(attrs: Attrs<'_>) -> Option<Counted> {
     let service = attrs.get(top::SERVICE).map(Attrs)?;
-    statistics(service.get(svc::STATS64).map(Attrs)?)
+    parse_counters(service.get(svc::STATS64).map(Attrs)?)
 }
 
-fn statistics(a: Attrs<'_>) -> Option<Counted> {
-    let number = |attr| a.get(attr)?.first_chunk().map(|b| u64::from_ne_bytes(*b));
+fn parse_counters(counters: Attrs<'_>) -> Option<Counted> {
+    let number = |attr| {
+        counters
+            .get(attr)?
+            .first_chunk()
+            .map(|bytes| u64::from_ne_bytes(*bytes))
+    };
     Some(Counted {
         flows: number(stats::CONNS)?,
         packets_in: number(stats::INPKTS)?,
@@ -105,17 +130,17 @@ fn statistics(a: Attrs<'_>) -> Option<Counted> {
 
 /// Version as (major, minor, patch) and rows of the table of connections.
 pub(super) fn version(genl: &mut Genl) -> Result<((u8, u8, u8), u32), IpvsError> {
-    let answer = genl.get(command::GET_INFO).map_err(failed("read the version"))?;
-    version_of(attrs(&answer)).ok_or_else(|| failed("read the version")(NetlinkError::Short))
+    let answer = genl.get(command::GET_INFO).map_err(netlink_error("read the version"))?;
+    parse_version(attrs(&answer)).ok_or_else(|| netlink_error("read the version")(NetlinkError::Short))
 }
 
-pub(super) fn version_of(attrs: Attrs<'_>) -> Option<((u8, u8, u8), u32)> {
+pub(super) fn parse_version(attrs: Attrs<'_>) -> Option<((u8, u8, u8), u32)> {
     // `NVERSION` of linux/ip_vs.h.
     let [_, major, minor, patch] = attrs.u32(info::VERSION)?.to_be_bytes();
     Some(((major, minor, patch), attrs.u32(info::TABLE_SIZE)?))
 }
 
-pub(super) fn timeouts(attrs: Attrs<'_>) -> IpvsTimeouts {
+pub(super) fn parse_timeouts(attrs: Attrs<'_>) -> IpvsTimeouts {
     let seconds = |attr| attrs.u32(attr).unwrap_or(0);
     IpvsTimeouts {
         tcp: seconds(top::TIMEOUT_TCP),
@@ -125,23 +150,25 @@ pub(super) fn timeouts(attrs: Attrs<'_>) -> IpvsTimeouts {
 }
 
 /// Returns `None` for a foreign or malformed service.
-pub(super) fn service(attrs: Attrs<'_>) -> Option<(ServiceKey, Settings)> {
-    let a = attrs.get(top::SERVICE).map(Attrs)?;
-    let family = match a.u16(svc::FAMILY)? {
+pub(super) fn parse_service(attrs: Attrs<'_>) -> Option<(ServiceKey, Settings)> {
+    let service = attrs.get(top::SERVICE).map(Attrs)?;
+    let family = match service.u16(svc::FAMILY)? {
         AF_INET => Family::V4,
         AF_INET6 => Family::V6,
         _ => return None,
     };
-    let flags = a.u32(svc::FLAGS)?;
-    let (key, foreign_flags) = match a.u32(svc::FWMARK) {
+
+    let flags = service.u32(svc::FLAGS)?;
+    let (key, foreign_flags) = match service.u32(svc::FWMARK) {
         Some(mark) if mark.checked_sub(MARK_BASE)? < MARK_COUNT => {
             (ServiceKey::by_mark(mark, family), flag::ONE_PACKET | flag::SCHED3)
         }
-        None if flags & flag::SCHED3 != 0 => (ServiceKey::by_address(destination(a, family)?), flag::ONE_PACKET),
+        None if flags & flag::SCHED3 != 0 => (ServiceKey::by_address(parse_target(service, family)?), flag::ONE_PACKET),
         _ => return None,
     };
-    let is_foreign = flags & foreign_flags != 0 || a.get(svc::PE_NAME).is_some();
-    let scheduler = match a.string(svc::SCHED_NAME) {
+
+    let is_foreign = flags & foreign_flags != 0 || service.get(svc::PE_NAME).is_some();
+    let scheduler = match service.string(svc::SCHED_NAME) {
         Some(name) if !is_foreign => Scheduler::named(&name),
         _ => Scheduler::Other,
     };
@@ -153,12 +180,16 @@ pub(super) fn service(attrs: Attrs<'_>) -> Option<(ServiceKey, Settings)> {
             port: flags & flag::PORT != 0,
             fallback: flags & flag::FALLBACK != 0,
         },
-        timeout: a.u32(svc::TIMEOUT).filter(|_| persistent).unwrap_or(0),
+        timeout: if persistent {
+            service.u32(svc::TIMEOUT).unwrap_or(0)
+        } else {
+            0
+        },
     };
     Some((key, settings))
 }
 
-fn destination(service: Attrs<'_>, family: Family) -> Option<Target> {
+fn parse_target(service: Attrs<'_>, family: Family) -> Option<Target> {
     let octets = service.get(svc::ADDRESS)?;
     let number = service.u16(svc::PROTOCOL)?;
     let mut protocols = [Proto::Tcp, Proto::Udp, Proto::Sctp].into_iter();
@@ -173,25 +204,27 @@ fn destination(service: Attrs<'_>, family: Family) -> Option<Target> {
 }
 
 /// Returns `None` if malformed. `family` is the service's.
-pub(super) fn dest(family: Family, attrs: Attrs<'_>) -> Option<(DestKey, Dest)> {
-    let a = attrs.get(top::DEST).map(Attrs)?;
-    let octets: [u8; 16] = *a.get(dst::ADDRESS)?.first_chunk()?;
+pub(super) fn parse_dest(family: Family, attrs: Attrs<'_>) -> Option<(DestKey, Dest)> {
+    let dest = attrs.get(top::DEST).map(Attrs)?;
+    let octets: [u8; 16] = *dest.get(dst::ADDRESS)?.first_chunk()?;
     // Reported since Linux 3.18. Older kernels use the service's family.
-    let address = match (a.u16(dst::FAMILY), family) {
+    let address = match (dest.u16(dst::FAMILY), family) {
         (Some(AF_INET), _) | (None, Family::V4) => IpAddr::V4(Ipv4Addr::from(*octets.first_chunk::<4>()?)),
         (Some(AF_INET6), _) | (None, Family::V6) => IpAddr::V6(Ipv6Addr::from(octets)),
         _ => return None,
     };
-    let port = u16::from_be_bytes(*a.get(dst::PORT)?.first_chunk()?);
-    let nought = |attr| a.u32(attr).unwrap_or(0) == 0;
-    let ipip = a.get(dst::TUNNEL_TYPE).and_then(<[u8]>::first).is_none_or(|t| *t == 0);
-    let forward = match a.u32(dst::FORWARD)? {
-        _ if !(nought(dst::UPPER) && nought(dst::LOWER) && ipip) => Forward::Other,
+    let port = u16::from_be_bytes(*dest.get(dst::PORT)?.first_chunk()?);
+
+    let has_thresholds = dest.u32(dst::UPPER).unwrap_or(0) != 0 || dest.u32(dst::LOWER).unwrap_or(0) != 0;
+    // Tunnel type 0 is IPIP, the default.
+    let has_other_tunnel = matches!(dest.get(dst::TUNNEL_TYPE), Some([1..=u8::MAX, ..]));
+    let forward = match dest.u32(dst::FORWARD)? {
+        _ if has_thresholds || has_other_tunnel => Forward::Other,
         forward::MASQUERADE => Forward::Masquerade,
         forward::DIRECT => Forward::Direct,
         forward::TUNNEL => Forward::Tunnel,
         _ => Forward::Other,
     };
-    let weight = a.u32(dst::WEIGHT)?;
+    let weight = dest.u32(dst::WEIGHT)?;
     Some((DestKey { address, port }, Dest { weight, forward }))
 }

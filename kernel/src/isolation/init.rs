@@ -25,7 +25,7 @@ use nix::{
 use crate::pty;
 
 /// Bytes to copy between two checks for signals. More than a terminal buffers.
-const BURST: u64 = 256 << 10;
+const MAX_COPY_BYTES: u64 = 256 << 10;
 
 /// Runs the command to its end. The caller must have one thread and lead its session.
 pub fn run(mut command: Command, with_terminal: bool) -> io::Result<ExitStatus> {
@@ -33,8 +33,13 @@ pub fn run(mut command: Command, with_terminal: bool) -> io::Result<ExitStatus> 
     prctl::set_child_subreaper(true)?;
     SigSet::all().thread_block()?;
     let signals = SignalFd::with_flags(&SigSet::all(), SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK)?;
+
     // `command` keeps the slave open, so the master never reports a hangup.
-    let terminal = with_terminal.then(|| open_terminal(&mut command)).transpose()?;
+    let terminal = if with_terminal {
+        Some(open_terminal(&mut command)?)
+    } else {
+        None
+    };
     let prepare = move || {
         if with_terminal {
             // SAFETY: both calls take numbers and touch no memory of ours.
@@ -45,26 +50,29 @@ pub fn run(mut command: Command, with_terminal: bool) -> io::Result<ExitStatus> 
     // SAFETY: the closure only makes system calls.
     unsafe { command.process_group(0).pre_exec(prepare) };
     let child = command.spawn()?.id().cast_signed();
+
     loop {
-        let fds = [Some(signals.as_fd()), terminal.as_ref().map(File::as_fd)];
-        let mut fds: Vec<_> = fds
-            .into_iter()
-            .flatten()
-            .map(|fd| PollFd::new(fd, PollFlags::POLLIN))
-            .collect();
+        let mut fds = vec![PollFd::new(signals.as_fd(), PollFlags::POLLIN)];
+        if let Some(terminal) = &terminal {
+            fds.push(PollFd::new(terminal.as_fd(), PollFlags::POLLIN));
+        }
         match poll(&mut fds, PollTimeout::NONE) {
             Ok(_) | Err(Errno::EINTR) => {}
             Err(e) => return Err(e.into()),
         }
-        forward(&signals, child)?;
-        let ended = reap(child);
-        terminal.iter().for_each(copy_output);
+
+        forward_signals(&signals, child)?;
+        let ended = reap_children(child);
+        if let Some(terminal) = &terminal {
+            copy_output(terminal);
+        }
         if let Some(status) = ended {
             return Ok(status);
         }
     }
 }
 
+/// Makes a new terminal control this session, and gives it to `command` as its streams. Returns the master.
 fn open_terminal(command: &mut Command) -> io::Result<File> {
     let (master, slave) = pty::open()?;
     pty::resize(master.as_fd(), TerminalSize { rows: 24, columns: 80 })?;
@@ -78,7 +86,8 @@ fn open_terminal(command: &mut Command) -> io::Result<File> {
     Ok(master.into())
 }
 
-fn forward(signals: &SignalFd, child: i32) -> io::Result<()> {
+/// Passes all pending signals but SIGCHLD on to the process group of `child`.
+fn forward_signals(signals: &SignalFd, child: i32) -> io::Result<()> {
     while let Some(signal) = signals.read_signal()? {
         let number = signal.ssi_signo.cast_signed();
         if number != libc::SIGCHLD {
@@ -90,7 +99,7 @@ fn forward(signals: &SignalFd, child: i32) -> io::Result<()> {
 }
 
 /// Reaps the processes that have ended. Returns the status of `child` if it is one of them.
-fn reap(child: i32) -> Option<ExitStatus> {
+fn reap_children(child: i32) -> Option<ExitStatus> {
     let mut status = 0;
     loop {
         // SAFETY: waitpid writes one number, which outlives the call.
@@ -105,7 +114,7 @@ fn reap(child: i32) -> Option<ExitStatus> {
 fn copy_output(terminal: &File) {
     let mut bytes = Vec::new();
     // Ends with EAGAIN, and keeps the bytes before it.
-    let _ = terminal.take(BURST).read_to_end(&mut bytes);
+    let _ = terminal.take(MAX_COPY_BYTES).read_to_end(&mut bytes);
     // A full disk must not stop the task.
     let _ = io::stdout().write_all(&bytes).and_then(|()| io::stdout().flush());
 }

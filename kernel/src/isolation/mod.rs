@@ -1,4 +1,8 @@
 //! Sets a process apart from its host: mounts, sysctls, cgroup, user and capabilities.
+//!
+//! The task runner uses this for tasks that are plain processes instead of containers. It works in two
+//! stages: a dedicated thread builds the namespaces, and the forked child gives up its privileges just
+//! before exec.
 
 pub mod init;
 mod mount_points;
@@ -20,17 +24,17 @@ pub use rebind::rebind;
 
 use crate::{cgroup::Cgroup, sysctl};
 
-/// The default leaves a process like its parent.
+/// How a new process is isolated. The default leaves it like its parent.
 #[derive(Debug, Clone, Default)]
 pub struct Isolation {
     pub mounts: Mounts,
     /// Whether it gets an IPC namespace.
     pub own_ipc: bool,
-    /// Keys with slashes. Each must belong to a namespace of the process.
+    /// Keys, such as `net/core/somaxconn`, and values. Each must belong to a namespace of the process.
     pub sysctls: Vec<(String, String)>,
     pub cgroup: Cgroup,
     pub privileges: Privileges,
-    /// `None`: `/`.
+    /// The working directory. `None` means `/`.
     pub workdir: Option<PathBuf>,
 }
 
@@ -44,7 +48,8 @@ impl Isolation {
             sysctl::set(key, value).map_err(io::Error::other)?;
         }
         self.mounts.unshare()?;
-        // Between fork and exec, a missing folder would look like a missing program.
+
+        // Check it here: between fork and exec, a missing directory would look like a missing program.
         match self.workdir.as_ref().filter(|path| !path.is_dir()) {
             Some(path) => Err(io::Error::other(format!(
                 "the working directory {} does not exist",
@@ -57,12 +62,14 @@ impl Isolation {
     /// Makes the command join the cgroup, enter the working directory and give up privileges. Call it in the host's
     /// mount namespace.
     pub(crate) fn confine(&self, command: &mut Command) -> io::Result<()> {
-        let (lists, privileges) = (self.cgroup.process_lists()?, self.privileges.clone());
+        let lists = self.cgroup.process_lists()?;
+        let privileges = self.privileges.clone();
         let workdir = self.workdir.clone().unwrap_or_else(|| "/".into());
         let workdir = CString::new(workdir.into_os_string().into_encoded_bytes())?;
+
         let confine = move || {
             for list in &lists {
-                // 0 stands for the writer.
+                // In `cgroup.procs`, 0 means the writing process.
                 write(list, b"0")?;
             }
             chdir(workdir.as_c_str())?;

@@ -1,4 +1,7 @@
-//! Mounts held by a descriptor: open_tree(2), move_mount(2), mount_setattr(2).
+//! Wraps the descriptor-based mount API: open_tree(2), move_mount(2) and mount_setattr(2).
+//!
+//! A descriptor keeps a mount reachable after its path has been covered, and can carry it into another
+//! namespace.
 
 use std::{
     fs::File,
@@ -29,16 +32,22 @@ impl MountTree {
     }
 
     /// Mounts a new tmpfs at a canonical path.
-    pub(super) fn tmpfs(at: &Path, flags: MsFlags, options: &str) -> io::Result<MountTree> {
+    pub(super) fn tmpfs(target: &Path, flags: MsFlags, options: &str) -> io::Result<MountTree> {
         let flags = flags | MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
-        mount(Some("tmpfs"), at, Some("tmpfs"), flags, Some(options))?;
-        // A path that starts at the root sees a mount on top of it only after a step.
-        let top = if at.parent().is_none() { Path::new("/..") } else { at };
+        mount(Some("tmpfs"), target, Some("tmpfs"), flags, Some(options))?;
+        // "/" still resolves to the old root. The new mount on top of it shows only after one step of the lookup.
+        let top = if target.parent().is_none() {
+            Path::new("/..")
+        } else {
+            target
+        };
         File::open(top).map(MountTree)
     }
 
+    /// Mounts the tree at `target`.
     pub(super) fn attach(&self, target: &Path) -> io::Result<()> {
-        let (fd, flags) = (self.0.as_raw_fd(), libc::MOVE_MOUNT_F_EMPTY_PATH);
+        let fd = self.0.as_raw_fd();
+        let flags = libc::MOVE_MOUNT_F_EMPTY_PATH;
         Errno::result(target.with_nix_path(|to| {
             // SAFETY: move_mount reads both strings, which outlive the call.
             unsafe {
@@ -55,27 +64,32 @@ impl MountTree {
         Ok(())
     }
 
-    /// Changes these mounts only. Their file systems stay writable elsewhere.
+    /// Makes all mounts of the tree read-only. Their file systems stay writable elsewhere.
     pub(super) fn forbid_writes(&self) -> io::Result<()> {
-        self.set(libc::MOUNT_ATTR_RDONLY, 0, libc::AT_RECURSIVE)
+        self.set_attributes(libc::MOUNT_ATTR_RDONLY, 0, libc::AT_RECURSIVE)
     }
 
+    /// Makes the topmost mount read-only, and leaves those below it.
     pub(super) fn forbid_writes_at_top(&self) -> io::Result<()> {
-        self.set(libc::MOUNT_ATTR_RDONLY, 0, 0)
+        self.set_attributes(libc::MOUNT_ATTR_RDONLY, 0, 0)
     }
 
+    /// Stops the propagation of mounts into and out of the tree.
     pub(super) fn make_private(&self) -> io::Result<()> {
-        self.set(0, libc::MS_PRIVATE, libc::AT_RECURSIVE)
+        self.set_attributes(0, libc::MS_PRIVATE, libc::AT_RECURSIVE)
     }
 
-    fn set(&self, attr_set: u64, propagation: u64, flags: libc::c_int) -> io::Result<()> {
+    fn set_attributes(&self, attr_set: u64, propagation: u64, flags: libc::c_int) -> io::Result<()> {
         let change = libc::mount_attr {
             attr_set,
             attr_clr: 0,
             propagation,
             userns_fd: 0,
         };
-        let (fd, flags, size) = (self.0.as_raw_fd(), flags | libc::AT_EMPTY_PATH, size_of_val(&change));
+        let fd = self.0.as_raw_fd();
+        let flags = flags | libc::AT_EMPTY_PATH;
+        let size = size_of_val(&change);
+
         // SAFETY: mount_setattr reads the string and `size` bytes of `change`, which outlive the call.
         Errno::result(unsafe {
             libc::syscall(

@@ -1,4 +1,7 @@
 //! Builds the mount namespace of a process.
+//!
+//! The process sees the host's files, with its bind mounts, volumes and tmpfs mounts on top. All sources
+//! are captured first, so that no new mount can cover the source of another.
 
 use std::{
     fs::File,
@@ -52,38 +55,44 @@ impl Mounts {
         let none = None::<&str>;
         // Nothing propagates to the host. Slave, not private: what the host unmounts later is unmounted here too.
         mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_SLAVE, none)?;
+
         let mut sources = self.copy_sources_and_hide()?;
         if self.read_only {
-            forbid_writes()?;
+            make_root_read_only()?;
         }
+
         sources.sort_by_key(|(mount, _)| mount.target.components().count());
         let mut points = MountPoints::default();
         for (mount, tree) in sources {
-            mount.attach(tree, &mut points).map_err(|e| mount.failed(&e))?;
+            mount.attach(tree, &mut points).map_err(|e| mount.add_context(&e))?;
         }
         points.seal()
     }
 
+    /// Copies the source of each mount (a tmpfs has none), and covers the hidden directory. Sources inside that
+    /// are copied before it is covered, and all others after, so that their copies include the cover.
     fn copy_sources_and_hide(&self) -> io::Result<Vec<(&Mount, Option<MountTree>)>> {
         let mut sources: Vec<_> = self.list.iter().map(|mount| (mount, None)).collect();
-        let mut copy_below = |folder: &Path| {
+        let mut copy_below = |dir: &Path| {
             for (mount, tree) in sources.iter_mut().filter(|(_, tree)| tree.is_none()) {
-                if let Some(path) = mount.path().filter(|path| path.starts_with(folder)) {
-                    *tree = Some(MountTree::copy(path).map_err(|e| mount.failed(&e))?);
+                if let Some(path) = mount.path().filter(|path| path.starts_with(dir)) {
+                    *tree = Some(MountTree::copy(path).map_err(|e| mount.add_context(&e))?);
                 }
             }
             io::Result::Ok(())
         };
+
         if let Some(hidden) = &self.hidden {
             copy_below(hidden)?;
             MountTree::tmpfs(hidden, MsFlags::MS_RDONLY, "mode=700")?;
         }
+        // Every path starts with the empty one.
         copy_below(Path::new(""))?;
         Ok(sources)
     }
 }
 
-fn forbid_writes() -> io::Result<()> {
+fn make_root_read_only() -> io::Result<()> {
     let kept = WRITABLE.map(Path::new).map(|path| (path, MountTree::copy(path)));
     let root = MountTree(File::open("/")?);
     // The host's later mounts would arrive writable.
@@ -100,13 +109,17 @@ impl Mount {
         }
     }
 
+    /// Mounts `tree`, the copy of the source, or else a new tmpfs.
     fn attach(&self, tree: Option<MountTree>, points: &mut MountPoints) -> io::Result<()> {
-        let target = points.ensure(&self.target, tree.as_ref().is_none_or(|tree| tree.path().is_dir()))?;
+        let is_dir = tree.as_ref().is_none_or(|tree| tree.path().is_dir());
+        let target = points.ensure(&self.target, is_dir)?;
+
         if let MountSource::Tmpfs { size, mode } = self.source {
             let size = if size == 0 { "50%".to_owned() } else { size.to_string() };
             let tmpfs = MountTree::tmpfs(&target, MsFlags::MS_NOEXEC, &format!("mode={mode:o},size={size}"))?;
             points.add_tmpfs(tmpfs, self.read_only)?;
         }
+
         if let Some(tree) = tree {
             tree.attach(&target)?;
             if self.read_only {
@@ -121,7 +134,7 @@ impl Mount {
         Ok(())
     }
 
-    fn failed(&self, e: &io::Error) -> io::Error {
+    fn add_context(&self, e: &io::Error) -> io::Error {
         let source = self.path().unwrap_or(Path::new("a tmpfs")).display();
         io::Error::new(
             e.kind(),

@@ -1,4 +1,7 @@
-//! Renews a bind mount of a running process. A bind mount keeps showing a file that was replaced.
+//! Renews the bind mount of a Unix socket in a running process.
+//!
+//! A bind mount refers to an inode. When a daemon restarts and creates its socket anew, a container keeps
+//! seeing the dead one, until the task runner calls [`rebind`].
 
 use std::{
     env, fs, io,
@@ -25,27 +28,33 @@ pub fn rebind(process: impl AsFd + Send, source: &Path, target: &Path, read_only
     if read_only {
         tree.forbid_writes()?;
     }
-    let inside = || {
+
+    let replace_in_namespace = || {
         // Only a thread with a root of its own may change its mount namespace.
         unshare(CloneFlags::CLONE_FS)?;
         setns(process, CloneFlags::CLONE_NEWNS)?;
-        replace(&tree, &fs::canonicalize(target)?)
+        replace_mount(&tree, &fs::canonicalize(target)?)
     };
     thread::scope(|scope| {
-        let done = thread::Builder::new().spawn_scoped(scope, inside)?.join();
-        done.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        let outcome = thread::Builder::new().spawn_scoped(scope, replace_in_namespace)?.join();
+        outcome.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })
 }
 
-/// The process may have made `target` lead to another mount, such as one that hides a file. That one must stay.
-fn replace(tree: &MountTree, target: &Path) -> io::Result<()> {
-    let (folder, name) = target.parent().zip(target.file_name()).ok_or(Errno::EISDIR)?;
+/// Mounts `tree` at `target`, in place of a stale socket.
+///
+/// Refuses anything else. The process may have made `target` lead to another mount, such as one that hides
+/// a file, and that one must stay.
+fn replace_mount(tree: &MountTree, target: &Path) -> io::Result<()> {
+    let (dir, name) = target.parent().zip(target.file_name()).ok_or(Errno::EISDIR)?;
     // A mount point cannot be renamed, so within this folder the check below stays true.
-    env::set_current_dir(folder)?;
-    let (new, old) = (tree.0.metadata()?, fs::symlink_metadata(name)?);
+    env::set_current_dir(dir)?;
+    let new = tree.0.metadata()?;
+    let old = fs::symlink_metadata(name)?;
     if (new.dev(), new.ino()) == (old.dev(), old.ino()) {
         return Ok(());
     }
+
     if old.file_type().is_socket() {
         // The kernel mounts nothing on a deleted file.
         match umount2(name, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW) {
@@ -53,7 +62,7 @@ fn replace(tree: &MountTree, target: &Path) -> io::Result<()> {
             Err(e) => return Err(e.into()),
         }
     } else if !old.is_file() || old.len() > 0 {
-        // An interrupted call leaves the mount point, an empty file.
+        // An empty file is accepted: it is the mount point that an interrupted call has left.
         return Err(io::Error::other(format!("{} is not a socket", target.display())));
     }
     tree.attach(Path::new(name))
@@ -82,13 +91,13 @@ mod tests {
             for _ in 0..2 {
                 let _ = fs::remove_file(&socket);
                 UnixListener::bind(&socket).unwrap();
-                replace(&MountTree::copy(&socket).unwrap(), &target).unwrap();
+                replace_mount(&MountTree::copy(&socket).unwrap(), &target).unwrap();
                 assert_eq!(inode(&target), inode(&socket));
             }
             fs::write(&cover, "cover").unwrap();
             fs::write(&hidden, "hidden").unwrap();
             MountTree::copy(&cover).unwrap().attach(&hidden).unwrap();
-            assert!(replace(&MountTree::copy(&socket).unwrap(), &hidden).is_err());
+            assert!(replace_mount(&MountTree::copy(&socket).unwrap(), &hidden).is_err());
             assert_eq!(inode(&hidden), inode(&cover));
         };
         thread::spawn(in_own_namespace).join().unwrap();

@@ -1,4 +1,6 @@
-//! A host of `netctl lab`: a PID 1 with its own network, mounts and name. Nothing of it outlives that process.
+//! Simulates the hosts of `netctl lab`, a trial cluster on one machine.
+//!
+//! A host is a PID 1 with its own network, mounts and host name. Nothing of it outlives that process.
 
 mod wiring;
 
@@ -28,7 +30,7 @@ const NAMESPACES: CloneFlags = CloneFlags::CLONE_NEWNET
 
 /// Starts `init` as PID 1 of a new host, in its own session.
 ///
-/// The host sees the folder `run` as `/run`, and each of `etc` in that folder as the file of its name in `/etc`.
+/// The host sees the directory `run` as `/run`. For each name in `etc`, it sees `run/NAME` as `/etc/NAME`.
 pub fn start(mut init: Command, name: &str, run: &Path, etc: &[&str]) -> io::Result<Child> {
     let prepare = || {
         setsid()?;
@@ -38,6 +40,7 @@ pub fn start(mut init: Command, name: &str, run: &Path, etc: &[&str]) -> io::Res
     };
     // SAFETY: the closure only makes system calls.
     unsafe { init.pre_exec(prepare) };
+
     // The namespaces belong to this thread alone.
     let in_new_namespaces = move || {
         unshare(NAMESPACES)?;
@@ -49,12 +52,13 @@ pub fn start(mut init: Command, name: &str, run: &Path, etc: &[&str]) -> io::Res
         .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
-/// Moves the caller, which must have one thread, to the host of `init`, and starts a command that ends with it.
+/// Starts `command` on the host of `init`. The command is killed when the caller ends. The caller enters
+/// the host too, and must have only one thread.
 pub fn enter(init: &Process, command: &mut Command) -> io::Result<Child> {
-    let folder = std::env::current_dir();
+    let working_dir = std::env::current_dir();
     setns(init, NAMESPACES)?;
     // A folder below the machine's /run does not exist there; the command then starts in the root.
-    let _ = folder.and_then(std::env::set_current_dir);
+    let _ = working_dir.and_then(std::env::set_current_dir);
     // SAFETY: the closure only makes a system call.
     unsafe { command.pre_exec(|| Ok(set_pdeathsig(Signal::SIGKILL)?)) };
     command.spawn()
@@ -64,11 +68,12 @@ fn mount_all(run: &Path, etc: &[&str]) -> io::Result<()> {
     // This comes first: it keeps the other mounts from reaching the machine.
     mount_one("none", "/", MsFlags::MS_REC | MsFlags::MS_SLAVE)?;
     mount_one("sysfs", "/sys", MsFlags::empty())?;
+
     for name in etc {
         let target = fs::canonicalize(Path::new("/etc").join(name))
             .map_err(|e| io::Error::new(e.kind(), format!("cannot find /etc/{name}: {e}")))?;
         match target.strip_prefix("/run") {
-            // As with systemd-resolved, whose /etc/resolv.conf is a link.
+            // The file links into /run, as systemd-resolved's resolv.conf does. The new /run would cover a mount there.
             Ok(inside) => {
                 fs::create_dir_all(run.join(inside.parent().unwrap_or(inside)))?;
                 fs::hard_link(run.join(name), run.join(inside))?;
@@ -76,12 +81,14 @@ fn mount_all(run: &Path, etc: &[&str]) -> io::Result<()> {
             Err(_) => mount_one(run.join(name), target, MsFlags::MS_BIND)?,
         }
     }
+
     mount_one(run, "/run", MsFlags::MS_BIND)
 }
 
 /// For a new file system, `source` is also its type.
 fn mount_one(source: impl AsRef<Path>, target: impl AsRef<Path>, flags: MsFlags) -> io::Result<()> {
-    let (source, target) = (source.as_ref(), target.as_ref());
+    let source = source.as_ref();
+    let target = target.as_ref();
     mount(Some(source), target, Some(source), flags, None::<&str>).map_err(|e| {
         io::Error::other(format!(
             "cannot mount {} on {}: {e}",

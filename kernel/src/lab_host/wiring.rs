@@ -1,4 +1,7 @@
-//! The lab's network: one host has a bridge, and each other host a veth to it. The machine's network stays untouched.
+//! Connects the simulated hosts of `netctl lab`.
+//!
+//! One host, the *switch*, has a bridge, and each other host has a veth to it. The machine's own network
+//! stays untouched.
 
 use std::{error::Error, net::IpAddr, os::fd::AsFd};
 
@@ -15,16 +18,17 @@ use crate::{
 /// The device that has a host's addresses.
 const DEVICE: &str = "eth0";
 
+/// Creates the bridge in `host`, and gives it that host's `addresses`.
 pub fn make_switch(host: &Netns, addresses: &[IpNet]) -> Result<(), Box<dyn Error>> {
     let mut rtnl = host.rtnl()?;
     // Without a MAC of its own, a bridge changes it as ports come and go.
-    let mac = LinkChange {
+    let set_mac = LinkChange {
         mac: Some(model::Mac([2, 0, 0, 0, 0, 1])),
         ..LinkChange::default()
     };
     rtnl.execute_all(&[
         request::create_bridge(DEVICE),
-        request::change_link(&LinkRef::Name(DEVICE), &mac),
+        request::change_link(&LinkRef::Name(DEVICE), &set_mac),
     ])?;
     configure(&mut rtnl, addresses, &[])
 }
@@ -37,19 +41,21 @@ pub fn connect(
     addresses: &[IpNet],
     gateways: &[IpAddr],
 ) -> Result<(), Box<dyn Error>> {
-    let end = |name, netns| VethEnd {
+    let veth_end = |name, netns| VethEnd {
         name,
         mac: None,
         mtu: None,
         netns,
     };
+
     let mut rtnl = switch.rtnl()?;
     let bridge = device_index(&mut rtnl)?;
-    let cable = request::create_veth(&end(port, None), &end(DEVICE, Some(host.as_fd())));
-    rtnl.execute_all(&[cable, set_up(port, Some(bridge))])?;
+    let create_veth = request::create_veth(&veth_end(port, None), &veth_end(DEVICE, Some(host.as_fd())));
+    rtnl.execute_all(&[create_veth, set_up(port, Some(bridge))])?;
     configure(&mut host.rtnl()?, addresses, gateways)
 }
 
+/// Brings a host's devices up, and adds its addresses and a default route through each gateway.
 fn configure(rtnl: &mut Rtnl, addresses: &[IpNet], gateways: &[IpAddr]) -> Result<(), Box<dyn Error>> {
     let index = device_index(rtnl)?;
     let mut requests = vec![set_up("lo", None), set_up(DEVICE, None)];
@@ -61,6 +67,7 @@ fn configure(rtnl: &mut Rtnl, addresses: &[IpNet], gateways: &[IpAddr]) -> Resul
             tentative: false,
         })
     }));
+
     for &gateway in gateways {
         requests.push(request::add_route(&Route {
             kind: RouteKind::Unicast,

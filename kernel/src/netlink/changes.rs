@@ -1,35 +1,42 @@
-//! A subscription that only says whether something has changed. It has no buffer, so each task can have one.
+//! A netlink subscription that only reports whether something has changed.
+//!
+//! Unlike [`Socket`](super::Socket) it allocates no receive buffer, so netd can afford one in the namespace
+//! of each task.
 
 use std::{io, os::fd::AsRawFd};
 
 use nix::sys::socket::{MsgFlags, recv};
 
 /// Enough for a neighbour's message. Longer ones are cut off.
-const PREFIX: usize = 256;
+const MAX_MESSAGE_LEN: usize = 256;
+/// The offset of `nlmsg_type` in a message.
+const TYPE_OFFSET: usize = 4;
 
-/// It keeps its namespace alive.
+/// A subscription to multicast groups. It keeps its namespace alive.
 pub struct Changes {
     socket: netlink_sys::Socket,
-    matters: fn(u16, &[u8]) -> bool,
+    is_relevant: fn(u16, &[u8]) -> bool,
 }
 
 impl Changes {
-    /// Subscribes in the calling thread's namespace. `matters` gets a message's type and the start of its body.
-    pub(crate) fn open(family: isize, groups: &[u32], matters: fn(u16, &[u8]) -> bool) -> io::Result<Self> {
+    /// Subscribes in the calling thread's namespace. `is_relevant` gets a message's type and the start of its body.
+    pub(crate) fn open(family: isize, groups: &[u32], is_relevant: fn(u16, &[u8]) -> bool) -> io::Result<Self> {
         let mut socket = netlink_sys::Socket::new(family)?;
         socket.bind_auto()?;
         groups.iter().try_for_each(|group| socket.add_membership(*group))?;
-        Ok(Changes { socket, matters })
+        Ok(Changes { socket, is_relevant })
     }
 
-    /// Whether something may have changed since the last call. Does not block.
+    /// Consumes the queued events, and returns whether something may have changed. Lost events and errors count
+    /// as changes. Does not block.
     pub fn take(&self) -> bool {
-        let (mut changed, mut message) = (false, [0; PREFIX]);
+        let mut changed = false;
+        let mut message = [0; MAX_MESSAGE_LEN];
         loop {
             match recv(self.socket.as_raw_fd(), &mut message, MsgFlags::MSG_DONTWAIT) {
                 Ok(length) => {
-                    let kind = u16::from_ne_bytes([message[4], message[5]]);
-                    changed |= (self.matters)(kind, message.get(super::HEADER..length).unwrap_or_default());
+                    let kind = u16::from_ne_bytes([message[TYPE_OFFSET], message[TYPE_OFFSET + 1]]);
+                    changed |= (self.is_relevant)(kind, message.get(super::HEADER_LEN..length).unwrap_or_default());
                 }
                 Err(nix::Error::EAGAIN) => return changed,
                 Err(nix::Error::ENOBUFS) => changed = true,

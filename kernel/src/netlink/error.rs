@@ -5,7 +5,7 @@ use std::{fmt, io};
 use netlink_packet_core::{NLM_F_ACK_TLVS, NLM_F_CAPPED};
 use nix::errno::Errno;
 
-use super::{Attrs, HEADER};
+use super::{Attrs, HEADER_LEN};
 
 /// `NLMSGERR_ATTR_MSG` of linux/netlink.h.
 const ATTR_MESSAGE: u16 = 1;
@@ -19,7 +19,7 @@ pub struct Refusal {
 }
 
 impl Refusal {
-    /// The object that was to be removed is gone already.
+    /// Whether the error means that the object does not exist. For a removal, that counts as success.
     pub fn is_absent(&self) -> bool {
         matches!(
             self.errno,
@@ -77,13 +77,14 @@ pub enum NetlinkError {
 impl NetlinkError {
     pub fn refusal(&self) -> Option<&Refusal> {
         match self {
-            NetlinkError::Refused(r) => Some(r),
+            NetlinkError::Refused(refusal) => Some(refusal),
             _ => None,
         }
     }
-    /// The kernel refused with this error number.
+
+    /// Whether the kernel refused with this error number.
     pub fn is(&self, errno: Errno) -> bool {
-        self.refusal().is_some_and(|r| r.errno == errno)
+        self.refusal().is_some_and(|refusal| refusal.errno == errno)
     }
 }
 
@@ -94,13 +95,14 @@ pub(super) fn parse_ack(flags: u16, body: &[u8]) -> Result<Result<(), Refusal>, 
     if code == 0 {
         return Ok(Ok(()));
     }
+
     // The request's header follows, and the request itself unless the kernel cut it off.
-    let quoted = match rest.first_chunk::<4>() {
+    let quoted_len = match rest.first_chunk::<4>() {
         Some(length) if flags & NLM_F_CAPPED == 0 => (u32::from_ne_bytes(*length) as usize).next_multiple_of(4),
-        _ => HEADER,
+        _ => HEADER_LEN,
     };
     let text = if flags & NLM_F_ACK_TLVS != 0 {
-        rest.get(quoted..).and_then(text)
+        rest.get(quoted_len..).and_then(extended_ack_text)
     } else {
         None
     };
@@ -116,12 +118,10 @@ pub(super) fn parse_done(body: &[u8]) -> Option<Refusal> {
     let code = i32::from_ne_bytes(*code);
     (code < 0).then(|| Refusal {
         errno: Errno::from_raw(code.saturating_neg()),
-        text: text(rest),
+        text: extended_ack_text(rest),
     })
 }
 
-fn text(attrs: &[u8]) -> Option<String> {
-    Attrs(attrs)
-        .find(|(kind, _)| *kind == ATTR_MESSAGE)
-        .map(|(_, v)| String::from_utf8_lossy(v.strip_suffix(&[0]).unwrap_or(v)).into_owned())
+fn extended_ack_text(attrs: &[u8]) -> Option<String> {
+    Attrs(attrs).string(ATTR_MESSAGE)
 }

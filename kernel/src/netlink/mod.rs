@@ -2,8 +2,9 @@
 //!
 //! A socket stays in the network namespace where it was opened, and any thread may use it.
 //!
-//! One system call sends a chain of up to [`CHAIN`] requests. The kernel processes it inside `sendmsg`, continues after
-//! a refusal, and reports each by sequence number. So each request has its own result, and plans must be idempotent.
+//! One system call sends a *chain* of up to [`MAX_CHAIN_REQUESTS`] requests. The kernel processes it inside
+//! `sendmsg`, continues after a refusal, and reports each by sequence number. So each request has its own
+//! result, and plans must be idempotent.
 //!
 //! Only the last request asks for an acknowledgement, which follows all refusals. One datagram per request would
 //! dominate the cost.
@@ -14,7 +15,7 @@ mod error;
 pub(crate) mod generic;
 
 use std::{
-    os::fd::{AsFd, BorrowedFd},
+    os::fd::{AsFd, AsRawFd as _, BorrowedFd},
     time::Duration,
 };
 
@@ -30,19 +31,20 @@ pub use changes::Changes;
 pub use error::{NetlinkError, Refusal};
 
 /// Most requests in one send. With 256 the answers overflow the default receive buffer (ENOBUFS).
-const CHAIN: usize = 128;
+const MAX_CHAIN_REQUESTS: usize = 128;
 /// Most bytes in one send. The default send buffer is 208 KiB (net.core.wmem_default).
-const CHAIN_OCTETS: usize = 64 << 10;
+const MAX_CHAIN_BYTES: usize = 64 << 10;
 /// Socket buffer size in bytes: enough for a chain's replies, a burst of events, or a whole transaction.
-const BUFFER: usize = 4 << 20;
+const SOCKET_BUFFER_SIZE: usize = 4 << 20;
 /// Bytes per received datagram. The kernel fills dumps up to 32 KiB (NLMSG_GOODSIZE) if the reader offers that much.
-const DATAGRAM: usize = 64 << 10;
+const MAX_DATAGRAM_LEN: usize = 64 << 10;
 /// The kernel answers within `sendmsg`; waiting longer means that an answer was lost.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Retries of a dump that a concurrent change interrupted.
 const DUMP_RETRIES: usize = 10;
 /// Size of `struct nlmsghdr`.
-const HEADER: usize = 16;
+const HEADER_LEN: usize = 16;
+const NLMSG_ALIGNTO: usize = 4;
 
 const NLMSG_NOOP: u16 = 1;
 const NLMSG_ERROR: u16 = 2;
@@ -54,6 +56,27 @@ pub struct Request {
     pub(crate) kind: u16,
     pub(crate) flags: u16,
     pub(crate) body: Vec<u8>,
+}
+
+impl Request {
+    /// An upper bound of the encoded size, with header and padding.
+    fn max_len(&self) -> usize {
+        HEADER_LEN + self.body.len() + NLMSG_ALIGNTO
+    }
+}
+
+/// Returns how many of `requests` fit into the next chain. An oversized request goes alone.
+fn chain_len(requests: &[Request]) -> usize {
+    let mut count = 0;
+    let mut bytes = 0;
+    for request in requests.iter().take(MAX_CHAIN_REQUESTS) {
+        bytes += request.max_len();
+        if bytes > MAX_CHAIN_BYTES {
+            break;
+        }
+        count += 1;
+    }
+    count.max(1)
 }
 
 /// A message from the kernel, without its header.
@@ -73,20 +96,22 @@ pub(crate) struct Socket {
 impl Socket {
     /// Opens a socket of a family (`NETLINK_ROUTE`, ...) in the calling thread's network namespace.
     pub(crate) fn open(family: isize) -> Result<Self, NetlinkError> {
-        let open = |source| NetlinkError::Open { family, source };
-        let mut inner = netlink_sys::Socket::new(family).map_err(open)?;
-        inner.bind_auto().map_err(open)?;
+        let open_error = |source| NetlinkError::Open { family, source };
+        let mut inner = netlink_sys::Socket::new(family).map_err(open_error)?;
+        inner.bind_auto().map_err(open_error)?;
+
         // Neither is vital: without them errors carry less text, or repeat the request.
         let _ = inner.set_ext_ack(true);
         let _ = inner.set_cap_ack(true);
-        let _ = setsockopt(&inner, sockopt::RcvBufForce, &BUFFER);
-        let _ = setsockopt(&inner, sockopt::SndBufForce, &BUFFER);
+        let _ = setsockopt(&inner, sockopt::RcvBufForce, &SOCKET_BUFFER_SIZE);
+        let _ = setsockopt(&inner, sockopt::SndBufForce, &SOCKET_BUFFER_SIZE);
         let limit = TimeVal::new(ANSWER_TIMEOUT.as_secs() as i64, 0);
-        setsockopt(&inner, sockopt::ReceiveTimeout, &limit).map_err(|e| open(e.into()))?;
+        setsockopt(&inner, sockopt::ReceiveTimeout, &limit).map_err(|e| open_error(e.into()))?;
+
         Ok(Socket {
             inner,
             sequence: 0,
-            buffer: vec![0; DATAGRAM],
+            buffer: vec![0; MAX_DATAGRAM_LEN],
         })
     }
 
@@ -96,7 +121,7 @@ impl Socket {
     }
 
     /// Removes the timeout of [`Socket::receive`], for subscribers.
-    pub(crate) fn wait_for_ever(&mut self) -> Result<(), NetlinkError> {
+    pub(crate) fn disable_timeout(&mut self) -> Result<(), NetlinkError> {
         setsockopt(&self.inner, sockopt::ReceiveTimeout, &TimeVal::new(0, 0))
             .map_err(|e| NetlinkError::Receive(e.into()))
     }
@@ -106,41 +131,34 @@ impl Socket {
         let mut results = Vec::with_capacity(requests.len());
         let mut rest = requests;
         while !rest.is_empty() {
-            let mut octets = 0;
-            let n = rest
-                .iter()
-                .take(CHAIN)
-                .take_while(|r| {
-                    octets += HEADER + r.body.len() + 4;
-                    octets <= CHAIN_OCTETS
-                })
-                .count()
-                .max(1);
-            let (chain, later) = rest.split_at(n);
-            results.extend(self.chain(chain)?);
+            let (chain, later) = rest.split_at(chain_len(rest));
+            results.extend(self.execute_chain(chain)?);
             rest = later;
         }
         Ok(results)
     }
 
-    /// `chain` must not be empty.
-    fn chain(&mut self, chain: &[Request]) -> Result<Vec<Result<(), Refusal>>, NetlinkError> {
+    /// Sends a chain, which must not be empty, and collects the result of each request.
+    fn execute_chain(&mut self, chain: &[Request]) -> Result<Vec<Result<(), Refusal>>, NetlinkError> {
         let last = chain.len() - 1;
-        let first = self.send_with(chain, |i| {
+        let first_sequence = self.send_with(chain, |i| {
             if i == last {
                 NLM_F_REQUEST | NLM_F_ACK
             } else {
                 NLM_F_REQUEST
             }
         })?;
+
         let mut results: Vec<Result<(), Refusal>> = vec![Ok(()); chain.len()];
-        let mut over = false;
-        while !over {
+        let mut is_complete = false;
+        while !is_complete {
             self.receive(MsgFlags::empty(), |header, body| {
-                let i = header.sequence.wrapping_sub(first) as usize;
-                if let Some(slot) = results.get_mut(i).filter(|_| header.kind == NLMSG_ERROR) {
+                let i = header.sequence.wrapping_sub(first_sequence) as usize;
+                if header.kind == NLMSG_ERROR
+                    && let Some(slot) = results.get_mut(i)
+                {
                     *slot = error::parse_ack(header.flags, body)?;
-                    over |= i == last;
+                    is_complete |= i == last;
                 }
                 Ok(())
             })?;
@@ -150,26 +168,32 @@ impl Socket {
 
     /// Sends requests of which all or none must happen (nf_tables batches). The error says which was the first refused.
     pub(crate) fn transaction(&mut self, batch: &[Request]) -> Result<(), (Option<usize>, NetlinkError)> {
-        let first = self.send(batch, NLM_F_REQUEST).map_err(|e| (None, e))?;
-        let wanted = batch.iter().filter(|r| r.flags & NLM_F_ACK != 0).count();
-        let (mut acked, mut refused) = (0, None);
-        while acked < wanted && refused.is_none() {
+        let first_sequence = self.send(batch, NLM_F_REQUEST).map_err(|e| (None, e))?;
+        let expected_acks = batch.iter().filter(|request| request.flags & NLM_F_ACK != 0).count();
+
+        let mut acked = 0;
+        let mut refused = None;
+        while acked < expected_acks && refused.is_none() {
             let received = self.receive(MsgFlags::empty(), |header, body| {
-                let index = header.sequence.wrapping_sub(first) as usize;
+                let index = header.sequence.wrapping_sub(first_sequence) as usize;
                 if header.kind == NLMSG_ERROR && index < batch.len() {
                     match error::parse_ack(header.flags, body)? {
                         Ok(()) => acked += 1,
-                        Err(r) => refused = refused.take().or(Some((Some(index), NetlinkError::Refused(r)))),
+                        Err(refusal) if refused.is_none() => {
+                            refused = Some((Some(index), NetlinkError::Refused(refusal)))
+                        }
+                        Err(_) => {}
                     }
                 }
                 Ok(())
             });
             received.map_err(|e| (None, e))?;
         }
+
         match refused {
-            Some(r) => {
+            Some(refusal) => {
                 self.drain();
-                Err(r)
+                Err(refusal)
             }
             None => Ok(()),
         }
@@ -185,9 +209,14 @@ impl Socket {
         Err(NetlinkError::Unstable)
     }
 
+    /// Returns `None` if a concurrent change has interrupted the dump.
     fn dump_once(&mut self, request: &Request) -> Result<Option<Vec<Answer>>, NetlinkError> {
         let sequence = self.send(std::slice::from_ref(request), NLM_F_REQUEST | NLM_F_DUMP)?;
-        let (mut answers, mut done, mut interrupted, mut refused) = (Vec::new(), false, false, None);
+
+        let mut answers = Vec::new();
+        let mut done = false;
+        let mut interrupted = false;
+        let mut refused = None;
         while !done {
             self.receive(MsgFlags::empty(), |header, body| {
                 if header.sequence != sequence {
@@ -212,13 +241,15 @@ impl Socket {
                 Ok(())
             })?;
         }
+
         match refused {
-            Some(r) => Err(NetlinkError::Refused(r)),
-            None => Ok((!interrupted).then_some(answers)),
+            Some(refusal) => Err(NetlinkError::Refused(refusal)),
+            None if interrupted => Ok(None),
+            None => Ok(Some(answers)),
         }
     }
 
-    /// The one message that answers a request.
+    /// Sends a request, and returns the one message that answers it.
     pub(crate) fn get(&mut self, request: &Request) -> Result<Answer, NetlinkError> {
         let sequence = self.send(std::slice::from_ref(request), NLM_F_REQUEST)?;
         let mut answer: Option<Result<Answer, Refusal>> = None;
@@ -246,24 +277,25 @@ impl Socket {
 
     /// Like `send`, with flags chosen by each request's index.
     fn send_with(&mut self, requests: &[Request], flags: impl Fn(usize) -> u16) -> Result<u32, NetlinkError> {
-        let first = self.sequence.wrapping_add(1);
-        let mut out = Vec::with_capacity(requests.iter().map(|r| HEADER + r.body.len() + 4).sum());
-        for (i, r) in requests.iter().enumerate() {
+        let first_sequence = self.sequence.wrapping_add(1);
+        let mut datagram = Vec::with_capacity(requests.iter().map(Request::max_len).sum());
+        for (i, request) in requests.iter().enumerate() {
             self.sequence = self.sequence.wrapping_add(1);
-            let length = u32::try_from(HEADER + r.body.len()).map_err(|_| NetlinkError::Short)?;
-            out.extend_from_slice(&length.to_ne_bytes());
-            out.extend_from_slice(&r.kind.to_ne_bytes());
-            out.extend_from_slice(&(r.flags | flags(i)).to_ne_bytes());
-            out.extend_from_slice(&self.sequence.to_ne_bytes());
-            out.extend_from_slice(&0u32.to_ne_bytes());
-            out.extend_from_slice(&r.body);
-            out.resize(out.len().next_multiple_of(4), 0);
+            let length = u32::try_from(HEADER_LEN + request.body.len()).map_err(|_| NetlinkError::Short)?;
+            datagram.extend_from_slice(&length.to_ne_bytes());
+            datagram.extend_from_slice(&request.kind.to_ne_bytes());
+            datagram.extend_from_slice(&(request.flags | flags(i)).to_ne_bytes());
+            datagram.extend_from_slice(&self.sequence.to_ne_bytes());
+            datagram.extend_from_slice(&0u32.to_ne_bytes());
+            datagram.extend_from_slice(&request.body);
+            datagram.resize(datagram.len().next_multiple_of(NLMSG_ALIGNTO), 0);
         }
+
         // The socket is not connected; a send without an address goes to the kernel (port 0).
         self.inner
-            .send_to(&out, &SocketAddr::new(0, 0), 0)
+            .send_to(&datagram, &SocketAddr::new(0, 0), 0)
             .map_err(NetlinkError::Send)?;
-        Ok(first)
+        Ok(first_sequence)
     }
 
     /// Receives one datagram and passes each message to the callback. With `MSG_DONTWAIT`, returns `Ok(false)` if none
@@ -271,12 +303,11 @@ impl Socket {
     pub(crate) fn receive(
         &mut self,
         flags: MsgFlags,
-        mut each: impl FnMut(Header, &[u8]) -> Result<(), NetlinkError>,
+        mut on_message: impl FnMut(Header, &[u8]) -> Result<(), NetlinkError>,
     ) -> Result<bool, NetlinkError> {
-        use std::os::fd::AsRawFd;
-        let n = loop {
+        let length = loop {
             match recv(self.inner.as_raw_fd(), &mut self.buffer, flags | MsgFlags::MSG_TRUNC) {
-                Ok(n) => break n,
+                Ok(length) => break length,
                 Err(nix::Error::EINTR) => {}
                 Err(nix::Error::EAGAIN) if flags.contains(MsgFlags::MSG_DONTWAIT) => return Ok(false),
                 Err(nix::Error::EAGAIN) => return Err(NetlinkError::Silent),
@@ -284,10 +315,11 @@ impl Socket {
                 Err(e) => return Err(NetlinkError::Receive(e.into())),
             }
         };
-        let mut rest = self.buffer.get(..n).ok_or(NetlinkError::Short)?;
+
+        let mut rest = self.buffer.get(..length).ok_or(NetlinkError::Short)?;
         while !rest.is_empty() {
             let (header, body, next) = Header::split(rest).ok_or(NetlinkError::Short)?;
-            each(header, body)?;
+            on_message(header, body)?;
             rest = next;
         }
         Ok(true)
@@ -317,12 +349,12 @@ impl Header {
     /// Splits `data` into the first message's header, its body, and the rest.
     fn split(data: &[u8]) -> Option<(Header, &[u8], &[u8])> {
         let length = u32::from_ne_bytes(*data.first_chunk()?) as usize;
-        let body = data.get(HEADER..length)?;
+        let body = data.get(HEADER_LEN..length)?;
         let (_, tail) = data.split_at(4);
         let kind = u16::from_ne_bytes(*tail.first_chunk()?);
         let flags = u16::from_ne_bytes(*tail.get(2..)?.first_chunk()?);
         let sequence = u32::from_ne_bytes(*tail.get(4..)?.first_chunk()?);
-        let next = data.get(length.next_multiple_of(4)..).unwrap_or_default();
+        let next = data.get(length.next_multiple_of(NLMSG_ALIGNTO)..).unwrap_or_default();
         Some((Header { kind, flags, sequence }, body, next))
     }
 }

@@ -19,11 +19,11 @@ fn attributes_survive_the_round_trip_and_end_at_garbage() {
 #[test]
 fn the_kernels_words_are_read_behind_the_quoted_request() {
     let mut body = (-17i32).to_ne_bytes().to_vec();
-    let mut quoted = [0u8; HEADER + 8];
-    quoted[..4].copy_from_slice(&((HEADER + 8) as u32).to_ne_bytes());
+    let mut quoted = [0u8; HEADER_LEN + 8];
+    quoted[..4].copy_from_slice(&((HEADER_LEN + 8) as u32).to_ne_bytes());
     let mut w = Writer::default();
     w.string(1, "Nexthop has invalid gateway");
-    let capped = [&body[..], &quoted[..HEADER], &w.0].concat();
+    let capped = [&body[..], &quoted[..HEADER_LEN], &w.0].concat();
     body.extend([&quoted[..], &w.0].concat());
     let tlvs = netlink_packet_core::NLM_F_ACK_TLVS;
     for (flags, body) in [(tlvs, &body), (tlvs | netlink_packet_core::NLM_F_CAPPED, &capped)] {

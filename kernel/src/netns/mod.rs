@@ -1,14 +1,15 @@
 //! Creates, mounts, opens, identifies and enters network namespaces.
 //!
-//! Only a dedicated thread enters a namespace, and it ends there ([`run_in`]). So no thread of the daemon is ever in
-//! the wrong one.
+//! [`run_in`] enters a namespace with a dedicated thread, which ends there. [`visit`] enters with the
+//! calling thread, and aborts the process if that cannot return. So no thread of the daemon ever stays in
+//! the wrong namespace.
 
 mod process;
 mod user_owned;
 
 use std::{
     fs, io,
-    os::fd::{AsFd, BorrowedFd, OwnedFd},
+    os::fd::{AsFd, AsRawFd as _, BorrowedFd, OwnedFd},
     path::{Path, PathBuf},
 };
 
@@ -22,7 +23,7 @@ pub use process::{Process, ProcessError, Spawn, boot_id, inhabited, open_many};
 pub use user_owned::create_user_owned;
 
 use crate::rtnl::{
-    NetlinkError, Rtnl, RtnlError,
+    LOOPBACK_IFINDEX, Rtnl, RtnlError,
     request::{LinkChange, LinkRef, change_link},
 };
 
@@ -66,7 +67,7 @@ impl NetnsError {
     }
 }
 
-fn system(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> NetnsError {
+fn system_error(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> NetnsError {
     let path = path.to_owned();
     move |source| NetnsError::System { doing, path, source }
 }
@@ -88,19 +89,19 @@ pub struct Netns {
 }
 
 impl Netns {
-    /// By path: a file that a namespace is mounted on, or `/proc/<pid>/ns/net`.
+    /// Opens a file that a namespace is mounted on, or `/proc/<pid>/ns/net`.
     pub fn open(path: &Path) -> Result<Self, NetnsError> {
         let file = fs::File::open(path).map_err(|e| match e.kind() {
             io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => NetnsError::Absent { path: path.to_owned() },
-            _ => system("open", path)(e),
+            _ => system_error("open", path)(e),
         })?;
-        Self::check(file.into(), path)
+        Self::from_fd(file.into(), path)
     }
 
     pub fn try_clone(&self) -> Result<Self, NetnsError> {
         let fd = self.fd.try_clone();
         Ok(Netns {
-            fd: fd.map_err(system("open", Path::new("a network namespace once more")))?,
+            fd: fd.map_err(system_error("open", Path::new("a network namespace once more")))?,
             id: self.id,
         })
     }
@@ -114,19 +115,21 @@ impl Netns {
         Self::open(Path::new("/proc/thread-self/ns/net"))
     }
 
-    fn check(fd: OwnedFd, path: &Path) -> Result<Self, NetnsError> {
+    /// Fails unless `fd` is a network namespace. `path` appears only in errors.
+    fn from_fd(fd: OwnedFd, path: &Path) -> Result<Self, NetnsError> {
         let kind = fstatfs(&fd)
-            .map_err(|e| system("look at", path)(e.into()))?
+            .map_err(|e| system_error("look at", path)(e.into()))?
             .filesystem_type()
             .0;
-        // SAFETY: NS_GET_NSTYPE takes no argument and writes nothing; `fd` is open.
-        let netns =
-            || unsafe { libc::ioctl(std::os::fd::AsRawFd::as_raw_fd(&fd), NS_GET_NSTYPE) } == libc::CLONE_NEWNET;
         #[allow(clippy::unnecessary_cast, reason = "the type differs between C libraries")]
-        if kind as i64 != NSFS_MAGIC || !netns() {
+        let is_namespace = kind as i64 == NSFS_MAGIC;
+        // SAFETY: NS_GET_NSTYPE takes no argument and writes nothing; `fd` is open.
+        let is_netns = is_namespace && unsafe { libc::ioctl(fd.as_raw_fd(), NS_GET_NSTYPE) } == libc::CLONE_NEWNET;
+        if !is_netns {
             return Err(NetnsError::Other { path: path.to_owned() });
         }
-        let stat = fstat(&fd).map_err(|e| system("look at", path)(e.into()))?;
+
+        let stat = fstat(&fd).map_err(|e| system_error("look at", path)(e.into()))?;
         Ok(Netns {
             fd,
             id: NetnsId {
@@ -163,25 +166,30 @@ pub fn run_in<T: Send>(netns: &Netns, f: impl FnOnce() -> T + Send) -> Result<T,
     })
 }
 
-/// Like [`run_in`], but the calling thread enters and returns, which saves two wake-ups. `f` must leave the thread as it is.
+/// Like [`run_in`], but the calling thread enters and returns, which saves two wake-ups. `f` must leave the
+/// thread as it is.
 pub fn visit<T: Send>(netns: &Netns, f: impl FnOnce() -> T + Send) -> Result<T, NetnsError> {
-    struct WayBack(Netns);
-    impl Drop for WayBack {
+    struct RestoreOnDrop(Netns);
+    impl Drop for RestoreOnDrop {
         fn drop(&mut self) {
-            // A thread that stayed would take the task for the host.
+            // A thread that stayed would mistake this namespace for the host's.
             if let Err(e) = setns(&self.0, CloneFlags::CLONE_NEWNET) {
                 tracing::error!("cannot return to the host's network namespace: {e}");
                 std::process::abort();
             }
         }
     }
-    // /proc/self shows the main thread's namespace. And in a user namespace, the way back may be forbidden.
-    let own = Netns::current()?;
-    if nix::unistd::gettid() == nix::unistd::getpid() || setns(&own, CloneFlags::CLONE_NEWNET).is_err() {
+
+    // The main thread must not move, because /proc/self shows its namespace. And in a user namespace, returning
+    // may be forbidden, so try that first.
+    let original = Netns::current()?;
+    let is_main_thread = nix::unistd::gettid() == nix::unistd::getpid();
+    if is_main_thread || setns(&original, CloneFlags::CLONE_NEWNET).is_err() {
         return run_in(netns, f);
     }
+
     setns(netns, CloneFlags::CLONE_NEWNET).map_err(|e| NetnsError::Enter(e.into()))?;
-    let _back = WayBack(own);
+    let _restore = RestoreOnDrop(original);
     Ok(f())
 }
 
@@ -221,7 +229,7 @@ pub fn create_marked(path: &Path, alias: &str) -> Result<Netns, NetnsError> {
             ..LinkChange::default()
         };
         let mut rtnl = Rtnl::open()?;
-        Ok(rtnl.execute_all(&[change_link(&LinkRef::Index(1), &change)])?)
+        Ok(rtnl.execute_all(&[change_link(&LinkRef::Index(LOOPBACK_IFINDEX), &change)])?)
     })
 }
 
@@ -231,17 +239,19 @@ fn create_prepared(path: &Path, prepare: impl FnOnce() -> Result<(), RtnlError> 
         Err(e) if e.is_absent() => {}
         Err(e) => return Err(e),
     }
-    if let Some(folder) = path.parent() {
-        fs::create_dir_all(folder).map_err(system("make the folder of", path))?;
+
+    if let Some(dir) = path.parent() {
+        fs::create_dir_all(dir).map_err(system_error("make the folder of", path))?;
     }
     fs::OpenOptions::new()
         .write(true)
         .create(true)
         .truncate(false)
         .open(path)
-        .map_err(system("make", path))?;
-    let made = on_thread(|| {
-        unshare(CloneFlags::CLONE_NEWNET).map_err(|e| system("make a network namespace for", path)(e.into()))?;
+        .map_err(system_error("make", path))?;
+
+    let mounted = on_thread(|| {
+        unshare(CloneFlags::CLONE_NEWNET).map_err(|e| system_error("make a network namespace for", path)(e.into()))?;
         prepare().map_err(NetnsError::Loopback)?;
         mount(
             Some("/proc/thread-self/ns/net"),
@@ -250,9 +260,9 @@ fn create_prepared(path: &Path, prepare: impl FnOnce() -> Result<(), RtnlError> 
             MsFlags::MS_BIND,
             None::<&str>,
         )
-        .map_err(|e| system("mount a network namespace on", path)(e.into()))
+        .map_err(|e| system_error("mount a network namespace on", path)(e.into()))
     });
-    match made {
+    match mounted {
         Ok(()) => Netns::open(path),
         Err(e) => {
             let _ = fs::remove_file(path);
@@ -274,17 +284,20 @@ pub fn remove(path: &Path) -> Result<(), NetnsError> {
     match umount2(path, MntFlags::MNT_DETACH) {
         Ok(()) | Err(nix::Error::EINVAL) => {}
         Err(nix::Error::ENOENT) => return Ok(()),
-        Err(e) => return Err(system("unmount", path)(e.into())),
+        Err(e) => return Err(system_error("unmount", path)(e.into())),
     }
+
     match fs::metadata(path) {
-        Ok(m) if m.is_file() && m.len() == 0 => {}
+        Ok(metadata) if metadata.is_file() && metadata.len() == 0 => {}
         Ok(_) => return Err(NetnsError::Other { path: path.to_owned() }),
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
-        Err(e) => return Err(system("look at", path)(e)),
+        Err(e) => return Err(system_error("look at", path)(e)),
     }
-    // Unlinking also unmounts the copies that other mount namespaces hold (each process task has one), since Linux 3.18.
+
+    // Unlinking also unmounts the copies that other mount namespaces hold (each process task has one), since
+    // Linux 3.18.
     match fs::remove_file(path) {
-        Err(e) if e.kind() != io::ErrorKind::NotFound => Err(system("remove", path)(e)),
+        Err(e) if e.kind() != io::ErrorKind::NotFound => Err(system_error("remove", path)(e)),
         _ => Ok(()),
     }
 }
@@ -292,19 +305,21 @@ pub fn remove(path: &Path) -> Result<(), NetnsError> {
 /// Brings the loopback of the calling thread's namespace up; nothing is written when it is.
 pub fn loopback_up() -> Result<(), RtnlError> {
     let mut rtnl = Rtnl::open()?;
-    // The loopback has index 1 in every namespace (LOOPBACK_IFINDEX of linux/net_namespace.h).
-    let lo = rtnl.link_by_index(1)?.ok_or_else(|| RtnlError::NoLink("lo".into()))?;
+    let lo = rtnl
+        .link_by_index(LOOPBACK_IFINDEX)?
+        .ok_or_else(|| RtnlError::NoLink("lo".into()))?;
     if lo.up {
         return Ok(());
     }
+
     let up = change_link(
-        &LinkRef::Index(1),
+        &LinkRef::Index(LOOPBACK_IFINDEX),
         &LinkChange {
             up: Some(true),
             ..LinkChange::default()
         },
     );
-    Ok(rtnl.execute_all(&[up]).map_err(|e: NetlinkError| e)?)
+    Ok(rtnl.execute_all(&[up])?)
 }
 
 #[cfg(test)]

@@ -1,4 +1,7 @@
 //! Starts a command in a network namespace, and finds it again after its parent restarts.
+//!
+//! Tasks outlive the runner that starts them. [`Spawn`] describes a command; [`Process`] watches and
+//! signals it through a pidfd, whether or not it is still a child.
 
 use std::{
     collections::BTreeSet,
@@ -81,13 +84,13 @@ pub enum ProcessError {
 }
 
 /// Limits of open files that this program was started with.
-static FILES: OnceLock<(u64, u64)> = OnceLock::new();
+static ORIGINAL_FILE_LIMITS: OnceLock<(u64, u64)> = OnceLock::new();
 
 /// Raises the limit of open files to the maximum, because each watched process takes descriptors. Children of [`Spawn`]
 /// get the original limits, since higher ones break select(2).
 pub fn open_many() -> io::Result<()> {
     let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
-    FILES.get_or_init(|| (soft, hard));
+    ORIGINAL_FILE_LIMITS.get_or_init(|| (soft, hard));
     Ok(setrlimit(Resource::RLIMIT_NOFILE, hard, hard)?)
 }
 
@@ -115,63 +118,67 @@ pub struct Spawn<'a> {
 impl Spawn<'_> {
     /// Starts the command in a namespace, with host name and mounts of its own.
     pub fn start(&self, netns: &Netns) -> Result<Process, ProcessError> {
-        let covers = [(self.resolv_conf, "/etc/resolv.conf"), (self.hosts, "/etc/hosts")];
+        let overrides = [(self.resolv_conf, "/etc/resolv.conf"), (self.hosts, "/etc/hosts")];
         let mut isolation = self.isolation.clone();
-        for (file, over) in covers {
+        for (file, over) in overrides {
             if let Some(file) = file {
-                isolation.mounts.list.insert(0, cover(file, over)?);
+                isolation.mounts.list.insert(0, override_file(file, over)?);
             }
         }
-        let mut command = command(self.program, &isolation, None)?;
+
+        let mut command = base_command(self.program, &isolation, None)?;
         command
             .args(self.args)
-            .envs(self.env.iter().map(|(k, v)| (k, v)))
-            .stdout(self.output(self.stdout)?)
-            .stderr(self.output(self.stderr)?);
+            .envs(self.env.iter().map(|(name, value)| (name, value)))
+            .stdout(self.open_output(self.stdout)?)
+            .stderr(self.open_output(self.stderr)?);
+
         // A thread builds the namespaces. Unlike a forked child, it may allocate, and can describe a failure.
         let child = run_in(netns, || {
             isolation.unshare().map_err(ProcessError::Isolate)?;
-            self.hostname
-                .map_or(Ok(()), sethostname)
-                .map_err(|e| ProcessError::Isolate(e.into()))?;
+            if let Some(hostname) = self.hostname {
+                sethostname(hostname).map_err(|e| ProcessError::Isolate(e.into()))?;
+            }
             spawn(&mut command)
         })??;
         Process::of_child(child)
     }
 
-    fn output(&self, path: &Path) -> Result<File, ProcessError> {
+    fn open_output(&self, path: &Path) -> Result<File, ProcessError> {
         let open = fs::OpenOptions::new().append(true).create(true).open(path);
         let file = open.map_err(|source| ProcessError::Output {
             path: path.to_owned(),
             source,
         })?;
         let owner = self.isolation.privileges.credentials.as_ref();
-        // Only programs that open /dev/stdout need this.
+        // Only programs that reopen /dev/stdout need to own the file, so a failure is ignored.
         let _ = fchown(&file, Some(owner.map_or_else(Uid::effective, |owner| owner.uid)), None);
         Ok(file)
     }
 }
 
 /// A command with its own session, without environment and input. It enters the namespaces of the pidfd `beside`.
-fn command(program: &OsStr, isolation: &Isolation, beside: Option<OwnedFd>) -> Result<Command, ProcessError> {
+fn base_command(program: &OsStr, isolation: &Isolation, beside: Option<OwnedFd>) -> Result<Command, ProcessError> {
     let mut command = Command::new(program);
     command.env_clear().stdin(Stdio::null());
-    let files = FILES.get().copied();
+
+    let file_limits = ORIGINAL_FILE_LIMITS.get().copied();
     let prepare = move || {
         setsid()?;
-        unignore_signals();
+        reset_ignored_signals();
         if let Some(other) = &beside {
             // With a pidfd, setns(2) enters several namespaces at once (Linux 5.8).
             let all = CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWUTS;
             setns(other, all | CloneFlags::CLONE_NEWIPC)?;
         }
-        if let Some((soft, hard)) = files {
+        if let Some((soft, hard)) = file_limits {
             setrlimit(Resource::RLIMIT_NOFILE, soft, hard)?;
         }
-        close_others()
+        set_cloexec_on_inherited()
     };
     // SAFETY: the closure only makes system calls. It allocates nothing and takes no lock.
     unsafe { command.pre_exec(prepare) };
+
     isolation.confine(&mut command).map_err(ProcessError::Isolate)?;
     Ok(command)
 }
@@ -187,7 +194,7 @@ fn spawn(command: &mut Command) -> Result<Child, ProcessError> {
 }
 
 /// `nohup` and a shell's `&` make us ignore these. A task would inherit that, and miss its stop signal.
-fn unignore_signals() {
+fn reset_ignored_signals() {
     for signal in [libc::SIGHUP, libc::SIGINT, libc::SIGQUIT] {
         // SAFETY: the default action runs no code of ours.
         unsafe { libc::signal(signal, libc::SIG_DFL) };
@@ -195,23 +202,22 @@ fn unignore_signals() {
 }
 
 /// Sets close-on-exec on all descriptors above 2, since inherited ones may lack it.
-fn close_others() -> io::Result<()> {
-    let (first, last, how) = (
-        3 as libc::c_long,
-        libc::c_long::from(u32::MAX),
-        libc::CLOSE_RANGE_CLOEXEC,
-    );
-    // SAFETY: close_range takes three numbers, touches no memory of ours, and with this flag closes nothing now.
-    match unsafe { libc::syscall(libc::SYS_close_range, first, last, libc::c_long::from(how)) } {
+fn set_cloexec_on_inherited() -> io::Result<()> {
+    let first = libc::c_long::from(libc::STDERR_FILENO + 1);
+    let last = libc::c_long::from(u32::MAX);
+    let flags = libc::c_long::from(libc::CLOSE_RANGE_CLOEXEC);
+    // SAFETY: close_range takes three numbers, touches no memory of ours, and with this flag closes nothing
+    // now.
+    match unsafe { libc::syscall(libc::SYS_close_range, first, last, flags) } {
         0 => Ok(()),
         _ => Err(io::Error::last_os_error()),
     }
 }
 
-/// Mounts a file over one of the host's.
-fn cover(file: &Path, over: &'static str) -> Result<Mount, ProcessError> {
+/// Returns the mount that shows `file` in place of the host's file `over`.
+fn override_file(file: &Path, over: &'static str) -> Result<Mount, ProcessError> {
     let path = file.to_owned();
-    // With systemd-resolved it is a link into /run, which a task's own tmpfs there would break.
+    // With systemd-resolved, `over` is a link into /run, which a task's own tmpfs there would break.
     match fs::metadata(file).and_then(|_| fs::canonicalize(over)) {
         Ok(target) => Ok(Mount {
             source: MountSource::Bind { path, slave: false },
@@ -234,7 +240,7 @@ pub struct Process {
 impl Process {
     /// A command that runs in this process's namespaces. Ignores the mounts and sysctls of `isolation`.
     pub fn command_beside(&self, program: &OsStr, isolation: &Isolation) -> Result<Command, ProcessError> {
-        command(
+        base_command(
             program,
             isolation,
             Some(self.fd.try_clone().map_err(NetnsError::Enter)?),
@@ -248,10 +254,10 @@ impl Process {
 
     fn of_child(child: Child) -> Result<Self, ProcessError> {
         let pid = child.id();
-        let watch = |source| ProcessError::Watch { pid, source };
+        let watch_error = |source| ProcessError::Watch { pid, source };
         // It cannot vanish in between: an unreaped child keeps its pid.
-        let fd = pidfd(pid).map_err(watch)?;
-        let start = start_time(pid).map_err(watch)?;
+        let fd = pidfd_open(pid).map_err(watch_error)?;
+        let start = start_time(pid).map_err(watch_error)?;
         Ok(Process {
             pid,
             start,
@@ -268,15 +274,16 @@ impl Process {
     /// Finds a process that an earlier run of this program started. Returns `Ok(None)` if it has ended.
     pub fn find(pid: u32, start: u64) -> Result<Option<Self>, ProcessError> {
         // Open the pidfd before the check, so that it refers to the checked process.
-        let fd = match pidfd(pid) {
+        let fd = match pidfd_open(pid) {
             Ok(fd) => fd,
             Err(e) if matches!(e.raw_os_error(), Some(libc::ESRCH | libc::EINVAL)) => return Ok(None),
             Err(source) => return Err(ProcessError::Watch { pid, source }),
         };
         match start_time(pid) {
-            Ok(s) if s == start => {}
+            Ok(actual) if actual == start => {}
             _ => return Ok(None),
         }
+
         let found = Process {
             pid,
             start,
@@ -308,7 +315,8 @@ impl Process {
         self.start
     }
 
-    /// Waits up to `limit` for the process to end. Its [`AsFd`] descriptor becomes readable at the same moment.
+    /// Waits up to `limit`, and returns whether the process has ended. Its [`AsFd`] descriptor becomes readable
+    /// at the same moment.
     pub fn ended(&self, limit: Duration) -> Result<bool, ProcessError> {
         let timeout = PollTimeout::try_from(limit).unwrap_or(PollTimeout::MAX);
         let mut fds = [PollFd::new(self.fd.as_fd(), PollFlags::POLLIN)];
@@ -336,12 +344,13 @@ impl Process {
         self.signal_by_number(signal as i32)
     }
 
-    /// Also takes real-time signals.
+    /// Like [`Process::signal`], but also takes real-time signals.
     pub fn signal_by_number(&self, signal: i32) -> Result<bool, ProcessError> {
         // The kernel reuses a pid only after both the leader and its group have ended.
         if self.child.is_none() && start_time(self.pid).ok() != Some(self.start) && self.ended(Duration::ZERO)? {
             return Ok(false);
         }
+
         let Ok(pid) = i32::try_from(self.pid) else {
             return Ok(false);
         };
@@ -380,10 +389,10 @@ pub fn inhabited() -> io::Result<BTreeSet<u64>> {
 
 /// Identifies this boot of the machine. Process ids and start times repeat in other boots.
 pub fn boot_id() -> io::Result<String> {
-    fs::read_to_string("/proc/sys/kernel/random/boot_id").map(|t| t.trim().to_owned())
+    fs::read_to_string("/proc/sys/kernel/random/boot_id").map(|text| text.trim().to_owned())
 }
 
-fn pidfd(pid: u32) -> io::Result<OwnedFd> {
+fn pidfd_open(pid: u32) -> io::Result<OwnedFd> {
     // SAFETY: pidfd_open takes two numbers and touches no memory of ours.
     let fd = unsafe { libc::syscall(libc::SYS_pidfd_open, libc::c_long::from(pid), 0 as libc::c_long) };
     if fd < 0 {
@@ -401,10 +410,16 @@ fn start_time(pid: u32) -> io::Result<u64> {
 
 /// The command's name, in brackets, may hold anything, brackets too: fields are counted from the last bracket.
 fn parse_start(stat: &[u8]) -> Option<u64> {
+    const FIRST_FIELD_AFTER_NAME: usize = 3;
+    const START_TIME_FIELD: usize = 22;
+
     let after = stat.iter().rposition(|b| *b == b')')? + 1;
     let fields = std::str::from_utf8(stat.get(after..)?).ok()?;
-    // The first field after the name is the third.
-    fields.split_ascii_whitespace().nth(22 - 3)?.parse().ok()
+    fields
+        .split_ascii_whitespace()
+        .nth(START_TIME_FIELD - FIRST_FIELD_AFTER_NAME)?
+        .parse()
+        .ok()
 }
 
 #[cfg(test)]

@@ -1,4 +1,7 @@
-//! Decodes rtnetlink messages. Skips those that it cannot parse, since they are not netd's objects.
+//! Converts the messages of `netlink_packet_route` into the plain structs of `types`.
+//!
+//! Each function is named after what it decodes. It returns `None` for a message that it cannot represent,
+//! since that is none of netd's objects.
 
 use std::net::IpAddr;
 
@@ -21,7 +24,7 @@ use crate::netlink::Answer;
 
 pub(super) fn message(answer: &Answer) -> Option<Message> {
     match Message::parse_with_param(&answer.body, answer.kind) {
-        Ok(m) => Some(m),
+        Ok(message) => Some(message),
         Err(error) => {
             tracing::debug!(kind = answer.kind, %error, "unreadable rtnetlink message left out");
             None
@@ -29,256 +32,288 @@ pub(super) fn message(answer: &Answer) -> Option<Message> {
     }
 }
 
-fn mac(octets: &[u8]) -> Option<Mac> {
+fn parse_mac(octets: &[u8]) -> Option<Mac> {
     octets.try_into().ok().map(Mac)
 }
 
-pub(super) fn link(m: LinkMessage) -> Link {
-    let mut out = Link {
-        index: m.header.index,
-        up: m.header.flags.contains(LinkFlags::Up),
-        carrier: m.header.flags.contains(LinkFlags::LowerUp),
-        running: m.header.flags.contains(LinkFlags::Running),
-        loopback: m.header.flags.contains(LinkFlags::Loopback),
+pub(super) fn link(message: LinkMessage) -> Link {
+    let mut link = Link {
+        index: message.header.index,
+        up: message.header.flags.contains(LinkFlags::Up),
+        carrier: message.header.flags.contains(LinkFlags::LowerUp),
+        running: message.header.flags.contains(LinkFlags::Running),
+        loopback: message.header.flags.contains(LinkFlags::Loopback),
         generates_addresses: false,
         ..Link::default()
     };
-    for a in m.attributes {
-        match a {
-            LinkAttribute::IfName(n) => out.name = n,
-            LinkAttribute::IfAlias(n) => out.alias = Some(n),
-            LinkAttribute::Controller(i) => out.master = Some(i),
-            LinkAttribute::Link(i) => out.lower = Some(i),
-            LinkAttribute::LinkNetNsId(id) => (out.lower_elsewhere, out.elsewhere) = (true, Some(id)),
-            LinkAttribute::Address(o) => out.mac = mac(&o),
-            LinkAttribute::Mtu(n) => out.mtu = n,
-            LinkAttribute::LinkInfo(infos) => infos.into_iter().for_each(|i| info(&mut out, i)),
+
+    for attribute in message.attributes {
+        match attribute {
+            LinkAttribute::IfName(name) => link.name = name,
+            LinkAttribute::IfAlias(name) => link.alias = Some(name),
+            LinkAttribute::Controller(index) => link.master = Some(index),
+            LinkAttribute::Link(index) => link.lower = Some(index),
+            LinkAttribute::LinkNetNsId(id) => {
+                link.lower_elsewhere = true;
+                link.elsewhere = Some(id);
+            }
+            LinkAttribute::Address(bytes) => link.mac = parse_mac(&bytes),
+            LinkAttribute::Mtu(mtu) => link.mtu = mtu,
+            LinkAttribute::LinkInfo(infos) => infos.into_iter().for_each(|info| apply_link_info(&mut link, info)),
             LinkAttribute::AfSpecUnspec(specs) => {
-                let six = specs
-                    .iter()
-                    .filter_map(|s| if let AfSpecUnspec::Inet6(v) = s { Some(v) } else { None });
-                out.generates_addresses = six
+                let ipv6_specs = specs.iter().filter_map(|spec| {
+                    if let AfSpecUnspec::Inet6(specs) = spec {
+                        Some(specs)
+                    } else {
+                        None
+                    }
+                });
+                link.generates_addresses = ipv6_specs
                     .flatten()
-                    .any(|s| matches!(s, AfSpecInet6::AddrGenMode(mode) if *mode != In6AddrGenMode::None));
+                    .any(|spec| matches!(spec, AfSpecInet6::AddrGenMode(mode) if *mode != In6AddrGenMode::None));
             }
             _ => {}
         }
     }
-    out
+    link
 }
 
-fn info(out: &mut Link, info: LinkInfo) {
+fn apply_link_info(link: &mut Link, info: LinkInfo) {
     match info {
-        LinkInfo::Kind(k) => out.kind = Some(k.to_string()),
+        LinkInfo::Kind(kind) => link.kind = Some(kind.to_string()),
         LinkInfo::Data(InfoData::Vxlan(data)) => {
-            let mut v = Vxlan::default();
-            for d in data {
-                match d {
-                    InfoVxlan::CollectMetadata(yes) => v.external = yes,
-                    InfoVxlan::Port(p) => v.port = p,
-                    InfoVxlan::Learning(yes) => v.learning = yes,
-                    InfoVxlan::Id(n) => v.vni = n,
-                    InfoVxlan::Local(a) => v.local = Some(a.into()),
-                    InfoVxlan::Local6(a) => v.local = Some(a.into()),
+            let mut vxlan = Vxlan::default();
+            for attribute in data {
+                match attribute {
+                    InfoVxlan::CollectMetadata(enabled) => vxlan.external = enabled,
+                    InfoVxlan::Port(port) => vxlan.port = port,
+                    InfoVxlan::Learning(enabled) => vxlan.learning = enabled,
+                    InfoVxlan::Id(vni) => vxlan.vni = vni,
+                    InfoVxlan::Local(ip) => vxlan.local = Some(ip.into()),
+                    InfoVxlan::Local6(ip) => vxlan.local = Some(ip.into()),
                     _ => {}
                 }
             }
-            out.vxlan = Some(v);
+            link.vxlan = Some(vxlan);
         }
         _ => {}
     }
 }
 
-pub(super) fn address(m: AddressMessage) -> Option<Address> {
-    let (mut near, mut far) = (None, None);
-    let mut flags = AddressFlags::from_bits_retain(u32::from(m.header.flags.bits()));
-    for a in m.attributes {
-        match a {
-            AddressAttribute::Local(ip) => near = Some(ip),
-            AddressAttribute::Address(ip) => far = Some(ip),
-            AddressAttribute::Flags(f) => flags = f,
+pub(super) fn address(message: AddressMessage) -> Option<Address> {
+    let mut local = None;
+    let mut peer = None;
+    let mut flags = AddressFlags::from_bits_retain(u32::from(message.header.flags.bits()));
+    for attribute in message.attributes {
+        match attribute {
+            AddressAttribute::Local(ip) => local = Some(ip),
+            AddressAttribute::Address(ip) => peer = Some(ip),
+            AddressAttribute::Flags(all_flags) => flags = all_flags,
             _ => {}
         }
     }
+
     // On a point-to-point device `Address` is the other end's; IPv6 gives `Address` alone.
-    let net = IpNet::new(near.or(far)?, m.header.prefix_len).ok()?;
+    let net = IpNet::new(local.or(peer)?, message.header.prefix_len).ok()?;
     Some(Address {
-        index: m.header.index,
+        index: message.header.index,
         net,
         no_prefix_route: flags.contains(AddressFlags::Noprefixroute),
         tentative: flags.intersects(AddressFlags::Tentative | AddressFlags::Dadfailed),
     })
 }
 
-fn ip(a: RouteAddress) -> Option<IpAddr> {
-    match a {
+fn route_ip(address: RouteAddress) -> Option<IpAddr> {
+    match address {
         RouteAddress::Inet(v4) => Some(v4.into()),
         RouteAddress::Inet6(v6) => Some(v6.into()),
         _ => None,
     }
 }
 
-/// The route, once for each next hop. Empty for kinds that netd knows nothing of, and for nexthop objects that the kernel
-/// does not spell out.
-pub(super) fn routes(m: RouteMessage) -> Vec<Route> {
-    route(m).unwrap_or_default()
+/// The route, once for each next hop. Empty for kinds that netd knows nothing of, and for nexthop objects that
+/// the kernel does not spell out.
+pub(super) fn routes(message: RouteMessage) -> Vec<Route> {
+    try_routes(message).unwrap_or_default()
 }
 
-fn via(a: RouteVia) -> Option<IpAddr> {
-    match a {
+fn via_ip(address: RouteVia) -> Option<IpAddr> {
+    match address {
         RouteVia::Inet(v4) => Some(v4.into()),
         RouteVia::Inet6(v6) => Some(v6.into()),
         _ => None,
     }
 }
 
-fn route(m: RouteMessage) -> Option<Vec<Route>> {
-    let kind = match m.header.kind {
+fn try_routes(message: RouteMessage) -> Option<Vec<Route>> {
+    let kind = match message.header.kind {
         RouteType::Unicast => RouteKind::Unicast,
         RouteType::Local => RouteKind::Local,
         RouteType::Unreachable => RouteKind::Unreachable,
         _ => return None,
     };
-    let zero: IpAddr = match m.header.address_family {
+    let unspecified: IpAddr = match message.header.address_family {
         AddressFamily::Inet => std::net::Ipv4Addr::UNSPECIFIED.into(),
         AddressFamily::Inet6 => std::net::Ipv6Addr::UNSPECIFIED.into(),
         _ => return None,
     };
-    let (mut to, mut index, mut hops) = (zero, None, Vec::new());
-    let mut out = Route {
+
+    let mut to = unspecified;
+    let mut index = None;
+    let mut hops = Vec::new();
+    let mut route = Route {
         kind,
-        table: u32::from(m.header.table),
-        to: IpNet::new(zero, 0).ok()?,
+        table: u32::from(message.header.table),
+        to: IpNet::new(unspecified, 0).ok()?,
         via: None,
         index: 0,
         source: None,
-        onlink: m.header.flags.contains(RouteFlags::Onlink),
-        protocol: u8::from(m.header.protocol),
+        onlink: message.header.flags.contains(RouteFlags::Onlink),
+        protocol: u8::from(message.header.protocol),
         metric: 0,
         mtu: None,
     };
-    for a in m.attributes {
-        match a {
-            RouteAttribute::Table(t) => out.table = t,
-            RouteAttribute::Destination(d) => to = ip(d)?,
-            RouteAttribute::Gateway(g) => out.via = ip(g),
-            RouteAttribute::Via(v) => out.via = via(v),
-            RouteAttribute::Oif(i) => index = Some(i),
+    for attribute in message.attributes {
+        match attribute {
+            RouteAttribute::Table(id) => route.table = id,
+            RouteAttribute::Destination(destination) => to = route_ip(destination)?,
+            RouteAttribute::Gateway(gateway) => route.via = route_ip(gateway),
+            RouteAttribute::Via(gateway) => route.via = via_ip(gateway),
+            RouteAttribute::Oif(oif) => index = Some(oif),
             RouteAttribute::MultiPath(list) => hops = list,
-            RouteAttribute::PrefSource(s) => out.source = ip(s),
-            RouteAttribute::Priority(p) => out.metric = p,
-            RouteAttribute::Metrics(ms) => {
-                out.mtu = ms
-                    .iter()
-                    .find_map(|m| if let RouteMetric::Mtu(n) = m { Some(*n) } else { None });
+            RouteAttribute::PrefSource(source) => route.source = route_ip(source),
+            RouteAttribute::Priority(value) => route.metric = value,
+            RouteAttribute::Metrics(metrics) => {
+                route.mtu = metrics.iter().find_map(|metric| {
+                    if let RouteMetric::Mtu(mtu) = metric {
+                        Some(*mtu)
+                    } else {
+                        None
+                    }
+                });
             }
             _ => {}
         }
     }
-    out.to = IpNet::new(to, m.header.destination_prefix_length).ok()?;
+    route.to = IpNet::new(to, message.header.destination_prefix_length).ok()?;
+
     if hops.is_empty() {
-        out.index = match kind {
+        route.index = match kind {
             RouteKind::Unreachable => 0,
             RouteKind::Unicast | RouteKind::Local => index?,
         };
-        return Some(vec![out]);
+        return Some(vec![route]);
     }
-    let each = hops.into_iter().map(|hop| {
-        let via = hop.attributes.into_iter().find_map(|a| match a {
-            RouteAttribute::Gateway(g) => ip(g),
-            RouteAttribute::Via(v) => via(v),
+
+    let per_hop = hops.into_iter().map(|hop| {
+        let via = hop.attributes.into_iter().find_map(|attribute| match attribute {
+            RouteAttribute::Gateway(gateway) => route_ip(gateway),
+            RouteAttribute::Via(gateway) => via_ip(gateway),
             _ => None,
         });
         Route {
             index: hop.interface_index,
             via,
-            ..out.clone()
+            ..route.clone()
         }
     });
-    Some(each.collect())
+    Some(per_hop.collect())
 }
 
-pub(super) fn neighbour(m: NeighbourMessage) -> Option<Neighbour> {
-    let (mut to, mut hw, mut protocol) = (None, None, 0);
-    for a in m.attributes {
-        match a {
-            NeighbourAttribute::Destination(NeighbourAddress::Inet(a)) => to = Some(IpAddr::V4(a)),
-            NeighbourAttribute::Destination(NeighbourAddress::Inet6(a)) => to = Some(IpAddr::V6(a)),
-            NeighbourAttribute::LinkLayerAddress(o) => hw = mac(&o),
-            NeighbourAttribute::Protocol(p) => protocol = u8::from(p),
+pub(super) fn neighbour(message: NeighbourMessage) -> Option<Neighbour> {
+    let mut to = None;
+    let mut mac = None;
+    let mut protocol = 0;
+    for attribute in message.attributes {
+        match attribute {
+            NeighbourAttribute::Destination(NeighbourAddress::Inet(ip)) => to = Some(IpAddr::V4(ip)),
+            NeighbourAttribute::Destination(NeighbourAddress::Inet6(ip)) => to = Some(IpAddr::V6(ip)),
+            NeighbourAttribute::LinkLayerAddress(bytes) => mac = parse_mac(&bytes),
+            NeighbourAttribute::Protocol(value) => protocol = u8::from(value),
             _ => {}
         }
     }
-    let permanent = m.header.state == NeighbourState::Permanent;
+
+    let permanent = message.header.state == NeighbourState::Permanent;
     Some(Neighbour {
-        index: m.header.ifindex,
+        index: message.header.ifindex,
         address: to?,
-        mac: hw?,
+        mac: mac?,
         permanent,
         protocol,
     })
 }
 
 /// Decodes a permanent VXLAN FDB entry that points at another host.
-pub(super) fn fdb(m: NeighbourMessage) -> Option<Fdb> {
+pub(super) fn fdb(message: NeighbourMessage) -> Option<Fdb> {
     // A learned entry expires by itself.
-    if matches!(m.header.state, NeighbourState::Reachable | NeighbourState::Stale) {
+    if matches!(message.header.state, NeighbourState::Reachable | NeighbourState::Stale) {
         return None;
     }
-    let (mut to, mut hw) = (None, None);
-    for a in m.attributes {
-        match a {
+
+    let mut to = None;
+    let mut mac = None;
+    for attribute in message.attributes {
+        match attribute {
             // The message's family is AF_BRIDGE, so the library cannot tell the address's family.
-            NeighbourAttribute::Destination(NeighbourAddress::Other(o)) => {
-                let four = <[u8; 4]>::try_from(o.as_slice()).map(IpAddr::from);
-                to = four
-                    .or_else(|_| <[u8; 16]>::try_from(o.as_slice()).map(IpAddr::from))
+            NeighbourAttribute::Destination(NeighbourAddress::Other(bytes)) => {
+                let ipv4 = <[u8; 4]>::try_from(bytes.as_slice()).map(IpAddr::from);
+                to = ipv4
+                    .or_else(|_| <[u8; 16]>::try_from(bytes.as_slice()).map(IpAddr::from))
                     .ok();
             }
-            NeighbourAttribute::LinkLayerAddress(o) => hw = mac(&o),
+            NeighbourAttribute::LinkLayerAddress(bytes) => mac = parse_mac(&bytes),
             _ => {}
         }
     }
+
     Some(Fdb {
-        index: m.header.ifindex,
-        mac: hw?,
+        index: message.header.ifindex,
+        mac: mac?,
         to: to?,
     })
 }
 
-pub(super) fn rule(m: RuleMessage) -> Option<PolicyRule> {
-    let is_blackhole = m.header.action == RuleAction::Blackhole;
-    if m.header.action != RuleAction::ToTable && !is_blackhole {
+pub(super) fn rule(message: RuleMessage) -> Option<PolicyRule> {
+    let is_blackhole = message.header.action == RuleAction::Blackhole;
+    if message.header.action != RuleAction::ToTable && !is_blackhole {
         return None;
     }
-    let mut from: IpAddr = match m.header.family {
+    let mut from: IpAddr = match message.header.family {
         AddressFamily::Inet => std::net::Ipv4Addr::UNSPECIFIED.into(),
         AddressFamily::Inet6 => std::net::Ipv6Addr::UNSPECIFIED.into(),
         _ => return None,
     };
-    let (mut table, mut priority, mut protocol) = (u32::from(m.header.table), 0, 0);
-    let (mut mark, mut iif) = ((0, 0), None);
-    let (mut is_udp, mut port) = (false, None);
-    for a in m.attributes {
-        match a {
-            RuleAttribute::FwMark(m) => mark.0 = m,
-            RuleAttribute::FwMask(m) => mark.1 = m,
+
+    let mut table = u32::from(message.header.table);
+    let mut priority = 0;
+    let mut protocol = 0;
+    let mut mark = 0;
+    let mut mask = 0;
+    let mut iif = None;
+    let mut is_udp = false;
+    let mut port = None;
+    for attribute in message.attributes {
+        match attribute {
+            RuleAttribute::FwMark(value) => mark = value,
+            RuleAttribute::FwMask(value) => mask = value,
             RuleAttribute::Iifname(name) => iif = Some(name),
-            RuleAttribute::IpProtocol(p) => is_udp = p == IpProtocol::Udp,
+            RuleAttribute::IpProtocol(value) => is_udp = value == IpProtocol::Udp,
             RuleAttribute::DestinationPortRange(range) => port = Some(range.start),
             RuleAttribute::Source(ip) => from = ip,
-            RuleAttribute::Table(t) => table = t,
-            RuleAttribute::Priority(p) => priority = p,
-            RuleAttribute::Protocol(p) => protocol = u8::from(p),
+            RuleAttribute::Table(id) => table = id,
+            RuleAttribute::Priority(value) => priority = value,
+            RuleAttribute::Protocol(value) => protocol = u8::from(value),
             _ => {}
         }
     }
+
     Some(PolicyRule {
-        from: IpNet::new(from, m.header.src_len).ok()?,
-        mark,
+        from: IpNet::new(from, message.header.src_len).ok()?,
+        mark: (mark, mask),
         own: iif.as_deref() == Some("lo"),
         blackhole_iif: if is_blackhole { Some(iif?) } else { None },
-        udp_port: port.filter(|_| is_udp),
+        udp_port: if is_udp { port } else { None },
         table,
         priority,
         protocol,

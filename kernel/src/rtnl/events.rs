@@ -1,4 +1,7 @@
 //! Subscribes to changes of links, addresses, routes and policy rules.
+//!
+//! The reconciler wakes on these events, to follow the host's network and to repair what other programs
+//! have changed.
 
 use std::{
     os::fd::{AsFd, BorrowedFd},
@@ -18,8 +21,15 @@ use nix::{
 use super::{PROTOCOL, RtnlError, decode};
 use crate::netlink::{Answer, NetlinkError, Socket};
 
-/// Multicast groups, `RTNLGRP_*` of linux/rtnetlink.h: links; addresses, routes and policy rules of IPv4 and IPv6.
-const GROUPS: [u32; 7] = [1, 5, 9, 7, 11, 8, 19];
+const GROUPS: [u32; 7] = [
+    libc::RTNLGRP_LINK,
+    libc::RTNLGRP_IPV4_IFADDR,
+    libc::RTNLGRP_IPV6_IFADDR,
+    libc::RTNLGRP_IPV4_ROUTE,
+    libc::RTNLGRP_IPV6_ROUTE,
+    libc::RTNLGRP_IPV4_RULE,
+    libc::RTNLGRP_IPV6_RULE,
+];
 
 /// A change in the namespace. Excludes new routes and rules with netd's protocol. Their deletion counts, because
 /// systemd-networkd deletes those that it does not know.
@@ -36,7 +46,7 @@ pub enum Event {
     },
     /// A route or a policy rule came or went.
     Route {
-        /// The only device of a route.
+        /// The route's device. `None` for a rule, and for a route without a single device.
         index: Option<u32>,
     },
     /// The reader was too slow and lost events. It must resync.
@@ -55,20 +65,20 @@ impl Events {
         for group in GROUPS {
             socket.join(group)?;
         }
-        socket.wait_for_ever()?;
+        socket.disable_timeout()?;
         Ok(Events { socket })
     }
 
-    /// Waits for the next events; the answer may be empty (only our own were seen).
+    /// Blocks until messages arrive. The result is empty if none of them is an [`Event`].
     #[allow(
         clippy::should_implement_trait,
         reason = "an iterator would hide that it blocks and fails"
     )]
     pub fn next(&mut self) -> Result<Vec<Event>, RtnlError> {
-        self.take(MsgFlags::empty())
+        self.receive(MsgFlags::empty())
     }
 
-    /// Like [`Events::next`], but the answer is empty after `limit`.
+    /// Like [`Events::next`], but returns no events once `limit` has passed.
     pub fn next_within(&mut self, limit: Duration) -> Result<Vec<Event>, RtnlError> {
         // poll(2) counts whole milliseconds.
         let limit = PollTimeout::try_from(limit + Duration::from_millis(1)).unwrap_or(PollTimeout::MAX);
@@ -79,9 +89,9 @@ impl Events {
     /// Returns the queued events without blocking, for readers that poll the descriptor.
     pub fn ready(&mut self) -> Result<Vec<Event>, RtnlError> {
         let mut events = Vec::new();
-        // A message may be no event.
+        // Some messages are ignored, so keep reading until one counts.
         while events.is_empty() && self.is_readable() {
-            events = self.take(MsgFlags::MSG_DONTWAIT)?;
+            events = self.receive(MsgFlags::MSG_DONTWAIT)?;
         }
         Ok(events)
     }
@@ -99,17 +109,17 @@ impl Events {
         Ok(changed)
     }
 
-    fn take(&mut self, flags: MsgFlags) -> Result<Vec<Event>, RtnlError> {
-        let mut out = Vec::new();
-        let taken = self.socket.receive(flags, |header, body| {
-            out.extend(event(&Answer {
+    fn receive(&mut self, flags: MsgFlags) -> Result<Vec<Event>, RtnlError> {
+        let mut events = Vec::new();
+        let received = self.socket.receive(flags, |header, body| {
+            events.extend(parse_event(&Answer {
                 kind: header.kind,
                 body: body.to_vec(),
             }));
             Ok(())
         });
-        match taken {
-            Ok(_) => Ok(out),
+        match received {
+            Ok(_) => Ok(events),
             Err(NetlinkError::Overrun) => Ok(vec![Event::Lost]),
             Err(e) => Err(e.into()),
         }
@@ -137,16 +147,18 @@ fn is_ipv6_multicast(route: &RouteMessage) -> bool {
         .any(|attribute| matches!(attribute, RouteAttribute::Destination(RouteAddress::Inet6(to)) if to.is_multicast()))
 }
 
-fn event(answer: &Answer) -> Option<Event> {
+fn parse_event(answer: &Answer) -> Option<Event> {
     match decode::message(answer)? {
-        Message::NewLink(l) => Some(Event::Link(decode::link(l))),
-        Message::DelLink(l) => Some(Event::LinkGone(decode::link(l))),
-        Message::NewAddress(a) | Message::DelAddress(a) => Some(Event::Address { index: a.header.index }),
+        Message::NewLink(link) => Some(Event::Link(decode::link(link))),
+        Message::DelLink(link) => Some(Event::LinkGone(decode::link(link))),
+        Message::NewAddress(address) | Message::DelAddress(address) => Some(Event::Address {
+            index: address.header.index,
+        }),
         // Each device gets one when it comes up.
-        Message::NewRoute(r) if is_ipv6_multicast(&r) => None,
-        Message::NewRoute(r) if u8::from(r.header.protocol) != PROTOCOL => Some(route_event(&r)),
-        Message::NewRule(r) => (decode::rule(r)?.protocol != PROTOCOL).then_some(Event::Route { index: None }),
-        Message::DelRoute(r) => Some(route_event(&r)),
+        Message::NewRoute(route) if is_ipv6_multicast(&route) => None,
+        Message::NewRoute(route) if u8::from(route.header.protocol) != PROTOCOL => Some(route_event(&route)),
+        Message::NewRule(rule) => (decode::rule(rule)?.protocol != PROTOCOL).then_some(Event::Route { index: None }),
+        Message::DelRoute(route) => Some(route_event(&route)),
         Message::DelRule(_) => Some(Event::Route { index: None }),
         _ => None,
     }

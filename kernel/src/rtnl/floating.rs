@@ -1,4 +1,5 @@
-//! The cluster's floating addresses on this host's devices.
+//! Adds and removes *floating addresses*: addresses of the cluster that one node holds at a time, and that
+//! move to another node if it fails (docs/design/floating-addresses.md).
 
 use std::net::IpAddr;
 
@@ -10,11 +11,14 @@ use netlink_packet_route::{
 
 use super::{Address, Rtnl, RtnlError, request};
 
-/// The owner mark. Labels exist only for IPv4, and an address's protocol only from Linux 5.18 on.
-const METRIC: u32 = 0x6e64;
+/// The metric that marks an address as netd's. Labels exist only for IPv4, and an address's protocol only
+/// from Linux 5.18 on.
+const OWNER_METRIC: u32 = 0x6e64;
 
 pub(super) fn is_marked(message: &AddressMessage) -> bool {
-    message.attributes.contains(&AddressAttribute::RoutePriority(METRIC))
+    message
+        .attributes
+        .contains(&AddressAttribute::RoutePriority(OWNER_METRIC))
 }
 
 impl Rtnl {
@@ -23,16 +27,20 @@ impl Rtnl {
         self.addresses_where(is_marked)
     }
 
-    /// The kernel does not choose it as a source: it has no subnet, and in IPv6 it is deprecated (RFC 6724 5, rule 3).
+    /// Adds `address` to the device `index`.
+    ///
+    /// The kernel does not choose it as a source: it has no subnet, and in IPv6 it is deprecated (RFC 6724 5,
+    /// rule 3).
     pub fn add_floating_address(&mut self, index: u32, address: IpAddr) -> Result<(), RtnlError> {
-        let mut message = request::address(&Address {
+        let mut message = request::address_message(&Address {
             index,
             net: address.into(),
             no_prefix_route: true,
             tentative: false,
         });
-        message.attributes.push(AddressAttribute::RoutePriority(METRIC));
+        message.attributes.push(AddressAttribute::RoutePriority(OWNER_METRIC));
         if address.is_ipv6() {
+            // Valid for ever, but with a preferred lifetime of 0.
             let mut lifetimes = CacheInfo::default();
             lifetimes.ifa_valid = u32::MAX;
             message.attributes.extend([
@@ -40,6 +48,7 @@ impl Rtnl {
                 AddressAttribute::Flags(AddressFlags::Nodad | AddressFlags::Noprefixroute),
             ]);
         }
+
         let add = request::request(Message::NewAddress(message), NLM_F_CREATE | NLM_F_EXCL);
         Ok(self.execute_all(&[add])?)
     }

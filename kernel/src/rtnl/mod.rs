@@ -29,8 +29,11 @@ pub use self::{
     neighbour_table::NeighbourTable,
     types::{Address, Fdb, Link, Neighbour, PROTOCOL, PolicyRule, Route, RouteKind, RouteLookup, TABLE_MAIN, Vxlan},
 };
-use crate::netlink::{Answer, Socket};
+use crate::netlink::Socket;
 pub use crate::netlink::{NetlinkError, Refusal, Request};
+
+/// The ifindex of `lo` in every namespace.
+pub(crate) const LOOPBACK_IFINDEX: u32 = 1;
 
 #[derive(Debug, thiserror::Error)]
 pub enum RtnlError {
@@ -62,14 +65,15 @@ pub struct Rtnl {
 }
 
 impl Rtnl {
-    /// For the calling thread's namespace.
+    /// Opens a socket in the calling thread's namespace.
     pub fn open() -> Result<Self, RtnlError> {
         Ok(Rtnl {
             socket: Socket::open(NETLINK_ROUTE)?,
         })
     }
 
-    /// Carries out requests in order; the result at index `i` is that of request `i`. The kernel goes on after a refusal.
+    /// Carries out requests in order; the result at index `i` is that of request `i`. The kernel goes on after
+    /// a refusal.
     pub fn execute(&mut self, requests: &[Request]) -> Result<Vec<Result<(), Refusal>>, NetlinkError> {
         self.socket.execute(requests)
     }
@@ -82,33 +86,36 @@ impl Rtnl {
             .map_err(NetlinkError::Refused)
     }
 
-    fn list(&mut self, what: &'static str, message: Message) -> Result<Vec<Answer>, RtnlError> {
-        let source = self.socket.dump(&request::request(message, 0));
-        source.map_err(|source| RtnlError::List { what, source })
+    /// Dumps a table, and skips the messages that cannot be parsed. `what` names the table in an error.
+    fn list(
+        &mut self,
+        what: &'static str,
+        message: Message,
+    ) -> Result<impl Iterator<Item = Message> + use<>, RtnlError> {
+        let answers = self
+            .socket
+            .dump(&request::request(message, 0))
+            .map_err(|source| RtnlError::List { what, source })?;
+        Ok(answers.into_iter().filter_map(|answer| decode::message(&answer)))
     }
 
     pub fn links(&mut self) -> Result<Vec<Link>, RtnlError> {
-        let mut m = LinkMessage::default();
-        m.attributes
+        let mut message = LinkMessage::default();
+        message
+            .attributes
             .push(LinkAttribute::ExtMask(vec![LinkExtentMask::SkipStats]));
-        let answers = self.list("links", Message::GetLink(m))?;
-        Ok(answers
-            .iter()
-            .filter_map(decode::message)
-            .filter_map(|m| {
-                if let Message::NewLink(l) = m {
-                    Some(decode::link(l))
-                } else {
-                    None
-                }
-            })
-            .collect())
+        let replies = self.list("links", Message::GetLink(message))?;
+        let links = replies.filter_map(|reply| match reply {
+            Message::NewLink(link) => Some(decode::link(link)),
+            _ => None,
+        });
+        Ok(links.collect())
     }
 
     fn get_link(&mut self, message: LinkMessage) -> Result<Option<Link>, RtnlError> {
         match self.socket.get(&request::request(Message::GetLink(message), 0)) {
             Ok(answer) => Ok(match decode::message(&answer) {
-                Some(Message::NewLink(l)) => Some(decode::link(l)),
+                Some(Message::NewLink(link)) => Some(decode::link(link)),
                 _ => None,
             }),
             Err(e) if e.refusal().is_some_and(Refusal::is_absent) => Ok(None),
@@ -116,16 +123,17 @@ impl Rtnl {
         }
     }
 
+    /// Finds a device by name. Returns `None` if there is none.
     pub fn link(&mut self, name: &str) -> Result<Option<Link>, RtnlError> {
-        let mut m = LinkMessage::default();
-        m.attributes.push(LinkAttribute::IfName(name.to_owned()));
-        self.get_link(m)
+        let mut message = LinkMessage::default();
+        message.attributes.push(LinkAttribute::IfName(name.to_owned()));
+        self.get_link(message)
     }
 
     pub fn link_by_index(&mut self, index: u32) -> Result<Option<Link>, RtnlError> {
-        let mut m = LinkMessage::default();
-        m.header.index = index;
-        self.get_link(m)
+        let mut message = LinkMessage::default();
+        message.header.index = index;
+        self.get_link(message)
     }
 
     /// All addresses, IPv4 and IPv6. Omits floating ones, so that no caller takes one for the host's own.
@@ -134,99 +142,73 @@ impl Rtnl {
     }
 
     fn addresses_where(&mut self, wanted: fn(&AddressMessage) -> bool) -> Result<Vec<Address>, RtnlError> {
-        let answers = self.list("addresses", Message::GetAddress(AddressMessage::default()))?;
-        Ok(answers
-            .iter()
-            .filter_map(decode::message)
-            .filter_map(|m| {
-                if let Message::NewAddress(a) = m
-                    && wanted(&a)
-                {
-                    decode::address(a)
-                } else {
-                    None
-                }
-            })
-            .collect())
+        let replies = self.list("addresses", Message::GetAddress(AddressMessage::default()))?;
+        let addresses = replies.filter_map(|reply| match reply {
+            Message::NewAddress(address) if wanted(&address) => decode::address(address),
+            _ => None,
+        });
+        Ok(addresses.collect())
     }
 
     /// All unicast routes of all tables and both families. A multipath route appears once per next hop.
     pub fn routes(&mut self) -> Result<Vec<Route>, RtnlError> {
-        let mut all = self.routes_of_any_kind()?;
-        all.retain(|r| r.kind == RouteKind::Unicast);
-        Ok(all)
+        let mut routes = self.routes_of_any_kind()?;
+        routes.retain(|route| route.kind == RouteKind::Unicast);
+        Ok(routes)
     }
 
     /// Like [`Rtnl::routes`], including local and unreachable routes.
     pub fn routes_of_any_kind(&mut self) -> Result<Vec<Route>, RtnlError> {
-        let mut out = Vec::new();
+        let mut all_routes = Vec::new();
         for family in [AddressFamily::Inet, AddressFamily::Inet6] {
-            let mut m = RouteMessage::default();
-            m.header.address_family = family;
+            let mut message = RouteMessage::default();
+            message.header.address_family = family;
             // A kernel without IPv6 refuses the family.
-            let answers = match self.list("routes", Message::GetRoute(m)) {
+            let replies = match self.list("routes", Message::GetRoute(message)) {
                 Err(RtnlError::List { source, .. }) if family == AddressFamily::Inet6 && source.refusal().is_some() => {
                     continue;
                 }
                 other => other?,
             };
-            let routes = answers.iter().filter_map(decode::message).flat_map(|m| match m {
-                Message::NewRoute(r) => decode::routes(r),
+            let routes = replies.flat_map(|reply| match reply {
+                Message::NewRoute(route) => decode::routes(route),
                 _ => Vec::new(),
             });
-            out.extend(routes);
+            all_routes.extend(routes);
         }
-        Ok(out)
+        Ok(all_routes)
     }
 
     /// All neighbour entries that have a MAC, IPv4 and IPv6.
     pub fn neighbours(&mut self) -> Result<Vec<Neighbour>, RtnlError> {
-        let answers = self.list("neighbours", Message::GetNeighbour(NeighbourMessage::default()))?;
-        Ok(answers
-            .iter()
-            .filter_map(decode::message)
-            .filter_map(|m| {
-                if let Message::NewNeighbour(n) = m {
-                    decode::neighbour(n)
-                } else {
-                    None
-                }
-            })
-            .collect())
+        let replies = self.list("neighbours", Message::GetNeighbour(NeighbourMessage::default()))?;
+        let neighbours = replies.filter_map(|reply| match reply {
+            Message::NewNeighbour(entry) => decode::neighbour(entry),
+            _ => None,
+        });
+        Ok(neighbours.collect())
     }
 
     /// Entries of all VXLAN devices that send to another host.
     pub fn fdb(&mut self) -> Result<Vec<Fdb>, RtnlError> {
-        let mut m = NeighbourMessage::default();
-        m.header.family = AddressFamily::Bridge;
-        let answers = self.list("forwarding entries", Message::GetNeighbour(m))?;
-        Ok(answers
-            .iter()
-            .filter_map(decode::message)
-            .filter_map(|m| {
-                if let Message::NewNeighbour(n) = m {
-                    decode::fdb(n)
-                } else {
-                    None
-                }
-            })
-            .collect())
+        let mut message = NeighbourMessage::default();
+        message.header.family = AddressFamily::Bridge;
+        let replies = self.list("forwarding entries", Message::GetNeighbour(message))?;
+        let entries = replies.filter_map(|reply| match reply {
+            Message::NewNeighbour(entry) => decode::fdb(entry),
+            _ => None,
+        });
+        Ok(entries.collect())
     }
 
     /// All rules that lead to a table.
     pub fn rules(&mut self) -> Result<Vec<PolicyRule>, RtnlError> {
-        let answers = self.list("rules", Message::GetRule(RuleMessage::default()))?;
-        Ok(answers
-            .iter()
-            .filter_map(decode::message)
-            .filter_map(|m| {
-                if let Message::NewRule(r) = m {
-                    decode::rule(r)
-                } else {
-                    None
-                }
-            })
-            .collect())
+        let replies = self.list("rules", Message::GetRule(RuleMessage::default()))?;
+        let rules = replies.filter_map(|reply| match reply {
+            Message::NewRule(rule) => decode::rule(rule),
+            _ => None,
+        });
+        Ok(rules.collect())
     }
 
     /// Looks up the route and MTU to an address.
@@ -234,29 +216,35 @@ impl Rtnl {
         self.way_from(None, to)
     }
 
-    /// Like `way_to`, with a source for policy rules to match. It must be a local address.
+    /// Looks up the route and MTU to an address, with a source for policy rules to match. That must be a local
+    /// address.
     pub fn way_from(&mut self, from: Option<IpAddr>, to: IpAddr) -> Result<RouteLookup, RtnlError> {
-        let mut m = RouteMessage::default();
-        let (family, bits) = if to.is_ipv4() {
+        let mut message = RouteMessage::default();
+        let (family, prefix_len) = if to.is_ipv4() {
             (AddressFamily::Inet, 32)
         } else {
             (AddressFamily::Inet6, 128)
         };
-        m.header.address_family = family;
-        m.header.destination_prefix_length = bits;
-        m.attributes.push(RouteAttribute::Destination(RouteAddress::from(to)));
+        message.header.address_family = family;
+        message.header.destination_prefix_length = prefix_len;
+        message
+            .attributes
+            .push(RouteAttribute::Destination(RouteAddress::from(to)));
         if let Some(from) = from {
-            m.header.source_prefix_length = bits;
-            m.attributes.push(RouteAttribute::Source(RouteAddress::from(from)));
+            message.header.source_prefix_length = prefix_len;
+            message
+                .attributes
+                .push(RouteAttribute::Source(RouteAddress::from(from)));
         }
+
         let answer = self
             .socket
-            .get(&request::request(Message::GetRoute(m), 0))
+            .get(&request::request(Message::GetRoute(message), 0))
             .map_err(|source| RtnlError::NoRoute { to, source })?;
         let route = match decode::message(&answer) {
-            Some(Message::NewRoute(r)) => {
-                let mut all = decode::routes(r).into_iter();
-                all.find(|r| r.kind != RouteKind::Unreachable)
+            Some(Message::NewRoute(route)) => {
+                let mut routes = decode::routes(route).into_iter();
+                routes.find(|route| route.kind != RouteKind::Unreachable)
             }
             _ => None,
         };
@@ -264,10 +252,11 @@ impl Rtnl {
             to,
             source: NetlinkError::Short,
         })?;
+
         let link = self
             .link_by_index(route.index)?
             .ok_or_else(|| RtnlError::NoLink(route.index.to_string()))?;
-        let mtu = route.mtu.filter(|m| *m > 0).unwrap_or(link.mtu);
+        let mtu = route.mtu.filter(|mtu| *mtu > 0).unwrap_or(link.mtu);
         Ok(RouteLookup {
             via: route.via,
             source: route.source,

@@ -8,67 +8,64 @@ use netlink_packet_route::{
     RouteNetlinkMessage as Message,
     link::{LinkAttribute, LinkMessage},
 };
+use nix::errno::Errno;
 
-use super::{Link, Rtnl, RtnlError};
+use super::{Link, Refusal, Rtnl, RtnlError};
 use crate::netlink::{Attrs, Request, Writer};
 
 const RTM_GETNSID: u16 = 90;
 const NETNSA_NSID: u16 = 1;
 const NETNSA_FD: u16 = 3;
 /// `struct rtgenmsg`, padded.
-const HEADER: usize = 4;
+const RTGENMSG_LEN: usize = 4;
 
-fn number(body: &[u8]) -> Option<i32> {
-    let value = Attrs(body.get(HEADER..)?).get(NETNSA_NSID)?;
-    value.first_chunk().map(|b| i32::from_ne_bytes(*b))
+fn parse_nsid(body: &[u8]) -> Option<i32> {
+    let value = Attrs(body.get(RTGENMSG_LEN..)?).get(NETNSA_NSID)?;
+    value.first_chunk().map(|bytes| i32::from_ne_bytes(*bytes))
 }
 
 impl Rtnl {
     /// The nsid of `netns` in the socket's namespace. Without one, no device here has its peer there.
-    pub fn number_of(&mut self, netns: impl AsFd) -> Result<Option<i32>, RtnlError> {
-        let mut w = Writer(vec![0; HEADER]);
-        w.bytes(NETNSA_FD, &netns.as_fd().as_raw_fd().to_ne_bytes());
+    pub fn nsid_of(&mut self, netns: impl AsFd) -> Result<Option<i32>, RtnlError> {
+        let mut writer = Writer(vec![0; RTGENMSG_LEN]);
+        writer.bytes(NETNSA_FD, &netns.as_fd().as_raw_fd().to_ne_bytes());
         let request = Request {
             kind: RTM_GETNSID,
             flags: 0,
-            body: w.0,
+            body: writer.0,
         };
         let answer = self.socket.get(&request)?;
         // NETNSA_NSID_NOT_ASSIGNED is -1.
-        Ok(number(&answer.body).filter(|n| *n >= 0))
+        Ok(parse_nsid(&answer.body).filter(|nsid| *nsid >= 0))
     }
 
     /// All nsids assigned in the socket's namespace.
-    pub fn numbers(&mut self) -> Result<Vec<i32>, RtnlError> {
+    pub fn nsids(&mut self) -> Result<Vec<i32>, RtnlError> {
         let request = Request {
             kind: RTM_GETNSID,
             flags: NLM_F_DUMP,
-            body: vec![0; HEADER],
+            body: vec![0; RTGENMSG_LEN],
         };
         let answers = self.socket.dump(&request).map_err(|source| RtnlError::List {
             what: "namespaces",
             source,
         })?;
-        Ok(answers.iter().filter_map(|a| number(&a.body)).collect())
+        Ok(answers.iter().filter_map(|answer| parse_nsid(&answer.body)).collect())
     }
 
     /// Finds a device by name in namespace `nsid`. Also returns `None` if that namespace is being destroyed.
     pub fn link_of(&mut self, nsid: i32, name: &str) -> Result<Option<Link>, RtnlError> {
-        let mut m = LinkMessage::default();
-        m.attributes
+        let mut message = LinkMessage::default();
+        message
+            .attributes
             .extend([LinkAttribute::IfName(name.to_owned()), LinkAttribute::IfNetnsId(nsid)]);
-        match self.socket.get(&super::request::request(Message::GetLink(m), 0)) {
+        match self.socket.get(&super::request::request(Message::GetLink(message), 0)) {
             Ok(answer) => Ok(match super::decode::message(&answer) {
-                Some(Message::NewLink(l)) => Some(super::decode::link(l)),
+                Some(Message::NewLink(link)) => Some(super::decode::link(link)),
                 _ => None,
             }),
-            // EINVAL: the nsid is no longer assigned.
-            Err(e)
-                if e.refusal()
-                    .is_some_and(|r| r.is_absent() || r.errno == nix::errno::Errno::EINVAL) =>
-            {
-                Ok(None)
-            }
+            // EINVAL means that the nsid is no longer assigned.
+            Err(e) if e.is(Errno::EINVAL) || e.refusal().is_some_and(Refusal::is_absent) => Ok(None),
             Err(source) => Err(RtnlError::List { what: "a link", source }),
         }
     }

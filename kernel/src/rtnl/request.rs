@@ -1,4 +1,7 @@
-//! Builds rtnetlink requests for chaining. They name a link by index, or by name if the index is not known yet.
+//! Builds rtnetlink requests, which [`Rtnl::execute`](super::Rtnl::execute) sends many at a time, as a
+//! *chain*.
+//!
+//! A request names a device by index, or by name if an earlier request of the chain creates it.
 
 use std::{
     net::IpAddr,
@@ -49,12 +52,12 @@ pub enum LinkRef<'a> {
 
 impl LinkRef<'_> {
     fn message(&self) -> LinkMessage {
-        let mut m = LinkMessage::default();
+        let mut message = LinkMessage::default();
         match self {
-            LinkRef::Index(i) => m.header.index = *i,
-            LinkRef::Name(n) => m.attributes.push(LinkAttribute::IfName((*n).to_owned())),
+            LinkRef::Index(index) => message.header.index = *index,
+            LinkRef::Name(name) => message.attributes.push(LinkAttribute::IfName((*name).to_owned())),
         }
-        m
+        message
     }
 }
 
@@ -72,22 +75,23 @@ pub struct VethEnd<'a> {
 
 impl VethEnd<'_> {
     fn attributes(&self) -> Vec<LinkAttribute> {
-        let mut out = vec![LinkAttribute::IfName(self.name.to_owned())];
-        out.extend(self.mac.map(|m| LinkAttribute::Address(m.0.to_vec())));
-        out.extend(self.mtu.map(LinkAttribute::Mtu));
-        out.extend(self.netns.map(|n| LinkAttribute::NetNsFd(n.as_raw_fd())));
-        out
+        let mut attributes = vec![LinkAttribute::IfName(self.name.to_owned())];
+        attributes.extend(self.mac.map(|mac| LinkAttribute::Address(mac.0.to_vec())));
+        attributes.extend(self.mtu.map(LinkAttribute::Mtu));
+        attributes.extend(self.netns.map(|netns| LinkAttribute::NetNsFd(netns.as_raw_fd())));
+        attributes
     }
 }
 
 fn new_link(mut attributes: Vec<LinkAttribute>, info: Vec<LinkInfo>) -> Request {
-    let mut m = LinkMessage::default();
+    let mut message = LinkMessage::default();
     attributes.push(LinkAttribute::LinkInfo(info));
-    m.attributes = attributes;
-    request(Message::NewLink(m), NLM_F_CREATE | NLM_F_EXCL)
+    message.attributes = attributes;
+    request(Message::NewLink(message), NLM_F_CREATE | NLM_F_EXCL)
 }
 
-/// Makes a veth pair. Both ends are down; a namespace given as file descriptor must stay open until the request is sent.
+/// Makes a veth pair. Both ends are down; a namespace given as file descriptor must stay open until the request
+/// is sent.
 pub fn create_veth(near: &VethEnd<'_>, far: &VethEnd<'_>) -> Request {
     let mut peer = LinkMessage::default();
     peer.attributes = far.attributes();
@@ -121,14 +125,14 @@ pub fn create_external_vxlan(name: &str, port: u16, mac: Mac, mtu: u32) -> Reque
 ///
 /// Only a learning device does: it drops a packet that would move a permanent entry (`vxlan_snoop()` in
 /// drivers/net/vxlan). netd sends nothing to the MACs that it learns, so they may expire at once.
-pub fn check_vxlan_senders(which: &LinkRef<'_>) -> Request {
+pub fn check_vxlan_senders(link: &LinkRef<'_>) -> Request {
     let data = vec![InfoVxlan::Learning(true), InfoVxlan::Ageing(1)];
-    let mut m = which.message();
-    m.attributes.push(LinkAttribute::LinkInfo(vec![
+    let mut message = link.message();
+    message.attributes.push(LinkAttribute::LinkInfo(vec![
         LinkInfo::Kind(InfoKind::Vxlan),
         LinkInfo::Data(InfoData::Vxlan(data)),
     ]));
-    request(Message::NewLink(m), 0)
+    request(Message::NewLink(message), 0)
 }
 
 /// Makes a VXLAN device of one network, as any kernel tool would (point to point, or with entries added later).
@@ -145,20 +149,21 @@ pub fn create_vxlan(
     data.push(InfoVxlan::Tos(1));
     data.push(InfoVxlan::Limit(MAX_FDB_ENTRIES));
     data.push(match local {
-        IpAddr::V4(a) => InfoVxlan::Local(a),
-        IpAddr::V6(a) => InfoVxlan::Local6(a),
+        IpAddr::V4(address) => InfoVxlan::Local(address),
+        IpAddr::V6(address) => InfoVxlan::Local6(address),
     });
     if local.is_ipv4() {
         // No UDP checksum (RFC 7348 5). The kernel would derive it from the inner checksum, and NAT of the outer
         // address would break it while that is still offloaded.
         data.push(InfoVxlan::UDPCsum(false));
     }
-    data.extend(remote.map(|r| match r {
-        IpAddr::V4(a) => InfoVxlan::Group(a),
-        IpAddr::V6(a) => InfoVxlan::Group6(a),
+    data.extend(remote.map(|remote| match remote {
+        IpAddr::V4(address) => InfoVxlan::Group(address),
+        IpAddr::V6(address) => InfoVxlan::Group6(address),
     }));
+
     let mut attributes = vec![LinkAttribute::IfName(name.to_owned())];
-    attributes.extend(mac.map(|m| LinkAttribute::Address(m.0.to_vec())));
+    attributes.extend(mac.map(|mac| LinkAttribute::Address(mac.0.to_vec())));
     new_link(
         attributes,
         vec![LinkInfo::Kind(InfoKind::Vxlan), LinkInfo::Data(InfoData::Vxlan(data))],
@@ -208,261 +213,280 @@ pub struct LinkChange<'a> {
     pub master: Option<u32>,
 }
 
-pub fn change_link(which: &LinkRef<'_>, change: &LinkChange<'_>) -> Request {
-    let mut m = which.message();
+pub fn change_link(link: &LinkRef<'_>, change: &LinkChange<'_>) -> Request {
+    let mut message = link.message();
     if let Some(up) = change.up {
-        m.header.flags = if up { LinkFlags::Up } else { LinkFlags::empty() };
-        m.header.change_mask = LinkFlags::Up;
+        message.header.flags = if up { LinkFlags::Up } else { LinkFlags::empty() };
+        message.header.change_mask = LinkFlags::Up;
     }
-    let a = &mut m.attributes;
-    a.extend(change.mtu.map(LinkAttribute::Mtu));
-    a.extend(change.mac.map(|mac| LinkAttribute::Address(mac.0.to_vec())));
-    a.extend(change.alias.map(|alias| LinkAttribute::IfAlias(alias.to_owned())));
-    a.extend(change.master.map(LinkAttribute::Controller));
-    a.extend(change.generates_addresses.map(|yes| {
-        let mode = if yes {
+
+    let attributes = &mut message.attributes;
+    attributes.extend(change.mtu.map(LinkAttribute::Mtu));
+    attributes.extend(change.mac.map(|mac| LinkAttribute::Address(mac.0.to_vec())));
+    attributes.extend(change.alias.map(|alias| LinkAttribute::IfAlias(alias.to_owned())));
+    attributes.extend(change.master.map(LinkAttribute::Controller));
+    attributes.extend(change.generates_addresses.map(|generates| {
+        let mode = if generates {
             In6AddrGenMode::Eui64
         } else {
             In6AddrGenMode::None
         };
         LinkAttribute::AfSpecUnspec(vec![AfSpecUnspec::Inet6(vec![AfSpecInet6::AddrGenMode(mode)])])
     }));
-    request(Message::NewLink(m), 0)
+    request(Message::NewLink(message), 0)
 }
 
 /// Moves a device into another namespace, under its name. It loses its addresses and goes down.
-pub fn move_link(which: &LinkRef<'_>, netns: BorrowedFd<'_>) -> Request {
-    let mut m = which.message();
-    m.attributes.push(LinkAttribute::NetNsFd(netns.as_raw_fd()));
-    request(Message::NewLink(m), 0)
+pub fn move_link(link: &LinkRef<'_>, netns: BorrowedFd<'_>) -> Request {
+    let mut message = link.message();
+    message.attributes.push(LinkAttribute::NetNsFd(netns.as_raw_fd()));
+    request(Message::NewLink(message), 0)
 }
 
 /// Most devices that [`delete_links`] takes: its requests must travel in one chain.
 pub const DELETE_AT_ONCE: usize = 100;
 
-/// Deletes up to [`DELETE_AT_ONCE`] devices and their veth peers as one group. The kernel then waits for its readers
-/// (about 30 ms) once instead of once per device. Request `i` adds device `i` to the group; the last request deletes
-/// it.
+/// Deletes up to [`DELETE_AT_ONCE`] devices and their veth peers as one group. The kernel then waits for its
+/// readers (about 30 ms) once instead of once per device. Request `index` adds device `index` to the group; the
+/// last request deletes it.
 ///
 /// Takes indices, because an unknown name would make the kernel change the whole group.
 pub fn delete_links(indices: &[u32]) -> Vec<Request> {
     /// A group (`ip link set group`) that nobody else uses: "netd" in ASCII.
-    const DOOMED: u32 = u32::from_be_bytes(*b"netd");
+    const DELETION_GROUP: u32 = u32::from_be_bytes(*b"netd");
     let in_group = |index: u32| {
-        let mut m = LinkRef::Index(index).message();
-        m.attributes.push(LinkAttribute::Group(DOOMED));
-        m
+        let mut message = LinkRef::Index(index).message();
+        message.attributes.push(LinkAttribute::Group(DELETION_GROUP));
+        message
     };
-    let known = indices.iter().filter(|i| **i > 0).take(DELETE_AT_ONCE);
-    let mut out: Vec<Request> = known.map(|i| request(Message::NewLink(in_group(*i)), 0)).collect();
-    out.push(request(Message::DelLink(in_group(0)), 0));
-    out
+
+    let valid = indices.iter().filter(|index| **index > 0).take(DELETE_AT_ONCE);
+    let mut requests: Vec<Request> = valid
+        .map(|index| request(Message::NewLink(in_group(*index)), 0))
+        .collect();
+    requests.push(request(Message::DelLink(in_group(0)), 0));
+    requests
 }
 
 /// Removes a device (and a veth's other end).
-pub fn delete_link(which: &LinkRef<'_>) -> Request {
-    request(Message::DelLink(which.message()), 0)
+pub fn delete_link(link: &LinkRef<'_>) -> Request {
+    request(Message::DelLink(link.message()), 0)
 }
 
 /// Deletes a device in namespace `nsid`. Older kernels would look up a name in the socket's own namespace.
 pub fn delete_link_of(nsid: i32, index: u32) -> Request {
-    let mut m = LinkRef::Index(index).message();
-    m.attributes.push(LinkAttribute::IfNetnsId(nsid));
-    request(Message::DelLink(m), 0)
+    let mut message = LinkRef::Index(index).message();
+    message.attributes.push(LinkAttribute::IfNetnsId(nsid));
+    request(Message::DelLink(message), 0)
 }
 
-fn family(a: IpAddr) -> AddressFamily {
-    if a.is_ipv4() {
+fn address_family(address: IpAddr) -> AddressFamily {
+    if address.is_ipv4() {
         AddressFamily::Inet
     } else {
         AddressFamily::Inet6
     }
 }
 
-pub(super) fn address(a: &Address) -> AddressMessage {
-    let mut m = AddressMessage::default();
-    m.header.family = family(a.net.addr());
-    m.header.prefix_len = a.net.prefix_len();
-    m.header.index = a.index;
-    m.header.scope = match a.net.addr() {
+pub(super) fn address_message(address: &Address) -> AddressMessage {
+    let mut message = AddressMessage::default();
+    message.header.family = address_family(address.net.addr());
+    message.header.prefix_len = address.net.prefix_len();
+    message.header.index = address.index;
+    message.header.scope = match address.net.addr() {
         IpAddr::V6(v6) if v6.is_unicast_link_local() => AddressScope::Link,
         _ => AddressScope::Universe,
     };
     // IPv4 deletes by local address, IPv6 knows only one of the two: both are given.
-    m.attributes = vec![
-        AddressAttribute::Local(a.net.addr()),
-        AddressAttribute::Address(a.net.addr()),
+    message.attributes = vec![
+        AddressAttribute::Local(address.net.addr()),
+        AddressAttribute::Address(address.net.addr()),
     ];
-    m
+    message
 }
 
-/// Gives a device an address, or changes the flags of the one that it has. IPv6 addresses are not checked for duplicates
-/// (they come from the log, and a check would cost a second).
-pub fn add_address(a: &Address) -> Request {
-    let mut m = address(a);
+/// Gives a device an address, or changes the flags of the one that it has. IPv6 addresses are not checked
+/// for duplicates: the cluster allocates them, and a check would cost a second.
+pub fn add_address(address: &Address) -> Request {
+    let mut message = address_message(address);
     let mut flags = AddressFlags::empty();
-    flags.set(AddressFlags::Noprefixroute, a.no_prefix_route);
-    flags.set(AddressFlags::Nodad, a.net.addr().is_ipv6());
-    m.header.flags = if a.net.addr().is_ipv6() {
+    flags.set(AddressFlags::Noprefixroute, address.no_prefix_route);
+    flags.set(AddressFlags::Nodad, address.net.addr().is_ipv6());
+    message.header.flags = if address.net.addr().is_ipv6() {
         AddressHeaderFlags::Nodad
     } else {
         AddressHeaderFlags::empty()
     };
-    m.attributes.push(AddressAttribute::Flags(flags));
-    request(Message::NewAddress(m), NLM_F_CREATE | NLM_F_REPLACE)
+    message.attributes.push(AddressAttribute::Flags(flags));
+    request(Message::NewAddress(message), NLM_F_CREATE | NLM_F_REPLACE)
 }
 
-pub fn delete_address(a: &Address) -> Request {
-    request(Message::DelAddress(address(a)), 0)
+pub fn delete_address(address: &Address) -> Request {
+    request(Message::DelAddress(address_message(address)), 0)
 }
 
-fn route(r: &Route) -> RouteMessage {
-    let mut m = RouteMessage::default();
-    let h = &mut m.header;
-    h.address_family = family(r.to.addr());
-    h.destination_prefix_length = r.to.prefix_len();
-    // The attribute holds the table. The header's byte only fits tables below 256; others use RT_TABLE_COMPAT (252).
-    h.table = u8::try_from(r.table).unwrap_or(252);
-    h.protocol = RouteProtocol::from(r.protocol);
-    h.kind = match r.kind {
+fn route_message(route: &Route) -> RouteMessage {
+    let mut message = RouteMessage::default();
+    let header = &mut message.header;
+    header.address_family = address_family(route.to.addr());
+    header.destination_prefix_length = route.to.prefix_len();
+    // The attribute holds the table. The header's byte only fits tables below 256.
+    header.table = u8::try_from(route.table).unwrap_or(libc::RT_TABLE_COMPAT);
+    header.protocol = RouteProtocol::from(route.protocol);
+    header.kind = match route.kind {
         RouteKind::Unicast => RouteType::Unicast,
         RouteKind::Local => RouteType::Local,
         RouteKind::Unreachable => RouteType::Unreachable,
     };
-    h.scope = match r.kind {
-        _ if r.to.addr().is_ipv6() => RouteScope::Universe,
+    header.scope = match route.kind {
+        _ if route.to.addr().is_ipv6() => RouteScope::Universe,
         RouteKind::Local => RouteScope::Host,
-        RouteKind::Unicast if r.via.is_none() => RouteScope::Link,
+        RouteKind::Unicast if route.via.is_none() => RouteScope::Link,
         RouteKind::Unicast | RouteKind::Unreachable => RouteScope::Universe,
     };
-    if r.onlink {
-        h.flags = RouteFlags::Onlink;
+    if route.onlink {
+        header.flags = RouteFlags::Onlink;
     }
-    let a = &mut m.attributes;
-    a.push(RouteAttribute::Table(r.table));
-    if r.to.prefix_len() > 0 {
-        a.push(RouteAttribute::Destination(RouteAddress::from(r.to.network())));
+
+    let attributes = &mut message.attributes;
+    attributes.push(RouteAttribute::Table(route.table));
+    if route.to.prefix_len() > 0 {
+        attributes.push(RouteAttribute::Destination(RouteAddress::from(route.to.network())));
     }
-    a.extend(r.via.map(|v| {
-        if v.is_ipv4() == r.to.addr().is_ipv4() {
-            RouteAttribute::Gateway(RouteAddress::from(v))
+    attributes.extend(route.via.map(|gateway| {
+        if gateway.is_ipv4() == route.to.addr().is_ipv4() {
+            RouteAttribute::Gateway(RouteAddress::from(gateway))
         } else {
-            RouteAttribute::Via(RouteVia::from(v))
+            RouteAttribute::Via(RouteVia::from(gateway))
         }
     }));
     // fib_create_info() of net/ipv4/fib_semantics.c refuses a device for a route that leads nowhere.
-    if r.kind != RouteKind::Unreachable {
-        a.push(RouteAttribute::Oif(r.index));
+    if route.kind != RouteKind::Unreachable {
+        attributes.push(RouteAttribute::Oif(route.index));
     }
-    a.extend(r.source.map(|s| RouteAttribute::PrefSource(RouteAddress::from(s))));
-    if r.metric > 0 {
-        a.push(RouteAttribute::Priority(r.metric));
+    attributes.extend(
+        route
+            .source
+            .map(|source| RouteAttribute::PrefSource(RouteAddress::from(source))),
+    );
+    if route.metric > 0 {
+        attributes.push(RouteAttribute::Priority(route.metric));
     }
-    a.extend(r.mtu.map(|mtu| RouteAttribute::Metrics(vec![RouteMetric::Mtu(mtu)])));
-    m
+    attributes.extend(
+        route
+            .mtu
+            .map(|mtu| RouteAttribute::Metrics(vec![RouteMetric::Mtu(mtu)])),
+    );
+    message
 }
 
-/// Fails with EEXIST if any route has the same table, destination and metric.
-pub fn add_route(r: &Route) -> Request {
-    request(Message::NewRoute(route(r)), NLM_F_CREATE | NLM_F_EXCL)
+/// Adds a route. Fails with EEXIST if any route has the same table, destination and metric.
+pub fn add_route(route: &Route) -> Request {
+    request(Message::NewRoute(route_message(route)), NLM_F_CREATE | NLM_F_EXCL)
 }
 
 /// Puts a route in the place of the one with the same table, destination and metric.
-pub fn replace_route(r: &Route) -> Request {
-    request(Message::NewRoute(route(r)), NLM_F_CREATE | NLM_F_REPLACE)
+pub fn replace_route(route: &Route) -> Request {
+    request(Message::NewRoute(route_message(route)), NLM_F_CREATE | NLM_F_REPLACE)
 }
 
-pub fn delete_route(r: &Route) -> Request {
-    request(Message::DelRoute(route(r)), 0)
+pub fn delete_route(route: &Route) -> Request {
+    request(Message::DelRoute(route_message(route)), 0)
 }
 
-fn neighbour(n: &Neighbour) -> NeighbourMessage {
-    let mut m = NeighbourMessage::default();
-    m.header.family = family(n.address);
-    m.header.ifindex = n.index;
-    m.header.state = if n.permanent {
+fn neighbour_message(neighbour: &Neighbour) -> NeighbourMessage {
+    let mut message = NeighbourMessage::default();
+    message.header.family = address_family(neighbour.address);
+    message.header.ifindex = neighbour.index;
+    message.header.state = if neighbour.permanent {
         NeighbourState::Permanent
     } else {
         NeighbourState::Reachable
     };
-    m.header.kind = RouteType::Unicast;
-    m.attributes = vec![
-        NeighbourAttribute::Destination(NeighbourAddress::from(n.address)),
-        NeighbourAttribute::LinkLayerAddress(n.mac.0.to_vec()),
+    message.header.kind = RouteType::Unicast;
+    message.attributes = vec![
+        NeighbourAttribute::Destination(NeighbourAddress::from(neighbour.address)),
+        NeighbourAttribute::LinkLayerAddress(neighbour.mac.0.to_vec()),
         // The library's variant writes its enum's number; the raw attribute is the same byte.
-        NeighbourAttribute::Other(DefaultNla::new(NDA_PROTOCOL, vec![n.protocol])),
+        NeighbourAttribute::Other(DefaultNla::new(NDA_PROTOCOL, vec![neighbour.protocol])),
     ];
-    m
+    message
 }
 
-pub fn set_neighbour(n: &Neighbour) -> Request {
-    request(Message::NewNeighbour(neighbour(n)), NLM_F_CREATE | NLM_F_REPLACE)
+pub fn set_neighbour(neighbour: &Neighbour) -> Request {
+    request(
+        Message::NewNeighbour(neighbour_message(neighbour)),
+        NLM_F_CREATE | NLM_F_REPLACE,
+    )
 }
 
-pub fn delete_neighbour(n: &Neighbour) -> Request {
-    request(Message::DelNeighbour(neighbour(n)), 0)
+pub fn delete_neighbour(neighbour: &Neighbour) -> Request {
+    request(Message::DelNeighbour(neighbour_message(neighbour)), 0)
 }
 
-fn fdb(f: &Fdb) -> NeighbourMessage {
-    let mut m = NeighbourMessage::default();
-    m.header.family = AddressFamily::Bridge;
-    m.header.ifindex = f.index;
-    m.header.state = NeighbourState::Permanent;
-    m.header.flags = NeighbourFlags::Own;
-    m.attributes = vec![
-        NeighbourAttribute::Destination(NeighbourAddress::from(f.to)),
-        NeighbourAttribute::LinkLayerAddress(f.mac.0.to_vec()),
+fn fdb_message(entry: &Fdb) -> NeighbourMessage {
+    let mut message = NeighbourMessage::default();
+    message.header.family = AddressFamily::Bridge;
+    message.header.ifindex = entry.index;
+    message.header.state = NeighbourState::Permanent;
+    message.header.flags = NeighbourFlags::Own;
+    message.attributes = vec![
+        NeighbourAttribute::Destination(NeighbourAddress::from(entry.to)),
+        NeighbourAttribute::LinkLayerAddress(entry.mac.0.to_vec()),
     ];
-    m
+    message
 }
 
 /// Adds or replaces a VXLAN FDB entry.
-pub fn set_fdb(f: &Fdb) -> Request {
-    request(Message::NewNeighbour(fdb(f)), NLM_F_CREATE | NLM_F_REPLACE)
+pub fn set_fdb(entry: &Fdb) -> Request {
+    request(Message::NewNeighbour(fdb_message(entry)), NLM_F_CREATE | NLM_F_REPLACE)
 }
 
-pub fn delete_fdb(f: &Fdb) -> Request {
-    request(Message::DelNeighbour(fdb(f)), 0)
+pub fn delete_fdb(entry: &Fdb) -> Request {
+    request(Message::DelNeighbour(fdb_message(entry)), 0)
 }
 
-fn rule(r: &PolicyRule) -> RuleMessage {
-    let mut m = RuleMessage::default();
-    m.header.family = family(r.from.addr());
-    m.header.src_len = r.from.prefix_len();
-    m.header.action = RuleAction::ToTable;
-    m.attributes = vec![
-        RuleAttribute::Table(r.table),
-        RuleAttribute::Priority(r.priority),
-        RuleAttribute::Protocol(RouteProtocol::from(r.protocol)),
+fn rule_message(rule: &PolicyRule) -> RuleMessage {
+    let mut message = RuleMessage::default();
+    message.header.family = address_family(rule.from.addr());
+    message.header.src_len = rule.from.prefix_len();
+    message.header.action = RuleAction::ToTable;
+    message.attributes = vec![
+        RuleAttribute::Table(rule.table),
+        RuleAttribute::Priority(rule.priority),
+        RuleAttribute::Protocol(RouteProtocol::from(rule.protocol)),
     ];
-    if r.from.prefix_len() > 0 {
-        m.attributes.push(RuleAttribute::Source(r.from.network()));
+
+    if rule.from.prefix_len() > 0 {
+        message.attributes.push(RuleAttribute::Source(rule.from.network()));
     }
-    if r.mark.1 > 0 {
-        m.attributes
-            .extend([RuleAttribute::FwMark(r.mark.0), RuleAttribute::FwMask(r.mark.1)]);
+    let (mark, mask) = rule.mark;
+    if mask > 0 {
+        message
+            .attributes
+            .extend([RuleAttribute::FwMark(mark), RuleAttribute::FwMask(mask)]);
     }
-    if let Some(port) = r.udp_port {
-        m.attributes.extend([
+    if let Some(port) = rule.udp_port {
+        message.attributes.extend([
             RuleAttribute::IpProtocol(IpProtocol::Udp),
             RuleAttribute::DestinationPortRange(RulePortRange { start: port, end: port }),
         ]);
     }
-    if let Some(device) = &r.blackhole_iif {
-        m.header.action = RuleAction::Blackhole;
-        m.attributes.push(RuleAttribute::Iifname(device.clone()));
+    if let Some(device) = &rule.blackhole_iif {
+        message.header.action = RuleAction::Blackhole;
+        message.attributes.push(RuleAttribute::Iifname(device.clone()));
     }
-    if r.own {
-        m.attributes.push(RuleAttribute::Iifname("lo".to_owned()));
+    if rule.own {
+        message.attributes.push(RuleAttribute::Iifname("lo".to_owned()));
     }
-    m
+    message
 }
 
 /// Adds a rule; refused (EEXIST) where the same one exists.
-pub fn add_rule(r: &PolicyRule) -> Request {
-    request(Message::NewRule(rule(r)), NLM_F_CREATE | NLM_F_EXCL)
+pub fn add_rule(rule: &PolicyRule) -> Request {
+    request(Message::NewRule(rule_message(rule)), NLM_F_CREATE | NLM_F_EXCL)
 }
 
-pub fn delete_rule(r: &PolicyRule) -> Request {
-    request(Message::DelRule(rule(r)), 0)
+pub fn delete_rule(rule: &PolicyRule) -> Request {
+    request(Message::DelRule(rule_message(rule)), 0)
 }

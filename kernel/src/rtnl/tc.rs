@@ -1,4 +1,7 @@
-//! tc filters: clsact, flower, fw and bpf (linux/pkt_cls.h, linux/pkt_sched.h).
+//! Writes and reads tc filters on a device's clsact qdisc (linux/pkt_cls.h, linux/pkt_sched.h).
+//!
+//! The IPVS data path uses three classifiers: flower matches headers, fw matches marks, and bpf runs a
+//! program.
 //!
 //! Encodes and decodes only what [`Classifier`] can express. For any other filter at one of netd's priorities, only the
 //! position is known.
@@ -19,7 +22,8 @@ mod set_mac;
 
 pub(crate) use set_mac::MacEditor;
 
-/// The probe of the kernel sets it, before the first filter.
+/// The action that sets MACs on this kernel. `fabric::tc_probe` chooses it before the first filter is
+/// added.
 pub(crate) static MAC_EDITOR: OnceLock<MacEditor> = OnceLock::new();
 
 pub(crate) use program::{FilterProgram, set_classic_program, set_egress_program, set_ingress_program};
@@ -40,12 +44,18 @@ const CLSACT_HANDLE: u32 = 0xffff_0000;
 const INGRESS: u32 = 0xffff_fff2;
 const EGRESS: u32 = 0xffff_fff3;
 /// Size of `struct tcmsg`.
-const TCMSG: usize = 20;
+const TCMSG_LEN: usize = 20;
+// Offsets of its fields.
+const TCM_IFINDEX: usize = 4;
+const TCM_HANDLE: usize = 8;
+const TCM_PARENT: usize = 12;
+const TCM_INFO: usize = 16;
 
 const TCA_KIND: u16 = 1;
 const TCA_OPTIONS: u16 = 2;
 /// `struct tc_stats`: bytes (64 bits), packets, drops.
 const TCA_STATS: u16 = 3;
+const STATS_DROPS_OFFSET: usize = 12;
 
 const FLOWER_ACT: u16 = 3;
 const FLOWER_ETH_SRC: u16 = 6;
@@ -76,6 +86,7 @@ const ETH_P_ALL: u16 = 3;
 const ETH_P_IP: u16 = 0x0800;
 const ETH_P_IPV6: u16 = 0x86dd;
 
+/// Starts a message with its `struct tcmsg`.
 fn header(index: u32, handle: u32, parent: u32, info: u32) -> Writer {
     let mut body = vec![0u8; 4];
     for word in [index, handle, parent, info] {
@@ -91,10 +102,17 @@ fn parent(hook: FilterHook) -> u32 {
     }
 }
 
-fn info(priority: u16, protocol: u16) -> u32 {
+/// Returns the priority of the filter that a message describes.
+fn priority_of(body: &[u8]) -> Option<u16> {
+    Some((u32_at(body, TCM_INFO)? >> 16) as u16)
+}
+
+/// Combines a filter's priority and ethertype into `tcm_info`.
+fn pack_info(priority: u16, protocol: u16) -> u32 {
     u32::from(priority) << 16 | u32::from(protocol.to_be())
 }
 
+/// Returns the ethertype that a filter with this match applies to.
 fn protocol(on: &Match) -> u16 {
     let net = match on {
         Match::Frame {
@@ -109,81 +127,105 @@ fn protocol(on: &Match) -> u16 {
     }
 }
 
-/// Fails with EEXIST if the device has a clsact qdisc.
+/// Adds a clsact qdisc. Fails with EEXIST if the device has one.
 pub fn add_clsact(index: u32) -> Request {
-    let mut w = header(index, CLSACT_HANDLE, CLSACT, 0);
-    w.string(TCA_KIND, "clsact");
+    let mut writer = header(index, CLSACT_HANDLE, CLSACT, 0);
+    writer.string(TCA_KIND, "clsact");
     Request {
         kind: RTM_NEWQDISC,
         flags: NLM_F_CREATE | NLM_F_EXCL,
-        body: w.0,
+        body: writer.0,
     }
 }
 
-/// Adds a filter. Fails with EEXIST if its priority has one with the same match. `by` is the ifindex that the action
-/// redirects to, or the descriptor of the program. A program replaces the one at its priority.
-pub fn add(index: u32, c: &Classifier, by: u32) -> Request {
-    add_with(MAC_EDITOR.get().copied().unwrap_or(MacEditor::Skbmod), index, c, by)
+/// Adds a filter. Fails with EEXIST if its priority has one with the same match. `target` is the ifindex that
+/// the action redirects to, or the descriptor of the program. A program replaces the one at its priority.
+pub fn add(index: u32, classifier: &Classifier, target: u32) -> Request {
+    add_with(
+        MAC_EDITOR.get().copied().unwrap_or(MacEditor::Skbmod),
+        index,
+        classifier,
+        target,
+    )
 }
 
-pub(crate) fn add_with(editor: MacEditor, index: u32, c: &Classifier, by: u32) -> Request {
-    let handle = match c.on {
+/// Like [`add`], with a given action for setting MACs.
+pub(crate) fn add_with(editor: MacEditor, index: u32, classifier: &Classifier, target: u32) -> Request {
+    let handle = match classifier.on {
         Match::Frame { .. } | Match::Fragment => 0,
         Match::Program { .. } => PROGRAM_HANDLE,
         Match::Mark(mark) => mark.value,
     };
-    let mut w = header(index, handle, parent(c.hook), info(c.priority, protocol(&c.on)));
-    match c.on {
+    let mut writer = header(
+        index,
+        handle,
+        parent(classifier.hook),
+        pack_info(classifier.priority, protocol(&classifier.on)),
+    );
+
+    match classifier.on {
         Match::Frame {
             mac,
             source,
             destination,
         } => {
-            w.string(TCA_KIND, "flower").nest(TCA_OPTIONS, |o| {
+            writer.string(TCA_KIND, "flower").nest(TCA_OPTIONS, |options| {
                 if let Some(mac) = mac {
-                    o.bytes(FLOWER_ETH_SRC, &mac.0).bytes(FLOWER_ETH_SRC_MASK, &[0xff; 6]);
+                    options
+                        .bytes(FLOWER_ETH_SRC, &mac.0)
+                        .bytes(FLOWER_ETH_SRC_MASK, &[0xff; 6]);
                 }
                 if source.or(destination).is_some() {
-                    o.bytes(FLOWER_ETH_TYPE, &protocol(&c.on).to_be_bytes());
+                    options.bytes(FLOWER_ETH_TYPE, &protocol(&classifier.on).to_be_bytes());
                 }
                 if let Some(net) = source {
-                    within(o, net, FLOWER_IPV4_SRC, FLOWER_IPV6_SRC);
+                    write_prefix(options, net, FLOWER_IPV4_SRC, FLOWER_IPV6_SRC);
                 }
                 if let Some(net) = destination {
-                    within(o, net, FLOWER_IPV4_DST, FLOWER_IPV6_DST);
+                    write_prefix(options, net, FLOWER_IPV4_DST, FLOWER_IPV6_DST);
                 }
-                o.nest(FLOWER_ACT, |list| action::write(list, c.verdict, by, editor));
+                options.nest(FLOWER_ACT, |list| {
+                    action::write(list, classifier.verdict, target, editor)
+                });
             });
         }
         Match::Fragment => {
-            w.string(TCA_KIND, "flower").nest(TCA_OPTIONS, |o| {
-                o.bytes(FLOWER_KEY_FLAGS, &IS_FRAGMENT)
+            writer.string(TCA_KIND, "flower").nest(TCA_OPTIONS, |options| {
+                options
+                    .bytes(FLOWER_KEY_FLAGS, &IS_FRAGMENT)
                     .bytes(FLOWER_KEY_FLAGS_MASK, &IS_FRAGMENT)
-                    .nest(FLOWER_ACT, |list| action::write(list, c.verdict, by, editor));
+                    .nest(FLOWER_ACT, |list| {
+                        action::write(list, classifier.verdict, target, editor)
+                    });
             });
         }
-        Match::Program { role, .. } => return program::set(w, by.cast_signed(), FLOW_PROGRAM, role),
+        Match::Program { role, .. } => return program::set(writer, target.cast_signed(), FLOW_PROGRAM, role),
         Match::Mark(mark) => {
-            w.string(TCA_KIND, "fw").nest(TCA_OPTIONS, |o| {
+            writer.string(TCA_KIND, "fw").nest(TCA_OPTIONS, |options| {
                 if mark.mask != u32::MAX {
-                    o.bytes(FW_MASK, &mark.mask.to_ne_bytes());
+                    options.bytes(FW_MASK, &mark.mask.to_ne_bytes());
                 }
-                o.nest(FW_ACT, |list| action::write(list, c.verdict, by, editor));
+                options.nest(FW_ACT, |list| action::write(list, classifier.verdict, target, editor));
             });
         }
     }
+
     Request {
         kind: RTM_NEWTFILTER,
         flags: NLM_F_CREATE | NLM_F_EXCL,
-        body: w.0,
+        body: writer.0,
     }
 }
 
 /// Writes an address, and its mask under the next attribute number.
-fn within(o: &mut Writer, net: IpNet, v4: u16, v6: u16) {
+fn write_prefix(options: &mut Writer, net: IpNet, v4: u16, v6: u16) {
     match net {
-        IpNet::V4(n) => o.bytes(v4, &n.network().octets()).bytes(v4 + 1, &n.netmask().octets()),
-        IpNet::V6(n) => o.bytes(v6, &n.network().octets()).bytes(v6 + 1, &n.netmask().octets()),
+        IpNet::V4(net) => options
+            .bytes(v4, &net.network().octets())
+            .bytes(v4 + 1, &net.netmask().octets()),
+        IpNet::V6(net) => options
+            .bytes(v6, &net.network().octets())
+            .bytes(v6 + 1, &net.netmask().octets()),
     };
 }
 
@@ -192,7 +234,7 @@ pub fn delete(index: u32, hook: FilterHook, priority: u16, handle: u32) -> Reque
     Request {
         kind: RTM_DELTFILTER,
         flags: 0,
-        body: header(index, handle, parent(hook), info(priority, 0)).0,
+        body: header(index, handle, parent(hook), pack_info(priority, 0)).0,
     }
 }
 
@@ -207,7 +249,7 @@ pub struct ObservedFilter {
 }
 
 impl Rtnl {
-    fn tc(&mut self, kind: u16, index: u32, parent: u32) -> Result<Vec<crate::netlink::Answer>, RtnlError> {
+    fn dump_tc(&mut self, kind: u16, index: u32, parent: u32) -> Result<Vec<crate::netlink::Answer>, RtnlError> {
         let request = Request {
             kind,
             flags: 0,
@@ -226,18 +268,23 @@ impl Rtnl {
 
     /// The devices that have a clsact qdisc. The kernel dumps the qdiscs of all devices, even if asked for one.
     pub(crate) fn clsact_devices(&mut self) -> Result<Vec<u32>, RtnlError> {
-        let qdiscs = self.tc(RTM_GETQDISC, 0, 0)?;
-        let clsact = qdiscs.iter().filter(|a| word(&a.body, 12) == Some(CLSACT));
-        Ok(clsact.filter_map(|a| word(&a.body, 4)).collect())
+        let qdiscs = self.dump_tc(RTM_GETQDISC, 0, 0)?;
+        let clsact = qdiscs
+            .iter()
+            .filter(|qdisc| u32_at(&qdisc.body, TCM_PARENT) == Some(CLSACT));
+        Ok(clsact.filter_map(|qdisc| u32_at(&qdisc.body, TCM_IFINDEX)).collect())
     }
 
     /// The devices that have a qdisc of one of these kinds, such as `tbf`.
     pub fn devices_with_qdisc(&mut self, kinds: &[&str]) -> Result<Vec<u32>, RtnlError> {
         let device = |body: &[u8]| {
-            let kind = Attrs(body.get(TCMSG..)?).string(TCA_KIND)?;
-            word(body, 4).filter(|_| kinds.contains(&kind.as_str()))
+            let kind = Attrs(body.get(TCMSG_LEN..)?).string(TCA_KIND)?;
+            if !kinds.contains(&kind.as_str()) {
+                return None;
+            }
+            u32_at(body, TCM_IFINDEX)
         };
-        let qdiscs = self.tc(RTM_GETQDISC, 0, 0)?;
+        let qdiscs = self.dump_tc(RTM_GETQDISC, 0, 0)?;
         Ok(qdiscs.iter().filter_map(|qdisc| device(&qdisc.body)).collect())
     }
 
@@ -246,10 +293,8 @@ impl Rtnl {
         let Some(link) = self.link(device)? else {
             return Ok(false);
         };
-        let filters = self.tc(RTM_GETTFILTER, link.index, INGRESS)?;
-        let mut priorities = filters
-            .iter()
-            .filter_map(|filter| Some((word(&filter.body, 16)? >> 16) as u16));
+        let filters = self.dump_tc(RTM_GETTFILTER, link.index, INGRESS)?;
+        let mut priorities = filters.iter().filter_map(|filter| priority_of(&filter.body));
         Ok(
             priorities.any(|priority| !(FIRST_PRIORITY..=LAST_PRIORITY).contains(&priority))
                 || self.filter_qdisc(link.index)?.is_some_and(|kind| kind != "clsact"),
@@ -258,9 +303,12 @@ impl Rtnl {
 
     /// Packets that filters have dropped, on all devices of the namespace.
     pub fn filter_drops(&mut self) -> Result<u64, RtnlError> {
-        let qdiscs = self.tc(RTM_GETQDISC, 0, 0)?;
-        let clsact = qdiscs.iter().filter(|a| word(&a.body, 12) == Some(CLSACT));
-        let drops = clsact.filter_map(|a| word(Attrs(a.body.get(TCMSG..)?).get(TCA_STATS)?, 12));
+        let qdiscs = self.dump_tc(RTM_GETQDISC, 0, 0)?;
+        let clsact = qdiscs
+            .iter()
+            .filter(|qdisc| u32_at(&qdisc.body, TCM_PARENT) == Some(CLSACT));
+        let drops =
+            clsact.filter_map(|qdisc| u32_at(Attrs(qdisc.body.get(TCMSG_LEN..)?).get(TCA_STATS)?, STATS_DROPS_OFFSET));
         Ok(drops.map(u64::from).sum())
     }
 
@@ -270,37 +318,44 @@ impl Rtnl {
         index: u32,
         device: &dyn Fn(u32) -> Option<String>,
     ) -> Result<Vec<ObservedFilter>, RtnlError> {
-        let mut out = Vec::new();
+        let mut filters = Vec::new();
         for hook in [FilterHook::Ingress, FilterHook::Egress] {
-            let answers = self.tc(RTM_GETTFILTER, index, parent(hook))?;
-            out.extend(answers.iter().filter_map(|a| seen(&a.body, index, hook, device)));
+            let answers = self.dump_tc(RTM_GETTFILTER, index, parent(hook))?;
+            filters.extend(
+                answers
+                    .iter()
+                    .filter_map(|answer| parse_filter(&answer.body, index, hook, device)),
+            );
         }
-        Ok(out)
+        Ok(filters)
     }
 }
 
-fn word(body: &[u8], at: usize) -> Option<u32> {
-    body.get(at..)?.first_chunk().map(|b| u32::from_ne_bytes(*b))
+fn u32_at(body: &[u8], offset: usize) -> Option<u32> {
+    body.get(offset..)?
+        .first_chunk()
+        .map(|bytes| u32::from_ne_bytes(*bytes))
 }
 
-fn seen(body: &[u8], index: u32, hook: FilterHook, device: &dyn Fn(u32) -> Option<String>) -> Option<ObservedFilter> {
-    let (handle, info) = (word(body, 8)?, word(body, 16)?);
-    let priority = (info >> 16) as u16;
+/// Parses one message of a dump. Returns `None` unless it is a filter of the device `index` at one of
+/// netd's priorities.
+fn parse_filter(
+    body: &[u8],
+    index: u32,
+    hook: FilterHook,
+    device: &dyn Fn(u32) -> Option<String>,
+) -> Option<ObservedFilter> {
+    let handle = u32_at(body, TCM_HANDLE)?;
+    let info = u32_at(body, TCM_INFO)?;
+    let priority = priority_of(body)?;
     // Handle 0 stands for the priority itself.
-    if word(body, 4)? != index || handle == 0 || !(FIRST_PRIORITY..=LAST_PRIORITY).contains(&priority) {
+    if u32_at(body, TCM_IFINDEX)? != index || handle == 0 || !(FIRST_PRIORITY..=LAST_PRIORITY).contains(&priority) {
         return None;
     }
-    let attributes = Attrs(body.get(TCMSG..)?);
-    let options = attributes.get(TCA_OPTIONS).map(Attrs);
-    let read = match attributes.string(TCA_KIND).as_deref() {
-        Some("flower") => options.and_then(|o| Some((flower(o)?, action::read(o.get(FLOWER_ACT)?, device)?))),
-        Some("fw") => options.and_then(|o| Some((marked(o, handle)?, action::read(o.get(FW_ACT)?, device)?))),
-        Some("bpf") => options
-            .and_then(program::read)
-            .map(|(id, role)| (Match::Program { id, role }, FilterAction::OfProgram)),
-        _ => None,
-    };
-    let classifier = read.map(|(on, verdict)| Classifier {
+
+    let attributes = Attrs(body.get(TCMSG_LEN..)?);
+    let parsed = parse_match_and_action(attributes, handle, device);
+    let classifier = parsed.map(|(on, verdict)| Classifier {
         hook,
         priority,
         on,
@@ -311,11 +366,29 @@ fn seen(body: &[u8], index: u32, hook: FilterHook, device: &dyn Fn(u32) -> Optio
         priority,
         handle,
         // A filter with another protocol would match fewer packets.
-        classifier: classifier.filter(|c| info as u16 == protocol(&c.on).to_be()),
+        classifier: classifier.filter(|classifier| info as u16 == protocol(&classifier.on).to_be()),
     })
 }
 
-fn marked(options: Attrs<'_>, handle: u32) -> Option<Match> {
+fn parse_match_and_action(
+    attributes: Attrs<'_>,
+    handle: u32,
+    device: &dyn Fn(u32) -> Option<String>,
+) -> Option<(Match, FilterAction)> {
+    let options = Attrs(attributes.get(TCA_OPTIONS)?);
+    match attributes.string(TCA_KIND)?.as_str() {
+        "flower" => Some((parse_flower(options)?, action::read(options.get(FLOWER_ACT)?, device)?)),
+        "fw" => Some((parse_fw(options, handle)?, action::read(options.get(FW_ACT)?, device)?)),
+        "bpf" => {
+            let (id, role) = program::read(options)?;
+            Some((Match::Program { id, role }, FilterAction::OfProgram))
+        }
+        _ => None,
+    }
+}
+
+/// The handle of an fw filter is the mark that it matches.
+fn parse_fw(options: Attrs<'_>, handle: u32) -> Option<Match> {
     let mask = match options.get(FW_MASK) {
         Some(mask) => u32::from_ne_bytes(*mask.first_chunk()?),
         None => u32::MAX,
@@ -323,7 +396,8 @@ fn marked(options: Attrs<'_>, handle: u32) -> Option<Match> {
     Some(Match::Mark(MaskedMark { value: handle, mask }))
 }
 
-fn flower(options: Attrs<'_>) -> Option<Match> {
+/// Returns `None` if the filter has a condition that [`Match`] cannot express.
+fn parse_flower(options: Attrs<'_>) -> Option<Match> {
     let known = [
         FLOWER_ACT,
         FLOWER_ETH_SRC,
@@ -345,19 +419,15 @@ fn flower(options: Attrs<'_>) -> Option<Match> {
     if options.into_iter().any(|(kind, _)| !known.contains(&kind)) {
         return None;
     }
+
     let mac = match (options.get(FLOWER_ETH_SRC), options.get(FLOWER_ETH_SRC_MASK)) {
         (None, _) => None,
         (Some(mac), Some([0xff, 0xff, 0xff, 0xff, 0xff, 0xff])) => Some(Mac(mac.try_into().ok()?)),
         _ => return None,
     };
-    let net = |v4: u16, v6: u16| {
-        let (v4, v6) = (address::<4>(options, v4)?, address::<16>(options, v6)?);
-        Some(v4.or(v6))
-    };
-    let (source, destination) = (
-        net(FLOWER_IPV4_SRC, FLOWER_IPV6_SRC)?,
-        net(FLOWER_IPV4_DST, FLOWER_IPV6_DST)?,
-    );
+    let source = parse_prefix::<4>(options, FLOWER_IPV4_SRC)?.or(parse_prefix::<16>(options, FLOWER_IPV6_SRC)?);
+    let destination = parse_prefix::<4>(options, FLOWER_IPV4_DST)?.or(parse_prefix::<16>(options, FLOWER_IPV6_DST)?);
+
     let flags = [FLOWER_KEY_FLAGS, FLOWER_KEY_FLAGS_MASK].map(|key| options.get(key));
     match flags {
         [None, None] => Some(Match::Frame {
@@ -374,8 +444,9 @@ fn flower(options: Attrs<'_>) -> Option<Match> {
     }
 }
 
-/// Returns `None` if the attribute exists but is not a valid prefix.
-fn address<const N: usize>(options: Attrs<'_>, key: u16) -> Option<Option<IpNet>>
+/// Parses an address of `N` bytes and its mask. Returns `Some(None)` if the attribute is absent, and `None`
+/// if it is not a valid prefix.
+fn parse_prefix<const N: usize>(options: Attrs<'_>, key: u16) -> Option<Option<IpNet>>
 where
     IpAddr: From<[u8; N]>,
 {
@@ -519,10 +590,10 @@ mod tests {
                 FilterAction::ToHost(_) => &up,
                 _ => &tunnel,
             };
-            let seen = seen(&body, 7, c.hook, by).unwrap();
+            let seen = parse_filter(&body, 7, c.hook, by).unwrap();
             assert_eq!(seen.classifier, Some(c), "{c}");
-            assert_eq!(super::seen(&body, 8, c.hook, &tunnel), None, "another device's");
-            let away = super::seen(&body, 7, c.hook, &|_| None).unwrap().classifier;
+            assert_eq!(super::parse_filter(&body, 8, c.hook, &tunnel), None, "another device's");
+            let away = super::parse_filter(&body, 7, c.hook, &|_| None).unwrap().classifier;
             assert_eq!(
                 away.is_none(),
                 c.verdict.device().is_some(),
@@ -530,7 +601,11 @@ mod tests {
             );
             // Another protocol than ours in the header: not ours.
             body[16] ^= 1;
-            assert_eq!(super::seen(&body, 7, c.hook, &tunnel).unwrap().classifier, None, "{c}");
+            assert_eq!(
+                super::parse_filter(&body, 7, c.hook, &tunnel).unwrap().classifier,
+                None,
+                "{c}"
+            );
         }
     }
 

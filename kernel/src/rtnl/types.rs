@@ -12,6 +12,7 @@ pub const PROTOCOL: u8 = 110;
 /// `RT_TABLE_MAIN`.
 pub const TABLE_MAIN: u32 = 254;
 
+/// A network device.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Link {
     /// Index in its namespace.
@@ -61,10 +62,10 @@ pub struct Vxlan {
     pub local: Option<IpAddr>,
 }
 
-/// Where a VXLAN device sends the frames to a MAC.
+/// An entry of a VXLAN device's forwarding database: the host to which it sends the frames for a MAC.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Fdb {
-    /// Device.
+    /// The ifindex of the device.
     pub index: u32,
     /// Inner destination.
     pub mac: Mac,
@@ -72,9 +73,10 @@ pub struct Fdb {
     pub to: IpAddr,
 }
 
+/// An IP address of a device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Address {
-    /// Device.
+    /// The ifindex of the device.
     pub index: u32,
     /// Address and prefix length.
     pub net: IpNet,
@@ -102,7 +104,7 @@ pub struct Route {
     pub to: IpNet,
     /// Gateway; an IPv4 route may have an IPv6 one (`RTA_VIA`).
     pub via: Option<IpAddr>,
-    /// Device.
+    /// The ifindex of the outgoing device.
     pub index: u32,
     /// Preferred source.
     pub source: Option<IpAddr>,
@@ -126,7 +128,7 @@ impl Route {
 /// An entry of the neighbour table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Neighbour {
-    /// Device.
+    /// The ifindex of the device.
     pub index: u32,
     pub address: IpAddr,
     pub mac: Mac,
@@ -141,7 +143,7 @@ pub struct Neighbour {
 pub struct PolicyRule {
     /// Source prefix; length 0 matches the whole family.
     pub from: IpNet,
-    /// Mark and mask (`FRA_FWMARK`, `FRA_FWMASK`); a mask of 0: any.
+    /// Mark and mask (`FRA_FWMARK`, `FRA_FWMASK`). A mask of 0 matches every packet.
     pub mark: (u32, u32),
     /// Only packets of the namespace itself (`iif lo`).
     pub own: bool,
@@ -160,7 +162,7 @@ pub struct PolicyRule {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RouteLookup {
     pub link: Link,
-    /// Gateway, `None`: on the link.
+    /// The gateway, or `None` if the destination is on the link.
     pub via: Option<IpAddr>,
     /// Source address that it would choose.
     pub source: Option<IpAddr>,

@@ -1,4 +1,7 @@
 //! Lists the ports in use and the processes that hold them (`NETLINK_SOCK_DIAG`, linux/inet_diag.h).
+//!
+//! netd uses this to find conflicts with published ports, to learn which ports a task listens on, and to
+//! wait until a draining task has no connections left.
 
 mod proc_net;
 mod sctp;
@@ -19,20 +22,36 @@ use crate::netlink::{NetlinkError, Request, Socket};
 
 /// `SOCK_DIAG_BY_FAMILY` of linux/sock_diag.h.
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
-/// `TCP_LISTEN` as a bit of `idiag_states` (include/net/tcp_states.h).
-const LISTEN: u32 = 1 << 10;
+
+// Bits of `idiag_states`, one for each `TCP_*` state of include/net/tcp_states.h.
+/// For UDP, a connected socket.
+const ESTABLISHED: u32 = 1 << 1;
+const SYN_SENT: u32 = 1 << 2;
+const SYN_RECV: u32 = 1 << 3;
+const FIN_WAIT1: u32 = 1 << 4;
+const FIN_WAIT2: u32 = 1 << 5;
 /// `TCP_CLOSE`: a UDP socket that is bound and not connected.
 const UNCONNECTED: u32 = 1 << 7;
-/// `TCP_ESTABLISHED`; for UDP, a connected socket.
-const ESTABLISHED: u32 = 1 << 1;
-/// `TCP_ESTABLISHED`, `TCP_SYN_SENT`, `TCP_SYN_RECV`, `TCP_CLOSE_WAIT`. Sockets that only wait to expire do not count.
-const LIVING: u32 = ESTABLISHED | 1 << 2 | 1 << 3 | 1 << 8;
-/// Size of `struct inet_diag_msg`.
-const MESSAGE: usize = 72;
+const CLOSE_WAIT: u32 = 1 << 8;
+const LAST_ACK: u32 = 1 << 9;
+const LISTEN: u32 = 1 << 10;
+const CLOSING: u32 = 1 << 11;
 
-/// TCP states in which ending the process would cut a connection: `TCP_ESTABLISHED`, `TCP_SYN_RECV`, `TCP_FIN_WAIT1`,
-/// `TCP_CLOSE_WAIT`, `TCP_LAST_ACK`, `TCP_CLOSING`. In the others, the peer has received all data.
-const UNDER_WAY: u32 = ESTABLISHED | 1 << 3 | 1 << 4 | 1 << 8 | 1 << 9 | 1 << 11;
+/// TCP states in which a connection uses its port. Sockets that only wait to expire do not count.
+const ACTIVE: u32 = ESTABLISHED | SYN_SENT | SYN_RECV | CLOSE_WAIT;
+/// TCP states in which ending the process would cut a connection. In the others, the peer has received all
+/// data.
+const UNFINISHED: u32 = ESTABLISHED | SYN_RECV | FIN_WAIT1 | CLOSE_WAIT | LAST_ACK | CLOSING;
+
+/// Size of `struct inet_diag_sockid`.
+const SOCKID_LEN: usize = 48;
+/// Size of `struct inet_diag_msg`. The offsets of its fields follow.
+const MESSAGE_LEN: usize = 72;
+const LOCAL_PORT_OFFSET: usize = 4;
+const REMOTE_PORT_OFFSET: usize = 6;
+const LOCAL_ADDRESS_OFFSET: usize = 8;
+const REMOTE_ADDRESS_OFFSET: usize = 24;
+const INODE_OFFSET: usize = 68;
 
 /// The sockets could not be listed.
 #[derive(Debug, thiserror::Error)]
@@ -45,6 +64,7 @@ pub enum SockDiagError {
     Netlink(#[from] NetlinkError),
 }
 
+/// The local end of a socket.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Listener {
     pub proto: Proto,
@@ -56,22 +76,22 @@ pub struct Listener {
 
 /// Everything that listens (TCP, SCTP) or is bound without being connected (UDP) in the calling thread's namespace.
 pub fn listeners() -> Result<BTreeSet<Listener>, SockDiagError> {
-    let mut out = sockets(LISTEN, UNCONNECTED)?;
-    out.extend(sctp::listeners());
-    Ok(out)
+    let mut sockets = local_sockets(LISTEN, UNCONNECTED)?;
+    sockets.extend(sctp::listeners());
+    Ok(sockets)
 }
 
 /// Everything that uses a port.
-fn users() -> Result<BTreeSet<Listener>, SockDiagError> {
-    let mut out = sockets(LISTEN | LIVING, UNCONNECTED | ESTABLISHED)?;
-    out.extend(sctp::listeners());
-    out.extend(sctp::associations().iter().map(|a| a.holder()));
-    Ok(out)
+fn port_users() -> Result<BTreeSet<Listener>, SockDiagError> {
+    let mut sockets = local_sockets(LISTEN | ACTIVE, UNCONNECTED | ESTABLISHED)?;
+    sockets.extend(sctp::listeners());
+    sockets.extend(sctp::associations().iter().map(|association| association.to_listener()));
+    Ok(sockets)
 }
 
-fn sockets(tcp: u32, udp: u32) -> Result<BTreeSet<Listener>, SockDiagError> {
-    let both = [list(Proto::Tcp, tcp)?, list(Proto::Udp, udp)?];
-    Ok(both.into_iter().flatten().map(|(near, _)| near).collect())
+fn local_sockets(tcp_states: u32, udp_states: u32) -> Result<BTreeSet<Listener>, SockDiagError> {
+    let both = [list(Proto::Tcp, tcp_states)?, list(Proto::Udp, udp_states)?];
+    Ok(both.into_iter().flatten().map(|(local, _)| local).collect())
 }
 
 /// The TCP or UDP sockets in `states`, each with its remote address.
@@ -84,25 +104,24 @@ fn list(proto: Proto, states: u32) -> Result<Vec<(Listener, SocketAddr)>, SockDi
     } else {
         &LACKS_UDP_DIAG
     };
+
     if !lacks_diag.load(Ordering::Relaxed) {
         match dump(proto, states) {
             Err(e) if e.is(Errno::ENOENT) || e.is(Errno::EINVAL) => lacks_diag.store(true, Ordering::Relaxed),
             other => return Ok(other?),
         }
     }
-    let rows = proc_net::list(proto, states)?.into_iter();
-    Ok(rows
-        .map(|row| {
-            (
-                Listener {
-                    proto,
-                    at: row.near,
-                    inode: row.inode,
-                },
-                row.far,
-            )
-        })
-        .collect())
+
+    let mut sockets = Vec::new();
+    for row in proc_net::list(proto, states)? {
+        let local = Listener {
+            proto,
+            at: row.local,
+            inode: row.inode,
+        };
+        sockets.push((local, row.remote));
+    }
+    Ok(sockets)
 }
 
 fn dump(proto: Proto, states: u32) -> Result<Vec<(Listener, SocketAddr)>, NetlinkError> {
@@ -112,7 +131,7 @@ fn dump(proto: Proto, states: u32) -> Result<Vec<(Listener, SocketAddr)>, Netlin
         // struct inet_diag_req_v2: family, protocol, extensions, padding, states, and an id of zeros.
         let mut body = vec![family, proto.number(), 0, 0];
         body.extend_from_slice(&states.to_ne_bytes());
-        body.resize(body.len() + 48, 0);
+        body.resize(body.len() + SOCKID_LEN, 0);
         let answers = socket.dump(&Request {
             kind: SOCK_DIAG_BY_FAMILY,
             flags: 0,
@@ -121,7 +140,7 @@ fn dump(proto: Proto, states: u32) -> Result<Vec<(Listener, SocketAddr)>, Netlin
         found.extend(
             answers
                 .iter()
-                .filter_map(|answer| parse(proto, &answer.body).zip(far(&answer.body))),
+                .filter_map(|answer| parse_local(proto, &answer.body).zip(parse_remote(&answer.body))),
         );
     }
     Ok(found)
@@ -131,54 +150,60 @@ fn dump(proto: Proto, states: u32) -> Result<Vec<(Listener, SocketAddr)>, Netlin
 /// with both ends inside it.
 pub fn connections(ports: &BTreeSet<(Proto, u16)>) -> Result<usize, SockDiagError> {
     let ends = Vec::from_iter(
-        list(Proto::Tcp, UNDER_WAY)?
+        list(Proto::Tcp, UNFINISHED)?
             .into_iter()
-            .map(|(near, far)| (near.at, far)),
+            .map(|(local, remote)| (local.at, remote)),
     );
+
     // A connection within the namespace lists both ends, possibly with IPv4-mapped addresses.
-    let plain = |a: SocketAddr| SocketAddr::new(a.ip().to_canonical(), a.port());
-    let near: BTreeSet<SocketAddr> = ends.iter().map(|(near, _)| plain(*near)).collect();
+    let canonical = |address: SocketAddr| SocketAddr::new(address.ip().to_canonical(), address.port());
+    let local: BTreeSet<SocketAddr> = ends.iter().map(|(local, _)| canonical(*local)).collect();
     let from_outside = ends
         .iter()
-        .filter(|(at, far)| ports.contains(&(Proto::Tcp, at.port())) && !near.contains(&plain(*far)));
-    Ok(from_outside.count() + associations(ports))
+        .filter(|(at, remote)| ports.contains(&(Proto::Tcp, at.port())) && !local.contains(&canonical(*remote)));
+    Ok(from_outside.count() + count_associations(ports))
 }
 
 /// A connected socket of TCP or UDP.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Connection {
     pub(crate) proto: Proto,
-    pub(crate) near: SocketAddr,
-    pub(crate) far: SocketAddr,
+    pub(crate) local: SocketAddr,
+    pub(crate) remote: SocketAddr,
     /// Its port has a listener.
     pub(crate) is_accepted: bool,
 }
 
-/// Those of the calling thread's namespace that may still carry data.
+/// Lists the connections of the calling thread's namespace that may still carry data.
 pub(crate) fn open_connections() -> Result<Vec<Connection>, SockDiagError> {
-    const FIN_WAIT2: u32 = 1 << 5;
-    let listening = BTreeSet::from_iter(sockets(LISTEN, UNCONNECTED)?.iter().map(|l| (l.proto, l.at.port())));
+    let listening = BTreeSet::from_iter(
+        local_sockets(LISTEN, UNCONNECTED)?
+            .iter()
+            .map(|socket| (socket.proto, socket.at.port())),
+    );
     let all = [
-        list(Proto::Tcp, UNDER_WAY | LIVING | FIN_WAIT2)?,
+        list(Proto::Tcp, UNFINISHED | ACTIVE | FIN_WAIT2)?,
         list(Proto::Udp, ESTABLISHED)?,
     ]
     .into_iter()
     .flatten();
     Ok(all
-        .map(|(Listener { proto, at, .. }, far)| Connection {
+        .map(|(Listener { proto, at, .. }, remote)| Connection {
             proto,
-            near: at,
-            far,
+            local: at,
+            remote,
             is_accepted: listening.contains(&(proto, at.port())),
         })
         .collect())
 }
 
-fn associations(ports: &BTreeSet<(Proto, u16)>) -> usize {
+/// The SCTP part of [`connections`].
+fn count_associations(ports: &BTreeSet<(Proto, u16)>) -> usize {
     let all = sctp::associations();
-    let within = |a: &sctp::Association| all.iter().any(|b| (b.port, b.far) == (a.far, a.port));
-    let of = |a: &&sctp::Association| ports.contains(&(Proto::Sctp, a.port)) && a.is_living() && !within(a);
-    all.iter().filter(of).count()
+    all.iter()
+        .filter(|association| ports.contains(&(Proto::Sctp, association.port)) && association.is_active())
+        .filter(|association| !all.iter().any(|other| other.is_other_end_of(association)))
+        .count()
 }
 
 /// The ports of [`listeners`], by who can reach them.
@@ -191,33 +216,36 @@ pub struct ListeningPorts {
     pub ipv4_only: bool,
 }
 
-/// Call it in an endpoint's namespace. Skips the sockets on `resolver`, which are netd's or Docker's.
+/// Lists the listening ports of the calling thread's namespace, which should be an endpoint's. Skips the
+/// sockets on `resolver`, which are netd's or Docker's.
 pub fn listening_ports(resolver: Ipv4Addr) -> Result<ListeningPorts, SockDiagError> {
     let mut ports = ListeningPorts::default();
     let mut accepts_ipv6 = false;
-    for listener in listeners()?.iter().filter(|l| l.at.ip() != resolver) {
+    for listener in listeners()?.iter().filter(|socket| socket.at.ip() != resolver) {
         // Java binds 127.0.0.1 as a mapped address.
         let address = listener.at.ip().to_canonical();
         accepts_ipv6 |= address.is_ipv6() && !address.is_loopback();
-        let kind = match address.is_loopback() {
-            true => &mut ports.loopback,
-            false => &mut ports.reachable,
+        let group = if address.is_loopback() {
+            &mut ports.loopback
+        } else {
+            &mut ports.reachable
         };
-        kind.insert((listener.proto, listener.at.port()));
+        group.insert((listener.proto, listener.at.port()));
     }
+
     ports.loopback.retain(|port| !ports.reachable.contains(port));
     ports.ipv4_only = !accepts_ipv6 && !ports.reachable.is_empty();
     Ok(ports)
 }
 
 /// The remote address in `struct inet_diag_msg`.
-fn far(body: &[u8]) -> Option<SocketAddr> {
-    let port = u16::from_be_bytes(*body.get(6..)?.first_chunk()?);
-    let address: &[u8; 16] = body.get(24..)?.first_chunk()?;
-    Some(SocketAddr::new(ip(*body.first()?, address)?, port))
+fn parse_remote(body: &[u8]) -> Option<SocketAddr> {
+    let port = u16::from_be_bytes(*body.get(REMOTE_PORT_OFFSET..)?.first_chunk()?);
+    let address: &[u8; 16] = body.get(REMOTE_ADDRESS_OFFSET..)?.first_chunk()?;
+    Some(SocketAddr::new(parse_ip(*body.first()?, address)?, port))
 }
 
-fn ip(family: u8, address: &[u8; 16]) -> Option<IpAddr> {
+fn parse_ip(family: u8, address: &[u8; 16]) -> Option<IpAddr> {
     match i32::from(family) {
         libc::AF_INET => Some(IpAddr::V4(Ipv4Addr::from(*address.first_chunk::<4>()?))),
         libc::AF_INET6 => Some(IpAddr::V6(Ipv6Addr::from(*address))),
@@ -225,13 +253,13 @@ fn ip(family: u8, address: &[u8; 16]) -> Option<IpAddr> {
     }
 }
 
-/// `struct inet_diag_msg`: family, state, timer, retransmissions, then the id (ports, addresses, ...), ..., inode last.
-fn parse(proto: Proto, body: &[u8]) -> Option<Listener> {
-    let body = body.get(..MESSAGE)?;
-    let port = u16::from_be_bytes(*body.get(4..)?.first_chunk()?);
-    let address: &[u8; 16] = body.get(8..)?.first_chunk()?;
-    let ip = ip(*body.first()?, address)?;
-    let inode = u32::from_ne_bytes(*body.get(MESSAGE - 4..)?.first_chunk()?);
+/// Parses the local end from a `struct inet_diag_msg`.
+fn parse_local(proto: Proto, body: &[u8]) -> Option<Listener> {
+    let body = body.get(..MESSAGE_LEN)?;
+    let port = u16::from_be_bytes(*body.get(LOCAL_PORT_OFFSET..)?.first_chunk()?);
+    let address: &[u8; 16] = body.get(LOCAL_ADDRESS_OFFSET..)?.first_chunk()?;
+    let ip = parse_ip(*body.first()?, address)?;
+    let inode = u32::from_ne_bytes(*body.get(INODE_OFFSET..)?.first_chunk()?);
     Some(Listener {
         proto,
         at: SocketAddr::new(ip, port),
@@ -264,12 +292,12 @@ impl std::fmt::Display for Holder {
 /// The listeners and live connections on a local port in the calling thread's namespace. Publishing the port would
 /// capture their packets. Scans /proc for their processes only if there are any.
 pub fn holders(proto: Proto, port: u16) -> Result<Vec<Holder>, SockDiagError> {
-    named(users()?, proto, port..=port)
+    describe_holders(port_users()?, proto, port..=port)
 }
 
 /// Every port that something in the calling thread's namespace uses, as [`holders`] means it.
 pub fn ports_in_use() -> Result<BTreeSet<u16>, SockDiagError> {
-    Ok(users()?.into_iter().map(|l| l.at.port()).collect())
+    Ok(port_users()?.into_iter().map(|socket| socket.at.port()).collect())
 }
 
 /// The listening (TCP, SCTP) or bound but unconnected (UDP) sockets on a port. Kernel sockets, such as VXLAN's, have no
@@ -280,47 +308,57 @@ pub fn listening(proto: Proto, port: u16) -> Result<Vec<Holder>, SockDiagError> 
 
 /// Like [`listening`], for a range of ports.
 pub fn listening_within(proto: Proto, ports: RangeInclusive<u16>) -> Result<Vec<Holder>, SockDiagError> {
-    named(listeners()?, proto, ports)
+    describe_holders(listeners()?, proto, ports)
 }
 
-fn named(all: BTreeSet<Listener>, proto: Proto, ports: RangeInclusive<u16>) -> Result<Vec<Holder>, SockDiagError> {
+/// Finds the processes behind those of `all` sockets that are on `ports`.
+fn describe_holders(
+    all: BTreeSet<Listener>,
+    proto: Proto,
+    ports: RangeInclusive<u16>,
+) -> Result<Vec<Holder>, SockDiagError> {
     let found: Vec<Listener> = all
         .into_iter()
-        .filter(|l| l.proto == proto && ports.contains(&l.at.port()))
+        .filter(|socket| socket.proto == proto && ports.contains(&socket.at.port()))
         .collect();
     let owners = if found.is_empty() {
         BTreeMap::new()
     } else {
-        owners(&found.iter().map(|l| l.inode).collect())
+        find_owner_pids(&found.iter().map(|socket| socket.inode).collect())
     };
-    let holder = |l: Listener| {
-        let pid = owners.get(&l.inode).copied();
+
+    let holder = |socket: Listener| {
+        let pid = owners.get(&socket.inode).copied();
         let command = pid
-            .and_then(|p| fs::read_to_string(format!("/proc/{p}/comm")).ok())
-            .map(|c| c.trim_end().to_owned());
-        Holder { at: l.at, pid, command }
+            .and_then(|pid| fs::read_to_string(format!("/proc/{pid}/comm")).ok())
+            .map(|name| name.trim_end().to_owned());
+        Holder {
+            at: socket.at,
+            pid,
+            command,
+        }
     };
     Ok(found.into_iter().map(holder).collect())
 }
 
-/// Processes that have sockets open: inode -> lowest pid (a master comes before its workers). Processes that end
-/// meanwhile, or may not be read, are passed over.
-fn owners(inodes: &BTreeSet<u32>) -> BTreeMap<u32, u32> {
-    let mut out = BTreeMap::new();
+/// Maps each socket inode to the lowest pid that has it open, since a master comes before its workers.
+/// Skips processes that end meanwhile, or may not be read.
+fn find_owner_pids(inodes: &BTreeSet<u32>) -> BTreeMap<u32, u32> {
+    let mut owners = BTreeMap::new();
     let pids = fs::read_dir("/proc").into_iter().flatten().flatten();
-    for pid in pids.filter_map(|e| e.file_name().to_str()?.parse::<u32>().ok()) {
+    for pid in pids.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok()) {
         let fds = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
         for link in fds.filter_map(|fd| fs::read_link(fd.path()).ok()) {
             let inode = link
                 .to_str()
-                .and_then(|l| l.strip_prefix("socket:[")?.strip_suffix(']')?.parse::<u32>().ok());
-            if let Some(inode) = inode.filter(|i| inodes.contains(i)) {
-                let lowest = out.entry(inode).or_insert(pid);
+                .and_then(|target| target.strip_prefix("socket:[")?.strip_suffix(']')?.parse::<u32>().ok());
+            if let Some(inode) = inode.filter(|inode| inodes.contains(inode)) {
+                let lowest = owners.entry(inode).or_insert(pid);
                 *lowest = pid.min(*lowest);
             }
         }
     }
-    out
+    owners
 }
 
 #[cfg(test)]
@@ -441,8 +479,8 @@ mod tests {
 
     #[test]
     fn short_messages_are_no_sockets() {
-        assert_eq!(parse(Proto::Tcp, &[2; 71]), None);
-        assert_eq!(parse(Proto::Tcp, &[99; 72]), None);
+        assert_eq!(parse_local(Proto::Tcp, &[2; 71]), None);
+        assert_eq!(parse_local(Proto::Tcp, &[99; 72]), None);
     }
 
     #[test]
@@ -461,7 +499,7 @@ mod tests {
             }
             for (proto, states, count) in [
                 (Proto::Tcp, LISTEN, 4),
-                (Proto::Tcp, UNDER_WAY, 8),
+                (Proto::Tcp, UNFINISHED, 8),
                 (Proto::Udp, UNCONNECTED, 4),
             ] {
                 let by_diag = dump(proto, states)
@@ -471,7 +509,7 @@ mod tests {
                 let by_proc = proc_net::list(proto, states)
                     .unwrap()
                     .into_iter()
-                    .map(|row| (row.near, row.far, row.inode));
+                    .map(|row| (row.local, row.remote, row.inode));
                 assert_eq!(by_proc.len(), count, "{proto}");
                 assert_eq!(BTreeSet::from_iter(by_proc), BTreeSet::from_iter(by_diag));
             }

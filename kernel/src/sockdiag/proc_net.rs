@@ -7,9 +7,10 @@ use std::{
 
 use model::Proto;
 
+/// One socket.
 pub(super) struct Row {
-    pub(super) near: SocketAddr,
-    pub(super) far: SocketAddr,
+    pub(super) local: SocketAddr,
+    pub(super) remote: SocketAddr,
     pub(super) inode: u32,
 }
 
@@ -24,30 +25,52 @@ pub(super) fn list(proto: Proto, states: u32) -> io::Result<Vec<Row>> {
     Ok(v4
         .lines()
         .chain(v6.lines())
-        .filter_map(|line| row(line, states))
+        .filter_map(|line| parse_row(line, states))
         .collect())
 }
 
-/// `sl local_address rem_address st queues timer retransmits uid timeout inode ...`
-fn row(line: &str, states: u32) -> Option<Row> {
+/// Parses a line of the table. Returns `None` for its heading, and for a socket that is not in `states`.
+fn parse_row(line: &str, states: u32) -> Option<Row> {
     let words: Vec<&str> = line.split_whitespace().collect();
-    let state = u32::from_str_radix(words.get(3)?, 16).ok()?;
+    let [
+        _slot,
+        local,
+        remote,
+        state,
+        _queues,
+        _timer,
+        _retransmits,
+        _uid,
+        _timeout,
+        inode,
+        ..,
+    ] = words[..]
+    else {
+        return None;
+    };
+
+    let state = u32::from_str_radix(state, 16).ok()?;
     if states & 1u32.checked_shl(state)? == 0 {
         return None;
     }
     Some(Row {
-        near: address(words.get(1)?)?,
-        far: address(words.get(2)?)?,
-        inode: words.get(9)?.parse().ok()?,
+        local: parse_address(local)?,
+        remote: parse_address(remote)?,
+        inode: inode.parse().ok()?,
     })
 }
 
-/// The kernel prints each four bytes of an address as a number in this host's byte order.
-fn address(text: &str) -> Option<SocketAddr> {
+/// Parses `ADDRESS:PORT` in hex. The kernel prints each four bytes of the address as a number in host byte
+/// order.
+fn parse_address(text: &str) -> Option<SocketAddr> {
     let (words, port) = text.split_once(':')?;
     let mut bytes = Vec::new();
-    for at in (0..words.len()).step_by(8) {
-        bytes.extend(u32::from_str_radix(words.get(at..at + 8)?, 16).ok()?.to_ne_bytes());
+    for start in (0..words.len()).step_by(8) {
+        bytes.extend(
+            u32::from_str_radix(words.get(start..start + 8)?, 16)
+                .ok()?
+                .to_ne_bytes(),
+        );
     }
     let ip = match bytes.len() {
         4 => IpAddr::from(*bytes.first_chunk::<4>()?),

@@ -13,23 +13,29 @@ use super::Listener;
 /// `SCTP_SS_LISTENING` of include/net/sctp/constants.h.
 const LISTENING: u32 = 10;
 /// `SCTP_STATE_ESTABLISHED`, and the one after it, in which data may still be under way.
-const LIVING: std::ops::RangeInclusive<u32> = 3..=4;
+const ACTIVE_STATES: std::ops::RangeInclusive<u32> = 3..=4;
 
+/// SCTP's equivalent of a connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Association {
     pub(super) port: u16,
-    pub(super) far: u16,
+    pub(super) remote_port: u16,
     inode: u32,
-    living: bool,
+    active: bool,
 }
 
 impl Association {
     /// Whether it would be cut if its process ended now.
-    pub(super) fn is_living(&self) -> bool {
-        self.living
+    pub(super) fn is_active(&self) -> bool {
+        self.active
     }
 
-    pub(super) fn holder(&self) -> Listener {
+    /// Whether the two have the same ports, but swapped.
+    pub(super) fn is_other_end_of(&self, other: &Association) -> bool {
+        self.port == other.remote_port && self.remote_port == other.port
+    }
+
+    pub(super) fn to_listener(&self) -> Listener {
         Listener {
             proto: Proto::Sctp,
             at: SocketAddr::from((Ipv4Addr::UNSPECIFIED, self.port)),
@@ -40,45 +46,58 @@ impl Association {
 
 /// Everything that listens in the calling thread's namespace.
 pub(super) fn listeners() -> Vec<Listener> {
-    table("eps").lines().flat_map(endpoint).collect()
+    read_table("eps").lines().flat_map(parse_endpoint).collect()
 }
 
 /// Every association of the calling thread's namespace.
 pub(super) fn associations() -> Vec<Association> {
-    table("assocs").lines().filter_map(association).collect()
+    read_table("assocs").lines().filter_map(parse_association).collect()
 }
 
-fn table(name: &str) -> String {
+/// Returns an empty text if the SCTP module is not loaded.
+fn read_table(name: &str) -> String {
     fs::read_to_string(format!("/proc/thread-self/net/sctp/{name}")).unwrap_or_default()
 }
 
-/// `ENDPT SOCK STY SST HBKT LPORT UID INODE LADDRS`: one for each address that it is bound to.
-fn endpoint(line: &str) -> Vec<Listener> {
+/// Parses `ENDPT SOCK STY SST HBKT LPORT UID INODE LADDRS`. Returns a listener for each address, if the
+/// socket listens.
+fn parse_endpoint(line: &str) -> Vec<Listener> {
+    const SST: usize = 3;
+    const LPORT: usize = 5;
+    const INODE: usize = 7;
+    const LADDRS: usize = 8;
+
     let words: Vec<&str> = line.split_whitespace().collect();
-    let number = |at: usize| words.get(at).and_then(|w| w.parse::<u32>().ok());
-    let port = number(5).and_then(|p| u16::try_from(p).ok());
-    let (Some(LISTENING), Some(port), Some(inode)) = (number(3), port, number(7)) else {
+    let number = |column: usize| words.get(column).and_then(|word| word.parse::<u32>().ok());
+    let port = number(LPORT).and_then(|port| u16::try_from(port).ok());
+    let (Some(LISTENING), Some(port), Some(inode)) = (number(SST), port, number(INODE)) else {
         return Vec::new();
     };
-    let addresses = words.iter().skip(8).filter_map(|w| w.parse::<IpAddr>().ok());
-    let at = |ip| Listener {
+
+    let addresses = words.iter().skip(LADDRS).filter_map(|word| word.parse::<IpAddr>().ok());
+    let listener_on = |ip| Listener {
         proto: Proto::Sctp,
         at: SocketAddr::new(ip, port),
         inode,
     };
-    addresses.map(at).collect()
+    addresses.map(listener_on).collect()
 }
 
 /// `ASSOC SOCK STY SST ST HBKT ASSOC-ID TX_QUEUE RX_QUEUE UID INODE LPORT RPORT LADDRS <-> RADDRS ...`
-fn association(line: &str) -> Option<Association> {
+fn parse_association(line: &str) -> Option<Association> {
+    const ST: usize = 4;
+    const INODE: usize = 10;
+    const LPORT: usize = 11;
+    const RPORT: usize = 12;
+
     let words: Vec<&str> = line.split_whitespace().collect();
-    let number = |at: usize| words.get(at)?.parse::<u32>().ok();
-    let port = |at| u16::try_from(number(at)?).ok();
+    let number = |column: usize| words.get(column)?.parse::<u32>().ok();
+    let port = |column| u16::try_from(number(column)?).ok();
     Some(Association {
-        living: LIVING.contains(&number(4)?),
-        inode: number(10)?,
-        port: port(11)?,
-        far: port(12)?,
+        active: ACTIVE_STATES.contains(&number(ST)?),
+        inode: number(INODE)?,
+        port: port(LPORT)?,
+        remote_port: port(RPORT)?,
     })
 }
 
@@ -88,23 +107,26 @@ mod tests {
 
     #[test]
     fn lines_as_the_kernel_writes_them() {
-        assert_eq!(endpoint(" ENDPT     SOCK   STY SST HBKT LPORT   UID INODE LADDRS"), []);
-        let some = endpoint("ffff8880 ffff8881 2   10  13   3868      0 12345 10.77.16.3 fd77::3 ");
+        assert_eq!(
+            parse_endpoint(" ENDPT     SOCK   STY SST HBKT LPORT   UID INODE LADDRS"),
+            []
+        );
+        let some = parse_endpoint("ffff8880 ffff8881 2   10  13   3868      0 12345 10.77.16.3 fd77::3 ");
         let told: Vec<String> = some.iter().map(|l| format!("{} {}", l.at, l.inode)).collect();
         assert_eq!(told, ["10.77.16.3:3868 12345", "[fd77::3]:3868 12345"]);
         assert_eq!(
-            endpoint("ffff8880 ffff8881 2   7   13   3868      0 12345 0.0.0.0"),
+            parse_endpoint("ffff8880 ffff8881 2   7   13   3868      0 12345 0.0.0.0"),
             [],
             "it does not listen"
         );
         let line = "ffff8882 ffff8883 2   1   3  0      17        0        0       0 12346 3868  40001  *10.77.16.3 <-> *198.18.0.9 \t 7500 10 10 0 0 0 0 1 1";
-        let a = association(line).unwrap();
+        let a = parse_association(line).unwrap();
         assert_eq!(
-            (a.port, a.far, a.is_living(), a.holder().inode),
+            (a.port, a.remote_port, a.is_active(), a.to_listener().inode),
             (3868, 40_001, true, 12_346)
         );
         for bad in ["", "a b c", "x x x x y 0 0 0 0 0 0 70000 1"] {
-            assert_eq!((endpoint(bad), association(bad)), (vec![], None), "{bad}");
+            assert_eq!((parse_endpoint(bad), parse_association(bad)), (vec![], None), "{bad}");
         }
     }
 }

@@ -32,15 +32,16 @@ pub enum SysctlError {
     },
 }
 
-/// Keys are written with slashes, because names of devices may hold dots.
-fn check(key: &str) -> Result<(), SysctlError> {
+/// Rejects a key that could leave `/proc/sys`. Keys are written with slashes, because device names may hold
+/// dots.
+fn validate_key(key: &str) -> Result<(), SysctlError> {
     if key.is_empty() || key.split('/').any(|part| matches!(part, "" | "." | "..")) {
         return Err(SysctlError::Key(key.to_owned()));
     }
     Ok(())
 }
 
-fn failed(doing: &'static str, key: &str, source: io::Error) -> SysctlError {
+fn io_error(doing: &'static str, key: &str, source: io::Error) -> SysctlError {
     let key = key.to_owned();
     match source.kind() {
         io::ErrorKind::NotFound => SysctlError::Absent { key },
@@ -58,22 +59,22 @@ pub fn set(key: &str, value: &str) -> Result<bool, SysctlError> {
     Sysctls::default().set(key, value)
 }
 
-/// Several sysctls of the calling thread's namespace.
+/// Reads and writes many sysctls of the calling thread's namespace.
 ///
-/// It keeps folders such as `net/ipv4` open. All namespaces share one chain of the kernel's cache of names, so finding
-/// such a folder takes longer with each task.
+/// It keeps directories such as `net/ipv4` open. Their copies in all namespaces share one hash chain of the
+/// kernel's dentry cache, so looking one up takes longer with each task.
 #[derive(Default)]
 pub(crate) struct Sysctls {
-    folders: BTreeMap<String, File>,
+    open_dirs: BTreeMap<String, File>,
 }
 
 impl Sysctls {
     pub(crate) fn read(&mut self, key: &str) -> Result<Option<String>, SysctlError> {
-        check(key)?;
+        validate_key(key)?;
         match self
             .open(key, OFlag::O_RDONLY)
             .and_then(read_at_once)
-            .map_err(|e| failed("read", key, e))
+            .map_err(|e| io_error("read", key, e))
         {
             Ok(text) => Ok(Some(text.trim_end().to_owned())),
             Err(SysctlError::Absent { .. }) => Ok(None),
@@ -88,20 +89,23 @@ impl Sysctls {
         let written = self
             .open(key, OFlag::O_WRONLY)
             .and_then(|mut file| file.write_all(value.as_bytes()));
-        written.map(|()| true).map_err(|e| failed("write", key, e))
+        written.map(|()| true).map_err(|e| io_error("write", key, e))
     }
 
     fn open(&mut self, key: &str, access: OFlag) -> io::Result<File> {
-        let (folder, rest) = key.split_at(key.match_indices('/').take(2).last().map_or(0, |(at, _)| at + 1));
-        let folder = match self.folders.entry(folder.to_owned()) {
+        // The cached directory is the key's first two components, or fewer if the key is shorter.
+        let last_slash = key.match_indices('/').take(2).last();
+        let (dir, rest) = key.split_at(last_slash.map_or(0, |(position, _)| position + 1));
+        let dir = match self.open_dirs.entry(dir.to_owned()) {
             Entry::Occupied(open) => open.into_mut(),
-            Entry::Vacant(free) => free.insert(File::open(Path::new("/proc/sys").join(folder))?),
+            Entry::Vacant(free) => free.insert(File::open(Path::new("/proc/sys").join(dir))?),
         };
-        Ok(openat(&*folder, rest, access | OFlag::O_CLOEXEC, Mode::empty())?.into())
+        Ok(openat(&*dir, rest, access | OFlag::O_CLOEXEC, Mode::empty())?.into())
     }
 }
 
-/// The kernel cuts a value off at the buffer's end, and gives a second read nothing.
+/// Reads a value with a single call, retrying with a larger buffer. The kernel cuts a value off at the
+/// buffer's end, and gives a second read nothing.
 fn read_at_once(file: File) -> io::Result<String> {
     let mut buffer = vec![0; 256];
     loop {

@@ -1,4 +1,8 @@
-//! Sockets that test the network between hosts, and announce addresses there.
+//! Raw sockets on the *underlay*: the hosts' own network, which carries the overlay's tunnels.
+//!
+//! [`DatagramTap`] and [`MarkedDatagrams`] show whether probes between hosts arrive and pass the firewall.
+//! [`NeighbourSocket`] and [`other_holders`] speak ARP and neighbour discovery, to announce addresses and
+//! to detect duplicates.
 
 mod datagrams;
 mod duplicate_address;

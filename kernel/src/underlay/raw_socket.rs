@@ -1,4 +1,7 @@
-//! Raw and packet sockets that receive only packets with given bytes.
+//! Raw and packet sockets with a simple kernel filter.
+//!
+//! Each constructor takes `offset` and `bytes`, and its socket receives only the packets that have these
+//! bytes at that offset.
 
 use std::{
     io,
@@ -15,17 +18,17 @@ use nix::{
 use crate::socket_option;
 
 /// The kernel cuts received packets to this length, in bytes.
-pub(super) const SNAP: usize = 128;
+pub(super) const SNAP_LEN: usize = 128;
 /// The most that the kernel queues on a socket, in bytes.
-const QUEUE: c_int = 4 << 20;
+const RECEIVE_BUFFER_SIZE: c_int = 4 << 20;
 
-/// It never blocks.
+/// A non-blocking socket.
 pub(super) struct RawSocket(OwnedFd);
 
 impl RawSocket {
     /// Receives copies of UDP datagrams that have passed the input chains. Only IPv4 includes the IP header.
     pub(super) fn udp(family: c_int, offset: usize, bytes: &[u8]) -> io::Result<RawSocket> {
-        RawSocket::open(family, libc::SOCK_RAW, libc::IPPROTO_UDP)?.filter(offset, bytes)
+        RawSocket::open(family, libc::SOCK_RAW, libc::IPPROTO_UDP)?.with_filter(offset, bytes)
     }
 
     /// Receives packets from their network header on, before any filter of the host. Device 0 means all.
@@ -33,12 +36,18 @@ impl RawSocket {
         RawSocket::of_ethertype(device, libc::ETH_P_ALL, offset, bytes)
     }
 
-    /// Like `packet`, for incoming packets of one protocol. It costs the others nothing.
+    /// Like `packet`, but only for incoming packets of one protocol, so that other traffic is not slowed down.
     pub(super) fn of_ethertype(device: u32, ethertype: c_int, offset: usize, bytes: &[u8]) -> io::Result<RawSocket> {
-        let socket = RawSocket::open(libc::AF_PACKET, libc::SOCK_DGRAM, 0)?.filter(offset, bytes)?;
-        let at = link_address(device, ethertype, [0; 6]);
-        // SAFETY: `at` is readable for its size.
-        Errno::result(unsafe { libc::bind(socket.0.as_raw_fd(), (&raw const at).cast(), size_of_val(&at) as u32) })?;
+        let socket = RawSocket::open(libc::AF_PACKET, libc::SOCK_DGRAM, 0)?.with_filter(offset, bytes)?;
+        let address = link_address(device, ethertype, [0; 6]);
+        // SAFETY: `address` is readable for its size.
+        Errno::result(unsafe {
+            libc::bind(
+                socket.0.as_raw_fd(),
+                (&raw const address).cast(),
+                size_of_val(&address) as u32,
+            )
+        })?;
         Ok(socket)
     }
 
@@ -49,26 +58,34 @@ impl RawSocket {
         // SAFETY: the descriptor is new, and has no other owner.
         let socket = unsafe { OwnedFd::from_raw_fd(fd) };
         // A user namespace may not raise it, and keeps the default.
-        let _ = socket_option::set(socket.as_fd(), libc::SOL_SOCKET, libc::SO_RCVBUFFORCE, &QUEUE);
+        let _ = socket_option::set(
+            socket.as_fd(),
+            libc::SOL_SOCKET,
+            libc::SO_RCVBUFFORCE,
+            &RECEIVE_BUFFER_SIZE,
+        );
         Ok(RawSocket(socket))
     }
 
-    fn filter(self, offset: usize, bytes: &[u8]) -> io::Result<RawSocket> {
-        let op = |code: u32, jt, k| libc::sock_filter {
+    fn with_filter(self, offset: usize, bytes: &[u8]) -> io::Result<RawSocket> {
+        let instruction = |code: u32, jt, k| libc::sock_filter {
             code: code as u16,
             jt,
             jf: 0,
             k,
         };
+
+        // For each byte: load it, and skip the following `return 0` if it is equal.
         let mut program = Vec::new();
-        for (at, byte) in (offset as u32..).zip(bytes) {
+        for (position, byte) in (offset as u32..).zip(bytes) {
             program.extend([
-                op(libc::BPF_LD | libc::BPF_B | libc::BPF_ABS, 0, at),
-                op(libc::BPF_JMP | libc::BPF_JEQ, 1, u32::from(*byte)),
-                op(libc::BPF_RET, 0, 0),
+                instruction(libc::BPF_LD | libc::BPF_B | libc::BPF_ABS, 0, position),
+                instruction(libc::BPF_JMP | libc::BPF_JEQ, 1, u32::from(*byte)),
+                instruction(libc::BPF_RET, 0, 0),
             ]);
         }
-        program.push(op(libc::BPF_RET, 0, SNAP as u32));
+        program.push(instruction(libc::BPF_RET, 0, SNAP_LEN as u32));
+
         let program = libc::sock_fprog {
             len: program.len() as u16,
             filter: program.as_mut_ptr(),
@@ -78,18 +95,22 @@ impl RawSocket {
     }
 
     /// The next queued packet, padded with zeros.
-    pub(super) fn receive(&self) -> Option<[u8; SNAP]> {
-        let mut packet = [0; SNAP];
+    pub(super) fn receive(&self) -> Option<[u8; SNAP_LEN]> {
+        let mut packet = [0; SNAP_LEN];
         recv(self.0.as_raw_fd(), &mut packet, MsgFlags::empty()).ok()?;
         Some(packet)
     }
 
     /// Like `receive` on a raw socket, with the sender's address.
-    pub(super) fn receive_from(&self) -> Option<([u8; SNAP], IpAddr)> {
-        let mut packet = [0; SNAP];
-        let from = recvfrom::<SockaddrStorage>(self.0.as_raw_fd(), &mut packet).ok()?.1?;
-        let v4 = from.as_sockaddr_in().map(|at| at.ip().into());
-        Some((packet, v4.or_else(|| Some(from.as_sockaddr_in6()?.ip().into()))?))
+    pub(super) fn receive_from(&self) -> Option<([u8; SNAP_LEN], IpAddr)> {
+        let mut packet = [0; SNAP_LEN];
+        let (_, from) = recvfrom::<SockaddrStorage>(self.0.as_raw_fd(), &mut packet).ok()?;
+        let from = from?;
+        let sender = match from.as_sockaddr_in() {
+            Some(v4) => v4.ip().into(),
+            None => from.as_sockaddr_in6()?.ip().into(),
+        };
+        Some((packet, sender))
     }
 
     pub(super) fn fd(&self) -> BorrowedFd<'_> {
@@ -97,15 +118,18 @@ impl RawSocket {
     }
 
     /// Like `receive` on a packet socket, with the sender's MAC.
-    pub(super) fn receive_frame(&self) -> Option<([u8; SNAP], [u8; 6])> {
-        let mut packet = [0; SNAP];
+    pub(super) fn receive_frame(&self) -> Option<([u8; SNAP_LEN], [u8; 6])> {
+        let mut packet = [0; SNAP_LEN];
         let (_, from) = recvfrom::<LinkAddr>(self.0.as_raw_fd(), &mut packet).ok()?;
         Some((packet, from?.addr()?))
     }
 
+    /// Sends `packet` to the MAC `to`. The kernel adds the Ethernet header.
     pub(super) fn send_frame(&self, device: u32, ethertype: c_int, to: [u8; 6], packet: &[u8]) -> io::Result<()> {
-        let (fd, to) = (self.0.as_raw_fd(), link_address(device, ethertype, to));
-        let (address, length) = ((&raw const to).cast(), size_of_val(&to) as u32);
+        let fd = self.0.as_raw_fd();
+        let to = link_address(device, ethertype, to);
+        let address = (&raw const to).cast();
+        let length = size_of_val(&to) as u32;
         // SAFETY: `packet` and `to` are readable for their sizes.
         Errno::result(unsafe { libc::sendto(fd, packet.as_ptr().cast(), packet.len(), 0, address, length) })?;
         Ok(())

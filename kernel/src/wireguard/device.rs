@@ -1,4 +1,7 @@
-//! Creates, repairs and removes the namespace and its device.
+//! Creates, repairs and removes the WireGuard device and the namespace that holds it.
+//!
+//! The device is created in the host's namespace, where its UDP socket stays, and then moved. So whatever
+//! is sent inside the tunnel namespace can only leave encrypted. An alias marks both as netd's.
 
 use std::{io, net::Ipv4Addr, os::fd::AsFd, path::Path};
 
@@ -35,6 +38,7 @@ fn is_ours(link: &Link) -> bool {
     link.alias.as_deref() == Some(WIREGUARD_ALIAS)
 }
 
+/// Whether the device belongs to wireguard-go instead of the kernel's driver.
 fn is_userspace(link: &Link) -> bool {
     link.kind.as_deref() == Some("tun")
 }
@@ -49,7 +53,7 @@ fn set_alias(alias: &str) -> Request {
     )
 }
 
-fn explain(error: NetlinkError, port: u16) -> WireguardError {
+fn explain_port_conflict(error: NetlinkError, port: u16) -> WireguardError {
     if error.is(Errno::EADDRINUSE) {
         WireguardError::PortHeld(port)
     } else {
@@ -57,15 +61,16 @@ fn explain(error: NetlinkError, port: u16) -> WireguardError {
     }
 }
 
+/// The namespace of the WireGuard device.
 pub struct TunnelNamespace {
     netns: Netns,
     rtnl: Rtnl,
-    /// Changes of the kernel since it was opened.
+    /// How many changes have been made through this handle.
     pub writes: u64,
 }
 
 impl TunnelNamespace {
-    /// Creates the namespace if it is missing.
+    /// Opens the namespace at `path`, and creates it if it is missing. Fails if it is not netd's.
     pub fn open(path: &Path) -> Result<TunnelNamespace, WireguardError> {
         let mut writes = 0;
         let netns = match Netns::open(path) {
@@ -75,6 +80,7 @@ impl TunnelNamespace {
             }
             other => other?,
         };
+
         let mut rtnl = netns.rtnl()?;
         if !rtnl.link("lo")?.as_ref().is_some_and(is_ours) {
             return Err(WireguardError::Foreign(format!("the namespace {}", path.display())));
@@ -86,16 +92,18 @@ impl TunnelNamespace {
         self.netns.id()
     }
 
-    /// The socket keeps the namespace alive.
+    /// Opens a socket that pings peers through the tunnel. It keeps the namespace alive.
     pub fn echo_socket(&self) -> Result<EchoSocket, WireguardError> {
         netns::run_in(&self.netns, EchoSocket::open)?.map_err(WireguardError::Probe)
     }
 
-    /// Creates the device if it is missing. Its UDP socket stays in the calling thread's namespace.
+    /// Returns the device, and creates it if it is missing. Its UDP socket stays in the calling thread's
+    /// namespace.
     pub fn device(&mut self) -> Result<Link, WireguardError> {
         if let Some(link) = self.rtnl.link(WIREGUARD)? {
             return Ok(link);
         }
+
         let mut host = Rtnl::open()?;
         let mut chain = match host.link(WIREGUARD)? {
             None => vec![request::create_wireguard(WIREGUARD)],
@@ -110,6 +118,7 @@ impl TunnelNamespace {
             Err(e) if e.is(Errno::EOPNOTSUPP) => return Err(WireguardError::Missing),
             result => result?,
         }
+
         self.writes += 1;
         Ok(self
             .rtnl
@@ -117,6 +126,7 @@ impl TunnelNamespace {
             .ok_or_else(|| RtnlError::NoLink(WIREGUARD.to_owned()))?)
     }
 
+    /// Reads the device's key, port and peers.
     pub fn observe(&self, device: &Link) -> Result<ObservedWireguard, WireguardError> {
         if is_userspace(device) {
             return uapi::observe().map_err(WireguardError::Userspace);
@@ -124,7 +134,7 @@ impl TunnelNamespace {
         Ok(netns::run_in(&self.netns, Genl::open)??.observe()?)
     }
 
-    /// `port` is the wanted one, for the error's text.
+    /// Changes the device's key, port and peers. `port` is the wanted one, and appears only in errors.
     pub fn apply(&mut self, device: &Link, steps: &[WireguardStep], port: u16) -> Result<(), WireguardError> {
         if steps.is_empty() {
             return Ok(());
@@ -137,7 +147,7 @@ impl TunnelNamespace {
         } else {
             netns::run_in(&self.netns, Genl::open)??
                 .apply(steps)
-                .map_err(|e| explain(e, port))?;
+                .map_err(|e| explain_port_conflict(e, port))?;
         }
         self.writes += steps.len() as u64;
         Ok(())
@@ -161,6 +171,7 @@ impl TunnelNamespace {
             };
             requests.push(request::change_link(&DEVICE, &change));
         }
+
         let own = Address {
             index,
             net: IpNet::V4(address.into()),
@@ -168,24 +179,33 @@ impl TunnelNamespace {
             tentative: false,
         };
         let mut addresses = self.rtnl.addresses()?;
-        addresses.retain(|a| a.index == index && a.net.addr().is_ipv4());
-        if !addresses.iter().any(|a| a.net == own.net) {
+        addresses.retain(|existing| existing.index == index && existing.net.addr().is_ipv4());
+        if !addresses.iter().any(|existing| existing.net == own.net) {
             requests.push(request::add_address(&own));
         }
-        // An earlier membership had another id.
+        // The address derives from the node's id, which was another one in an earlier membership.
         requests.extend(
             addresses
                 .iter()
-                .filter(|a| a.net != own.net)
+                .filter(|existing| existing.net != own.net)
                 .map(request::delete_address),
         );
+
         let route = default_route(index);
-        if !self.rtnl.routes()?.iter().any(|r| r.to == route.to && r.index == index) {
+        if !self
+            .rtnl
+            .routes()?
+            .iter()
+            .any(|existing| existing.to == route.to && existing.index == index)
+        {
             requests.push(request::replace_route(&route));
         }
+
         // One by one, since a chain would go on after a refusal.
         for request in requests {
-            self.rtnl.execute_all(&[request]).map_err(|e| explain(e, port))?;
+            self.rtnl
+                .execute_all(&[request])
+                .map_err(|e| explain_port_conflict(e, port))?;
             self.writes += 1;
         }
         Ok(())
@@ -217,6 +237,7 @@ pub fn remove(path: &Path) -> Result<u64, WireguardError> {
         Err(WireguardError::Foreign(_)) => return Ok(0),
         other => other?,
     };
+
     match namespace.rtnl.link(WIREGUARD)? {
         Some(device) if is_userspace(&device) => {
             let steps = plan(&WantedWireguard::default(), &namespace.observe(&device)?);
@@ -230,6 +251,7 @@ pub fn remove(path: &Path) -> Result<u64, WireguardError> {
         Some(_) => namespace.rtnl.execute_all(&[request::delete_link(&DEVICE)])?,
         None => {}
     }
+
     netns::remove(path)?;
     Ok(namespace.writes + 1)
 }

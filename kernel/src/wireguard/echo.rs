@@ -7,16 +7,17 @@ use std::{
 
 use nix::sys::socket::{AddressFamily, SockFlag, SockProtocol, SockType, setsockopt, socket, sockopt};
 
-const IP_HEADER: usize = 20;
+const IP_HEADER_LEN: usize = 20;
 /// Type, code and checksum of an echo request whose other bytes are 0 (RFC 792).
-const REQUEST: [u8; 4] = [8, 0, 0xf7, 0xff];
-const REPLY: u8 = 0;
+const ECHO_REQUEST: [u8; 4] = [8, 0, 0xf7, 0xff];
+const ICMP_ECHOREPLY: u8 = 0;
 /// Holds a probe of full size from each of some thousand peers.
-const BUFFER: usize = 8 << 20;
+const SOCKET_BUFFER_SIZE: usize = 8 << 20;
 /// Packets that one read takes, so that a flood cannot hold the reader.
-const BURST: usize = 16_384;
+const MAX_PACKETS_PER_READ: usize = 16_384;
 
-/// A raw socket. The standard library's type only lends it `sendto` and `recvfrom`.
+/// A non-blocking raw ICMP socket. It is wrapped in `UdpSocket` only for the sake of `send_to` and
+/// `recv_from`.
 pub struct EchoSocket(UdpSocket);
 
 impl EchoSocket {
@@ -24,30 +25,33 @@ impl EchoSocket {
         let flags = SockFlag::SOCK_NONBLOCK | SockFlag::SOCK_CLOEXEC;
         let fd = socket(AddressFamily::Inet, SockType::Raw, flags, SockProtocol::Icmp)?;
         // Smaller buffers only cost repeated probes.
-        let _ = setsockopt(&fd, sockopt::RcvBufForce, &BUFFER);
-        let _ = setsockopt(&fd, sockopt::SndBufForce, &BUFFER);
+        let _ = setsockopt(&fd, sockopt::RcvBufForce, &SOCKET_BUFFER_SIZE);
+        let _ = setsockopt(&fd, sockopt::SndBufForce, &SOCKET_BUFFER_SIZE);
         Ok(EchoSocket(fd.into()))
     }
 
-    /// `size` includes the IP header. A failure shows as a missing reply.
+    /// Sends an echo request of `size` bytes, including the IP header. A failure shows as a missing reply.
     pub fn send(&self, to: Ipv4Addr, size: u32) {
-        let mut request = REQUEST.to_vec();
-        request.resize((size as usize).saturating_sub(IP_HEADER), 0);
+        let mut request = ECHO_REQUEST.to_vec();
+        request.resize((size as usize).saturating_sub(IP_HEADER_LEN), 0);
         let _ = self.0.send_to(&request, (to, 0));
     }
 
     /// The senders of the replies since the last call.
     pub fn replies(&self) -> Vec<Ipv4Addr> {
-        let mut out = Vec::new();
-        let mut head = [0; IP_HEADER + 1];
-        for _ in 0..BURST {
+        let mut senders = Vec::new();
+        let mut head = [0; IP_HEADER_LEN + 1];
+        for _ in 0..MAX_PACKETS_PER_READ {
             let Ok((_, from)) = self.0.recv_from(&mut head) else {
                 break;
             };
-            if let (IpAddr::V4(from), REPLY) = (from.ip(), head[IP_HEADER]) {
-                out.push(from);
+            let icmp_type = head[IP_HEADER_LEN];
+            if icmp_type == ICMP_ECHOREPLY
+                && let IpAddr::V4(from) = from.ip()
+            {
+                senders.push(from);
             }
         }
-        out
+        senders
     }
 }

@@ -1,4 +1,4 @@
-//! The family `wireguard` of generic netlink (linux/wireguard.h).
+//! Reads and configures the kernel's WireGuard device through generic netlink (linux/wireguard.h).
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -14,27 +14,27 @@ use overlay::{
 use super::error::WireguardError;
 use crate::netlink::{Attrs, NetlinkError, Request, Socket, Writer, generic};
 
-const VERSION: u8 = 1;
-const GET_DEVICE: u8 = 0;
-const SET_DEVICE: u8 = 1;
+const WG_GENL_VERSION: u8 = 1;
+const WG_CMD_GET_DEVICE: u8 = 0;
+const WG_CMD_SET_DEVICE: u8 = 1;
 
-const DEVICE_NAME: u16 = 2;
-const DEVICE_PRIVATE_KEY: u16 = 3;
-const DEVICE_PORT: u16 = 6;
-const DEVICE_PEERS: u16 = 8;
+const WGDEVICE_A_IFNAME: u16 = 2;
+const WGDEVICE_A_PRIVATE_KEY: u16 = 3;
+const WGDEVICE_A_LISTEN_PORT: u16 = 6;
+const WGDEVICE_A_PEERS: u16 = 8;
 
-const PEER_KEY: u16 = 1;
-const PEER_FLAGS: u16 = 3;
-const PEER_ENDPOINT: u16 = 4;
-const PEER_KEEPALIVE: u16 = 5;
-const PEER_LAST_HANDSHAKE: u16 = 6;
-const PEER_ALLOWED: u16 = 9;
-const FLAG_REMOVE: u32 = 1;
-const FLAG_REPLACE_ALLOWED: u32 = 2;
+const WGPEER_A_PUBLIC_KEY: u16 = 1;
+const WGPEER_A_FLAGS: u16 = 3;
+const WGPEER_A_ENDPOINT: u16 = 4;
+const WGPEER_A_PERSISTENT_KEEPALIVE_INTERVAL: u16 = 5;
+const WGPEER_A_LAST_HANDSHAKE_TIME: u16 = 6;
+const WGPEER_A_ALLOWEDIPS: u16 = 9;
+const WGPEER_F_REMOVE_ME: u32 = 1;
+const WGPEER_F_REPLACE_ALLOWEDIPS: u32 = 2;
 
-const ALLOWED_FAMILY: u16 = 1;
-const ALLOWED_ADDRESS: u16 = 2;
-const ALLOWED_PREFIX: u16 = 3;
+const WGALLOWEDIP_A_FAMILY: u16 = 1;
+const WGALLOWEDIP_A_IPADDR: u16 = 2;
+const WGALLOWEDIP_A_CIDR_MASK: u16 = 3;
 
 const INET: [u8; 2] = (libc::AF_INET as u16).to_ne_bytes();
 const INET6: [u8; 2] = (libc::AF_INET6 as u16).to_ne_bytes();
@@ -45,7 +45,7 @@ pub(super) struct Genl {
 }
 
 impl Genl {
-    /// For the device in the calling thread's namespace.
+    /// Opens a socket for the device in the calling thread's namespace.
     pub(super) fn open() -> Result<Genl, WireguardError> {
         let mut socket = Socket::open(NETLINK_GENERIC)?;
         let answer = match socket.get(&generic::get_family("wireguard")) {
@@ -57,32 +57,33 @@ impl Genl {
     }
 
     fn request(&self, command: u8, build: impl FnOnce(&mut Writer)) -> Request {
-        generic::request(self.family, command, VERSION, |w| {
-            build(w.string(DEVICE_NAME, WIREGUARD))
+        generic::request(self.family, command, WG_GENL_VERSION, |writer| {
+            build(writer.string(WGDEVICE_A_IFNAME, WIREGUARD))
         })
     }
 
     pub(super) fn observe(&mut self) -> Result<ObservedWireguard, NetlinkError> {
-        let mut out = ObservedWireguard::default();
-        let request = self.request(GET_DEVICE, |_| {});
+        let mut observed = ObservedWireguard::default();
+        let request = self.request(WG_CMD_GET_DEVICE, |_| {});
         // Only the first message describes the device, and a peer may continue in the next one.
         for answer in self.socket.dump(&request)? {
             let device = generic::attrs(&answer);
-            out.private_key = key(device, DEVICE_PRIVATE_KEY).unwrap_or(out.private_key);
-            out.port = device.u16(DEVICE_PORT).unwrap_or(out.port);
-            for peer in list(device, DEVICE_PEERS) {
-                let key = key(peer, PEER_KEY).ok_or(NetlinkError::Short)?;
-                read_peer(peer, out.peers.entry(key).or_default());
+            observed.private_key = read_key(device, WGDEVICE_A_PRIVATE_KEY).unwrap_or(observed.private_key);
+            observed.port = device.u16(WGDEVICE_A_LISTEN_PORT).unwrap_or(observed.port);
+            for peer in nested_items(device, WGDEVICE_A_PEERS) {
+                let key = read_key(peer, WGPEER_A_PUBLIC_KEY).ok_or(NetlinkError::Short)?;
+                read_peer(peer, observed.peers.entry(key).or_default());
             }
         }
-        Ok(out)
+        Ok(observed)
     }
 
+    /// Sends one request for each step. All are tried, and the first refusal is the error.
     pub(super) fn apply(&mut self, steps: &[WireguardStep]) -> Result<(), NetlinkError> {
         let requests = Vec::from_iter(
             steps
                 .iter()
-                .map(|step| self.request(SET_DEVICE, |w| write_step(w, step))),
+                .map(|step| self.request(WG_CMD_SET_DEVICE, |writer| write_step(writer, step))),
         );
         self.socket
             .execute(&requests)?
@@ -92,27 +93,38 @@ impl Genl {
     }
 }
 
-fn key(attributes: Attrs<'_>, kind: u16) -> Option<WireguardKey> {
+fn read_key(attributes: Attrs<'_>, kind: u16) -> Option<WireguardKey> {
     attributes.get(kind)?.try_into().ok().map(WireguardKey)
 }
 
-fn list(attributes: Attrs<'_>, kind: u16) -> impl Iterator<Item = Attrs<'_>> {
+fn nested_items(attributes: Attrs<'_>, kind: u16) -> impl Iterator<Item = Attrs<'_>> {
     Attrs(attributes.get(kind).unwrap_or_default()).map(|(_, item)| Attrs(item))
 }
 
-fn read_peer(peer: Attrs<'_>, out: &mut ObservedPeer) {
-    out.endpoint = peer.get(PEER_ENDPOINT).and_then(read_sockaddr).or(out.endpoint);
-    out.keepalive = peer.u16(PEER_KEEPALIVE).unwrap_or(out.keepalive);
-    if let Some(seconds) = peer.get(PEER_LAST_HANDSHAKE).and_then(|time| time.first_chunk()) {
-        out.last_handshake = u64::from_ne_bytes(*seconds);
+/// Merges one message's attributes of a peer into `observed`.
+fn read_peer(peer: Attrs<'_>, observed: &mut ObservedPeer) {
+    observed.endpoint = peer
+        .get(WGPEER_A_ENDPOINT)
+        .and_then(read_sockaddr)
+        .or(observed.endpoint);
+    observed.keepalive = peer
+        .u16(WGPEER_A_PERSISTENT_KEEPALIVE_INTERVAL)
+        .unwrap_or(observed.keepalive);
+    if let Some(seconds) = peer
+        .get(WGPEER_A_LAST_HANDSHAKE_TIME)
+        .and_then(|time| time.first_chunk())
+    {
+        observed.last_handshake = u64::from_ne_bytes(*seconds);
     }
-    out.allowed.extend(list(peer, PEER_ALLOWED).filter_map(|net| {
-        IpNet::new(
-            read_address(net.get(ALLOWED_ADDRESS)?)?,
-            *net.get(ALLOWED_PREFIX)?.first()?,
-        )
-        .ok()
-    }));
+    observed
+        .allowed
+        .extend(nested_items(peer, WGPEER_A_ALLOWEDIPS).filter_map(read_allowed_ip));
+}
+
+fn read_allowed_ip(net: Attrs<'_>) -> Option<IpNet> {
+    let address = read_address(net.get(WGALLOWEDIP_A_IPADDR)?)?;
+    let prefix_len = *net.get(WGALLOWEDIP_A_CIDR_MASK)?.first()?;
+    IpNet::new(address, prefix_len).ok()
 }
 
 fn read_address(bytes: &[u8]) -> Option<IpAddr> {
@@ -127,44 +139,45 @@ fn read_sockaddr(bytes: &[u8]) -> Option<SocketAddr> {
     Some(SocketAddr::new(read_address(bytes.get(address)?)?, port))
 }
 
-fn sockaddr(at: &SocketAddr) -> Vec<u8> {
-    let port = at.port().to_be_bytes();
-    match at.ip() {
-        IpAddr::V4(a) => [&INET[..], &port, &a.octets(), &[0; 8]].concat(),
-        IpAddr::V6(a) => [&INET6[..], &port, &[0; 4], &a.octets(), &[0; 4]].concat(),
+fn encode_sockaddr(address: &SocketAddr) -> Vec<u8> {
+    let port = address.port().to_be_bytes();
+    match address.ip() {
+        IpAddr::V4(ip) => [&INET[..], &port, &ip.octets(), &[0; 8]].concat(),
+        IpAddr::V6(ip) => [&INET6[..], &port, &[0; 4], &ip.octets(), &[0; 4]].concat(),
     }
 }
 
-fn write_step(w: &mut Writer, step: &WireguardStep) {
+fn write_step(writer: &mut Writer, step: &WireguardStep) {
     match step {
-        WireguardStep::SetPrivateKey(key) => w.bytes(DEVICE_PRIVATE_KEY, &key.0),
-        WireguardStep::SetPort(port) => w.bytes(DEVICE_PORT, &port.to_ne_bytes()),
-        WireguardStep::RemovePeer(key) => write_item(w, DEVICE_PEERS, |peer| {
-            peer.bytes(PEER_KEY, &key.0)
-                .bytes(PEER_FLAGS, &FLAG_REMOVE.to_ne_bytes());
+        WireguardStep::SetPrivateKey(key) => writer.bytes(WGDEVICE_A_PRIVATE_KEY, &key.0),
+        WireguardStep::SetPort(port) => writer.bytes(WGDEVICE_A_LISTEN_PORT, &port.to_ne_bytes()),
+        WireguardStep::RemovePeer(key) => write_item(writer, WGDEVICE_A_PEERS, |peer| {
+            peer.bytes(WGPEER_A_PUBLIC_KEY, &key.0)
+                .bytes(WGPEER_A_FLAGS, &WGPEER_F_REMOVE_ME.to_ne_bytes());
         }),
-        WireguardStep::SetEndpoint(key, endpoint) => write_item(w, DEVICE_PEERS, |peer| {
-            peer.bytes(PEER_KEY, &key.0).bytes(PEER_ENDPOINT, &sockaddr(endpoint));
+        WireguardStep::SetEndpoint(key, endpoint) => write_item(writer, WGDEVICE_A_PEERS, |peer| {
+            peer.bytes(WGPEER_A_PUBLIC_KEY, &key.0)
+                .bytes(WGPEER_A_ENDPOINT, &encode_sockaddr(endpoint));
         }),
-        WireguardStep::SetKeepalive(key, seconds) => write_item(w, DEVICE_PEERS, |peer| {
-            peer.bytes(PEER_KEY, &key.0)
-                .bytes(PEER_KEEPALIVE, &seconds.to_ne_bytes());
+        WireguardStep::SetKeepalive(key, seconds) => write_item(writer, WGDEVICE_A_PEERS, |peer| {
+            peer.bytes(WGPEER_A_PUBLIC_KEY, &key.0)
+                .bytes(WGPEER_A_PERSISTENT_KEEPALIVE_INTERVAL, &seconds.to_ne_bytes());
         }),
-        WireguardStep::SetAddress(key, address) => write_item(w, DEVICE_PEERS, |peer| {
-            peer.bytes(PEER_KEY, &key.0)
-                .bytes(PEER_FLAGS, &FLAG_REPLACE_ALLOWED.to_ne_bytes());
-            write_item(peer, PEER_ALLOWED, |net| {
-                net.bytes(ALLOWED_FAMILY, &INET)
-                    .bytes(ALLOWED_ADDRESS, &address.octets())
-                    .bytes(ALLOWED_PREFIX, &[32]);
+        WireguardStep::SetAddress(key, address) => write_item(writer, WGDEVICE_A_PEERS, |peer| {
+            peer.bytes(WGPEER_A_PUBLIC_KEY, &key.0)
+                .bytes(WGPEER_A_FLAGS, &WGPEER_F_REPLACE_ALLOWEDIPS.to_ne_bytes());
+            write_item(peer, WGPEER_A_ALLOWEDIPS, |net| {
+                net.bytes(WGALLOWEDIP_A_FAMILY, &INET)
+                    .bytes(WGALLOWEDIP_A_IPADDR, &address.octets())
+                    .bytes(WGALLOWEDIP_A_CIDR_MASK, &[32]);
             });
         }),
     };
 }
 
 /// Writes a list with one item.
-fn write_item(w: &mut Writer, kind: u16, item: impl FnOnce(&mut Writer)) -> &mut Writer {
-    w.nest(kind, |list| {
+fn write_item(writer: &mut Writer, kind: u16, item: impl FnOnce(&mut Writer)) -> &mut Writer {
+    writer.nest(kind, |list| {
         list.nest(0, item);
     })
 }

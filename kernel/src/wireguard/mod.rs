@@ -1,6 +1,8 @@
-//! The WireGuard device, in a namespace that has no other way out (docs/design/encryption.md).
+//! Manages the WireGuard device that encrypts traffic between nodes (docs/design/encryption.md).
 //!
-//! The device is the kernel's, or that of a `wireguard-go nw0` that somebody else has started.
+//! The device lives in a [`TunnelNamespace`], which has no other way out. It is the kernel's (`genl`), or
+//! that of a `wireguard-go nw0` that the operator has started ([`uapi`]). `sender_filter` keeps one node
+//! from posing as another, and [`EchoSocket`] tests whether peers are reachable.
 
 mod device;
 mod echo;

@@ -1,4 +1,7 @@
-//! The text protocol of WireGuard in user space: lines of `key=value`, and an empty line at the end.
+//! Configures wireguard-go through its control socket.
+//!
+//! A request or response is lines of `key=value`, and an empty line at the end. A `public_key` line selects
+//! the peer that the following lines describe.
 
 use std::{
     io::{self, BufRead, BufReader, Read, Write},
@@ -13,7 +16,7 @@ use overlay::{
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// A peer takes about 350 bytes.
-const MAX_ANSWER: u64 = 16 << 20;
+const MAX_RESPONSE_BYTES: u64 = 16 << 20;
 
 fn connect() -> io::Result<UnixStream> {
     UnixStream::connect(format!("/run/wireguard/{WIREGUARD}.sock"))
@@ -28,17 +31,18 @@ pub(super) fn observe() -> io::Result<ObservedWireguard> {
 }
 
 pub(super) fn apply(steps: &[WireguardStep]) -> io::Result<()> {
-    steps
-        .iter()
-        .try_for_each(|step| exchange(&format!("set=1\n{}\n\n", lines(*step))).map(drop))
+    for step in steps {
+        exchange(&format!("set=1\n{}\n\n", encode_step(*step)))?;
+    }
+    Ok(())
 }
 
-fn lines(step: WireguardStep) -> String {
+fn encode_step(step: WireguardStep) -> String {
     match step {
         WireguardStep::SetPrivateKey(key) => format!("private_key={}", String::from(key)),
         WireguardStep::SetPort(port) => format!("listen_port={port}"),
         WireguardStep::RemovePeer(key) => format!("public_key={}\nremove=true", String::from(key)),
-        WireguardStep::SetEndpoint(key, at) => format!("public_key={}\nendpoint={at}", String::from(key)),
+        WireguardStep::SetEndpoint(key, endpoint) => format!("public_key={}\nendpoint={endpoint}", String::from(key)),
         WireguardStep::SetKeepalive(key, seconds) => format!(
             "public_key={}\npersistent_keepalive_interval={seconds}",
             String::from(key)
@@ -57,25 +61,28 @@ fn exchange(request: &str) -> io::Result<ObservedWireguard> {
     stream.set_read_timeout(Some(TIMEOUT))?;
     stream.set_write_timeout(Some(TIMEOUT))?;
     stream.write_all(request.as_bytes())?;
-    read_answer(BufReader::new(stream.take(MAX_ANSWER)))
+    read_answer(BufReader::new(stream.take(MAX_RESPONSE_BYTES)))
 }
 
-/// Reads up to the line `errno`. An error quotes nothing, since the answer holds the private key.
+/// Parses a response up to its line `errno`. An error quotes nothing, since the response holds the private
+/// key.
 pub fn read_answer(answer: impl BufRead) -> io::Result<ObservedWireguard> {
     fn parse<T: std::str::FromStr>(value: &str) -> io::Result<T> {
         value.parse().map_err(|_| io::ErrorKind::InvalidData.into())
     }
-    let mut out = ObservedWireguard::default();
-    let mut current = None;
+
+    let mut observed = ObservedWireguard::default();
+    let mut current_peer = None;
     for line in answer.lines() {
         let line = line?;
         let (name, value) = line.split_once('=').ok_or(io::ErrorKind::InvalidData)?;
-        match (name, current.map(|key| out.peers.entry(key).or_default())) {
-            ("errno", _) if value == "0" => return Ok(out),
+        let peer = current_peer.map(|key| observed.peers.entry(key).or_default());
+        match (name, peer) {
+            ("errno", _) if value == "0" => return Ok(observed),
             ("errno", _) => return Err(io::Error::from_raw_os_error(parse::<i32>(value)?.saturating_abs())),
-            ("private_key", _) => out.private_key = parse(value)?,
-            ("listen_port", _) => out.port = parse(value)?,
-            ("public_key", _) => current = Some(parse(value)?),
+            ("private_key", _) => observed.private_key = parse(value)?,
+            ("listen_port", _) => observed.port = parse(value)?,
+            ("public_key", _) => current_peer = Some(parse(value)?),
             ("endpoint", Some(peer)) => peer.endpoint = value.parse().ok(),
             ("persistent_keepalive_interval", Some(peer)) => peer.keepalive = parse(value)?,
             ("allowed_ip", Some(peer)) => peer.allowed.push(parse(value)?),

@@ -10,22 +10,20 @@ use nix::{errno::Errno, sys::socket::MsgFlags};
 
 use crate::netlink::{NetlinkError, Request, Socket};
 
-/// `XFRM_MSG_GETPOLICY`.
-const GET_POLICY: u16 = 0x15;
+const XFRM_MSG_GETPOLICY: u16 = 0x15;
 /// Size of `struct xfrm_userpolicy_id`. All zeros selects every policy.
-const POLICY_ID: usize = 64;
-/// `XFRMNLGRP_POLICY`.
-const POLICIES: u32 = 4;
+const POLICY_ID_LEN: usize = 64;
+const XFRMNLGRP_POLICY: u32 = 4;
 
 /// The policies could not be read.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot list the host's IPsec policies")]
 pub struct XfrmError(#[from] NetlinkError);
 
-/// Returns `None` if the kernel has no XFRM.
+/// Opens a socket. Returns `None` if the kernel has no XFRM.
 fn open() -> Result<Option<Socket>, NetlinkError> {
     match Socket::open(NETLINK_XFRM) {
-        Ok(s) => Ok(Some(s)),
+        Ok(socket) => Ok(Some(socket)),
         Err(NetlinkError::Open { source, .. }) if source.raw_os_error() == Some(Errno::EPROTONOSUPPORT as i32) => {
             Ok(None)
         }
@@ -37,9 +35,9 @@ fn open() -> Result<Option<Socket>, NetlinkError> {
 pub fn has_policies() -> Result<bool, XfrmError> {
     let Some(mut socket) = open()? else { return Ok(false) };
     let policies = socket.dump(&Request {
-        kind: GET_POLICY,
+        kind: XFRM_MSG_GETPOLICY,
         flags: 0,
-        body: vec![0; POLICY_ID],
+        body: vec![0; POLICY_ID_LEN],
     })?;
     Ok(!policies.is_empty())
 }
@@ -51,8 +49,8 @@ impl Events {
     /// Subscribes in the calling thread's namespace. Returns `None` if the kernel has no XFRM.
     pub fn open() -> Result<Option<Self>, XfrmError> {
         let Some(mut socket) = open()? else { return Ok(None) };
-        socket.join(POLICIES)?;
-        socket.wait_for_ever()?;
+        socket.join(XFRMNLGRP_POLICY)?;
+        socket.disable_timeout()?;
         Ok(Some(Events(socket)))
     }
 

@@ -1,6 +1,7 @@
 //! The tc filter that runs the DNS program in one namespace.
 //!
-//! It is a clsact filter on every kernel. Unlike a tcx link it passes the view's id, and needs no pin.
+//! It is a clsact filter at the egress of `lo`, on every kernel. Unlike a tcx link it needs no pin, and its
+//! class id can tell the program which *view* applies: the entry that lists the namespace's networks.
 
 use std::{
     io,
@@ -14,15 +15,16 @@ use crate::{
     bpf::{error::BpfError, sys},
     netns::{Netns, NetnsError, visit},
     rtnl::{
-        Rtnl, RtnlError,
+        LOOPBACK_IFINDEX, Rtnl, RtnlError,
         tc::{self, FilterProgram},
     },
     sysctl::{self, SysctlError},
 };
 
-const LOOPBACK: u32 = 1;
+/// The tc priority by which netd recognizes the filter.
 const PRIORITY: u16 = 0x6b35;
 
+/// Why the program cannot run in a namespace. In the messages, "it" is that namespace.
 #[derive(Debug, thiserror::Error)]
 pub enum AttachError {
     #[error("it has {0} networks, and the kernel's program searches at most {MAX_NETWORKS}")]
@@ -41,22 +43,24 @@ pub enum AttachError {
     Map(#[from] BpfError),
 }
 
+/// Adds or replaces the filter, unless it is current. `class` is the id of the namespace's view.
 pub(super) fn attach(netns: &Netns, program: BorrowedFd<'_>, class: u32) -> Result<(), AttachError> {
     let id = sys::program_id(program).map_err(AttachError::Program)?;
     visit(netns, || {
         // A reply enters `lo` without a route, so the kernel checks its loopback addresses.
         sysctl::set("net/ipv4/conf/lo/route_localnet", "1")?;
         sysctl::set("net/ipv4/conf/lo/accept_local", "1")?;
+
         let mut rtnl = Rtnl::open()?;
         let mut requests = Vec::new();
-        match rtnl.filter_qdisc(LOOPBACK)?.as_deref() {
-            None => requests.push(tc::add_clsact(LOOPBACK)),
+        match rtnl.filter_qdisc(LOOPBACK_IFINDEX)?.as_deref() {
+            None => requests.push(tc::add_clsact(LOOPBACK_IFINDEX)),
             Some("clsact") => {}
             Some(_) => return Err(AttachError::IngressQdisc),
         }
-        if rtnl.egress_program(LOOPBACK, PRIORITY)? != Some(FilterProgram { id, class }) {
+        if rtnl.egress_program(LOOPBACK_IFINDEX, PRIORITY)? != Some(FilterProgram { id, class }) {
             requests.push(tc::set_egress_program(
-                LOOPBACK,
+                LOOPBACK_IFINDEX,
                 PRIORITY,
                 program.as_raw_fd(),
                 PROGRAM,
@@ -71,8 +75,8 @@ pub(super) fn attach(netns: &Netns, program: BorrowedFd<'_>, class: u32) -> Resu
 /// Removes the filter of any version, if there is one. The qdisc stays, since the task may use it too.
 pub fn detach(netns: &Netns) -> Result<(), AttachError> {
     let mut rtnl = netns.rtnl()?;
-    if rtnl.egress_program(LOOPBACK, PRIORITY)?.is_some() {
-        let request = tc::delete(LOOPBACK, overlay::FilterHook::Egress, PRIORITY, 0);
+    if rtnl.egress_program(LOOPBACK_IFINDEX, PRIORITY)?.is_some() {
+        let request = tc::delete(LOOPBACK_IFINDEX, overlay::FilterHook::Egress, PRIORITY, 0);
         rtnl.execute_all(&[request]).map_err(RtnlError::from)?;
     }
     Ok(())

@@ -1,4 +1,8 @@
 //! User space side of the DNS program (docs/design/names-in-the-kernel.md). It shares nothing with the data paths.
+//!
+//! The program answers tasks' queries from the map `names`, even while netd is down. Each namespace has a
+//! *view*, which says where it sends queries and which networks it searches. The agent's DNS server keeps
+//! both maps current through [`NameProgram`].
 
 mod filter;
 mod pins;
@@ -23,7 +27,7 @@ pub use self::{
 };
 use super::{
     batch,
-    error::BpfError,
+    error::{BpfError, map_error},
     mirrored_map::MirroredMap,
     sys::{self, Plain},
 };
@@ -39,10 +43,11 @@ unsafe impl Plain for ViewEntry {}
 /// The queries that the program answers in one namespace.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NamespaceView {
+    /// The address of the DNS server.
     pub address: Ipv4Addr,
-    /// Also on other ports than 53, to which a NAT rule may have moved them.
+    /// Whether to answer on other ports than 53 too, to which a NAT rule may have moved the queries.
     pub any_port: bool,
-    /// In search order.
+    /// The networks whose names resolve, in search order.
     pub networks: Vec<Vni>,
 }
 
@@ -54,6 +59,7 @@ pub struct NameProgram {
     views: MirroredMap<u32, ViewEntry>,
     last_view: OwnedFd,
     answers: OwnedFd,
+    /// The number of entries in `names`.
     len: usize,
 }
 
@@ -64,7 +70,7 @@ impl NameProgram {
         Ok(NameProgram {
             program,
             names,
-            views: MirroredMap::open("views", views, false)?,
+            views: MirroredMap::open("views", views)?,
             last_view,
             answers,
             len: 0,
@@ -74,6 +80,7 @@ impl NameProgram {
     /// Reads the table, and writes its differences from `wanted`. Returns their number.
     pub fn replace(&mut self, mut wanted: BTreeMap<NameKey, Option<NameEntry>>) -> Result<usize, BpfError> {
         self.len = 0;
+        // Reduce `wanted` to the changes: an equal entry leaves it, and an unwanted key enters it as `None`.
         let compare = |key: NameKey, entry: NameEntry| {
             self.len += 1;
             if *wanted.entry(key).or_default() == Some(entry) {
@@ -106,6 +113,7 @@ impl NameProgram {
         if view.networks.len() > MAX_NETWORKS {
             return Err(AttachError::Networks(view.networks.len()));
         }
+
         let entry = ViewEntry {
             inode: netns.id().inode,
             address: view.address.to_bits().to_be(),
@@ -113,7 +121,13 @@ impl NameProgram {
             retired: 0,
             networks: std::array::from_fn(|i| view.networks.get(i).map_or(0, |vni| vni.get())),
         };
-        let id = match self.views.get_all().iter().find(|(_, v)| v.inode == entry.inode) {
+
+        let id = match self
+            .views
+            .get_all()
+            .iter()
+            .find(|(_, existing)| existing.inode == entry.inode)
+        {
             Some((id, _)) => *id,
             None => self.next_view_id().map_err(map_error("last_view", "write"))?,
         };
@@ -121,12 +135,13 @@ impl NameProgram {
         filter::attach(netns, self.program.as_fd(), id)
     }
 
-    /// Ids rotate, so that a filter that netd could not remove does not get the next namespace's view.
+    /// Allocates the id of a view. Ids rotate, so that a filter that netd could not remove does not get the
+    /// next namespace's view.
     fn next_view_id(&self) -> io::Result<u32> {
         /// A class id has 16 bits, and tc reserves the highest.
-        const MAX: u32 = 0xffdf;
+        const MAX_VIEW_ID: u32 = 0xffdf;
         let last: u32 = sys::lookup(self.last_view.as_fd(), &0u32)?.unwrap_or(0);
-        let mut ids = (last + 1..=MAX).chain(1..=last);
+        let mut ids = (last + 1..=MAX_VIEW_ID).chain(1..=last);
         let id = ids.find(|id| !self.views.get_all().contains_key(id));
         let id = id.ok_or(io::Error::from_raw_os_error(libc::ENOSPC))?;
         sys::update(self.last_view.as_fd(), &0u32, &id)?;
@@ -151,14 +166,11 @@ impl NameProgram {
     }
 }
 
-/// Binds the socket of a netd that keeps the table current. The program yields to any other listener.
+/// Binds the DNS server's socket, with a mark that tells the program that its owner keeps the table
+/// current. If a socket without this mark listens, the program leaves the queries to it.
 pub fn bind_as_keeper(address: SocketAddrV4) -> io::Result<UdpSocket> {
     let socket = socket(AddressFamily::Inet, SockType::Datagram, SockFlag::SOCK_CLOEXEC, None)?;
     setsockopt(&socket, sockopt::Mark, &KEEPER_MARK)?;
     bind(socket.as_raw_fd(), &SockaddrIn::from(address))?;
     Ok(socket.into())
-}
-
-fn map_error(map: &'static str, what: &'static str) -> impl Fn(io::Error) -> BpfError {
-    move |source| BpfError::Map { map, what, source }
 }

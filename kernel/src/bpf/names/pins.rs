@@ -1,4 +1,4 @@
-//! The pins of the DNS program.
+//! The embedded object of the DNS program, and its pins in the BPF file system.
 
 use std::{os::fd::OwnedFd, path::Path};
 
@@ -22,7 +22,7 @@ static PINNED: PinnedProgram = PinnedProgram {
     abi: ebpf_abi::names::ABI,
 };
 
-/// Returns the program and [`MAPS`].
+/// Adopts or loads the program. Returns it and its maps, in the order of [`MAPS`].
 pub(super) fn open(dir: &Path) -> Result<(OwnedFd, [OwnedFd; 4]), BpfError> {
     let program = PINNED.open(dir, || Ok(()))?;
     let [names, views, last_view, answers] = MAPS.map(|map| PINNED.map(dir, map));
@@ -32,7 +32,9 @@ pub(super) fn open(dir: &Path) -> Result<(OwnedFd, [OwnedFd; 4]), BpfError> {
 /// Silences the program in all namespaces, and removes `dir` if it exists.
 pub fn remove(dir: &Path) -> Result<(), BpfError> {
     if PINNED.map_pin(dir, VIEWS).exists() {
-        MirroredMap::<u32, ViewEntry>::open(VIEWS, PINNED.map(dir, VIEWS)?, false)?.sync(&Default::default())?;
+        // Filters keep the program alive without its pins, but it answers nothing without a view.
+        let mut views = MirroredMap::<u32, ViewEntry>::open(VIEWS, PINNED.map(dir, VIEWS)?)?;
+        views.sync(&Default::default())?;
     }
     pinned_program::remove(dir)
 }

@@ -1,15 +1,18 @@
-//! Why an endpoint has no guard.
+//! Errors of attaching the network policy program to an endpoint.
 
 use crate::{bpf::error::BpfError, netns::NetnsError, rtnl::RtnlError, sockdiag::SockDiagError};
 
+/// Why the policy program cannot guard an endpoint, that is, filter or audit its traffic.
 #[derive(Debug, thiserror::Error)]
 pub enum GuardError {
     #[error("cannot change a tc filter, which needs CONFIG_NET_CLS_BPF and CONFIG_NET_SCH_INGRESS")]
     Filter(#[from] RtnlError),
+    /// A foreign filter on the named device could accept packets before the program sees them.
     #[error("another tc filter runs first at the ingress of {0}; hint: remove it, or give it a priority above 30000")]
     Behind(String),
     #[error("cannot attach the program")]
     Link(#[from] std::io::Error),
+    /// The `guards` array has no free element.
     #[error("the node has room for no further endpoint with a mode")]
     Full,
     #[error(transparent)]

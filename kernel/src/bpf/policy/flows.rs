@@ -1,8 +1,13 @@
-//! Keeps the maps of flows in step with the tasks' sockets.
+//! Keeps the policy program's maps of flows in step with the tasks' sockets.
+//!
+//! The program learns a flow's direction from its first packet, so [`seed`] enters the connections that are
+//! older than the endpoint's policy. [`sweep`] removes the TCP connections (*streams*) whose end the
+//! program has missed. A *guard* is an endpoint's entry in the program, and its *tag* is part of each
+//! flow's key.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    os::fd::AsFd as _,
+    os::fd::{AsFd as _, BorrowedFd},
     path::Path,
 };
 
@@ -14,30 +19,31 @@ use ebpf_abi::{
 use model::Proto;
 use policy::identity::words;
 
-use super::{
-    error::GuardError,
-    pins::{PINNED, failed},
-};
+use super::{error::GuardError, pins::PINNED};
 use crate::{
-    bpf::{batch, clock, sys},
+    bpf::{batch, clock, error::map_error, sys},
     netns::{self, Netns},
     sockdiag::{self, Connection},
 };
 
 /// A stream without a socket is forgotten after so many idle ticks. A task may route the streams of others.
-const ORPHAN_IDLE: u32 = 120;
+const ORPHAN_IDLE_TICKS: u32 = 120;
+/// The bits of `FlowKey::protocol` that hold the guard's tag. The low byte is the IP protocol.
+const TAG_MASK: u32 = !0xff;
 
-fn connections(netns: &Path) -> Result<Vec<Connection>, GuardError> {
+fn read_connections(netns: &Path) -> Result<Vec<Connection>, GuardError> {
     Ok(netns::visit(&Netns::open(netns)?, sockdiag::open_connections)??)
 }
 
-fn key(connection: &Connection, tag: u32) -> FlowKey {
-    let Connection { proto, near, far, .. } = connection;
+fn flow_key(connection: &Connection, tag: u32) -> FlowKey {
+    let Connection {
+        proto, local, remote, ..
+    } = connection;
     FlowKey {
-        task: words(near.ip()).w,
-        client: words(far.ip()).w,
-        task_port: near.port().to_be(),
-        client_port: far.port().to_be(),
+        task: words(local.ip()).w,
+        client: words(remote.ip()).w,
+        task_port: local.port().to_be(),
+        client_port: remote.port().to_be(),
         protocol: tag | u32::from(proto.number()),
     }
 }
@@ -50,19 +56,18 @@ pub(super) fn seed(
     addresses: &[Addr],
     peers: &BTreeMap<Addr, u64>,
 ) -> Result<(), GuardError> {
-    let (streams, datagrams, misses) = (
-        PINNED.map(dir, "streams")?,
-        PINNED.map(dir, "datagrams")?,
-        PINNED.map(dir, "misses")?,
-    );
+    let streams = PINNED.map(dir, "streams")?;
+    let datagrams = PINNED.map(dir, "datagrams")?;
+    let misses = PINNED.map(dir, "misses")?;
     let transient = PINNED.map(dir, "transient")?;
-    for connection in connections(netns)? {
-        let key = key(&connection, guard.tag);
+
+    for connection in read_connections(netns)? {
+        let key = flow_key(&connection, guard.tag);
         if !addresses.contains(&Addr { w: key.task }) || key.task == key.client {
             continue;
         }
         // The socket of a probe is in the task's namespace, but it is netd's.
-        let recent = sys::lookup::<_, Flow>(transient.as_fd(), &key).map_err(failed("transient", "read"))?;
+        let recent = sys::lookup::<_, Flow>(transient.as_fd(), &key).map_err(map_error("transient", "read"))?;
         if recent.is_some_and(|flow| flow.probe != probe::NONE) {
             continue;
         }
@@ -73,28 +78,25 @@ pub(super) fn seed(
             datagrams.as_fd()
         };
         let known = sys::lookup::<_, Flow>(map, &key)
-            .map_err(failed("streams", "read"))?
+            .map_err(map_error("streams", "read"))?
             .filter(|flow| flow.guessed == 0);
-        let direction = known.map_or(if connection.is_accepted { IN } else { OUT }, |flow| flow.direction);
-        // A full map must not keep the mode from taking effect. The program reports it.
-        if known.is_none() {
-            let _ = sys::update(
-                map,
-                &key,
-                &Flow {
-                    last_seen: clock::now(),
-                    direction,
-                    ..Flow::default()
-                },
-            );
-        }
-        let identity = peers.get(&Addr { w: key.client }).copied();
-        let needs_rule = if direction == IN {
-            identity.is_some_and(|peer| peer != HERE)
-        } else {
-            identity != Some(guard.identity | VIP)
+        let direction = match known {
+            Some(flow) => flow.direction,
+            None if connection.is_accepted => IN,
+            None => OUT,
         };
-        if guard.mode(direction) == AUDIT && needs_rule {
+        if known.is_none() {
+            let flow = Flow {
+                last_seen: clock::now(),
+                direction,
+                ..Flow::default()
+            };
+            // A full map must not keep the mode from taking effect. The program reports it.
+            let _ = sys::update(map, &key, &flow);
+        }
+
+        let identity = peers.get(&Addr { w: key.client }).copied();
+        if guard.mode(direction) == AUDIT && needs_rule(guard, direction, identity) {
             let edge = EdgeKey {
                 identity: guard.identity,
                 zone: guard.zone,
@@ -109,47 +111,54 @@ pub(super) fn seed(
                 direction,
                 ..EdgeKey::default()
             };
-            if let Ok(None::<EdgeCounts>) = sys::lookup(misses.as_fd(), &edge) {
-                let _ = sys::update(
-                    misses.as_fd(),
-                    &edge,
-                    &EdgeCounts {
-                        passed: 1,
-                        denied: 0,
-                        last_seen: clock::now().into(),
-                    },
-                );
-            }
+            count_first_miss(misses.as_fd(), &edge);
         }
     }
     Ok(())
 }
 
-/// Removes the streams that have ended unseen. `namespaces` has an entry for the tag of each guard.
+/// Whether a connection passes only with a rule. `peer` is the other side's identity, or `None` if it is
+/// outside the cluster.
+fn needs_rule(guard: &Guard, direction: u8, peer: Option<u64>) -> bool {
+    if direction == IN {
+        peer.is_some_and(|peer| peer != HERE)
+    } else {
+        peer != Some(guard.identity | VIP)
+    }
+}
+
+/// Counts one connection for `edge`, unless it has a count already. Ignores errors of the map.
+fn count_first_miss(misses: BorrowedFd<'_>, edge: &EdgeKey) {
+    if let Ok(None::<EdgeCounts>) = sys::lookup(misses, edge) {
+        let counts = EdgeCounts {
+            passed: 1,
+            denied: 0,
+            last_seen: clock::now().into(),
+        };
+        let _ = sys::update(misses, edge, &counts);
+    }
+}
+
+/// Removes the streams of removed guards, and idle streams without a socket. `namespaces` has an entry for
+/// the tag of each guard.
 pub(super) fn sweep(dir: &Path, namespaces: &BTreeMap<u32, Option<&Path>>) -> Result<(), GuardError> {
-    let (now, mut sockets) = (clock::now(), BTreeMap::<u32, Option<BTreeSet<FlowKey>>>::new());
-    batch::purge(
-        &PINNED.map(dir, "streams")?,
-        "streams",
-        |stream: &FlowKey, flow: &Flow| {
-            let tag = stream.protocol & !0xff;
-            let Some(netns) = namespaces.get(&tag) else { return true };
-            let read = || {
-                Some(
-                    connections((*netns)?)
-                        .ok()?
-                        .iter()
-                        .map(|connection| key(connection, tag))
-                        .collect(),
-                )
-            };
-            now.saturating_sub(flow.last_seen) > ORPHAN_IDLE
-                && sockets
-                    .entry(tag)
-                    .or_insert_with(read)
-                    .as_ref()
-                    .is_some_and(|open| !open.contains(stream))
-        },
-    )?;
+    let now = clock::now();
+    let mut open_by_tag = BTreeMap::new();
+    let has_ended = |stream: &FlowKey, flow: &Flow| {
+        let tag = stream.protocol & TAG_MASK;
+        let Some(netns) = namespaces.get(&tag) else { return true };
+        if now.saturating_sub(flow.last_seen) <= ORPHAN_IDLE_TICKS {
+            return false;
+        }
+        let open = open_by_tag.entry(tag).or_insert_with(|| open_flows(*netns, tag));
+        open.as_ref().is_some_and(|open| !open.contains(stream))
+    };
+    batch::purge(&PINNED.map(dir, "streams")?, "streams", has_ended)?;
     Ok(())
+}
+
+/// Returns the keys of a namespace's open connections, or `None` if it is unknown or unreadable.
+fn open_flows(netns: Option<&Path>, tag: u32) -> Option<BTreeSet<FlowKey>> {
+    let connections = read_connections(netns?).ok()?;
+    Some(connections.iter().map(|connection| flow_key(connection, tag)).collect())
 }

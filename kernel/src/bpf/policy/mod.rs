@@ -1,4 +1,9 @@
 //! User space side of the policy program (`ebpf/prog/policy`). All of it keeps working without netd.
+//!
+//! The program enforces network policy at the veth of each endpoint that has a *guard*: an entry in the
+//! `guards` array, with the endpoint's identity and a *mode* (off, audit or enforce) for each direction. A
+//! *cell* is an index of that array, and a *stream* an established TCP connection. The reconciler drives
+//! [`PolicyProgram`]. See docs/design/policy.md.
 
 mod attachment;
 mod counters;
@@ -32,15 +37,17 @@ pub use self::{
 use super::{BpfError, MirroredMap, bpffs, clock, pinned_program};
 
 /// For how many ticks a full map of streams is reported.
-const FULL_FOR: u64 = 120;
+const FULL_REPORT_TICKS: u64 = 120;
 
+/// The loaded policy program and its maps.
 #[derive(Debug)]
 pub struct PolicyProgram {
     dir: PathBuf,
     attachments: Attachments,
     guards: MirroredMap<u32, Guard>,
-    /// By [`Guard::endpoint`].
+    /// The cell of each guard, by [`Guard::endpoint`].
     cells: BTreeMap<u64, u32>,
+    /// The identity behind each address.
     pub peers: MirroredMap<Addr, u64>,
     pub ranges: MirroredMap<RangeKey, Range>,
     pub rules: MirroredMap<RuleKey, u64>,
@@ -52,10 +59,11 @@ impl PolicyProgram {
         let attachments = Attachments::open(dir, datapath_pins)?;
         if read_state(dir, state::GENERATION)? == 0 {
             write_state(dir, state::COUNTING_SINCE, clock::now().into())?;
-            // Entries from sockets have the generation 0.
+            // Generation 0 is reserved for the flows that `flows::seed` enters.
             raise_generation(dir)?;
         }
-        let guards = MirroredMap::<u32, Guard>::open("guards", PINNED.map(dir, "guards")?, true)?;
+
+        let guards = MirroredMap::<u32, Guard>::open_array("guards", PINNED.map(dir, "guards")?)?;
         Ok(PolicyProgram {
             dir: dir.to_owned(),
             attachments,
@@ -65,9 +73,9 @@ impl PolicyProgram {
                 .map(|(cell, guard)| (guard.endpoint, *cell))
                 .collect(),
             guards,
-            peers: MirroredMap::open("peers", PINNED.map(dir, "peers")?, false)?,
-            ranges: MirroredMap::open("ranges", PINNED.map(dir, "ranges")?, false)?,
-            rules: MirroredMap::open("rules", PINNED.map(dir, "rules")?, false)?,
+            peers: MirroredMap::open("peers", PINNED.map(dir, "peers")?)?,
+            ranges: MirroredMap::open("ranges", PINNED.map(dir, "ranges")?)?,
+            rules: MirroredMap::open("rules", PINNED.map(dir, "rules")?)?,
         })
     }
 
@@ -87,25 +95,36 @@ impl PolicyProgram {
             Some(cell) => *cell,
             None => self.allocate(wanted)?,
         };
-        let had = self.guards.get_all().get(&cell).copied().unwrap_or_default();
-        let guard = Guard { tag: had.tag, ..wanted };
+        let current = self.guards.get_all().get(&cell).copied().unwrap_or_default();
+        let guard = Guard {
+            tag: current.tag,
+            ..wanted
+        };
+
         let attached = self.attachments.ensure(cell, veth);
-        if !matches!(attached, Ok(0)) || (had.inward, had.outward) != (guard.inward, guard.outward) {
+        let was_attached = matches!(attached, Ok(0));
+        let modes_changed = current.inward != guard.inward || current.outward != guard.outward;
+        if !was_attached || modes_changed {
             flows::seed(&self.dir, &guard, &veth.netns, addresses, self.peers.get_all())?;
         }
-        // Whatever is attached follows the mode.
+
+        // Set the modes even if attaching failed, since the program may run at one of the two ends.
         let is_changed = self.guards.upsert(cell, guard)?;
         Ok(attached? + u64::from(is_changed))
     }
 
+    /// Reserves a cell with both modes off. The guard gets a new tag, which sets its flows apart from those of
+    /// others.
     fn allocate(&mut self, wanted: Guard) -> Result<u32, GuardError> {
         let serial = (read_state(&self.dir, state::GUARDS_MADE)? as u32).wrapping_add(1);
         write_state(&self.dir, state::GUARDS_MADE, serial.into())?;
+
         // A cell is reused late, in case the veth of a released guard lives on.
         let mut cells = (0..MAX_GUARDS as u32).map(|step| serial.wrapping_add(step) % MAX_GUARDS as u32);
         let cell = cells
             .find(|cell| *cell != 0 && !self.guards.get_all().contains_key(cell))
             .ok_or(GuardError::Full)?;
+
         self.guards.upsert(
             cell,
             Guard {
@@ -119,12 +138,13 @@ impl PolicyProgram {
         Ok(cell)
     }
 
-    /// Changes when the counters are reset.
+    /// Returns the tick at which counting began. It changes when the counters are reset.
     pub fn counting_since(&self) -> Result<u64, BpfError> {
         read_state(&self.dir, state::COUNTING_SINCE)
     }
 
-    /// For a new mode, whose traffic the counters lack so far.
+    /// Moves the start of counting to the present. Call it for a new mode, whose traffic the counters lack so
+    /// far.
     pub fn restart_clock(&self) -> Result<(), BpfError> {
         write_state(
             &self.dir,
@@ -144,51 +164,47 @@ impl PolicyProgram {
         })
     }
 
-    /// `veth` is `None` if it is gone.
+    /// Removes an endpoint's guard and detaches the program. `veth` is `None` if the device is gone.
     pub fn release(&mut self, endpoint: u64, veth: Option<&Veth>) -> Result<(), GuardError> {
         let Some(cell) = self.cells.get(&endpoint).copied() else {
             return Ok(());
         };
-        // With one direction left, answers would lack their entries.
-        let had = self.guards.get_all().get(&cell).copied().unwrap_or_default();
+        // Switch both directions off first. With only one attached, replies would lack their flow entries.
+        let current = self.guards.get_all().get(&cell).copied().unwrap_or_default();
         self.guards.upsert(
             cell,
             Guard {
                 inward: OFF,
                 outward: OFF,
-                ..had
+                ..current
             },
         )?;
+
         self.attachments.remove(cell, veth)?;
         self.guards.remove(&cell)?;
         self.cells.remove(&endpoint);
         Ok(())
     }
 
-    /// Has each flow judged again at its next packet.
+    /// Makes the program check each flow against the rules again at its next packet.
     pub fn judge_again(&self) -> Result<(), BpfError> {
         raise_generation(&self.dir).map(drop)
     }
 
-    /// Forgets the streams that have ended unseen.
+    /// Forgets the streams whose end the program has missed. `namespace_of` finds an endpoint's namespace.
     pub fn sweep<'a>(&self, namespace_of: impl Fn(u64) -> Option<&'a Path>) -> Result<(), GuardError> {
-        flows::sweep(
-            &self.dir,
-            &self
-                .guards
-                .get_all()
-                .values()
-                .map(|guard| (guard.tag, namespace_of(guard.endpoint)))
-                .collect(),
-        )
+        let guards = self.guards.get_all().values();
+        let namespaces = guards.map(|guard| (guard.tag, namespace_of(guard.endpoint))).collect();
+        flows::sweep(&self.dir, &namespaces)
     }
 
-    /// Whether a connection has lately found no room.
+    /// Whether the map of streams has lately been too full for a new connection.
     pub fn has_full_streams(&self) -> Result<bool, BpfError> {
-        let at = read_state(&self.dir, state::FULL_AT)?;
-        Ok(at != 0 && u64::from(clock::now()) < at + FULL_FOR)
+        let full_at = read_state(&self.dir, state::FULL_AT)?;
+        Ok(full_at != 0 && u64::from(clock::now()) < full_at + FULL_REPORT_TICKS)
     }
 
+    /// Whether traffic without a rule went uncounted, because the map `misses` was full.
     pub fn has_lost_misses(&self) -> Result<bool, BpfError> {
         Ok(read_state(&self.dir, state::LOST_MISSES)? > 0)
     }
@@ -197,7 +213,7 @@ impl PolicyProgram {
 /// Removes the pins. Filters go with their devices.
 pub fn remove(dir: &Path) -> Result<(), BpfError> {
     if dir.is_dir() {
-        for name in bpffs::names(dir)?.iter().filter(|name| name.starts_with("link_")) {
+        for name in bpffs::list_pins(dir)?.iter().filter(|name| name.starts_with("link_")) {
             bpffs::unpin(&dir.join(name))?;
         }
     }

@@ -1,10 +1,14 @@
 //! The object of the policy program, and access to its pinned maps.
 
-use std::{io, os::fd::AsFd as _, path::Path};
+use std::{os::fd::AsFd as _, path::Path};
 
 use ebpf_abi::policy::state;
 
-use crate::bpf::{error::BpfError, pinned_program::PinnedProgram, sys};
+use crate::bpf::{
+    error::{BpfError, map_error},
+    pinned_program::PinnedProgram,
+    sys,
+};
 
 pub(super) static PINNED: PinnedProgram = PinnedProgram {
     object: aya::include_bytes_aligned!("../../../../ebpf/policy.bpf.o"),
@@ -31,25 +35,23 @@ pub(super) static PINNED: PinnedProgram = PinnedProgram {
 /// The program for tcx links.
 pub(super) const LINKED: &str = "netd_policy_out";
 
-pub(super) fn failed(map: &'static str, what: &'static str) -> impl Fn(io::Error) -> BpfError {
-    move |source| BpfError::Map { map, what, source }
-}
-
+/// Reads one of the program's global variables. `cell` is a constant of [`state`].
 pub(super) fn read_state(dir: &Path, cell: u32) -> Result<u64, BpfError> {
     Ok(sys::lookup(PINNED.map(dir, "state")?.as_fd(), &cell)
-        .map_err(failed("state", "read"))?
+        .map_err(map_error("state", "read"))?
         .unwrap_or_default())
 }
 
 pub(super) fn write_state(dir: &Path, cell: u32, value: u64) -> Result<(), BpfError> {
-    sys::update(PINNED.map(dir, "state")?.as_fd(), &cell, &value).map_err(failed("state", "write"))
+    sys::update(PINNED.map(dir, "state")?.as_fd(), &cell, &value).map_err(map_error("state", "write"))
 }
 
-/// Has each flow judged again at its next packet. Returns the new generation.
+/// Increments the generation of the rules, so that the program checks each flow again at its next packet.
+/// Returns the new generation.
 pub(super) fn raise_generation(dir: &Path) -> Result<u64, BpfError> {
     // The reconciler and the API both raise it.
-    static TURN: std::sync::Mutex<()> = std::sync::Mutex::new(());
-    let _turn = TURN.lock();
+    static INCREMENT_LOCK: std::sync::Mutex<()> = std::sync::Mutex::new(());
+    let _guard = INCREMENT_LOCK.lock();
     let next = read_state(dir, state::GENERATION)? + 1;
     write_state(dir, state::GENERATION, next)?;
     Ok(next)

@@ -1,4 +1,7 @@
 //! Takes netd's own probes past the guards at both ends (docs/design/policy.md, "Probes").
+//!
+//! A *guard* is the policy program's entry for an endpoint. It recognizes a probe by the SYN's sequence
+//! number, which is a keyed hash of the addresses and ports.
 
 use std::{
     net::SocketAddrV4,
@@ -14,13 +17,18 @@ use ebpf_abi::{
 use model::{Proto, row::ProbeKey};
 use policy::identity::words;
 
-use super::pins::{PINNED, failed};
-use crate::bpf::{batch, clock, error::BpfError, sys};
+use super::pins::PINNED;
+use crate::bpf::{
+    batch, clock,
+    error::{BpfError, map_error},
+    sys,
+};
 
+/// Stores the key with which this node's guards verify incoming probes.
 pub(super) fn write_key(dir: &Path, key: ProbeKey) -> Result<(), BpfError> {
     let map = PINNED.map(dir, "probe_key")?;
     for (cell, half) in (0u32..).zip(key.words()) {
-        sys::update(map.as_fd(), &cell, &half).map_err(failed("probe_key", "write"))?;
+        sys::update(map.as_fd(), &cell, &half).map_err(map_error("probe_key", "write"))?;
     }
     Ok(())
 }
@@ -69,7 +77,7 @@ impl Probe {
             ..Flow::default()
         };
         let transient = PINNED.map(dir, "transient")?;
-        sys::update(transient.as_fd(), &key, &flow).map_err(failed("transient", "write"))?;
+        sys::update(transient.as_fd(), &key, &flow).map_err(map_error("transient", "write"))?;
         Ok(Some(GuardedProbe { transient, key }))
     }
 }
@@ -94,6 +102,7 @@ impl GuardedProbe {
     }
 }
 
+/// Returns the tag that the endpoint's flows have in their keys, or `None` if it has no guard.
 fn guard_tag(dir: &Path, endpoint: u64) -> Result<Option<u32>, BpfError> {
     if !PINNED.map_pin(dir, "guards").exists() {
         return Ok(None);
@@ -105,6 +114,6 @@ fn guard_tag(dir: &Path, endpoint: u64) -> Result<Option<u32>, BpfError> {
             tag = Some(guard.tag);
         }
     })
-    .map_err(failed("guards", "read"))?;
+    .map_err(map_error("guards", "read"))?;
     Ok(tag)
 }

@@ -15,7 +15,7 @@ fn open(w: &World) -> DataPath {
 
 /// Writes the `config` map directly, as another netd would have left it.
 pub(super) fn overwrite_config(dir: &Path, cfg: &NodeCfg) {
-    let fd = sys::get(&object::map_pin(dir, "config")).unwrap();
+    let fd = sys::open_pin(&object::map_pin(dir, "config")).unwrap();
     sys::update(fd.as_fd(), &0u32, cfg).unwrap();
 }
 
@@ -76,7 +76,7 @@ fn a_second_open_adopts_everything_and_writes_nothing() {
         assert!(second.services.sync(&want).unwrap().is_empty());
         assert_eq!(second.lut().write_row(100, &[1, 2, 3]).unwrap(), 0);
         assert_eq!(second.lut().read_row(99, 5).unwrap(), [0, 1, 2, 3, 0]);
-        let lut = sys::get(&object::map_pin(&w.folder("netd"), "lut")).unwrap();
+        let lut = sys::open_pin(&object::map_pin(&w.folder("netd"), "lut")).unwrap();
         assert_eq!(
             sys::lookup::<u32, u32>(lut.as_fd(), &102).unwrap(),
             Some(3),
@@ -119,7 +119,7 @@ fn what_others_wrote_is_seen_after_a_refresh() {
     isolated(|w| {
         let mut path = open(w);
         path.services.sync(&services(5)).unwrap();
-        let fd = sys::get(&object::map_pin(&w.folder("netd"), "services")).unwrap();
+        let fd = sys::open_pin(&object::map_pin(&w.folder("netd"), "services")).unwrap();
         let (key, _) = services(1).pop_first().unwrap();
         assert!(sys::delete(fd.as_fd(), &key).unwrap());
         assert!(path.services.refresh().unwrap());
@@ -194,7 +194,7 @@ fn other_versions_are_refused_before_anything_is_touched() {
         let mut path = open(w);
         path.set_config(NodeCfg::default()).unwrap();
         drop(path);
-        let fd = sys::get(&object::map_pin(&dir, "config")).unwrap();
+        let fd = sys::open_pin(&object::map_pin(&dir, "config")).unwrap();
         let mut cfg: NodeCfg = sys::lookup(fd.as_fd(), &0u32).unwrap().unwrap();
         cfg.abi += 1;
         sys::update(fd.as_fd(), &0u32, &cfg).unwrap();
@@ -203,7 +203,7 @@ fn other_versions_are_refused_before_anything_is_touched() {
         sys::update(fd.as_fd(), &0u32, &cfg).unwrap();
 
         // A map of another shape under one of our names.
-        let foreign = sys::get(&object::map_pin(&dir, "members")).unwrap();
+        let foreign = sys::open_pin(&object::map_pin(&dir, "members")).unwrap();
         fs::remove_file(object::map_pin(&dir, "pools")).unwrap();
         sys::pin(foreign.as_fd(), &object::map_pin(&dir, "pools")).unwrap();
         let error = DataPath::open(&dir).unwrap_err();

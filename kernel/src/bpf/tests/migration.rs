@@ -60,7 +60,7 @@ fn wider_object() -> Vec<u8> {
 }
 
 fn shape(dir: &Path, map: &str) -> (u32, u32) {
-    let shape = sys::shape(sys::get(&map_pin(dir, map)).unwrap().as_fd()).unwrap();
+    let shape = sys::shape(sys::open_pin(&map_pin(dir, map)).unwrap().as_fd()).unwrap();
     (shape.value, shape.entries)
 }
 
@@ -158,7 +158,7 @@ fn silent_flows_and_counters_outlast_a_change_of_size_and_of_build() {
     isolated(move |w| {
         let (mut b, dir) = (bench(w), w.folder("netd"));
         let flows = open(&b, 10_000..13_000, &[SYN, ACK]);
-        let (counters, pins) = (b.path.counters().unwrap(), bpffs::names(&dir).unwrap());
+        let (counters, pins) = (b.path.counters().unwrap(), bpffs::list_pins(&dir).unwrap());
         let larger = Sizes {
             flows: 131_072,
             backends: 100_000,
@@ -176,7 +176,7 @@ fn silent_flows_and_counters_outlast_a_change_of_size_and_of_build() {
         prepared.unwrap().finish().unwrap();
         b.path = DataPath::open(&dir).unwrap().0;
         assert_eq!((b.path.sizes(), b.path.counters().unwrap()), (larger, counters));
-        assert_eq!(bpffs::names(&dir).unwrap(), pins, "no former map stays");
+        assert_eq!(bpffs::list_pins(&dir).unwrap(), pins, "no former map stays");
         assert_eq!(broken(&mut b, &flows), 0);
     });
 }
@@ -210,14 +210,14 @@ fn maps_that_the_kernel_refuses_leave_the_data_path_as_it_was() {
         let (mut b, dir) = (bench(w), w.folder("netd"));
         b.path.attach(Hook::Host, 1).unwrap();
         let flows = open(&b, 10_000..10_100, &[SYN, ACK]);
-        let (sizes, pins) = (b.path.sizes(), bpffs::names(&dir).unwrap());
+        let (sizes, pins) = (b.path.sizes(), bpffs::list_pins(&dir).unwrap());
         let impossible = Sizes {
             flows: 65_536,
             services: u32::MAX,
             ..sizes
         };
         b.path.resize(impossible).unwrap_err();
-        assert_eq!((b.path.sizes(), bpffs::names(&dir).unwrap()), (sizes, pins));
+        assert_eq!((b.path.sizes(), bpffs::list_pins(&dir).unwrap()), (sizes, pins));
         assert_eq!(broken(&mut b, &flows), 0);
     });
 }

@@ -64,7 +64,7 @@ fn backend(b: &Bench, proto: u8, port: u16, flags: u8) -> [u8; 6] {
 
 /// Makes all entries of `affinity` or `sticky` older.
 fn age(w: &World, map: &str, ticks: u32) {
-    let map = sys::get(&w.folder("netd").join(format!("map_{map}"))).unwrap();
+    let map = sys::open_pin(&w.folder("netd").join(format!("map_{map}"))).unwrap();
     let mut all = Vec::new();
     batch::read_all(map.as_fd(), |flow: Flow, entry: AffVal| all.push((flow, entry))).unwrap();
     for (flow, entry) in all {

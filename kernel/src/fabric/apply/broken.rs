@@ -16,7 +16,8 @@ pub(super) struct Broken {
 }
 
 impl Broken {
-    pub(super) fn note(&mut self, step: &OverlayStep) {
+    /// Records the namespace or devices that the failure of `step` leaves unusable.
+    pub(super) fn record_failure(&mut self, step: &OverlayStep) {
         match step {
             OverlayStep::CreateSandbox { path, .. } => {
                 self.sandboxes.insert(Ns::Sandbox(path.clone()));
@@ -36,7 +37,7 @@ impl Broken {
             OverlayStep::ChangeLink { ns, name, .. } => {
                 self.devices.insert((ns.clone(), name.clone()));
             }
-            // Without its filters a device would let in everybody.
+            // Without its filters a device would accept packets from any sender.
             OverlayStep::AddClsact { ns, link } | OverlayStep::AddClassifier { ns, link, .. } => {
                 self.devices.insert((ns.clone(), link.clone()));
             }
@@ -44,10 +45,13 @@ impl Broken {
         }
     }
 
-    pub(super) fn blocks(&self, step: &OverlayStep) -> Option<String> {
+    /// Returns the name of a broken namespace or device that `step` needs, or `None` if the step may run.
+    /// Deleting a device is always allowed.
+    pub(super) fn failed_dependency(&self, step: &OverlayStep) -> Option<String> {
         if is_removal(step) {
             return None;
         }
+
         let target = match step {
             OverlayStep::CreateTunnel { sandbox, .. } => Some(Ns::Sandbox(sandbox.clone())),
             OverlayStep::CreateVeth { far, .. } => Some(far.clone()),
@@ -60,6 +64,7 @@ impl Broken {
         if let Some(ns) = sandbox {
             return Some(ns.to_string());
         }
+
         let key = (step.ns().clone(), step.link()?.to_owned());
         self.devices.contains(&key).then_some(key.1)
     }

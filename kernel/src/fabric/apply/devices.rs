@@ -1,4 +1,8 @@
-//! The chains of requests that create and change devices.
+//! Builds the rtnetlink requests that create and change devices.
+//!
+//! Each function returns a *chain*: requests that go out in one system call, so that the death of netd
+//! cannot leave a device half configured. A `create_*` function returns no requests for another kind of
+//! step.
 
 use std::os::fd::AsFd;
 
@@ -11,9 +15,9 @@ use crate::{
     rtnl::request::{self, LinkChange, LinkRef, VethEnd},
 };
 
-/// The kernel ignores an alias when it creates a device. This request follows in the same system call, so a kill cannot
-/// leave the device unmarked.
-pub(super) fn mark(name: &str, alias: &str) -> Request {
+/// Sets the alias that marks a device as netd's. The kernel ignores an alias when it creates a device, so
+/// this request follows in the same chain.
+pub(super) fn set_alias(name: &str, alias: &str) -> Request {
     request::change_link(
         &LinkRef::Name(name),
         &LinkChange {
@@ -23,6 +27,7 @@ pub(super) fn mark(name: &str, alias: &str) -> Request {
     )
 }
 
+/// Creates a veth whose peer is in `netns`.
 pub(super) fn create_veth(step: &OverlayStep, netns: &Netns) -> Vec<Request> {
     let OverlayStep::CreateVeth {
         name,
@@ -36,6 +41,7 @@ pub(super) fn create_veth(step: &OverlayStep, netns: &Netns) -> Vec<Request> {
     else {
         return Vec::new();
     };
+
     let near = VethEnd {
         name,
         mac: Some(*mac),
@@ -48,14 +54,14 @@ pub(super) fn create_veth(step: &OverlayStep, netns: &Netns) -> Vec<Request> {
         mtu: Some(*mtu),
         netns: Some(netns.as_fd()),
     };
-    vec![request::create_veth(&near, &far), mark(name, alias)]
+    vec![request::create_veth(&near, &far), set_alias(name, alias)]
 }
 
 /// Creates the device in the underlay's namespace and moves it, in one chain that a kill cannot split. A reserved
 /// ifindex keeps the later requests from hitting a foreign device if creation fails.
 pub(super) fn create_tunnel(step: &OverlayStep, netns: &Netns) -> Vec<Request> {
     /// Base ifindex, far above those that the kernel assigns: ASCII "N", with the VNI in the low bits.
-    const INDEX: u32 = 0x4e00_0000;
+    const BASE_IFINDEX: u32 = 0x4e00_0000;
     let OverlayStep::CreateTunnel {
         socket_in,
         name,
@@ -68,7 +74,12 @@ pub(super) fn create_tunnel(step: &OverlayStep, netns: &Netns) -> Vec<Request> {
     else {
         return Vec::new();
     };
-    let base = if socket_in.is_some() { ENCRYPTED_IFINDEX } else { INDEX };
+
+    let base = if socket_in.is_some() {
+        ENCRYPTED_IFINDEX
+    } else {
+        BASE_IFINDEX
+    };
     let index = base | tunnel.vni.get();
     let change = LinkChange {
         mtu: Some(*mtu),
@@ -83,7 +94,8 @@ pub(super) fn create_tunnel(step: &OverlayStep, netns: &Netns) -> Vec<Request> {
     ]
 }
 
-/// A device keeps its ifindex when it moves, and the programs know this one by it.
+/// Creates the eBPF data path's VXLAN device in the WireGuard namespace, and moves it to `host`. It keeps
+/// its fixed ifindex, by which the programs know it.
 pub(super) fn create_encrypted_vxlan(step: &OverlayStep, host: &Netns) -> Vec<Request> {
     let OverlayStep::CreateVxlan {
         name,
@@ -101,16 +113,18 @@ pub(super) fn create_encrypted_vxlan(step: &OverlayStep, host: &Netns) -> Vec<Re
             ENCRYPTED_IFINDEX,
             request::create_external_vxlan(name, *port, *mac, *mtu),
         ),
-        mark(name, alias),
+        set_alias(name, alias),
         request::move_link(&LinkRef::Index(ENCRYPTED_IFINDEX), host.as_fd()),
     ]
 }
 
+/// Applies `change` to the device `name`.
+///
 /// Bringing the device up is a separate request, because the rest must be right first. The kernel applies attributes in
 /// its own order and stops at the first error.
-pub(super) fn changes(name: &str, change: &LinkUpdate) -> Vec<Request> {
-    let which = LinkRef::Name(name);
-    let rest = LinkChange {
+pub(super) fn update_link(name: &str, change: &LinkUpdate) -> Vec<Request> {
+    let link = LinkRef::Name(name);
+    let settings = LinkChange {
         mtu: change.mtu,
         mac: change.mac,
         alias: change.alias.as_deref(),
@@ -121,10 +135,16 @@ pub(super) fn changes(name: &str, change: &LinkUpdate) -> Vec<Request> {
         up: Some(true),
         ..LinkChange::default()
     };
-    let all = [
-        (rest != LinkChange::default()).then(|| request::change_link(&which, &rest)),
-        change.check_senders.then(|| request::check_vxlan_senders(&which)),
-        change.up.then(|| request::change_link(&which, &up)),
-    ];
-    all.into_iter().flatten().collect()
+
+    let mut requests = Vec::new();
+    if settings != LinkChange::default() {
+        requests.push(request::change_link(&link, &settings));
+    }
+    if change.check_senders {
+        requests.push(request::check_vxlan_senders(&link));
+    }
+    if change.up {
+        requests.push(request::change_link(&link, &up));
+    }
+    requests
 }

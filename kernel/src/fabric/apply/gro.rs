@@ -1,4 +1,4 @@
-//! Switches off GRO on a VXLAN device.
+//! Switches off generic receive offload (GRO) on a VXLAN device.
 //!
 //! Since Linux 5.12 the card or WireGuard merges the tunnel's segments even without a UDP checksum
 //! (`udp_gro_receive`, net/ipv4/udp_offload.c). A second attempt costs each packet a queue.
@@ -14,11 +14,16 @@ use overlay::{OverlayStep, names};
 /// From linux/ethtool.h.
 const ETHTOOL_SGRO: u32 = 0x2c;
 
-/// Acts if `step` brings up such a device, or upgrades one of release 0.2. So an operator's later choice stays.
+/// Disables GRO if `step` brings up a network's VXLAN device or the encrypted one, or upgrades one that
+/// release 0.2 created. Other steps leave it alone, so an operator's later choice stays.
 pub(super) fn disable_before(step: &OverlayStep) {
-    if let OverlayStep::ChangeLink { name, change, .. } = step
-        && (change.up || change.check_senders)
-        && (names::network_of_tunnel(name).is_some() || name == names::ENCRYPTED_VXLAN)
+    let OverlayStep::ChangeLink { name, change, .. } = step else {
+        return;
+    };
+    let is_setup = change.up || change.check_senders;
+    let is_tunnel = names::network_of_tunnel(name).is_some() || name == names::ENCRYPTED_VXLAN;
+    if is_setup
+        && is_tunnel
         && let Err(e) = disable(name)
     {
         // The tunnel works either way, so this must not keep it down.

@@ -1,4 +1,7 @@
 //! Executes an overlay plan. Consecutive steps of one namespace go out as one netlink chain, from one thread.
+//!
+//! A *chain* is a batch of requests in one system call. `worker` runs the steps of a namespace, `requests`
+//! and `devices` translate them, and `broken` tracks the failures that make later steps pointless.
 
 mod broken;
 mod devices;
@@ -13,7 +16,7 @@ use overlay::{Ns, OverlayPlan, OverlayStep};
 
 use self::{
     broken::Broken,
-    worker::{StepOutcome, in_namespace},
+    worker::{StepOutcome, apply_steps, fail_all},
 };
 use super::{Report, StepError, carrier};
 use crate::netns::{self, Netns};
@@ -28,8 +31,8 @@ pub fn apply(plan: &OverlayPlan) -> Report {
             continue;
         };
         let outcome = match ns {
-            Ns::Host => in_namespace(group, &mut broken),
-            Ns::Sandbox(path) | Ns::Task(path) => in_other(path, group, &mut broken),
+            Ns::Host => apply_steps(group, &mut broken),
+            Ns::Sandbox(path) | Ns::Task(path) => apply_in_namespace(path, group, &mut broken),
         };
         for (step, result) in group.iter().zip(outcome) {
             match result {
@@ -42,21 +45,12 @@ pub fn apply(plan: &OverlayPlan) -> Report {
     report
 }
 
-fn in_other(path: &Path, group: &[OverlayStep], broken: &mut Broken) -> StepOutcome {
+fn apply_in_namespace(path: &Path, group: &[OverlayStep], broken: &mut Broken) -> StepOutcome {
     let netns = Netns::open(path);
-    let outcome = netns.and_then(|netns| netns::visit(&netns, || in_namespace(group, broken)));
+    let outcome = netns.and_then(|netns| netns::visit(&netns, || apply_steps(group, broken)));
     match outcome {
         Ok(outcome) => outcome,
-        // The namespace has vanished, as the next observation will show. One step reports the error; the others refer
-        // to it.
-        Err(e) => {
-            let mut first = Some(e);
-            let each = |_| {
-                Err(first
-                    .take()
-                    .map_or_else(|| StepError::Skipped(path.display().to_string()), StepError::Netns))
-            };
-            group.iter().map(each).collect()
-        }
+        // The namespace has vanished, as the next observation will show.
+        Err(e) => fail_all(group.len(), StepError::Netns(e), &path.display().to_string()),
     }
 }

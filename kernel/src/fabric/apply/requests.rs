@@ -1,4 +1,7 @@
-//! Turns a step into rtnetlink requests.
+//! Translates the steps of an overlay plan into rtnetlink requests.
+//!
+//! A plan names devices and BPF programs, while the kernel wants ifindexes and descriptors. [`StepSocket`]
+//! resolves and caches them.
 
 use std::{
     collections::{BTreeMap, btree_map::Entry},
@@ -7,7 +10,7 @@ use std::{
 
 use overlay::{OverlayStep, Route, RouteKey, RouteKind, Rule, Stray};
 
-use super::devices::{changes, mark};
+use super::devices::{set_alias, update_link};
 use crate::{
     fabric::StepError,
     netlink::Request,
@@ -40,6 +43,7 @@ impl StepSocket {
         self.indices.clear();
     }
 
+    /// Returns the ifindex of the device `name`.
     pub(super) fn index(&mut self, name: &str) -> Result<u32, StepError> {
         if !self.indices.contains_key(name) {
             self.indices
@@ -50,7 +54,7 @@ impl StepSocket {
     }
 
     /// A descriptor of the program that stays open until the requests have been sent.
-    fn program(&mut self, id: u32) -> Result<u32, StepError> {
+    fn program_fd(&mut self, id: u32) -> Result<u32, StepError> {
         let fd = match self.programs.entry(id) {
             Entry::Occupied(open) => open.into_mut(),
             Entry::Vacant(free) => free.insert(crate::bpf::ipvs_flows::program_by_id(id).map_err(StepError::Program)?),
@@ -58,6 +62,7 @@ impl StepSocket {
         Ok(fd.as_raw_fd().cast_unsigned())
     }
 
+    /// Returns the requests for `step`. There are none for the steps that the worker executes by other means.
     pub(super) fn requests(&mut self, step: &OverlayStep) -> Result<Vec<Request>, StepError> {
         Ok(match step {
             OverlayStep::CreateVxlan {
@@ -71,10 +76,10 @@ impl StepSocket {
                 self.indices.clear();
                 vec![
                     request::create_external_vxlan(name, *port, *mac, *mtu),
-                    mark(name, alias),
+                    set_alias(name, alias),
                 ]
             }
-            OverlayStep::ChangeLink { name, change, .. } => changes(name, change),
+            OverlayStep::ChangeLink { name, change, .. } => update_link(name, change),
             OverlayStep::DeleteLink { name, .. } => vec![request::delete_link(&LinkRef::Name(name))],
             OverlayStep::AddAddress { link, net, .. } | OverlayStep::DeleteAddress { link, net, .. } => {
                 let address = Address {
@@ -90,47 +95,54 @@ impl StepSocket {
                 }]
             }
             OverlayStep::SetNeighbour { link, address, mac, .. } => {
-                let n = Neighbour {
+                let neighbour = Neighbour {
                     index: self.index(link)?,
                     address: *address,
                     mac: *mac,
                     permanent: true,
                     protocol: PROTOCOL,
                 };
-                vec![request::set_neighbour(&n)]
+                vec![request::set_neighbour(&neighbour)]
             }
             OverlayStep::DeleteNeighbour { link, address, .. } => {
-                let n = Neighbour {
+                let neighbour = Neighbour {
                     index: self.index(link)?,
                     address: *address,
                     mac: model::Mac([0; 6]),
                     permanent: true,
                     protocol: PROTOCOL,
                 };
-                vec![request::delete_neighbour(&n)]
+                vec![request::delete_neighbour(&neighbour)]
             }
             OverlayStep::AddRoute {
                 key, route, replace, ..
             } => {
-                let route = self.route(key, route)?;
+                let route = self.resolve_route(key, route)?;
                 vec![if *replace {
                     request::replace_route(&route)
                 } else {
                     request::add_route(&route)
                 }]
             }
-            OverlayStep::DeleteRoute { key, route, .. } => vec![request::delete_route(&self.route(key, route)?)],
+            OverlayStep::DeleteRoute { key, route, .. } => {
+                vec![request::delete_route(&self.resolve_route(key, route)?)]
+            }
             OverlayStep::AddRule { rule, .. } => vec![request::add_rule(&to_rule(rule))],
             OverlayStep::DeleteRule { rule, .. } => vec![request::delete_rule(&to_rule(rule))],
-            OverlayStep::SetFdb { link, mac, to, .. } => vec![request::set_fdb(&self.fdb(link, *mac, *to)?)],
-            OverlayStep::DeleteFdb { link, mac, to, .. } => vec![request::delete_fdb(&self.fdb(link, *mac, *to)?)],
+            OverlayStep::SetFdb { link, mac, to, .. } => vec![request::set_fdb(&self.resolve_fdb(link, *mac, *to)?)],
+            OverlayStep::DeleteFdb { link, mac, to, .. } => {
+                vec![request::delete_fdb(&self.resolve_fdb(link, *mac, *to)?)]
+            }
             OverlayStep::AddClsact { link, .. } => vec![tc::add_clsact(self.index(link)?)],
             OverlayStep::AddClassifier { link, classifier, .. } => {
-                let by = match classifier.on {
-                    overlay::Match::Program { id, .. } => self.program(id)?,
-                    _ => classifier.verdict.device().map_or(Ok(0), |d| self.index(&d))?,
+                let program_or_device = match classifier.on {
+                    overlay::Match::Program { id, .. } => self.program_fd(id)?,
+                    _ => classifier
+                        .verdict
+                        .device()
+                        .map_or(Ok(0), |device| self.index(&device))?,
                 };
-                vec![tc::add(self.index(link)?, classifier, by)]
+                vec![tc::add(self.index(link)?, classifier, program_or_device)]
             }
             OverlayStep::DeleteClassifier { position, .. } => {
                 let index = self.index(&position.link)?;
@@ -147,12 +159,12 @@ impl StepSocket {
         })
     }
 
-    fn fdb(&mut self, link: &str, mac: model::Mac, to: std::net::IpAddr) -> Result<Fdb, StepError> {
+    fn resolve_fdb(&mut self, link: &str, mac: model::Mac, to: std::net::IpAddr) -> Result<Fdb, StepError> {
         let index = self.index(link)?;
         Ok(Fdb { index, mac, to })
     }
 
-    fn route(&mut self, key: &RouteKey, route: &Route) -> Result<rtnl::Route, StepError> {
+    fn resolve_route(&mut self, key: &RouteKey, route: &Route) -> Result<rtnl::Route, StepError> {
         let kind = match route.kind {
             RouteKind::Unicast => rtnl::RouteKind::Unicast,
             RouteKind::Local => rtnl::RouteKind::Local,
@@ -180,7 +192,7 @@ impl StepSocket {
 fn to_rule(rule: &Rule) -> rtnl::PolicyRule {
     rtnl::PolicyRule {
         from: rule.from,
-        mark: rule.mark.map_or((0, 0), |m| (m.value, m.mask)),
+        mark: rule.mark.map_or((0, 0), |mark| (mark.value, mark.mask)),
         own: rule.own,
         udp_port: rule.udp_port,
         blackhole_iif: rule.blackhole_iif.clone(),

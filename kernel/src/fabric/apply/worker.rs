@@ -1,4 +1,7 @@
-//! Sends the steps of one namespace in chains, and gives each step its result.
+//! Executes the steps of an overlay plan that belong to one namespace, and gives each step its result.
+//!
+//! Plain rtnetlink steps are queued and sent together. Other steps, such as sysctls or devices that span
+//! two namespaces, flush the queue and run at once.
 
 use std::path::Path;
 
@@ -21,46 +24,53 @@ use crate::{
     sysctl::Sysctls,
 };
 
+/// One result for each step, in the steps' order.
 pub(super) type StepOutcome = Vec<Result<(), StepError>>;
 
-pub(super) fn in_namespace(group: &[OverlayStep], broken: &mut Broken) -> StepOutcome {
-    match Rtnl::open() {
-        Ok(rtnl) => {
-            let mut hand = NamespaceWorker {
-                socket: StepSocket::new(rtnl),
-                sysctls: Sysctls::default(),
-                pending: Vec::new(),
-                requests: Vec::new(),
-                results: Vec::new(),
-            };
-            hand.results.resize_with(group.len(), || None);
-            let mut at = 0;
-            for run in group.chunk_by(|a, b| is_removal(a) == is_removal(b)) {
-                if run.len() > 1 && run.iter().all(is_removal) {
-                    hand.flush(group, broken);
-                    hand.delete_links(at, run, broken);
-                } else {
-                    run.iter()
-                        .enumerate()
-                        .for_each(|(i, step)| hand.step(at + i, step, group, broken));
-                }
-                at += run.len();
+/// Executes `group` in the calling thread's namespace.
+pub(super) fn apply_steps(group: &[OverlayStep], broken: &mut Broken) -> StepOutcome {
+    let rtnl = match Rtnl::open() {
+        Ok(rtnl) => rtnl,
+        Err(e) => return fail_all(group.len(), StepError::Rtnl(e), "an rtnetlink socket"),
+    };
+    let mut worker = NamespaceWorker {
+        socket: StepSocket::new(rtnl),
+        sysctls: Sysctls::default(),
+        pending: Vec::new(),
+        requests: Vec::new(),
+        results: Vec::new(),
+    };
+    worker.results.resize_with(group.len(), || None);
+
+    let mut start = 0;
+    for run in group.chunk_by(|a, b| is_removal(a) == is_removal(b)) {
+        if run.len() > 1 && run.iter().all(is_removal) {
+            worker.flush(group, broken);
+            worker.delete_links(start, run, broken);
+        } else {
+            for (position, step) in (start..).zip(run) {
+                worker.apply_step(position, step, group, broken);
             }
-            hand.flush(group, broken);
-            // Every step should have a result by now.
-            let forgotten = || Err(StepError::Skipped("an earlier step".to_owned()));
-            hand.results.into_iter().map(|r| r.unwrap_or_else(forgotten)).collect()
         }
-        Err(e) => {
-            let mut first = Some(e);
-            let each = |_| {
-                Err(first
-                    .take()
-                    .map_or_else(|| StepError::Skipped("an rtnetlink socket".to_owned()), StepError::Rtnl))
-            };
-            group.iter().map(each).collect()
-        }
+        start += run.len();
     }
+    worker.flush(group, broken);
+
+    // Every step should have a result by now.
+    let skipped = || Err(StepError::Skipped("an earlier step".to_owned()));
+    worker
+        .results
+        .into_iter()
+        .map(|result| result.unwrap_or_else(skipped))
+        .collect()
+}
+
+/// Fails `count` steps for one cause. The first reports `error`, and the others are skipped for lack of
+/// `missing`.
+pub(super) fn fail_all(count: usize, error: StepError, missing: &str) -> StepOutcome {
+    let mut results = vec![Err(error)];
+    results.resize_with(count, || Err(StepError::Skipped(missing.to_owned())));
+    results
 }
 
 /// Works on the steps of one namespace.
@@ -74,34 +84,42 @@ struct NamespaceWorker {
 }
 
 impl NamespaceWorker {
-    fn settle(&mut self, i: usize, step: &OverlayStep, result: Result<(), StepError>, broken: &mut Broken) {
+    fn record_result(
+        &mut self,
+        position: usize,
+        step: &OverlayStep,
+        result: Result<(), StepError>,
+        broken: &mut Broken,
+    ) {
         if result.is_err() {
-            broken.note(step);
+            broken.record_failure(step);
         }
-        if let Some(position) = self.results.get_mut(i) {
-            *position = Some(result);
+        if let Some(slot) = self.results.get_mut(position) {
+            *slot = Some(result);
         }
     }
 
-    fn step(&mut self, i: usize, step: &OverlayStep, group: &[OverlayStep], broken: &mut Broken) {
-        if !self.waits(step) {
+    /// Executes or queues `step`, which is at `position` in `group`.
+    fn apply_step(&mut self, position: usize, step: &OverlayStep, group: &[OverlayStep], broken: &mut Broken) {
+        if !Self::can_queue(step) {
             // Later steps depend on this result.
             self.flush(group, broken);
         }
-        if let Some(link) = broken.blocks(step) {
-            return self.settle(i, step, Err(StepError::Skipped(link)), broken);
+        if let Some(link) = broken.failed_dependency(step) {
+            return self.record_result(position, step, Err(StepError::Skipped(link)), broken);
         }
+
         gro::disable_before(step);
         let result = match step {
             OverlayStep::SetSysctl { key, value, .. } => {
-                self.sysctls.set(key, value).map(|_| None).map_err(StepError::from)
+                self.sysctls.set(key, value).map(drop).map_err(StepError::from)
             }
-            OverlayStep::SetFilter(filter) => ebpf_table::set(filter).map(|_| None).map_err(StepError::from),
-            OverlayStep::RemoveFilter => ebpf_table::remove().map(|_| None).map_err(StepError::from),
+            OverlayStep::SetFilter(filter) => ebpf_table::set(filter).map(drop).map_err(StepError::from),
+            OverlayStep::RemoveFilter => ebpf_table::remove().map(drop).map_err(StepError::from),
             OverlayStep::CreateVeth {
                 far: Ns::Sandbox(path) | Ns::Task(path),
                 ..
-            } => self.with_far(step, path, create_veth).map(|()| None),
+            } => self.execute_with_namespace(step, path, create_veth),
             OverlayStep::CreateVxlan {
                 socket_in: Some(origin),
                 ..
@@ -109,28 +127,28 @@ impl NamespaceWorker {
             | OverlayStep::CreateTunnel {
                 socket_in: Some(origin),
                 ..
-            } => self.create_from(origin, step).map(|()| None),
-            OverlayStep::CreateTunnel { sandbox, .. } => self.with_far(step, sandbox, create_tunnel).map(|()| None),
-            OverlayStep::CreateSandbox { path, alias } => sandbox::create(path, alias).map(|()| None),
+            } => self.create_from(origin, step),
+            OverlayStep::CreateTunnel { sandbox, .. } => self.execute_with_namespace(step, sandbox, create_tunnel),
+            OverlayStep::CreateSandbox { path, alias } => sandbox::create(path, alias),
             OverlayStep::DeleteLink { name, .. } if overlay::names::is_task_veth(name) => {
                 self.flush(group, broken);
-                self.delete_veth(step, name).map(|()| None)
+                self.delete_veth(step, name)
             }
-            OverlayStep::RemoveSandbox { path } => netns::remove(path).map(|()| None).map_err(StepError::from),
-            _ => self.socket.requests(step).map(Some),
+            OverlayStep::RemoveSandbox { path } => netns::remove(path).map_err(StepError::from),
+            _ => match self.socket.requests(step) {
+                Ok(requests) => {
+                    self.pending.push((position, requests.len()));
+                    self.requests.extend(requests);
+                    return;
+                }
+                Err(e) => Err(e),
+            },
         };
-        match result {
-            Ok(None) => self.settle(i, step, Ok(()), broken),
-            Ok(Some(requests)) => {
-                self.pending.push((i, requests.len()));
-                self.requests.extend(requests);
-            }
-            Err(e) => self.settle(i, step, Err(e), broken),
-        }
+        self.record_result(position, step, result, broken);
     }
 
     /// Sends requests that refer to another namespace immediately, while its descriptor is open.
-    fn with_far(
+    fn execute_with_namespace(
         &mut self,
         step: &OverlayStep,
         path: &Path,
@@ -139,7 +157,7 @@ impl NamespaceWorker {
         let netns = Netns::open(path)?;
         let results = self.socket.rtnl.execute(&requests(step, &netns))?;
         self.socket.forget_indices();
-        verdict(step, results)
+        combine_results(step, results)
     }
 
     /// Creates a VXLAN device in `origin`, where its socket stays, and moves it to its place.
@@ -153,11 +171,11 @@ impl NamespaceWorker {
             _ => rtnl.execute(&create_encrypted_vxlan(step, &Netns::current()?))?,
         };
         self.socket.forget_indices();
-        verdict(step, results)
+        combine_results(step, results)
     }
 
     /// Whether a step may be queued behind those that wait.
-    fn waits(&self, step: &OverlayStep) -> bool {
+    fn can_queue(step: &OverlayStep) -> bool {
         !matches!(
             step,
             OverlayStep::SetSysctl { .. }
@@ -171,30 +189,29 @@ impl NamespaceWorker {
         )
     }
 
+    /// Sends the queued requests, and records the results of their steps.
     fn flush(&mut self, group: &[OverlayStep], broken: &mut Broken) {
         if self.requests.is_empty() {
             return;
         }
+
         let requests = std::mem::take(&mut self.requests);
         let pending = std::mem::take(&mut self.pending);
         match self.socket.rtnl.execute(&requests) {
             Ok(results) => {
                 let mut results = results.into_iter();
-                for (i, n) in pending {
-                    let Some(step) = group.get(i) else { continue };
-                    let of_step: Vec<_> = results.by_ref().take(n).collect();
-                    self.settle(i, step, verdict(step, of_step), broken);
+                for (position, request_count) in pending {
+                    let Some(step) = group.get(position) else { continue };
+                    let replies: Vec<_> = results.by_ref().take(request_count).collect();
+                    self.record_result(position, step, combine_results(step, replies), broken);
                 }
             }
             // Without replies the outcome is unknown until the next observation.
             Err(e) => {
-                let mut first = Some(StepError::from(e));
-                for (i, _) in pending {
-                    let Some(step) = group.get(i) else { continue };
-                    let error = first
-                        .take()
-                        .unwrap_or_else(|| StepError::Skipped("an answer of the kernel".to_owned()));
-                    self.settle(i, step, Err(error), broken);
+                let results = fail_all(pending.len(), e.into(), "an answer of the kernel");
+                for ((position, _), result) in pending.into_iter().zip(results) {
+                    let Some(step) = group.get(position) else { continue };
+                    self.record_result(position, step, result, broken);
                 }
             }
         }
@@ -202,52 +219,58 @@ impl NamespaceWorker {
 
     fn delete_veth(&mut self, step: &OverlayStep, name: &str) -> Result<(), StepError> {
         self.socket.forget_indices();
-        verdict(step, veth_removal::delete(&mut self.socket.rtnl, name)?)
+        combine_results(step, veth_removal::delete(&mut self.socket.rtnl, name)?)
     }
 
-    /// Removes devices in groups.
-    fn delete_links(&mut self, at: usize, run: &[OverlayStep], broken: &mut Broken) {
-        for (chunk, from) in run
-            .chunks(request::DELETE_AT_ONCE)
-            .zip((at..).step_by(request::DELETE_AT_ONCE))
-        {
-            let mut there = Vec::new();
-            for (i, step) in (from..).zip(chunk) {
-                match self.socket.index(step.link().unwrap_or_default()) {
-                    Ok(index) => there.push((i, step, index)),
-                    Err(StepError::NoLink(_)) => self.settle(i, step, Ok(()), broken),
-                    Err(e) => self.settle(i, step, Err(e), broken),
+    /// Deletes the devices of `run`, many with one request. `start` is the position of its first step.
+    fn delete_links(&mut self, mut start: usize, run: &[OverlayStep], broken: &mut Broken) {
+        for chunk in run.chunks(request::DELETE_AT_ONCE) {
+            self.delete_link_group(start, chunk, broken);
+            start += chunk.len();
+        }
+    }
+
+    fn delete_link_group(&mut self, start: usize, steps: &[OverlayStep], broken: &mut Broken) {
+        let mut existing = Vec::new();
+        let mut indices = Vec::new();
+        for (position, step) in (start..).zip(steps) {
+            match self.socket.index(step.link().unwrap_or_default()) {
+                Ok(index) => {
+                    existing.push((position, step));
+                    indices.push(index);
+                }
+                Err(StepError::NoLink(_)) => self.record_result(position, step, Ok(()), broken),
+                Err(e) => self.record_result(position, step, Err(e), broken),
+            }
+        }
+        if indices.is_empty() {
+            return;
+        }
+
+        match self.socket.rtnl.execute(&request::delete_links(&indices)) {
+            Ok(mut replies) => {
+                // Each device has one reply. The last reply is the group's deletion, and applies to every step.
+                let deletion = replies.pop().unwrap_or(Ok(()));
+                let mut replies = replies.into_iter();
+                for (position, step) in existing {
+                    let own_reply = replies.next().unwrap_or(Ok(()));
+                    let result = combine_results(step, vec![own_reply, deletion.clone()]);
+                    self.record_result(position, step, result, broken);
                 }
             }
-            let indices: Vec<u32> = there.iter().map(|(_, _, index)| *index).collect();
-            if indices.is_empty() {
-                continue;
+            Err(e) => {
+                for (position, step) in existing {
+                    self.record_result(position, step, Err(StepError::Skipped(e.to_string())), broken);
+                }
             }
-            // The last result is the group's deletion, and applies to every step.
-            let mut results = self
-                .socket
-                .rtnl
-                .execute(&request::delete_links(&indices))
-                .map_err(|e| e.to_string());
-            let removal = results.as_mut().ok().and_then(Vec::pop).unwrap_or(Ok(()));
-            for (n, (i, step, _)) in there.into_iter().enumerate() {
-                let result = match &results {
-                    Ok(each) => verdict(
-                        step,
-                        each.get(n).cloned().into_iter().chain([removal.clone()]).collect(),
-                    ),
-                    Err(e) => Err(StepError::Skipped(e.clone())),
-                };
-                self.settle(i, step, result, broken);
-            }
-            self.socket.forget_indices();
         }
+        self.socket.forget_indices();
     }
 }
 
 /// Combines the results of a step's requests. Deleting a missing object, or adding an existing rule or filter, counts
 /// as success.
-fn verdict(step: &OverlayStep, results: Vec<Result<(), Refusal>>) -> Result<(), StepError> {
+fn combine_results(step: &OverlayStep, results: Vec<Result<(), Refusal>>) -> Result<(), StepError> {
     let removal = matches!(
         step,
         OverlayStep::DeleteLink { .. }
@@ -264,7 +287,7 @@ fn verdict(step: &OverlayStep, results: Vec<Result<(), Refusal>>) -> Result<(), 
         OverlayStep::AddRule { .. } | OverlayStep::AddClsact { .. } | OverlayStep::AddClassifier { .. }
     );
     for refusal in results.into_iter().filter_map(Result::err) {
-        let harmless = removal && refusal.is_absent() || repeatable && refusal.errno == Errno::EEXIST;
+        let harmless = (removal && refusal.is_absent()) || (repeatable && refusal.errno == Errno::EEXIST);
         if !harmless {
             return Err(StepError::Refused(refusal));
         }

@@ -1,8 +1,11 @@
 //! Follows a packet through a chain that netd cannot edit, to see whether its owner admits the traffic already.
+//!
+//! firewalld, for example, write-protects its table. netd then reports only the traffic that the table
+//! refuses.
 
 use super::{
     AllowedTraffic, RequiredTraffic,
-    chain_effect::{DEPTH, ForeignRule, RuleEffect},
+    chain_effect::{ForeignRule, MAX_JUMP_DEPTH, RuleEffect},
     condition::Condition,
 };
 
@@ -11,13 +14,15 @@ struct Packet<'a> {
     input: &'a str,
     output: &'a str,
     udp_port: Option<u16>,
+    /// NAT has changed its destination.
     translated: bool,
-    /// It comes from a node, so a rule that accepts chosen sources is probably meant for it. `netctl doctor` probes that.
+    /// It comes from a node, so a rule that accepts chosen sources is probably meant for it. `netctl doctor`
+    /// probes that.
     from_node: bool,
 }
 
 impl Packet<'_> {
-    fn meets(&self, condition: &Condition) -> bool {
+    fn satisfies(&self, condition: &Condition) -> bool {
         match condition {
             Condition::Input(name) => name.matches(self.input),
             Condition::Output(name) => name.matches(self.output),
@@ -33,50 +38,67 @@ impl Packet<'_> {
     }
 }
 
-/// Whether a rule of `chain`, or of a chain that it leads to, accepts `way`.
+/// Whether a rule of `chain`, or of a chain that it leads to, accepts `traffic`.
 pub(super) fn admits<E>(
     chain: &str,
-    way: &AllowedTraffic,
+    traffic: &AllowedTraffic,
     required: &RequiredTraffic,
-    rules: &mut dyn FnMut(&str) -> Result<Vec<ForeignRule>, E>,
+    read_chain: &mut dyn FnMut(&str) -> Result<Vec<ForeignRule>, E>,
 ) -> Result<bool, E> {
     let uplink = required.uplink.as_str();
-    let (input, output, udp_port) = match way {
-        AllowedTraffic::From(tasks) => (tasks.as_str(), uplink, None),
-        // Then only replies come this way.
+    let inbound = Packet {
+        input: uplink,
+        output: "",
+        udp_port: None,
+        translated: false,
+        from_node: false,
+    };
+    let packet = match traffic {
+        AllowedTraffic::From(task_devices) => Packet {
+            input: task_devices,
+            output: uplink,
+            ..inbound
+        },
+        // Without forwarded ports, only replies travel towards the tasks.
         AllowedTraffic::To(_) if !required.forwards_ports => return Ok(true),
-        AllowedTraffic::To(tasks) => (uplink, tasks.as_str(), None),
-        AllowedTraffic::Tunnel(port) => (uplink, "", Some(*port)),
+        AllowedTraffic::To(task_devices) => Packet {
+            output: task_devices,
+            translated: true,
+            ..inbound
+        },
+        AllowedTraffic::Tunnel(port) => Packet {
+            udp_port: Some(*port),
+            from_node: true,
+            ..inbound
+        },
     };
-    let packet = Packet {
-        input,
-        output,
-        udp_port,
-        translated: matches!(way, AllowedTraffic::To(_)),
-        from_node: udp_port.is_some(),
-    };
-    Ok(follow(chain, &packet, rules, DEPTH)? == Some(true))
+    Ok(evaluate_chain(chain, &packet, read_chain, MAX_JUMP_DEPTH)? == Some(true))
 }
 
-/// Whether the packet is accepted. `None`: it returns to the caller.
-fn follow<E>(
+/// Returns whether `chain` accepts or refuses the packet, or `None` if the packet returns to the calling
+/// chain. Follows at most `depth` nested jumps.
+fn evaluate_chain<E>(
     chain: &str,
     packet: &Packet<'_>,
-    rules: &mut dyn FnMut(&str) -> Result<Vec<ForeignRule>, E>,
+    read_chain: &mut dyn FnMut(&str) -> Result<Vec<ForeignRule>, E>,
     depth: usize,
 ) -> Result<Option<bool>, E> {
-    for rule in rules(chain)? {
-        if !rule.conditions.iter().all(|condition| packet.meets(condition)) {
+    for rule in read_chain(chain)? {
+        if !rule.conditions.iter().all(|condition| packet.satisfies(condition)) {
             continue;
         }
+
         let accepted = match &rule.verdict {
             RuleEffect::Accept => Some(true),
             RuleEffect::Refuse => Some(false),
-            RuleEffect::Jump(to) | RuleEffect::Goto(to) if depth > 0 => follow(to, packet, rules, depth - 1)?,
+            RuleEffect::Jump(to) | RuleEffect::Goto(to) if depth > 0 => {
+                evaluate_chain(to, packet, read_chain, depth - 1)?
+            }
             _ => None,
         };
-        let ends = accepted.is_some() || matches!(rule.verdict, RuleEffect::Return | RuleEffect::Goto(_));
-        if accepted == Some(true) || (ends && !rule.conditions.iter().any(|c| matches!(c, Condition::Source(_)))) {
+        let ends_chain = accepted.is_some() || matches!(rule.verdict, RuleEffect::Return | RuleEffect::Goto(_));
+        // The packet's source is unknown, so a rule for chosen sources counts only if it accepts.
+        if accepted == Some(true) || (ends_chain && !rule.tests_source()) {
             return Ok(accepted);
         }
     }

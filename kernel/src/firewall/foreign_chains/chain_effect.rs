@@ -1,4 +1,8 @@
 //! Works out what a foreign chain does with unmatched packets, and where netd must insert its rules.
+//!
+//! A chain's *catch-all* is the first rule that decides about every packet, or else its policy. netd's
+//! accept rules belong just before a catch-all that refuses. Both backends parse their rules into
+//! [`ForeignRule`]s for this analysis.
 
 use super::{AllowedTraffic, condition::Condition};
 
@@ -29,7 +33,17 @@ pub(super) struct ForeignRule {
     pub(super) always: bool,
     pub(super) conditions: Vec<Condition>,
     pub(super) verdict: RuleEffect,
+    /// The comment, if it marks the rule as netd's.
     pub(super) comment: Option<String>,
+}
+
+impl ForeignRule {
+    /// Whether the rule applies only to some source addresses.
+    pub(super) fn tests_source(&self) -> bool {
+        self.conditions
+            .iter()
+            .any(|condition| matches!(condition, Condition::Source(_)))
+    }
 }
 
 /// What becomes of the packets that reach a chain.
@@ -38,7 +52,7 @@ enum ChainOutcome {
     /// All packets return to the caller.
     Nothing,
     /// Some packets get a verdict.
-    Some,
+    DecidesSome,
     /// No packet returns; unmatched ones are accepted.
     Accepts,
     /// No packet returns; unmatched ones are dropped or rejected.
@@ -55,94 +69,110 @@ pub(super) struct ForeignChain {
     pub(super) after: Option<u64>,
     /// Comments of netd's rules that stand between that rule and the catch-all.
     pub(super) effective: Vec<String>,
-    /// All of our rules.
+    /// The handles of all of netd's rules in the chain.
     pub(super) ours: Vec<u64>,
 }
 
 impl ForeignChain {
-    /// Whether netd's rules are exactly `ways`, and in their place.
-    pub(super) fn has(&self, ways: &[AllowedTraffic]) -> bool {
-        let has = |way: &AllowedTraffic| self.effective.contains(&way.mark());
-        self.ours.len() == ways.len() && ways.iter().all(has)
+    /// Returns `wanted` if the chain refuses by default. Any other chain needs no rules of netd.
+    pub(super) fn needed<'a>(&self, wanted: &'a [AllowedTraffic]) -> &'a [AllowedTraffic] {
+        if self.refuses { wanted } else { &[] }
+    }
+
+    /// Whether netd's rules are exactly `wanted`, and in their place.
+    pub(super) fn has(&self, wanted: &[AllowedTraffic]) -> bool {
+        let has = |traffic: &AllowedTraffic| self.effective.contains(&traffic.mark());
+        self.ours.len() == wanted.len() && wanted.iter().all(has)
     }
 }
 
 /// Maximum nesting of chains (`NFT_JUMP_STACK_SIZE`).
-pub(super) const DEPTH: usize = 16;
+pub(super) const MAX_JUMP_DEPTH: usize = 16;
 
-/// Analyses a base chain. `rules` reads another chain of the same table.
-pub(super) fn judge<E>(
+/// Analyses a base chain. `read_chain` reads another chain of the same table.
+pub(super) fn analyze_chain<E>(
     base: &[ForeignRule],
     policy_drops: bool,
     is_ours: impl Fn(&ForeignRule) -> bool,
-    rules: &mut dyn FnMut(&str) -> Result<Vec<ForeignRule>, E>,
+    read_chain: &mut dyn FnMut(&str) -> Result<Vec<ForeignRule>, E>,
 ) -> Result<ForeignChain, E> {
-    let mut found = ForeignChain::default();
-    let mut end = None;
+    let mut analysis = ForeignChain::default();
+    let mut catch_all = None;
     for rule in base {
         if is_ours(rule) {
-            found.ours.push(rule.handle);
-            if end.is_none() {
-                found.effective.extend(rule.comment.clone());
+            analysis.ours.push(rule.handle);
+            if catch_all.is_none() {
+                analysis.effective.extend(rule.comment.clone());
             }
             continue;
         }
-        if end.is_some() {
+        if catch_all.is_some() {
             continue;
         }
-        match of_rule(rule, rules, DEPTH)? {
+
+        match rule_outcome(rule, read_chain, MAX_JUMP_DEPTH)? {
             ChainOutcome::Nothing => {}
-            ChainOutcome::Some => {
-                found.after = Some(rule.handle);
+            ChainOutcome::DecidesSome => {
+                analysis.after = Some(rule.handle);
                 // netd's rules so far would hide this one.
-                found.effective.clear();
+                analysis.effective.clear();
             }
-            over => end = Some(over),
+            outcome => catch_all = Some(outcome),
         }
     }
-    found.refuses = end.map_or(policy_drops, |end| end == ChainOutcome::Refuses);
-    Ok(found)
+
+    analysis.refuses = catch_all.map_or(policy_drops, |catch_all| catch_all == ChainOutcome::Refuses);
+    Ok(analysis)
 }
 
-fn of_rule<E>(
+fn rule_outcome<E>(
     rule: &ForeignRule,
-    rules: &mut dyn FnMut(&str) -> Result<Vec<ForeignRule>, E>,
+    read_chain: &mut dyn FnMut(&str) -> Result<Vec<ForeignRule>, E>,
     depth: usize,
 ) -> Result<ChainOutcome, E> {
     Ok(match &rule.verdict {
         RuleEffect::Next => ChainOutcome::Nothing,
-        _ if !rule.always => ChainOutcome::Some,
+        _ if !rule.always => ChainOutcome::DecidesSome,
         RuleEffect::Accept | RuleEffect::Elsewhere => ChainOutcome::Accepts,
         RuleEffect::Refuse => ChainOutcome::Refuses,
         RuleEffect::Return => ChainOutcome::Nothing,
         RuleEffect::Jump(to) | RuleEffect::Goto(to) => match depth.checked_sub(1) {
-            Some(depth) => of_chain(&rules(to)?, rules, depth)?,
-            None => ChainOutcome::Some,
+            Some(depth) => chain_outcome(&read_chain(to)?, read_chain, depth)?,
+            None => ChainOutcome::DecidesSome,
         },
     })
 }
 
-fn of_chain<E>(
+/// Analyses a chain that a rule jumps to. Follows at most `depth` further jumps.
+fn chain_outcome<E>(
     chain: &[ForeignRule],
-    rules: &mut dyn FnMut(&str) -> Result<Vec<ForeignRule>, E>,
+    read_chain: &mut dyn FnMut(&str) -> Result<Vec<ForeignRule>, E>,
     depth: usize,
 ) -> Result<ChainOutcome, E> {
-    let (mut decides, mut leaves) = (false, false);
+    let mut decides = false;
+    // Once some packets have returned, a later catch-all no longer covers all of them.
+    let mut may_return = false;
     for rule in chain {
         match (&rule.verdict, rule.always) {
             (RuleEffect::Return, true) => break,
-            (RuleEffect::Return, false) => (decides, leaves) = (true, true),
+            (RuleEffect::Return, false) => {
+                decides = true;
+                may_return = true;
+            }
             (RuleEffect::Goto(to), false) => {
                 // After a goto, packets leave this chain unless the target gives a final verdict.
-                let there = depth.checked_sub(1).map(|depth| of_chain(&rules(to)?, rules, depth));
-                leaves |= !matches!(there.transpose()?, Some(ChainOutcome::Accepts | ChainOutcome::Refuses));
+                let target = match depth.checked_sub(1) {
+                    Some(depth) => chain_outcome(&read_chain(to)?, read_chain, depth)?,
+                    None => ChainOutcome::DecidesSome,
+                };
+                may_return |= !matches!(target, ChainOutcome::Accepts | ChainOutcome::Refuses);
                 decides = true;
             }
-            (verdict, always) => match of_rule(rule, rules, depth)? {
-                ChainOutcome::Accepts | ChainOutcome::Refuses if leaves => return Ok(ChainOutcome::Some),
-                over @ (ChainOutcome::Accepts | ChainOutcome::Refuses) => return Ok(over),
-                within => {
-                    decides |= within == ChainOutcome::Some;
+            (verdict, always) => match rule_outcome(rule, read_chain, depth)? {
+                ChainOutcome::Accepts | ChainOutcome::Refuses if may_return => return Ok(ChainOutcome::DecidesSome),
+                outcome @ (ChainOutcome::Accepts | ChainOutcome::Refuses) => return Ok(outcome),
+                outcome => {
+                    decides |= outcome == ChainOutcome::DecidesSome;
                     if always && matches!(verdict, RuleEffect::Goto(_)) {
                         break;
                     }
@@ -150,8 +180,9 @@ fn of_chain<E>(
             },
         }
     }
+
     Ok(if decides {
-        ChainOutcome::Some
+        ChainOutcome::DecidesSome
     } else {
         ChainOutcome::Nothing
     })
@@ -204,7 +235,7 @@ mod tests {
         let mut read =
             |name: &str| -> Result<Vec<ForeignRule>, Infallible> { Ok(all.get(name).cloned().unwrap_or_default()) };
         let base = read(hook).unwrap();
-        judge(&base, policy_drops, |r| r.comment.as_deref() == Some("netd"), &mut read).unwrap()
+        analyze_chain(&base, policy_drops, |r| r.comment.as_deref() == Some("netd"), &mut read).unwrap()
     }
 
     /// The rule after which netd inserts its own.

@@ -2,6 +2,10 @@
 //!
 //! It follows the first packet of all clients at once through the chains, for each protocol, device and range of ports
 //! that the rules tell apart. In doubt, a client counts as refused.
+//!
+//! The result is a list of [`PortGuard`]s: ranges of ports with their refused clients. Only refusals behind
+//! a *selecting* rule count: one that names sources or ports, or stands in a chain reserved for the
+//! administrator.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +13,7 @@ use mesh::lower::ipvs::Family;
 use model::{Proto, address_set::AddressSet, api::PortGuard};
 
 use super::{
-    chain_effect::{DEPTH, ForeignRule, RuleEffect},
+    chain_effect::{ForeignRule, MAX_JUMP_DEPTH, RuleEffect},
     condition::Condition,
 };
 
@@ -21,6 +25,8 @@ const OUTPUTS: [&str; 2] = ["docker_gwbridge", overlay::names::HOST_PREFIX];
 const INNER_DEVICES: [&str; 5] = ["docker", "veth", "cni", "podman", "virbr"];
 /// Bounds the work for a list of thousands of banned addresses, whose result would be too long anyway.
 const MAX_STEPS: usize = 200_000;
+/// Keeps one protocol from using up the guards that a node may report.
+const MAX_GUARDS_PER_PROTOCOL: usize = PortGuard::MAX / 8;
 
 /// A chain's name for people, and its rules.
 type Chain = (String, Vec<ForeignRule>);
@@ -32,19 +38,19 @@ pub(super) struct Forwarding {
 }
 
 impl Forwarding {
+    /// Reads the chain `base` and all chains that it reaches. Leaves out netd's own rules.
     pub(super) fn read<E>(base: &str, read: &mut dyn FnMut(&str) -> Result<Chain, E>) -> Result<Forwarding, E> {
-        let (mut chains, mut due) = (BTreeMap::new(), vec![base.to_owned()]);
-        while let Some(key) = due.pop() {
+        let mut chains = BTreeMap::new();
+        let mut pending = vec![base.to_owned()];
+        while let Some(key) = pending.pop() {
             if chains.contains_key(&key) {
                 continue;
             }
             let (name, mut rules) = read(&key)?;
-            // A rule for another outgoing device is about another program's containers, or about the way out.
-            let leads_elsewhere = |c: &Condition| matches!(c, Condition::Output(device) if !OUTPUTS.iter().any(|name| device.matches(name)));
-            rules.retain(|rule| rule.comment.is_none() && !rule.conditions.iter().any(leads_elsewhere));
+            rules.retain(|rule| rule.comment.is_none() && !rule.conditions.iter().any(names_other_output));
             for rule in &rules {
                 if let RuleEffect::Jump(to) | RuleEffect::Goto(to) = &rule.verdict {
-                    due.push(to.clone());
+                    pending.push(to.clone());
                 }
             }
             chains.insert(key, (name, rules));
@@ -55,8 +61,9 @@ impl Forwarding {
         })
     }
 
-    /// In prerouting, Docker and others drop by destination, and administrators by TCP's flags. Neither guards a port.
-    pub(super) fn omit_unread_refusals(&mut self) {
+    /// Ignores the refusing rules that have a condition which netd does not understand. In prerouting, Docker
+    /// and others drop by destination, and administrators by TCP's flags. Neither guards a port.
+    pub(super) fn omit_unknown_refusals(&mut self) {
         for (_, rules) in self.chains.values_mut() {
             rules.retain(|rule| rule.verdict != RuleEffect::Refuse || !rule.conditions.contains(&Condition::Unknown));
         }
@@ -74,10 +81,9 @@ impl Forwarding {
         let Some(end) = catch_all.or(policy_drops.then_some(rules.len())) else {
             return;
         };
+
         let jumps = |rule: &ForeignRule| matches!(rule.verdict, RuleEffect::Jump(_) | RuleEffect::Goto(_));
-        let admits = |rule: &ForeignRule| {
-            rule.verdict == RuleEffect::Accept && rule.conditions.iter().any(|c| matches!(c, Condition::Source(_)))
-        };
+        let admits = |rule: &ForeignRule| rule.verdict == RuleEffect::Accept && rule.tests_source();
         if rules[..end].iter().any(admits) && !rules[..end].iter().any(jumps) {
             let [v4, v6] = AddressSet::families();
             let all_others = ForeignRule {
@@ -91,14 +97,17 @@ impl Forwarding {
         }
     }
 
-    /// `devices` are those on which clients may arrive. `title` words a chain's name.
+    /// Returns the refused clients of `family` (`None` for both), by protocol and range of ports.
+    ///
+    /// `devices` are those on which clients may arrive. `describe_chain` turns a chain's name into text for the
+    /// user.
     pub(super) fn guards(
         &self,
         family: Option<Family>,
         devices: &BTreeSet<String>,
-        title: &dyn Fn(&str) -> String,
+        describe_chain: &dyn Fn(&str) -> String,
     ) -> Vec<PortGuard> {
-        let Some(suspect) = self.first_selecting_chain() else {
+        let Some(selecting_chain) = self.first_selecting_chain() else {
             return Vec::new();
         };
         let [v4, v6] = AddressSet::families();
@@ -107,10 +116,13 @@ impl Forwarding {
             Some(Family::V6) => v6,
             None => v4.union(&v6),
         };
-        let (ranges, inputs) = (self.port_ranges(), self.distinct_inputs(devices));
+
+        let ranges = self.port_ranges();
+        let inputs = self.distinct_inputs(devices);
         let mut guards: Vec<PortGuard> = Vec::new();
         for proto in [Proto::Tcp, Proto::Udp, Proto::Sctp] {
-            let (mut steps, before) = (0, guards.len());
+            let mut steps = 0;
+            let first_guard = guards.len();
             for &(first, last) in &ranges {
                 let mut walk = Walk {
                     steps,
@@ -123,15 +135,17 @@ impl Forwarding {
                         input,
                         output,
                     };
-                    walk.follow(self, &self.base, &packet, clients.clone(), Path::default());
+                    walk.follow(self, &self.base, &packet, clients.clone(), JumpPath::default());
                 }
                 steps = walk.steps;
-                if steps > MAX_STEPS
+
+                let is_too_complex = steps > MAX_STEPS
                     || walk.refused.ranges().len() > PortGuard::MAX_RANGES
-                    || guards.len() - before >= PortGuard::MAX / 8
-                {
+                    || guards.len() - first_guard >= MAX_GUARDS_PER_PROTOCOL;
+                if is_too_complex {
+                    // Give up, and count all clients as refused on the remaining ports.
                     guards.push(PortGuard {
-                        chains: title(suspect),
+                        chains: describe_chain(selecting_chain),
                         proto,
                         first,
                         last: u16::MAX,
@@ -140,8 +154,9 @@ impl Forwarding {
                     });
                     break;
                 }
-                let chains = Vec::from_iter(walk.chains.iter().map(|name| title(name))).join(", ");
-                append(
+
+                let chains = Vec::from_iter(walk.chains.iter().map(|name| describe_chain(name))).join(", ");
+                push_or_merge(
                     &mut guards,
                     PortGuard {
                         chains,
@@ -149,7 +164,7 @@ impl Forwarding {
                         first,
                         last,
                         refused: walk.refused.ranges().to_vec(),
-                        exact: !walk.has_doubt,
+                        exact: !walk.is_uncertain,
                     },
                 );
             }
@@ -157,18 +172,23 @@ impl Forwarding {
         guards
     }
 
-    /// A chain that selects packets for a refusal, whatever the rules before it accept. Most hosts have none.
+    /// Finds a chain that selects packets for a refusal, whatever the rules before it accept. Most hosts have
+    /// none.
     fn first_selecting_chain(&self) -> Option<&str> {
-        let (mut seen, mut due) = (BTreeSet::new(), vec![(&self.base, None)]);
-        while let Some((key, selected_by)) = due.pop() {
-            let Some((name, rules)) = self.chains.get(key).filter(|_| seen.insert((key, selected_by))) else {
+        let mut visited = BTreeSet::new();
+        let mut pending = vec![(&self.base, None)];
+        while let Some((key, selected_by)) = pending.pop() {
+            let Some((name, rules)) = self.chains.get(key) else {
                 continue;
             };
+            if !visited.insert((key, selected_by)) {
+                continue;
+            }
             for rule in rules {
-                let selected_by = selected_by.or(selects(name, rule).then_some(name.as_str()));
+                let selected_by = selected_by.or(is_selecting(name, rule).then_some(name.as_str()));
                 match &rule.verdict {
                     RuleEffect::Refuse if selected_by.is_some() => return selected_by,
-                    RuleEffect::Jump(to) | RuleEffect::Goto(to) => due.push((to, selected_by)),
+                    RuleEffect::Jump(to) | RuleEffect::Goto(to) => pending.push((to, selected_by)),
                     _ => {}
                 }
             }
@@ -202,17 +222,23 @@ impl Forwarding {
     /// One of each group of devices that the rules treat alike.
     fn distinct_inputs<'a>(&self, devices: &'a BTreeSet<String>) -> Vec<&'a str> {
         let mut groups = BTreeMap::new();
-        for device in devices.iter().filter(|name| !is_inner(name)) {
-            let answers = self
+        for device in devices.iter().filter(|name| !is_guest_device(name)) {
+            let matched_conditions = self
                 .conditions()
-                .map(|c| matches!(c, Condition::Input(name) if name.matches(device)));
-            groups.insert(Vec::from_iter(answers), device.as_str());
+                .map(|condition| matches!(condition, Condition::Input(name) if name.matches(device)));
+            groups.insert(Vec::from_iter(matched_conditions), device.as_str());
         }
         groups.into_values().collect()
     }
 }
 
-fn is_inner(device: &str) -> bool {
+/// Whether a condition limits its rule to another outgoing device than that of published ports. Such a rule
+/// is about another program's containers, or about outbound traffic.
+fn names_other_output(condition: &Condition) -> bool {
+    matches!(condition, Condition::Output(device) if !OUTPUTS.iter().any(|name| device.matches(name)))
+}
+
+fn is_guest_device(device: &str) -> bool {
     // Docker names its bridges by 12 digits of their ids. Other bridges, such as br-lan, are uplinks.
     let is_id = |rest: &str| rest.len() == 12 && rest.bytes().all(|digit| digit.is_ascii_hexdigit());
     device == "lo"
@@ -221,26 +247,27 @@ fn is_inner(device: &str) -> bool {
 }
 
 /// Joins the guard to the last one, if that has the ports before it and the same effect.
-fn append(guards: &mut Vec<PortGuard>, new: PortGuard) {
-    match guards.last_mut() {
-        _ if new.refused.is_empty() => {}
-        Some(old)
-            if old.last.checked_add(1) == Some(new.first)
-                && (old.proto, &old.refused, old.exact) == (new.proto, &new.refused, new.exact) =>
-        {
-            old.last = new.last
-        }
-        _ => guards.push(new),
+fn push_or_merge(guards: &mut Vec<PortGuard>, new: PortGuard) {
+    if new.refused.is_empty() {
+        return;
     }
+    if let Some(previous) = guards.last_mut() {
+        let is_adjacent = previous.proto == new.proto && previous.last.checked_add(1) == Some(new.first);
+        if is_adjacent && previous.refused == new.refused && previous.exact == new.exact {
+            previous.last = new.last;
+            return;
+        }
+    }
+    guards.push(new);
 }
 
 /// Tells an administrator's rule from a firewall's own catch-all, which published ports pass on both data paths.
-fn selects(chain: &str, rule: &ForeignRule) -> bool {
+fn is_selecting(chain: &str, rule: &ForeignRule) -> bool {
     USER_CHAINS.contains(&chain)
         || rule
             .conditions
             .iter()
-            .any(|c| matches!(c, Condition::Source(_) | Condition::DestinationPort(_)))
+            .any(|condition| matches!(condition, Condition::Source(_) | Condition::DestinationPort(_)))
 }
 
 /// A client's first packet.
@@ -252,7 +279,7 @@ struct Packet<'a> {
 }
 
 impl Packet<'_> {
-    fn may_meet(&self, condition: &Condition) -> bool {
+    fn may_satisfy(&self, condition: &Condition) -> bool {
         match condition {
             Condition::Input(name) => name.matches(self.input),
             Condition::Protocol(number) => *number == self.proto.number(),
@@ -266,42 +293,52 @@ impl Packet<'_> {
 
 /// The rules that have led to a chain.
 #[derive(Clone, Copy, Default)]
-struct Path<'a> {
+struct JumpPath<'a> {
     depth: usize,
+    /// The chain of the first selecting rule.
     selected_by: Option<&'a str>,
-    has_doubt: bool,
+    /// One of the rules has a condition that netd does not understand.
+    is_uncertain: bool,
 }
 
+/// The findings for one protocol and range of ports.
 #[derive(Default)]
 struct Walk<'a> {
     refused: AddressSet,
+    /// The chains that selected the refused clients.
     chains: BTreeSet<&'a str>,
-    has_doubt: bool,
+    is_uncertain: bool,
     steps: usize,
 }
 
 impl<'a> Walk<'a> {
-    /// Returns the clients that may come back to the calling chain.
+    /// Sends `packet` from all `clients` through the chain `key`, and records the refused ones. Returns the
+    /// clients that may come back to the calling chain.
     fn follow(
         &mut self,
         table: &'a Forwarding,
         key: &str,
         packet: &Packet<'_>,
         mut clients: AddressSet,
-        path: Path<'a>,
+        path: JumpPath<'a>,
     ) -> AddressSet {
-        let Some((name, rules)) = table.chains.get(key).filter(|_| path.depth <= DEPTH) else {
+        let Some((name, rules)) = table.chains.get(key) else {
             return clients;
         };
+        if path.depth > MAX_JUMP_DEPTH {
+            return clients;
+        }
+
         let mut returned = AddressSet::default();
         for rule in rules {
             self.steps += 1 + clients.ranges().len();
             if self.steps > MAX_STEPS {
                 break;
             }
-            if !rule.conditions.iter().all(|condition| packet.may_meet(condition)) {
+            if !rule.conditions.iter().all(|condition| packet.may_satisfy(condition)) {
                 continue;
             }
+
             let matched = rule
                 .conditions
                 .iter()
@@ -312,14 +349,15 @@ impl<'a> Walk<'a> {
             if matched.is_empty() {
                 continue;
             }
-            let is_unread = rule
+
+            let has_unknown_condition = rule
                 .conditions
                 .iter()
-                .any(|c| matches!(c, Condition::Source(None) | Condition::Unknown));
-            let path = Path {
+                .any(|condition| matches!(condition, Condition::Source(None) | Condition::Unknown));
+            let path = JumpPath {
                 depth: path.depth + 1,
-                selected_by: path.selected_by.or(selects(name, rule).then_some(name.as_str())),
-                has_doubt: path.has_doubt || is_unread,
+                selected_by: path.selected_by.or(is_selecting(name, rule).then_some(name.as_str())),
+                is_uncertain: path.is_uncertain || has_unknown_condition,
             };
             let mut leaving = matched.clone();
             match &rule.verdict {
@@ -334,8 +372,10 @@ impl<'a> Walk<'a> {
                 RuleEffect::Jump(to) => leaving = leaving.without(&self.follow(table, to, packet, matched, path)),
                 RuleEffect::Goto(to) => returned = returned.union(&self.follow(table, to, packet, matched, path)),
             }
-            self.has_doubt |= path.has_doubt && path.selected_by.is_some();
-            if !is_unread {
+
+            self.is_uncertain |= path.is_uncertain && path.selected_by.is_some();
+            // A rule with an unknown condition may not match, so its clients meet the later rules too.
+            if !has_unknown_condition {
                 clients = clients.without(&leaving);
             }
         }

@@ -1,12 +1,22 @@
-//! The conditions of other programs' rules, as far as netd understands them.
+//! Parses the conditions of other programs' firewall rules, as far as netd understands them.
+//!
+//! The input is either the struct of an iptables match, or the expressions of an nf_tables rule. Whatever
+//! netd does not understand becomes [`Condition::Unknown`].
 
 use std::{net::IpAddr, ops::RangeInclusive};
 
 use ipnet::IpNet;
 use model::address_set::AddressSet;
 
-use crate::netlink::Attrs;
+use crate::{
+    firewall::nft::{
+        clause::{DESTINATION_PORT, SOURCE_V4, SOURCE_V6},
+        uapi::*,
+    },
+    netlink::Attrs,
+};
 
+/// One test that a packet must pass for a rule to apply.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Condition {
     Input(DeviceName),
@@ -25,6 +35,7 @@ pub(super) enum Condition {
     Unknown,
 }
 
+/// A test of the incoming or outgoing device's name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct DeviceName {
     /// A whole name ends with a zero byte.
@@ -45,87 +56,116 @@ impl Condition {
         Condition::DestinationPort(Vec::from([ports]))
     }
 
-    pub(super) fn some_port() -> Vec<Condition> {
+    /// Stands for a test of ports that netd cannot parse.
+    pub(super) fn unknown_ports() -> Vec<Condition> {
         vec![Condition::ports(0..=u16::MAX), Condition::Unknown]
     }
 
-    /// `address` and `mask` have 4 or 16 bytes.
+    /// Builds a test of the source address. `address` and `mask` have 4 or 16 bytes.
     pub(super) fn source(address: &[u8], mask: &[u8], negated: bool) -> Condition {
-        let ip = |bytes: &[u8]| match bytes.len() {
-            4 => bytes.first_chunk::<4>().copied().map(IpAddr::from),
-            _ => bytes.first_chunk::<16>().copied().map(IpAddr::from),
-        };
-        let clients = || {
-            let subnet = IpNet::with_netmask(ip(address)?, ip(mask)?).ok()?;
-            let family = AddressSet::from(IpNet::new(subnet.addr(), 0).ok()?);
-            Some(if negated {
-                family.without(&subnet.into())
-            } else {
-                subnet.into()
-            })
-        };
-        Condition::Source(clients())
+        Condition::Source(matching_sources(address, mask, negated))
+    }
+}
+
+/// Returns `None` if `mask` is not that of a prefix.
+fn matching_sources(address: &[u8], mask: &[u8], negated: bool) -> Option<AddressSet> {
+    let subnet = IpNet::with_netmask(parse_ip(address)?, parse_ip(mask)?).ok()?;
+    let family = AddressSet::from(IpNet::new(subnet.addr(), 0).ok()?);
+    Some(if negated {
+        family.without(&subnet.into())
+    } else {
+        subnet.into()
+    })
+}
+
+fn parse_ip(bytes: &[u8]) -> Option<IpAddr> {
+    match bytes.len() {
+        4 => bytes.first_chunk::<4>().copied().map(IpAddr::from),
+        _ => bytes.first_chunk::<16>().copied().map(IpAddr::from),
     }
 }
 
 /// The conditions of a match of iptables. `info` is its struct in linux/netfilter/xt_*.h.
-pub(super) fn of_match(name: &str, info: &[u8]) -> Vec<Condition> {
+pub(super) fn parse_match(name: &str, info: &[u8]) -> Vec<Condition> {
     match name {
         "comment" => Vec::new(),
-        "tcp" | "udp" => of_ports(info).unwrap_or_else(Condition::some_port),
-        "multiport" => of_multiport(info).unwrap_or_else(Condition::some_port),
-        "sctp" => Condition::some_port(),
-        "conntrack" => of_conntrack(info).unwrap_or_else(|| vec![Condition::Unknown]),
+        "tcp" | "udp" => parse_ports(info).unwrap_or_else(Condition::unknown_ports),
+        "multiport" => parse_multiport(info).unwrap_or_else(Condition::unknown_ports),
+        "sctp" => Condition::unknown_ports(),
+        "conntrack" => parse_conntrack(info).unwrap_or_else(|| vec![Condition::Unknown]),
         "set" | "iprange" | "geoip" => vec![Condition::Source(None)],
         _ => vec![Condition::Unknown],
     }
 }
 
-fn u16_at(info: &[u8], at: usize) -> Option<u16> {
-    info.get(at..)?.first_chunk().copied().map(u16::from_ne_bytes)
+fn u16_at(info: &[u8], offset: usize) -> Option<u16> {
+    info.get(offset..)?.first_chunk().copied().map(u16::from_ne_bytes)
 }
 
 /// `xt_tcp` and `xt_udp` begin with a range of source ports and one of destination ports. Flags and negations follow.
-fn of_ports(info: &[u8]) -> Option<Vec<Condition>> {
-    let is_plain = info.get(..4)? == [0, 0, 0xff, 0xff] && info.get(8..12)? == [0; 4];
-    is_plain.then_some(vec![Condition::ports(u16_at(info, 4)?..=u16_at(info, 6)?)])
+fn parse_ports(info: &[u8]) -> Option<Vec<Condition>> {
+    let source_ports = u16_at(info, 0)?..=u16_at(info, 2)?;
+    let destination_ports = u16_at(info, 4)?..=u16_at(info, 6)?;
+    let has_flags = info.get(8..12)? != [0; 4];
+    if source_ports != (0..=u16::MAX) || has_flags {
+        return None;
+    }
+    Some(vec![Condition::ports(destination_ports)])
 }
 
 /// `xt_multiport_v1`: the side, the count, 15 ports, a flag for each that begins a range, and the negation.
-fn of_multiport(info: &[u8]) -> Option<Vec<Condition>> {
-    const DESTINATION: u8 = 1;
-    if *info.first()? != DESTINATION || *info.get(47)? != 0 {
+fn parse_multiport(info: &[u8]) -> Option<Vec<Condition>> {
+    const XT_MULTIPORT_DESTINATION: u8 = 1;
+    const COUNT_OFFSET: usize = 1;
+    const PORTS_OFFSET: usize = 2;
+    const RANGE_FLAGS_OFFSET: usize = 32;
+    const INVERT_OFFSET: usize = 47;
+
+    if *info.first()? != XT_MULTIPORT_DESTINATION || *info.get(INVERT_OFFSET)? != 0 {
         return None;
     }
     let range = |index: usize| {
-        let last = index + usize::from(*info.get(32 + index)? != 0);
-        Some(u16_at(info, 2 + 2 * index)?..=u16_at(info, 2 + 2 * last)?)
+        let last = index + usize::from(*info.get(RANGE_FLAGS_OFFSET + index)? != 0);
+        Some(u16_at(info, PORTS_OFFSET + 2 * index)?..=u16_at(info, PORTS_OFFSET + 2 * last)?)
     };
-    let ranges: Option<_> = (0..usize::from(*info.get(1)?)).map(range).collect();
+    let ranges: Option<_> = (0..usize::from(*info.get(COUNT_OFFSET)?)).map(range).collect();
     Some(vec![Condition::DestinationPort(ranges?)])
 }
 
-/// `xt_conntrack_mtinfo3`.
-fn of_conntrack(info: &[u8]) -> Option<Vec<Condition>> {
+/// Parses `struct xt_conntrack_mtinfo3`.
+fn parse_conntrack(info: &[u8]) -> Option<Vec<Condition>> {
+    // Bits of `XT_CONNTRACK_*`.
     const STATE: u16 = 1;
     const ORIGINAL_PORT: u16 = 1 << 9;
     const DIRECTION: u16 = 1 << 12;
     const STATE_ALIAS: u16 = 1 << 13;
     const STATE_DNAT: u16 = 1 << 7;
-    let (tested, negated, states) = (u16_at(info, 146)?, u16_at(info, 148)?, u16_at(info, 150)?);
+    const ORIGDST_PORT_OFFSET: usize = 140;
+    const MATCH_FLAGS_OFFSET: usize = 146;
+    const INVERT_FLAGS_OFFSET: usize = 148;
+    const STATE_MASK_OFFSET: usize = 150;
+    const ORIGDST_PORT_HIGH_OFFSET: usize = 156;
+
+    let tested = u16_at(info, MATCH_FLAGS_OFFSET)?;
+    let negated = u16_at(info, INVERT_FLAGS_OFFSET)?;
+    let states = u16_at(info, STATE_MASK_OFFSET)?;
+
     let mut conditions = Vec::new();
     if tested & STATE != 0 {
-        conditions.push(Condition::State(
-            (states & (STATE_NEW | STATE_DNAT) != 0) == (negated & STATE == 0),
-        ));
+        let includes_first_packet = states & (STATE_NEW | STATE_DNAT) != 0;
+        let is_negated = negated & STATE != 0;
+        conditions.push(Condition::State(includes_first_packet != is_negated));
     }
     if tested & DIRECTION != 0 {
         conditions.push(Condition::State(negated & DIRECTION == 0));
     }
     if tested & !negated & ORIGINAL_PORT != 0 {
-        conditions.push(Condition::ports(u16_at(info, 140)?..=u16_at(info, 156)?));
+        conditions.push(Condition::ports(
+            u16_at(info, ORIGDST_PORT_OFFSET)?..=u16_at(info, ORIGDST_PORT_HIGH_OFFSET)?,
+        ));
     }
-    if tested & !(STATE | STATE_ALIAS | DIRECTION | (ORIGINAL_PORT & !negated)) != 0 {
+    let understood = STATE | STATE_ALIAS | DIRECTION | (ORIGINAL_PORT & !negated);
+    if tested & !understood != 0 {
         conditions.push(Condition::Unknown);
     }
     Some(conditions)
@@ -149,30 +189,29 @@ enum Loaded<'a> {
     Other,
 }
 
-/// `NFT_CMP_EQ`, `_NEQ`, `_LTE`, `_GTE`. `NFT_RANGE_EQ` is 0 too.
-const EQUAL: u32 = 0;
-const UNEQUAL: u32 = 1;
-const AT_MOST: u32 = 3;
-const AT_LEAST: u32 = 5;
+/// The offset of the protocol in the IPv4 header.
+const PROTOCOL_V4: u32 = 9;
 /// `IPS_DST_NAT` of linux/netfilter/nf_conntrack_common.h.
 const DST_NAT: u32 = 1 << 5;
 /// `NF_CT_STATE_BIT(IP_CT_NEW)`.
 const STATE_NEW: u16 = 1 << 3;
 
-/// Reads `NFTA_RULE_EXPRESSIONS`. The numbers come from linux/netfilter/nf_tables.h.
-pub(super) fn of_expressions(expressions: Attrs<'_>) -> Vec<Condition> {
-    let (mut conditions, mut loaded) = (Vec::new(), Loaded::Other);
+/// Parses `NFTA_RULE_EXPRESSIONS`. A condition is an expression that loads a field, followed by one that
+/// tests it.
+pub(super) fn parse_expressions(expressions: Attrs<'_>) -> Vec<Condition> {
+    let mut conditions = Vec::new();
+    let mut loaded = Loaded::Other;
     for (_, expression) in expressions {
         let expression = Attrs(expression);
-        let data = Attrs(expression.get(2).unwrap_or_default());
-        match expression.string(1).unwrap_or_default().as_str() {
+        let data = Attrs(expression.get(NFTA_EXPR_DATA).unwrap_or_default());
+        match expression.string(NFTA_EXPR_NAME).unwrap_or_default().as_str() {
             "counter" | "log" | "immediate" | "reject" | "target" => {}
-            "match" => conditions.extend(of_match(
-                &data.string(1).unwrap_or_default(),
-                data.get(3).unwrap_or_default(),
+            "match" => conditions.extend(parse_match(
+                &data.string(NFTA_MATCH_NAME).unwrap_or_default(),
+                data.get(NFTA_MATCH_INFO).unwrap_or_default(),
             )),
-            name @ ("cmp" | "range" | "lookup") => conditions.extend(of_test(loaded, name, data)),
-            name @ ("meta" | "payload" | "ct" | "bitwise") => loaded = load(loaded, name, data),
+            name @ ("cmp" | "range" | "lookup") => conditions.extend(parse_test(loaded, name, data)),
+            name @ ("meta" | "payload" | "ct" | "bitwise") => loaded = parse_load(loaded, name, data),
             _ => {
                 loaded = Loaded::Other;
                 conditions.push(Condition::Unknown);
@@ -182,70 +221,101 @@ pub(super) fn of_expressions(expressions: Attrs<'_>) -> Vec<Condition> {
     conditions
 }
 
-fn value(data: Attrs<'_>, attribute: u16) -> &[u8] {
-    let nested = data.get(attribute).and_then(|nested| Attrs(nested).get(1));
+fn data_value(data: Attrs<'_>, attribute: u16) -> &[u8] {
+    let nested = data
+        .get(attribute)
+        .and_then(|nested| Attrs(nested).get(NFTA_DATA_VALUE));
     nested.unwrap_or_default()
 }
 
-/// Attribute 2 is the key, or a payload's header. Its offset and length follow.
-fn load<'a>(before: Loaded<'a>, name: &str, data: Attrs<'a>) -> Loaded<'a> {
-    match (name, data.be32(2), data.be32(3), data.be32(4)) {
-        ("meta", Some(6), ..) => Loaded::Input,
-        ("meta", Some(7), ..) => Loaded::Output,
-        ("meta", Some(15), ..) => Loaded::Family,
-        ("meta", Some(16), ..) | ("payload", Some(1), Some(9), Some(1)) => Loaded::Protocol,
-        ("payload", Some(1), Some(12), _) => Loaded::Source(4, None),
-        ("payload", Some(1), Some(8), Some(2..)) => Loaded::Source(16, None),
-        ("ct", Some(0), ..) => Loaded::State,
-        ("payload", Some(2), Some(2), Some(2)) => Loaded::DestinationPort,
-        ("ct", Some(2), ..) => Loaded::Status,
-        ("bitwise", ..) => match before {
-            Loaded::Source(size, _) => Loaded::Source(size, Some(value(data, 4))),
+/// Returns what the register holds after the expression `name`.
+fn parse_load<'a>(before: Loaded<'a>, name: &str, data: Attrs<'a>) -> Loaded<'a> {
+    match name {
+        "meta" => match data.be32(NFTA_META_KEY) {
+            Some(NFT_META_IIFNAME) => Loaded::Input,
+            Some(NFT_META_OIFNAME) => Loaded::Output,
+            Some(NFT_META_NFPROTO) => Loaded::Family,
+            Some(NFT_META_L4PROTO) => Loaded::Protocol,
+            _ => Loaded::Other,
+        },
+        "payload" => match (
+            data.be32(NFTA_PAYLOAD_BASE),
+            data.be32(NFTA_PAYLOAD_OFFSET),
+            data.be32(NFTA_PAYLOAD_LEN),
+        ) {
+            (Some(NFT_PAYLOAD_NETWORK_HEADER), Some(PROTOCOL_V4), Some(1)) => Loaded::Protocol,
+            (Some(NFT_PAYLOAD_NETWORK_HEADER), Some(SOURCE_V4), _) => Loaded::Source(4, None),
+            // A single byte at this offset is the TTL of IPv4.
+            (Some(NFT_PAYLOAD_NETWORK_HEADER), Some(SOURCE_V6), Some(2..)) => Loaded::Source(16, None),
+            (Some(NFT_PAYLOAD_TRANSPORT_HEADER), Some(DESTINATION_PORT), Some(2)) => Loaded::DestinationPort,
+            _ => Loaded::Other,
+        },
+        "ct" => match data.be32(NFTA_CT_KEY) {
+            Some(NFT_CT_STATE) => Loaded::State,
+            Some(NFT_CT_STATUS) => Loaded::Status,
+            _ => Loaded::Other,
+        },
+        "bitwise" => match before {
+            Loaded::Source(size, _) => Loaded::Source(size, Some(data_value(data, NFTA_BITWISE_MASK))),
             Loaded::State => {
-                let mask = value(data, 4).first_chunk().copied().map_or(0, u32::from_ne_bytes);
+                let mask = data_value(data, NFTA_BITWISE_MASK)
+                    .first_chunk()
+                    .copied()
+                    .map_or(0, u32::from_ne_bytes);
                 Loaded::MaskedState(mask & u32::from(STATE_NEW) != 0)
             }
-            Loaded::Status if value(data, 4) == DST_NAT.to_ne_bytes() => Loaded::TranslatedBit,
+            Loaded::Status if data_value(data, NFTA_BITWISE_MASK) == DST_NAT.to_ne_bytes() => Loaded::TranslatedBit,
             _ => Loaded::Other,
         },
         _ => Loaded::Other,
     }
 }
 
-/// Attribute 2 is the operator, 3 the value, and 4 the end of a range.
-fn of_test(loaded: Loaded<'_>, name: &str, data: Attrs<'_>) -> Vec<Condition> {
+/// Parses a test of the `loaded` field. A `range` has its operator and its start under the same attribute
+/// numbers as a `cmp` has its operator and value.
+fn parse_test(loaded: Loaded<'_>, name: &str, data: Attrs<'_>) -> Vec<Condition> {
     let device = |operator| DeviceName {
-        prefix: value(data, 3).to_vec(),
-        negated: operator == UNEQUAL,
+        prefix: data_value(data, NFTA_CMP_DATA).to_vec(),
+        negated: operator == NFT_CMP_NEQ,
     };
-    let port = |attribute| value(data, attribute).first_chunk().map(|b| u16::from_be_bytes(*b));
-    vec![match (loaded, name, data.be32(2)) {
-        (Loaded::Family, "cmp", Some(operator @ (EQUAL | UNEQUAL))) => {
+    let port = |attribute| {
+        data_value(data, attribute)
+            .first_chunk()
+            .map(|bytes| u16::from_be_bytes(*bytes))
+    };
+
+    let condition = match (loaded, name, data.be32(NFTA_CMP_OP)) {
+        (Loaded::Family, "cmp", Some(operator @ (NFT_CMP_EQ | NFT_CMP_NEQ))) => {
             let [v4, v6] = AddressSet::families();
-            let names_v4 = value(data, 3) == [libc::NFPROTO_IPV4 as u8];
-            Condition::Family(if names_v4 == (operator == EQUAL) { v4 } else { v6 })
+            let names_v4 = data_value(data, NFTA_CMP_DATA) == [libc::NFPROTO_IPV4 as u8];
+            Condition::Family(if names_v4 == (operator == NFT_CMP_EQ) { v4 } else { v6 })
         }
         (Loaded::Family, ..) => return Vec::new(),
-        (Loaded::Source(size, mask), "cmp", Some(operator @ (EQUAL | UNEQUAL))) => {
-            let mut address = value(data, 3).to_vec();
+        (Loaded::Source(size, mask), "cmp", Some(operator @ (NFT_CMP_EQ | NFT_CMP_NEQ))) => {
+            let mut address = data_value(data, NFTA_CMP_DATA).to_vec();
             let mut mask = mask.map_or_else(|| vec![0xff; address.len()], <[u8]>::to_vec);
             address.resize(size, 0);
             mask.resize(size, 0);
-            Condition::source(&address, &mask, operator == UNEQUAL)
+            Condition::source(&address, &mask, operator == NFT_CMP_NEQ)
         }
         (Loaded::Source(..), ..) => Condition::Source(None),
-        (Loaded::MaskedState(has_new), "cmp", Some(UNEQUAL)) => Condition::State(has_new),
-        (Loaded::Input, "cmp", Some(operator @ (EQUAL | UNEQUAL))) => Condition::Input(device(operator)),
-        (Loaded::Output, "cmp", Some(operator @ (EQUAL | UNEQUAL))) => Condition::Output(device(operator)),
-        (Loaded::Protocol, "cmp", Some(EQUAL)) => Condition::Protocol(value(data, 3).first().copied().unwrap_or(0)),
-        (Loaded::TranslatedBit, "cmp", Some(UNEQUAL)) => Condition::Translated,
-        (Loaded::DestinationPort, name, operator) => match (name, operator, port(3), port(4)) {
-            ("cmp", Some(EQUAL), Some(port), _) => Condition::ports(port..=port),
-            ("cmp", Some(AT_MOST), Some(last), _) => Condition::ports(0..=last),
-            ("cmp", Some(AT_LEAST), Some(first), _) => Condition::ports(first..=u16::MAX),
-            ("range", Some(EQUAL), Some(first), Some(last)) => Condition::ports(first..=last),
-            _ => return Condition::some_port(),
-        },
+        (Loaded::MaskedState(has_new), "cmp", Some(NFT_CMP_NEQ)) => Condition::State(has_new),
+        (Loaded::Input, "cmp", Some(operator @ (NFT_CMP_EQ | NFT_CMP_NEQ))) => Condition::Input(device(operator)),
+        (Loaded::Output, "cmp", Some(operator @ (NFT_CMP_EQ | NFT_CMP_NEQ))) => Condition::Output(device(operator)),
+        (Loaded::Protocol, "cmp", Some(NFT_CMP_EQ)) => {
+            Condition::Protocol(data_value(data, NFTA_CMP_DATA).first().copied().unwrap_or(0))
+        }
+        (Loaded::TranslatedBit, "cmp", Some(NFT_CMP_NEQ)) => Condition::Translated,
+        (Loaded::DestinationPort, name, operator) => {
+            match (name, operator, port(NFTA_CMP_DATA), port(NFTA_RANGE_TO_DATA)) {
+                ("cmp", Some(NFT_CMP_EQ), Some(port), _) => Condition::ports(port..=port),
+                ("cmp", Some(NFT_CMP_LTE), Some(last), _) => Condition::ports(0..=last),
+                ("cmp", Some(NFT_CMP_GTE), Some(first), _) => Condition::ports(first..=u16::MAX),
+                ("range", Some(NFT_RANGE_EQ), Some(first), Some(last)) => Condition::ports(first..=last),
+                _ => return Condition::unknown_ports(),
+            }
+        }
         _ => Condition::Unknown,
-    }]
+    };
+    vec![condition]
 }

@@ -1,22 +1,31 @@
-//! The commands that make firewalld admit netd's traffic. From version 2.2 on it lets nobody else write into its table.
+//! Suggests the commands that make firewalld admit netd's traffic.
+//!
+//! From version 2.2 on, firewalld lets no other program write into its table. So netd shows these commands
+//! to the operator, and does not run them.
 
 use std::path::Path;
 
 use super::AllowedTraffic;
 
 pub(super) const TABLE: &str = "firewalld";
-/// As in dist/firewalld/services/netd.xml.
+/// The port that the service in dist/firewalld/services/netd.xml opens.
 const TUNNEL_PORT: u16 = 4789;
 
 /// Whether the service and the zone of netd's packages are installed.
 pub(super) fn has_netd_files() -> bool {
-    let installed = |file| ["/usr/lib/firewalld", "/etc/firewalld"].map(|folder| Path::new(folder).join(file).exists());
-    installed("services/netd.xml").contains(&true) && installed("zones/netd.xml").contains(&true)
+    is_installed("services/netd.xml") && is_installed("zones/netd.xml")
 }
 
-pub(super) fn commands(ways: &[AllowedTraffic], has_netd_files: bool) -> String {
+fn is_installed(file: &str) -> bool {
+    ["/usr/lib/firewalld", "/etc/firewalld"]
+        .iter()
+        .any(|dir| Path::new(dir).join(file).exists())
+}
+
+/// Returns one shell line that admits all `blocked` traffic and reloads firewalld.
+pub(super) fn commands(blocked: &[AllowedTraffic], has_netd_files: bool) -> String {
     let zone = if has_netd_files { "netd" } else { "trusted" };
-    let changes = ways.iter().map(|way| match way {
+    let changes = blocked.iter().map(|traffic| match traffic {
         AllowedTraffic::Tunnel(TUNNEL_PORT) if has_netd_files => "firewall-cmd --permanent --add-service=netd".into(),
         AllowedTraffic::Tunnel(port) => format!("firewall-cmd --permanent --add-port={port}/udp"),
         AllowedTraffic::From(prefix) => format!("firewall-cmd --permanent --zone={zone} --change-interface={prefix}+"),

@@ -1,5 +1,8 @@
 //! Reads and edits foreign iptables-legacy chains through socket options, as iptables does (linux/netfilter/x_tables.h,
 //! linux/netfilter_ipv4/ip_tables.h). A table is one block of entries, and jumps are offsets into it.
+//!
+//! Each entry is a header, its matches and a target; matches and targets are *extensions*. The kernel can
+//! only replace a whole table. So an edit copies the table, relocates its jumps, and restores its counters.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,7 +22,7 @@ use nix::{
 
 use super::{
     AllowedTraffic, FORWARD, INPUT, Obstacle, RequiredTraffic,
-    chain_effect::{ForeignChain, ForeignRule, RuleEffect, judge},
+    chain_effect::{ForeignChain, ForeignRule, RuleEffect, analyze_chain},
     client_filters::Forwarding,
     condition::{self, Condition, DeviceName},
     legacy_name_of, mark_of, nft,
@@ -35,18 +38,29 @@ const SET_REPLACE: libc::c_int = 64;
 const SET_ADD_COUNTERS: libc::c_int = 65;
 const GET_ENTRIES: libc::c_int = 65;
 /// Bytes of `struct ipt_get_entries` before the entries: name, size, padding.
-const HEAD: usize = 40;
+const GET_ENTRIES_HEADER_LEN: usize = 40;
 /// Bytes of `struct xt_entry_match` and `xt_entry_target` before their data: size, name, revision.
-const PART: usize = 32;
+const EXTENSION_HEADER_LEN: usize = 32;
 /// Size of `struct xt_comment_info`.
-const COMMENT: usize = 256;
+const COMMENT_LEN: usize = 256;
 /// Size of `struct xt_counters`.
-const COUNTERS: usize = 16;
+const COUNTERS_LEN: usize = 16;
+const IFNAMSIZ: usize = libc::IFNAMSIZ;
+/// The distance from a device's name to its mask. An entry has both names first, then both masks.
+const NAME_TO_MASK: usize = 2 * IFNAMSIZ;
+/// Where an extension's header has its name.
+const EXTENSION_NAME: std::ops::Range<usize> = 2..31;
+
+// Verdicts of the standard target. A value that is not negative is the offset to jump to.
+const VERDICT_DROP: i32 = -libc::NF_DROP - 1;
+const VERDICT_ACCEPT: i32 = -libc::NF_ACCEPT - 1;
+const XT_RETURN: i32 = -libc::NF_REPEAT - 1;
 
 /// Field offsets in `struct ipt_entry` and `struct ip6t_entry`.
 struct Layout {
-    /// Masks of the addresses, and of the devices' names; protocol, flags, inversion.
+    /// The masks of the source and the destination address.
     address_masks: std::ops::Range<usize>,
+    /// The names of the incoming and the outgoing device.
     devices: usize,
     protocol: usize,
     flags: usize,
@@ -57,19 +71,20 @@ struct Layout {
     length: usize,
 }
 
-/// `IPT_F_GOTO`, `IP6T_F_GOTO`; `IP6T_F_PROTO`.
-const fn goto(family: Family) -> u8 {
+/// `IPT_F_GOTO` or `IP6T_F_GOTO`.
+const fn goto_flag(family: Family) -> u8 {
     match family {
         Family::V4 => 2,
         Family::V6 => 4,
     }
 }
-const WITH_PROTOCOL: u8 = 1;
-/// `IPT_INV_VIA_IN`, `_VIA_OUT`, `_SRCIP`, `_PROTO`.
-const NOT_INPUT: u8 = 1;
-const NOT_OUTPUT: u8 = 2;
-const NOT_SOURCE: u8 = 8;
-const NOT_PROTOCOL: u8 = 0x40;
+
+const IPT_F_FRAG: u8 = 1;
+const IP6T_F_PROTO: u8 = 1;
+const IPT_INV_VIA_IN: u8 = 1;
+const IPT_INV_VIA_OUT: u8 = 2;
+const IPT_INV_SRCIP: u8 = 8;
+const IPT_INV_PROTO: u8 = 0x40;
 
 const fn layout(family: Family) -> Layout {
     match family {
@@ -101,8 +116,8 @@ struct LegacyTable {
     entries: BTreeMap<usize, Vec<u8>>,
 }
 
-/// Makes every chain allow `ways`, and adds failures to `obstacles`. Returns the number of writes.
-pub(super) fn keep(ways: &RequiredTraffic, obstacles: &mut Vec<Obstacle>) -> u64 {
+/// Makes every chain allow `required`, and adds failures to `obstacles`. Returns the number of writes.
+pub(super) fn ensure_accept_rules(required: &RequiredTraffic, obstacles: &mut Vec<Obstacle>) -> u64 {
     let mut writes = 0;
     for family in [Family::V4, Family::V6] {
         // Querying an unused table would create it.
@@ -110,8 +125,8 @@ pub(super) fn keep(ways: &RequiredTraffic, obstacles: &mut Vec<Obstacle>) -> u64
             continue;
         }
         for hook in [INPUT, FORWARD] {
-            let wanted = ways.at(hook, Some(family));
-            match of_chain(family, hook, &wanted) {
+            let wanted = required.required_at(hook, Some(family));
+            match update_chain(family, hook, &wanted) {
                 Ok(wrote) => writes += u64::from(wrote),
                 Err(e) => obstacles.push(Obstacle::of_legacy(family, hook, &wanted, e)),
             }
@@ -122,23 +137,30 @@ pub(super) fn keep(ways: &RequiredTraffic, obstacles: &mut Vec<Obstacle>) -> u64
 
 /// The families and hooks whose chains refuse by default.
 pub(super) fn refusing() -> impl Iterator<Item = (Family, u32)> {
-    tables().flat_map(|table| {
-        let refuses = move |hook| table.judge(hook as usize).refuses.then_some((table.family, hook));
+    read_tables().flat_map(|table| {
+        let refuses = move |hook| {
+            table
+                .analyze_chain(hook as usize)
+                .refuses
+                .then_some((table.family, hook))
+        };
         [INPUT, FORWARD].into_iter().filter_map(refuses)
     })
 }
 
+/// Returns the clients that the FORWARD chains keep from published ports.
 pub(super) fn port_guards(devices: &BTreeSet<String>) -> Vec<PortGuard> {
-    let of_table = |table: LegacyTable| {
+    let mut guards = Vec::new();
+    for table in read_tables() {
         let mut read = |start: &str| Ok::<_, Infallible>(table.forwarding_chain(start.parse().unwrap_or(usize::MAX)));
         let Ok(mut forwarding) = Forwarding::read(&table.info.hook_entry[FORWARD as usize].to_string(), &mut read);
-        forwarding.close_allow_list(table.judge(FORWARD as usize).refuses);
-        forwarding.guards(Some(table.family), devices, &|name| legacy_name_of(table.family, name))
-    };
-    tables().flat_map(of_table).collect()
+        forwarding.close_allow_list(table.analyze_chain(FORWARD as usize).refuses);
+        guards.extend(forwarding.guards(Some(table.family), devices, &|name| legacy_name_of(table.family, name)));
+    }
+    guards
 }
 
-fn tables() -> impl Iterator<Item = LegacyTable> {
+fn read_tables() -> impl Iterator<Item = LegacyTable> {
     let used = [Family::V4, Family::V6].into_iter().filter(|family| is_used(*family));
     used.filter_map(|family| LegacyTable::read(raw_socket(family).ok()?.as_fd(), family).ok())
 }
@@ -150,64 +172,107 @@ pub(super) fn is_used(family: Family) -> bool {
         Family::V6 => "/proc/thread-self/net/ip6_tables_names",
     };
     let names = fs::read_to_string(list).unwrap_or_default();
-    names.lines().any(|t| t == TableName::Filter.as_str())
+    names.lines().any(|table| table == TableName::Filter.as_str())
 }
 
-fn of_chain(family: Family, hook: u32, wanted: &[AllowedTraffic]) -> io::Result<bool> {
+/// Gives the chain at `hook` the `wanted` rules if it refuses by default, and none otherwise. Returns
+/// whether it wrote.
+fn update_chain(family: Family, hook: u32, wanted: &[AllowedTraffic]) -> io::Result<bool> {
     let socket = raw_socket(family)?;
-    let is_right = |table: &LegacyTable| {
-        let judged = table.judge(hook as usize);
-        let wanted = if judged.refuses { wanted } else { &[] };
-        (judged.has(wanted), judged, wanted.to_vec())
-    };
-    if is_right(&LegacyTable::read(socket.as_fd(), family)?).0 {
+    let analysis = LegacyTable::read(socket.as_fd(), family)?.analyze_chain(hook as usize);
+    if analysis.has(analysis.needed(wanted)) {
         return Ok(false);
     }
+
     // The iptables programs serialise on this lock. The kernel detects a race only if the rule count changed.
-    let _lock = lock()?;
+    let _lock = take_xtables_lock()?;
     let table = LegacyTable::read(socket.as_fd(), family)?;
-    let (there, judged, wanted) = is_right(&table);
-    if !there {
-        table
-            .change(hook as usize, &judged, &wanted)
-            .write(socket.as_fd(), &table)?;
+    let analysis = table.analyze_chain(hook as usize);
+    let needed = analysis.needed(wanted);
+    if analysis.has(needed) {
+        return Ok(false);
     }
-    Ok(!there)
+    table
+        .with_rules(hook as usize, &analysis, needed)
+        .write(socket.as_fd(), &table)?;
+    Ok(true)
 }
 
 /// Takes the xtables lock, with the same timeout as the iptables programs.
-fn lock() -> io::Result<Flock<File>> {
+fn take_xtables_lock() -> io::Result<Flock<File>> {
     let mut file = File::options().create(true).append(true).open(lock_path())?;
-    let end = Instant::now() + Duration::from_secs(LOCK_SECONDS.into());
+    let deadline = Instant::now() + Duration::from_secs(LOCK_SECONDS.into());
     loop {
         match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
             Ok(lock) => return Ok(lock),
-            Err((back, Errno::EWOULDBLOCK)) if Instant::now() < end => file = back,
+            Err((unlocked, Errno::EWOULDBLOCK)) if Instant::now() < deadline => file = unlocked,
             Err((_, e)) => return Err(e.into()),
         }
         std::thread::sleep(Duration::from_millis(10));
     }
 }
 
-fn u16_at(octets: &[u8], at: usize) -> Option<usize> {
-    octets.get(at..)?.first_chunk().map(|b| u16::from_ne_bytes(*b).into())
+fn u16_at(bytes: &[u8], offset: usize) -> Option<usize> {
+    bytes
+        .get(offset..)?
+        .first_chunk()
+        .map(|pair| u16::from_ne_bytes(*pair).into())
 }
 
-fn put(into: &mut [u8], at: usize, octets: &[u8]) {
-    into.iter_mut().skip(at).zip(octets).for_each(|(to, from)| *to = *from);
+fn write_at(into: &mut [u8], offset: usize, bytes: &[u8]) {
+    into.iter_mut()
+        .skip(offset)
+        .zip(bytes)
+        .for_each(|(to, from)| *to = *from);
 }
 
 /// The name of a match or target.
-fn name(part: &[u8]) -> &str {
-    let name = part.get(2..31).unwrap_or_default();
-    let name = name.split(|b| *b == 0).next().unwrap_or_default();
-    std::str::from_utf8(name).unwrap_or_default()
+fn extension_name(extension: &[u8]) -> &str {
+    c_string(extension.get(EXTENSION_NAME).unwrap_or_default()).unwrap_or_default()
+}
+
+/// Returns the text up to the first zero byte, or `None` if it is not UTF-8.
+fn c_string(bytes: &[u8]) -> Option<&str> {
+    std::str::from_utf8(bytes.split(|byte| *byte == 0).next()?).ok()
 }
 
 /// The verdict of a standard target, whose name is empty.
-fn verdict(target: &[u8]) -> Option<i32> {
-    let verdict = target.get(PART..)?.first_chunk().map(|b| i32::from_ne_bytes(*b));
-    verdict.filter(|_| name(target).is_empty())
+fn standard_verdict(target: &[u8]) -> Option<i32> {
+    if !extension_name(target).is_empty() {
+        return None;
+    }
+    target
+        .get(EXTENSION_HEADER_LEN..)?
+        .first_chunk()
+        .copied()
+        .map(i32::from_ne_bytes)
+}
+
+/// Parses the device name at `offset`. Returns `None` if the entry matches every device.
+fn parse_device(entry: &[u8], offset: usize, negated: bool) -> Option<DeviceName> {
+    let mask = entry.get(offset + NAME_TO_MASK..)?.get(..IFNAMSIZ)?;
+    let length = mask.iter().filter(|byte| **byte != 0).count();
+    if length == 0 {
+        return None;
+    }
+    let prefix = entry.get(offset..offset + length)?.to_vec();
+    Some(DeviceName { prefix, negated })
+}
+
+/// Whether an entry's header tests no address, device or protocol.
+fn is_wildcard_header(layout: &Layout, entry: &[u8]) -> bool {
+    let device_masks = layout.devices + NAME_TO_MASK;
+    let fields = [
+        layout.address_masks.clone(),
+        device_masks..device_masks + 2 * IFNAMSIZ,
+        layout.protocol..layout.protocol + 2,
+        layout.inversion..layout.inversion + 1,
+    ];
+    fields.into_iter().all(|field| {
+        entry
+            .get(field)
+            .is_some_and(|bytes| bytes.iter().all(|byte| *byte == 0))
+    })
 }
 
 /// The conditions in `struct ipt_ip` or `ip6t_ip6`.
@@ -217,28 +282,25 @@ fn header_conditions(layout: &Layout, entry: &[u8]) -> Option<Vec<Condition>> {
     let (source_mask, destination_mask) = entry
         .get(layout.address_masks.clone())?
         .split_at(layout.address_masks.len() / 2);
-    let device = |at: usize, negation: u8| {
-        let length = entry.get(at + 32..at + 48)?.iter().filter(|byte| **byte != 0).count();
-        let prefix = entry.get(at..at + length).filter(|_| length > 0)?.to_vec();
-        Some(DeviceName {
-            prefix,
-            negated: negations & negation != 0,
-        })
-    };
+    let input = parse_device(entry, layout.devices, negations & IPT_INV_VIA_IN != 0);
+    let output = parse_device(entry, layout.devices + IFNAMSIZ, negations & IPT_INV_VIA_OUT != 0);
+
     let mut conditions = Vec::new();
     if is_set(source_mask) {
         conditions.push(Condition::source(
             entry.get(..source_mask.len())?,
             source_mask,
-            negations & NOT_SOURCE != 0,
+            negations & IPT_INV_SRCIP != 0,
         ));
     }
-    conditions.extend(is_set(destination_mask).then_some(Condition::Unknown));
-    conditions.extend(device(layout.devices, NOT_INPUT).map(Condition::Input));
-    conditions.extend(device(layout.devices + 16, NOT_OUTPUT).map(Condition::Output));
+    if is_set(destination_mask) {
+        conditions.push(Condition::Unknown);
+    }
+    conditions.extend(input.map(Condition::Input));
+    conditions.extend(output.map(Condition::Output));
     match u16_at(entry, layout.protocol)? {
         0 => {}
-        _ if negations & NOT_PROTOCOL != 0 => conditions.push(Condition::Unknown),
+        _ if negations & IPT_INV_PROTO != 0 => conditions.push(Condition::Unknown),
         number => conditions.push(Condition::Protocol(number as u8)),
     }
     Some(conditions)
@@ -247,34 +309,50 @@ fn header_conditions(layout: &Layout, entry: &[u8]) -> Option<Vec<Condition>> {
 impl LegacyTable {
     fn read(socket: BorrowedFd<'_>, family: Family) -> io::Result<LegacyTable> {
         let info = info(socket, family, TableName::Filter)?;
-        let all = entries(socket, family, &info)?;
+        let block = read_entries(socket, family, &info)?;
+
         let mut entries = BTreeMap::new();
-        let mut at = 0;
-        while let Some(length) = all
-            .get(at..)
-            .and_then(|e| u16_at(e, layout(family).target + 2))
-            .filter(|n| *n > 0)
-        {
-            let entry = all.get(at..at + length).ok_or(io::ErrorKind::InvalidData)?;
-            entries.insert(at, entry.to_vec());
-            at += length;
+        let mut offset = 0;
+        let length_field = layout(family).target + 2;
+        while let Some(length @ 1..) = u16_at(&block, offset + length_field) {
+            let entry = block.get(offset..offset + length).ok_or(io::ErrorKind::InvalidData)?;
+            entries.insert(offset, entry.to_vec());
+            offset += length;
         }
         Ok(LegacyTable { family, info, entries })
     }
 
-    fn judge(&self, hook: usize) -> ForeignChain {
-        let (first, policy) = (self.info.hook_entry[hook] as usize, self.info.underflow[hook] as usize);
-        let rules = |range: std::ops::Range<usize>| -> Vec<ForeignRule> {
-            let of_chain = self.entries.range(range).map_while(|(at, e)| self.rule(*at, e));
-            of_chain.collect()
+    /// Parses the entries at these offsets, up to the end of their chain.
+    fn rules_in(&self, offsets: std::ops::Range<usize>) -> Vec<ForeignRule> {
+        self.entries
+            .range(offsets)
+            .map_while(|(offset, entry)| self.parse_rule(*offset, entry))
+            .collect()
+    }
+
+    /// Analyses the built-in chain at `hook`.
+    fn analyze_chain(&self, hook: usize) -> ForeignChain {
+        let first = self.info.hook_entry[hook] as usize;
+        let policy = self.info.underflow[hook] as usize;
+        let policy_rule = self
+            .entries
+            .get(&policy)
+            .and_then(|entry| self.parse_rule(policy, entry));
+        let policy_drops = policy_rule.is_some_and(|rule| rule.verdict == RuleEffect::Refuse);
+
+        let mut read_chain = |start: &str| -> Result<Vec<ForeignRule>, Infallible> {
+            Ok(start
+                .parse()
+                .map(|start| self.rules_in(start..usize::MAX))
+                .unwrap_or_default())
         };
-        let mut read = |start: &str| -> Result<Vec<ForeignRule>, Infallible> {
-            Ok(start.parse().map(|start| rules(start..usize::MAX)).unwrap_or_default())
-        };
-        let drops = self.entries.get(&policy).and_then(|e| self.rule(policy, e));
-        let drops = drops.is_some_and(|r| r.verdict == RuleEffect::Refuse);
-        let Ok(judged) = judge(&rules(first..policy), drops, |r| r.comment.is_some(), &mut read);
-        judged
+        let Ok(analysis) = analyze_chain(
+            &self.rules_in(first..policy),
+            policy_drops,
+            |rule| rule.comment.is_some(),
+            &mut read_chain,
+        );
+        analysis
     }
 
     /// The name and the rules of FORWARD, or of the user's chain that begins at `start`.
@@ -284,54 +362,52 @@ impl LegacyTable {
         } else {
             // The target of the entry before it holds the name.
             let head = self.entries.range(..start).next_back();
-            let text = head.and_then(|(_, e)| e.get(u16_at(e, layout(self.family).target)? + PART..));
-            let text = text.and_then(|text| std::str::from_utf8(text.split(|b| *b == 0).next()?).ok());
-            (text.unwrap_or_default(), usize::MAX)
+            let text = head
+                .and_then(|(_, entry)| entry.get(u16_at(entry, layout(self.family).target)? + EXTENSION_HEADER_LEN..));
+            (text.and_then(c_string).unwrap_or_default(), usize::MAX)
         };
-        let rules = self.entries.range(start..end).map_while(|(at, e)| self.rule(*at, e));
-        (name.to_owned(), rules.collect())
+        (name.to_owned(), self.rules_in(start..end))
     }
 
     /// Parses an entry; returns `None` at the start of the next chain. A chain's name is the offset of its first rule.
-    fn rule(&self, at: usize, entry: &[u8]) -> Option<ForeignRule> {
-        let l = layout(self.family);
-        let target = entry.get(u16_at(entry, l.target)?..)?;
-        let flags = *entry.get(l.flags)?;
-        let jump = |to: i32| match flags & goto(self.family) {
+    fn parse_rule(&self, offset: usize, entry: &[u8]) -> Option<ForeignRule> {
+        let layout = layout(self.family);
+        let target = entry.get(u16_at(entry, layout.target)?..)?;
+        let flags = *entry.get(layout.flags)?;
+        let jump = |to: i32| match flags & goto_flag(self.family) {
             0 => RuleEffect::Jump(to.to_string()),
             _ => RuleEffect::Goto(to.to_string()),
         };
-        // XT_RETURN is -NF_REPEAT - 1; others are -NF_* - 1.
-        let verdict = match verdict(target) {
-            None if name(target) == "ERROR" => return None,
-            None => nft::target(name(target)),
-            Some(to) if usize::try_from(to) == Ok(at + entry.len()) => RuleEffect::Next,
+        let verdict = match standard_verdict(target) {
+            None if extension_name(target) == "ERROR" => return None,
+            None => nft::target_effect(extension_name(target)),
+            Some(to) if usize::try_from(to) == Ok(offset + entry.len()) => RuleEffect::Next,
             Some(to @ 0..) => jump(to),
-            Some(-1) => RuleEffect::Refuse,
-            Some(-2) => RuleEffect::Accept,
-            Some(-5) => RuleEffect::Return,
+            Some(VERDICT_DROP) => RuleEffect::Refuse,
+            Some(VERDICT_ACCEPT) => RuleEffect::Accept,
+            Some(XT_RETURN) => RuleEffect::Return,
             Some(_) => RuleEffect::Elsewhere,
         };
-        let zero = |range: std::ops::Range<usize>| entry.get(range).is_some_and(|o| o.iter().all(|b| *b == 0));
+
+        let only_fragments = self.family == Family::V4 && flags & IPT_F_FRAG != 0;
         let mut rule = ForeignRule {
-            handle: at as u64,
-            always: zero(l.address_masks.clone())
-                && zero(l.devices + 32..l.devices + 64)
-                && zero(l.protocol..l.protocol + 2)
-                && zero(l.inversion..l.inversion + 1)
-                && (self.family == Family::V6 || flags & 1 == 0),
-            conditions: header_conditions(&l, entry)?,
+            handle: offset as u64,
+            always: is_wildcard_header(&layout, entry) && !only_fragments,
+            conditions: header_conditions(&layout, entry)?,
             verdict,
             comment: None,
         };
-        let mut matches = entry.get(l.length..u16_at(entry, l.target)?)?;
-        while let Some(length) = u16_at(matches, 0).filter(|n| *n >= PART) {
-            let (one, rest) = matches.split_at_checked(length)?;
-            rule.conditions.extend(condition::of_match(name(one), one.get(PART..)?));
-            match name(one) {
+
+        let mut matches = entry.get(layout.length..u16_at(entry, layout.target)?)?;
+        while let Some(length) = u16_at(matches, 0).filter(|n| *n >= EXTENSION_HEADER_LEN) {
+            let (extension, rest) = matches.split_at_checked(length)?;
+            rule.conditions.extend(condition::parse_match(
+                extension_name(extension),
+                extension.get(EXTENSION_HEADER_LEN..)?,
+            ));
+            match extension_name(extension) {
                 "comment" => {
-                    let text = one.get(PART..)?.split(|b| *b == 0).next()?;
-                    rule.comment = std::str::from_utf8(text).ok().and_then(mark_of);
+                    rule.comment = c_string(extension.get(EXTENSION_HEADER_LEN..)?).and_then(mark_of);
                 }
                 _ => rule.always = false,
             }
@@ -341,86 +417,105 @@ impl LegacyTable {
     }
 
     /// Builds a copy of the table with netd's rules replaced by `wanted`.
-    fn change(&self, hook: usize, judged: &ForeignChain, wanted: &[AllowedTraffic]) -> TableReplacement {
+    fn with_rules(&self, hook: usize, analysis: &ForeignChain, wanted: &[AllowedTraffic]) -> TableReplacement {
         let first = self.info.hook_entry[hook] as usize;
-        let before = match judged.after {
+        let insert_at = match analysis.after {
             // Insert before the next entry. There always is one: the policy.
-            Some(at) => self
+            Some(offset) => self
                 .entries
-                .range(at as usize + 1..)
+                .range(offset as usize + 1..)
                 .next()
-                .map_or(first, |(at, _)| *at),
+                .map_or(first, |(offset, _)| *offset),
             None => first,
         };
-        let mut out = TableReplacement {
+        let mut replacement = TableReplacement {
             hook_entry: self.info.hook_entry,
             underflow: self.info.underflow,
             ..TableReplacement::default()
         };
+
         // For each old offset: the new offset including rules inserted there, and the new offset of the entry itself.
-        let (mut begins, mut moved) = (BTreeMap::new(), BTreeMap::new());
-        for ((at, entry), index) in self.entries.iter().zip(0..) {
-            begins.insert(*at, out.octets.len());
-            if *at == before {
-                for way in wanted {
-                    out.push(&accepting(self.family, way), None);
+        let mut slot_offsets = BTreeMap::new();
+        let mut entry_offsets = BTreeMap::new();
+        for ((offset, entry), index) in self.entries.iter().zip(0..) {
+            slot_offsets.insert(*offset, replacement.bytes.len());
+            if *offset == insert_at {
+                for traffic in wanted {
+                    replacement.push(&accept_entry(self.family, traffic), None);
                 }
             }
-            moved.insert(*at, out.octets.len());
-            if !judged.ours.contains(&(*at as u64)) {
-                out.push(entry, Some(index));
+            entry_offsets.insert(*offset, replacement.bytes.len());
+            if !analysis.ours.contains(&(*offset as u64)) {
+                replacement.push(entry, Some(index));
             }
         }
-        let at = |map: &BTreeMap<usize, usize>, old: usize| map.get(&old).copied().unwrap_or(old);
-        for entry in out.hook_entry.iter_mut().filter(|e| **e != u32::MAX) {
-            *entry = at(&begins, *entry as usize) as u32;
+
+        let relocate = |map: &BTreeMap<usize, usize>, old: usize| map.get(&old).copied().unwrap_or(old);
+        // A hook that the table does not use has the offset `u32::MAX`.
+        for entry in replacement.hook_entry.iter_mut().filter(|entry| **entry != u32::MAX) {
+            *entry = relocate(&slot_offsets, *entry as usize) as u32;
         }
-        for entry in out.underflow.iter_mut().filter(|e| **e != u32::MAX) {
-            *entry = at(&moved, *entry as usize) as u32;
+        for entry in replacement.underflow.iter_mut().filter(|entry| **entry != u32::MAX) {
+            *entry = relocate(&entry_offsets, *entry as usize) as u32;
         }
-        self.lead(&mut out.octets, &begins, &moved);
-        out
+        self.relocate_jumps(&mut replacement.bytes, &slot_offsets, &entry_offsets);
+        replacement
     }
 
-    /// Relocates jump offsets.
-    fn lead(&self, octets: &mut [u8], begins: &BTreeMap<usize, usize>, moved: &BTreeMap<usize, usize>) {
+    /// Points the jumps in the new block `bytes` at the new offsets of their destinations.
+    fn relocate_jumps(
+        &self,
+        bytes: &mut [u8],
+        slot_offsets: &BTreeMap<usize, usize>,
+        entry_offsets: &BTreeMap<usize, usize>,
+    ) {
         for (old, entry) in &self.entries {
             let target = u16_at(entry, layout(self.family).target).unwrap_or_default();
             let to = entry
                 .get(target..)
-                .and_then(verdict)
+                .and_then(standard_verdict)
                 .and_then(|to| usize::try_from(to).ok());
-            let (Some(to), Some(new)) = (to, moved.get(old)) else {
+            let (Some(to), Some(new)) = (to, entry_offsets.get(old)) else {
                 continue;
             };
             // A rule without a target leads to the next one, which may be ours.
-            let map = if to == old + entry.len() { begins } else { moved };
+            let map = if to == old + entry.len() {
+                slot_offsets
+            } else {
+                entry_offsets
+            };
             let to = map.get(&to).copied().unwrap_or(to) as u32;
-            put(octets, new + target + PART, &to.to_ne_bytes());
+            write_at(bytes, new + target + EXTENSION_HEADER_LEN, &to.to_ne_bytes());
         }
     }
 }
 
+/// The new contents of a table, with the offsets of each built-in chain and of its policy (`underflow`).
 #[derive(Default)]
 struct TableReplacement {
-    octets: Vec<u8>,
+    bytes: Vec<u8>,
     hook_entry: [u32; 5],
     underflow: [u32; 5],
     /// Each entry's old index, used to restore its counters.
-    from: Vec<Option<usize>>,
+    old_indices: Vec<Option<usize>>,
 }
 
 impl TableReplacement {
-    fn push(&mut self, entry: &[u8], from: Option<usize>) {
-        self.octets.extend_from_slice(entry);
-        self.from.push(from);
+    fn push(&mut self, entry: &[u8], old_index: Option<usize>) {
+        self.bytes.extend_from_slice(entry);
+        self.old_indices.push(old_index);
     }
 
+    /// Replaces the table `old` in the kernel, and carries its counters over.
     fn write(&self, socket: BorrowedFd<'_>, old: &LegacyTable) -> io::Result<()> {
-        let mut counters = vec![0u8; old.entries.len() * COUNTERS];
+        let mut counters = vec![0u8; old.entries.len() * COUNTERS_LEN];
         // struct ipt_replace.
         let mut replace = old.info.name.to_vec();
-        let numbers = [old.info.valid_hooks, self.from.len() as u32, self.octets.len() as u32];
+        let numbers = [
+            old.info.valid_hooks,
+            self.old_indices.len() as u32,
+            self.bytes.len() as u32,
+        ];
         let count = [old.entries.len() as u32];
         let numbers = numbers
             .iter()
@@ -429,85 +524,92 @@ impl TableReplacement {
             .chain(&count);
         numbers.for_each(|n| replace.extend(n.to_ne_bytes()));
         replace.extend((counters.as_mut_ptr() as usize).to_ne_bytes());
-        replace.extend_from_slice(&self.octets);
+        replace.extend_from_slice(&self.bytes);
         // SAFETY: `replace` points at `counters`, which has room for one counter per old entry. The kernel refuses the
         // call if the table's entry count differs.
-        unsafe { set(socket, old.family, SET_REPLACE, &replace) }?;
+        unsafe { set_option(socket, old.family, SET_REPLACE, &replace) }?;
+
         // struct xt_counters_info: name, number, padding.
         let mut add = old.info.name.to_vec();
-        add.extend((self.from.len() as u32).to_ne_bytes());
+        add.extend((self.old_indices.len() as u32).to_ne_bytes());
         add.extend([0; 4]);
-        for from in &self.from {
-            let counted = from.and_then(|i| counters.get(i * COUNTERS..(i + 1) * COUNTERS));
-            add.extend_from_slice(counted.unwrap_or(&[0; COUNTERS]));
+        for old_index in &self.old_indices {
+            let counted = old_index.and_then(|i| counters.get(i * COUNTERS_LEN..(i + 1) * COUNTERS_LEN));
+            add.extend_from_slice(counted.unwrap_or(&[0; COUNTERS_LEN]));
         }
         // SAFETY: `add` holds no pointers.
-        unsafe { set(socket, old.family, SET_ADD_COUNTERS, &add) }
+        unsafe { set_option(socket, old.family, SET_ADD_COUNTERS, &add) }
     }
 }
 
 /// Builds an ACCEPT entry.
-fn accepting(family: Family, way: &AllowedTraffic) -> Vec<u8> {
-    let l = layout(family);
-    let mut entry = vec![0u8; l.length];
+fn accept_entry(family: Family, traffic: &AllowedTraffic) -> Vec<u8> {
+    let layout = layout(family);
+    let mut entry = vec![0u8; layout.length];
     let mut device = |at: usize, prefix: &str| {
-        put(&mut entry, l.devices + at, prefix.as_bytes());
-        put(&mut entry, l.devices + 32 + at, &vec![0xff; prefix.len()]);
+        write_at(&mut entry, layout.devices + at, prefix.as_bytes());
+        write_at(
+            &mut entry,
+            layout.devices + NAME_TO_MASK + at,
+            &vec![0xff; prefix.len()],
+        );
     };
-    match way {
+    match traffic {
         AllowedTraffic::From(prefix) => device(0, prefix),
-        AllowedTraffic::To(prefix) => device(16, prefix),
+        AllowedTraffic::To(prefix) => device(IFNAMSIZ, prefix),
         AllowedTraffic::Tunnel(port) => {
-            put(&mut entry, l.protocol, &17u16.to_ne_bytes());
+            write_at(&mut entry, layout.protocol, &(libc::IPPROTO_UDP as u16).to_ne_bytes());
             if family == Family::V6 {
-                put(&mut entry, l.flags, &[WITH_PROTOCOL]);
+                write_at(&mut entry, layout.flags, &[IP6T_F_PROTO]);
             }
-            entry.extend(part("udp", &udp_ports(*port)));
+            entry.extend(encode_extension("udp", &udp_ports(*port)));
         }
     }
-    let mut comment = [0u8; COMMENT];
-    put(&mut comment, 0, way.mark().as_bytes());
-    entry.extend(part("comment", &comment));
+
+    let mut comment = [0u8; COMMENT_LEN];
+    write_at(&mut comment, 0, traffic.mark().as_bytes());
+    entry.extend(encode_extension("comment", &comment));
+
     let target = entry.len() as u16;
-    // -NF_ACCEPT - 1, padded.
-    let accept = [(-2i32).to_ne_bytes(), [0; 4]];
-    entry.extend(part("", accept.as_flattened()));
+    // The standard target, padded to 8 bytes.
+    let accept = [VERDICT_ACCEPT.to_ne_bytes(), [0; 4]];
+    entry.extend(encode_extension("", accept.as_flattened()));
     let next = entry.len() as u16;
-    put(&mut entry, l.target, &target.to_ne_bytes());
-    put(&mut entry, l.target + 2, &next.to_ne_bytes());
+    write_at(&mut entry, layout.target, &target.to_ne_bytes());
+    write_at(&mut entry, layout.target + 2, &next.to_ne_bytes());
     entry
 }
 
 /// A match or a target, of revision 0.
-fn part(name: &str, data: &[u8]) -> Vec<u8> {
-    let mut out = vec![0u8; PART];
-    let length = (PART + data.len()) as u16;
-    put(&mut out, 0, &length.to_ne_bytes());
-    put(&mut out, 2, name.as_bytes());
-    out.extend_from_slice(data);
-    out
+fn encode_extension(name: &str, data: &[u8]) -> Vec<u8> {
+    let mut extension = vec![0u8; EXTENSION_HEADER_LEN];
+    let length = (EXTENSION_HEADER_LEN + data.len()) as u16;
+    write_at(&mut extension, 0, &length.to_ne_bytes());
+    write_at(&mut extension, EXTENSION_NAME.start, name.as_bytes());
+    extension.extend_from_slice(data);
+    extension
 }
 
 /// # Safety
 ///
 /// Any pointer inside `value` must be valid for everything that the kernel writes through it.
-unsafe fn set(socket: BorrowedFd<'_>, family: Family, option: libc::c_int, value: &[u8]) -> io::Result<()> {
+unsafe fn set_option(socket: BorrowedFd<'_>, family: Family, option: libc::c_int, value: &[u8]) -> io::Result<()> {
     let length = value.len() as libc::socklen_t;
     // SAFETY: the kernel reads `length` bytes, the size of `value`. The caller vouches for pointers inside it.
-    let answer = unsafe { libc::setsockopt(socket.as_raw_fd(), level(family), option, value.as_ptr().cast(), length) };
-    match answer {
+    let result = unsafe { libc::setsockopt(socket.as_raw_fd(), level(family), option, value.as_ptr().cast(), length) };
+    match result {
         0 => Ok(()),
         _ => Err(io::Error::last_os_error()),
     }
 }
 
-fn entries(socket: BorrowedFd<'_>, family: Family, info: &Info) -> io::Result<Vec<u8>> {
-    let mut buffer = vec![0u8; HEAD + info.size as usize];
-    put(&mut buffer, 0, &info.name);
-    put(&mut buffer, 32, &info.size.to_ne_bytes());
+fn read_entries(socket: BorrowedFd<'_>, family: Family, info: &Info) -> io::Result<Vec<u8>> {
+    let mut buffer = vec![0u8; GET_ENTRIES_HEADER_LEN + info.size as usize];
+    write_at(&mut buffer, 0, &info.name);
+    write_at(&mut buffer, info.name.len(), &info.size.to_ne_bytes());
     let mut length = buffer.len() as libc::socklen_t;
     // SAFETY: the kernel reads the header and writes at most `length` bytes, the size of `buffer`.
-    let answer = unsafe {
+    let result = unsafe {
         libc::getsockopt(
             socket.as_raw_fd(),
             level(family),
@@ -516,9 +618,9 @@ fn entries(socket: BorrowedFd<'_>, family: Family, info: &Info) -> io::Result<Ve
             &raw mut length,
         )
     };
-    if answer != 0 {
+    if result != 0 {
         return Err(io::Error::last_os_error());
     }
-    buffer.drain(..HEAD);
+    buffer.drain(..GET_ENTRIES_HEADER_LEN);
     Ok(buffer)
 }

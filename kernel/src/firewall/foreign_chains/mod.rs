@@ -5,6 +5,9 @@
 //!
 //! netd inserts its rules just before such a catch-all, so the administrator's explicit rules take precedence. Their
 //! comments begin with [`MARK`]. netd removes them once they are not needed.
+//!
+//! `nft` and `legacy` read and edit the two kinds of tables. `condition` parses their rules, and
+//! `chain_effect`, `admission` and `client_filters` analyse them.
 
 mod admission;
 mod chain_effect;
@@ -54,15 +57,18 @@ enum AllowedTraffic {
 
 impl RequiredTraffic {
     /// The rules needed at `hook`. A `family` of `None` means both.
-    fn at(&self, hook: u32, family: Option<Family>) -> Vec<AllowedTraffic> {
+    fn required_at(&self, hook: u32, family: Option<Family>) -> Vec<AllowedTraffic> {
         match hook {
             FORWARD => {
-                let both = |d: &String| [AllowedTraffic::From(d.clone()), AllowedTraffic::To(d.clone())];
+                let both = |prefix: &String| [AllowedTraffic::From(prefix.clone()), AllowedTraffic::To(prefix.clone())];
                 self.devices.iter().flat_map(both).collect()
             }
             INPUT => {
-                let here = self.tunnels.iter().filter(|(f, _)| family.is_none_or(|of| of == *f));
-                here.map(|(_, port)| AllowedTraffic::Tunnel(*port)).collect()
+                let tunnels = self
+                    .tunnels
+                    .iter()
+                    .filter(|(outer, _)| family.is_none_or(|family| family == *outer));
+                tunnels.map(|(_, port)| AllowedTraffic::Tunnel(*port)).collect()
             }
             _ => Vec::new(),
         }
@@ -80,16 +86,17 @@ impl AllowedTraffic {
     }
 }
 
-/// Recognises a comment of netd's.
+/// Returns `comment` if it marks a rule as netd's.
 fn mark_of(comment: &str) -> Option<String> {
     comment.starts_with(MARK).then(|| comment.to_owned())
 }
 
 /// Adds needed accept rules and removes obsolete ones in the calling thread's namespace. Returns the number of writes
 /// and the chains that still block traffic. Idempotent. Fails if the chains cannot be listed.
-pub fn keep(ways: &RequiredTraffic) -> Result<(u64, Vec<Obstacle>), FirewallError> {
+pub fn keep(required: &RequiredTraffic) -> Result<(u64, Vec<Obstacle>), FirewallError> {
     let mut obstacles = Vec::new();
-    let writes = nft::keep(ways, &mut obstacles)? + legacy::keep(ways, &mut obstacles);
+    let writes =
+        nft::ensure_accept_rules(required, &mut obstacles)? + legacy::ensure_accept_rules(required, &mut obstacles);
     Ok((writes, obstacles))
 }
 
@@ -101,16 +108,22 @@ pub struct RefusingChain {
     pub input: bool,
 }
 
-/// Lists such chains, and changes nothing.
+/// Lists the foreign chains that refuse by default. Changes nothing.
 pub fn refusing() -> Result<Vec<RefusingChain>, FirewallError> {
-    let chains = nft::refusing()?.into_iter().map(|chain| (nft_name(&chain), chain.hook));
-    let chains = chains.chain(legacy::refusing().map(|(family, hook)| (legacy_name(family, hook), hook)));
-    Ok(chains
-        .map(|(name, hook)| RefusingChain {
-            name,
+    let mut chains = Vec::new();
+    for chain in nft::refusing()? {
+        chains.push(RefusingChain {
+            name: nft_name(&chain),
+            input: chain.hook == INPUT,
+        });
+    }
+    for (family, hook) in legacy::refusing() {
+        chains.push(RefusingChain {
+            name: legacy_name(family, hook),
             input: hook == INPUT,
-        })
-        .collect())
+        });
+    }
+    Ok(chains)
 }
 
 /// The clients that forwarding rules keep from published ports, if they arrive on one of `devices`.
@@ -122,6 +135,7 @@ fn nft_name(chain: &BaseChain) -> String {
     nft_name_beside(chain, &chain.name)
 }
 
+/// Describes the chain `name`, which is in the same table as `base`.
 fn nft_name_beside(base: &BaseChain, name: &str) -> String {
     format!("chain {name} of nf_tables table {} {}", base.family_name(), base.table)
 }
@@ -149,32 +163,33 @@ pub fn is_legacy_used() -> bool {
 /// A foreign chain that blocks required traffic and that netd cannot edit.
 #[derive(Debug)]
 pub struct Obstacle {
-    /// Where it is, and its name.
+    /// The chain and its table, as text for the user.
     chain: String,
     hook: u32,
     /// The command that fixes it.
-    cure: String,
+    remedy: String,
     cause: Box<dyn Error + Send + Sync>,
 }
 
 impl Obstacle {
-    fn of_nft(chain: &BaseChain, ways: &[AllowedTraffic], cause: NetlinkError) -> Self {
-        let at = format!("{} {} {}", chain.family_name(), chain.table, chain.name);
-        let commands = ways.iter().map(|way| match way {
-            AllowedTraffic::From(prefix) => format!("nft insert rule {at} iifname '\"{prefix}*\"' accept"),
-            AllowedTraffic::To(prefix) => format!("nft insert rule {at} oifname '\"{prefix}*\"' accept"),
-            AllowedTraffic::Tunnel(port) => format!("nft insert rule {at} udp dport {port} accept"),
+    fn of_nft(chain: &BaseChain, blocked: &[AllowedTraffic], cause: NetlinkError) -> Self {
+        let location = format!("{} {} {}", chain.family_name(), chain.table, chain.name);
+        let commands = blocked.iter().map(|traffic| match traffic {
+            AllowedTraffic::From(prefix) => format!("nft insert rule {location} iifname '\"{prefix}*\"' accept"),
+            AllowedTraffic::To(prefix) => format!("nft insert rule {location} oifname '\"{prefix}*\"' accept"),
+            AllowedTraffic::Tunnel(port) => format!("nft insert rule {location} udp dport {port} accept"),
         });
-        let mut cure = commands.collect::<Vec<_>>().join("; ");
+        let mut remedy = commands.collect::<Vec<_>>().join("; ");
         if chain.table == firewalld::TABLE {
-            cure = firewalld::commands(ways, firewalld::has_netd_files());
+            remedy = firewalld::commands(blocked, firewalld::has_netd_files());
         } else if cause.is(Errno::EPERM) {
-            cure += " (another program owns this table: put the rules into its configuration)";
+            remedy += " (another program owns this table: put the rules into its configuration)";
         }
+
         Obstacle {
             chain: nft_name(chain),
             hook: chain.hook,
-            cure,
+            remedy,
             cause: Box::new(cause),
         }
     }
@@ -182,11 +197,11 @@ impl Obstacle {
     fn of_legacy(
         family: Family,
         hook: u32,
-        ways: &[AllowedTraffic],
+        blocked: &[AllowedTraffic],
         cause: impl Error + Send + Sync + 'static,
     ) -> Self {
         let tool = legacy_tool(family);
-        let commands = ways.iter().map(|way| match way {
+        let commands = blocked.iter().map(|traffic| match traffic {
             AllowedTraffic::From(prefix) => format!("{tool} -I FORWARD -i {prefix}+ -j ACCEPT"),
             AllowedTraffic::To(prefix) => format!("{tool} -I FORWARD -o {prefix}+ -j ACCEPT"),
             AllowedTraffic::Tunnel(port) => format!("{tool} -I INPUT -p udp --dport {port} -j ACCEPT"),
@@ -194,7 +209,7 @@ impl Obstacle {
         Obstacle {
             chain: legacy_name(family, hook),
             hook,
-            cure: commands.collect::<Vec<_>>().join("; "),
+            remedy: commands.collect::<Vec<_>>().join("; "),
             cause: Box::new(cause),
         }
     }
@@ -202,14 +217,16 @@ impl Obstacle {
 
 impl fmt::Display for Obstacle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Obstacle { chain, cure, cause, .. } = self;
-        let lost = match self.hook {
+        let Obstacle {
+            chain, remedy, cause, ..
+        } = self;
+        let consequence = match self.hook {
             INPUT => "packets of other nodes' tasks are lost",
             _ => "tasks do not reach the outside, nor published ports the tasks",
         };
         write!(
             f,
-            "{chain} refuses netd's traffic, so {lost}, and netd cannot add an accepting rule there: {cause}; try: {cure}"
+            "{chain} refuses netd's traffic, so {consequence}, and netd cannot add an accepting rule there: {cause}; try: {remedy}"
         )
     }
 }

@@ -1,10 +1,13 @@
-//! Other programs' chains in nf_tables, of families `ip`, `ip6` and `inet`.
+//! Reads and edits other programs' chains in nf_tables, of the families `ip`, `ip6` and `inet`.
+//!
+//! This includes the tables of iptables-nft, whose rules embed iptables matches and targets. The parent
+//! module explains why netd adds accept rules to them.
 
 use std::collections::BTreeSet;
 
 use mesh::lower::ipvs::rules::{
     Transport,
-    nft::{Comparison, Expression, Header, MetaKey},
+    nft::{Expression, Header, MetaKey},
 };
 use model::api::PortGuard;
 use nix::errno::Errno;
@@ -12,7 +15,7 @@ use nix::errno::Errno;
 use super::{
     AllowedTraffic, FORWARD, INPUT, Obstacle, PREROUTING, RequiredTraffic,
     admission::admits,
-    chain_effect::{ForeignChain, ForeignRule, RuleEffect, judge},
+    chain_effect::{ForeignChain, ForeignRule, RuleEffect, analyze_chain},
     client_filters::Forwarding,
     condition, mark_of, nft_name_beside,
 };
@@ -21,30 +24,39 @@ use crate::{
         FirewallError,
         nft::{
             batch::{open, transact},
+            clause::{DESTINATION_PORT, equal, load},
             encode::{AcceptRule, delete_rule, insert_rule},
             message::{TABLE, attrs, comment_of},
             read::{BaseChain, base_chains},
+            uapi::*,
         },
     },
     netlink::{Answer, Attrs, NetlinkError, Socket},
 };
 
-/// Makes every chain allow `ways`, and adds failures to `obstacles`. Returns the number of writes.
-pub(super) fn keep(ways: &RequiredTraffic, obstacles: &mut Vec<Obstacle>) -> Result<u64, FirewallError> {
+/// Makes every chain allow `required`, and adds failures to `obstacles`. Returns the number of writes.
+pub(super) fn ensure_accept_rules(
+    required: &RequiredTraffic,
+    obstacles: &mut Vec<Obstacle>,
+) -> Result<u64, FirewallError> {
     let Some((mut socket, chains)) = filter_chains([INPUT, FORWARD])? else {
         return Ok(0);
     };
+
     let mut writes = 0;
     for chain in chains {
-        let mut wanted = ways.at(chain.hook, chain.family());
-        match of_chain(&mut socket, &chain, &wanted) {
+        let mut wanted = required.required_at(chain.hook, chain.family());
+        match update_chain(&mut socket, &chain, &wanted) {
             Ok(wrote) => writes += u64::from(wrote),
             // The chain was deleted meanwhile. An event will announce any replacement.
             Err(e) if e.is(Errno::ENOENT) && !chain.exists(&mut socket) => {}
+            // Another program owns the table. Report only the traffic that its own rules do not admit.
             Err(e) if e.is(Errno::EPERM) => {
-                let mut read = |name: &str| rules(&mut socket, &chain, name);
-                wanted.retain(|way| !admits(&chain.name, way, ways, &mut read).unwrap_or(false));
-                obstacles.extend((!wanted.is_empty()).then(|| Obstacle::of_nft(&chain, &wanted, e)));
+                let mut read = |name: &str| read_rules(&mut socket, &chain, name);
+                wanted.retain(|traffic| !admits(&chain.name, traffic, required, &mut read).unwrap_or(false));
+                if !wanted.is_empty() {
+                    obstacles.push(Obstacle::of_nft(&chain, &wanted, e));
+                }
             }
             Err(e) => obstacles.push(Obstacle::of_nft(&chain, &wanted, e)),
         }
@@ -52,25 +64,28 @@ pub(super) fn keep(ways: &RequiredTraffic, obstacles: &mut Vec<Obstacle>) -> Res
     Ok(writes)
 }
 
+/// Lists the chains that refuse whatever their rules do not accept.
 pub(super) fn refusing() -> Result<Vec<BaseChain>, FirewallError> {
     let Some((mut socket, mut chains)) = filter_chains([INPUT, FORWARD])? else {
         return Ok(Vec::new());
     };
-    chains.retain(|chain| read_chain(&mut socket, chain).is_ok_and(|judged| judged.refuses));
+    chains.retain(|chain| analyze_base_chain(&mut socket, chain).is_ok_and(|analysis| analysis.refuses));
     Ok(chains)
 }
 
+/// Returns the clients that foreign chains keep from published ports, if they arrive on one of `devices`.
 pub(super) fn port_guards(devices: &BTreeSet<String>) -> Result<Vec<PortGuard>, FirewallError> {
     let Some((mut socket, chains)) = filter_chains([PREROUTING, FORWARD])? else {
         return Ok(Vec::new());
     };
+
     let mut guards = Vec::new();
     for base in &chains {
-        let mut read = |name: &str| rules(&mut socket, base, name).map(|rules| (name.to_owned(), rules));
+        let mut read = |name: &str| read_rules(&mut socket, base, name).map(|rules| (name.to_owned(), rules));
         // The chain may be gone by now.
         if let Ok(mut table) = Forwarding::read(&base.name, &mut read) {
             if base.hook == PREROUTING {
-                table.omit_unread_refusals();
+                table.omit_unknown_refusals();
             }
             table.close_allow_list(base.policy_drops);
             guards.extend(table.guards(base.family(), devices, &|name| nft_name_beside(base, name)));
@@ -90,74 +105,76 @@ fn filter_chains(hooks: [u32; 2]) -> Result<Option<(Socket, Vec<BaseChain>)>, Fi
     Ok(Some((socket, chains)))
 }
 
-fn of_chain(socket: &mut Socket, chain: &BaseChain, wanted: &[AllowedTraffic]) -> Result<bool, NetlinkError> {
+/// Gives `chain` the `wanted` rules if it refuses by default, and none otherwise. Returns whether it wrote.
+fn update_chain(socket: &mut Socket, chain: &BaseChain, wanted: &[AllowedTraffic]) -> Result<bool, NetlinkError> {
     transact(socket, |socket, _| {
-        let judged = read_chain(socket, chain)?;
-        let wanted = if judged.refuses { wanted } else { &[] };
-        if judged.has(wanted) {
+        let analysis = analyze_base_chain(socket, chain)?;
+        let wanted = analysis.needed(wanted);
+        if analysis.has(wanted) {
             return Ok(Vec::new());
         }
-        let gone = judged.ours.iter().map(|handle| delete_rule(chain, *handle));
+
+        let deletions = analysis.ours.iter().map(|handle| delete_rule(chain, *handle));
         // Reversed, because each rule is inserted at the same position.
-        let new = wanted
+        let insertions = wanted
             .iter()
             .rev()
-            .map(|way| insert_rule(chain, &rule(chain, way), judged.after));
-        Ok(gone.chain(new).collect())
+            .map(|traffic| insert_rule(chain, &accept_rule(chain, traffic), analysis.after));
+        Ok(deletions.chain(insertions).collect())
     })
 }
 
-fn read_chain(socket: &mut Socket, chain: &BaseChain) -> Result<ForeignChain, NetlinkError> {
-    let mut read = |name: &str| rules(socket, chain, name);
+fn analyze_base_chain(socket: &mut Socket, chain: &BaseChain) -> Result<ForeignChain, NetlinkError> {
+    let mut read = |name: &str| read_rules(socket, chain, name);
     let base = read(&chain.name)?;
-    judge(&base, chain.policy_drops, |r| r.comment.is_some(), &mut read)
+    analyze_chain(&base, chain.policy_drops, |rule| rule.comment.is_some(), &mut read)
 }
 
 /// Reads a chain's rules, keeping only netd's comments.
-fn rules(socket: &mut Socket, of: &BaseChain, name: &str) -> Result<Vec<ForeignRule>, NetlinkError> {
-    Ok(of.rules_of(socket, name)?.iter().filter_map(parse).collect())
+fn read_rules(socket: &mut Socket, base: &BaseChain, name: &str) -> Result<Vec<ForeignRule>, NetlinkError> {
+    Ok(base.rules_of(socket, name)?.iter().filter_map(parse_rule).collect())
 }
 
-fn parse(answer: &Answer) -> Option<ForeignRule> {
+fn parse_rule(answer: &Answer) -> Option<ForeignRule> {
     let rule = attrs(answer);
-    let mut out = ForeignRule {
-        handle: u64::from_be_bytes(*rule.get(3)?.first_chunk()?),
+    let mut parsed = ForeignRule {
+        handle: u64::from_be_bytes(*rule.get(NFTA_RULE_HANDLE)?.first_chunk()?),
         always: true,
-        conditions: condition::of_expressions(Attrs(rule.get(4).unwrap_or_default())),
+        conditions: condition::parse_expressions(Attrs(rule.get(NFTA_RULE_EXPRESSIONS).unwrap_or_default())),
         verdict: RuleEffect::Next,
-        comment: rule.get(7).and_then(comment_of).and_then(mark_of),
+        comment: rule.get(NFTA_RULE_USERDATA).and_then(comment_of).and_then(mark_of),
     };
-    for (_, expression) in Attrs(rule.get(4).unwrap_or_default()) {
+
+    for (_, expression) in Attrs(rule.get(NFTA_RULE_EXPRESSIONS).unwrap_or_default()) {
         let expression = Attrs(expression);
-        let data = Attrs(expression.get(2).unwrap_or_default());
-        match expression.string(1)?.as_str() {
+        let data = Attrs(expression.get(NFTA_EXPR_DATA).unwrap_or_default());
+        match expression.string(NFTA_EXPR_NAME)?.as_str() {
             "counter" | "log" | "notrack" | "bitwise" | "byteorder" | "meta" | "payload" | "ct" | "fib" | "rt" => {}
-            "immediate" => out.verdict = verdict(data).unwrap_or(out.verdict),
-            "reject" => out.verdict = RuleEffect::Refuse,
-            // NFTA_MATCH_NAME 1, _INFO 3: a comment of iptables' matches everything.
-            "match" if data.string(1).as_deref() == Some("comment") => {
-                let text = data.get(3).unwrap_or_default();
-                let text = text.split(|b| *b == 0).next().unwrap_or_default();
-                out.comment = out.comment.or_else(|| mark_of(std::str::from_utf8(text).ok()?));
+            "immediate" => parsed.verdict = parse_verdict(data).unwrap_or(parsed.verdict),
+            "reject" => parsed.verdict = RuleEffect::Refuse,
+            // iptables stores a comment as a match that every packet passes.
+            "match" if data.string(NFTA_MATCH_NAME).as_deref() == Some("comment") => {
+                let text = data.get(NFTA_MATCH_INFO).unwrap_or_default();
+                let text = text.split(|byte| *byte == 0).next().unwrap_or_default();
+                parsed.comment = parsed.comment.or_else(|| mark_of(std::str::from_utf8(text).ok()?));
             }
-            // NFTA_TARGET_NAME 1.
-            "target" => out.verdict = target(&data.string(1).unwrap_or_default()),
-            "queue" | "synproxy" | "tproxy" => out.verdict = RuleEffect::Elsewhere,
+            "target" => parsed.verdict = target_effect(&data.string(NFTA_TARGET_NAME).unwrap_or_default()),
+            "queue" | "synproxy" | "tproxy" => parsed.verdict = RuleEffect::Elsewhere,
             // Comparisons and unknown expressions.
             name => {
-                out.always = false;
-                // A verdict map (NFTA_LOOKUP_DREG 3 is the verdict register) decides for the keys that it holds.
-                if name == "lookup" && data.be32(3) == Some(0) {
-                    out.verdict = RuleEffect::Elsewhere;
+                parsed.always = false;
+                // A verdict map decides for the keys that it holds.
+                if name == "lookup" && data.be32(NFTA_LOOKUP_DREG) == Some(NFT_REG_VERDICT) {
+                    parsed.verdict = RuleEffect::Elsewhere;
                 }
             }
         }
     }
-    Some(out)
+    Some(parsed)
 }
 
 /// What a target of iptables does.
-pub(super) fn target(name: &str) -> RuleEffect {
+pub(super) fn target_effect(name: &str) -> RuleEffect {
     match name {
         "REJECT" | "DROP" => RuleEffect::Refuse,
         "ACCEPT" | "NFQUEUE" | "QUEUE" | "SYNPROXY" | "TPROXY" => RuleEffect::Elsewhere,
@@ -165,29 +182,28 @@ pub(super) fn target(name: &str) -> RuleEffect {
     }
 }
 
-/// `NFTA_IMMEDIATE_DREG` 1 (0: the verdict), `_DATA` 2; `NFTA_DATA_VERDICT` 2; `NFTA_VERDICT_CODE` 1, `_CHAIN` 2.
-fn verdict(immediate: Attrs<'_>) -> Option<RuleEffect> {
-    if immediate.be32(1) != Some(0) {
+/// Parses an `immediate` expression. Returns `None` if it loads data instead of a verdict.
+fn parse_verdict(immediate: Attrs<'_>) -> Option<RuleEffect> {
+    if immediate.be32(NFTA_IMMEDIATE_DREG) != Some(NFT_REG_VERDICT) {
         return None;
     }
-    let verdict = Attrs(Attrs(immediate.get(2)?).get(2)?);
-    let chain = || verdict.string(2);
-    // NF_DROP, NF_ACCEPT; NFT_CONTINUE, _BREAK, _JUMP, _GOTO, _RETURN.
-    Some(match verdict.be32(1)?.cast_signed() {
-        0 => RuleEffect::Refuse,
-        1 => RuleEffect::Accept,
-        -1 | -2 => RuleEffect::Next,
-        -3 => RuleEffect::Jump(chain()?),
-        -4 => RuleEffect::Goto(chain()?),
-        -5 => RuleEffect::Return,
+    let verdict = Attrs(Attrs(immediate.get(NFTA_IMMEDIATE_DATA)?).get(NFTA_DATA_VERDICT)?);
+    let chain = || verdict.string(NFTA_VERDICT_CHAIN);
+    Some(match verdict.be32(NFTA_VERDICT_CODE)? {
+        NF_DROP => RuleEffect::Refuse,
+        NF_ACCEPT => RuleEffect::Accept,
+        NFT_CONTINUE | NFT_BREAK => RuleEffect::Next,
+        NFT_JUMP => RuleEffect::Jump(chain()?),
+        NFT_GOTO => RuleEffect::Goto(chain()?),
+        NFT_RETURN => RuleEffect::Return,
         _ => RuleEffect::Elsewhere,
     })
 }
 
-/// An accepting rule in the form that iptables-nft writes and reads: one that it cannot read would make it refuse the table.
-fn rule(chain: &BaseChain, way: &AllowedTraffic) -> AcceptRule {
-    let equal = |bytes: &[u8]| Expression::Compare(0, Comparison::Is, bytes.to_vec());
-    let (key, value) = match way {
+/// Builds an accept rule in the form that iptables-nft writes. A rule that iptables-nft cannot read would
+/// make it refuse the whole table.
+fn accept_rule(chain: &BaseChain, traffic: &AllowedTraffic) -> AcceptRule {
+    let (key, value) = match traffic {
         AllowedTraffic::From(prefix) => (MetaKey::In, equal(prefix.as_bytes())),
         AllowedTraffic::To(prefix) => (MetaKey::Out, equal(prefix.as_bytes())),
         AllowedTraffic::Tunnel(_) => (MetaKey::Transport, equal(&[Transport::Udp.number()])),
@@ -195,18 +211,14 @@ fn rule(chain: &BaseChain, way: &AllowedTraffic) -> AcceptRule {
     let mut rule = AcceptRule {
         matches: vec![Expression::Meta(key, 0), value],
         xt_udp_port: None,
-        comment: way.mark(),
+        comment: traffic.mark(),
     };
-    if let AllowedTraffic::Tunnel(port) = way {
+
+    if let AllowedTraffic::Tunnel(port) = traffic {
         if chain.is_of_iptables() {
             rule.xt_udp_port = Some(*port);
         } else {
-            let destination_port = Expression::Payload {
-                header: Header::Transport,
-                offset: 2,
-                length: 2,
-                to: 0,
-            };
+            let destination_port = load(Header::Transport, DESTINATION_PORT, 2);
             rule.matches.extend([destination_port, equal(&port.to_be_bytes())]);
         }
     }

@@ -1,4 +1,7 @@
 //! Probes which iptables matches the kernel has.
+//!
+//! One rule with an unknown match fails a whole `iptables-restore`, so netd asks before it uses an optional
+//! one.
 
 use std::{io, os::fd::AsRawFd};
 
@@ -6,47 +9,52 @@ use mesh::lower::ipvs::Family;
 
 use crate::firewall::watch::{level, raw_socket};
 
+const IPT_SO_GET_REVISION_MATCH: libc::c_int = 66;
+const IP6T_SO_GET_REVISION_MATCH: libc::c_int = 68;
+const XT_EXTENSION_MAXNAMELEN: usize = 29;
+
 /// `struct xt_get_revision` of linux/netfilter/x_tables.h.
 #[repr(C)]
 struct Revision {
-    name: [u8; 29],
+    name: [u8; XT_EXTENSION_MAXNAMELEN],
     revision: u8,
 }
 
 /// Whether the kernel has the first revision of a match. Probing loads its module. Assumes true while iptables itself
 /// is not loaded; the first rule loads it.
 pub(in crate::firewall) fn has(family: Family, name: &str) -> io::Result<bool> {
-    // IPT_SO_GET_REVISION_MATCH and IP6T_SO_GET_REVISION_MATCH.
     let option = match family {
-        Family::V4 => 66,
-        Family::V6 => 68,
+        Family::V4 => IPT_SO_GET_REVISION_MATCH,
+        Family::V6 => IP6T_SO_GET_REVISION_MATCH,
     };
     let socket = raw_socket(family)?;
-    let mut asked = Revision {
-        name: [0; 29],
+    let mut query = Revision {
+        name: [0; XT_EXTENSION_MAXNAMELEN],
         revision: 0,
     };
-    for (to, from) in asked.name.iter_mut().zip(name.bytes()) {
+    for (to, from) in query.name.iter_mut().zip(name.bytes()) {
         *to = from;
     }
+
     let mut length = size_of::<Revision>() as libc::socklen_t;
-    // SAFETY: the kernel reads `length` bytes, the size of `asked`, and writes none.
-    let answer = unsafe {
+    // SAFETY: the kernel reads `length` bytes, the size of `query`, and writes none.
+    let result = unsafe {
         libc::getsockopt(
             socket.as_raw_fd(),
             level(family),
             option,
-            (&raw mut asked).cast(),
+            (&raw mut query).cast(),
             &raw mut length,
         )
     };
     // On success, the result is the highest revision.
-    if answer >= 0 {
+    if result >= 0 {
         return Ok(true);
     }
+
     let error = io::Error::last_os_error();
     match error.raw_os_error() {
-        // No such match, or of later revisions alone.
+        // The kernel lacks the match, or has only later revisions of it.
         Some(libc::ENOENT | libc::EPROTONOSUPPORT) => Ok(false),
         Some(libc::ENOPROTOOPT) => Ok(true),
         _ => Err(error),

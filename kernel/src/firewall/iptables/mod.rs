@@ -1,4 +1,8 @@
 //! The iptables-legacy backend, which maintains the chains `NETD-*`.
+//!
+//! It reads the rules with `iptables-legacy-save`, lets `mesh` compute the difference, and writes that with
+//! `iptables-legacy-restore`. Other programs may write meanwhile, so it then reads again until the rules are
+//! right.
 
 mod lock;
 pub(super) mod matches;
@@ -10,12 +14,12 @@ use mesh::lower::ipvs::{
     Family,
     rules::{
         Rules, TableName,
-        iptables::{self as wanted, Chains, OccupiedChain, Saved},
+        iptables::{self as planner, Chains, OccupiedChain, Saved},
     },
 };
 
 pub(super) use self::run::{LOCK_SECONDS, lock_path};
-use self::run::{Programs, speaks};
+use self::run::{Programs, supports_family};
 use super::{FirewallError, watch::FirewallWatch};
 
 /// How many times the rules are reread after a write.
@@ -29,102 +33,113 @@ pub(super) struct Iptables {
     watch: Option<FirewallWatch>,
     /// Wanted rules and how `iptables-save` printed them, for families where the two differ. Prevents rewriting them
     /// forever.
-    spelled: BTreeMap<Family, (Tables, Saved)>,
+    printed_as: BTreeMap<Family, (Tables, Saved)>,
     /// The chains that the kernel had when `watch` began.
-    held: Option<Tables>,
+    applied: Option<Tables>,
 }
 
 type Tables = BTreeMap<(TableName, Family), Chains>;
 
 impl Iptables {
+    /// Makes netd's chains equal to `rules`. Returns whether it wrote anything.
     pub(super) fn apply(&mut self, rules: &Rules) -> Result<bool, FirewallError> {
-        self.read_and_write(wanted::tables(rules))
+        self.converge(planner::tables(rules))
     }
 
     /// Like `apply`, but starts no `iptables-save` if the tables' sizes show no foreign change.
     pub(super) fn update(&mut self, rules: &Rules) -> Result<bool, FirewallError> {
-        let all = wanted::tables(rules);
-        let Some(held) = self.held.take().filter(|held| held.keys().eq(all.keys())) else {
-            return self.read_and_write(all);
+        let wanted = planner::tables(rules);
+        let Some(applied) = self.applied.take().filter(|applied| applied.keys().eq(wanted.keys())) else {
+            return self.converge(wanted);
         };
-        let (Some(watch), Some(mut runs)) = (&mut self.watch, wanted::change_between(&held, &all)) else {
-            return self.read_and_write(all);
+        let (Some(watch), Some(mut runs)) = (&mut self.watch, planner::change_between(&applied, &wanted)) else {
+            return self.converge(wanted);
         };
         if watch.changed()? {
-            return self.read_and_write(all);
+            return self.converge(wanted);
         }
-        runs.retain(|run| speaks(run.family));
+
+        runs.retain(|run| supports_family(run.family));
         let growth = |table, family| {
-            let entries = |tables: &Tables| tables.get(&(table, family)).map_or(0, entries);
-            entries(&all) - entries(&held)
+            let entries = |tables: &Tables| tables.get(&(table, family)).map_or(0, count_entries);
+            entries(&wanted) - entries(&applied)
         };
         match self.programs.restore(&runs) {
             Ok(()) if watch.has_grown_by(growth) => {
-                self.held = Some(all);
+                self.applied = Some(wanted);
                 Ok(!runs.is_empty())
             }
-            // Somebody else has written meanwhile, or leads into a chain that was to go.
-            Ok(()) | Err(FirewallError::Refused { .. }) => Ok(self.read_and_write(all)? || !runs.is_empty()),
+            // Another program has written meanwhile, or one of its rules jumps to a chain that was to be deleted.
+            Ok(()) | Err(FirewallError::Refused { .. }) => Ok(self.converge(wanted)? || !runs.is_empty()),
             Err(e) => Err(e),
         }
     }
 
-    fn read_and_write(&mut self, all: Tables) -> Result<bool, FirewallError> {
-        self.held = None;
-        let used: BTreeSet<_> = all.keys().copied().filter(|(_, f)| speaks(*f)).collect();
+    /// Reads and writes until a read finds the `wanted` chains. Returns whether it wrote anything.
+    fn converge(&mut self, wanted: Tables) -> Result<bool, FirewallError> {
+        self.applied = None;
+        let used: BTreeSet<_> = wanted.keys().copied().filter(|(_, f)| supports_family(*f)).collect();
+
         let mut written = false;
         for _ in 0..ATTEMPTS {
             let watch = FirewallWatch::poll(&used)?;
-            let todo = self.plan_restores(&all, written)?;
-            if todo.is_empty() {
+            let pending = self.plan_restores(&wanted, written)?;
+            if pending.is_empty() {
                 self.watch = Some(watch);
-                self.held = Some(all);
+                self.applied = Some(wanted);
                 return Ok(written);
             }
             written = true;
-            self.programs.restore(&todo)?;
+            self.programs.restore(&pending)?;
         }
         Err(FirewallError::Unsettled(ATTEMPTS))
     }
 
     /// Plans the restore runs. A foreign chain with one of netd's names, in either family, fails before anything is
     /// written.
-    fn plan_restores(&mut self, all: &Tables, written: bool) -> Result<Vec<wanted::RestoreRun>, FirewallError> {
-        let mut todo = Vec::new();
+    fn plan_restores(&mut self, wanted: &Tables, written: bool) -> Result<Vec<planner::RestoreRun>, FirewallError> {
+        let mut pending = Vec::new();
         for family in [Family::V4, Family::V6] {
             // A family that the kernel lacks carries no packets.
-            if !speaks(family) {
+            if !supports_family(family) {
                 continue;
             }
-            let of_family = all.iter().filter(|((_, f), _)| *f == family);
-            let tables: Tables = of_family.map(|(k, v)| (*k, v.clone())).collect();
+            let of_family = wanted.iter().filter(|((_, f), _)| *f == family);
+            let tables: Tables = of_family.map(|(key, chains)| (*key, chains.clone())).collect();
             let saved = self.programs.save(family)?;
-            let runs = wanted::change(family, &saved, &tables).map_err(foreign)?;
-            let there = runs.iter().all(|run| {
-                let none = Chains::default();
-                saved.looks_like(run.table, tables.get(&(run.table, family)).unwrap_or(&none))
+            let runs = planner::change(family, &saved, &tables).map_err(foreign_chain_error)?;
+
+            // iptables may print a rule differently from how netd wrote it. Accept such a spelling right after netd's
+            // own write, and for as long as neither side changes.
+            let is_equivalent = runs.iter().all(|run| {
+                let empty = Chains::default();
+                saved.looks_like(run.table, tables.get(&(run.table, family)).unwrap_or(&empty))
             });
             if runs.is_empty() {
-                self.spelled.remove(&family);
-            } else if there && (written || self.spelled.get(&family) == Some(&(tables.clone(), saved.clone()))) {
-                self.spelled.insert(family, (tables, saved));
+                self.printed_as.remove(&family);
+            } else if is_equivalent
+                && (written || self.printed_as.get(&family) == Some(&(tables.clone(), saved.clone())))
+            {
+                self.printed_as.insert(family, (tables, saved));
             } else {
-                todo.extend(runs);
+                pending.extend(runs);
             }
         }
-        Ok(todo)
+        Ok(pending)
     }
 
+    /// Whether the size of a table has changed since the last check.
     pub(super) fn changed(&mut self) -> Result<bool, FirewallError> {
         let changed = self.watch.as_mut().map_or(Ok(false), FirewallWatch::changed)?;
         if changed {
-            self.held = None;
+            self.applied = None;
         }
         Ok(changed)
     }
 
-    pub(super) fn is_there(&mut self) -> Result<bool, FirewallError> {
-        for family in [Family::V4, Family::V6].into_iter().filter(|f| speaks(*f)) {
+    /// Whether any of netd's chains exist.
+    pub(super) fn has_rules(&mut self) -> Result<bool, FirewallError> {
+        for family in [Family::V4, Family::V6].into_iter().filter(|f| supports_family(*f)) {
             if self.programs.save(family)?.has_ours() {
                 return Ok(true);
             }
@@ -132,20 +147,22 @@ impl Iptables {
         Ok(false)
     }
 
+    /// Removes netd's chains. Returns whether there were any.
     pub(super) fn remove(&mut self) -> Result<bool, FirewallError> {
         let mut written = false;
         for family in [Family::V4, Family::V6] {
-            if !speaks(family) {
+            if !supports_family(family) {
                 continue;
             }
             let saved = self.programs.save(family)?;
-            let runs = wanted::removal(family, &saved);
+            let runs = planner::removal(family, &saved);
             self.programs.restore(&runs)?;
             written |= !runs.is_empty();
         }
+
         self.watch = None;
-        self.held = None;
-        self.spelled.clear();
+        self.applied = None;
+        self.printed_as.clear();
         Ok(written)
     }
 
@@ -155,7 +172,7 @@ impl Iptables {
             "/proc/thread-self/net/ip_tables_names",
             "/proc/thread-self/net/ip6_tables_names",
         ];
-        let used = |l: &str| std::fs::read_to_string(l).is_ok_and(|names| !names.trim().is_empty());
+        let used = |path: &str| std::fs::read_to_string(path).is_ok_and(|names| !names.trim().is_empty());
         if !lists.into_iter().any(used) {
             return Ok(false);
         }
@@ -175,10 +192,10 @@ impl Iptables {
     }
 }
 
-/// Whether the calling thread's namespace has the match for SCTP, in each family that the kernel speaks.
+/// Whether the calling thread's namespace has the match for SCTP, in each family that the kernel supports.
 pub(super) fn matches_sctp() -> Result<bool, FirewallError> {
-    for family in [Family::V4, Family::V6].into_iter().filter(|f| speaks(*f)) {
-        if !matches::has(family, "sctp").map_err(FirewallError::Look)? {
+    for family in [Family::V4, Family::V6].into_iter().filter(|f| supports_family(*f)) {
+        if !matches::has(family, "sctp").map_err(FirewallError::ReadTable)? {
             return Ok(false);
         }
     }
@@ -186,16 +203,16 @@ pub(super) fn matches_sctp() -> Result<bool, FirewallError> {
 }
 
 /// The entries that chains take in the kernel's table. Each chain has a head and a final return (libiptc.c).
-fn entries(chains: &Chains) -> i64 {
+fn count_entries(chains: &Chains) -> i64 {
     let ours: usize = chains.ours.values().map(|rules| rules.len() + 2).sum();
     (ours + chains.jumps.len()) as i64
 }
 
-fn foreign(f: OccupiedChain) -> FirewallError {
+fn foreign_chain_error(occupied: OccupiedChain) -> FirewallError {
     FirewallError::ForeignChain {
-        family: f.family,
-        table: f.table,
-        chain: f.chain,
-        rule: f.rule,
+        family: occupied.family,
+        table: occupied.table,
+        chain: occupied.chain,
+        rule: occupied.rule,
     }
 }

@@ -26,7 +26,7 @@ const LOCK_VARIABLE: &str = "XTABLES_LOCKFILE";
 /// Exit code for "somebody else holds the lock" (`RESOURCE_PROBLEM` of iptables' xtables.h).
 const RESOURCE_PROBLEM: i32 = 4;
 /// Where the programs are looked for.
-const FOLDERS: [&str; 6] = [
+const SEARCH_PATH: [&str; 6] = [
     "/usr/sbin",
     "/sbin",
     "/usr/local/sbin",
@@ -43,23 +43,30 @@ pub(super) struct Programs {
 }
 
 /// Whether the kernel supports an address family.
-pub(super) fn speaks(family: Family) -> bool {
+pub(super) fn supports_family(family: Family) -> bool {
     family == Family::V4 || Path::new("/proc/thread-self/net/if_inet6").exists()
 }
 
-fn name(family: Family, save: bool) -> &'static str {
-    match (family, save) {
-        (Family::V4, true) => "iptables-legacy-save",
-        (Family::V4, false) => "iptables-legacy-restore",
-        (Family::V6, true) => "ip6tables-legacy-save",
-        (Family::V6, false) => "ip6tables-legacy-restore",
+fn save_program(family: Family) -> &'static str {
+    match family {
+        Family::V4 => "iptables-legacy-save",
+        Family::V6 => "ip6tables-legacy-save",
     }
 }
 
-fn find(name: &'static str) -> Result<PathBuf, FirewallError> {
-    let paths = FOLDERS.iter().map(|f| Path::new(f).join(name));
-    let found = paths.into_iter().find(|p| p.is_file());
-    found.ok_or(FirewallError::NoTool { name })
+fn restore_program(family: Family) -> &'static str {
+    match family {
+        Family::V4 => "iptables-legacy-restore",
+        Family::V6 => "ip6tables-legacy-restore",
+    }
+}
+
+fn find_program(name: &'static str) -> Result<PathBuf, FirewallError> {
+    SEARCH_PATH
+        .iter()
+        .map(|dir| Path::new(dir).join(name))
+        .find(|path| path.is_file())
+        .ok_or(FirewallError::NoTool { name })
 }
 
 /// The lock that all iptables programs take.
@@ -75,15 +82,18 @@ impl Programs {
     fn command(&self, path: &Path) -> Command {
         let mut command = Command::new(path);
         // iptables needs none of netd's environment: it gets the path of modprobe from the kernel.
-        command.env_clear().env("PATH", FOLDERS.join(":")).env("LC_ALL", "C");
+        command
+            .env_clear()
+            .env("PATH", SEARCH_PATH.join(":"))
+            .env("LC_ALL", "C");
         command.env(LOCK_VARIABLE, self.lock());
         command
     }
 
     /// Dumps all existing tables of a family.
     pub(super) fn save(&self, family: Family) -> Result<Saved, FirewallError> {
-        let tool = name(family, true);
-        let path = find(tool)?;
+        let tool = save_program(family);
+        let path = find_program(tool)?;
         let mut command = self.command(&path);
         command.stdin(Stdio::null());
         let output = command.output().map_err(|source| FirewallError::Run { path, source })?;
@@ -91,7 +101,7 @@ impl Programs {
             return Err(FirewallError::Refused {
                 tool,
                 table: "(all)".into(),
-                said: said(&output),
+                said: summarize_stderr(&output),
             });
         }
         Ok(Saved::parse(&String::from_utf8_lossy(&output.stdout)))
@@ -107,30 +117,32 @@ impl Programs {
     fn restore_family(&self, runs: &[RestoreRun]) -> Result<(), FirewallError> {
         let Some(first) = runs.first() else { return Ok(()) };
         let input: String = runs.iter().map(|run| run.input.as_str()).collect();
-        let tool = name(first.family, false);
-        let path = find(tool)?;
-        let failed = |source| FirewallError::Run {
+        let tool = restore_program(first.family);
+        let path = find_program(tool)?;
+        let run_error = |source| FirewallError::Run {
             path: path.clone(),
             source,
         };
+
         let mut command = self.command(&path);
         command.arg("--noflush").arg(format!("--wait={LOCK_SECONDS}"));
         command
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .stderr(Stdio::piped());
-        let mut child = command.spawn().map_err(failed)?;
+        let mut child = command.spawn().map_err(run_error)?;
         // The child prints at most one line before it exits, so the pipes cannot deadlock.
         let written = child
             .stdin
             .take()
-            .map_or(Ok(()), |mut to| to.write_all(input.as_bytes()));
-        let output = child.wait_with_output().map_err(failed)?;
+            .map_or(Ok(()), |mut stdin| stdin.write_all(input.as_bytes()));
+        let output = child.wait_with_output().map_err(run_error)?;
         if output.status.success() {
-            return written.map_err(failed);
+            return written.map_err(run_error);
         }
-        let mut said = said(&output);
-        if output.status.code() == Some(RESOURCE_PROBLEM) && said.contains("lock") {
+
+        let mut stderr = summarize_stderr(&output);
+        if output.status.code() == Some(RESOURCE_PROBLEM) && stderr.contains("lock") {
             let lock = self.lock();
             let holder = lock::holder(&lock).unwrap_or_else(|| "another program".into());
             return Err(FirewallError::Locked {
@@ -139,21 +151,27 @@ impl Programs {
                 seconds: LOCK_SECONDS,
             });
         }
-        let at = number(&said).and_then(|n| n.checked_sub(1));
-        let table = table(runs, at).to_string();
-        if let Some(line) = at.and_then(|at| input.lines().nth(at)) {
-            said = format!("{said}: `{line}`");
+
+        let line_index = refused_line_number(&stderr).and_then(|n| n.checked_sub(1));
+        let table = table_of_line(runs, line_index).to_string();
+        if let Some(line) = line_index.and_then(|line_index| input.lines().nth(line_index)) {
+            stderr = format!("{stderr}: `{line}`");
         }
-        Err(FirewallError::Refused { tool, table, said })
+        Err(FirewallError::Refused {
+            tool,
+            table,
+            said: stderr,
+        })
     }
 }
 
-fn said(output: &Output) -> String {
+/// Returns the first lines of the error output without the usage hint, or else the exit status.
+fn summarize_stderr(output: &Output) -> String {
     let text = String::from_utf8_lossy(&output.stderr);
     let lines = text
         .lines()
         .map(str::trim)
-        .filter(|l| !l.is_empty() && !l.starts_with("Try `"));
+        .filter(|line| !line.is_empty() && !line.starts_with("Try `"));
     let text = lines.take(3).collect::<Vec<_>>().join("; ");
     if text.is_empty() {
         output.status.to_string()
@@ -163,17 +181,17 @@ fn said(output: &Output) -> String {
 }
 
 /// The 1-based number of the refused line, if the message has one.
-fn number(said: &str) -> Option<usize> {
-    let (_, rest) = said.split_once("line ").or_else(|| said.split_once("line: "))?;
+fn refused_line_number(stderr: &str) -> Option<usize> {
+    let (_, rest) = stderr.split_once("line ").or_else(|| stderr.split_once("line: "))?;
     rest.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok()
 }
 
-/// The table of 0-based line `at` in the concatenated runs. Defaults to the first table.
-fn table(runs: &[RestoreRun], at: Option<usize>) -> TableName {
-    let mut before = 0;
+/// The table of 0-based line `line_index` in the concatenated runs. Defaults to the first table.
+fn table_of_line(runs: &[RestoreRun], line_index: Option<usize>) -> TableName {
+    let mut lines_so_far = 0;
     for run in runs {
-        before += run.input.lines().count();
-        if at.is_none_or(|at| at < before) {
+        lines_so_far += run.input.lines().count();
+        if line_index.is_none_or(|line_index| line_index < lines_so_far) {
             return run.table;
         }
     }
@@ -195,7 +213,7 @@ mod tests {
             run(TableName::Raw, "*raw\n-A X -j DROP\nCOMMIT\n"),
             run(TableName::Nat, "*nat\n-A Y -j NONE\nCOMMIT\n"),
         ];
-        let at = |said: &str| table(&runs, number(said).and_then(|n| n.checked_sub(1)));
+        let at = |said: &str| table_of_line(&runs, refused_line_number(said).and_then(|n| n.checked_sub(1)));
         assert_eq!(at("iptables-restore: line 2 failed"), TableName::Raw);
         assert_eq!(at("Error occurred at line: 5"), TableName::Nat);
         assert_eq!(at("line 99 failed"), TableName::Nat, "never past the end");

@@ -1,10 +1,16 @@
-//! Transactions: the kernel applies all messages of a batch, or none.
+//! Sends nf_tables transactions. The kernel applies all messages of a batch, or none.
+//!
+//! Concurrency is optimistic: a batch names the *generation* of the ruleset that it was planned for, and
+//! [`transact`] plans again if another program has committed since.
 
 use netlink_packet_core::NLM_F_ACK;
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use nix::errno::Errno;
 
-use super::message::{SUBSYSTEM, attrs, kind, request};
+use super::{
+    message::{SUBSYSTEM, attrs, kind, request},
+    uapi::*,
+};
 use crate::{
     firewall::FirewallError,
     netlink::{NetlinkError, Request, Socket, Writer},
@@ -19,7 +25,9 @@ const BATCH_END: u16 = 17;
 /// One message of a transaction, with context for its error.
 pub(in crate::firewall) struct Part {
     request: Request,
+    /// The object, such as "chain input".
     pub(super) what: String,
+    /// The configuration option and the module to suggest if the kernel does not support the message.
     pub(super) option: &'static str,
     pub(super) module: &'static str,
 }
@@ -37,6 +45,7 @@ impl Part {
 }
 
 pub(in crate::firewall) enum BatchError {
+    /// The generation could not be read.
     Generation(NetlinkError),
     /// Names the first message that the kernel refused, if it is known.
     Failed(Option<Box<Part>>, NetlinkError),
@@ -44,6 +53,7 @@ pub(in crate::firewall) enum BatchError {
     Busy,
 }
 
+/// Opens a netfilter socket in the calling thread's namespace.
 pub(in crate::firewall) fn open() -> Result<Socket, FirewallError> {
     Socket::open(NETLINK_NETFILTER).map_err(|source| FirewallError::Missing {
         what: "anything".into(),
@@ -56,7 +66,7 @@ pub(in crate::firewall) fn open() -> Result<Socket, FirewallError> {
 /// The generation of nf_tables: a number that each change of anything in the namespace raises by one.
 pub(super) fn generation(socket: &mut Socket) -> Result<u32, NetlinkError> {
     let answer = socket.get(&request(kind::GET_GENERATION, 0, |_| {}))?;
-    attrs(&answer).be32(1).ok_or(NetlinkError::Short)
+    attrs(&answer).be32(NFTA_GEN_ID).ok_or(NetlinkError::Short)
 }
 
 /// Commits the messages that `plan` returns, and reports whether there were any.
@@ -72,12 +82,16 @@ pub(in crate::firewall) fn transact<E: From<BatchError>>(
         if parts.is_empty() {
             return Ok(false);
         }
-        match socket.transaction(&envelope(generation, parts.iter().map(|p| p.request.clone()))) {
+
+        match socket.transaction(&wrap_in_batch(
+            generation,
+            parts.iter().map(|part| part.request.clone()),
+        )) {
             Ok(()) => return Ok(true),
             Err((_, e)) if e.is(Errno::ERESTART) => {}
-            Err((at, source)) => {
+            Err((position, source)) => {
                 // The batch begins with a header that is not a part.
-                let part = at.and_then(|i| parts.into_iter().nth(i.checked_sub(1)?));
+                let part = position.and_then(|i| parts.into_iter().nth(i.checked_sub(1)?));
                 return Err(BatchError::Failed(part.map(Box::new), source).into());
             }
         }
@@ -88,23 +102,24 @@ pub(in crate::firewall) fn transact<E: From<BatchError>>(
 /// Waits for another program's commit to finish: the generation rises at its start, but ranges appear at its end. An
 /// empty transaction queues behind it without effect. Its result is ignored, because the next transaction detects a
 /// stale generation.
-pub(super) fn settle(socket: &mut Socket, generation: u32) {
-    let _ = socket.transaction(&envelope(generation, []));
+pub(super) fn wait_for_commit(socket: &mut Socket, generation: u32) {
+    let _ = socket.transaction(&wrap_in_batch(generation, []));
 }
 
 /// Wraps `requests` in a batch that fails unless nf_tables is still at `generation` (`NFNL_BATCH_GENID`).
-fn envelope(generation: u32, requests: impl IntoIterator<Item = Request>) -> Vec<Request> {
-    let edge = |kind, attrs: &[u8]| {
-        // The resource is the subsystem, in network order.
+fn wrap_in_batch(generation: u32, requests: impl IntoIterator<Item = Request>) -> Vec<Request> {
+    let delimiter = |kind, attrs: &[u8]| {
+        // `struct nfgenmsg`: no family, version 0, and the subsystem as the resource id.
         let body = [&[0, 0], &SUBSYSTEM.to_be_bytes(), attrs].concat();
         Request { kind, flags: 0, body }
     };
     let mut genid = Writer::default();
-    genid.be32(1, generation);
-    let mut out = vec![edge(BATCH_BEGIN, &genid.0)];
-    out.extend(requests);
-    out.push(edge(BATCH_END, &[]));
-    out
+    genid.be32(NFNL_BATCH_GENID, generation);
+
+    let mut batch = vec![delimiter(BATCH_BEGIN, &genid.0)];
+    batch.extend(requests);
+    batch.push(delimiter(BATCH_END, &[]));
+    batch
 }
 
 impl From<BatchError> for NetlinkError {
@@ -119,24 +134,27 @@ impl From<BatchError> for NetlinkError {
 impl From<BatchError> for FirewallError {
     fn from(error: BatchError) -> Self {
         match error {
-            BatchError::Generation(source) => missing("the generation", "CONFIG_NF_TABLES", "nf_tables", source),
-            BatchError::Failed(Some(part), source) => missing(&part.what, part.option, part.module, source),
-            BatchError::Failed(None, source) => missing("a change", "CONFIG_NF_TABLES", "nf_tables", source),
+            BatchError::Generation(source) => classify_error("the generation", "CONFIG_NF_TABLES", "nf_tables", source),
+            BatchError::Failed(Some(part), source) => classify_error(&part.what, part.option, part.module, source),
+            BatchError::Failed(None, source) => classify_error("a change", "CONFIG_NF_TABLES", "nf_tables", source),
             BatchError::Busy => FirewallError::Busy(RETRIES),
         }
     }
 }
 
 /// Distinguishes a missing kernel feature (family, chain type or expression) from other errors.
-fn missing(what: &str, option: &'static str, module: &'static str, source: NetlinkError) -> FirewallError {
-    let lacks = [
+fn classify_error(what: &str, option: &'static str, module: &'static str, source: NetlinkError) -> FirewallError {
+    let unsupported = [
         Errno::EOPNOTSUPP,
         Errno::EAFNOSUPPORT,
         Errno::EPROTONOSUPPORT,
         Errno::ENOENT,
         Errno::EINVAL,
     ];
-    if source.refusal().is_some_and(|r| lacks.contains(&r.errno)) {
+    if source
+        .refusal()
+        .is_some_and(|refusal| unsupported.contains(&refusal.errno))
+    {
         FirewallError::Missing {
             what: what.to_owned(),
             option,

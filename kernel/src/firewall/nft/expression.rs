@@ -1,190 +1,213 @@
-//! Encodes the expressions of a rule (linux/netfilter/nf_tables.h).
+//! Encodes the expressions of an nf_tables rule as netlink attributes.
+//!
+//! A rule is a small program: its expressions load packet fields into registers, compare them, and act.
+//! Each is sent as its name and a nest of its own attributes.
 
 use mesh::lower::ipvs::{
     Family,
     rules::nft::{Comparison, Expression, FlowKey, Header, MetaKey, Register, SocketKey, Verdict},
 };
 
+use super::uapi::*;
 use crate::netlink::Writer;
 
-/// `NFT_REG32_00`.
-const REGISTERS: u32 = 8;
-
-fn register(r: Register) -> u32 {
-    REGISTERS + r
+/// Returns the kernel's number of the 32-bit register `index`.
+fn register(index: Register) -> u32 {
+    NFT_REG32_00 + index
 }
 
-/// `NFTA_LIST_ELEM` with `NFTA_EXPR_NAME` and `NFTA_EXPR_DATA`.
-fn named(w: &mut Writer, name: &str, data: impl FnOnce(&mut Writer)) {
-    w.nest(1, |w| {
-        w.string(1, name).nest(2, data);
+/// Writes one expression of the type `name`, whose attributes `data` writes.
+fn write_named(writer: &mut Writer, name: &str, data: impl FnOnce(&mut Writer)) {
+    writer.nest(NFTA_LIST_ELEM, |writer| {
+        writer.string(NFTA_EXPR_NAME, name).nest(NFTA_EXPR_DATA, data);
     });
 }
 
-pub(super) fn value_of(w: &mut Writer, kind: u16, octets: &[u8]) {
-    w.nest(kind, |w| {
-        w.bytes(1, octets);
+/// Writes the attribute `kind` with a constant.
+pub(super) fn write_value(writer: &mut Writer, kind: u16, bytes: &[u8]) {
+    writer.nest(kind, |writer| {
+        writer.bytes(NFTA_DATA_VALUE, bytes);
     });
 }
 
-/// `NFT_META_*`.
-fn meta(key: MetaKey) -> u32 {
+fn meta_key(key: MetaKey) -> u32 {
     match key {
-        MetaKey::Mark => 3,
-        MetaKey::In => 6,
-        MetaKey::Out => 7,
-        MetaKey::Family => 15,
-        MetaKey::Transport => 16,
+        MetaKey::Mark => NFT_META_MARK,
+        MetaKey::In => NFT_META_IIFNAME,
+        MetaKey::Out => NFT_META_OIFNAME,
+        MetaKey::Family => NFT_META_NFPROTO,
+        MetaKey::Transport => NFT_META_L4PROTO,
     }
 }
 
-/// `NFT_CT_*`.
-fn flow(key: FlowKey) -> u32 {
+fn conntrack_key(key: FlowKey) -> u32 {
     match key {
-        FlowKey::State => 0,
-        FlowKey::Direction => 1,
-        FlowKey::Status => 2,
-        FlowKey::FirstDestination(Family::V4) => 20,
-        FlowKey::FirstDestination(Family::V6) => 22,
+        FlowKey::State => NFT_CT_STATE,
+        FlowKey::Direction => NFT_CT_DIRECTION,
+        FlowKey::Status => NFT_CT_STATUS,
+        FlowKey::FirstDestination(Family::V4) => NFT_CT_DST_IP,
+        FlowKey::FirstDestination(Family::V6) => NFT_CT_DST_IP6,
     }
 }
 
-/// `NFPROTO_IPV4`, `NFPROTO_IPV6`.
-fn protocol(family: Family) -> u32 {
+fn nfproto(family: Family) -> u32 {
     match family {
-        Family::V4 => 2,
-        Family::V6 => 10,
+        Family::V4 => NFPROTO_IPV4.into(),
+        Family::V6 => NFPROTO_IPV6.into(),
     }
 }
 
-pub(super) fn expression(w: &mut Writer, e: &Expression) {
-    match e {
-        // NFTA_META_DREG 1, _KEY 2, _SREG 3.
-        Expression::Meta(key, to) => named(w, "meta", |w| {
-            w.be32(1, register(*to)).be32(2, meta(*key));
+pub(super) fn write_expression(writer: &mut Writer, expression: &Expression) {
+    match expression {
+        Expression::Meta(key, to) => write_named(writer, "meta", |writer| {
+            writer
+                .be32(NFTA_META_DREG, register(*to))
+                .be32(NFTA_META_KEY, meta_key(*key));
         }),
-        Expression::SetMark(from) => named(w, "meta", |w| {
-            w.be32(2, meta(MetaKey::Mark)).be32(3, register(*from));
+        Expression::SetMark(from) => write_named(writer, "meta", |writer| {
+            writer
+                .be32(NFTA_META_KEY, meta_key(MetaKey::Mark))
+                .be32(NFTA_META_SREG, register(*from));
         }),
-        // NFTA_CT_DREG 1, _KEY 2, _DIRECTION 3 (0: original).
-        Expression::Flow(key, to) => named(w, "ct", |w| {
-            w.be32(1, register(*to)).be32(2, flow(*key));
+        Expression::Flow(key, to) => write_named(writer, "ct", |writer| {
+            writer
+                .be32(NFTA_CT_DREG, register(*to))
+                .be32(NFTA_CT_KEY, conntrack_key(*key));
             if matches!(key, FlowKey::FirstDestination(_)) {
-                w.bytes(3, &[0]);
+                writer.bytes(NFTA_CT_DIRECTION, &[IP_CT_DIR_ORIGINAL]);
             }
         }),
-        // NFTA_PAYLOAD_DREG 1, _BASE 2, _OFFSET 3, _LEN 4.
         Expression::Payload {
             header,
             offset,
             length,
             to,
-        } => named(w, "payload", |w| {
+        } => write_named(writer, "payload", |writer| {
             let base = match header {
-                Header::Network => 1,
-                Header::Transport => 2,
+                Header::Network => NFT_PAYLOAD_NETWORK_HEADER,
+                Header::Transport => NFT_PAYLOAD_TRANSPORT_HEADER,
             };
-            w.be32(1, register(*to)).be32(2, base).be32(3, *offset).be32(4, *length);
+            writer
+                .be32(NFTA_PAYLOAD_DREG, register(*to))
+                .be32(NFTA_PAYLOAD_BASE, base)
+                .be32(NFTA_PAYLOAD_OFFSET, *offset)
+                .be32(NFTA_PAYLOAD_LEN, *length);
         }),
-        // NFTA_PAYLOAD_SREG 5, _CSUM_FLAGS 8. With NFT_PAYLOAD_L4CSUM_PSEUDOHDR 1 the kernel finds the checksum itself.
-        Expression::SetPort(offset, from) => named(w, "payload", |w| {
-            w.be32(5, register(*from))
-                .be32(2, 2)
-                .be32(3, *offset)
-                .be32(4, 2)
-                .be32(8, 1);
+        // With `NFT_PAYLOAD_L4CSUM_PSEUDOHDR` the kernel finds the checksum itself.
+        Expression::SetPort(offset, from) => write_named(writer, "payload", |writer| {
+            writer
+                .be32(NFTA_PAYLOAD_SREG, register(*from))
+                .be32(NFTA_PAYLOAD_BASE, NFT_PAYLOAD_TRANSPORT_HEADER)
+                .be32(NFTA_PAYLOAD_OFFSET, *offset)
+                .be32(NFTA_PAYLOAD_LEN, 2)
+                .be32(NFTA_PAYLOAD_CSUM_FLAGS, NFT_PAYLOAD_L4CSUM_PSEUDOHDR);
         }),
-        // NFTA_SOCKET_KEY 1, _DREG 2.
-        Expression::Socket(key, to) => named(w, "socket", |w| {
+        Expression::Socket(key, to) => write_named(writer, "socket", |writer| {
             let key = match key {
-                SocketKey::Transparent => 0,
-                SocketKey::Wildcard => 2,
+                SocketKey::Transparent => NFT_SOCKET_TRANSPARENT,
+                SocketKey::Wildcard => NFT_SOCKET_WILDCARD,
             };
-            w.be32(1, key).be32(2, register(*to));
+            writer.be32(NFTA_SOCKET_KEY, key).be32(NFTA_SOCKET_DREG, register(*to));
         }),
-        // NFTA_BITWISE_SREG 1, _DREG 2, _LEN 3, _MASK 4, _XOR 5.
-        Expression::And(at, mask) => named(w, "bitwise", |w| {
+        Expression::And(operand, mask) => write_named(writer, "bitwise", |writer| {
             let length = u32::try_from(mask.len()).unwrap_or(0);
-            w.be32(1, register(*at)).be32(2, register(*at)).be32(3, length);
-            value_of(w, 4, mask);
-            value_of(w, 5, &vec![0; mask.len()]);
+            writer
+                .be32(NFTA_BITWISE_SREG, register(*operand))
+                .be32(NFTA_BITWISE_DREG, register(*operand))
+                .be32(NFTA_BITWISE_LEN, length);
+            write_value(writer, NFTA_BITWISE_MASK, mask);
+            write_value(writer, NFTA_BITWISE_XOR, &vec![0; mask.len()]);
         }),
-        // NFTA_CMP_SREG 1, _OP 2, _DATA 3.
-        Expression::Compare(at, how, with) => named(w, "cmp", |w| {
-            let how = match how {
-                Comparison::Is => 0,
-                Comparison::IsNot => 1,
-                Comparison::AtMost => 3,
-                Comparison::AtLeast => 5,
+        Expression::Compare(operand, operator, value) => write_named(writer, "cmp", |writer| {
+            let operator = match operator {
+                Comparison::Is => NFT_CMP_EQ,
+                Comparison::IsNot => NFT_CMP_NEQ,
+                Comparison::AtMost => NFT_CMP_LTE,
+                Comparison::AtLeast => NFT_CMP_GTE,
             };
-            w.be32(1, register(*at)).be32(2, how);
-            value_of(w, 3, with);
+            writer
+                .be32(NFTA_CMP_SREG, register(*operand))
+                .be32(NFTA_CMP_OP, operator);
+            write_value(writer, NFTA_CMP_DATA, value);
         }),
-        // NFTA_LOOKUP_SET 1, _SREG 2, _DREG 3.
-        Expression::Lookup { set, key, value } => named(w, "lookup", |w| {
-            w.string(1, set).be32(2, register(*key));
+        Expression::Lookup { set, key, value } => write_named(writer, "lookup", |writer| {
+            writer
+                .string(NFTA_LOOKUP_SET, set)
+                .be32(NFTA_LOOKUP_SREG, register(*key));
             if let Some(value) = value {
-                w.be32(3, register(*value));
+                writer.be32(NFTA_LOOKUP_DREG, register(*value));
             }
         }),
-        // NFTA_IMMEDIATE_DREG 1, _DATA 2.
-        Expression::Load(to, octets) => named(w, "immediate", |w| {
-            w.be32(1, register(*to));
-            value_of(w, 2, octets);
+        Expression::Load(to, bytes) => write_named(writer, "immediate", |writer| {
+            writer.be32(NFTA_IMMEDIATE_DREG, register(*to));
+            write_value(writer, NFTA_IMMEDIATE_DATA, bytes);
         }),
-        // NFTA_FIB_DREG 1, _RESULT 2 (NFT_FIB_RESULT_OIF 1, _ADDRTYPE 3), _FLAGS 3 (NFTA_FIB_F_SADDR 1, _DADDR 2,
-        // _IIF 8, _PRESENT 32).
-        Expression::DestinationType(to) => named(w, "fib", |w| {
-            w.be32(1, register(*to)).be32(2, 3).be32(3, 2);
+        Expression::DestinationType(to) => write_named(writer, "fib", |writer| {
+            writer
+                .be32(NFTA_FIB_DREG, register(*to))
+                .be32(NFTA_FIB_RESULT, NFT_FIB_RESULT_ADDRTYPE)
+                .be32(NFTA_FIB_FLAGS, NFTA_FIB_F_DADDR);
         }),
-        Expression::WayBack(to) => named(w, "fib", |w| {
-            w.be32(1, register(*to)).be32(2, 1).be32(3, 1 | 8 | 32);
+        Expression::WayBack(to) => write_named(writer, "fib", |writer| {
+            writer
+                .be32(NFTA_FIB_DREG, register(*to))
+                .be32(NFTA_FIB_RESULT, NFT_FIB_RESULT_OIF)
+                .be32(NFTA_FIB_FLAGS, NFTA_FIB_F_SADDR | NFTA_FIB_F_IIF | NFTA_FIB_F_PRESENT);
         }),
-        // NFTA_NAT_TYPE 1 (NFT_NAT_SNAT 0, _DNAT 1), _FAMILY 2, _REG_ADDR_MIN 3, _REG_PROTO_MIN 5.
-        Expression::Source(family, address) => named(w, "nat", |w| {
-            w.be32(1, 0).be32(2, protocol(*family)).be32(3, register(*address));
+        Expression::Source(family, address) => write_named(writer, "nat", |writer| {
+            writer
+                .be32(NFTA_NAT_TYPE, NFT_NAT_SNAT)
+                .be32(NFTA_NAT_FAMILY, nfproto(*family))
+                .be32(NFTA_NAT_REG_ADDR_MIN, register(*address));
         }),
-        Expression::Destination(family, address, port) => named(w, "nat", |w| {
-            w.be32(1, 1)
-                .be32(2, protocol(*family))
-                .be32(3, register(*address))
-                .be32(5, register(*port));
+        Expression::Destination(family, address, port) => write_named(writer, "nat", |writer| {
+            writer
+                .be32(NFTA_NAT_TYPE, NFT_NAT_DNAT)
+                .be32(NFTA_NAT_FAMILY, nfproto(*family))
+                .be32(NFTA_NAT_REG_ADDR_MIN, register(*address))
+                .be32(NFTA_NAT_REG_PROTO_MIN, register(*port));
         }),
-        Expression::DestinationAddress(family, address) => named(w, "nat", |w| {
-            w.be32(1, 1).be32(2, protocol(*family)).be32(3, register(*address));
+        Expression::DestinationAddress(family, address) => write_named(writer, "nat", |writer| {
+            writer
+                .be32(NFTA_NAT_TYPE, NFT_NAT_DNAT)
+                .be32(NFTA_NAT_FAMILY, nfproto(*family))
+                .be32(NFTA_NAT_REG_ADDR_MIN, register(*address));
         }),
-        Expression::Masquerade => named(w, "masq", |_| {}),
-        Expression::NoTrack => named(w, "notrack", |_| {}),
-        // Register 0 is the verdict; NFTA_DATA_VERDICT 2, NFTA_VERDICT_CODE 1; NFT_RETURN is -5.
-        Expression::Verdict(v) => named(w, "immediate", |w| {
-            let code = match v {
-                Verdict::Accept => 1u32,
-                Verdict::Drop => 0,
-                Verdict::Return => (-5i32).cast_unsigned(),
+        Expression::Masquerade => write_named(writer, "masq", |_| {}),
+        Expression::NoTrack => write_named(writer, "notrack", |_| {}),
+        Expression::Verdict(verdict) => write_named(writer, "immediate", |writer| {
+            let code = match verdict {
+                Verdict::Accept => NF_ACCEPT,
+                Verdict::Drop => NF_DROP,
+                Verdict::Return => NFT_RETURN,
             };
-            w.be32(1, 0).nest(2, |w| {
-                w.nest(2, |w| {
-                    w.be32(1, code);
+            writer
+                .be32(NFTA_IMMEDIATE_DREG, NFT_REG_VERDICT)
+                .nest(NFTA_IMMEDIATE_DATA, |writer| {
+                    writer.nest(NFTA_DATA_VERDICT, |writer| {
+                        writer.be32(NFTA_VERDICT_CODE, code);
+                    });
                 });
-            });
         }),
     }
 }
 
-pub(super) fn counter(w: &mut Writer) {
-    named(w, "counter", |_| {});
+pub(super) fn write_counter(writer: &mut Writer) {
+    write_named(writer, "counter", |_| {});
 }
 
-/// `-m udp --dport`: iptables before 1.8.8 overlooks a native comparison of ports, and would save a rule that lets in all of
-/// UDP.
-pub(super) fn udp_match(w: &mut Writer, port: u16) {
-    // NFTA_MATCH_NAME, _REV, _INFO.
-    named(w, "match", |w| {
-        w.string(1, "udp").be32(2, 0).bytes(3, &udp_ports(port));
+/// Writes iptables' `-m udp --dport`. iptables before 1.8.8 overlooks a native comparison of ports, and
+/// would save a rule that lets in all of UDP.
+pub(super) fn write_udp_match(writer: &mut Writer, port: u16) {
+    write_named(writer, "match", |writer| {
+        writer
+            .string(NFTA_MATCH_NAME, "udp")
+            .be32(NFTA_MATCH_REV, 0)
+            .bytes(NFTA_MATCH_INFO, &udp_ports(port));
     });
 }
 
-/// `struct xt_udp`: source ports, destination ports, inversion; padded.
+/// Encodes a `struct xt_udp` that matches any source port and the destination `port`.
 pub(in crate::firewall) fn udp_ports(port: u16) -> [u8; 16] {
     let mut info = [0u8; 16];
     let ports = [0, u16::MAX, port, port].map(u16::to_ne_bytes);

@@ -1,5 +1,8 @@
-//! The frame that all nf_tables messages share: type, family and comments.
+//! The framing that all nf_tables messages share, and the format in which nft stores comments.
+//!
+//! A message's type has the netfilter subsystem in its high byte, and the command in its low one.
 
+use super::uapi::NFTA_TABLE_NAME;
 use crate::netlink::{Answer, Attrs, Request, Writer};
 
 pub(in crate::firewall) const TABLE: &str = "netd";
@@ -10,7 +13,9 @@ pub(super) const SUBSYSTEM: u16 = 10;
 /// `NFPROTO_INET`, both IP families.
 pub(super) const INET: u8 = 1;
 /// Size of `struct nfgenmsg`, which precedes the attributes.
-const NFGENMSG: usize = 4;
+const NFGENMSG_LEN: usize = 4;
+/// The type of a comment in user data: `NFTNL_UDATA_TABLE_COMMENT` and `NFTNL_UDATA_RULE_COMMENT`.
+const UDATA_COMMENT: u8 = 0;
 
 /// `NFT_MSG_*`.
 pub(super) mod kind {
@@ -27,42 +32,45 @@ pub(super) mod kind {
     pub(crate) const NEW_ELEMENT: u16 = 12;
     pub(crate) const GET_ELEMENT: u16 = 13;
     pub(crate) const DEL_ELEMENT: u16 = 14;
+    pub(crate) const NEW_GENERATION: u16 = 15;
     pub(crate) const GET_GENERATION: u16 = 16;
 }
 
-/// A message about something of family `inet`.
+/// Builds a request about an object of the family `inet`.
 pub(super) fn request(kind: u16, flags: u16, build: impl FnOnce(&mut Writer)) -> Request {
     request_of(INET, kind, flags, build)
 }
 
-/// A message: `struct nfgenmsg` (family, version, resource) and attributes.
+/// Builds a request: `struct nfgenmsg` (family, version, resource), then the attributes that `build`
+/// writes.
 pub(super) fn request_of(family: u8, kind: u16, flags: u16, build: impl FnOnce(&mut Writer)) -> Request {
-    let mut w = Writer(vec![family, 0, 0, 0]);
-    build(&mut w);
+    let mut writer = Writer(vec![family, 0, 0, 0]);
+    build(&mut writer);
     Request {
         kind: SUBSYSTEM << 8 | kind,
         flags,
-        body: w.0,
+        body: writer.0,
     }
 }
 
-pub(in crate::firewall) fn attrs(a: &Answer) -> Attrs<'_> {
-    Attrs(a.body.get(NFGENMSG..).unwrap_or_default())
+/// Returns the attributes of a message from the kernel.
+pub(in crate::firewall) fn attrs(answer: &Answer) -> Attrs<'_> {
+    Attrs(answer.body.get(NFGENMSG_LEN..).unwrap_or_default())
 }
 
-/// A comment as nft keeps it: type 0 (`NFTNL_UDATA_TABLE_COMMENT`, `NFTNL_UDATA_RULE_COMMENT`), length, text, zero.
+/// Encodes a comment as nft's user data: type, length, and the text with a final zero.
 pub(in crate::firewall) fn comment(text: &str) -> Vec<u8> {
-    let mut out = vec![0, u8::try_from(text.len() + 1).unwrap_or(u8::MAX)];
-    out.extend_from_slice(text.as_bytes());
-    out.push(0);
-    out
+    let mut user_data = vec![UDATA_COMMENT, u8::try_from(text.len() + 1).unwrap_or(u8::MAX)];
+    user_data.extend_from_slice(text.as_bytes());
+    user_data.push(0);
+    user_data
 }
 
 /// Extracts the comment from nft's user data.
 pub(in crate::firewall) fn comment_of(mut user_data: &[u8]) -> Option<&str> {
     while let [kind, length, rest @ ..] = user_data {
         let value = rest.get(..usize::from(*length))?;
-        if *kind == 0 {
+        if *kind == UDATA_COMMENT {
             return std::str::from_utf8(value.strip_suffix(&[0]).unwrap_or(value)).ok();
         }
         user_data = rest.get(usize::from(*length)..)?;
@@ -81,17 +89,21 @@ pub(in crate::firewall) enum MessageContext {
     Nothing,
 }
 
-/// Each message names its table in its first attribute.
-pub(in crate::firewall) fn about(kind: u16, body: &[u8]) -> MessageContext {
-    /// `NFT_MSG_NEWGEN`.
-    const NEW_GENERATION: u16 = 15;
-    if kind >> 8 != SUBSYSTEM || kind & 0xff == NEW_GENERATION {
+/// Tells whose rules an event of the type `kind` concerns.
+pub(in crate::firewall) fn classify_event(kind: u16, body: &[u8]) -> MessageContext {
+    let command = kind & 0xff;
+    if kind >> 8 != SUBSYSTEM || command == kind::NEW_GENERATION {
         return MessageContext::Nothing;
     }
-    let table = Attrs(body.get(NFGENMSG..).unwrap_or_default()).string(1);
-    match kind & 0xff {
-        _ if body.first() == Some(&INET) && table.as_deref() == Some(TABLE) => MessageContext::Ours,
-        ..=kind::DEL_RULE => MessageContext::Others,
-        _ => MessageContext::Nothing,
+
+    // Every other message names its table under the same attribute number.
+    let table = Attrs(body.get(NFGENMSG_LEN..).unwrap_or_default()).string(NFTA_TABLE_NAME);
+    if body.first() == Some(&INET) && table.as_deref() == Some(TABLE) {
+        MessageContext::Ours
+    } else if command <= kind::DEL_RULE {
+        // The commands for tables, chains and rules have the lowest numbers.
+        MessageContext::Others
+    } else {
+        MessageContext::Nothing
     }
 }

@@ -1,6 +1,9 @@
 //! nf_tables over netlink, for table `inet netd` of both data paths and for rules in other programs' chains.
 //!
 //! netd encodes the messages itself: netlink-bindings needs 21,000 generated lines for them and brings its own socket.
+//!
+//! [`Nft`] reads the table (`read`), encodes its difference from the wanted one (`encode`, `expression`),
+//! and commits that (`batch`). The *generation* is the kernel's counter of commits in a namespace.
 
 pub(super) mod batch;
 pub(super) mod clause;
@@ -11,6 +14,7 @@ pub(super) mod probe;
 pub(super) mod read;
 #[cfg(test)]
 pub(super) mod testing;
+pub(super) mod uapi;
 
 use mesh::lower::ipvs::rules::nft::{Change, NftTable, ObservedNftTable, change};
 
@@ -26,16 +30,16 @@ use crate::netlink::Socket;
 pub(super) struct Nft {
     socket: Socket,
     /// The table's contents at a generation. Saves a read while the generation is unchanged.
-    known: Option<(u32, NftTable)>,
+    cached: Option<(u32, NftTable)>,
     unmarked: Unmarked,
 }
 
 impl Nft {
-    /// For the calling thread's namespace.
+    /// Opens a socket in the calling thread's namespace.
     pub(super) fn open(unmarked: Unmarked) -> Result<Self, FirewallError> {
         Ok(Nft {
             socket: batch::open()?,
-            known: None,
+            cached: None,
             unmarked,
         })
     }
@@ -45,41 +49,44 @@ impl Nft {
         if table.chains.is_empty() {
             return self.remove();
         }
+
         let mut compared_at = 0;
         let wrote = transact::<FirewallError>(&mut self.socket, |socket, generation| {
             compared_at = generation;
-            let held = match &self.known {
-                Some((g, known)) if *g == generation => Some(known.seen()),
+            let observed = match &self.cached {
+                Some((cached_at, cached)) if *cached_at == generation => Some(cached.seen()),
                 _ => {
-                    batch::settle(socket, generation);
+                    batch::wait_for_commit(socket, generation);
                     read::table(socket, self.unmarked)?
                 }
             };
-            Ok(match change(held.as_ref(), &table) {
+            Ok(match change(observed.as_ref(), &table) {
                 Change::None => Vec::new(),
                 Change::Elements(sets) => encode::elements(&sets, &table),
                 Change::Rebuild => encode::rebuild(&table),
             })
         })?;
-        self.known = if wrote {
+
+        self.cached = if wrote {
             // The cache is valid only if this was the sole change since the read.
-            let now = self.generation()?;
-            (now == compared_at.wrapping_add(1)).then_some((now, table))
+            let generation = self.generation()?;
+            (generation == compared_at.wrapping_add(1)).then_some((generation, table))
         } else {
             Some((compared_at, table))
         };
         Ok(wrote)
     }
 
+    /// Reads the table. Returns `None` if it does not exist.
     pub(super) fn observe(&mut self) -> Result<Option<ObservedNftTable>, FirewallError> {
         // On a kernel without nf_tables, this request yields the error that names the missing option.
         self.generation()?;
         read::table(&mut self.socket, self.unmarked)
     }
 
-    /// Returns `false` if there was no table.
+    /// Removes the table. Returns `false` if there was none.
     pub(super) fn remove(&mut self) -> Result<bool, FirewallError> {
-        self.known = None;
+        self.cached = None;
         transact(&mut self.socket, |socket, _| {
             let table = read::table(socket, self.unmarked)?;
             Ok(table.map(|_| encode::delete_table(TABLE)).into_iter().collect())

@@ -7,10 +7,13 @@ use mesh::lower::ipvs::{
 
 use super::{
     batch::{BatchError, Part, open, transact},
+    clause::DESTINATION_PORT,
     encode::{delete_table, new_chain, new_rule, new_set, new_table},
+    uapi::*,
 };
 use crate::firewall::FirewallError;
 
+/// The description of the last message. If the kernel refuses that one, it has accepted all others.
 const ABORT: &str = "the end of the probe";
 
 /// The nf_tables feature that this kernel lacks, if any. Probes with a transaction whose last message always fails, so
@@ -20,7 +23,7 @@ pub(in crate::firewall) fn lacks() -> Result<Option<FirewallError>, FirewallErro
         Ok(socket) => socket,
         Err(e) => return Ok(Some(e)),
     };
-    match transact(&mut socket, |_, _| Ok(probe())) {
+    match transact(&mut socket, |_, _| Ok(probe_transaction())) {
         Err(BatchError::Failed(Some(part), _)) if part.what == ABORT => Ok(None),
         Err(e @ BatchError::Busy) => Err(e.into()),
         Err(e) => Ok(Some(e.into())),
@@ -37,8 +40,8 @@ pub(super) fn abort() -> Part {
 }
 
 /// A transaction that uses every feature netd needs, then fails by deleting a missing table.
-fn probe() -> Vec<Part> {
-    const PROBE: &str = "netd-probe";
+fn probe_transaction() -> Vec<Part> {
+    const PROBE_TABLE: &str = "netd-probe";
     let chain = |kind: &'static str, hook, priority| NftChain {
         kind,
         hook,
@@ -63,32 +66,53 @@ fn probe() -> Vec<Part> {
         key: 0,
         value: Some(0),
     };
+
     vec![
-        new_table(PROBE),
-        new_set(PROBE, "set", 1, &set),
-        new_set(PROBE, "map", 2, &map),
-        new_chain(PROBE, "first", &chain("filter", 0, -300)),
-        new_chain(PROBE, "way", &chain("route", 3, -150)),
-        new_chain(PROBE, "in", &chain("nat", 0, -100)),
-        new_chain(PROBE, "out", &chain("nat", 4, 100)),
+        new_table(PROBE_TABLE),
+        new_set(PROBE_TABLE, "set", 1, &set),
+        new_set(PROBE_TABLE, "map", 2, &map),
+        new_chain(
+            PROBE_TABLE,
+            "first",
+            &chain("filter", NF_INET_PRE_ROUTING, libc::NF_IP_PRI_RAW),
+        ),
+        new_chain(
+            PROBE_TABLE,
+            "way",
+            &chain("route", NF_INET_LOCAL_OUT, libc::NF_IP_PRI_MANGLE),
+        ),
+        new_chain(
+            PROBE_TABLE,
+            "in",
+            &chain("nat", NF_INET_PRE_ROUTING, libc::NF_IP_PRI_NAT_DST),
+        ),
+        new_chain(
+            PROBE_TABLE,
+            "out",
+            &chain("nat", NF_INET_POST_ROUTING, libc::NF_IP_PRI_NAT_SRC),
+        ),
         new_rule(
-            PROBE,
+            PROBE_TABLE,
             "first",
             &NftRule::new("fib saddr . iif oif missing", vec![Expression::WayBack(0)]),
         ),
-        new_rule(PROBE, "first", &NftRule::new("notrack", vec![Expression::NoTrack])),
         new_rule(
-            PROBE,
+            PROBE_TABLE,
+            "first",
+            &NftRule::new("notrack", vec![Expression::NoTrack]),
+        ),
+        new_rule(
+            PROBE_TABLE,
             "in",
             &NftRule::new(
                 "dnat ip to map",
                 vec![
                     Expression::Meta(MetaKey::Family, 0),
-                    Expression::Compare(0, Comparison::Is, vec![2]),
+                    Expression::Compare(0, Comparison::Is, vec![NFPROTO_IPV4]),
                     Expression::Meta(MetaKey::Transport, 0),
                     Expression::Payload {
                         header: Header::Transport,
-                        offset: 2,
+                        offset: DESTINATION_PORT,
                         length: 2,
                         to: 1,
                     },
@@ -97,7 +121,11 @@ fn probe() -> Vec<Part> {
                 ],
             ),
         ),
-        new_rule(PROBE, "out", &NftRule::new("masquerade", vec![Expression::Masquerade])),
+        new_rule(
+            PROBE_TABLE,
+            "out",
+            &NftRule::new("masquerade", vec![Expression::Masquerade]),
+        ),
         abort(),
     ]
 }

@@ -1,4 +1,7 @@
-//! Reading the table back.
+//! Reads nf_tables: netd's own table, to compare it with the wanted one, and the base chains of other
+//! programs.
+//!
+//! Of netd's rules only the comments are read, since a comment identifies its rule.
 
 use std::collections::BTreeMap;
 
@@ -9,16 +12,13 @@ use mesh::lower::ipvs::{
 use nix::errno::Errno;
 
 use super::message::{INET, TABLE, TABLE_COMMENT, attrs, comment_of, kind, request, request_of};
+use super::uapi::*;
 use crate::{
     firewall::FirewallError,
     netlink::{Answer, Attrs, NetlinkError, Socket, Writer},
 };
 
-/// `NFT_SET_INTERVAL`, `NFT_SET_CONCAT`.
-const INTERVAL: u32 = 4;
-const CONCAT: u32 = 128;
-
-fn failed(what: &'static str) -> impl Fn(NetlinkError) -> FirewallError {
+fn read_error(what: &'static str) -> impl Fn(NetlinkError) -> FirewallError {
     move |source| FirewallError::Netlink {
         doing: "read",
         what: what.to_owned(),
@@ -26,8 +26,8 @@ fn failed(what: &'static str) -> impl Fn(NetlinkError) -> FirewallError {
     }
 }
 
-fn name_table(w: &mut Writer) {
-    w.string(1, TABLE);
+fn name_table(writer: &mut Writer) {
+    writer.string(NFTA_TABLE_NAME, TABLE);
 }
 
 /// How to treat a table `inet netd` that lacks netd's comment.
@@ -39,22 +39,24 @@ pub(in crate::firewall) enum Unmarked {
 }
 
 /// Lists the chains, rules or sets of a table. `chain` narrows a list of rules.
-fn list(
+fn list_objects(
     socket: &mut Socket,
     family: u8,
     kind: u16,
     table: &str,
     chain: Option<&str>,
 ) -> Result<Vec<Answer>, NetlinkError> {
-    let mut answers = socket.dump(&request_of(family, kind, 0, |w| {
-        w.string(1, table);
+    // Chains and sets name their table under the same attribute number as rules.
+    let mut answers = socket.dump(&request_of(family, kind, 0, |writer| {
+        writer.string(NFTA_RULE_TABLE, table);
         if let Some(chain) = chain {
-            w.string(2, chain);
+            writer.string(NFTA_RULE_CHAIN, chain);
         }
     }))?;
     // Older kernels do not filter dumps by table.
-    answers.retain(|a| {
-        attrs(a).string(1).as_deref() == Some(table) && (chain.is_none() || attrs(a).string(2).as_deref() == chain)
+    answers.retain(|answer| {
+        attrs(answer).string(NFTA_RULE_TABLE).as_deref() == Some(table)
+            && (chain.is_none() || attrs(answer).string(NFTA_RULE_CHAIN).as_deref() == chain)
     });
     Ok(answers)
 }
@@ -64,118 +66,156 @@ pub(in crate::firewall) fn rule_comments(
     socket: &mut Socket,
     table: &str,
 ) -> Result<Option<Vec<String>>, FirewallError> {
-    match socket.get(&request(kind::GET_TABLE, 0, |w| _ = w.string(1, table))) {
+    match socket.get(&request(kind::GET_TABLE, 0, |writer| {
+        _ = writer.string(NFTA_TABLE_NAME, table)
+    })) {
         Ok(_) => {}
         Err(e) if e.is(Errno::ENOENT) || e.is(Errno::EAFNOSUPPORT) => return Ok(None),
-        Err(e) => return Err(failed("the table")(e)),
+        Err(e) => return Err(read_error("the table")(e)),
     }
-    let rules = list(socket, INET, kind::GET_RULE, table, None).map_err(failed("rules"))?;
-    let comment = |rule| attrs(rule).get(7).and_then(comment_of).unwrap_or_default().to_owned();
+    let rules = list_objects(socket, INET, kind::GET_RULE, table, None).map_err(read_error("rules"))?;
+    let comment = |rule| {
+        attrs(rule)
+            .get(NFTA_RULE_USERDATA)
+            .and_then(comment_of)
+            .unwrap_or_default()
+            .to_owned()
+    };
     Ok(Some(rules.iter().map(comment).collect()))
 }
 
 /// Reads table `inet netd`, if it exists.
 pub(super) fn table(socket: &mut Socket, unmarked: Unmarked) -> Result<Option<ObservedNftTable>, FirewallError> {
-    let ours = match socket.get(&request(kind::GET_TABLE, 0, name_table)) {
-        Ok(t) => attrs(&t).get(6).and_then(comment_of) == Some(TABLE_COMMENT),
+    let is_marked = match socket.get(&request(kind::GET_TABLE, 0, name_table)) {
+        Ok(table) => attrs(&table).get(NFTA_TABLE_USERDATA).and_then(comment_of) == Some(TABLE_COMMENT),
         Err(e) if e.is(Errno::ENOENT) || e.is(Errno::EAFNOSUPPORT) => return Ok(None),
-        Err(e) => return Err(failed("the table")(e)),
+        Err(e) => return Err(read_error("the table")(e)),
     };
-    let list = |socket: &mut Socket, kind, what| match list(socket, INET, kind, TABLE, None) {
-        // It went away meanwhile; the transaction will notice.
-        Err(e) if e.is(Errno::ENOENT) => Ok(Vec::new()),
-        other => other.map_err(failed(what)),
-    };
+
     let mut shape = TableShape::default();
-    for c in list(socket, kind::GET_CHAIN, "chains")? {
-        let c = attrs(&c);
-        let hook = c.get(4).map(Attrs);
-        let of_hook = |kind| hook.and_then(|h| h.be32(kind));
-        let of_chain = ChainShape {
-            kind: c.string(7).unwrap_or_default(),
-            hook: of_hook(1).unwrap_or(u32::MAX),
-            priority: of_hook(2).unwrap_or(0).cast_signed(),
-            policy_drops: c.be32(5) == Some(0),
-            rules: Vec::new(),
-        };
-        shape.chains.extend(c.string(3).map(|name| (name, of_chain)));
+    for answer in list_own(socket, kind::GET_CHAIN, "chains")? {
+        let chain = attrs(&answer);
+        if let Some(name) = chain.string(NFTA_CHAIN_NAME) {
+            shape.chains.insert(name, parse_chain_shape(chain));
+        }
     }
-    if !ours && unmarked == Unmarked::Refuse && !is_of_an_older_release(&shape) {
-        let chains: Vec<String> = shape.chains.keys().map(|c| format!("chain {c}")).collect();
+    if !is_marked && unmarked == Unmarked::Refuse && !is_of_an_older_release(&shape) {
+        let chains: Vec<String> = shape.chains.keys().map(|chain| format!("chain {chain}")).collect();
         return Err(FirewallError::ForeignTable {
             chains: chains.join(", "),
         });
     }
-    for r in list(socket, kind::GET_RULE, "rules")? {
-        let r = attrs(&r);
-        let comment = r.get(7).and_then(comment_of).unwrap_or_default().to_owned();
+
+    for answer in list_own(socket, kind::GET_RULE, "rules")? {
+        let rule = attrs(&answer);
+        let comment = rule.get(NFTA_RULE_USERDATA).and_then(comment_of).unwrap_or_default();
         // Keep the kernel's rule order.
-        if let Some(chain) = r.string(2).and_then(|c| shape.chains.get_mut(&c)) {
-            chain.rules.push(comment);
+        if let Some(chain) = rule
+            .string(NFTA_RULE_CHAIN)
+            .and_then(|name| shape.chains.get_mut(&name))
+        {
+            chain.rules.push(comment.to_owned());
         }
     }
-    for s in list(socket, kind::GET_SET, "sets")? {
-        let s = attrs(&s);
-        let of_set = (s.be32(5).unwrap_or(0), s.be32(7).unwrap_or(0), s.be32(3).unwrap_or(0));
-        shape.sets.extend(s.string(2).map(|name| (name, of_set)));
+
+    for answer in list_own(socket, kind::GET_SET, "sets")? {
+        let set = attrs(&answer);
+        let Some(name) = set.string(NFTA_SET_NAME) else {
+            continue;
+        };
+        let key_len = set.be32(NFTA_SET_KEY_LEN).unwrap_or(0);
+        let value_len = set.be32(NFTA_SET_DATA_LEN).unwrap_or(0);
+        let flags = set.be32(NFTA_SET_FLAGS).unwrap_or(0);
+        shape.sets.insert(name, (key_len, value_len, flags));
     }
+
     let mut elements = BTreeMap::new();
     for (name, (_, _, flags)) in &shape.sets {
-        let list = request(kind::GET_ELEMENT, 0, |w| {
-            w.string(1, TABLE).string(2, name);
+        let list = request(kind::GET_ELEMENT, 0, |writer| {
+            writer
+                .string(NFTA_SET_ELEM_LIST_TABLE, TABLE)
+                .string(NFTA_SET_ELEM_LIST_SET, name);
         });
         let answers = match socket.dump(&list) {
             Err(e) if e.is(Errno::ENOENT) => Vec::new(),
-            other => other.map_err(failed("elements"))?,
+            other => other.map_err(read_error("elements"))?,
         };
-        elements.insert(name.clone(), of_set(&answers, *flags));
+        elements.insert(name.clone(), parse_elements(&answers, *flags));
     }
     Ok(Some(ObservedNftTable { shape, elements }))
+}
+
+/// Lists the chains, rules or sets of netd's table. `what` names them in an error.
+fn list_own(socket: &mut Socket, kind: u16, what: &'static str) -> Result<Vec<Answer>, FirewallError> {
+    match list_objects(socket, INET, kind, TABLE, None) {
+        // The table was deleted meanwhile; the transaction will notice.
+        Err(e) if e.is(Errno::ENOENT) => Ok(Vec::new()),
+        other => other.map_err(read_error(what)),
+    }
+}
+
+fn parse_chain_shape(chain: Attrs<'_>) -> ChainShape {
+    let hook = Attrs(chain.get(NFTA_CHAIN_HOOK).unwrap_or_default());
+    ChainShape {
+        kind: chain.string(NFTA_CHAIN_TYPE).unwrap_or_default(),
+        hook: hook.be32(NFTA_HOOK_HOOKNUM).unwrap_or(u32::MAX),
+        priority: hook.be32(NFTA_HOOK_PRIORITY).unwrap_or(0).cast_signed(),
+        policy_drops: chain.be32(NFTA_CHAIN_POLICY) == Some(NF_DROP),
+        rules: Vec::new(),
+    }
 }
 
 /// Older releases made the table of the eBPF data path with these chains and without a comment.
 fn is_of_an_older_release(shape: &TableShape) -> bool {
     let chains = ["tunnel", "spoof", "guard", "outside"];
-    shape.chains.keys().all(|c| chains.contains(&c.as_str()))
+    shape.chains.keys().all(|chain| chains.contains(&chain.as_str()))
 }
 
-fn of_set(answers: &[Answer], flags: u32) -> Elements {
-    let mut out = Elements::new();
-    let mut edges = Vec::new();
-    for list in answers.iter().filter_map(|a| attrs(a).get(3)) {
+/// Parses the elements of a set with these `flags`. The kernel stores a single-field range as two bounds,
+/// its start and one past its end, which are paired here.
+fn parse_elements(answers: &[Answer], flags: u32) -> Elements {
+    let mut elements = Elements::new();
+    let mut bounds = Vec::new();
+    for list in answers
+        .iter()
+        .filter_map(|answer| attrs(answer).get(NFTA_SET_ELEM_LIST_ELEMENTS))
+    {
         for (_, element) in Attrs(list) {
             let element = Attrs(element);
-            let octets = |kind| element.get(kind).map(Attrs).and_then(|k| k.get(1)).map(<[u8]>::to_vec);
-            let Some(key) = octets(1) else { continue };
-            if flags & INTERVAL != 0 && flags & CONCAT == 0 {
-                // An end sorts before a start at the same place.
-                edges.push((key, element.be32(3).unwrap_or(0) & 1 == 0));
+            let value = |kind| Attrs(element.get(kind)?).get(NFTA_DATA_VALUE).map(<[u8]>::to_vec);
+            let Some(key) = value(NFTA_SET_ELEM_KEY) else { continue };
+            if flags & NFT_SET_INTERVAL != 0 && flags & NFT_SET_CONCAT == 0 {
+                let is_start = element.be32(NFTA_SET_ELEM_FLAGS).unwrap_or(0) & NFT_SET_ELEM_INTERVAL_END == 0;
+                bounds.push((key, is_start));
             } else {
-                let last = octets(10).unwrap_or_else(|| key.clone());
-                out.insert((key, last), octets(2).unwrap_or_default());
+                let last = value(NFTA_SET_ELEM_KEY_END).unwrap_or_else(|| key.clone());
+                elements.insert((key, last), value(NFTA_SET_ELEM_DATA).unwrap_or_default());
             }
         }
     }
-    edges.sort_unstable();
-    let mut open: Option<Vec<u8>> = None;
-    for (key, is_start) in edges {
-        if let Some(first) = open {
-            out.insert((first, before(key.clone())), Vec::new());
+
+    // An end sorts before a start with the same key.
+    bounds.sort_unstable();
+    let mut range_start: Option<Vec<u8>> = None;
+    for (key, is_start) in bounds {
+        if let Some(first) = range_start {
+            elements.insert((first, previous_key(key.clone())), Vec::new());
         }
-        open = is_start.then_some(key);
+        range_start = is_start.then_some(key);
     }
-    if let Some(first) = open {
+    // A range that reaches the highest key has no end.
+    if let Some(first) = range_start {
         let last = vec![0xff; first.len()];
-        out.insert((first, last), Vec::new());
+        elements.insert((first, last), Vec::new());
     }
-    out
+    elements
 }
 
 /// The key minus one.
-fn before(mut key: Vec<u8>) -> Vec<u8> {
-    for b in key.iter_mut().rev() {
-        let (next, borrow) = b.overflowing_sub(1);
-        *b = next;
+fn previous_key(mut key: Vec<u8>) -> Vec<u8> {
+    for byte in key.iter_mut().rev() {
+        let (next, borrow) = byte.overflowing_sub(1);
+        *byte = next;
         if !borrow {
             break;
         }
@@ -195,27 +235,26 @@ pub(in crate::firewall) struct BaseChain {
     pub(in crate::firewall) policy_drops: bool,
 }
 
-const IP: u8 = 2;
-const IP6: u8 = 10;
-
 impl BaseChain {
     pub(in crate::firewall) fn exists(&self, socket: &mut Socket) -> bool {
-        let get = request_of(self.protocol, kind::GET_CHAIN, 0, |w| {
-            w.string(1, &self.table).string(3, &self.name);
+        let get = request_of(self.protocol, kind::GET_CHAIN, 0, |writer| {
+            writer
+                .string(NFTA_CHAIN_TABLE, &self.table)
+                .string(NFTA_CHAIN_NAME, &self.name);
         });
         socket.get(&get).is_ok()
     }
 
     /// Lists the rules of `chain`, which is this chain or another in its table.
     pub(in crate::firewall) fn rules_of(&self, socket: &mut Socket, chain: &str) -> Result<Vec<Answer>, NetlinkError> {
-        list(socket, self.protocol, kind::GET_RULE, &self.table, Some(chain))
+        list_objects(socket, self.protocol, kind::GET_RULE, &self.table, Some(chain))
     }
 
-    /// `None` means both families.
+    /// Returns the chain's IP family, or `None` if it sees both.
     pub(in crate::firewall) fn family(&self) -> Option<Family> {
         match self.protocol {
-            IP => Some(Family::V4),
-            IP6 => Some(Family::V6),
+            NFPROTO_IPV4 => Some(Family::V4),
+            NFPROTO_IPV6 => Some(Family::V6),
             _ => None,
         }
     }
@@ -223,34 +262,38 @@ impl BaseChain {
     /// nft's word for the family.
     pub(in crate::firewall) fn family_name(&self) -> &'static str {
         match self.protocol {
-            IP => "ip",
-            IP6 => "ip6",
+            NFPROTO_IPV4 => "ip",
+            NFPROTO_IPV6 => "ip6",
             _ => "inet",
         }
     }
 
     /// Whether iptables-nft reads it.
     pub(in crate::firewall) fn is_of_iptables(&self) -> bool {
-        self.protocol != INET && self.table == "filter" && self.name.chars().all(|c| c.is_ascii_uppercase())
+        self.protocol != INET && self.table == "filter" && self.name.chars().all(|chain| chain.is_ascii_uppercase())
     }
 }
 
 /// All chains on hooks of the IP families.
 pub(in crate::firewall) fn base_chains(socket: &mut Socket) -> Result<Vec<BaseChain>, FirewallError> {
-    // NFPROTO_UNSPEC: of all families.
-    let every = request_of(0, kind::GET_CHAIN, 0, |_| {});
-    let chains = socket.dump(&every).map_err(failed("chains beside those"))?;
-    let base = |c: &Answer| {
-        let protocol = *c.body.first().filter(|p| matches!(**p, INET | IP | IP6))?;
-        let c = attrs(c);
-        Some(BaseChain {
-            protocol,
-            table: c.string(1)?,
-            name: c.string(3)?,
-            kind: c.string(7)?,
-            hook: Attrs(c.get(4)?).be32(1)?,
-            policy_drops: c.be32(5) == Some(0),
-        })
-    };
-    Ok(chains.iter().filter_map(base).collect())
+    let dump_request = request_of(NFPROTO_UNSPEC, kind::GET_CHAIN, 0, |_| {});
+    let chains = socket.dump(&dump_request).map_err(read_error("chains beside those"))?;
+    Ok(chains.iter().filter_map(parse_base_chain).collect())
+}
+
+/// Returns `None` for a chain without a hook, or of another family.
+fn parse_base_chain(answer: &Answer) -> Option<BaseChain> {
+    let protocol = *answer.body.first()?;
+    if !matches!(protocol, INET | NFPROTO_IPV4 | NFPROTO_IPV6) {
+        return None;
+    }
+    let chain = attrs(answer);
+    Some(BaseChain {
+        protocol,
+        table: chain.string(NFTA_CHAIN_TABLE)?,
+        name: chain.string(NFTA_CHAIN_NAME)?,
+        kind: chain.string(NFTA_CHAIN_TYPE)?,
+        hook: Attrs(chain.get(NFTA_CHAIN_HOOK)?).be32(NFTA_HOOK_HOOKNUM)?,
+        policy_drops: chain.be32(NFTA_CHAIN_POLICY) == Some(NF_DROP),
+    })
 }

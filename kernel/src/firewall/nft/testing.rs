@@ -1,6 +1,7 @@
 //! Test helpers that create foreign tables, and damage or read netd's.
 
 use mesh::lower::ipvs::rules::{Rules, nft::ObservedNftTable};
+use netlink_packet_core::{NLM_F_ACK, NLM_F_CREATE};
 
 use super::{
     Nft,
@@ -9,6 +10,7 @@ use super::{
     message::{TABLE, kind, request},
     probe,
     read::{self, Unmarked},
+    uapi::*,
 };
 use crate::{
     firewall::FirewallError,
@@ -16,11 +18,14 @@ use crate::{
     netns::{self, Netns},
 };
 
-/// `NLM_F_CREATE`, `NLM_F_ACK`.
-const CREATE: u16 = 0x400 | 4;
+const CREATE: u16 = NLM_F_CREATE | NLM_F_ACK;
 
 fn commit(socket: &mut Socket, requests: &[Request]) {
-    let parts = || requests.iter().map(|r| Part::new(r.clone(), "a test's message"));
+    let parts = || {
+        requests
+            .iter()
+            .map(|request| Part::new(request.clone(), "a test's message"))
+    };
     transact::<FirewallError>(socket, |_, _| Ok(parts().collect())).unwrap();
 }
 
@@ -30,12 +35,15 @@ fn send(ns: &Netns, requests: Vec<Request>) {
 
 /// Sends a rule with an expression that no kernel has, as if it needed `option`.
 pub(in crate::firewall) fn unknown_expression(chain: &str, option: &'static str) -> FirewallError {
-    let rule = request(kind::NEW_RULE, CREATE, |w| {
-        w.string(1, TABLE).string(2, chain).nest(4, |w| {
-            w.nest(1, |w| {
-                w.string(1, "nosuch");
+    let rule = request(kind::NEW_RULE, CREATE, |writer| {
+        writer
+            .string(NFTA_RULE_TABLE, TABLE)
+            .string(NFTA_RULE_CHAIN, chain)
+            .nest(NFTA_RULE_EXPRESSIONS, |writer| {
+                writer.nest(NFTA_LIST_ELEM, |writer| {
+                    writer.string(NFTA_EXPR_NAME, "nosuch");
+                });
             });
-        });
     });
     let result = transact(&mut open().unwrap(), |_, _| {
         let mut part = Part::new(rule.clone(), "a rule");
@@ -49,32 +57,40 @@ pub(in crate::firewall) fn generation_of(ns: &Netns) -> u32 {
     netns::run_in(ns, || batch::generation(&mut open().unwrap()).unwrap()).unwrap()
 }
 
-/// Somebody's table, with a chain.
+/// Creates a table as another program would, optionally with a chain.
 pub(in crate::firewall) fn foreign(ns: &Netns, table: &str, chain: Option<&str>) {
-    let mut all = vec![request(kind::NEW_TABLE, CREATE, |w| {
-        w.string(1, table);
+    let mut requests = vec![request(kind::NEW_TABLE, CREATE, |writer| {
+        writer.string(NFTA_TABLE_NAME, table);
     })];
-    all.extend(chain.map(|chain| {
-        request(kind::NEW_CHAIN, CREATE, |w| {
-            w.string(1, table).string(3, chain);
+    requests.extend(chain.map(|chain| {
+        request(kind::NEW_CHAIN, CREATE, |writer| {
+            writer.string(NFTA_CHAIN_TABLE, table).string(NFTA_CHAIN_NAME, chain);
         })
     }));
-    send(ns, all);
+    send(ns, requests);
 }
 
 /// Creates a table `firewalld` that drops forwarded packets. It is write-protected while the returned socket is open.
 pub(in crate::firewall) fn owned(ns: &Netns) -> Socket {
     netns::run_in(ns, || {
         let mut socket = open().unwrap();
-        let table = request(kind::NEW_TABLE, CREATE, |w| {
-            // NFTA_TABLE_FLAGS: NFT_TABLE_F_OWNER.
-            w.string(1, "firewalld").be32(2, 2);
+        let table = request(kind::NEW_TABLE, CREATE, |writer| {
+            writer
+                .string(NFTA_TABLE_NAME, "firewalld")
+                .be32(NFTA_TABLE_FLAGS, NFT_TABLE_F_OWNER);
         });
-        let chain = request(kind::NEW_CHAIN, CREATE, |w| {
-            w.string(1, "firewalld").string(3, "filter_FORWARD").nest(4, |w| {
-                w.be32(1, 2).be32(2, 0);
-            });
-            w.be32(5, 0).string(7, "filter");
+        let chain = request(kind::NEW_CHAIN, CREATE, |writer| {
+            writer
+                .string(NFTA_CHAIN_TABLE, "firewalld")
+                .string(NFTA_CHAIN_NAME, "filter_FORWARD")
+                .nest(NFTA_CHAIN_HOOK, |writer| {
+                    writer
+                        .be32(NFTA_HOOK_HOOKNUM, libc::NF_INET_FORWARD.cast_unsigned())
+                        .be32(NFTA_HOOK_PRIORITY, 0);
+                });
+            writer
+                .be32(NFTA_CHAIN_POLICY, NF_DROP)
+                .string(NFTA_CHAIN_TYPE, "filter");
         });
         commit(&mut socket, &[table, chain]);
         socket
@@ -84,8 +100,8 @@ pub(in crate::firewall) fn owned(ns: &Netns) -> Socket {
 
 pub(in crate::firewall) fn has_table(ns: &Netns, table: &str) -> bool {
     netns::run_in(ns, || {
-        let get = request(kind::GET_TABLE, 0, |w| {
-            w.string(1, table);
+        let get = request(kind::GET_TABLE, 0, |writer| {
+            writer.string(NFTA_TABLE_NAME, table);
         });
         open().unwrap().get(&get).is_ok()
     })
@@ -103,17 +119,21 @@ pub(in crate::firewall) enum Damage {
 
 pub(in crate::firewall) fn damage(ns: &Netns, what: Damage) {
     let message = match what {
-        Damage::Rules => request(kind::DEL_RULE, 4, |w| {
-            w.string(1, TABLE).string(2, "filter-forward");
+        Damage::Rules => request(kind::DEL_RULE, NLM_F_ACK, |writer| {
+            writer
+                .string(NFTA_RULE_TABLE, TABLE)
+                .string(NFTA_RULE_CHAIN, "filter-forward");
         }),
-        Damage::Elements => request(kind::DEL_ELEMENT, 4, |w| {
-            w.string(1, TABLE).string(2, "ports4");
+        Damage::Elements => request(kind::DEL_ELEMENT, NLM_F_ACK, |writer| {
+            writer
+                .string(NFTA_SET_ELEM_LIST_TABLE, TABLE)
+                .string(NFTA_SET_ELEM_LIST_SET, "ports4");
         }),
-        Damage::Table => request(kind::DEL_TABLE, 4, |w| {
-            w.string(1, TABLE);
+        Damage::Table => request(kind::DEL_TABLE, NLM_F_ACK, |writer| {
+            writer.string(NFTA_TABLE_NAME, TABLE);
         }),
-        Damage::Chain => request(kind::NEW_CHAIN, CREATE, |w| {
-            w.string(1, TABLE).string(3, "theirs");
+        Damage::Chain => request(kind::NEW_CHAIN, CREATE, |writer| {
+            writer.string(NFTA_CHAIN_TABLE, TABLE).string(NFTA_CHAIN_NAME, "theirs");
         }),
     };
     send(ns, vec![message]);
@@ -131,12 +151,14 @@ impl Nft {
 }
 
 /// The table of the calling thread's namespace, if nothing changed while it was read.
-pub(in crate::firewall) fn stable_look() -> Option<ObservedNftTable> {
+pub(in crate::firewall) fn read_stable_table() -> Option<ObservedNftTable> {
     let mut socket = open().unwrap();
     let before = batch::generation(&mut socket).unwrap();
-    batch::settle(&mut socket, before);
-    let seen = read::table(&mut socket, Unmarked::Refuse).ok().flatten();
-    (batch::generation(&mut socket).unwrap() == before)
-        .then_some(seen)
-        .flatten()
+    batch::wait_for_commit(&mut socket, before);
+    let table = read::table(&mut socket, Unmarked::Refuse).ok().flatten();
+    if batch::generation(&mut socket).unwrap() == before {
+        table
+    } else {
+        None
+    }
 }

@@ -44,7 +44,7 @@ fn firewall(ns: &Netns, kind: FirewallKind, folder: &Folder) -> Firewall {
         FirewallKind::Iptables => Firewall {
             netns: ns.try_clone().unwrap(),
             backend: FirewallBackend::Iptables(Iptables::with_lock(lock(folder))),
-            lacks: None,
+            missing_feature: None,
         },
     }
 }

@@ -69,7 +69,7 @@ fn a_change_that_is_cut_leaves_the_old_and_none_is_ever_mixed() {
         netns::run_in(&ns, || {
             let mut looks = 0;
             while !writer.is_finished() || looks == 0 {
-                if let Some(seen) = nft::stable_look() {
+                if let Some(seen) = nft::read_stable_table() {
                     let of = |r: &Rules| table(r).seen();
                     assert!(seen == of(&one) || seen == of(&two));
                     looks += 1;

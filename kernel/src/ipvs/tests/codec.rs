@@ -48,7 +48,7 @@ fn steps_are_told_as_the_kernel_took_them() {
     let steps = plan(&IpvsTable::default(), &wanted);
     let told: Vec<_> = steps
         .iter()
-        .map(|step| message::step(genl::Family(0x1c), step, Forced::No).body)
+        .map(|step| message::encode_step(genl::Family(0x1c), step, Forced::No).body)
         .collect();
     assert_eq!(told.len(), 8);
     assert_eq!(told, bodies("step"));
@@ -58,16 +58,19 @@ fn steps_are_told_as_the_kernel_took_them() {
 fn what_the_kernel_answered_is_what_it_was_told() {
     let family = answers("family");
     assert_eq!(family.iter().map(genl::family_id).collect::<Vec<_>>(), [Some(0x1c)]);
-    assert_eq!(read::version_of(attrs(&answers("info")[0])), Some(((1, 2, 1), 4096)));
-    assert_eq!(read::timeouts(attrs(&answers("config")[0])), IpvsTimeouts::default());
+    assert_eq!(read::parse_version(attrs(&answers("info")[0])), Some(((1, 2, 1), 4096)));
+    assert_eq!(
+        read::parse_timeouts(attrs(&answers("config")[0])),
+        IpvsTimeouts::default()
+    );
     let mut seen = BTreeMap::new();
     for answer in answers("service") {
-        let (key, settings) = read::service(attrs(&answer)).unwrap();
+        let (key, settings) = read::parse_service(attrs(&answer)).unwrap();
         seen.insert(key, settings);
     }
     let counted = answers("service")
         .iter()
-        .map(|a| read::counted_of(attrs(a)))
+        .map(|a| read::parse_service_counters(attrs(a)))
         .collect::<Vec<_>>();
     assert_eq!(counted, [Some(Counted::default()); 2], "nothing had been sent");
     let wanted = BTreeMap::from(FAMILIES.map(recorded));
@@ -78,7 +81,7 @@ fn what_the_kernel_answered_is_what_it_was_told() {
         let of = |(dest, _): &(DestKey, Dest)| Family::of(dest.address) == key.family;
         let dests: BTreeMap<_, _> = dests
             .iter()
-            .filter_map(|a| read::dest(key.family, attrs(a)))
+            .filter_map(|a| read::parse_dest(key.family, attrs(a)))
             .filter(of)
             .collect();
         assert_eq!(dests, service.dests);
@@ -89,14 +92,17 @@ fn what_the_kernel_answered_is_what_it_was_told() {
 fn an_answer_that_was_cut_off_says_nothing_or_the_same() {
     for body in bodies("service").into_iter().chain(bodies("dest")) {
         let whole = Answer { kind: 0x1c, body };
-        let all = (read::service(attrs(&whole)), read::dest(Family::V4, attrs(&whole)));
+        let all = (
+            read::parse_service(attrs(&whole)),
+            read::parse_dest(Family::V4, attrs(&whole)),
+        );
         for length in 0..whole.body.len() {
             let cut = Answer {
                 kind: 0x1c,
                 body: whole.body[..length].to_vec(),
             };
-            let service = read::service(attrs(&cut));
-            let dest = read::dest(Family::V4, attrs(&cut));
+            let service = read::parse_service(attrs(&cut));
+            let dest = read::parse_dest(Family::V4, attrs(&cut));
             assert!(service.is_none() || service == all.0, "cut at {length}");
             assert!(dest.is_none() || dest == all.1, "cut at {length}");
         }
@@ -126,13 +132,13 @@ const HASHED: u32 = 2;
 fn services_of_others_are_passed_over() {
     for mark in [0, 1, MARK_BASE - 1, 0x6f00_0000, u32::MAX] {
         assert_eq!(
-            read::service(attrs(&told(mark, libc::AF_INET, "rr", HASHED, 0, None))),
+            read::parse_service(attrs(&told(mark, libc::AF_INET, "rr", HASHED, 0, None))),
             None
         );
     }
-    assert!(read::service(attrs(&told(MARK_BASE, libc::AF_INET, "rr", HASHED, 0, None))).is_some());
+    assert!(read::parse_service(attrs(&told(MARK_BASE, libc::AF_INET, "rr", HASHED, 0, None))).is_some());
     assert_eq!(
-        read::service(attrs(&told(MARK_BASE, libc::AF_UNIX, "rr", HASHED, 0, None))),
+        read::parse_service(attrs(&told(MARK_BASE, libc::AF_UNIX, "rr", HASHED, 0, None))),
         None
     );
 }
@@ -141,7 +147,7 @@ fn services_of_others_are_passed_over() {
 fn what_netd_never_sets_is_seen_as_other() {
     let seen = |scheduler, flags, timeout, engine| {
         let answer = told(MARK_BASE, libc::AF_INET6, scheduler, HASHED | flags, timeout, engine);
-        read::service(attrs(&answer)).unwrap().1
+        read::parse_service(attrs(&answer)).unwrap().1
     };
     assert_eq!(seen("wlc", 0, 0, None).scheduler, Scheduler::Wlc);
     assert_eq!(seen("none", 0, 0, None).scheduler, Scheduler::None);
@@ -165,7 +171,7 @@ fn limits_and_other_tunnels_of_a_backend_are_seen_as_other() {
                 .bytes(extra.0, extra.1);
         });
         let answer = Answer { kind: 0x1c, body: w.0 };
-        let (key, dest) = read::dest(Family::V4, attrs(&answer)).unwrap();
+        let (key, dest) = read::parse_dest(Family::V4, attrs(&answer)).unwrap();
         assert_eq!(
             key.to_string(),
             "10.0.0.1:80",
@@ -191,7 +197,7 @@ fn a_change_bears_all_settings_and_a_removal_the_name_alone() {
         settings: service.settings(),
         new: true,
     };
-    let request = |step, forced| message::step(family, &step, forced);
+    let request = |step, forced| message::encode_step(family, &step, forced);
     let (new, changed) = (request(make, Forced::No), request(make, Forced::Change));
     assert_eq!(new.kind, 0x1c);
     assert_eq!((new.body[0], changed.body[0]), (1, 2), "the command alone differs");
@@ -215,14 +221,14 @@ fn what_is_told_can_be_read_back() {
         let mut read_back = service.clone();
         read_back.dests.clear();
         for step in steps {
-            let body = message::step(genl::Family(0x1c), &step, Forced::No).body;
+            let body = message::encode_step(genl::Family(0x1c), &step, Forced::No).body;
             let answer = Answer { kind: 0x1c, body };
             match step {
                 IpvsStep::SetService { settings: s, .. } => {
-                    assert_eq!(read::service(attrs(&answer)), Some((key, s)));
+                    assert_eq!(read::parse_service(attrs(&answer)), Some((key, s)));
                     read_back.scheduler = s.scheduler;
                 }
-                _ => read_back.dests.extend(read::dest(family, attrs(&answer))),
+                _ => read_back.dests.extend(read::parse_dest(family, attrs(&answer))),
             }
         }
         assert_eq!(read_back, service);
@@ -239,11 +245,11 @@ proptest! {
         w.nest(top::DEST, |w| w.0.extend_from_slice(&body));
         for body in [body, w.0] {
             let answer = Answer { kind: 0x1c, body };
-            let _ = read::service(attrs(&answer));
-            let _ = read::timeouts(attrs(&answer));
+            let _ = read::parse_service(attrs(&answer));
+            let _ = read::parse_timeouts(attrs(&answer));
             let _ = genl::family_id(&answer);
             for family in FAMILIES {
-                let _ = read::dest(family, attrs(&answer));
+                let _ = read::parse_dest(family, attrs(&answer));
             }
         }
     }

@@ -1,4 +1,7 @@
-//! Filters that run a BPF program (net/sched/cls_bpf.c).
+//! Writes and reads tc filters that run a BPF program (net/sched/cls_bpf.c).
+//!
+//! All of them are in direct-action mode, and have a fixed handle, so that a second request replaces the
+//! program in place. `index` is always the ifindex of the device.
 
 use std::os::fd::RawFd;
 
@@ -6,20 +9,22 @@ use netlink_packet_core::{NLM_F_CREATE, NLM_F_REPLACE};
 
 use super::{
     CLSACT, EGRESS, ETH_P_ALL, ETH_P_IP, INGRESS, RTM_GETQDISC, RTM_GETTFILTER, RTM_NEWTFILTER, Rtnl, RtnlError,
-    TCA_KIND, TCA_OPTIONS, TCMSG, header, info, word,
+    TCA_KIND, TCA_OPTIONS, TCM_IFINDEX, TCM_INFO, TCM_PARENT, TCMSG_LEN, header, pack_info, priority_of, u32_at,
 };
 use crate::netlink::{Attrs, Request, Writer};
 
-const BPF_CLASSID: u16 = 3;
-const BPF_OPS_LEN: u16 = 4;
-const BPF_OPS: u16 = 5;
-const BPF_FD: u16 = 6;
-const BPF_NAME: u16 = 7;
-const BPF_FLAGS: u16 = 8;
-const BPF_ID: u16 = 11;
+const TCA_BPF_CLASSID: u16 = 3;
+const TCA_BPF_OPS_LEN: u16 = 4;
+const TCA_BPF_OPS: u16 = 5;
+const TCA_BPF_FD: u16 = 6;
+const TCA_BPF_NAME: u16 = 7;
+const TCA_BPF_FLAGS: u16 = 8;
+const TCA_BPF_ID: u16 = 11;
 /// `TCA_BPF_FLAG_ACT_DIRECT`: the program returns the verdict.
 const DIRECT_ACTION: u32 = 1;
+const HANDLE: u32 = 1;
 
+/// The kernel's id of the program that a filter runs, and the class id that the filter passes to it.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct FilterProgram {
     pub(crate) id: u32,
@@ -28,13 +33,18 @@ pub(crate) struct FilterProgram {
 
 /// Creates or atomically replaces a filter for IPv4. The program reads `class` as `tc_classid`.
 pub(crate) fn set_egress_program(index: u32, priority: u16, program: RawFd, name: &str, class: u32) -> Request {
-    set(header(index, 1, EGRESS, info(priority, ETH_P_IP)), program, name, class)
+    set(
+        header(index, HANDLE, EGRESS, pack_info(priority, ETH_P_IP)),
+        program,
+        name,
+        class,
+    )
 }
 
-/// The same at the ingress, for all protocols.
+/// Like [`set_egress_program`], but at the ingress and for all protocols.
 pub(crate) fn set_ingress_program(index: u32, priority: u16, program: RawFd, name: &str, class: u32) -> Request {
     set(
-        header(index, 1, INGRESS, info(priority, ETH_P_ALL)),
+        header(index, HANDLE, INGRESS, pack_info(priority, ETH_P_ALL)),
         program,
         name,
         class,
@@ -43,85 +53,87 @@ pub(crate) fn set_ingress_program(index: u32, priority: u16, program: RawFd, nam
 
 /// The id and the class of a filter whose program returns the verdict.
 pub(super) fn read(options: Attrs<'_>) -> Option<(u32, u32)> {
-    let is_direct = options.u32(BPF_FLAGS)? == DIRECT_ACTION;
-    Some((options.u32(BPF_ID).filter(|_| is_direct)?, options.u32(BPF_CLASSID)?))
+    if options.u32(TCA_BPF_FLAGS)? != DIRECT_ACTION {
+        return None;
+    }
+    Some((options.u32(TCA_BPF_ID)?, options.u32(TCA_BPF_CLASSID)?))
 }
 
-/// `w` holds the filter's header.
-pub(super) fn set(mut w: Writer, program: RawFd, name: &str, class: u32) -> Request {
-    w.string(TCA_KIND, "bpf").nest(TCA_OPTIONS, |o| {
-        o.bytes(BPF_FD, &program.to_ne_bytes())
-            .string(BPF_NAME, name)
-            .bytes(BPF_CLASSID, &class.to_ne_bytes())
-            .bytes(BPF_FLAGS, &DIRECT_ACTION.to_ne_bytes());
+/// Completes the request that sets a filter's program. `writer` already holds the header.
+pub(super) fn set(mut writer: Writer, program: RawFd, name: &str, class: u32) -> Request {
+    writer.string(TCA_KIND, "bpf").nest(TCA_OPTIONS, |options| {
+        options
+            .bytes(TCA_BPF_FD, &program.to_ne_bytes())
+            .string(TCA_BPF_NAME, name)
+            .bytes(TCA_BPF_CLASSID, &class.to_ne_bytes())
+            .bytes(TCA_BPF_FLAGS, &DIRECT_ACTION.to_ne_bytes());
     });
     Request {
         kind: RTM_NEWTFILTER,
         flags: NLM_F_CREATE | NLM_F_REPLACE,
-        body: w.0,
+        body: writer.0,
     }
 }
 
 /// Creates or atomically replaces an ingress filter in classic BPF. `code` holds its `struct sock_filter`s.
 pub(crate) fn set_classic_program(index: u32, priority: u16, code: &[[u8; 8]]) -> Request {
-    let mut w = header(index, 1, INGRESS, info(priority, ETH_P_ALL));
-    w.string(TCA_KIND, "bpf").nest(TCA_OPTIONS, |o| {
-        o.bytes(BPF_OPS_LEN, &(code.len() as u16).to_ne_bytes())
-            .bytes(BPF_OPS, code.as_flattened())
-            .bytes(BPF_FLAGS, &DIRECT_ACTION.to_ne_bytes());
+    let mut writer = header(index, HANDLE, INGRESS, pack_info(priority, ETH_P_ALL));
+    writer.string(TCA_KIND, "bpf").nest(TCA_OPTIONS, |options| {
+        options
+            .bytes(TCA_BPF_OPS_LEN, &(code.len() as u16).to_ne_bytes())
+            .bytes(TCA_BPF_OPS, code.as_flattened())
+            .bytes(TCA_BPF_FLAGS, &DIRECT_ACTION.to_ne_bytes());
     });
     Request {
         kind: RTM_NEWTFILTER,
         flags: NLM_F_CREATE | NLM_F_REPLACE,
-        body: w.0,
+        body: writer.0,
     }
 }
 
 impl Rtnl {
+    /// Whether an ingress filter of the device runs exactly `code`.
     pub(crate) fn has_classic_program(&mut self, index: u32, code: &[[u8; 8]]) -> Result<bool, RtnlError> {
-        let filters = self.tc(RTM_GETTFILTER, index, INGRESS)?;
+        let filters = self.dump_tc(RTM_GETTFILTER, index, INGRESS)?;
         let mut options = filters
             .iter()
-            .filter_map(|filter| Attrs(filter.body.get(TCMSG..)?).get(TCA_OPTIONS));
-        Ok(options.any(|options| Attrs(options).get(BPF_OPS) == Some(code.as_flattened())))
+            .filter_map(|filter| Attrs(filter.body.get(TCMSG_LEN..)?).get(TCA_OPTIONS));
+        Ok(options.any(|options| Attrs(options).get(TCA_BPF_OPS) == Some(code.as_flattened())))
     }
 
     /// The kind of a device's qdisc for filters: `clsact` or `ingress`.
     pub(crate) fn filter_qdisc(&mut self, index: u32) -> Result<Option<String>, RtnlError> {
-        let qdiscs = self.tc(RTM_GETQDISC, index, 0)?;
-        let found = qdiscs
-            .iter()
-            .find(|q| word(&q.body, 4) == Some(index) && word(&q.body, 12) == Some(CLSACT));
-        Ok(found.and_then(|q| Attrs(q.body.get(TCMSG..)?).string(TCA_KIND)))
+        let qdiscs = self.dump_tc(RTM_GETQDISC, index, 0)?;
+        let found = qdiscs.iter().find(|qdisc| {
+            u32_at(&qdisc.body, TCM_IFINDEX) == Some(index) && u32_at(&qdisc.body, TCM_PARENT) == Some(CLSACT)
+        });
+        Ok(found.and_then(|qdisc| Attrs(qdisc.body.get(TCMSG_LEN..)?).string(TCA_KIND)))
     }
 
     pub(crate) fn egress_program(&mut self, index: u32, priority: u16) -> Result<Option<FilterProgram>, RtnlError> {
-        self.program_at(index, EGRESS, info(priority, ETH_P_IP))
+        self.program_at(index, EGRESS, pack_info(priority, ETH_P_IP))
     }
 
     pub(crate) fn ingress_program(&mut self, index: u32, priority: u16) -> Result<Option<FilterProgram>, RtnlError> {
-        self.program_at(index, INGRESS, info(priority, ETH_P_ALL))
+        self.program_at(index, INGRESS, pack_info(priority, ETH_P_ALL))
     }
 
     /// The priority of the filter that runs first at a device's ingress.
     pub(crate) fn first_ingress_priority(&mut self, index: u32) -> Result<Option<u16>, RtnlError> {
-        let filters = self.tc(RTM_GETTFILTER, index, INGRESS)?;
-        Ok(filters
-            .iter()
-            .filter_map(|filter| Some((word(&filter.body, 16)? >> 16) as u16))
-            .min())
+        let filters = self.dump_tc(RTM_GETTFILTER, index, INGRESS)?;
+        Ok(filters.iter().filter_map(|filter| priority_of(&filter.body)).min())
     }
 
-    fn program_at(&mut self, index: u32, parent: u32, position: u32) -> Result<Option<FilterProgram>, RtnlError> {
-        Ok(self.tc(RTM_GETTFILTER, index, parent)?.iter().find_map(|filter| {
-            let attributes = Attrs(filter.body.get(TCMSG..)?);
-            if word(&filter.body, 16)? != position || attributes.string(TCA_KIND)? != "bpf" {
+    fn program_at(&mut self, index: u32, parent: u32, info: u32) -> Result<Option<FilterProgram>, RtnlError> {
+        Ok(self.dump_tc(RTM_GETTFILTER, index, parent)?.iter().find_map(|filter| {
+            let attributes = Attrs(filter.body.get(TCMSG_LEN..)?);
+            if u32_at(&filter.body, TCM_INFO)? != info || attributes.string(TCA_KIND)? != "bpf" {
                 return None;
             }
             let options = Attrs(attributes.get(TCA_OPTIONS)?);
             Some(FilterProgram {
-                id: options.u32(BPF_ID)?,
-                class: options.u32(BPF_CLASSID)?,
+                id: options.u32(TCA_BPF_ID)?,
+                class: options.u32(TCA_BPF_CLASSID)?,
             })
         }))
     }

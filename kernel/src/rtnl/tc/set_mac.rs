@@ -12,18 +12,21 @@ const SKBMOD_F_SMAC: u64 = 2;
 pub(super) const PEDIT_PARMS_EX: u16 = 4;
 const PEDIT_KEYS_EX: u16 = 5;
 const PEDIT_KEY_EX: u16 = 6;
-const KEY_HEADER: u16 = 1;
-const KEY_COMMAND: u16 = 2;
+const PEDIT_KEY_EX_HTYPE: u16 = 1;
+const PEDIT_KEY_EX_CMD: u16 = 2;
 const HEADER_ETHERNET: u16 = 1;
 const COMMAND_SET: u16 = 0;
 /// Offset of the flags in `struct tc_skbmod`, and of the keys in `struct tc_pedit_sel`.
-const BODY: usize = 24;
+const PARMS_HEADER_LEN: usize = 24;
 /// Size of `struct tc_pedit_key`: mask, value, offset, and three words that netd leaves at 0.
-const KEY: usize = 24;
+const PEDIT_KEY_LEN: usize = 24;
+/// Where a pedit key has its value.
+const PEDIT_KEY_VALUE: std::ops::Range<usize> = 4..8;
 
+/// The action that netd uses on this kernel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MacEditor {
-    /// Preferred: it is one copy, and release 0.3 knows it.
+    /// Preferred: it sets the address with a single copy, and netd 0.3 recognizes it too.
     Skbmod,
     /// For kernels without skbmod, such as RHEL's.
     Pedit,
@@ -43,25 +46,25 @@ impl MacEditor {
         }
     }
 
-    /// `parms` is the action's `tc_gen`.
+    /// Writes the options of an action that sets `field` to `mac`. `parms` is the action's `tc_gen`.
     pub(super) fn write(self, options: &mut Writer, mut parms: Vec<u8>, field: MacField, mac: Mac) {
         match self {
             MacEditor::Skbmod => {
-                let (attribute, flag) = field.in_skbmod();
-                parms.resize(BODY, 0);
+                let (attribute, flag) = field.skbmod_attribute_and_flag();
+                parms.resize(PARMS_HEADER_LEN, 0);
                 parms.extend(flag.to_ne_bytes());
                 options.bytes(SKBMOD_PARMS, &parms).bytes(attribute, &mac.0);
             }
             MacEditor::Pedit => {
                 let keys = pedit_keys(field, mac);
                 parms.push(keys.len() as u8);
-                parms.resize(BODY, 0);
+                parms.resize(PARMS_HEADER_LEN, 0);
                 parms.extend(keys.concat());
                 options.bytes(PEDIT_PARMS_EX, &parms).nest(PEDIT_KEYS_EX, |list| {
                     for _ in &keys {
                         list.nest(PEDIT_KEY_EX, |key| {
-                            key.bytes(KEY_HEADER, &HEADER_ETHERNET.to_ne_bytes())
-                                .bytes(KEY_COMMAND, &COMMAND_SET.to_ne_bytes());
+                            key.bytes(PEDIT_KEY_EX_HTYPE, &HEADER_ETHERNET.to_ne_bytes())
+                                .bytes(PEDIT_KEY_EX_CMD, &COMMAND_SET.to_ne_bytes());
                         });
                     }
                 });
@@ -72,10 +75,14 @@ impl MacEditor {
     /// The MAC that an action with these options writes to `field`.
     pub(super) fn read(self, options: Attrs<'_>, field: MacField) -> Option<Mac> {
         if self == MacEditor::Skbmod {
-            return Some(Mac(options.get(field.in_skbmod().0)?.try_into().ok()?));
+            let (attribute, _) = field.skbmod_attribute_and_flag();
+            return Some(Mac(options.get(attribute)?.try_into().ok()?));
         }
-        let keys = options.get(PEDIT_PARMS_EX)?.get(BODY..)?;
-        let values = [keys.get(4..8)?, keys.get(KEY + 4..KEY + 8)?].concat();
+
+        // Take the address from the values of both keys, then check that it encodes to exactly these keys.
+        let keys = options.get(PEDIT_PARMS_EX)?.get(PARMS_HEADER_LEN..)?;
+        let (first, second) = keys.split_at_checked(PEDIT_KEY_LEN)?;
+        let values = [first.get(PEDIT_KEY_VALUE)?, second.get(PEDIT_KEY_VALUE)?].concat();
         let mac = Mac(match field {
             MacField::Destination => *values.first_chunk()?,
             MacField::Source => *values.last_chunk()?,
@@ -85,8 +92,7 @@ impl MacEditor {
 }
 
 impl MacField {
-    /// Its attribute and its flag.
-    fn in_skbmod(self) -> (u16, u64) {
+    fn skbmod_attribute_and_flag(self) -> (u16, u64) {
         match self {
             MacField::Destination => (SKBMOD_DMAC, SKBMOD_F_DMAC),
             MacField::Source => (SKBMOD_SMAC, SKBMOD_F_SMAC),
@@ -96,9 +102,9 @@ impl MacField {
 
 /// pedit changes aligned words of four bytes. Both MACs share the second word, so a mask keeps the other's half.
 fn pedit_keys(field: MacField, Mac([a, b, c, d, e, f]): Mac) -> [Vec<u8>; 2] {
-    let key = |offset: u32, kept: [u8; 4], value: [u8; 4]| {
-        let mut key = [kept, value, offset.to_ne_bytes()].concat();
-        key.resize(KEY, 0);
+    let key = |offset: u32, keep_mask: [u8; 4], value: [u8; 4]| {
+        let mut key = [keep_mask, value, offset.to_ne_bytes()].concat();
+        key.resize(PEDIT_KEY_LEN, 0);
         key
     };
     match field {
