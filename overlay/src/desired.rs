@@ -1,4 +1,8 @@
-//! The desired overlay in the view's terms: addresses, networks, endpoints and nodes.
+//! The input of this crate: the overlay that a node should have, as networks, endpoints and other nodes.
+//!
+//! The reconciler builds it from its view of the cluster. An *endpoint* is a task's interface on one network.
+//! A *block* is a part of a network's subnet from which one node assigns addresses. A *VIP* is the virtual
+//! address of a service.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,10 +26,12 @@ pub struct DesiredOverlay {
     pub endpoints: BTreeMap<EndpointId, OverlayEndpoint>,
     /// The other members.
     pub remotes: BTreeMap<NodeId, RemoteNode>,
+    /// How the tunnel between the nodes is protected.
     pub protection: Protection,
 }
 
 impl DesiredOverlay {
+    /// Whether all fields other than `remotes` are equal.
     pub fn differs_in_remotes_alone(&self, other: &DesiredOverlay) -> bool {
         let DesiredOverlay {
             node,
@@ -39,24 +45,24 @@ impl DesiredOverlay {
 
     /// Strips IPv6, for a kernel that lacks it and would otherwise refuse whole endpoints.
     pub fn without_ipv6(&self) -> DesiredOverlay {
-        let mut out = self.clone();
-        for network in out.networks.values_mut() {
+        let mut overlay = self.clone();
+        for network in overlay.networks.values_mut() {
             network.subnet6 = None;
             network.further_subnets.retain(|subnet| subnet.addr().is_ipv4());
             network.vips.retain(IpAddr::is_ipv4);
         }
-        for endpoint in out.endpoints.values_mut() {
+        for endpoint in overlay.endpoints.values_mut() {
             endpoint.v6 = None;
             endpoint.extra.retain(IpAddr::is_ipv4);
         }
-        out
+        overlay
     }
 }
 
 /// This node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OverlayNode {
-    /// Data-path address.
+    /// The address at which this node sends and receives VXLAN packets (its tunnel endpoint).
     pub vtep: IpAddr,
     /// The host's IPv4 source address for traffic into networks, if it has one.
     pub own4: Option<Ipv4Addr>,
@@ -66,31 +72,32 @@ pub struct OverlayNode {
     pub mtu: u16,
     /// Its MAC on every network, and that of every task's gateway.
     pub mac: Mac,
-    /// Source of flows of a task to itself through its VIP.
+    /// The source address that a task sees when it reaches itself through its service's VIP.
     pub hairpin4: Ipv4Addr,
     /// The same for IPv6.
     pub hairpin6: Ipv6Addr,
     /// Host devices that may receive packets for tasks. netd enables forwarding on them.
     pub uplinks: BTreeSet<String>,
-    /// Addresses of this host whose packets leave by another routing table than `main` (policy rules for two uplinks), with
-    /// that table.
+    /// The routing table for replies from each host address that does not use the table `main`. A host with
+    /// two uplinks typically has such policy rules.
     pub answers: BTreeMap<IpAddr, u32>,
-    /// Blocks of this node.
+    /// The address blocks of this node, each with its network.
     pub blocks: BTreeSet<(Vni, IpNet)>,
-    /// `ebpf_abi::CFG_*`.
+    /// Settings of the eBPF programs: a combination of the `ebpf_abi::CFG_*` bits.
     pub flags: u32,
 }
 
+/// An overlay network, which has a VXLAN network identifier (VNI) of its own.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OverlayNetwork {
     pub subnet: Ipv4Net,
     pub subnet6: Option<Ipv6Net>,
     pub further_subnets: Vec<IpNet>,
-    /// Nothing leaves it.
+    /// Whether its tasks are cut off from everything outside the network.
     pub internal: bool,
     /// Requested MTU in bytes, capped at the node's.
     pub mtu: Option<u16>,
-    /// Virtual addresses in it.
+    /// The virtual addresses of the network's services.
     pub vips: BTreeSet<IpAddr>,
 }
 
@@ -117,7 +124,7 @@ pub struct OverlayEndpoint {
     pub v6: Option<Ipv6Addr>,
     /// Further addresses that it may use.
     pub extra: BTreeSet<IpAddr>,
-    /// May be a backend: replies are looked up for translation.
+    /// Whether it may be a service's backend, whose replies need a lookup for reverse address translation.
     pub backend: bool,
     /// Another program adds interfaces and routes to the namespace too. Its default route wins.
     pub shared: bool,
@@ -132,21 +139,42 @@ impl OverlayEndpoint {
     pub fn addresses(&self) -> impl Iterator<Item = IpAddr> + use<> {
         [self.v4.map(IpAddr::V4), self.v6.map(IpAddr::V6)].into_iter().flatten()
     }
+
+    /// Its own addresses, followed by the extra ones.
+    pub(crate) fn all_addresses(&self) -> impl Iterator<Item = IpAddr> {
+        self.addresses().chain(self.extra.iter().copied())
+    }
+
     /// Link-local address of its interface, made from its MAC (RFC 4291 2.5.6, modified EUI-64).
     pub fn link_local(&self) -> Ipv6Addr {
         crate::names::link_local(self.mac)
     }
 }
 
-/// Another member.
+/// Another node of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RemoteNode {
     /// Its data-path address, in the family of [`OverlayNode::vtep`].
     pub vtep: IpAddr,
     /// Its MAC on every network.
     pub mac: Mac,
-    /// Its blocks.
+    /// Its address blocks, each with its network.
     pub blocks: BTreeSet<(Vni, IpNet)>,
     /// Single addresses outside its blocks.
     pub singles: BTreeSet<(Vni, IpAddr)>,
+}
+
+impl RemoteNode {
+    /// The prefixes that are routed to this node, each with its network: its blocks, then its single addresses.
+    pub(crate) fn prefixes(&self) -> impl Iterator<Item = (Vni, IpNet)> {
+        let singles = self.singles.iter().map(|(vni, address)| (*vni, IpNet::from(*address)));
+        self.blocks.iter().copied().chain(singles)
+    }
+
+    /// The prefixes of one network that are routed to this node.
+    pub(crate) fn prefixes_in(&self, network: Vni) -> impl Iterator<Item = IpNet> {
+        self.prefixes()
+            .filter(move |(vni, _)| *vni == network)
+            .map(|(_, prefix)| prefix)
+    }
 }

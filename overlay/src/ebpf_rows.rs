@@ -1,4 +1,8 @@
-//! Entries of the eBPF maps, as `ebpf-abi` lays them out.
+//! Computes the contents of the eBPF maps that describe the overlay: nodes, routes and local endpoints.
+//!
+//! A *row* is one map entry, in the layout of `ebpf-abi`; the `kernel` crate writes the rows. A *VTEP* is a node's
+//! VXLAN address. The maps have 32 bits for it, so an IPv6 VTEP is replaced by a *handle* made from the node's id.
+//! docs/design/ebpf-maps.md describes each map.
 
 use std::{
     collections::BTreeMap,
@@ -14,287 +18,310 @@ use ebpf_abi::{
     },
 };
 use ipnet::IpNet;
-use model::{Mac, NodeId, Vni};
+use model::{NodeId, Vni};
 
 use crate::{
-    desired::{DesiredOverlay, OverlayEndpoint},
+    desired::{DesiredOverlay, OverlayEndpoint, OverlayNetwork, OverlayNode, RemoteNode},
     names,
     objects::ObservedObjects,
 };
+
+/// The bits that precede the address in an IPv4-mapped IPv6 address.
+const IPV4_MAPPED_PREFIX_LEN: u32 = 96;
+/// The VNI in `ep_by_addr` for lookups that do not know the network.
+const ANY_NETWORK: u32 = 0;
 
 /// The wanted contents of the overlay's maps. An endpoint appears once its device exists.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct OverlayRows {
     /// Map `config`; `object` is filled in by whoever attaches the programs. `None`: no VXLAN device yet.
     pub config: Option<NodeCfg>,
+    /// The nodes that may send tunnel packets, by VTEP.
     pub members: BTreeMap<u32, MemberVal>,
     /// On an IPv6 underlay: the address of each member's handle, and this node's own.
     pub vtep_addrs: BTreeMap<u32, Addr>,
     pub vtep_handles: BTreeMap<Addr, u32>,
+    /// Where each prefix of each network leads.
     pub routes: BTreeMap<RouteKey, RouteVal>,
+    /// The VNI of each subnet.
     pub pools: BTreeMap<PoolKey, u32>,
     pub ep_by_mac: BTreeMap<EpMacKey, EpMacVal>,
     pub ep_by_addr: BTreeMap<EpAddrKey, EpAddrVal>,
     /// Map `ep_config`, by interface index: also the devices that `from_ep` belongs on.
     pub ep_config: BTreeMap<u32, EpCfg>,
+    /// The extra addresses that an endpoint may send from, and the link-local ones that it may reach.
     pub ep_extra: BTreeMap<EpExtraKey, u32>,
 }
 
 /// An address as the maps hold it.
-pub(crate) fn addr(ip: IpAddr) -> Addr {
+pub(crate) fn encode_address(ip: IpAddr) -> Addr {
     match ip {
-        IpAddr::V4(a) => Addr::v4(a.octets()),
-        IpAddr::V6(a) => Addr::v6(a.octets()),
+        IpAddr::V4(address) => Addr::v4(address.octets()),
+        IpAddr::V6(address) => Addr::v6(address.octets()),
     }
 }
 
-fn word(a: Ipv4Addr) -> u32 {
-    u32::from_ne_bytes(a.octets())
+fn encode_ipv4(address: Ipv4Addr) -> u32 {
+    u32::from_ne_bytes(address.octets())
 }
 
+/// Stores a 32-bit value in a map whose keys or values have the size of an address.
 fn first_word(word: u32) -> Addr {
     Addr { w: [word, 0, 0, 0] }
 }
 
-fn six(a: Option<Ipv6Addr>) -> Addr {
-    a.map_or(Addr::default(), |a| Addr::v6(a.octets()))
+fn encode_ipv6(address: Option<Ipv6Addr>) -> Addr {
+    address.map_or(Addr::default(), |address| Addr::v6(address.octets()))
 }
 
-fn mac(m: Mac) -> abi::Mac {
-    abi::mac(m.0)
+/// The length of a prefix once it is mapped to IPv6.
+fn mapped_prefix_len(net: IpNet) -> u32 {
+    u32::from(net.prefix_len())
+        + if net.addr().is_ipv4() {
+            IPV4_MAPPED_PREFIX_LEN
+        } else {
+            0
+        }
 }
 
-/// Bits of a prefix among the 128 of a mapped address.
-fn bits(net: IpNet) -> u32 {
-    u32::from(net.prefix_len()) + if net.addr().is_ipv4() { 96 } else { 0 }
+/// A route that needs no remote node. `kind` is one of `abi::ROUTE_*`.
+fn route_of_kind(kind: u32) -> RouteVal {
+    RouteVal {
+        kind,
+        ..RouteVal::default()
+    }
 }
 
 fn route_key(vni: Vni, net: IpNet) -> RouteKey {
     RouteKey {
-        prefix_len: 32 + bits(net),
+        // The trie matches the VNI first, and then the address.
+        prefix_len: u32::BITS + mapped_prefix_len(net),
         vni_be: vni.get().to_be(),
-        addr: addr(net.network()),
+        addr: encode_address(net.network()),
     }
 }
 
 /// The name of a member in the maps: its data-path address, or a handle if that is IPv6.
 pub fn vtep_in_maps(node: NodeId, address: IpAddr) -> Ipv4Addr {
     match address {
-        IpAddr::V4(a) => a,
+        IpAddr::V4(address) => address,
         IpAddr::V6(_) => vtep_handle(node.0 as u32).to_ne_bytes().into(),
     }
 }
 
-/// The row of a VIP.
+/// The entry of `routes` for a service's virtual address.
 pub fn vip_route(vni: Vni, vip: IpAddr) -> (RouteKey, RouteVal) {
-    let value = RouteVal {
-        kind: abi::ROUTE_VIP,
-        ..RouteVal::default()
-    };
-    (route_key(vni, IpNet::from(vip)), value)
+    (route_key(vni, IpNet::from(vip)), route_of_kind(abi::ROUTE_VIP))
 }
 
 /// The rows for `desired`, using the ifindexes of existing devices.
 pub fn rows(desired: &DesiredOverlay, observed: &ObservedObjects) -> OverlayRows {
-    let mut out = OverlayRows::default();
-    let Some(node) = &desired.node else { return out };
-    // The MAC ends with the node's id.
-    let [.., a, b, c] = node.mac.0;
-    let substitute = node.own4.unwrap_or(Ipv4Addr::new(240, a, b, c));
-    let (own, mut flags) = match node.vtep {
-        // A task would send its replies to its own loopback.
-        IpAddr::V4(own) if own.is_loopback() => (substitute, node.flags & !abi::CFG_DIRECT),
-        IpAddr::V4(own) => (own, node.flags),
-        IpAddr::V6(_) => {
-            out.vtep_addrs.insert(OWN_VTEP, addr(node.vtep));
-            (substitute, (node.flags & !abi::CFG_DIRECT) | CFG_IPV6_TUNNEL)
-        }
-    };
-    let phase = desired.protection.phase;
-    if phase.receives_encrypted() {
-        // The direct way uses the host's routes and devices, past WireGuard.
-        flags &= !abi::CFG_DIRECT;
+    let mut rows = OverlayRows::default();
+    let Some(node) = &desired.node else { return rows };
+
+    rows.config = node_config(desired, node, observed);
+    if node.vtep.is_ipv6() {
+        rows.vtep_addrs.insert(OWN_VTEP, encode_address(node.vtep));
     }
-    if let Some(name) = &desired.protection.device {
-        flags |= CFG_ONE_DEVICE;
-        if desired.protection.vpn.is_some() {
-            flags |= CFG_VPN_ONLY;
-        }
-        out.vtep_addrs.extend(
-            observed
-                .host_index(name)
-                .map(|index| (TUNNEL_DEVICE, first_word(index))),
-        );
+    if let Some(device) = &desired.protection.device
+        && let Some(ifindex) = observed.host_index(device)
+    {
+        rows.vtep_addrs.insert(TUNNEL_DEVICE, first_word(ifindex));
     }
-    let device = if phase.sends_encrypted() {
-        // Even if the device is missing: the former configuration would send plain packets.
-        Some(ENCRYPTED_IFINDEX)
-    } else {
-        observed.host_index(names::VXLAN)
-    };
-    out.config = device.map(|vxlan_ifindex| NodeCfg {
-        abi: abi::ABI,
-        vtep: word(own),
-        vxlan_ifindex,
-        vxlan_port: u32::from(node.vxlan_port.to_be()),
-        mac: mac(node.mac),
-        mtu: node.mtu,
-        flags,
-        hairpin4: word(node.hairpin4),
-        hairpin6: Addr::v6(node.hairpin6.octets()),
-        object: [0; 2],
-    });
-    // Later inserts win, so the subnet comes first. Blocks and single addresses have other keys, and VIPs are never in
-    // blocks.
+
+    // Later inserts win, so the subnets come first. Blocks and single addresses have other keys, and VIPs are
+    // never in blocks.
     for (vni, network) in &desired.networks {
-        for subnet in network.subnets() {
-            out.pools.insert(
-                PoolKey {
-                    prefix_len: bits(subnet),
-                    addr: addr(subnet.network()),
-                },
-                vni.get(),
-            );
-            out.routes.insert(
-                route_key(*vni, subnet),
-                RouteVal {
-                    kind: abi::ROUTE_NONE,
-                    ..RouteVal::default()
-                },
-            );
-        }
-        out.routes.extend(network.vips.iter().map(|vip| vip_route(*vni, *vip)));
+        rows.add_network(*vni, network);
     }
     for (vni, block) in &node.blocks {
-        out.routes.insert(
-            route_key(*vni, *block),
-            RouteVal {
-                kind: abi::ROUTE_LOCAL,
-                ..RouteVal::default()
-            },
-        );
+        rows.routes
+            .insert(route_key(*vni, *block), route_of_kind(abi::ROUTE_LOCAL));
     }
     for (id, remote) in &desired.remotes {
-        let vtep = vtep_in_maps(*id, remote.vtep);
-        if remote.vtep.is_ipv6() {
-            out.vtep_addrs.insert(word(vtep), addr(remote.vtep));
-            out.vtep_handles.insert(addr(remote.vtep), word(vtep));
-        } else if phase.receives_encrypted() {
-            out.vtep_handles
-                .insert(first_word(inner_address(id.0 as u32)), word(vtep));
-        }
-        let is_shared = out.members.contains_key(&word(vtep));
-        // The low half of the id is what the programs report; ids are given out from 1 on.
-        out.members.insert(
-            word(vtep),
-            MemberVal {
-                node: id.0 as u32,
-                flags: if is_shared { MEMBER_SHARED } else { 0 },
-            },
-        );
-        let there = RouteVal {
-            kind: abi::ROUTE_NODE,
-            vtep: word(vtep),
-            mac: mac(remote.mac),
-            pad: 0,
-        };
-        let singles = remote.singles.iter().map(|(vni, a)| (*vni, IpNet::from(*a)));
-        for (vni, net) in remote.blocks.iter().copied().chain(singles) {
-            out.routes.insert(route_key(vni, net), there);
+        rows.add_remote_node(*id, remote, desired.protection.phase.receives_encrypted());
+    }
+
+    for (id, endpoint) in &desired.endpoints {
+        if let Some(veth) = observed.host.links.get(&names::veth(id))
+            && veth.alias == Some(names::endpoint_alias(id))
+            && let Some(network) = desired.networks.get(&endpoint.vni)
+        {
+            rows.add_endpoint(endpoint, network, veth.index);
+            rows.add_extra_addresses(endpoint, veth.index);
+            rows.add_routes_outside_blocks(node, endpoint);
         }
     }
-    for (id, ep) in &desired.endpoints {
-        let name = names::veth(id);
-        let ours = observed
-            .host
-            .links
-            .get(&name)
-            .filter(|l| l.alias.as_deref() == Some(names::endpoint_alias(id).as_str()));
-        let (Some(link), Some(network)) = (ours, desired.networks.get(&ep.vni)) else {
-            continue;
-        };
-        endpoint(&mut out, ep, link.index, network.internal);
-        for a in ep.addresses().chain(ep.extra.iter().copied()) {
-            let inside = node
-                .blocks
-                .iter()
-                .any(|(vni, block)| *vni == ep.vni && block.contains(&a));
-            if !inside {
-                out.routes.insert(
-                    route_key(ep.vni, IpNet::from(a)),
-                    RouteVal {
-                        kind: abi::ROUTE_LOCAL,
-                        ..RouteVal::default()
-                    },
-                );
-            }
-        }
-    }
-    out
+    rows
 }
 
-fn endpoint(out: &mut OverlayRows, ep: &OverlayEndpoint, ifindex: u32, internal: bool) {
-    let vni = ep.vni.get();
-    let addr4 = ep.v4.map_or(0, word);
-    let flag = |on, flag| if on { flag } else { 0 };
-    let flags = flag(internal, abi::EP_INTERNAL)
-        | flag(ep.backend, abi::EP_BACKEND)
-        | flag(!ep.extra.is_empty(), abi::EP_EXTRA);
-    let link6 = Addr::v6(ep.link_local().octets());
-    out.ep_config.insert(
-        ifindex,
-        EpCfg {
-            addr6: six(ep.v6),
-            link6,
-            addr4,
-            vni,
-            mac: mac(ep.mac),
-            flags,
-        },
-    );
-    out.ep_by_mac.insert(
-        EpMacKey {
-            vni,
-            mac: mac(ep.mac),
-            pad: 0,
-        },
-        EpMacVal {
-            addr6: six(ep.v6),
-            addr4,
-            ifindex,
-        },
-    );
-    for a in ep.addresses().chain(ep.extra.iter().copied()) {
-        for key in [vni, 0] {
-            let value = EpAddrVal {
-                ifindex,
-                vni,
-                mac: mac(ep.mac),
-                pad: 0,
-            };
-            out.ep_by_addr.insert(
-                EpAddrKey {
-                    addr: addr(a),
-                    vni: key,
-                },
-                value,
-            );
+/// The entry of the map `config`, or `None` while the plain VXLAN device is needed and missing.
+fn node_config(desired: &DesiredOverlay, node: &OverlayNode, observed: &ObservedObjects) -> Option<NodeCfg> {
+    let protection = &desired.protection;
+    let vxlan_ifindex = if protection.phase.sends_encrypted() {
+        // Do not wait for this device: meanwhile the old configuration would send plain packets.
+        ENCRYPTED_IFINDEX
+    } else {
+        observed.host_index(names::VXLAN)?
+    };
+
+    let mut flags = node.flags;
+    let own_address = match node.vtep {
+        // A loopback address will not do: a task would send its replies to its own loopback.
+        IpAddr::V4(vtep) if !vtep.is_loopback() => vtep,
+        _ => {
+            flags &= !abi::CFG_DIRECT;
+            substitute_address(node)
+        }
+    };
+    if node.vtep.is_ipv6() {
+        flags |= CFG_IPV6_TUNNEL;
+    }
+    if protection.phase.receives_encrypted() {
+        // Direct encapsulation uses the host's routes and devices, and so would bypass WireGuard.
+        flags &= !abi::CFG_DIRECT;
+    }
+    if protection.device.is_some() {
+        flags |= CFG_ONE_DEVICE;
+        if protection.vpn.is_some() {
+            flags |= CFG_VPN_ONLY;
         }
     }
-    for to in &ep.open_link_local {
-        let key = EpExtraKey {
-            addr: Addr::v4(to.octets()),
-            ifindex: ifindex | abi::EXTRA_DESTINATION,
-        };
-        out.ep_extra.insert(key, 1);
+
+    Some(NodeCfg {
+        abi: abi::ABI,
+        vtep: encode_ipv4(own_address),
+        vxlan_ifindex,
+        vxlan_port: u32::from(node.vxlan_port.to_be()),
+        mac: abi::mac(node.mac.0),
+        mtu: node.mtu,
+        flags,
+        hairpin4: encode_ipv4(node.hairpin4),
+        hairpin6: Addr::v6(node.hairpin6.octets()),
+        object: [0; 2],
+    })
+}
+
+/// The IPv4 address of a node without a usable IPv4 VTEP: the host's, or else one in the reserved 240.0.0.0/8.
+fn substitute_address(node: &OverlayNode) -> Ipv4Addr {
+    // The MAC ends with the node's id.
+    let [.., high, middle, low] = node.mac.0;
+    node.own4.unwrap_or(Ipv4Addr::new(240, high, middle, low))
+}
+
+fn endpoint_flags(endpoint: &OverlayEndpoint, network: &OverlayNetwork) -> u16 {
+    let mut flags = 0;
+    if network.internal {
+        flags |= abi::EP_INTERNAL;
     }
-    for a in &ep.extra {
-        out.ep_extra.insert(
-            EpExtraKey {
-                addr: addr(*a),
-                ifindex,
-            },
-            1,
-        );
+    if endpoint.backend {
+        flags |= abi::EP_BACKEND;
+    }
+    if !endpoint.extra.is_empty() {
+        flags |= abi::EP_EXTRA;
+    }
+    flags
+}
+
+impl OverlayRows {
+    fn add_network(&mut self, vni: Vni, network: &OverlayNetwork) {
+        for subnet in network.subnets() {
+            let pool = PoolKey {
+                prefix_len: mapped_prefix_len(subnet),
+                addr: encode_address(subnet.network()),
+            };
+            self.pools.insert(pool, vni.get());
+            self.routes
+                .insert(route_key(vni, subnet), route_of_kind(abi::ROUTE_NONE));
+        }
+        self.routes.extend(network.vips.iter().map(|vip| vip_route(vni, *vip)));
+    }
+
+    fn add_remote_node(&mut self, id: NodeId, remote: &RemoteNode, receives_encrypted: bool) {
+        // The programs report only the low half of the id. That is enough, since ids count up from 1.
+        let short_id = id.0 as u32;
+        let vtep = encode_ipv4(vtep_in_maps(id, remote.vtep));
+        if remote.vtep.is_ipv6() {
+            self.vtep_addrs.insert(vtep, encode_address(remote.vtep));
+            self.vtep_handles.insert(encode_address(remote.vtep), vtep);
+        } else if receives_encrypted {
+            self.vtep_handles.insert(first_word(inner_address(short_id)), vtep);
+        }
+
+        let flags = if self.members.contains_key(&vtep) {
+            MEMBER_SHARED
+        } else {
+            0
+        };
+        self.members.insert(vtep, MemberVal { node: short_id, flags });
+
+        let route = RouteVal {
+            kind: abi::ROUTE_NODE,
+            vtep,
+            mac: abi::mac(remote.mac.0),
+            pad: 0,
+        };
+        for (vni, prefix) in remote.prefixes() {
+            self.routes.insert(route_key(vni, prefix), route);
+        }
+    }
+
+    /// Lets the programs find a local endpoint by its veth's `ifindex`, by its MAC and by each address.
+    fn add_endpoint(&mut self, endpoint: &OverlayEndpoint, network: &OverlayNetwork, ifindex: u32) {
+        let vni = endpoint.vni.get();
+        let mac = abi::mac(endpoint.mac.0);
+        let addr4 = endpoint.v4.map_or(0, encode_ipv4);
+        let addr6 = encode_ipv6(endpoint.v6);
+
+        let config = EpCfg {
+            addr6,
+            link6: Addr::v6(endpoint.link_local().octets()),
+            addr4,
+            vni,
+            mac,
+            flags: endpoint_flags(endpoint, network),
+        };
+        self.ep_config.insert(ifindex, config);
+        self.ep_by_mac
+            .insert(EpMacKey { vni, mac, pad: 0 }, EpMacVal { addr6, addr4, ifindex });
+
+        let value = EpAddrVal {
+            ifindex,
+            vni,
+            mac,
+            pad: 0,
+        };
+        for addr in endpoint.all_addresses().map(encode_address) {
+            self.ep_by_addr.insert(EpAddrKey { addr, vni }, value);
+            self.ep_by_addr.insert(EpAddrKey { addr, vni: ANY_NETWORK }, value);
+        }
+    }
+
+    fn add_extra_addresses(&mut self, endpoint: &OverlayEndpoint, ifindex: u32) {
+        for destination in &endpoint.open_link_local {
+            let key = EpExtraKey {
+                addr: Addr::v4(destination.octets()),
+                ifindex: ifindex | abi::EXTRA_DESTINATION,
+            };
+            self.ep_extra.insert(key, 1);
+        }
+        for source in &endpoint.extra {
+            let addr = encode_address(*source);
+            self.ep_extra.insert(EpExtraKey { addr, ifindex }, 1);
+        }
+    }
+
+    /// Adds a local route for each address of `endpoint` that no address block of this node covers.
+    fn add_routes_outside_blocks(&mut self, node: &OverlayNode, endpoint: &OverlayEndpoint) {
+        for address in endpoint.all_addresses() {
+            let is_in_block = node
+                .blocks
+                .iter()
+                .any(|(vni, block)| *vni == endpoint.vni && block.contains(&address));
+            if !is_in_block {
+                self.routes
+                    .insert(route_key(endpoint.vni, address.into()), route_of_kind(abi::ROUTE_LOCAL));
+            }
+        }
     }
 }

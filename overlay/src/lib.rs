@@ -1,8 +1,13 @@
-//! Pure core: decides which overlay objects a node's kernel should have, and plans the steps to get there.
+//! Decides which kernel objects a node needs for the VXLAN overlay, and plans the steps to create them.
 //!
-//! 1. `want` turns a [`DesiredOverlay`] into [`WantedObjects`]. Each data path has its own version.
-//! 2. `plan` compares them with [`ObservedObjects`] and returns ordered steps, which `kernel` executes.
-//! 3. `rows` derives the eBPF map entries from the desired and observed state.
+//! The node's reconciler uses the modules in this order:
+//!
+//! 1. `ebpf` or [`ipvs`], one for each data path, turns a [`DesiredOverlay`] into [`WantedObjects`]: devices,
+//!    addresses, routes and filters. `common` has what they share, and [`names`] names the objects.
+//! 2. `plan` compares them with [`ObservedObjects`] and returns [`OverlayStep`]s, which the `kernel` crate executes.
+//! 3. `ebpf_rows` derives the eBPF map entries from the desired and observed state.
+//!
+//! `protection`, `vpn_routes` and [`wireguard`] keep the tunnel inside WireGuard or inside a user's VPN.
 //!
 //! Both data paths use the same kinds of objects, so one plan converts either into the other. After a plan is applied,
 //! the next one is empty. The crate uses no kernel interface or clock, and keeps no state.
@@ -10,6 +15,7 @@
 //! Plans touch only objects with netd's mark: an alias `netd:...`, route protocol 110, or its nftables table. A foreign
 //! object in the way is a [`Conflict`].
 
+mod common;
 mod desired;
 mod ebpf;
 mod ebpf_rows;
@@ -23,8 +29,9 @@ mod tc_filter;
 mod vpn_routes;
 pub mod wireguard;
 
+pub use common::Abilities;
 pub use desired::{DesiredOverlay, OverlayEndpoint, OverlayNetwork, OverlayNode, RemoteNode};
-pub use ebpf::{Abilities, want};
+pub use ebpf::want;
 pub use ebpf_rows::{OverlayRows, rows, vip_route, vtep_in_maps};
 pub use objects::{
     Filter, FilterPosition, Link, LinkKind, Ns, ObservedLink, ObservedNamespace, ObservedObjects, ObservedSandbox,

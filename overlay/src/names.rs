@@ -1,4 +1,7 @@
 //! Names and marks of netd's kernel objects (docs/design/datapaths.md, "Names of things in the kernel").
+//!
+//! netd recognises its own devices by their alias (`IFLA_IFALIAS`), also after a restart. An *endpoint* is a
+//! task's interface on one network. A *sandbox* is a network's own namespace on the IPVS data path.
 
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
@@ -7,9 +10,9 @@ use std::{
 
 use model::{EndpointId, Mac, Vni};
 
-/// The external VXLAN device.
+/// The VXLAN device of the eBPF data path. It is in external mode, and so serves all networks.
 pub const VXLAN: &str = "nx0";
-/// Its counterpart inside WireGuard.
+/// The counterpart of [`VXLAN`] whose packets travel through WireGuard.
 pub const ENCRYPTED_VXLAN: &str = "nxe0";
 /// The WireGuard device.
 pub const WIREGUARD: &str = "nw0";
@@ -30,7 +33,7 @@ pub const RULE_PRIORITY: u32 = 1100;
 /// Metric of a route that yields to those of other programs. The defaults are 0 for IPv4 and 1024 for IPv6.
 pub const FALLBACK_METRIC: u32 = 2048;
 /// Base of the routing tables in tasks with several networks. The low 24 bits hold the VNI.
-const TABLE: u32 = 0x6e00_0000;
+const TASK_TABLE_BASE: u32 = 0x6e00_0000;
 
 /// The gateway of an address' family.
 pub fn gateway(family_of: IpAddr) -> IpAddr {
@@ -43,16 +46,19 @@ pub fn gateway(family_of: IpAddr) -> IpAddr {
 
 /// Routing table, within a task, of a network that is not its first.
 pub fn table(vni: Vni) -> u32 {
-    TABLE | vni.get()
+    TASK_TABLE_BASE | vni.get()
 }
 
 /// The name of an endpoint's host side veth: `nv` and ten hexadecimal digits (FNV-1a of the id, folded to 40 bits).
 /// That uses 12 of 15 allowed bytes. With 16,384 endpoints, one node in 8,000 has a collision and refuses the second
 /// endpoint.
 pub fn veth(id: &EndpointId) -> String {
-    // FNV-1a, 64 bits (draft-eastlake-fnv): fixed for ever, unlike the standard library's hashes.
-    let hash = id.as_str().bytes().fold(0xcbf2_9ce4_8422_2325u64, |h, b| {
-        (h ^ u64::from(b)).wrapping_mul(0x100_0000_01b3)
+    const FNV_OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
+    const FNV_PRIME: u64 = 0x100_0000_01b3;
+
+    // FNV-1a (draft-eastlake-fnv) never changes, unlike the standard library's hashes.
+    let hash = id.as_str().bytes().fold(FNV_OFFSET_BASIS, |hash, byte| {
+        (hash ^ u64::from(byte)).wrapping_mul(FNV_PRIME)
     });
     format!("{VETH_PREFIX}{:010x}", (hash ^ (hash >> 40)) & 0xff_ffff_ffff)
 }
@@ -74,17 +80,18 @@ pub fn endpoint_of(alias: &str) -> Option<EndpointId> {
 }
 
 /// Prefix of a sandbox's file name; the VNI follows.
-const SANDBOX: &str = "net-";
+const SANDBOX_PREFIX: &str = "net-";
 
-/// Where a network's sandbox is found, in the folder of the sandboxes.
+/// The path of a network's sandbox in the directory `folder`.
 pub fn sandbox(folder: &Path, vni: Vni) -> PathBuf {
-    folder.join(format!("{SANDBOX}{vni}"))
+    folder.join(format!("{SANDBOX_PREFIX}{vni}"))
 }
 
 /// Parses the VNI from a sandbox's file name.
 pub fn sandbox_of(path: &Path) -> Option<Vni> {
-    let number = path.file_name()?.to_str()?.strip_prefix(SANDBOX)?;
+    let number = path.file_name()?.to_str()?.strip_prefix(SANDBOX_PREFIX)?;
     let vni = Vni::try_from(number.parse::<u32>().ok()?).ok()?;
+    // Reject other spellings of the number, such as `007`.
     (vni.to_string() == number).then_some(vni)
 }
 
@@ -94,7 +101,7 @@ pub fn sandbox_alias(vni: Vni) -> String {
 }
 
 /// Whether `alias` comes from [`sandbox_alias`].
-pub(crate) fn is_sandbox(alias: &str) -> bool {
+pub(crate) fn is_sandbox_alias(alias: &str) -> bool {
     alias.strip_prefix(MARK).is_some_and(|rest| rest.starts_with("net:"))
 }
 
@@ -103,14 +110,15 @@ pub fn tunnel(vni: Vni) -> String {
     format!("nx{vni}")
 }
 
-/// Its counterpart inside WireGuard.
+/// The name of a network's VXLAN device whose packets travel through WireGuard.
 pub fn encrypted_tunnel(vni: Vni) -> String {
     format!("nxe{vni}")
 }
 
 /// The network whose [`tunnel`] or [`encrypted_tunnel`] has this name.
 pub fn network_of_tunnel(name: &str) -> Option<Vni> {
-    let vni = Vni::try_from(name.strip_prefix("nx")?.trim_start_matches('e').parse::<u32>().ok()?).ok()?;
+    let number = name.strip_prefix("nx")?.trim_start_matches('e');
+    let vni = Vni::try_from(number.parse::<u32>().ok()?).ok()?;
     (tunnel(vni) == name || encrypted_tunnel(vni) == name).then_some(vni)
 }
 
@@ -132,20 +140,14 @@ pub const SANDBOX_END: &str = "nvup";
 
 /// The link-local address that belongs to a MAC (RFC 4291 2.5.6, modified EUI-64).
 pub fn link_local(mac: Mac) -> Ipv6Addr {
+    const UNIVERSAL_LOCAL_BIT: u8 = 2;
+
     let [a, b, c, d, e, f] = mac.0;
-    let word = |x: u8, y: u8| u16::from_be_bytes([x, y]);
-    Ipv6Addr::new(
-        0xfe80,
-        0,
-        0,
-        0,
-        word(a ^ 2, b),
-        word(c, 0xff),
-        word(0xfe, d),
-        word(e, f),
-    )
+    let first = a ^ UNIVERSAL_LOCAL_BIT;
+    Ipv6Addr::from([0xfe, 0x80, 0, 0, 0, 0, 0, 0, first, b, c, 0xff, 0xfe, d, e, f])
 }
 
+/// Whether a device with this alias belongs to netd.
 pub fn is_ours(alias: Option<&str>) -> bool {
     alias.is_some_and(|a| a.starts_with(MARK))
 }

@@ -1,6 +1,9 @@
 //! Wanted and observed kernel objects. They share types, so a diff is a set operation.
 //!
 //! Devices are identified by name, because they get an index only once they exist.
+//!
+//! The *near* side of a veth pair is the one closer to the host, from which netd creates the pair. netd marks its
+//! devices by an alias, and its routes, neighbours and rules by the routing protocol number 110.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,6 +17,9 @@ use model::{EndpointId, Mac, Vni};
 
 use crate::tc_filter::{Classifier, FilterHook, MaskedMark};
 
+/// The kernel's `RT_TABLE_MAIN`.
+pub(crate) const MAIN_TABLE: u32 = 254;
+
 /// A network namespace.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Ns {
@@ -21,7 +27,7 @@ pub enum Ns {
     Host,
     /// A network's namespace, by path. With IPVS it holds the network's VXLAN device and its tasks' veths.
     Sandbox(PathBuf),
-    /// A task's, by path.
+    /// A task's namespace, by path.
     Task(PathBuf),
 }
 
@@ -38,25 +44,26 @@ impl fmt::Display for Ns {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Link {
     pub kind: LinkKind,
-    /// The owner's mark.
+    /// The alias that marks the device as netd's.
     pub alias: String,
     pub mac: Mac,
     /// In bytes.
     pub mtu: u32,
 }
 
+/// The type of a device, with the settings that are fixed at its creation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LinkKind {
-    /// External VXLAN.
+    /// A VXLAN device in external mode, which takes the VNI and destination from each packet's metadata.
     Vxlan {
         /// UDP port.
         port: u16,
     },
     /// VXLAN of one network, in its sandbox. It is made in the host's namespace, so that its outer packets are the host's.
     Tunnel(Tunnel),
-    /// Near side of a veth: of an endpoint's, or of the one between the host and a sandbox.
+    /// The near side of a veth pair that leads to a task or to a sandbox.
     Veth {
-        /// Where its peer lies.
+        /// The namespace of its peer.
         far: Ns,
         /// The peer's name.
         peer: String,
@@ -78,12 +85,19 @@ pub struct Tunnel {
     pub local: IpAddr,
 }
 
-/// Key of a route: the kernel holds one of each.
+/// Identifies a route within a namespace.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RouteKey {
-    /// Table; 254: main.
+    /// The number of the routing table.
     pub table: u32,
     pub to: IpNet,
+}
+
+impl RouteKey {
+    /// The key of a route in the table `main`.
+    pub(crate) fn main(to: IpNet) -> Self {
+        RouteKey { table: MAIN_TABLE, to }
+    }
 }
 
 /// What a route does with a packet.
@@ -106,7 +120,7 @@ pub struct Route {
     pub via: Option<IpAddr>,
     /// Preferred source.
     pub source: Option<IpAddr>,
-    /// Has [`names::FALLBACK_METRIC`](crate::names::FALLBACK_METRIC).
+    /// Whether it yields to other programs' routes, by having [`FALLBACK_METRIC`](crate::names::FALLBACK_METRIC).
     pub fallback: bool,
 }
 
@@ -150,6 +164,21 @@ pub struct Rule {
     pub table: u32,
 }
 
+impl Rule {
+    /// A rule that matches by the source prefix alone.
+    pub(crate) fn new(priority: u32, from: IpNet, table: u32) -> Self {
+        Rule {
+            priority,
+            from,
+            mark: None,
+            own: false,
+            udp_port: None,
+            blackhole_iif: None,
+            table,
+        }
+    }
+}
+
 /// A setting below `/proc/sys`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Sysctl {
@@ -165,6 +194,7 @@ impl Sysctl {
     }
 }
 
+/// The objects that netd wants in one namespace.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct WantedNamespace {
     /// Devices by name.
@@ -177,7 +207,7 @@ pub struct WantedNamespace {
     pub rules: BTreeSet<Rule>,
     /// Entries of VXLAN devices: where frames to a MAC are sent, (device, MAC) -> outer destination.
     pub fdb: BTreeMap<(String, Mac), IpAddr>,
-    /// Filters at devices.
+    /// tc filters, each with its device.
     pub classifiers: BTreeSet<(String, Classifier)>,
     /// Settings by key, e.g. `net/ipv4/conf/lo/accept_local`.
     pub sysctls: BTreeMap<String, Sysctl>,
@@ -200,22 +230,24 @@ pub struct Filter {
     pub tunnel_device: Option<String>,
 }
 
-/// Subnets as disjoint ranges that do not touch, as an interval set needs them.
+/// Merges overlapping and adjacent subnets into ranges, as an nftables interval set needs them.
 pub fn ranges(nets: impl IntoIterator<Item = IpNet>) -> BTreeSet<Range> {
-    let sorted: BTreeSet<Range> = nets.into_iter().map(|n| (n.network(), n.broadcast())).collect();
-    let mut out: Vec<Range> = Vec::new();
+    let sorted: BTreeSet<Range> = nets.into_iter().map(|net| (net.network(), net.broadcast())).collect();
+    let mut merged: Vec<Range> = Vec::new();
     for (start, end) in sorted {
-        match out.last_mut() {
-            Some((_, last)) if start.is_ipv4() == last.is_ipv4() && (start <= *last || follows(*last, start)) => {
+        match merged.last_mut() {
+            Some((_, last))
+                if start.is_ipv4() == last.is_ipv4() && (start <= *last || are_consecutive(*last, start)) =>
+            {
                 *last = end.max(*last)
             }
-            _ => out.push((start, end)),
+            _ => merged.push((start, end)),
         }
     }
-    out.into_iter().collect()
+    merged.into_iter().collect()
 }
 
-fn follows(a: IpAddr, b: IpAddr) -> bool {
+fn are_consecutive(a: IpAddr, b: IpAddr) -> bool {
     match (a, b) {
         (IpAddr::V4(a), IpAddr::V4(b)) => u32::from(a).checked_add(1) == Some(u32::from(b)),
         (IpAddr::V6(a), IpAddr::V6(b)) => u128::from(a).checked_add(1) == Some(u128::from(b)),
@@ -223,6 +255,7 @@ fn follows(a: IpAddr, b: IpAddr) -> bool {
     }
 }
 
+/// The objects that netd wants on this node, in all namespaces.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct WantedObjects {
     /// The host's namespace.
@@ -262,7 +295,7 @@ pub enum PeerIn {
     Elsewhere,
 }
 
-/// A device as it is.
+/// A device as the kernel reports it.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ObservedLink {
     pub index: u32,
@@ -273,11 +306,11 @@ pub struct ObservedLink {
     pub vxlan_port: Option<u16>,
     /// Set for a network's VXLAN device that has its socket in another namespace.
     pub tunnel: Option<Tunnel>,
-    /// Such a device accepts a member's MAC from any address, as before release 0.3.
+    /// Whether this VXLAN device accepts a node's MAC from any address, as those made before release 0.3 do.
     pub trusts_senders: bool,
     /// Index of a veth's peer in the peer's namespace.
     pub peer: Option<u32>,
-    /// That namespace.
+    /// The namespace of a veth's peer.
     pub peer_in: PeerIn,
     pub mac: Option<Mac>,
     /// In bytes.
@@ -321,7 +354,7 @@ pub struct FilterPosition {
     pub handle: u32,
 }
 
-/// A network's namespace, or what stands in its place.
+/// What was found at the path of a network's namespace.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[allow(
     clippy::large_enum_variant,
@@ -337,12 +370,13 @@ pub enum ObservedSandbox {
 /// A netd VXLAN device in a namespace that no longer has a path. It blocks a new device for its network.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Stray {
-    /// Number of the namespace in the host's.
+    /// The id by which the host's namespace knows the device's namespace.
     pub nsid: i32,
     pub index: u32,
     pub name: String,
 }
 
+/// The objects that were read from the kernel, in all namespaces.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ObservedObjects {
     /// The host's namespace.
@@ -373,6 +407,7 @@ impl ObservedObjects {
         }
     }
 
+    /// Like [`Self::space`], but mutable.
     pub fn space_mut(&mut self, ns: &Ns) -> Option<&mut ObservedNamespace> {
         match ns {
             Ns::Host => Some(&mut self.host),
@@ -384,7 +419,7 @@ impl ObservedObjects {
         }
     }
 
-    /// Only the devices of the host and of the sandboxes.
+    /// Discards everything except the devices of the host and of the sandboxes.
     pub fn into_devices(self) -> ObservedObjects {
         let devices = |space: ObservedNamespace| ObservedNamespace {
             links: space.links,
@@ -403,6 +438,6 @@ impl ObservedObjects {
 
     /// Index of a device of the host's namespace.
     pub fn host_index(&self, name: &str) -> Option<u32> {
-        self.host.links.get(name).map(|l| l.index)
+        self.host.links.get(name).map(|link| link.index)
     }
 }

@@ -1,4 +1,7 @@
-//! What protects the tunnel: netd's WireGuard, or a device of the user's (docs/design/encryption.md).
+//! Describes how the VXLAN tunnel between nodes is protected (docs/design/encryption.md).
+//!
+//! netd either encrypts it with its own WireGuard device, or confines it to a device that the user names, such as
+//! a VPN's. Encryption is switched in phases, so a node can have plain and encrypted VXLAN devices at once.
 
 use std::{
     collections::BTreeSet,
@@ -10,8 +13,10 @@ use model::{Mac, NodeId, Vni, encryption::EncryptionPhase};
 
 use crate::names;
 
+/// The settings that protect this node's tunnel. The default is no protection.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Protection {
+    /// How far the switch between the plain and the encrypted tunnel has come.
     pub phase: EncryptionPhase,
     /// The namespace whose only way out is WireGuard.
     pub namespace: PathBuf,
@@ -19,11 +24,11 @@ pub struct Protection {
     pub mtu: Option<u16>,
     /// The only device of the host by which plain tunnel packets may leave and arrive.
     pub device: Option<String>,
-    /// Set unless that device is a card or the like, whose routes may need gateways.
+    /// The state of `device` if it is a VPN's. `None` for a network card or the like, whose routes may need gateways.
     pub vpn: Option<VpnState>,
     /// Another program filters that device's ingress, and may keep packets from a filter of netd's.
     pub vpn_has_foreign_filters: bool,
-    /// Data-path addresses that name no single member of the encrypted tunnel.
+    /// Node addresses that do not identify exactly one peer of the encrypted tunnel.
     pub ambiguous: BTreeSet<IpAddr>,
 }
 
@@ -49,13 +54,16 @@ impl Protection {
         self.phase.receives_encrypted() || self.device.is_some()
     }
 
-    /// The VPN device whose stamp the IPVS data path demands of plain tunnel packets.
+    /// The VPN device on which the IPVS data path tags ("stamps") arriving packets, so that it can drop plain
+    /// tunnel packets from elsewhere. `None` if that check is unnecessary or unreliable.
     pub fn stamping_device(&self) -> Option<&str> {
-        let stamps = self.vpn.is_some() && !self.vpn_has_foreign_filters && self.phase != EncryptionPhase::On;
-        self.device.as_deref().filter(|_| stamps)
+        if self.vpn.is_none() || self.vpn_has_foreign_filters || self.phase == EncryptionPhase::On {
+            return None;
+        }
+        self.device.as_deref()
     }
 
-    /// The kinds of devices that exist.
+    /// The kinds of VXLAN devices that exist and accept packets in the current phase.
     pub fn receiving(&self) -> &'static [TunnelKind] {
         match self.phase {
             EncryptionPhase::Off | EncryptionPhase::Prepare => &[TunnelKind::Plain],
@@ -64,12 +72,14 @@ impl Protection {
         }
     }
 
+    /// The kind of VXLAN device that sends in the current phase.
     pub fn sending(&self) -> TunnelKind {
         TunnelKind::sending_in(self.phase)
     }
 }
 
 impl TunnelKind {
+    /// The kind of VXLAN device that sends in `phase`.
     pub fn sending_in(phase: EncryptionPhase) -> TunnelKind {
         if phase.sends_encrypted() {
             TunnelKind::Encrypted
@@ -97,9 +107,9 @@ impl TunnelKind {
     /// The kind of a VXLAN device of either data path.
     pub fn of_device(name: &str) -> Option<TunnelKind> {
         let vni = names::network_of_tunnel(name);
-        let fits =
+        let has_name =
             |kind: &TunnelKind| kind.node_device() == name || vni.is_some_and(|vni| kind.network_device(vni) == name);
-        [TunnelKind::Plain, TunnelKind::Encrypted].into_iter().find(fits)
+        [TunnelKind::Plain, TunnelKind::Encrypted].into_iter().find(has_name)
     }
 }
 
@@ -108,7 +118,7 @@ pub fn inner_address(node: NodeId) -> Ipv4Addr {
     ebpf_abi::underlay::inner_address(node.0 as u32).into()
 }
 
-/// The same by a node's MAC, which ends with its id.
+/// Like [`inner_address`], but from a node's MAC, which ends with its id.
 pub(crate) fn inner_address_of(Mac([_, _, id @ ..]): Mac) -> Ipv4Addr {
     inner_address(NodeId(u32::from_be_bytes(id).into()))
 }

@@ -1,4 +1,7 @@
-//! One change of the kernel, as data.
+//! The steps of an overlay plan, each of which describes one change to the kernel's network configuration.
+//!
+//! The planner produces them and the `kernel` crate executes them. They print in the style of `ip` commands.
+//! A *sandbox* is a network's own namespace. An *alias* marks a device as netd's.
 
 use std::{fmt, net::IpAddr, path::PathBuf};
 
@@ -64,7 +67,7 @@ pub enum OverlayStep {
     },
     /// Removes a netd VXLAN device from a namespace that has no path.
     DeleteStray(Stray),
-    /// Makes a veth over two namespaces.
+    /// Creates a veth pair with its near side in `ns` and its far side in `far`.
     CreateVeth {
         /// The near side's namespace, where the step runs.
         ns: Ns,
@@ -137,6 +140,7 @@ pub enum OverlayStep {
         /// Outer destination.
         to: IpAddr,
     },
+    /// Adds the `clsact` qdisc, to which tc filters attach.
     AddClsact {
         ns: Ns,
         link: String,
@@ -176,6 +180,7 @@ pub enum OverlayStep {
 }
 
 impl OverlayStep {
+    /// The namespace in which the step runs.
     pub fn ns(&self) -> &Ns {
         match self {
             OverlayStep::CreateVxlan { .. }
@@ -238,8 +243,10 @@ impl OverlayStep {
 /// The device that a setting belongs to: `net/ipv4/conf/<device>/forwarding`.
 pub fn device_of(key: &str) -> Option<&str> {
     let mut parts = key.split('/').skip(2);
-    let device = parts.next().filter(|p| *p == "conf").and_then(|_| parts.next());
-    device.filter(|name| !matches!(*name, "all" | "default"))
+    if parts.next()? != "conf" {
+        return None;
+    }
+    parts.next().filter(|name| !matches!(*name, "all" | "default"))
 }
 
 impl fmt::Display for LinkUpdate {
@@ -263,7 +270,7 @@ impl fmt::Display for LinkUpdate {
     }
 }
 
-/// `10.0.0.0/8 via 169.254.1.1 dev eth0 src 10.77.0.5 table 7`, `ip route`'s words.
+/// Formats a route as `ip route` does: `10.0.0.0/8 via 169.254.1.1 dev eth0 src 10.77.0.5 table 7`.
 struct RouteText<'a>(&'a RouteKey, &'a Route);
 
 impl fmt::Display for RouteText<'_> {
@@ -286,7 +293,7 @@ impl fmt::Display for RouteText<'_> {
     }
 }
 
-/// `1100 from 10.77.0.5/32 table 7`, `ip rule`'s words.
+/// Formats a rule as `ip rule` does: `1100 from 10.77.0.5/32 table 7`.
 struct RuleText<'a>(&'a Rule);
 
 impl fmt::Display for RuleText<'_> {

@@ -1,4 +1,7 @@
 //! tc filters on clsact hooks, as data. A filter is identified by its priority, match and action.
+//!
+//! The IPVS data path describes its filters with these types, and the `kernel` crate converts them to and from
+//! netlink. The *flow program* is that data path's eBPF program, `ebpf/prog/ipvs`.
 
 use std::fmt;
 
@@ -9,19 +12,20 @@ use crate::{names, protection::TunnelKind};
 
 /// The start of netd's priority range (ASCII `n`, then 0). Filters outside the range are foreign.
 pub const FIRST_PRIORITY: u16 = 0x6e00;
+/// The inclusive end of netd's priority range.
 pub const LAST_PRIORITY: u16 = 0x6eff;
 
 /// The handle of a filter that runs a program. Adding another one at its priority replaces it atomically.
 pub const PROGRAM_HANDLE: u32 = 1;
 
-/// Direction of a device.
+/// Whether a filter sees the packets that a device receives, or those that it sends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum FilterHook {
     Ingress,
     Egress,
 }
 
-/// A mark on packets, under a mask.
+/// Matches a packet whose mark has `value` in the bits of `mask`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct MaskedMark {
     pub value: u32,
@@ -32,7 +36,7 @@ pub struct MaskedMark {
 /// A filter's conditions. All that are given must match.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Match {
-    /// The frame (tc's `flower`); nothing given: every frame.
+    /// Matches header fields (tc's `flower`). If all are `None`, every frame matches.
     Frame {
         /// Source MAC.
         mac: Option<Mac>,
@@ -61,12 +65,12 @@ pub enum FilterAction {
     /// Passes, also if the frame went to another MAC than the device's.
     Accept,
     Drop,
-    /// Gets a mark and goes on.
+    /// Sets the packet's mark and passes it.
     SetMark(u32),
     /// Sets the destination MAC, clears the mark and passes. With a mark, the tunnel would look up its outer route for
     /// each packet.
     SetDestination(Mac),
-    /// Gets a mark and continues with the next filter.
+    /// Sets the packet's mark and continues with the next filter.
     Tag(u32),
     /// Takes the mark of the packet's conntrack entry, or 0 without one. Continues with the next filter.
     Recall,
@@ -107,6 +111,36 @@ pub struct Classifier {
     pub verdict: FilterAction,
 }
 
+impl Classifier {
+    pub(crate) fn ingress(priority: u16, on: Match, verdict: FilterAction) -> Self {
+        Classifier {
+            hook: FilterHook::Ingress,
+            priority,
+            on,
+            verdict,
+        }
+    }
+
+    pub(crate) fn egress(priority: u16, on: Match, verdict: FilterAction) -> Self {
+        Classifier {
+            hook: FilterHook::Egress,
+            priority,
+            on,
+            verdict,
+        }
+    }
+
+    /// A filter that leaves the verdict to the flow program. See [`Match::Program`] for `id` and `role`.
+    pub(crate) fn program(hook: FilterHook, priority: u16, id: u32, role: u32) -> Self {
+        Classifier {
+            hook,
+            priority,
+            on: Match::Program { id, role },
+            verdict: FilterAction::OfProgram,
+        }
+    }
+}
+
 impl fmt::Display for Classifier {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let hook = match self.hook {
@@ -114,6 +148,7 @@ impl fmt::Display for Classifier {
             FilterHook::Egress => "egress",
         };
         write!(f, "{hook} pref {}", self.priority)?;
+
         match self.on {
             Match::Frame {
                 mac,
@@ -121,15 +156,22 @@ impl fmt::Display for Classifier {
                 destination,
             } => {
                 f.write_str(" flower")?;
-                mac.map_or(Ok(()), |m| write!(f, " src_mac {m}"))?;
-                source.map_or(Ok(()), |s| write!(f, " src_ip {s}"))?;
-                destination.map_or(Ok(()), |d| write!(f, " dst_ip {d}"))?;
+                if let Some(mac) = mac {
+                    write!(f, " src_mac {mac}")?;
+                }
+                if let Some(source) = source {
+                    write!(f, " src_ip {source}")?;
+                }
+                if let Some(destination) = destination {
+                    write!(f, " dst_ip {destination}")?;
+                }
             }
             Match::Fragment => f.write_str(" flower ip_flags frag")?,
             Match::Program { id, role } => write!(f, " bpf id {id} classid {role}")?,
             Match::Mark(MaskedMark { value, mask: u32::MAX }) => write!(f, " fw {value:#x}")?,
             Match::Mark(MaskedMark { value, mask }) => write!(f, " fw {value:#x}/{mask:#x}")?,
         }
+
         match self.verdict {
             FilterAction::Pass => f.write_str(" pass"),
             FilterAction::Accept => f.write_str(" ptype host pass"),

@@ -1,39 +1,39 @@
-//! Routes the plain tunnel into the user's VPN, whatever the host's other routes and its firewall say.
+//! Routes unencrypted VXLAN packets into the user's VPN, whatever the host's other routes and its firewall say.
 //!
-//! Linux binds a VXLAN device to a lower one neither in collect-metadata mode nor for entries in another namespace.
-
-use ipnet::IpNet;
+//! Binding the VXLAN device to the VPN's device would not do: Linux ignores that binding in collect-metadata mode,
+//! and for entries in another namespace. So a policy rule sends the tunnel's UDP port to a table of its own.
 
 use crate::{
+    common::default_prefix,
     desired::OverlayNode,
     objects::{Route, RouteKey, RouteKind, Rule, WantedNamespace},
     protection::{Protection, TunnelKind, VpnState},
 };
 
-/// ASCII "nt".
+/// The routing table for tunnel packets. The number spells "nt" in ASCII.
 const TABLE: u32 = 0x6e74;
-/// Ahead of the rules of wg-quick, Tailscale and strongSwan.
+/// The policy rule's priority, ahead of the rules of wg-quick, Tailscale and strongSwan.
 const PRIORITY: u32 = 110;
 
-/// `everything` is the /0 of the tunnel's family.
-pub(crate) fn add(host: &mut WantedNamespace, node: &OverlayNode, protection: &Protection, everything: IpNet) {
+/// Adds the policy rule and its table to `host`, if the unencrypted tunnel exists and is confined to a VPN.
+pub(crate) fn add_routes(host: &mut WantedNamespace, node: &OverlayNode, protection: &Protection) {
     let (Some(device), Some(state)) = (&protection.device, protection.vpn) else {
         return;
     };
     if !protection.receiving().contains(&TunnelKind::Plain) {
         return;
     }
+
+    let everything = default_prefix(node.vtep);
     host.rules.insert(Rule {
-        priority: PRIORITY,
-        from: everything,
-        mark: None,
         own: true,
         udp_port: Some(node.vxlan_port),
-        blackhole_iif: None,
-        table: TABLE,
+        ..Rule::new(PRIORITY, everything, TABLE)
     });
+
+    // Two /1 routes through the VPN override an unreachable default route. If the device disappears, the kernel
+    // removes them, and the default route keeps the packets from leaving by another table.
     let key = |to| RouteKey { table: TABLE, to };
-    // This route stays when the device takes the other two with it.
     host.routes.insert(key(everything), Route::ends(RouteKind::Unreachable));
     if state == VpnState::Up {
         for half in everything.subnets(1).into_iter().flatten() {

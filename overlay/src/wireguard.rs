@@ -13,26 +13,29 @@ use model::encryption::WireguardKey;
 /// UDP and TCP port of gossip inside the tunnel. It lies below every value of `data-path-port`.
 pub const GOSSIP_PORT: u16 = 946;
 
+/// The configuration that the device should have. Peers are identified by their public key.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct WantedWireguard {
-    /// All zeros: none.
+    /// All zeros if the device has no key.
     pub private_key: WireguardKey,
     pub port: u16,
     pub peers: BTreeMap<WireguardKey, WantedPeer>,
 }
 
+/// The configuration for one other node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WantedPeer {
-    /// The only source that it may use.
+    /// Its address inside the tunnel, which is the only source address that it may use.
     pub address: Ipv4Addr,
-    /// `None`: WireGuard learns it from the peer's packets.
+    /// Where to send its packets. With `None`, WireGuard learns that from the peer's packets.
     pub endpoint: Option<SocketAddr>,
-    /// The peer answers, so an endpoint that WireGuard has learned stays.
+    /// Whether the peer responds. If so, an endpoint that WireGuard has learned is not overwritten.
     pub answers: bool,
     /// Seconds between the packets that keep a NAT's mapping open; 0: none.
     pub keepalive: u16,
 }
 
+/// The device's configuration as the kernel reports it.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ObservedWireguard {
     pub private_key: WireguardKey,
@@ -40,6 +43,7 @@ pub struct ObservedWireguard {
     pub peers: BTreeMap<WireguardKey, ObservedPeer>,
 }
 
+/// A peer as the kernel reports it.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ObservedPeer {
     pub allowed: Vec<IpNet>,
@@ -49,6 +53,7 @@ pub struct ObservedPeer {
     pub keepalive: u16,
 }
 
+/// One change to the device, which the `kernel` crate executes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WireguardStep {
     RemovePeer(WireguardKey),
@@ -60,26 +65,35 @@ pub enum WireguardStep {
     SetKeepalive(WireguardKey, u16),
 }
 
-/// Revocations come first, so that no other failure delays them.
+/// Returns the steps that turn `observed` into `wanted`.
+///
+/// Removals of peers come first, so that no failure of another step delays a revocation.
 pub fn plan(wanted: &WantedWireguard, observed: &ObservedWireguard) -> Vec<WireguardStep> {
     let revoked = observed.peers.keys().filter(|key| !wanted.peers.contains_key(key));
     let mut steps: Vec<_> = revoked.copied().map(WireguardStep::RemovePeer).collect();
+
     if observed.private_key != wanted.private_key {
         steps.push(WireguardStep::SetPrivateKey(wanted.private_key));
     }
     if observed.port != wanted.port {
         steps.push(WireguardStep::SetPort(wanted.port));
     }
+
     for (key, peer) in &wanted.peers {
-        let seen = observed.peers.get(key);
-        if seen.is_none_or(|seen| seen.allowed != [IpNet::V4(peer.address.into())]) {
+        let current = observed.peers.get(key);
+        if current.is_none_or(|current| current.allowed != [IpNet::V4(peer.address.into())]) {
             steps.push(WireguardStep::SetAddress(*key, peer.address));
         }
-        let current = seen.and_then(|seen| seen.endpoint);
-        if current.is_none() || (current != peer.endpoint && !peer.answers) {
-            steps.extend(peer.endpoint.map(|endpoint| WireguardStep::SetEndpoint(*key, endpoint)));
+
+        let current_endpoint = current.and_then(|current| current.endpoint);
+        let is_stale = current_endpoint != peer.endpoint && !peer.answers;
+        if let Some(endpoint) = peer.endpoint
+            && (current_endpoint.is_none() || is_stale)
+        {
+            steps.push(WireguardStep::SetEndpoint(*key, endpoint));
         }
-        if seen.map_or(0, |seen| seen.keepalive) != peer.keepalive {
+
+        if current.map_or(0, |current| current.keepalive) != peer.keepalive {
             steps.push(WireguardStep::SetKeepalive(*key, peer.keepalive));
         }
     }

@@ -1,5 +1,8 @@
 //! tc filters that check tunnel senders and return replies to the ingress node.
 //!
+//! They run in a network's *sandbox*, its namespace on this node. A *member* is another node, and its *blocks* are
+//! its parts of the network's subnet. The *ingress node* is the one at which a flow entered the cluster.
+//!
 //! At the VXLAN device's ingress, in this order:
 //!
 //! 1. Pass a member's frame whose source is in that member's blocks.
@@ -30,191 +33,213 @@ use crate::{
     tc_filter::{Classifier, FIRST_PRIORITY, FilterAction, FilterHook, Match},
 };
 
-const OWN4: u16 = FIRST_PRIORITY + 1;
-const OWN6: u16 = FIRST_PRIORITY + 2;
-const POOL4: u16 = FIRST_PRIORITY + 3;
-const POOL6: u16 = FIRST_PRIORITY + 4;
-const TO_MEMBER: u16 = FIRST_PRIORITY + 5;
-const BALANCED: u16 = FIRST_PRIORITY + 6;
-// Release 0.1 has other filters at the lower priorities. They decide until an upgrade has added all of these.
-const MEMBER: u16 = FIRST_PRIORITY + 8;
-const REST: u16 = FIRST_PRIORITY + 9;
-/// Ahead of all other filters at an endpoint's device, except those of release 0.1.
-const SHORTCUT: u16 = FIRST_PRIORITY + 0xd;
-/// Two priorities ahead of [`ENDPOINT`], so that the filters exist for as long as the device's MAC needs them.
-const ACCEPTED: u16 = FIRST_PRIORITY + 0xe;
-/// The first priority of the other filters at an endpoint's device.
-const ENDPOINT: u16 = FIRST_PRIORITY + 0x10;
+/// Two adjacent priorities. All filters of one priority must match the same protocol, so each family has its own.
+#[derive(Clone, Copy)]
+struct PriorityPair(u16);
 
-fn ingress(priority: u16, mac: Option<model::Mac>, source: Option<IpNet>, verdict: FilterAction) -> Classifier {
-    Classifier {
-        hook: FilterHook::Ingress,
-        priority,
-        on: Match::Frame {
-            mac,
-            source,
-            destination: None,
-        },
-        verdict,
+impl PriorityPair {
+    fn for_family_of(self, net: IpNet) -> u16 {
+        if net.addr().is_ipv4() { self.0 } else { self.0 + 1 }
     }
 }
 
-fn of_family(net: IpNet, v4: u16, v6: u16) -> u16 {
-    if net.addr().is_ipv4() { v4 } else { v6 }
-}
+// Priorities at a VXLAN device.
+const MEMBER_SOURCE: PriorityPair = PriorityPair(FIRST_PRIORITY + 1);
+const FORGED_SOURCE: PriorityPair = PriorityPair(FIRST_PRIORITY + 3);
+const TO_MEMBER: u16 = FIRST_PRIORITY + 5;
+const CLEAR_SERVICE_MARK: u16 = FIRST_PRIORITY + 6;
+// Release 0.1 has other filters at the lower priorities. They decide until an upgrade has added all of these.
+const MARK_EXTERNAL: u16 = FIRST_PRIORITY + 8;
+const DROP_REST: u16 = FIRST_PRIORITY + 9;
 
-pub(super) fn of_tunnel(desired: &DesiredOverlay, vni: Vni, network: &OverlayNetwork) -> Vec<Classifier> {
-    // Packets from IPVS still have their service's mark, which is no longer needed.
-    let balanced = Classifier {
-        hook: FilterHook::Egress,
-        priority: BALANCED,
-        on: Match::Mark(marks::any(marks::SERVICE)),
-        verdict: FilterAction::SetMark(0),
-    };
-    let mut out = vec![ingress(REST, None, None, FilterAction::Drop), balanced];
-    for pool in network.subnets() {
-        out.push(ingress(
-            of_family(pool, POOL4, POOL6),
-            None,
-            Some(pool.trunc()),
+// Priorities at a veth's ingress, which sees packets from the task.
+/// Ahead of all other filters, except those of release 0.1.
+const SHORTCUT: u16 = FIRST_PRIORITY + 0xd;
+/// Distinct from [`PASS_TO_NETWORK`], so that these filters exist for as long as the device's MAC needs them.
+const ACCEPT_TO_NETWORK: PriorityPair = PriorityPair(FIRST_PRIORITY + 0xe);
+const VETH_BASE: u16 = FIRST_PRIORITY + 0x10;
+const PASS_TO_NETWORK: PriorityPair = PriorityPair(VETH_BASE);
+const TAG_OWN_SOURCE: PriorityPair = PriorityPair(VETH_BASE + 2);
+const MARK_REPLY: u16 = VETH_BASE + 4;
+// Each kind of tunnel has its own priorities, so that a switch adds the new filters before it deletes the old.
+const FIRST_PLAIN_REPLY: u16 = VETH_BASE + 5;
+const FIRST_ENCRYPTED_REPLY: u16 = VETH_BASE + 9;
+
+// Priorities at a veth's egress, which sees packets to the task.
+/// Comes first, because the other filters parse the packet, which costs more.
+const TRACK_FROM_MEMBER: u16 = VETH_BASE;
+const HAIRPIN: PriorityPair = PriorityPair(VETH_BASE + 1);
+const PASS_FROM_NETWORK: PriorityPair = PriorityPair(VETH_BASE + 3);
+const TRACK_FROM_THIS_NODE: u16 = VETH_BASE + 5;
+
+/// The filters of a network's VXLAN device.
+pub(super) fn tunnel_filters(desired: &DesiredOverlay, vni: Vni, network: &OverlayNetwork) -> Vec<Classifier> {
+    let mut filters = vec![
+        Classifier::ingress(DROP_REST, match_source(None, None), FilterAction::Drop),
+        // Packets from IPVS still have their service's mark, which is no longer needed.
+        Classifier::egress(
+            CLEAR_SERVICE_MARK,
+            Match::Mark(marks::any(marks::SERVICE)),
+            FilterAction::SetMark(0),
+        ),
+    ];
+    for subnet in network.subnets() {
+        filters.push(Classifier::ingress(
+            FORGED_SOURCE.for_family_of(subnet),
+            match_source(None, Some(subnet.trunc())),
             FilterAction::Drop,
         ));
     }
+
     for (id, remote) in &desired.remotes {
-        let mark = marks::lead_back(*id);
-        let singles = remote.singles.iter().map(|(v, a)| (*v, IpNet::from(*a)));
-        let own = remote.blocks.iter().copied().chain(singles).filter(|(v, _)| *v == vni);
-        out.extend(own.map(|(_, net)| {
-            ingress(
-                of_family(net, OWN4, OWN6),
-                Some(remote.mac),
-                Some(net.trunc()),
+        for prefix in remote.prefixes_in(vni) {
+            filters.push(Classifier::ingress(
+                MEMBER_SOURCE.for_family_of(prefix),
+                match_source(Some(remote.mac), Some(prefix.trunc())),
                 FilterAction::Pass,
-            )
-        }));
-        let brought = FilterAction::SetMark(marks::outside(*id));
-        out.push(ingress(MEMBER, Some(remote.mac), None, brought));
-        out.push(Classifier {
-            hook: FilterHook::Egress,
-            priority: TO_MEMBER,
-            on: Match::Mark(marks::exactly(mark)),
-            verdict: FilterAction::SetDestination(remote.mac),
-        });
+            ));
+        }
+        filters.push(Classifier::ingress(
+            MARK_EXTERNAL,
+            match_source(Some(remote.mac), None),
+            FilterAction::SetMark(marks::outside(*id)),
+        ));
+        filters.push(Classifier::egress(
+            TO_MEMBER,
+            Match::Mark(marks::exactly(marks::lead_back(*id))),
+            FilterAction::SetDestination(remote.mac),
+        ));
     }
-    out
+    filters
 }
 
-fn shortcut(priority: u16, program: u32, role: u32) -> Classifier {
-    Classifier {
-        hook: FilterHook::Ingress,
-        priority,
-        on: Match::Program { id: program, role },
-        verdict: FilterAction::OfProgram,
-    }
-}
-
-/// The first filter of the VXLAN device that sends, unless the check of a VPN's stamp has that place and job.
+/// The name of the sending VXLAN device, and the filter that runs the shortcut there.
+///
+/// Returns `None` if the filter of [`super::vpn_stamp`] has that priority. It then runs the shortcut too.
 pub(super) fn tunnel_shortcut(protection: &Protection, vni: Vni, program: u32) -> Option<(String, Classifier)> {
     let kind = protection.sending();
-    let is_free = kind == TunnelKind::Encrypted || protection.stamping_device().is_none();
-    is_free.then(|| {
-        (
-            kind.network_device(vni),
-            shortcut(FIRST_PRIORITY, program, role::FROM_TUNNEL),
-        )
-    })
+    if kind == TunnelKind::Plain && protection.stamping_device().is_some() {
+        return None;
+    }
+    let filter = Classifier::program(FilterHook::Ingress, FIRST_PRIORITY, program, role::FROM_TUNNEL);
+    Some((kind.network_device(vni), filter))
 }
 
-/// Filters at the device of an endpoint. `host`: MAC of the host's end of its veth to the sandbox. `program`: id of the
-/// flow program.
-pub(super) fn of_endpoint(
-    node: &OverlayNode,
-    ep: &OverlayEndpoint,
+/// The filters for packets to a task, at the sandbox's end of its veth.
+///
+/// `host_mac` belongs to the host's veth to the sandbox. `program` is the id of the flow program.
+pub(super) fn to_task_filters(
+    endpoint: &OverlayEndpoint,
     network: &OverlayNetwork,
-    host: Mac,
+    host_mac: Mac,
     program: u32,
-    protection: &Protection,
 ) -> Vec<Classifier> {
-    use FilterHook::{Egress, Ingress};
-    let kind = protection.sending();
-    let mut out = vec![shortcut(SHORTCUT, program, role::from_veth(ep.vni.get()))];
-    let mut add = |hook, position, on, verdict| {
-        out.push(Classifier {
-            hook,
-            priority: ENDPOINT + position,
-            on,
-            verdict,
-        });
-    };
-    let frame = |source: Option<IpNet>, destination: Option<IpNet>| Match::Frame {
-        mac: None,
-        source,
-        destination,
-    };
-    let run = |role| Match::Program { id: program, role };
-    let pools = || network.subnets().map(|pool| pool.trunc());
-    let addresses = || ep.addresses().chain(ep.extra.iter().copied()).map(IpNet::from);
-
-    // This filter comes first, because the others parse the packet, which costs more.
-    add(Egress, 0, run(role::FROM_MEMBER), FilterAction::OfProgram);
-    for own in addresses() {
-        add(
-            Egress,
-            of_family(own, 1, 2),
-            frame(Some(own), None),
-            FilterAction::ToHost(host),
-        );
+    let mut filters = vec![
+        Classifier::program(FilterHook::Egress, TRACK_FROM_MEMBER, program, role::FROM_MEMBER),
+        Classifier::program(FilterHook::Egress, TRACK_FROM_THIS_NODE, program, role::FROM_HERE),
+    ];
+    for address in endpoint.all_addresses().map(IpNet::from) {
+        filters.push(Classifier::egress(
+            HAIRPIN.for_family_of(address),
+            match_source(None, Some(address)),
+            FilterAction::ToHost(host_mac),
+        ));
     }
+
     // Traffic within the network needs no return path and is not tracked.
-    for pool in pools() {
-        add(
-            Egress,
-            of_family(pool, 3, 4),
-            frame(Some(pool), None),
+    for subnet in network.subnets() {
+        filters.push(Classifier::egress(
+            PASS_FROM_NETWORK.for_family_of(subnet),
+            match_source(None, Some(subnet.trunc())),
             FilterAction::Pass,
-        );
+        ));
     }
-    add(Egress, 5, run(role::FROM_HERE), FilterAction::OfProgram);
+    filters
+}
 
-    for own in addresses() {
-        let checked = FilterAction::Tag(marks::OWN_SOURCE);
-        add(Ingress, of_family(own, 2, 3), frame(Some(own), None), checked);
+/// The filters for packets from a task, at the sandbox's end of its veth.
+pub(super) fn from_task_filters(
+    node: &OverlayNode,
+    endpoint: &OverlayEndpoint,
+    network: &OverlayNetwork,
+    protection: &Protection,
+    program: u32,
+) -> Vec<Classifier> {
+    let shortcut_role = role::from_veth(endpoint.vni.get());
+    let mut filters = vec![Classifier::program(
+        FilterHook::Ingress,
+        SHORTCUT,
+        program,
+        shortcut_role,
+    )];
+
+    // With a protected tunnel the sandbox routes only the frames that a filter accepts: these, or the flow program.
+    let (priorities, action) = if protection.is_wanted() {
+        (ACCEPT_TO_NETWORK, FilterAction::Accept)
+    } else {
+        (PASS_TO_NETWORK, FilterAction::Pass)
+    };
+    for subnet in network.subnets() {
+        let to_subnet = Match::Frame {
+            mac: None,
+            source: None,
+            destination: Some(subnet.trunc()),
+        };
+        filters.push(Classifier::ingress(priorities.for_family_of(subnet), to_subnet, action));
     }
-    add(Ingress, 4, run(role::FROM_TASK), FilterAction::OfProgram);
-    let by_member = Match::Mark(marks::any(marks::LEAD_BACK));
-    let back = FilterAction::Redirect {
-        tunnel: ep.vni,
+
+    for address in endpoint.all_addresses().map(IpNet::from) {
+        filters.push(Classifier::ingress(
+            TAG_OWN_SOURCE.for_family_of(address),
+            match_source(None, Some(address)),
+            FilterAction::Tag(marks::OWN_SOURCE),
+        ));
+    }
+    filters.push(Classifier::program(
+        FilterHook::Ingress,
+        MARK_REPLY,
+        program,
+        role::FROM_TASK,
+    ));
+    filters.extend(reply_filters(node, endpoint.vni, protection.sending()));
+    filters
+}
+
+/// The filters that redirect a task's marked replies into the tunnel, towards their ingress node.
+fn reply_filters(node: &OverlayNode, vni: Vni, kind: TunnelKind) -> Vec<Classifier> {
+    let first = match kind {
+        TunnelKind::Plain => FIRST_PLAIN_REPLY,
+        TunnelKind::Encrypted => FIRST_ENCRYPTED_REPLY,
+    };
+    let marked_reply = Match::Mark(marks::any(marks::LEAD_BACK));
+    let own_source = Match::Mark(marks::exactly(marks::OWN_SOURCE));
+    let to_tunnel = FilterAction::Redirect {
+        tunnel: vni,
         kind,
         source: node.mac,
     };
-    // Each kind has its own priorities, so that a switch adds the new filters before it deletes the old ones.
-    let first = if kind == TunnelKind::Plain { 5 } else { 9 };
-    add(Ingress, first, by_member, back);
-    // The sandbox marks packets to the node's published ports by their port, which only a first fragment has.
-    add(Ingress, first + 1, Match::Fragment, FilterAction::Reassemble);
-    // Release 0.1 kept the ingress node in conntrack. After an upgrade, the program learns a connection only from its
-    // client's next packet, and the task may send first.
-    add(
-        Ingress,
-        first + 2,
-        Match::Mark(marks::exactly(marks::OWN_SOURCE)),
-        FilterAction::Recall,
-    );
-    add(Ingress, first + 3, by_member, back);
+
+    let mut filters = vec![
+        Classifier::ingress(first, marked_reply, to_tunnel),
+        // The sandbox marks packets to the node's published ports by their port, which only a first fragment has.
+        Classifier::ingress(first + 1, Match::Fragment, FilterAction::Reassemble),
+        // Release 0.1 kept the ingress node in conntrack. After an upgrade, the program learns a connection only
+        // from its client's next packet, and the task may send first.
+        Classifier::ingress(first + 2, own_source, FilterAction::Recall),
+        Classifier::ingress(first + 3, marked_reply, to_tunnel),
+    ];
     if kind == TunnelKind::Encrypted {
-        // A redirect needs its device. Without one the reply would leave by the host's routes, plain.
-        add(Ingress, first + 4, by_member, FilterAction::Drop);
+        // A redirect needs its device. Without one the reply would leave by the host's routes, unencrypted.
+        filters.push(Classifier::ingress(first + 4, marked_reply, FilterAction::Drop));
     }
-    // With a protected tunnel the sandbox routes only the frames that a filter accepts: these, or the flow program.
-    let (first, verdict) = match protection.is_wanted() {
-        true => (ACCEPTED, FilterAction::Accept),
-        false => (ENDPOINT, FilterAction::Pass),
-    };
-    out.extend(pools().map(|pool| Classifier {
-        hook: Ingress,
-        priority: first + of_family(pool, 0, 1),
-        on: frame(None, Some(pool)),
-        verdict,
-    }));
-    out
+    filters
+}
+
+/// Matches frames by their source MAC and source prefix. `None` matches any.
+fn match_source(mac: Option<Mac>, source: Option<IpNet>) -> Match {
+    Match::Frame {
+        mac,
+        source,
+        destination: None,
+    }
 }

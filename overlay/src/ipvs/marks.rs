@@ -1,4 +1,7 @@
-//! Packet marks within a sandbox. The top byte gives the kind of mark.
+//! The packet marks (fwmarks) of the IPVS data path, which tc filters and policy rules match.
+//!
+//! A mark's top byte gives its kind. The low 24 bits identify a service, a node or a routing table.
+//! docs/design/datapaths.md lists all kinds.
 
 use ebpf_abi::ipvs::mark::KIND;
 pub use ebpf_abi::ipvs::mark::{LEAD_BACK, OUTSIDE, OWN_SOURCE};
@@ -6,19 +9,20 @@ use model::NodeId;
 
 use crate::tc_filter::MaskedMark;
 
-/// Service marks. The low bits hold the log's index for (service, port, protocol).
+/// Marks packets that IPVS must balance. The low bits hold the index that the cluster has assigned to the
+/// service's port and protocol.
 pub const SERVICE: u32 = 0x6e00_0000;
 
 /// In the host's namespace, marks replies that use a routing table other than `main`. The low bits hold those of the
 /// table's number.
 pub const ANSWER: u32 = 0x6c00_0000;
 
-/// Mark of a packet that leaves by a table.
+/// The mark of replies that the host must route by `table`.
 pub fn answer(table: u32) -> u32 {
     ANSWER | (table & !KIND)
 }
 
-/// Any mark of a kind.
+/// Matches every mark of one kind, such as [`SERVICE`].
 pub const fn any(kind: u32) -> MaskedMark {
     MaskedMark {
         value: kind,
@@ -26,6 +30,7 @@ pub const fn any(kind: u32) -> MaskedMark {
     }
 }
 
+/// Matches only the mark `value`.
 pub const fn exactly(value: u32) -> MaskedMark {
     MaskedMark { value, mask: u32::MAX }
 }

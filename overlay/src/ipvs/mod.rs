@@ -1,5 +1,8 @@
 //! The kernel-routed overlay of the IPVS data path, with one sandbox per network.
 //!
+//! A *sandbox* is a network namespace that routes between the host, the network's local tasks and its VXLAN
+//! device. A *block* is one node's part of the network's subnet.
+//!
 //! | namespace | device | peer | routes |
 //! |---|---|---|---|
 //! | host | `nvh<vni>` | `nvup` | the subnet via fe80::b |
@@ -29,30 +32,31 @@ use model::{EndpointId, Mac, Vni};
 
 pub use self::shortcut::{Shortcuts, shortcuts, shortcuts_of_part};
 use crate::{
+    common::{self, Abilities, IPV6_MIN_MTU, default_prefix, set_device_sysctl},
     desired::{DesiredOverlay, OverlayEndpoint, OverlayNetwork, OverlayNode},
-    ebpf::{self, Abilities, IPV6_MIN_MTU, MAIN, set},
     names,
     objects::{
         Link, LinkKind, Ns, Route, RouteKey, RouteKind, Rule, Sandbox, Sysctl, Tunnel, WantedNamespace, WantedObjects,
     },
     protection::{Protection, TunnelKind, inner_address, inner_address_of},
+    tc_filter::FilterAction,
     vpn_routes,
 };
 
 /// `RT_TABLE_LOCAL`.
-const LOCAL: u32 = 255;
+const LOCAL_TABLE: u32 = 255;
 /// The host's end of its veth to a sandbox, `fe80::a`.
 pub const HOST_END: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0xa);
 /// The sandbox's end, `fe80::b`.
 pub const SANDBOX_END: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0xb);
 
-/// Where sandboxes lie, and what the kernel can do.
+/// The facts about this host on which the wanted objects depend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RoutedOptions<'a> {
-    /// Folder of the namespaces' files.
+    /// The directory in which the sandboxes are mounted.
     pub folder: &'a Path,
     pub abilities: Abilities,
-    /// IPVS is there (`net/ipv4/vs/` exists in new namespaces).
+    /// The kernel has IPVS (`net/ipv4/vs/` exists in new namespaces).
     pub ipvs: bool,
     /// The kernel has `flower`, `fw` and their actions. Without them, senders go unchecked and replies miss the ingress
     /// node, so only tests may pass `false`.
@@ -65,70 +69,98 @@ pub struct RoutedOptions<'a> {
 
 /// The kernel objects of the routed overlay. Every known network gets a sandbox, because published ports pass through
 /// it even without local tasks.
-pub fn want(desired: &DesiredOverlay, setting: &RoutedOptions<'_>) -> WantedObjects {
-    let mut out = WantedObjects {
-        sandbox_folder: Some(setting.folder.to_owned()),
+pub fn want(desired: &DesiredOverlay, options: &RoutedOptions<'_>) -> WantedObjects {
+    let mut objects = WantedObjects {
+        sandbox_folder: Some(options.folder.to_owned()),
         filter_elsewhere: true,
         ..WantedObjects::default()
     };
-    let Some(node) = &desired.node else { return out };
-    ebpf::forward(&mut out.host, node, setting.abilities);
-    vpn_routes::add(&mut out.host, node, &desired.protection, ebpf::default_of(node.vtep));
-    if !desired.networks.is_empty() {
-        // A hairpin leaves through its input device. The kernel sends redirects if either `all` or the device enables
-        // them.
-        set(&mut out.host, "ipv4", "all", "send_redirects", Sysctl::is("0"));
-    }
-    for (address, table) in &node.answers {
-        out.host.rules.insert(Rule {
-            priority: names::RULE_PRIORITY,
-            from: ebpf::default_of(*address),
-            mark: Some(marks::exactly(marks::answer(*table))),
-            own: false,
-            udp_port: None,
-            blackhole_iif: None,
-            table: *table,
-        });
-    }
+    let Some(node) = &desired.node else { return objects };
+
+    add_host_routing(&mut objects.host, desired, node, options.abilities);
     for (vni, network) in &desired.networks {
-        let path = names::sandbox(setting.folder, *vni);
-        let mtu = ebpf::mtu_of(network, node).max(IPV6_MIN_MTU);
-        host_end(&mut out.host, node, *vni, network, &path, mtu, setting.abilities);
+        let path = names::sandbox(options.folder, *vni);
+        let mtu = common::network_mtu(network, node).max(IPV6_MIN_MTU);
+        add_veth_to_sandbox(&mut objects.host, node, *vni, network, &path, mtu, options.abilities);
         let sandbox = Sandbox {
             alias: names::sandbox_alias(*vni),
-            space: space(desired, node, *vni, network, mtu, setting),
+            space: sandbox_objects(desired, node, *vni, network, mtu, options),
         };
-        out.sandboxes.insert(path, sandbox);
+        objects.sandboxes.insert(path, sandbox);
         if desired.protection.phase.receives_encrypted() {
-            out.socket_namespaces
+            objects
+                .socket_namespaces
                 .insert(names::encrypted_tunnel(*vni), desired.protection.namespace.clone());
         }
     }
-    if let Some(program) = setting.program {
-        vpn_stamp::add(&mut out, &desired.protection, program);
+    if let Some(program) = options.program {
+        vpn_stamp::add_filters(&mut objects, &desired.protection, program);
     }
-    ebpf::tasks(&mut out, desired, node, setting.abilities, |out, id, ep, mtu| {
-        let path = names::sandbox(setting.folder, ep.vni);
-        if let (Some(sandbox), Some(network)) = (out.sandboxes.get_mut(&path), desired.networks.get(&ep.vni)) {
-            near_side(&mut sandbox.space, node, id, ep, mtu);
-            // Without tasks, only packets to VIPs are marked, and those are local addresses anyway.
-            rules::marked(&mut sandbox.space, network);
-            if let Some(program) = setting.program {
-                let filters = filters::of_endpoint(node, ep, network, end_macs(ep.vni).0, program, &desired.protection);
-                let usable = filters
-                    .into_iter()
-                    .filter(|f| setting.connmark || f.verdict != crate::FilterAction::Recall);
-                let at = usable.map(|f| (names::veth(id), f));
-                sandbox.space.classifiers.extend(at);
-                sandbox
-                    .space
-                    .classifiers
-                    .extend(filters::tunnel_shortcut(&desired.protection, ep.vni, program));
-                fail_closed(&mut sandbox.space, &desired.protection, id, ep.vni, network);
+
+    common::add_endpoints(
+        &mut objects,
+        desired,
+        node,
+        options.abilities,
+        |objects, id, endpoint, mtu| {
+            let path = names::sandbox(options.folder, endpoint.vni);
+            if let Some(sandbox) = objects.sandboxes.get_mut(&path)
+                && let Some(network) = desired.networks.get(&endpoint.vni)
+            {
+                let space = &mut sandbox.space;
+                add_endpoint_veth(space, node, id, endpoint, mtu);
+                // A sandbox without tasks needs no such rules: it marks only packets to VIPs, which are local anyway.
+                rules::route_service_marks(space, network);
+                add_endpoint_filters(space, node, id, endpoint, network, &desired.protection, options);
             }
+        },
+    );
+    objects
+}
+
+/// Adds the host's sysctls, routes and policy rules that belong to no single network.
+fn add_host_routing(host: &mut WantedNamespace, desired: &DesiredOverlay, node: &OverlayNode, abilities: Abilities) {
+    common::enable_forwarding(host, node, abilities);
+    vpn_routes::add_routes(host, node, &desired.protection);
+    if !desired.networks.is_empty() {
+        // Hairpin traffic leaves through its input device. The kernel sends ICMP redirects for that if either
+        // `all` or the device enables them.
+        set_device_sysctl(host, "ipv4", "all", "send_redirects", Sysctl::is("0"));
+    }
+
+    for (address, table) in &node.answers {
+        host.rules.insert(Rule {
+            mark: Some(marks::exactly(marks::answer(*table))),
+            ..Rule::new(names::RULE_PRIORITY, default_prefix(*address), *table)
+        });
+    }
+}
+
+/// Adds the tc filters that an endpoint needs in its sandbox. Does nothing without the flow program.
+fn add_endpoint_filters(
+    space: &mut WantedNamespace,
+    node: &OverlayNode,
+    id: &EndpointId,
+    endpoint: &OverlayEndpoint,
+    network: &OverlayNetwork,
+    protection: &Protection,
+    options: &RoutedOptions<'_>,
+) {
+    let Some(program) = options.program else { return };
+
+    let (host_mac, _) = end_macs(endpoint.vni);
+    let to_task = filters::to_task_filters(endpoint, network, host_mac, program);
+    let from_task = filters::from_task_filters(node, endpoint, network, protection, program);
+    for filter in to_task.into_iter().chain(from_task) {
+        if options.connmark || filter.verdict != FilterAction::Recall {
+            space.classifiers.insert((names::veth(id), filter));
         }
-    });
-    out
+    }
+
+    space
+        .classifiers
+        .extend(filters::tunnel_shortcut(protection, endpoint.vni, program));
+    fail_closed(space, protection, id, endpoint.vni, network);
 }
 
 /// Keeps an endpoint's replies to outside clients off the host's routes when filters are missing.
@@ -142,15 +174,15 @@ fn fail_closed(
     if protection.is_wanted()
         && let Some(veth) = space.links.get_mut(&names::veth(id))
     {
-        veth.mac = ebpf::CLOSED_VETH_MAC;
+        veth.mac = common::CLOSED_VETH_MAC;
     }
     // Not for the plain device: after a downgrade, release 0.2 would remove all of these rules but the drop.
     if protection.phase.receives_encrypted() {
-        rules::only_marked_from_outside(space, network, &names::encrypted_tunnel(vni));
+        rules::drop_unmarked_external(space, network, &names::encrypted_tunnel(vni));
     }
 }
 
-/// MACs of both ends of the veth between the host and a sandbox: locally administered, of ranges of their own.
+/// The locally administered MACs of the veth between the host and a sandbox: the host's, then the sandbox's.
 fn end_macs(vni: Vni) -> (Mac, Mac) {
     let [_, a, b, c] = vni.get().to_be_bytes();
     (Mac([0x0e, 0x6e, 0, a, b, c]), Mac([0x0e, 0x6e, 1, a, b, c]))
@@ -160,8 +192,10 @@ fn link_local(address: Ipv6Addr) -> IpNet {
     IpNet::new(address.into(), 64).unwrap_or(IpNet::from(IpAddr::V6(address)))
 }
 
-/// `lo` and link-local addresses are enough for a sandbox; the host keeps its own address as the source of what it sends.
-fn host_end(
+/// Adds the host's veth to the sandbox at `path`, and routes the network's subnets through it.
+///
+/// The veth needs only a link-local address, because the host sends from its own address.
+fn add_veth_to_sandbox(
     space: &mut WantedNamespace,
     node: &OverlayNode,
     vni: Vni,
@@ -171,108 +205,123 @@ fn host_end(
     abilities: Abilities,
 ) {
     let name = names::host_end(vni);
-    let (near, far) = end_macs(vni);
+    let (host_mac, sandbox_mac) = end_macs(vni);
     let link = Link {
         kind: LinkKind::Veth {
             far: Ns::Sandbox(path.to_owned()),
             peer: names::SANDBOX_END.to_owned(),
         },
         alias: names::sandbox_alias(vni),
-        mac: near,
+        mac: host_mac,
         mtu,
     };
     space.links.insert(name.clone(), link);
-    set(space, "ipv4", &name, "forwarding", Sysctl::is("1"));
+
+    set_device_sysctl(space, "ipv4", &name, "forwarding", Sysctl::is("1"));
     // 127.0.0.1:port is a published port, too: its packets cross this veth before they get a source.
-    set(space, "ipv4", &name, "route_localnet", Sysctl::is("1"));
-    set(space, "ipv4", &name, "send_redirects", Sysctl::is("0"));
-    // The way to a sandbox is an IPv6 one, also where the operator has switched IPv6 off for new devices.
-    set(space, "ipv6", &name, "disable_ipv6", Sysctl::is("0"));
-    set(space, "ipv6", &name, "forwarding", Sysctl::is("1"));
-    set(space, "ipv6", &name, "accept_ra", Sysctl::is("0"));
+    set_device_sysctl(space, "ipv4", &name, "route_localnet", Sysctl::is("1"));
+    set_device_sysctl(space, "ipv4", &name, "send_redirects", Sysctl::is("0"));
+    // The gateway to a sandbox is an IPv6 address, but the operator may have switched IPv6 off for new devices.
+    set_device_sysctl(space, "ipv6", &name, "disable_ipv6", Sysctl::is("0"));
+    set_device_sysctl(space, "ipv6", &name, "forwarding", Sysctl::is("1"));
+    set_device_sysctl(space, "ipv6", &name, "accept_ra", Sysctl::is("0"));
     if abilities.force_forwarding {
-        set(space, "ipv6", &name, "force_forwarding", Sysctl::is("1"));
+        set_device_sysctl(space, "ipv6", &name, "force_forwarding", Sysctl::is("1"));
     }
+
     space.addresses.insert((name.clone(), link_local(HOST_END)));
-    space.neighbours.insert((name.clone(), SANDBOX_END.into()), far);
-    for to in network.subnets() {
-        let source = node.own4.filter(|_| to.addr().is_ipv4()).map(IpAddr::V4);
-        let route = Route::unicast(&name, Some(SANDBOX_END.into()), source);
-        let key = RouteKey {
-            table: MAIN,
-            to: to.trunc(),
+    space.neighbours.insert((name.clone(), SANDBOX_END.into()), sandbox_mac);
+    for subnet in network.subnets() {
+        let source = match subnet {
+            IpNet::V4(_) => node.own4.map(IpAddr::V4),
+            IpNet::V6(_) => None,
         };
-        space.routes.insert(key, route);
+        let route = Route::unicast(&name, Some(SANDBOX_END.into()), source);
+        space.routes.insert(RouteKey::main(subnet.trunc()), route);
     }
 }
 
 /// A sandbox's objects, except those of its tasks.
-fn space(
+fn sandbox_objects(
     desired: &DesiredOverlay,
     node: &OverlayNode,
     vni: Vni,
     network: &OverlayNetwork,
     mtu: u32,
-    setting: &RoutedOptions<'_>,
+    options: &RoutedOptions<'_>,
 ) -> WantedNamespace {
-    let mut out = WantedNamespace::default();
-    let (near, far) = end_macs(vni);
-    let up = names::SANDBOX_END.to_owned();
-    let tunnel = desired.protection.sending().network_device(vni);
+    let mut space = WantedNamespace::default();
+    let (host_mac, sandbox_mac) = end_macs(vni);
+    let to_host = names::SANDBOX_END.to_owned();
     let end = Link {
         kind: LinkKind::Peer {
             near: names::host_end(vni),
         },
         alias: names::sandbox_alias(vni),
-        mac: far,
+        mac: sandbox_mac,
         mtu,
     };
-    out.links.insert(up.clone(), end);
-    // The gateway that tasks resolve by ARP, and the source of ICMP errors to them.
-    let of_lo = [IpAddr::V4(names::GATEWAY4), IpAddr::V6(node.hairpin6)];
-    let of_lo = of_lo.into_iter().filter(|a| a.is_ipv4() || network.subnet6.is_some());
-    out.addresses.extend(of_lo.map(|a| ("lo".to_owned(), IpNet::from(a))));
-    out.addresses.insert((up.clone(), link_local(SANDBOX_END)));
-    out.neighbours.insert((up.clone(), HOST_END.into()), near);
+    space.links.insert(to_host.clone(), end);
+    space.addresses.insert((to_host.clone(), link_local(SANDBOX_END)));
+    space.neighbours.insert((to_host, HOST_END.into()), host_mac);
 
-    let mut route = |table, to: IpNet, route| {
-        out.routes.insert(RouteKey { table, to: to.trunc() }, route);
-    };
-    for to in network.subnets() {
-        route(
-            MAIN,
-            ebpf::default_of(to.addr()),
-            Route::unicast(&up, Some(HOST_END.into()), None),
-        );
-        // Without this, packets to unassigned addresses would loop between the sandbox and the host.
-        route(MAIN, to, Route::ends(RouteKind::Unreachable));
+    // The gateway that tasks resolve by ARP, and the source of ICMP errors to them.
+    space
+        .addresses
+        .insert(("lo".to_owned(), IpAddr::V4(names::GATEWAY4).into()));
+    if network.subnet6.is_some() {
+        space
+            .addresses
+            .insert(("lo".to_owned(), IpAddr::V6(node.hairpin6).into()));
     }
-    for vip in &network.vips {
-        route(LOCAL, IpNet::from(*vip), Route::ends(RouteKind::Local));
-    }
-    for remote in desired.remotes.values() {
-        let singles = remote.singles.iter().map(|(v, a)| (*v, IpNet::from(*a)));
-        let of_it = remote.blocks.iter().copied().chain(singles).filter(|(v, _)| *v == vni);
-        for (_, to) in of_it {
-            let via = IpAddr::V6(names::link_local(remote.mac));
-            route(MAIN, to, Route::unicast(&tunnel, Some(via), None));
-        }
-    }
+
+    add_sandbox_routes(&mut space, desired, vni, network);
     for kind in desired.protection.receiving() {
         let name = kind.network_device(vni);
-        settings(&mut out, &name, setting);
-        tunnel_device(&mut out, desired, node, vni, *kind, mtu);
-        if setting.classifiers {
-            let filters = filters::of_tunnel(desired, vni, network);
-            out.classifiers.extend(filters.into_iter().map(|f| (name.clone(), f)));
+        add_sandbox_sysctls(&mut space, &name, options);
+        add_tunnel_device(&mut space, desired, node, vni, *kind, mtu);
+        if options.classifiers {
+            for filter in filters::tunnel_filters(desired, vni, network) {
+                space.classifiers.insert((name.clone(), filter));
+            }
         }
     }
-    out
+    space
+}
+
+/// Adds a sandbox's routes to the host, to the services' virtual addresses and to the other nodes.
+fn add_sandbox_routes(space: &mut WantedNamespace, desired: &DesiredOverlay, vni: Vni, network: &OverlayNetwork) {
+    let routes = &mut space.routes;
+    for subnet in network.subnets() {
+        let via_host = Route::unicast(names::SANDBOX_END, Some(HOST_END.into()), None);
+        routes.insert(RouteKey::main(default_prefix(subnet.addr())), via_host);
+        // Without this, packets to unassigned addresses would loop between the sandbox and the host.
+        routes.insert(RouteKey::main(subnet.trunc()), Route::ends(RouteKind::Unreachable));
+    }
+
+    for vip in &network.vips {
+        let key = RouteKey {
+            table: LOCAL_TABLE,
+            to: IpNet::from(*vip),
+        };
+        routes.insert(key, Route::ends(RouteKind::Local));
+    }
+
+    let tunnel = desired.protection.sending().network_device(vni);
+    for remote in desired.remotes.values() {
+        let gateway = IpAddr::V6(names::link_local(remote.mac));
+        for prefix in remote.prefixes_in(vni) {
+            routes.insert(
+                RouteKey::main(prefix.trunc()),
+                Route::unicast(&tunnel, Some(gateway), None),
+            );
+        }
+    }
 }
 
 /// Adds a VXLAN device, with a neighbour and a forwarding entry for each member.
-fn tunnel_device(
-    out: &mut WantedNamespace,
+fn add_tunnel_device(
+    space: &mut WantedNamespace,
     desired: &DesiredOverlay,
     node: &OverlayNode,
     vni: Vni,
@@ -280,7 +329,7 @@ fn tunnel_device(
     mtu: u32,
 ) {
     let name = kind.network_device(vni);
-    let address = |plain, inner| match kind {
+    let tunnel_address = |plain, inner| match kind {
         TunnelKind::Plain => plain,
         TunnelKind::Encrypted => IpAddr::V4(inner),
     };
@@ -288,45 +337,51 @@ fn tunnel_device(
         kind: LinkKind::Tunnel(Tunnel {
             vni,
             port: node.vxlan_port,
-            local: address(node.vtep, inner_address_of(node.mac)),
+            local: tunnel_address(node.vtep, inner_address_of(node.mac)),
         }),
         alias: names::tunnel_alias(vni),
         mac: node.mac,
         mtu,
     };
-    out.links.insert(name.clone(), device);
+    space.links.insert(name.clone(), device);
+
     for (id, remote) in &desired.remotes {
-        let at = (name.clone(), IpAddr::V6(names::link_local(remote.mac)));
-        out.neighbours.insert(at, remote.mac);
-        out.fdb
-            .insert((name.clone(), remote.mac), address(remote.vtep, inner_address(*id)));
+        let neighbour = (name.clone(), IpAddr::V6(names::link_local(remote.mac)));
+        space.neighbours.insert(neighbour, remote.mac);
+        space.fdb.insert(
+            (name.clone(), remote.mac),
+            tunnel_address(remote.vtep, inner_address(*id)),
+        );
     }
 }
 
-/// A new namespace begins with the host's values, so each is written.
-fn settings(out: &mut WantedNamespace, tunnel: &str, setting: &RoutedOptions<'_>) {
+/// Sets every sysctl that a sandbox relies on, because a new namespace inherits the host's values.
+fn add_sandbox_sysctls(space: &mut WantedNamespace, tunnel: &str, options: &RoutedOptions<'_>) {
     let mut write = |key: &str, value| {
-        out.sysctls.insert(format!("net/{key}"), Sysctl::is(value));
+        space.sysctls.insert(format!("net/{key}"), Sysctl::is(value));
     };
     write("ipv4/ip_forward", "1");
     write("ipv6/conf/all/disable_ipv6", "0");
     write("ipv6/conf/default/disable_ipv6", "0");
     write("ipv6/conf/all/forwarding", "1");
-    let up = names::SANDBOX_END;
+
+    let to_host = names::SANDBOX_END;
     // `default` affects only future devices, and these two may already exist.
-    for device in ["all", "default", up, tunnel] {
+    for device in ["all", "default", to_host, tunnel] {
         // Clients' packets enter through one device, and replies leave through the other.
         write(&format!("ipv4/conf/{device}/rp_filter"), "0");
         write(&format!("ipv4/conf/{device}/send_redirects"), "0");
     }
+
     // All sandboxes send ICMP errors from the same address, so remote errors seem to have a local source. Accepting
     // that also saves a source lookup per packet. The host drops forged sources of the network.
-    for device in [up, tunnel] {
+    for device in [to_host, tunnel] {
         write(&format!("ipv4/conf/{device}/accept_local"), "1");
     }
     // No local socket receives this traffic. The setting covers both families.
     write("ipv4/ip_early_demux", "0");
-    if setting.ipvs {
+
+    if options.ipvs {
         // No conntrack entries for IPVS flows. Removing a backend ends its flows. Replies are already routed and need
         // no rerouting.
         write("ipv4/vs/conntrack", "0");
@@ -340,13 +395,19 @@ fn settings(out: &mut WantedNamespace, tunnel: &str, setting: &RoutedOptions<'_>
 }
 
 /// Adds an endpoint's veth in the sandbox. Its strict rp_filter stops forged IPv4 sources.
-fn near_side(space: &mut WantedNamespace, node: &OverlayNode, id: &EndpointId, ep: &OverlayEndpoint, mtu: u32) {
+fn add_endpoint_veth(
+    space: &mut WantedNamespace,
+    node: &OverlayNode,
+    id: &EndpointId,
+    endpoint: &OverlayEndpoint,
+    mtu: u32,
+) {
     let name = names::veth(id);
-    set(space, "ipv4", &name, "rp_filter", Sysctl::is("1"));
+    set_device_sysctl(space, "ipv4", &name, "rp_filter", Sysctl::is("1"));
     if mtu >= IPV6_MIN_MTU {
         space.addresses.insert((name.clone(), link_local(names::GATEWAY6)));
     }
-    ebpf::lead_to(space, node, id, ep, mtu);
+    common::add_veth_to_endpoint(space, node, id, endpoint, mtu);
 }
 
 #[cfg(test)]

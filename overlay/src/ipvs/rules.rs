@@ -1,64 +1,65 @@
-//! Policy routing of marked packets.
+//! The policy routing rules (`ip rule`) in a network's own namespace, which route packets by their [`marks`].
 
 use super::marks;
 use crate::{
+    common::default_prefix,
     desired::OverlayNetwork,
-    ebpf::{MAIN, default_of},
-    objects::{Route, RouteKey, RouteKind, Rule, WantedNamespace},
-    tc_filter::MaskedMark,
+    objects::{MAIN_TABLE, Route, RouteKey, RouteKind, Rule, WantedNamespace},
 };
 
 /// The routing table that delivers packets locally to IPVS.
-const BALANCED: u32 = 110;
+const IPVS_TABLE: u32 = 110;
+
+// The kernel tries rules in ascending order of priority.
+const FROM_IPVS_PRIORITY: u32 = 890;
+const TO_IPVS_PRIORITY: u32 = 900;
+const INTERNAL_SOURCE_PRIORITY: u32 = 910;
+const MARKED_EXTERNAL_PRIORITY: u32 = 911;
+const BLACKHOLE_PRIORITY: u32 = 912;
 
 /// Adds the policy rules and tables for a network's families, in this order:
 ///
 /// - Packets from IPVS are routed by destination. They keep their service mark, so the next rule would loop them.
 /// - Other packets with a service mark are delivered locally, where IPVS takes them.
-pub(super) fn marked(out: &mut WantedNamespace, network: &OverlayNetwork) {
+pub(super) fn route_service_marks(space: &mut WantedNamespace, network: &OverlayNetwork) {
+    let mark = Some(marks::any(marks::SERVICE));
     for subnet in network.subnets() {
-        let all = default_of(subnet.addr());
-        let mut rule = |priority, own, mark: MaskedMark, table| {
-            out.rules.insert(Rule {
-                from: all,
-                mark: Some(mark),
-                own,
-                udp_port: None,
-                blackhole_iif: None,
-                table,
-                priority,
-            });
+        let everything = default_prefix(subnet.addr());
+        space.rules.insert(Rule {
+            mark,
+            own: true,
+            ..Rule::new(FROM_IPVS_PRIORITY, everything, MAIN_TABLE)
+        });
+        space.rules.insert(Rule {
+            mark,
+            ..Rule::new(TO_IPVS_PRIORITY, everything, IPVS_TABLE)
+        });
+
+        let key = RouteKey {
+            table: IPVS_TABLE,
+            to: everything,
         };
-        rule(890, true, marks::any(marks::SERVICE), MAIN);
-        rule(900, false, marks::any(marks::SERVICE), BALANCED);
-        let mut default = |table, route| {
-            out.routes.insert(RouteKey { table, to: all }, route);
-        };
-        default(BALANCED, Route::ends(RouteKind::Local));
+        space.routes.insert(key, Route::ends(RouteKind::Local));
     }
 }
 
-/// Drops what `tunnel` brings from outside without a member's mark, as it does after the loss of its filters. Replies
-/// would leave by the host's routes.
-pub(super) fn only_marked_from_outside(out: &mut WantedNamespace, network: &OverlayNetwork, tunnel: &str) {
-    let to_main = |priority, from, mark| Rule {
-        priority,
-        from,
-        mark,
-        own: false,
-        udp_port: None,
-        blackhole_iif: None,
-        table: MAIN,
-    };
+/// Drops packets of external clients that arrive on the device `tunnel` without the sending node's mark.
+///
+/// The mark is missing if the device has lost its tc filters. Replies would then leave by the host's routes
+/// instead of the tunnel.
+pub(super) fn drop_unmarked_external(space: &mut WantedNamespace, network: &OverlayNetwork, tunnel: &str) {
     for subnet in network.subnets() {
-        let all = default_of(subnet.addr());
-        out.rules.extend([
-            to_main(910, subnet.trunc(), None),
-            to_main(911, all, Some(marks::any(marks::OUTSIDE))),
+        let everything = default_prefix(subnet.addr());
+        space.rules.extend([
+            Rule::new(INTERNAL_SOURCE_PRIORITY, subnet.trunc(), MAIN_TABLE),
+            Rule {
+                mark: Some(marks::any(marks::OUTSIDE)),
+                ..Rule::new(MARKED_EXTERNAL_PRIORITY, everything, MAIN_TABLE)
+            },
+            // A blackhole rule has no table.
             Rule {
                 blackhole_iif: Some(tunnel.to_owned()),
-                table: 0,
-                ..to_main(912, all, None)
+                ..Rule::new(BLACKHOLE_PRIORITY, everything, 0)
             },
         ]);
     }

@@ -1,6 +1,8 @@
-//! The map entries of the flow program's shortcut (docs/design/datapaths.md, "The shortcut").
+//! Computes the map entries for the *shortcut*, the fast path of the IPVS data path's eBPF program.
 //!
-//! A missing entry costs only speed: its packets take the sandbox's filters and routes.
+//! The shortcut redirects packets straight between a network's VXLAN device and a task's veth
+//! (docs/design/datapaths.md, "The shortcut"). A missing entry costs only speed: its packets take the tc filters
+//! and routes of the *sandbox*, the network's own namespace.
 
 use std::{collections::BTreeMap, net::IpAddr, path::Path};
 
@@ -13,18 +15,20 @@ use model::Vni;
 
 use crate::{
     desired::{DesiredOverlay, OverlayNetwork},
-    ebpf_rows::addr,
+    ebpf_rows::encode_address,
     names,
-    objects::{ObservedObjects, ObservedSandbox},
+    objects::{ObservedNamespace, ObservedObjects, ObservedSandbox},
 };
 
+/// The bits of a VXLAN device's ifindex from which the program reads the VNI.
 const VNI_BITS: u32 = 0x00ff_ffff;
 
+/// The wanted contents of the shortcut's two maps.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Shortcuts {
-    /// By each address of a local task.
+    /// The devices, MACs and subnet for each address of a local task.
     pub tasks: BTreeMap<Addr, ShortcutTask>,
-    /// By the node id modulo the map's size. Of two members with one cell, the newer has it.
+    /// The MACs of the other nodes, by node id modulo the map's size. If two ids collide, the newer node wins.
     pub members: BTreeMap<u32, Mac>,
 }
 
@@ -43,39 +47,59 @@ pub fn shortcuts_of_part(
     let Some(node) = &desired.node else {
         return Shortcuts::default();
     };
-    let index = |vni, device: String| match observed.sandboxes.get(&names::sandbox(folder, vni))? {
-        ObservedSandbox::Ours(space) => space.links.get(&device).filter(|link| link.up).map(|link| link.index),
-        _ => None,
-    };
+
     let networks = distinct_networks(desired);
-    let tasks = part.endpoints.iter().flat_map(|(id, ep)| {
-        let network = networks.get(&ep.vni);
-        let veth = index(ep.vni, names::veth(id));
-        // The program knows the network by this index.
-        let tunnel = index(ep.vni, desired.protection.sending().network_device(ep.vni))
-            .filter(|index| index & VNI_BITS == ep.vni.get());
-        ep.addresses().filter_map(move |address| {
-            let subnet = only_subnet(network?, address)?;
+    let mut tasks = Vec::new();
+    for (id, endpoint) in &part.endpoints {
+        let vni = endpoint.vni;
+        let Some(network) = networks.get(&vni) else { continue };
+        let Some(ObservedSandbox::Ours(sandbox)) = observed.sandboxes.get(&names::sandbox(folder, vni)) else {
+            continue;
+        };
+        let Some(veth) = ifindex_if_up(sandbox, &names::veth(id)) else {
+            continue;
+        };
+        let Some(tunnel) = ifindex_if_up(sandbox, &desired.protection.sending().network_device(vni)) else {
+            continue;
+        };
+        if tunnel & VNI_BITS != vni.get() {
+            continue;
+        }
+
+        for address in endpoint.addresses() {
+            let Some(subnet) = only_subnet(network, address) else {
+                continue;
+            };
             let task = ShortcutTask {
-                subnet: addr(subnet.network()),
-                netmask: addr(subnet.netmask()),
-                veth: veth?,
-                tunnel: tunnel?,
-                mac: ebpf_abi::mac(ep.mac.0),
+                subnet: encode_address(subnet.network()),
+                netmask: encode_address(subnet.netmask()),
+                veth,
+                tunnel,
+                mac: ebpf_abi::mac(endpoint.mac.0),
                 node_mac: ebpf_abi::mac(node.mac.0),
             };
-            Some((addr(address), task))
-        })
-    });
-    let members = part.remotes.iter();
-    let members = members.map(|(id, remote)| (id.0 as u32 % MAX_SHORTCUTS as u32, ebpf_abi::mac(remote.mac.0)));
+            tasks.push((encode_address(address), task));
+        }
+    }
+
+    let members = part
+        .remotes
+        .iter()
+        .map(|(id, remote)| (id.0 as u32 % MAX_SHORTCUTS as u32, ebpf_abi::mac(remote.mac.0)));
     Shortcuts {
-        tasks: tasks.take(MAX_SHORTCUTS).collect(),
+        tasks: tasks.into_iter().take(MAX_SHORTCUTS).collect(),
         members: members.collect(),
     }
 }
 
-/// The networks that the program can tell from all others at a task's veth.
+fn ifindex_if_up(sandbox: &ObservedNamespace, device: &str) -> Option<u32> {
+    sandbox.links.get(device).filter(|link| link.up).map(|link| link.index)
+}
+
+/// The networks that the program can identify at a task's veth.
+///
+/// The filter there passes only the low bits of the VNI, as the program's role. Networks that share these bits
+/// are left out.
 fn distinct_networks(desired: &DesiredOverlay) -> BTreeMap<Vni, &OverlayNetwork> {
     let mut by_role = BTreeMap::new();
     for (vni, network) in &desired.networks {
@@ -92,5 +116,6 @@ fn only_subnet(network: &OverlayNetwork, address: IpAddr) -> Option<IpNet> {
     let mut subnets = network
         .subnets()
         .filter(|net| net.addr().is_ipv4() == address.is_ipv4());
-    subnets.next().filter(|_| subnets.next().is_none())
+    let first = subnets.next();
+    if subnets.next().is_some() { None } else { first }
 }

@@ -1,4 +1,8 @@
-//! Plans the endpoints that come or go without a look at those of other namespaces.
+//! Plans the addition and removal of endpoints incrementally.
+//!
+//! An endpoint is a task's interface on one network. A full plan needs the state of every namespace on the node.
+//! With an [`EndpointPart`], the reconciler reads only the affected tasks and their veths. It falls back to a full
+//! plan whenever a method of that type returns `None`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,16 +16,18 @@ use crate::{
     step::{OverlayStep, device_of},
 };
 
-/// The new state of each changed endpoint. `None` means that it goes.
+/// The new state of each changed endpoint. `None` means that it is removed.
 pub type ChangedEndpoints = BTreeMap<EndpointId, Option<OverlayEndpoint>>;
 
 /// The part of an overlay that some endpoints change: their namespaces, and the veths that lead there.
 #[derive(Debug)]
 pub struct EndpointPart {
-    /// Both have only the endpoints of these namespaces and their networks, and neither members nor VIPs.
+    /// The overlay before the change, narrowed to the endpoints of the affected namespaces and their networks.
+    /// It has neither remote nodes nor virtual addresses.
     pub before: DesiredOverlay,
+    /// `before` with the change applied.
     pub after: DesiredOverlay,
-    /// The whole namespaces of the tasks. Outside them only their veths, and the objects of new ones.
+    /// All objects inside the affected tasks. Outside them, only their veths and the objects on new veths.
     pub wanted: WantedObjects,
     /// The devices that must be read outside the tasks.
     pub veths: BTreeMap<Ns, BTreeSet<String>>,
@@ -29,37 +35,41 @@ pub struct EndpointPart {
 }
 
 impl EndpointPart {
-    /// `held` is in the kernel, without a refusal or conflict. Returns `None` if the change may concern other objects.
+    /// Narrows the overlay to the kernel objects that `changed` affects.
+    ///
+    /// `applied` must be in the kernel, without a refused endpoint or a conflict. Returns `None` if the change
+    /// could affect other objects too.
     pub fn new(
-        held: &DesiredOverlay,
+        applied: &DesiredOverlay,
         changed: &ChangedEndpoints,
-        want: impl Fn(&DesiredOverlay) -> WantedObjects,
+        build_objects: impl Fn(&DesiredOverlay) -> WantedObjects,
     ) -> Option<EndpointPart> {
-        let mut touched = Vec::new();
-        for (id, now) in changed {
-            touched.push(match (held.endpoints.get(id), now) {
-                (Some(gone), None) => gone,
-                (None, Some(new)) if !collides(held, new) => new,
-                _ => return None,
-            });
-        }
-        let before = around(held, &touched);
+        let affected = added_or_removed_endpoints(applied, changed)?;
+
+        let before = subset_in_same_namespaces(applied, &affected);
         let mut after = before.clone();
         after.apply(changed);
-        let (had, mut wanted) = (want(&before), want(&after));
-        // A sandbox has some objects only while it has an endpoint.
-        let has_company = |one: &&OverlayEndpoint| {
-            held.endpoints
+
+        let old_objects = build_objects(&before);
+        let mut wanted = build_objects(&after);
+        if !wanted.refused.is_empty() {
+            return None;
+        }
+
+        // On IPVS, a network's first endpoint on this node adds objects to the network's namespace (its sandbox),
+        // and its last one removes them. An incremental plan does not cover those objects.
+        let uses_sandboxes = !wanted.sandboxes.is_empty();
+        if uses_sandboxes
+            && affected
                 .iter()
-                .any(|(id, other)| other.vni == one.vni && !changed.contains_key(id))
-        };
-        if !wanted.refused.is_empty() || !(wanted.sandboxes.is_empty() || touched.iter().all(has_company)) {
+                .any(|endpoint| is_first_or_last_on_network(endpoint, applied, changed))
+        {
             return None;
         }
 
         let new_veths = changed
             .iter()
-            .filter(|(_, now)| now.is_some())
+            .filter(|(_, endpoint)| endpoint.is_some())
             .map(|(id, _)| names::veth(id))
             .collect();
         keep_veths(&mut wanted.host, &new_veths);
@@ -67,18 +77,10 @@ impl EndpointPart {
             keep_veths(&mut sandbox.space, &new_veths);
         }
         wanted.filter = None;
-        let mut veths: BTreeMap<Ns, BTreeSet<String>> = BTreeMap::new();
-        for objects in [&had, &wanted] {
-            let sandboxes = objects
-                .sandboxes
-                .iter()
-                .map(|(path, sandbox)| (Ns::Sandbox(path.clone()), &sandbox.space));
-            for (ns, space) in sandboxes.chain([(Ns::Host, &objects.host)]) {
-                for name in space.links.keys().filter(|name| names::is_task_veth(name)) {
-                    veths.entry(ns.clone()).or_default().insert(name.clone());
-                }
-            }
-        }
+
+        let mut veths = BTreeMap::new();
+        collect_task_veths(&old_objects, &mut veths);
+        collect_task_veths(&wanted, &mut veths);
         Some(EndpointPart {
             before,
             after,
@@ -88,16 +90,28 @@ impl EndpointPart {
         })
     }
 
-    /// `observed` has the wanted tasks and those of [`Self::veths`] that exist. Returns `None` after any surprise in it.
+    /// Plans the change. `observed` must contain the wanted tasks, and those of [`Self::veths`] that exist.
+    ///
+    /// Returns `None` if the kernel's state is not the expected one.
     pub fn plan(&self, observed: &ObservedObjects) -> Option<OverlayPlan> {
-        let is_taken = |ns| {
-            observed
-                .space(ns)
-                .is_none_or(|space| self.new_veths.iter().any(|name| space.links.contains_key(name)))
-        };
+        for ns in self.veths.keys() {
+            let space = observed.space(ns)?;
+            if self.new_veths.iter().any(|name| space.links.contains_key(name)) {
+                return None;
+            }
+        }
+
         let plan = plan(&self.wanted, observed);
-        // A veth that stays would lose the objects that `wanted` leaves out.
-        let repairs_veth = |step: &OverlayStep| match step {
+        // A repaired veth would lose the objects that `wanted` leaves out.
+        let needs_repair = plan.steps.iter().any(|step| self.repairs_existing_veth(step));
+        if needs_repair || !plan.conflicts.is_empty() || !plan.gone.is_empty() {
+            return None;
+        }
+        Some(plan)
+    }
+
+    fn repairs_existing_veth(&self, step: &OverlayStep) -> bool {
+        match step {
             OverlayStep::CreateVeth { name, .. }
             | OverlayStep::ChangeLink {
                 ns: Ns::Host | Ns::Sandbox(_),
@@ -105,19 +119,15 @@ impl EndpointPart {
                 ..
             } => !self.new_veths.contains(name),
             _ => false,
-        };
-        let is_expected = !self.veths.keys().any(is_taken)
-            && !plan.steps.iter().any(repairs_veth)
-            && plan.conflicts.is_empty()
-            && plan.gone.is_empty();
-        is_expected.then_some(plan)
+        }
     }
 }
 
 impl DesiredOverlay {
+    /// Adds, replaces or removes each endpoint of `changed`.
     pub fn apply(&mut self, changed: &ChangedEndpoints) {
-        for (id, now) in changed {
-            match now {
+        for (id, endpoint) in changed {
+            match endpoint {
                 Some(endpoint) => self.endpoints.insert(id.clone(), endpoint.clone()),
                 None => self.endpoints.remove(id),
             };
@@ -125,47 +135,89 @@ impl DesiredOverlay {
     }
 }
 
-/// Whether a new endpoint asks for the address of another, or may ask for a sandbox.
-fn collides(held: &DesiredOverlay, new: &OverlayEndpoint) -> bool {
-    let is_used = |address| {
-        held.endpoints
-            .values()
-            .any(|other| other.addresses().any(|a| a == address) || other.extra.contains(&address))
-    };
-    new.addresses().chain(new.extra.iter().copied()).any(is_used) || names::sandbox_of(&new.netns).is_some()
+/// Lists the changed endpoints. Returns `None` unless each is a removal, or an addition without a collision.
+fn added_or_removed_endpoints<'a>(
+    applied: &'a DesiredOverlay,
+    changed: &'a ChangedEndpoints,
+) -> Option<Vec<&'a OverlayEndpoint>> {
+    let mut affected = Vec::new();
+    for (id, endpoint) in changed {
+        match (applied.endpoints.get(id), endpoint) {
+            (Some(removed), None) => affected.push(removed),
+            (None, Some(added)) if !may_collide(applied, added) => affected.push(added),
+            _ => return None,
+        }
+    }
+    Some(affected)
 }
 
-fn around(held: &DesiredOverlay, touched: &[&OverlayEndpoint]) -> DesiredOverlay {
-    let beside = held
+/// Whether a new endpoint asks for another endpoint's address, or for a namespace named like a sandbox.
+fn may_collide(applied: &DesiredOverlay, added: &OverlayEndpoint) -> bool {
+    let is_used = |address| {
+        applied
+            .endpoints
+            .values()
+            .any(|other| other.addresses().any(|own| own == address) || other.extra.contains(&address))
+    };
+    added.all_addresses().any(is_used) || names::sandbox_of(&added.netns).is_some()
+}
+
+fn is_first_or_last_on_network(
+    endpoint: &OverlayEndpoint,
+    applied: &DesiredOverlay,
+    changed: &ChangedEndpoints,
+) -> bool {
+    !applied
         .endpoints
         .iter()
-        .filter(|(_, other)| touched.iter().any(|one| one.netns == other.netns));
-    let endpoints: BTreeMap<_, _> = beside.map(|(id, other)| (id.clone(), other.clone())).collect();
-    let network = |endpoint: &OverlayEndpoint| {
-        let network = held.networks.get(&endpoint.vni)?;
-        Some((
-            endpoint.vni,
-            OverlayNetwork {
-                vips: BTreeSet::new(),
-                further_subnets: network.further_subnets.clone(),
-                ..*network
-            },
-        ))
-    };
-    DesiredOverlay {
-        node: held.node.clone(),
-        networks: endpoints
-            .values()
-            .chain(touched.iter().copied())
-            .filter_map(network)
-            .collect(),
-        endpoints,
-        remotes: BTreeMap::new(),
-        protection: held.protection.clone(),
+        .any(|(id, other)| other.vni == endpoint.vni && !changed.contains_key(id))
+}
+
+/// Adds the names of the veths that lead to tasks to `veths`, by the namespace of their outer end.
+fn collect_task_veths(objects: &WantedObjects, veths: &mut BTreeMap<Ns, BTreeSet<String>>) {
+    let sandboxes = objects
+        .sandboxes
+        .iter()
+        .map(|(path, sandbox)| (Ns::Sandbox(path.clone()), &sandbox.space));
+    for (ns, space) in sandboxes.chain([(Ns::Host, &objects.host)]) {
+        for name in space.links.keys().filter(|name| names::is_task_veth(name)) {
+            veths.entry(ns.clone()).or_default().insert(name.clone());
+        }
     }
 }
 
-fn keep_veths(space: &mut WantedNamespace, new: &BTreeSet<String>) {
+/// Narrows `applied` to the endpoints that share a namespace with an affected one, and to their networks.
+fn subset_in_same_namespaces(applied: &DesiredOverlay, affected: &[&OverlayEndpoint]) -> DesiredOverlay {
+    let endpoints: BTreeMap<_, _> = applied
+        .endpoints
+        .iter()
+        .filter(|(_, other)| affected.iter().any(|endpoint| endpoint.netns == other.netns))
+        .map(|(id, other)| (id.clone(), other.clone()))
+        .collect();
+
+    let mut networks = BTreeMap::new();
+    for endpoint in endpoints.values().chain(affected.iter().copied()) {
+        if let Some(network) = applied.networks.get(&endpoint.vni) {
+            let without_vips = OverlayNetwork {
+                vips: BTreeSet::new(),
+                further_subnets: network.further_subnets.clone(),
+                ..*network
+            };
+            networks.insert(endpoint.vni, without_vips);
+        }
+    }
+
+    DesiredOverlay {
+        node: applied.node.clone(),
+        networks,
+        endpoints,
+        remotes: BTreeMap::new(),
+        protection: applied.protection.clone(),
+    }
+}
+
+/// Removes everything from `space` except the veths to tasks and the objects on `new_veths`.
+fn keep_veths(space: &mut WantedNamespace, new_veths: &BTreeSet<String>) {
     let WantedNamespace {
         links,
         addresses,
@@ -177,11 +229,11 @@ fn keep_veths(space: &mut WantedNamespace, new: &BTreeSet<String>) {
         sysctls,
     } = space;
     links.retain(|name, _| names::is_task_veth(name));
-    addresses.retain(|(link, _)| new.contains(link));
-    neighbours.retain(|(link, _), _| new.contains(link));
-    routes.retain(|_, route| new.contains(&route.link));
-    classifiers.retain(|(link, _)| new.contains(link));
-    sysctls.retain(|key, _| device_of(key).is_some_and(|link| new.contains(link)));
+    addresses.retain(|(link, _)| new_veths.contains(link));
+    neighbours.retain(|(link, _), _| new_veths.contains(link));
+    routes.retain(|_, route| new_veths.contains(&route.link));
+    classifiers.retain(|(link, _)| new_veths.contains(link));
+    sysctls.retain(|key, _| device_of(key).is_some_and(|link| new_veths.contains(link)));
     rules.clear();
     fdb.clear();
 }

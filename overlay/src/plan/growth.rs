@@ -1,5 +1,7 @@
-//! Plans new members, blocks and VIPs of the routed overlay without a reading of the kernel. In a large cluster, each
-//! sandbox holds tens of thousands of entries.
+//! Plans the addition of nodes, address blocks and virtual addresses (VIPs) without reading the kernel.
+//!
+//! On the IPVS data path each network has a namespace, its *sandbox*. In a large cluster a sandbox holds tens of
+//! thousands of entries, which a full plan would have to read.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,46 +12,59 @@ use crate::{
     step::OverlayStep,
 };
 
-/// The steps for a kernel that holds `want(before)`. Returns `None` unless `now` only adds entries to sandboxes.
+/// Plans the steps from `before` to `after`. The kernel must hold the objects of `before`.
+///
+/// Returns `None` unless `after` only adds entries to sandboxes. The caller then needs a full plan.
 pub fn plan_growth(
     before: &DesiredOverlay,
-    now: &DesiredOverlay,
-    want: impl Fn(&DesiredOverlay) -> WantedObjects,
+    after: &DesiredOverlay,
+    build_objects: impl Fn(&DesiredOverlay) -> WantedObjects,
 ) -> Option<OverlayPlan> {
-    if before.endpoints != now.endpoints {
+    if before.endpoints != after.endpoints {
         return None;
     }
-    let (had, mut wanted) = (want(&differing_part(before, now)), want(&differing_part(now, before)));
+
+    let old = build_objects(&differing_part(before, after));
+    let mut wanted = build_objects(&differing_part(after, before));
     let mut plan = OverlayPlan::default();
     for (path, sandbox) in &mut wanted.sandboxes {
-        let had = &had.sandboxes.get(path)?.space;
+        let old = &old.sandboxes.get(path)?.space;
         plan.steps
-            .extend(take_additions(&Ns::Sandbox(path.clone()), had, &mut sandbox.space));
+            .extend(take_additions(&Ns::Sandbox(path.clone()), old, &mut sandbox.space));
     }
-    (wanted == had).then_some(plan)
+
+    // With the additions taken out, any remaining difference is a change or a removal.
+    (wanted == old).then_some(plan)
 }
 
-/// Leaves out the members and VIPs that `other` has too. No entry depends on two of them.
-fn differing_part(one: &DesiredOverlay, other: &DesiredOverlay) -> DesiredOverlay {
-    let mut part = one.clone();
+/// Copies `overlay` without the nodes and VIPs that `other` has too.
+///
+/// That does not affect the remaining entries, because no entry depends on more than one node or VIP.
+fn differing_part(overlay: &DesiredOverlay, other: &DesiredOverlay) -> DesiredOverlay {
+    let mut part = overlay.clone();
     // One endpoint of each network shows whether the objects of endpoints change.
     let mut networks = BTreeSet::new();
     part.endpoints
         .retain(|_, endpoint| networks.insert((endpoint.vni, endpoint.via_host)));
+
     part.remotes.retain(|id, remote| other.remotes.get(id) != Some(remote));
     for (vni, network) in &mut part.networks {
-        network
-            .vips
-            .retain(|vip| other.networks.get(vni).is_none_or(|n| !n.vips.contains(vip)));
+        network.vips.retain(|vip| {
+            other
+                .networks
+                .get(vni)
+                .is_none_or(|other_network| !other_network.vips.contains(vip))
+        });
     }
     part
 }
 
-fn take_additions(ns: &Ns, had: &WantedNamespace, wanted: &mut WantedNamespace) -> Vec<OverlayStep> {
+/// Removes the entries that `old` lacks from `wanted`, and returns the steps that create them.
+fn take_additions(ns: &Ns, old: &WantedNamespace, wanted: &mut WantedNamespace) -> Vec<OverlayStep> {
     let mut steps = Vec::new();
     for (link, classifier) in wanted
         .classifiers
-        .extract_if(.., |filter| !had.classifiers.contains(filter))
+        .extract_if(.., |filter| !old.classifiers.contains(filter))
     {
         steps.push(OverlayStep::AddClassifier {
             ns: ns.clone(),
@@ -57,7 +72,8 @@ fn take_additions(ns: &Ns, had: &WantedNamespace, wanted: &mut WantedNamespace) 
             classifier,
         });
     }
-    for ((link, address), mac) in take_new(&had.neighbours, &mut wanted.neighbours) {
+
+    for ((link, address), mac) in take_new(&old.neighbours, &mut wanted.neighbours) {
         steps.push(OverlayStep::SetNeighbour {
             ns: ns.clone(),
             link,
@@ -65,7 +81,8 @@ fn take_additions(ns: &Ns, had: &WantedNamespace, wanted: &mut WantedNamespace) 
             mac,
         });
     }
-    for ((link, mac), to) in take_new(&had.fdb, &mut wanted.fdb) {
+
+    for ((link, mac), to) in take_new(&old.fdb, &mut wanted.fdb) {
         steps.push(OverlayStep::SetFdb {
             ns: ns.clone(),
             link,
@@ -73,7 +90,8 @@ fn take_additions(ns: &Ns, had: &WantedNamespace, wanted: &mut WantedNamespace) 
             to,
         });
     }
-    for (key, route) in take_new(&had.routes, &mut wanted.routes) {
+
+    for (key, route) in take_new(&old.routes, &mut wanted.routes) {
         steps.push(OverlayStep::AddRoute {
             ns: ns.clone(),
             key,
@@ -84,6 +102,6 @@ fn take_additions(ns: &Ns, had: &WantedNamespace, wanted: &mut WantedNamespace) 
     steps
 }
 
-fn take_new<K: Ord, V>(had: &BTreeMap<K, V>, wanted: &mut BTreeMap<K, V>) -> Vec<(K, V)> {
-    wanted.extract_if(.., |key, _| !had.contains_key(key)).collect()
+fn take_new<K: Ord, V>(old: &BTreeMap<K, V>, wanted: &mut BTreeMap<K, V>) -> Vec<(K, V)> {
+    wanted.extract_if(.., |key, _| !old.contains_key(key)).collect()
 }

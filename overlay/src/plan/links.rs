@@ -1,8 +1,12 @@
 //! Plans the creation and removal of devices and namespaces.
+//!
+//! This is the first phase of a plan. It records which devices are created, deleted or unavailable, so that
+//! [`super::namespace`] can plan the objects on them. A *sandbox* is a network's own namespace. The *near* side of
+//! a veth is the one closer to the host. A device is *foreign* if it lacks netd's alias, and is never changed.
 
-use super::{Conflict, EMPTY, Planner, Stage};
+use super::{Conflict, EMPTY_NAMESPACE, Planner, Stage};
 use crate::{
-    ebpf::IPV6_MIN_MTU,
+    common::IPV6_MIN_MTU,
     names,
     objects::{
         Link, LinkKind, Ns, ObservedLink, ObservedNamespace, ObservedObjects, ObservedSandbox, PeerIn, Tunnel,
@@ -12,31 +16,35 @@ use crate::{
 };
 
 /// Whether the device's peer is in `ns`; `None` if not queried.
-fn lies(device: &ObservedLink, ns: &Ns) -> Option<bool> {
+fn has_peer_in(device: &ObservedLink, ns: &Ns) -> Option<bool> {
     match &device.peer_in {
         PeerIn::Unasked => None,
-        PeerIn::Known(there) => Some(there == ns),
+        PeerIn::Known(peer_ns) => Some(peer_ns == ns),
         PeerIn::Elsewhere => Some(false),
     }
 }
 
 /// Whether two devices of different namespaces are the ends of one veth.
-fn paired((a_ns, a): (&Ns, &ObservedLink), (b_ns, b): (&Ns, &ObservedLink)) -> bool {
+fn are_veth_pair((a_ns, a): (&Ns, &ObservedLink), (b_ns, b): (&Ns, &ObservedLink)) -> bool {
     let both_tasks = matches!((a_ns, b_ns), (Ns::Task(_), Ns::Task(_)));
     if both_tasks || a.peer != Some(b.index) || b.peer != Some(a.index) {
         return false;
     }
-    match (lies(a, b_ns), lies(b, a_ns)) {
+
+    match (has_peer_in(a, b_ns), has_peer_in(b, a_ns)) {
         (Some(false), _) | (_, Some(false)) => false,
         (Some(true), _) | (_, Some(true)) => true,
         // Both ends of a netd veth have the same alias, but a new end may lack it. The index then identifies host
         // devices only, because sandboxes repeat the same few indices.
         (None, None) => match (&a.alias, &b.alias) {
             (Some(a), Some(b)) => a == b,
-            (one, other) => {
-                let with_sandbox = [a_ns, b_ns].iter().any(|n| matches!(n, Ns::Sandbox(_)));
-                let of_sandbox = [one, other].into_iter().flatten().any(|a| names::is_sandbox(a));
-                !with_sandbox && !of_sandbox
+            (a_alias, b_alias) => {
+                let is_in_sandbox = [a_ns, b_ns].iter().any(|ns| matches!(ns, Ns::Sandbox(_)));
+                let leads_to_sandbox = [a_alias, b_alias]
+                    .into_iter()
+                    .flatten()
+                    .any(|alias| names::is_sandbox_alias(alias));
+                !is_in_sandbox && !leads_to_sandbox
             }
         },
     }
@@ -46,25 +54,26 @@ fn is_ours(device: &ObservedLink) -> bool {
     names::is_ours(device.alias.as_deref())
 }
 
-/// Whether any VXLAN device is wanted: two must not ask for one port.
+/// Whether any VXLAN device is wanted. An old one must then be deleted first, since it may hold the UDP port.
 fn tunnels_are_wanted(wanted: &WantedObjects) -> bool {
     !wanted.sandboxes.is_empty()
         || wanted
             .host
             .links
             .values()
-            .any(|l| matches!(l.kind, LinkKind::Vxlan { .. }))
+            .any(|device| matches!(device.kind, LinkKind::Vxlan { .. }))
 }
 
+/// What is known about a namespace. A sandbox that the plan will create counts as readable and empty.
 enum NamespaceState<'a> {
-    There(&'a ObservedNamespace),
+    Readable(&'a ObservedNamespace),
     Gone,
     Foreign,
     Unknown,
 }
 
-/// Devices of a space, and the other ends of those that are near sides.
-fn devices<'a>(ns: &'a Ns, space: &'a WantedNamespace) -> impl Iterator<Item = (Ns, String)> + 'a {
+/// Lists the wanted devices of a namespace, and the far sides of its veths.
+fn devices_and_peers<'a>(ns: &'a Ns, space: &'a WantedNamespace) -> impl Iterator<Item = (Ns, String)> + 'a {
     space.links.iter().flat_map(move |(name, link)| {
         let far = match &link.kind {
             LinkKind::Veth { far, peer } => Some((far.clone(), peer.clone())),
@@ -76,15 +85,15 @@ fn devices<'a>(ns: &'a Ns, space: &'a WantedNamespace) -> impl Iterator<Item = (
 
 fn namespace_state<'a>(observed: &'a ObservedObjects, ns: &Ns) -> NamespaceState<'a> {
     match ns {
-        Ns::Host => NamespaceState::There(&observed.host),
+        Ns::Host => NamespaceState::Readable(&observed.host),
         Ns::Sandbox(path) => match observed.sandboxes.get(path) {
-            Some(ObservedSandbox::Ours(space)) => NamespaceState::There(space),
-            Some(ObservedSandbox::Absent) => NamespaceState::There(&EMPTY),
+            Some(ObservedSandbox::Ours(space)) => NamespaceState::Readable(space),
+            Some(ObservedSandbox::Absent) => NamespaceState::Readable(&EMPTY_NAMESPACE),
             Some(ObservedSandbox::Foreign) => NamespaceState::Foreign,
             None => NamespaceState::Unknown,
         },
         Ns::Task(path) => match observed.tasks.get(path) {
-            Some(Some(space)) => NamespaceState::There(space),
+            Some(Some(space)) => NamespaceState::Readable(space),
             Some(None) => NamespaceState::Gone,
             None => NamespaceState::Unknown,
         },
@@ -93,28 +102,53 @@ fn namespace_state<'a>(observed: &'a ObservedObjects, ns: &Ns) -> NamespaceState
 
 impl Planner<'_> {
     /// Plans namespaces and devices. Both ends of a veth are planned from its near side.
-    pub(super) fn links(&mut self) {
-        let (wanted, observed) = (self.wanted, self.observed);
-        for (path, sandbox) in &observed.sandboxes {
-            if let ObservedSandbox::Ours(space) = sandbox
-                && !wanted.sandboxes.contains_key(path)
-            {
-                let ns = Ns::Sandbox(path.clone());
-                // Delete them explicitly: namespace teardown is asynchronous, and keeps their ports and names in use
-                // meanwhile. The veth to the host may have no alias yet.
-                let goes = |name: &str, l: &ObservedLink| name != "lo" && is_ours(l) || name == names::SANDBOX_END;
-                for (name, _) in space.links.iter().filter(|(n, l)| goes(n, l)) {
-                    self.condemn(Stage::MakeWay, ns.clone(), name);
-                }
-                self.push(Stage::Clear, OverlayStep::RemoveSandbox { path: path.clone() });
+    pub(super) fn plan_links(&mut self) {
+        self.remove_unwanted_sandboxes();
+        for stray in &self.observed.strays {
+            self.push(Stage::RemoveBlocking, OverlayStep::DeleteStray(stray.clone()));
+        }
+        self.create_missing_sandboxes();
+
+        let mut namespaces = vec![(Ns::Host, &self.wanted.host, &self.observed.host)];
+        for (path, sandbox) in &self.wanted.sandboxes {
+            let ns = Ns::Sandbox(path.clone());
+            if let NamespaceState::Readable(observed) = namespace_state(self.observed, &ns) {
+                namespaces.push((ns, &sandbox.space, observed));
             }
         }
-        for stray in &observed.strays {
-            self.push(Stage::MakeWay, OverlayStep::DeleteStray(stray.clone()));
+        for (ns, wanted, observed) in &namespaces {
+            self.plan_wanted_links(ns, wanted, observed);
         }
-        for (path, sandbox) in &wanted.sandboxes {
+        // Leftovers are deleted at the end of the plan, unless the loop above has found them in the way.
+        for (ns, wanted, observed) in &namespaces {
+            self.remove_unwanted_links(ns, wanted, observed);
+        }
+    }
+
+    fn remove_unwanted_sandboxes(&mut self) {
+        for (path, sandbox) in &self.observed.sandboxes {
+            if let ObservedSandbox::Ours(space) = sandbox
+                && !self.wanted.sandboxes.contains_key(path)
+            {
+                // Delete the devices explicitly: namespace teardown is asynchronous, and keeps their ports and
+                // names in use meanwhile. The veth to the host may have no alias yet.
+                for (name, device) in &space.links {
+                    if (name != "lo" && is_ours(device)) || name == names::SANDBOX_END {
+                        self.delete_link(Stage::RemoveBlocking, Ns::Sandbox(path.clone()), name);
+                    }
+                }
+                self.push(
+                    Stage::RemoveSandboxes,
+                    OverlayStep::RemoveSandbox { path: path.clone() },
+                );
+            }
+        }
+    }
+
+    fn create_missing_sandboxes(&mut self) {
+        for (path, sandbox) in &self.wanted.sandboxes {
             let ns = Ns::Sandbox(path.clone());
-            match observed.sandboxes.get(path) {
+            match self.observed.sandboxes.get(path) {
                 Some(ObservedSandbox::Ours(_)) => {}
                 Some(ObservedSandbox::Absent) => {
                     let step = OverlayStep::CreateSandbox {
@@ -124,64 +158,53 @@ impl Planner<'_> {
                     self.push(Stage::Host, step);
                 }
                 Some(ObservedSandbox::Foreign) => {
-                    self.conflict(ns.clone(), "", &sandbox.alias);
-                    self.dropped.extend(devices(&ns, &sandbox.space));
+                    self.report_conflict(ns.clone(), "", &sandbox.alias);
+                    self.blocked.extend(devices_and_peers(&ns, &sandbox.space));
                 }
-                None => self.unknown.extend(devices(&ns, &sandbox.space)),
+                None => self.unreadable.extend(devices_and_peers(&ns, &sandbox.space)),
             }
-        }
-        let sandboxes = wanted
-            .sandboxes
-            .iter()
-            .map(|(path, s)| (Ns::Sandbox(path.clone()), &s.space));
-        let mut spaces: Vec<(Ns, &WantedNamespace, &ObservedNamespace)> =
-            vec![(Ns::Host, &wanted.host, &observed.host)];
-        spaces.extend(
-            sandboxes.filter_map(|(ns, space)| match namespace_state(observed, &ns) {
-                NamespaceState::There(seen) => Some((ns, space, seen)),
-                NamespaceState::Gone | NamespaceState::Foreign | NamespaceState::Unknown => None,
-            }),
-        );
-        for (ns, wanted, seen) in &spaces {
-            self.near(ns, wanted, seen);
-        }
-        // What is left over goes at the end, unless something wanted needs its place.
-        for (ns, wanted, seen) in &spaces {
-            self.left(ns, wanted, seen);
         }
     }
 
     /// Plans the devices of a namespace that holds the near sides of veths.
-    fn near(&mut self, ns: &Ns, wanted: &WantedNamespace, seen: &ObservedNamespace) {
+    fn plan_wanted_links(&mut self, ns: &Ns, wanted: &WantedNamespace, observed: &ObservedNamespace) {
         for (name, link) in &wanted.links {
             match &link.kind {
-                LinkKind::Vxlan { port } => self.vxlan(name, link, *port),
-                LinkKind::Tunnel(tunnel) => self.tunnel(ns, seen, name, link, *tunnel),
-                LinkKind::Veth { far, peer } => self.veth(ns, seen, (name, link), far, peer),
+                LinkKind::Vxlan { port } => self.plan_vxlan(name, link, *port),
+                LinkKind::Tunnel(tunnel) => self.plan_tunnel(ns, observed, name, link, *tunnel),
+                LinkKind::Veth { far, peer } => self.plan_veth(ns, observed, name, link, far, peer),
                 LinkKind::Peer { .. } => {}
             }
         }
     }
 
     /// Plans the removal of netd's unwanted devices.
-    fn left(&mut self, ns: &Ns, wanted: &WantedNamespace, seen: &ObservedNamespace) {
-        for (name, device) in seen.links.iter().filter(|(n, l)| *n != "lo" && is_ours(l)) {
-            if !wanted.links.contains_key(name) || self.is_dropped(ns, name) {
+    fn remove_unwanted_links(&mut self, ns: &Ns, wanted: &WantedNamespace, observed: &ObservedNamespace) {
+        for (name, device) in observed
+            .links
+            .iter()
+            .filter(|(name, device)| *name != "lo" && is_ours(device))
+        {
+            if !wanted.links.contains_key(name) || self.is_blocked(ns, name) {
                 let in_the_way = device.kind.as_deref() == Some("vxlan") && tunnels_are_wanted(self.wanted);
-                let stage = if in_the_way { Stage::MakeWay } else { Stage::Remove };
-                self.condemn(stage, ns.clone(), name);
+                let stage = if in_the_way {
+                    Stage::RemoveBlocking
+                } else {
+                    Stage::Remove
+                };
+                self.delete_link(stage, ns.clone(), name);
             }
         }
     }
 
-    fn is_dropped(&self, ns: &Ns, name: &str) -> bool {
-        self.dropped.contains(&(ns.clone(), name.to_owned()))
+    fn is_blocked(&self, ns: &Ns, name: &str) -> bool {
+        self.blocked.contains(&(ns.clone(), name.to_owned()))
     }
 
     /// Removes a device; a veth's other end goes with it.
-    fn condemn(&mut self, stage: Stage, ns: Ns, name: &str) {
-        if self.condemned.insert((ns.clone(), name.to_owned())) {
-            self.condemned.extend(self.other_end(&ns, name));
+    fn delete_link(&mut self, stage: Stage, ns: Ns, name: &str) {
+        if self.deleted.insert((ns.clone(), name.to_owned())) {
+            self.deleted.extend(self.other_end(&ns, name));
             self.push(
                 stage,
                 OverlayStep::DeleteLink {
@@ -193,8 +216,8 @@ impl Planner<'_> {
     }
 
     /// All namespaces that could be read.
-    fn spaces(&self) -> impl Iterator<Item = (Ns, &ObservedNamespace)> {
-        let sandboxes = self.observed.sandboxes.iter().filter_map(|(path, s)| match s {
+    fn readable_namespaces(&self) -> impl Iterator<Item = (Ns, &ObservedNamespace)> {
+        let sandboxes = self.observed.sandboxes.iter().filter_map(|(path, space)| match space {
             ObservedSandbox::Ours(space) => Some((Ns::Sandbox(path.clone()), space)),
             _ => None,
         });
@@ -202,47 +225,50 @@ impl Planner<'_> {
             .observed
             .tasks
             .iter()
-            .filter_map(|(path, s)| Some((Ns::Task(path.clone()), s.as_ref()?)));
-        // For a sandbox's devices, the peer's namespace is known.
+            .filter_map(|(path, space)| Some((Ns::Task(path.clone()), space.as_ref()?)));
+        // Sandboxes come first, because their devices name the namespace of their peer.
         sandboxes
             .chain(std::iter::once((Ns::Host, &self.observed.host)))
             .chain(tasks)
     }
 
+    /// Finds the namespace and name of a veth's peer. Returns `None` for other devices and for an unseen peer.
     fn other_end(&self, ns: &Ns, name: &str) -> Option<(Ns, String)> {
         let device = self.observed.space(ns)?.links.get(name)?;
         device.peer?;
-        self.spaces()
+        self.readable_namespaces()
             .filter(|(other, _)| other != ns)
             .find_map(|(other, space)| {
                 let (end, _) = space
                     .links
                     .iter()
-                    .find(|(_, far)| paired((ns, device), (&other, far)))?;
+                    .find(|(_, far)| are_veth_pair((ns, device), (&other, far)))?;
                 Some((other.clone(), end.clone()))
             })
     }
 
-    fn conflict(&mut self, ns: Ns, name: &str, alias: &str) {
-        self.out.conflicts.insert(Conflict {
+    fn report_conflict(&mut self, ns: Ns, name: &str, alias: &str) {
+        self.plan.conflicts.insert(Conflict {
             ns,
             link: name.to_owned(),
             wanted_as: alias.to_owned(),
         });
     }
 
-    fn vxlan(&mut self, name: &str, link: &Link, port: u16) {
-        if let Some(seen) = self.observed.host.links.get(name) {
-            if !is_ours(seen) {
-                self.dropped.insert((Ns::Host, name.to_owned()));
-                return self.conflict(Ns::Host, name, &link.alias);
+    /// Creates, updates or replaces the host's VXLAN device of the eBPF data path.
+    fn plan_vxlan(&mut self, name: &str, link: &Link, port: u16) {
+        if let Some(observed) = self.observed.host.links.get(name) {
+            if !is_ours(observed) {
+                self.blocked.insert((Ns::Host, name.to_owned()));
+                return self.report_conflict(Ns::Host, name, &link.alias);
             }
-            if seen.vxlan_port == Some(port) {
-                return self.change(Stage::Host, &Ns::Host, name, link, seen);
+            if observed.vxlan_port == Some(port) {
+                return self.update_link(Stage::Host, &Ns::Host, name, link, observed);
             }
-            self.condemn(Stage::MakeWay, Ns::Host, name);
+            self.delete_link(Stage::RemoveBlocking, Ns::Host, name);
         }
-        self.fresh.insert((Ns::Host, name.to_owned()));
+
+        self.created.insert((Ns::Host, name.to_owned()));
         self.push(
             Stage::Host,
             OverlayStep::CreateVxlan {
@@ -257,23 +283,26 @@ impl Planner<'_> {
         self.finish_new(Stage::Host, &Ns::Host, name, link.mtu, None);
     }
 
-    fn tunnel(&mut self, ns: &Ns, seen: &ObservedNamespace, name: &str, link: &Link, tunnel: Tunnel) {
+    /// Creates, updates or replaces a sandbox's VXLAN device.
+    fn plan_tunnel(&mut self, ns: &Ns, observed: &ObservedNamespace, name: &str, link: &Link, tunnel: Tunnel) {
         let Ns::Sandbox(sandbox) = ns else { return };
         // The device is created in the host's namespace, so the same name there also conflicts.
-        let theirs = [(&Ns::Host, &self.observed.host), (ns, seen)]
+        let foreign = [(&Ns::Host, &self.observed.host), (ns, observed)]
             .into_iter()
-            .find(|(_, space)| space.links.get(name).is_some_and(|l| !is_ours(l)));
-        if let Some((at, _)) = theirs {
-            self.dropped.insert((ns.clone(), name.to_owned()));
-            return self.conflict(at.clone(), name, &link.alias);
+            .find(|(_, space)| space.links.get(name).is_some_and(|device| !is_ours(device)));
+        if let Some((foreign_ns, _)) = foreign {
+            self.blocked.insert((ns.clone(), name.to_owned()));
+            return self.report_conflict(foreign_ns.clone(), name, &link.alias);
         }
-        if let Some(seen) = seen.links.get(name) {
-            if seen.tunnel == Some(tunnel) {
-                return self.change(Stage::Sandboxes, ns, name, link, seen);
+
+        if let Some(observed) = observed.links.get(name) {
+            if observed.tunnel == Some(tunnel) {
+                return self.update_link(Stage::Sandboxes, ns, name, link, observed);
             }
-            self.condemn(Stage::MakeWay, ns.clone(), name);
+            self.delete_link(Stage::RemoveBlocking, ns.clone(), name);
         }
-        self.fresh.insert((ns.clone(), name.to_owned()));
+
+        self.created.insert((ns.clone(), name.to_owned()));
         self.push(
             Stage::Host,
             OverlayStep::CreateTunnel {
@@ -289,67 +318,66 @@ impl Planner<'_> {
         self.finish_new(Stage::Sandboxes, ns, name, link.mtu, None);
     }
 
-    fn veth(&mut self, ns: &Ns, near: &ObservedNamespace, (name, link): (&str, &Link), far: &Ns, peer: &str) {
-        let (wanted, observed) = (self.wanted, self.observed);
-        let (here, there) = ((ns.clone(), name.to_owned()), (far.clone(), peer.to_owned()));
-        let space = match namespace_state(observed, far) {
-            NamespaceState::There(space) => space,
+    /// Creates, updates or replaces the veth pair between `name` in `ns` and `peer` in `far`.
+    fn plan_veth(&mut self, ns: &Ns, near_space: &ObservedNamespace, name: &str, link: &Link, far: &Ns, peer: &str) {
+        let wanted = self.wanted;
+        let near_device = (ns.clone(), name.to_owned());
+        let far_device = (far.clone(), peer.to_owned());
+        let far_space = match namespace_state(self.observed, far) {
+            NamespaceState::Readable(space) => space,
             // The namespace is gone or foreign, so any remaining veth to it is unwanted.
             NamespaceState::Gone | NamespaceState::Foreign => {
-                self.dropped.insert(here);
+                self.blocked.insert(near_device);
                 return;
             }
             NamespaceState::Unknown => {
-                self.unknown.extend([here, there]);
+                self.unreadable.extend([near_device, far_device]);
                 return;
             }
         };
+
         let wanted_space = match far {
             Ns::Host => Some(&wanted.host),
-            Ns::Sandbox(path) => wanted.sandboxes.get(path).map(|s| &s.space),
+            Ns::Sandbox(path) => wanted.sandboxes.get(path).map(|space| &space.space),
             Ns::Task(path) => wanted.tasks.get(path),
         };
-        let Some(wanted_peer) = wanted_space.and_then(|s| s.links.get(peer)) else {
+        let Some(wanted_peer) = wanted_space.and_then(|space| space.links.get(peer)) else {
             return;
         };
-        let of = |ns: &Ns| match ns {
-            Ns::Host => Stage::Host,
-            Ns::Sandbox(_) => Stage::Sandboxes,
-            Ns::Task(_) => Stage::Tasks,
-        };
-        let (seen, seen_peer) = (near.links.get(name), space.links.get(peer));
-        if seen.is_some_and(|s| !is_ours(s)) {
-            self.dropped.extend([here, there]);
-            return self.conflict(ns.clone(), name, &link.alias);
+
+        let near_stage = Stage::for_devices_in(ns);
+        let far_stage = Stage::for_devices_in(far);
+        let observed = near_space.links.get(name);
+        let observed_peer = far_space.links.get(peer);
+        if observed.is_some_and(|device| !is_ours(device)) {
+            self.blocked.extend([near_device, far_device]);
+            return self.report_conflict(ns.clone(), name, &link.alias);
         }
-        if let (Some(a), Some(b)) = (seen, seen_peer)
-            && paired((ns, a), (far, b))
+        if let (Some(near_end), Some(far_end)) = (observed, observed_peer)
+            && are_veth_pair((ns, near_end), (far, far_end))
         {
-            self.change(of(ns), ns, name, link, a);
-            return self.change(of(far), far, peer, wanted_peer, b);
+            self.update_link(near_stage, ns, name, link, near_end);
+            return self.update_link(far_stage, far, peer, wanted_peer, far_end);
         }
-        if let Some(b) = seen_peer {
+
+        if let Some(occupant) = observed_peer {
             // The name may belong to another netd veth, which is misplaced or unwanted and goes with this end. If its
             // peer is not visible, the alias identifies it.
-            let owner = self.spaces().filter(|(ns, _)| ns != far).find_map(|(ns, space)| {
-                let mut ours = space.links.iter().filter(|(_, l)| is_ours(l));
-                let (name, _) = ours.find(|(_, l)| paired((&ns, l), (far, b)))?;
-                Some((ns.clone(), name.clone()))
-            });
-            match owner {
-                Some((owner_ns, owner)) => self.condemn(Stage::MakeWay, owner_ns, &owner),
-                None if is_ours(b) => self.condemn(Stage::MakeWay, far.clone(), peer),
+            match self.find_own_peer(far, occupant) {
+                Some((owner_ns, owner)) => self.delete_link(Stage::RemoveBlocking, owner_ns, &owner),
+                None if is_ours(occupant) => self.delete_link(Stage::RemoveBlocking, far.clone(), peer),
                 None => {
-                    self.dropped.extend([here, there]);
-                    return self.conflict(far.clone(), peer, &link.alias);
+                    self.blocked.extend([near_device, far_device]);
+                    return self.report_conflict(far.clone(), peer, &link.alias);
                 }
             }
         }
-        if seen.is_some() {
-            self.condemn(Stage::MakeWay, ns.clone(), name);
+
+        if observed.is_some() {
+            self.delete_link(Stage::RemoveBlocking, ns.clone(), name);
         }
         self.push(
-            of(ns),
+            near_stage,
             OverlayStep::CreateVeth {
                 ns: ns.clone(),
                 name: name.to_owned(),
@@ -361,9 +389,21 @@ impl Planner<'_> {
                 peer_mac: wanted_peer.mac,
             },
         );
-        self.fresh.extend([here, there]);
-        self.finish_new(of(ns), ns, name, link.mtu, None);
-        self.finish_new(of(far), far, peer, link.mtu, Some(&wanted_peer.alias));
+        self.created.extend([near_device, far_device]);
+        self.finish_new(near_stage, ns, name, link.mtu, None);
+        self.finish_new(far_stage, far, peer, link.mtu, Some(&wanted_peer.alias));
+    }
+
+    /// Finds the veth peer of `device` among the devices that have netd's alias.
+    fn find_own_peer(&self, device_ns: &Ns, device: &ObservedLink) -> Option<(Ns, String)> {
+        for (ns, space) in self.readable_namespaces().filter(|(ns, _)| ns != device_ns) {
+            for (name, candidate) in &space.links {
+                if is_ours(candidate) && are_veth_pair((&ns, candidate), (device_ns, device)) {
+                    return Some((ns, name.clone()));
+                }
+            }
+        }
+        None
     }
 
     /// Finishes a new device. It comes up after its settings are written.
@@ -385,17 +425,18 @@ impl Planner<'_> {
         );
     }
 
-    fn change(&mut self, stage: Stage, ns: &Ns, name: &str, link: &Link, seen: &ObservedLink) {
+    /// Corrects the attributes in which an existing device differs from `link`.
+    fn update_link(&mut self, stage: Stage, ns: &Ns, name: &str, link: &Link, observed: &ObservedLink) {
         let change = LinkUpdate {
-            mac: (seen.mac != Some(link.mac)).then_some(link.mac),
-            mtu: (seen.mtu != link.mtu).then_some(link.mtu),
-            alias: (seen.alias.as_ref() != Some(&link.alias)).then(|| link.alias.clone()),
-            no_generated_addresses: seen.generates_addresses && link.mtu >= IPV6_MIN_MTU,
-            check_senders: seen.trusts_senders,
-            up: !seen.up,
+            mac: (observed.mac != Some(link.mac)).then_some(link.mac),
+            mtu: (observed.mtu != link.mtu).then_some(link.mtu),
+            alias: (observed.alias.as_ref() != Some(&link.alias)).then(|| link.alias.clone()),
+            no_generated_addresses: observed.generates_addresses && link.mtu >= IPV6_MIN_MTU,
+            check_senders: observed.trusts_senders,
+            up: !observed.up,
         };
         if change.mac.is_some() {
-            self.forgetful.insert((ns.clone(), name.to_owned()));
+            self.mac_changed.insert((ns.clone(), name.to_owned()));
         }
         if change != LinkUpdate::default() {
             self.push(

@@ -1,4 +1,8 @@
 //! Diffs wanted against observed objects and orders the resulting steps.
+//!
+//! [`links`] plans namespaces and devices, and then [`namespace`] plans the objects on them. Each step gets a
+//! [`Stage`], by which the plan is sorted. [`endpoints`] and [`growth`] plan common changes without a full reading
+//! of the kernel. A *sandbox* is a network's own namespace on the IPVS data path.
 
 mod endpoints;
 mod growth;
@@ -45,9 +49,10 @@ impl fmt::Display for Conflict {
     }
 }
 
+/// The changes that the kernel needs, and the obstacles that no step can remove.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct OverlayPlan {
-    /// In this order.
+    /// The steps, in the order in which they must run.
     pub steps: Vec<OverlayStep>,
     pub conflicts: BTreeSet<Conflict>,
     /// Namespaces that endpoints want and that are gone.
@@ -63,24 +68,14 @@ impl OverlayPlan {
     /// Keeps only the steps that add to `observed`, without removing or replacing anything. Use it when the view may be
     /// older than the kernel's state.
     pub fn additions(mut self, observed: &ObservedObjects) -> OverlayPlan {
-        let devices = |step: &OverlayStep| match step {
-            OverlayStep::CreateVxlan { name, .. } => vec![(Ns::Host, name.clone())],
-            OverlayStep::CreateTunnel { sandbox, name, .. } => {
-                vec![(Ns::Host, name.clone()), (Ns::Sandbox(sandbox.clone()), name.clone())]
-            }
-            OverlayStep::CreateVeth {
-                ns, name, far, peer, ..
-            } => vec![(ns.clone(), name.clone()), (far.clone(), peer.clone())],
-            OverlayStep::DeleteLink { ns, name } => vec![(ns.clone(), name.clone())],
-            _ => Vec::new(),
-        };
         // A device that would be replaced stays, so skip its replacement.
-        let stays: BTreeSet<(Ns, String)> = self
+        let kept: BTreeSet<(Ns, String)> = self
             .steps
             .iter()
-            .filter(|s| matches!(s, OverlayStep::DeleteLink { .. }))
-            .flat_map(devices)
+            .filter(|step| matches!(step, OverlayStep::DeleteLink { .. }))
+            .flat_map(created_or_deleted_devices)
             .collect();
+
         self.steps.retain(|step| match step {
             OverlayStep::DeleteLink { .. }
             | OverlayStep::DeleteStray(_)
@@ -94,12 +89,14 @@ impl OverlayPlan {
             | OverlayStep::RemoveFilter => false,
             OverlayStep::AddRoute { replace, .. } => !replace,
             OverlayStep::SetFdb { ns, link, mac, .. } => {
-                let seen = observed.space(ns).into_iter().flat_map(|s| &s.fdb);
-                !seen.into_iter().any(|(l, m, _)| l == link && m == mac)
+                let mut entries = observed.space(ns).into_iter().flat_map(|space| &space.fdb);
+                !entries.any(|(entry_link, entry_mac, _)| entry_link == link && entry_mac == mac)
             }
             OverlayStep::SetFilter(_) => !observed.filter_present,
             OverlayStep::CreateVxlan { .. } | OverlayStep::CreateTunnel { .. } | OverlayStep::CreateVeth { .. } => {
-                !devices(step).iter().any(|d| stays.contains(d))
+                !created_or_deleted_devices(step)
+                    .iter()
+                    .any(|device| kept.contains(device))
             }
             OverlayStep::CreateSandbox { .. }
             | OverlayStep::ChangeLink { .. }
@@ -114,30 +111,64 @@ impl OverlayPlan {
     }
 }
 
+fn created_or_deleted_devices(step: &OverlayStep) -> Vec<(Ns, String)> {
+    match step {
+        OverlayStep::CreateVxlan { name, .. } => vec![(Ns::Host, name.clone())],
+        OverlayStep::CreateTunnel { sandbox, name, .. } => {
+            vec![(Ns::Host, name.clone()), (Ns::Sandbox(sandbox.clone()), name.clone())]
+        }
+        OverlayStep::CreateVeth {
+            ns, name, far, peer, ..
+        } => vec![(ns.clone(), name.clone()), (far.clone(), peer.clone())],
+        OverlayStep::DeleteLink { ns, name } => vec![(ns.clone(), name.clone())],
+        _ => Vec::new(),
+    }
+}
+
 /// The order of steps. Dependencies are created first and removed last. Within a stage, steps are grouped by namespace
 /// to share one system call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Stage {
     /// Removes netd's outdated devices whose name, VNI or port is needed.
-    MakeWay,
-    /// Sandboxes that are not wanted any more, emptied by now.
-    Clear,
-    /// Namespaces and devices that are made from the host's, and its settings.
+    RemoveBlocking,
+    /// Removes unwanted sandboxes, which the previous stage has emptied.
+    RemoveSandboxes,
+    /// New sandboxes, the devices that are created in the host's namespace, and the host's settings.
     Host,
     /// Devices, filters and settings of the sandboxes.
     Sandboxes,
     /// Everything inside the tasks.
     Tasks,
     /// The paths from a sandbox to its tasks.
-    LeadInside,
+    SandboxRoutes,
     /// The paths from the host to tasks or sandboxes.
-    Lead,
+    HostRoutes,
     /// Removes unwanted objects.
     Remove,
 }
 
-/// Order within a stage and namespace.
-fn rank(step: &OverlayStep) -> u8 {
+impl Stage {
+    /// The stage that creates and configures the devices of `ns`.
+    fn for_devices_in(ns: &Ns) -> Stage {
+        match ns {
+            Ns::Host => Stage::Host,
+            Ns::Sandbox(_) => Stage::Sandboxes,
+            Ns::Task(_) => Stage::Tasks,
+        }
+    }
+
+    /// The stage that adds the addresses, neighbours, routes and rules of `ns`.
+    fn for_routes_in(ns: &Ns) -> Stage {
+        match ns {
+            Ns::Host => Stage::HostRoutes,
+            Ns::Sandbox(_) => Stage::SandboxRoutes,
+            Ns::Task(_) => Stage::Tasks,
+        }
+    }
+}
+
+/// The position of a step among those of its stage and namespace. Lower numbers run first.
+fn order_within_stage(step: &OverlayStep) -> u8 {
     match step {
         OverlayStep::CreateSandbox { .. } => 0,
         // Devices created afterwards inherit it.
@@ -177,52 +208,52 @@ fn rank(step: &OverlayStep) -> u8 {
 
 /// The steps that lead from `observed` to `wanted`.
 pub fn plan(wanted: &WantedObjects, observed: &ObservedObjects) -> OverlayPlan {
-    let mut p = Planner {
+    let mut planner = Planner {
         wanted,
         observed,
         staged: Vec::new(),
-        out: OverlayPlan::default(),
-        fresh: BTreeSet::new(),
-        dropped: BTreeSet::new(),
-        unknown: BTreeSet::new(),
-        forgetful: BTreeSet::new(),
-        condemned: BTreeSet::new(),
+        plan: OverlayPlan::default(),
+        created: BTreeSet::new(),
+        blocked: BTreeSet::new(),
+        unreadable: BTreeSet::new(),
+        mac_changed: BTreeSet::new(),
+        deleted: BTreeSet::new(),
     };
-    p.out.gone = wanted
+    planner.plan.gone = wanted
         .tasks
         .keys()
         .filter(|path| matches!(observed.tasks.get(*path), Some(None)))
         .cloned()
         .collect();
-    p.links();
-    p.space(&Ns::Host, &wanted.host, &observed.host);
+
+    planner.plan_links();
+    planner.plan_namespace(&Ns::Host, &wanted.host, &observed.host);
     for (path, sandbox) in &wanted.sandboxes {
-        match observed.sandboxes.get(path) {
-            Some(ObservedSandbox::Ours(seen)) => p.space(&Ns::Sandbox(path.clone()), &sandbox.space, seen),
-            Some(ObservedSandbox::Absent) => p.space(&Ns::Sandbox(path.clone()), &sandbox.space, &EMPTY),
-            Some(ObservedSandbox::Foreign) | None => {}
-        }
+        let current = match observed.sandboxes.get(path) {
+            Some(ObservedSandbox::Ours(current)) => current,
+            Some(ObservedSandbox::Absent) => &EMPTY_NAMESPACE,
+            Some(ObservedSandbox::Foreign) | None => continue,
+        };
+        planner.plan_namespace(&Ns::Sandbox(path.clone()), &sandbox.space, current);
     }
     for (path, space) in &wanted.tasks {
-        if let Some(Some(seen)) = observed.tasks.get(path) {
-            p.space(&Ns::Task(path.clone()), space, seen);
+        if let Some(Some(current)) = observed.tasks.get(path) {
+            planner.plan_namespace(&Ns::Task(path.clone()), space, current);
         }
     }
-    match (&wanted.filter, &observed.filter) {
-        (Some(w), seen) if seen.as_ref() != Some(w) => p.push(Stage::Lead, OverlayStep::SetFilter(w.clone())),
-        (None, _) if observed.filter_present => p.push(Stage::Remove, OverlayStep::RemoveFilter),
+
+    match &wanted.filter {
+        Some(filter) if observed.filter != wanted.filter => {
+            planner.push(Stage::HostRoutes, OverlayStep::SetFilter(filter.clone()))
+        }
+        None if observed.filter_present => planner.push(Stage::Remove, OverlayStep::RemoveFilter),
         _ => {}
     }
-    let Planner {
-        mut staged, mut out, ..
-    } = p;
-    staged.sort_by(|(a, x), (b, y)| (a, x.ns(), rank(x)).cmp(&(b, y.ns(), rank(y))));
-    out.steps = staged.into_iter().map(|(_, step)| step).collect();
-    out
+    planner.finish()
 }
 
 /// The contents of a namespace that does not exist yet.
-static EMPTY: ObservedNamespace = ObservedNamespace {
+static EMPTY_NAMESPACE: ObservedNamespace = ObservedNamespace {
     links: BTreeMap::new(),
     addresses: BTreeSet::new(),
     neighbours: BTreeMap::new(),
@@ -234,26 +265,36 @@ static EMPTY: ObservedNamespace = ObservedNamespace {
     sysctls: BTreeMap::new(),
 };
 
+/// A plan under construction. Devices are identified by their namespace and name.
 struct Planner<'a> {
     wanted: &'a WantedObjects,
     observed: &'a ObservedObjects,
     staged: Vec<(Stage, OverlayStep)>,
-    out: OverlayPlan,
+    plan: OverlayPlan,
     /// Devices that this plan creates. Anything observed on their predecessors will be gone.
-    fresh: BTreeSet<(Ns, String)>,
+    created: BTreeSet<(Ns, String)>,
     /// Wanted devices that cannot be created. Nothing is planned on them.
-    dropped: BTreeSet<(Ns, String)>,
+    blocked: BTreeSet<(Ns, String)>,
     /// Devices of unreadable namespaces, and their peers. They stay unchanged.
-    unknown: BTreeSet<(Ns, String)>,
+    unreadable: BTreeSet<(Ns, String)>,
     /// Devices that get another MAC: the kernel forgets their neighbours, permanent ones too (`neigh_changeaddr()` of
     /// net/core/neighbour.c).
-    forgetful: BTreeSet<(Ns, String)>,
+    mac_changed: BTreeSet<(Ns, String)>,
     /// Devices that this plan removes, along with everything attached to them.
-    condemned: BTreeSet<(Ns, String)>,
+    deleted: BTreeSet<(Ns, String)>,
 }
 
 impl Planner<'_> {
     fn push(&mut self, stage: Stage, step: OverlayStep) {
         self.staged.push((stage, step));
+    }
+
+    /// Sorts the steps into their final order. Steps that compare equal keep the order in which they were planned.
+    fn finish(mut self) -> OverlayPlan {
+        self.staged.sort_by(|(a_stage, a), (b_stage, b)| {
+            (a_stage, a.ns(), order_within_stage(a)).cmp(&(b_stage, b.ns(), order_within_stage(b)))
+        });
+        self.plan.steps = self.staged.into_iter().map(|(_, step)| step).collect();
+        self.plan
     }
 }

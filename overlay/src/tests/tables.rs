@@ -232,7 +232,7 @@ fn rows_of_a_node_with_one_endpoint() {
     six.remotes.values_mut().for_each(|r| r.vtep = ip("fd18::2"));
     six.node.as_mut().unwrap().vtep = ip("fd18::1");
     let six = rows(&six, &k.seen);
-    let far = crate::ebpf_rows::addr(ip("fd18::2"));
+    let far = crate::ebpf_rows::encode_address(ip("fd18::2"));
     let handle = six.vtep_handles[&far];
     assert_eq!((handle.to_ne_bytes()[0], six.vtep_addrs[&handle]), (0, far));
     assert!(six.members.contains_key(&handle) && six.routes.values().any(|r| r.vtep == handle));
