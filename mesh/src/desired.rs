@@ -1,4 +1,8 @@
-//! The desired mesh of one node: plain data that the daemon builds from intent and facts.
+//! The input of this crate: the services that one node should balance, as plain data.
+//!
+//! The daemon builds it from the managers' Raft log and from the nodes' gossip. A service is reached at its *VIP*
+//! (virtual IP address) on each of its networks, and at the *published ports* on the node's own addresses. A
+//! *backend* is one task's interface on one network. On IPVS, a firewall *mark* leads a packet to its service.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -7,7 +11,7 @@ use std::{
 
 use model::{EndpointId, Mac, NodeId, Proto, Vni, intent::Vip, row::Datapath, spec::Traffic};
 
-use crate::distances::Distances;
+use crate::{distances::Distances, family::Family};
 
 /// All services that one node should balance.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -19,17 +23,18 @@ pub struct DesiredMesh {
     pub local: BTreeSet<IpAddr>,
     /// Prefixes of `local` routes. Published ports answer on all their addresses too.
     pub local_prefixes: BTreeSet<ipnet::IpNet>,
-    /// Some member uses IPVS, so its packets to local backends arrive already translated.
+    /// Whether some node uses IPVS. Such a node translates early: its packets arrive with the backend's address.
     pub early: bool,
     /// Services by the index that the log gave them.
     pub services: BTreeMap<u32, MeshService>,
 }
 
 impl DesiredMesh {
+    /// Whether any service publishes an SCTP port or range.
     pub fn has_sctp(&self) -> bool {
-        let mut ports = self.services.values().flat_map(|s| &s.ports);
-        let mut ranges = self.services.values().flat_map(|s| &s.ranges);
-        ports.any(|p| p.proto == Proto::Sctp) || ranges.any(|range| range.proto == Proto::Sctp)
+        let mut ports = self.services.values().flat_map(|service| &service.ports);
+        let mut ranges = self.services.values().flat_map(|service| &service.ranges);
+        ports.any(|port| port.proto == Proto::Sctp) || ranges.any(|range| range.proto == Proto::Sctp)
     }
 
     /// Removes the published SCTP ports and returns them as problems. Call it if the packet filter cannot match SCTP,
@@ -37,8 +42,8 @@ impl DesiredMesh {
     pub fn without_sctp(&mut self) -> Vec<MeshProblem> {
         let mut left_out = Vec::new();
         for (index, service) in &mut self.services {
-            let ports = service.ports.extract_if(.., |p| p.proto == Proto::Sctp);
-            left_out.extend(ports.map(|p| MeshProblem::NoSctpMatch(*index, p.published)));
+            let ports = service.ports.extract_if(.., |port| port.proto == Proto::Sctp);
+            left_out.extend(ports.map(|port| MeshProblem::NoSctpMatch(*index, port.published)));
             let ranges = service.ranges.extract_if(.., |range| range.proto == Proto::Sctp);
             left_out.extend(ranges.map(|range| MeshProblem::NoSctpMatch(*index, range.first)));
         }
@@ -49,22 +54,27 @@ impl DesiredMesh {
 /// Whether published ports can answer on a local address (see [`DesiredMesh::local`]).
 pub fn publishable(ip: &IpAddr) -> bool {
     match ip {
-        IpAddr::V4(a) => !a.is_unspecified() && !a.is_multicast() && !a.is_broadcast(),
-        IpAddr::V6(a) => {
-            !a.is_unspecified()
-                && !a.is_multicast()
-                && !a.is_loopback()
-                && !a.is_unicast_link_local()
-                && a.to_ipv4_mapped().is_none()
+        IpAddr::V4(address) => !address.is_unspecified() && !address.is_multicast() && !address.is_broadcast(),
+        IpAddr::V6(address) => {
+            !address.is_unspecified()
+                && !address.is_multicast()
+                && !address.is_loopback()
+                && !address.is_unicast_link_local()
+                && address.to_ipv4_mapped().is_none()
         }
     }
+}
+
+/// The IPv4 address of a VIP, followed by its IPv6 address if it has one.
+pub(crate) fn vip_addresses(vip: &Vip) -> impl Iterator<Item = IpAddr> + use<> {
+    [Some(IpAddr::V4(vip.v4)), vip.v6.map(IpAddr::V6)].into_iter().flatten()
 }
 
 /// The node that carries the mesh.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MeshNode {
     pub id: NodeId,
-    /// Its data-path address.
+    /// The address of its end of the VXLAN tunnel.
     pub vtep: IpAddr,
     pub datapath: Datapath,
 }
@@ -78,7 +88,7 @@ pub struct MeshService {
     pub vip_marks: BTreeMap<Vni, u32>,
     /// A second such index for UDP, if the service prefers near backends.
     pub udp_marks: BTreeMap<Vni, u32>,
-    /// As in the specification.
+    /// The user's balancing options, such as the scheduler and the allowed sources.
     pub traffic: Traffic,
     /// Published ports.
     pub ports: BTreeSet<MeshPort>,
@@ -94,16 +104,15 @@ pub struct MeshService {
 }
 
 impl MeshService {
-    /// The port that a published one leads to at a backend.
+    /// The port of the backend `id` to which the published `port` leads.
     pub fn target(&self, id: &BackendId, port: &MeshPort) -> u16 {
-        let other = self.others.get(id).and_then(|o| o.get(port));
-        other.copied().unwrap_or(port.target)
+        let overridden = self.others.get(id).and_then(|targets| targets.get(port));
+        overridden.copied().unwrap_or(port.target)
     }
 
     /// Whether a backend takes new flows by a published port.
     pub fn takes(&self, id: &BackendId, backend: &Backend, port: &MeshPort) -> bool {
-        let silent = || self.silent.get(id).is_some_and(|ports| ports.contains(port));
-        backend.state == BackendState::Active && !silent()
+        backend.state == BackendState::Active && !self.silent.get(id).is_some_and(|ports| ports.contains(port))
     }
 }
 
@@ -125,7 +134,7 @@ pub struct MeshPort {
     pub mark: u32,
 }
 
-/// A published range. It is balanced like the unpublished ports of a VIP, so each port leads to the same one of a backend.
+/// A published range of ports. It is balanced like the unpublished ports of a VIP, so port numbers stay unchanged.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct MeshRange {
     pub first: u16,
@@ -151,6 +160,7 @@ impl std::fmt::Display for BackendId {
     }
 }
 
+/// A task's interface on one network, to which a service's flows can go.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Backend {
     pub vni: Vni,
@@ -163,12 +173,30 @@ pub struct Backend {
     /// family.
     pub slot: Option<u32>,
     pub state: BackendState,
-    /// Weight of its node, usually 1. A factor of `endpoint_weight`.
+    /// The weight of its node, usually 1. It is multiplied by `endpoint_weight`.
     pub weight: u16,
     /// Share of new flows, usually 1. At least 1 for an active backend.
     pub endpoint_weight: u8,
 }
 
+impl Backend {
+    pub(crate) fn is_local(&self) -> bool {
+        matches!(self.location, BackendLocation::Local { .. })
+    }
+
+    pub(crate) fn address(&self, family: Family) -> Option<IpAddr> {
+        match family {
+            Family::V4 => self.v4.map(IpAddr::V4),
+            Family::V6 => self.v6.map(IpAddr::V6),
+        }
+    }
+
+    pub(crate) fn addresses(&self) -> impl Iterator<Item = IpAddr> {
+        Family::ALL.into_iter().filter_map(|family| self.address(family))
+    }
+}
+
+/// Whether a backend runs on this node or on another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BackendLocation {
     Local {
@@ -193,6 +221,7 @@ pub enum BackendState {
 /// Something that a plan had to leave out. The rest stays valid; the daemon reports the problem and plans again.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 pub enum MeshProblem {
+    /// A backend cannot get traffic, for the given reason.
     #[error("backend {0} is left out: {1}; try: netctl endpoint inspect {ep}", ep = .0.endpoint)]
     Unreachable(BackendId, &'static str),
     /// Two backends bear one MAC on one network.
@@ -217,7 +246,7 @@ pub enum MeshProblem {
     )]
     Full {
         map: &'static str,
-        /// Its size, entries.
+        /// Its capacity in entries.
         size: u32,
         /// The entry that did not fit.
         what: String,

@@ -1,7 +1,8 @@
-//! The nearest backends of a service (`--prefer`).
+//! Ranks a service's backends by their distance from this node, for the option `--prefer`.
 //!
-//! The lowerings choose them for each network, address family and port, since a near backend may serve only some of
-//! these. The others stay in the kernel for their established connections. UDP flows return to the nearest.
+//! Only the nearest backends get new flows. The data paths choose them separately for each network, address family
+//! and port, since a near backend may serve only some of these. Farther backends stay in the kernel for their
+//! established connections, but UDP flows move to the nearest.
 
 use std::collections::BTreeMap;
 
@@ -19,18 +20,19 @@ impl FromIterator<(NodeId, usize)> for Distances {
 
 impl Distances {
     /// Whether the service has a preference, even while it has no backend.
-    pub(crate) fn matter(&self) -> bool {
+    pub(crate) fn has_preference(&self) -> bool {
         self.0.is_some()
     }
 
+    /// The distance to `node`. It is `usize::MAX` for an unknown node, and for all nodes without a preference.
     pub(crate) fn to(&self, node: NodeId) -> usize {
         let known = self.0.as_ref().and_then(|nodes| nodes.get(&node));
         known.copied().unwrap_or(usize::MAX)
     }
 
-    /// The distance of the nearest of these nodes.
-    pub(crate) fn least(&self, nodes: impl Iterator<Item = NodeId>) -> usize {
-        if !self.matter() {
+    /// The distance to the nearest of `nodes`, or `usize::MAX` if there is none.
+    pub(crate) fn to_nearest(&self, nodes: impl Iterator<Item = NodeId>) -> usize {
+        if !self.has_preference() {
             return usize::MAX;
         }
         nodes.map(|node| self.to(node)).min().unwrap_or(usize::MAX)

@@ -1,12 +1,16 @@
-//! Pure core: lowers load-balancing intent to BPF map entries or IPVS services.
+//! Translates ("lowers") a node's load-balancing configuration to BPF map entries or IPVS services.
 //!
-//! [`DesiredMesh`] describes the services of one node. A lowering compares it with the data path's state and returns an
-//! ordered plan (docs/design/datapaths.md).
+//! [`DesiredMesh`] describes the services of one node. The reconciler passes it to the module of the node's data
+//! path, which compares it with the kernel's state and returns an ordered plan (docs/design/datapaths.md):
+//!
+//! - [`ebpf`] plans writes to the BPF maps, and uses [`maglev`] for consistent hashing.
+//! - [`ipvs`] plans IPVS services, and the nf_tables or iptables rules that lead packets to them.
 //!
 //! The crate uses no clocks, sockets or randomness. Equal input gives an equal plan on every node.
 
 pub mod desired;
 mod distances;
+mod family;
 pub mod lower;
 pub mod maglev;
 

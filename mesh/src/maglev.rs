@@ -1,10 +1,10 @@
 //! Maglev hashing: Eisenbud et al., "Maglev: A Fast and Reliable Software Network Load Balancer", NSDI 2016, 3.4.
 //!
-//! Each backend walks the cells in an order of its own (`offset + k * skip` modulo a prime) and the backends take turns,
-//! so that shares differ by one cell at most and few cells change when a backend comes or goes. The order follows from
-//! the backend's identity alone: every node fills the same row, and a flow that enters through another node, or whose
-//! affinity entry has expired, meets the same backend. This file is therefore a contract between nodes: a change of the
-//! hash, the turn order or the lengths moves flows while versions are mixed.
+//! Each backend walks the cells in an order of its own (`offset + k * skip` modulo a prime) and the backends take
+//! turns, so that shares differ by one cell at most and few cells change when a backend comes or goes. The order
+//! follows from the backend's identity alone: every node fills the same row, and a flow that enters through another
+//! node, or whose affinity entry has expired, meets the same backend. This file is therefore a contract between
+//! nodes: a change of the hash, the turn order or the lengths moves flows while versions are mixed.
 //!
 //! A backend lighter than the heaviest skips turns in proportion. With equal weights none is skipped.
 
@@ -16,7 +16,7 @@ use crate::desired::BackendId;
 /// shares differ by 1 % at most (up to 655 backends, beyond which the longest row is used all the same).
 pub const LENGTHS: [(usize, u32); 4] = [(10, 1021), (40, 4093), (160, 16381), (usize::MAX, 65521)];
 
-/// Cells of the row of `backends` backends; 0 for none.
+/// The number of cells in a row for this many backends, or 0 without a backend.
 pub fn row_len(backends: usize) -> u32 {
     if backends == 0 {
         return 0;
@@ -40,15 +40,15 @@ impl Seed {
     /// two constants. FNV alone gives similar names similar high bits.
     pub fn new(id: &BackendId) -> Self {
         let node = id.node.0.to_le_bytes();
-        let h = node
+        let hash = node
             .iter()
             .chain(id.endpoint.as_str().as_bytes())
-            .fold(0xcbf2_9ce4_8422_2325_u64, |h, b| {
-                (h ^ u64::from(*b)).wrapping_mul(0x0000_0100_0000_01b3)
+            .fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
+                (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3)
             });
         Seed {
-            offset: mix(h),
-            skip: mix(h ^ 0x9e37_79b9_7f4a_7c15),
+            offset: mix(hash),
+            skip: mix(hash ^ 0x9e37_79b9_7f4a_7c15),
             weight: 1,
         }
     }
@@ -76,58 +76,68 @@ fn mix(mut z: u64) -> u64 {
 
 /// A backend's position in its permutation of `len` cells.
 struct Walk {
-    at: usize,
+    position: usize,
     skip: usize,
-    /// The steps from a cell to the next higher one. 0 until it is needed.
+    /// The modular inverse of `skip`: the number of steps from a cell to the next higher one. 0 until it is needed.
     inverse: u32,
+    /// Grows by `weight` in each round, and pays for the backend's turns.
     credit: u32,
     weight: u32,
 }
 
 impl Walk {
-    /// `taken` has a prime length, so the walk meets every cell.
+    /// Takes the next free cell of the permutation. `taken` has a prime length, so the walk meets every cell.
     fn take_next(&mut self, taken: &mut [bool]) -> usize {
-        let (mut at, len) = (self.at, taken.len());
-        let back = len - self.skip;
-        let step = |at: usize| select_unpredictable(at >= back, at.wrapping_sub(back), at + self.skip);
-        while taken[at] {
-            at = step(at);
+        // Computes `(cell + skip) % len` without a division or a branch.
+        let wrap_at = taken.len() - self.skip;
+        let step = |cell: usize| select_unpredictable(cell >= wrap_at, cell.wrapping_sub(wrap_at), cell + self.skip);
+
+        let mut position = self.position;
+        while taken[position] {
+            position = step(position);
         }
-        (self.at, taken[at]) = (step(at), true);
-        at
+        taken[position] = true;
+        self.position = step(position);
+        position
     }
 
     /// Takes the same cell as `take_next`, by computing the steps to each of the `free` ones.
     fn take_nearest(&mut self, free: &mut Vec<usize>, len: u32) -> usize {
         if self.inverse == 0 {
-            self.inverse = inverse(self.skip as u32, len);
+            self.inverse = modular_inverse(self.skip as u32, len);
         }
-        let steps = |cell: usize| (cell + len as usize - self.at) as u64 * u64::from(self.inverse) % u64::from(len);
+        let steps =
+            |cell: usize| (cell + len as usize - self.position) as u64 * u64::from(self.inverse) % u64::from(len);
         let nearest = (0..free.len()).min_by_key(|position| steps(free[*position]));
         free.swap_remove(nearest.unwrap_or_default())
     }
 }
 
-/// By Fermat's little theorem.
-fn inverse(n: u32, prime: u32) -> u32 {
-    let times = |a: u32, b: u32| (u64::from(a) * u64::from(b) % u64::from(prime)) as u32;
-    (0..=prime.ilog2())
-        .rev()
-        .fold(1, |power, bit| match (prime - 2) >> bit & 1 {
-            0 => times(power, power),
-            _ => times(times(power, power), n),
-        })
+/// Computes `n^(prime - 2) % prime`, which is the inverse of `n` by Fermat's little theorem.
+fn modular_inverse(n: u32, prime: u32) -> u32 {
+    let multiply = |a: u32, b: u32| (u64::from(a) * u64::from(b) % u64::from(prime)) as u32;
+    let exponent = prime - 2;
+
+    let mut power = 1;
+    for bit in (0..=prime.ilog2()).rev() {
+        power = multiply(power, power);
+        if (exponent >> bit) & 1 == 1 {
+            power = multiply(power, n);
+        }
+    }
+    power
 }
 
-/// Fills a row of `len` cells (a prime). Each cell holds an index into `seeds`, which the caller gives in the same order
-/// on every node (by identity). Empty when there is no backend.
+/// Fills a row of `len` cells (a prime). Each cell holds an index into `seeds`, which the caller gives in the same
+/// order on every node (by identity). Empty when there is no backend.
 pub fn fill(seeds: &[Seed], len: u32) -> Vec<u32> {
     if seeds.is_empty() || len < 2 {
         return Vec::new();
     }
-    let turn_cost = seeds.iter().map(|s| s.weight).max().unwrap_or(1);
+
+    let turn_cost = seeds.iter().map(|seed| seed.weight).max().unwrap_or(1);
     let start = |seed: &Seed| Walk {
-        at: (seed.offset % u64::from(len)) as usize,
+        position: (seed.offset % u64::from(len)) as usize,
         skip: (seed.skip % u64::from(len - 1) + 1) as usize,
         inverse: 0,
         // Every backend can afford the first turn, so that none is left without a cell.
@@ -135,10 +145,13 @@ pub fn fill(seeds: &[Seed], len: u32) -> Vec<u32> {
         weight: seed.weight,
     };
     let mut walks: Vec<Walk> = seeds.iter().map(start).collect();
-    let (mut row, mut taken) = (vec![0; len as usize], vec![false; len as usize]);
-    // Half of all steps would go into finding so many last cells.
-    let few = len.isqrt() / 2;
-    let (mut left, mut last_cells) = (len, Vec::new());
+    let mut row = vec![0; len as usize];
+    let mut taken = vec![false; len as usize];
+    let mut free_count = len;
+
+    // Walking to the last few free cells would take half of all steps, so they are listed and compared instead.
+    let endgame_cells = len.isqrt() / 2;
+    let mut last_cells = Vec::new();
     loop {
         for (index, walk) in (0..).zip(&mut walks) {
             walk.credit += walk.weight;
@@ -146,17 +159,18 @@ pub fn fill(seeds: &[Seed], len: u32) -> Vec<u32> {
                 continue;
             }
             walk.credit -= turn_cost;
-            if left == few {
+
+            if free_count == endgame_cells {
                 last_cells.extend((0..taken.len()).filter(|cell| !taken[*cell]));
             }
-            let cell = if left > few {
+            let cell = if free_count > endgame_cells {
                 walk.take_next(&mut taken)
             } else {
                 walk.take_nearest(&mut last_cells, len)
             };
             row[cell] = index;
-            left -= 1;
-            if left == 0 {
+            free_count -= 1;
+            if free_count == 0 {
                 return row;
             }
         }
@@ -203,7 +217,8 @@ mod tests {
         }
     }
 
-    /// Nodes of different versions must agree: these numbers (made by a second implementation, in Python) may not change.
+    /// Nodes of different versions must agree: these numbers (made by a second implementation, in Python) may not
+    /// change.
     #[test]
     fn the_hash_is_a_contract() {
         let id = BackendId {

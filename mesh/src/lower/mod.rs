@@ -1,4 +1,4 @@
-//! One module per data path, each lowering a `DesiredMesh` to its kernel objects.
+//! One module per data path, each translating ("lowering") a [`DesiredMesh`](crate::DesiredMesh) to kernel objects.
 
 pub mod ebpf;
 pub mod ipvs;

@@ -1,17 +1,20 @@
 //! An indexed copy of the maps, for planning changes to a few services without visiting the others.
+//!
+//! The reconciler creates it after a full plan, and keeps it current with [`AppliedMaps::apply`]. A *cell* is an
+//! element of an array map. A *row* is the range of cells in the lookup table `lut` from which a service picks.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ebpf_abi::{Backend, SvcVal};
+use ebpf_abi::{Backend, SvcKey, SvcVal};
 
 use super::{
     backend_cells::Cells,
     cell_key::CellKey,
     desired::DesiredMaps,
-    free_ranges::Space,
+    free_ranges::FreeRanges,
     maglev_rows,
     maps::{MapStep, ObservedMaps},
-    plan::steps,
+    plan::{OldKeys, plan_steps},
 };
 use crate::desired::DesiredMesh;
 
@@ -21,9 +24,10 @@ pub struct AppliedMaps {
     observed: ObservedMaps,
     /// The cell of each backend.
     cells: BTreeMap<CellKey, u32>,
-    free_cells: Space,
+    /// The unused cells of `backends`.
+    free_cells: FreeRanges,
     /// Cells of `lut` that no service names.
-    free: Space,
+    free_lut: FreeRanges,
     /// Reference count of each row, keyed by offset and length.
     rows: BTreeMap<(u32, u32), u32>,
     /// Backends of several services.
@@ -31,83 +35,91 @@ pub struct AppliedMaps {
 }
 
 impl AppliedMaps {
-    /// `observed` must already match `wanted`.
+    /// Indexes `observed`, which must already match `wanted`.
     pub fn new(wanted: &DesiredMesh, observed: ObservedMaps) -> AppliedMaps {
-        let mut out = AppliedMaps {
+        let mut applied = AppliedMaps {
             cells: BTreeMap::new(),
-            free_cells: Space::new(observed.sizes.backends),
-            free: Space::new(observed.sizes.lut),
+            free_cells: FreeRanges::new(observed.sizes.backends),
+            free_lut: FreeRanges::new(observed.sizes.lut),
             rows: BTreeMap::new(),
-            shared: shared(wanted),
+            shared: shared_backends(wanted),
             observed,
         };
+
         // Cell 0 is never used.
-        out.free_cells.block(0, 1);
-        for (cell, held) in (0..).zip(&out.observed.backends) {
-            if *held != Backend::default() {
-                out.cells.insert(CellKey::of_cell(held), cell);
-                out.free_cells.block(cell, 1);
+        applied.free_cells.mark_used(0, 1);
+        for (cell, backend) in (0..).zip(&applied.observed.backends) {
+            if *backend != Backend::default() {
+                applied.cells.insert(CellKey::of_cell(backend), cell);
+                applied.free_cells.mark_used(cell, 1);
             }
         }
-        for row in out.observed.services.values() {
-            *out.rows.entry((row.lut_off, row.lut_len)).or_default() += 1;
-            out.free.block(row.lut_off, row.lut_len);
+
+        for row in applied.observed.services.values() {
+            *applied.rows.entry((row.lut_off, row.lut_len)).or_default() += 1;
+            applied.free_lut.mark_used(row.lut_off, row.lut_len);
         }
-        out
+        applied
     }
 
     /// Plans the change of a few services from `before` to `after`. Returns `None` if it affects other services or has
     /// a problem; use the full `plan` then.
     pub fn plan(&self, before: &DesiredMesh, after: &DesiredMesh) -> Option<Vec<MapStep>> {
-        let (had, desired) = (DesiredMaps::new(before), DesiredMaps::new(after));
-        let there = &self.observed;
-        let new_key = |key| !had.keys.contains_key(key) && there.services.contains_key(key);
-        let new_target = |key| !had.targets.contains_key(key) && there.targets.contains_key(key);
-        let new_option = |key| !had.options.contains_key(key) && there.options.contains_key(key);
-        let new_backend = |key| !had.backends.contains_key(key) && self.cells.contains_key(key);
-        if !had.problems.is_empty()
-            || !desired.problems.is_empty()
-            || !shared(after).is_empty()
-            || had.backends.keys().any(|key| self.shared.contains(key))
-            || desired.keys.keys().any(new_key)
-            || desired.targets.keys().any(new_target)
-            || desired.options.keys().any(new_option)
-            || desired.backends.keys().any(new_backend)
-        {
+        let old = DesiredMaps::new(before);
+        let new = DesiredMaps::new(after);
+        if !old.problems.is_empty() || !new.problems.is_empty() {
             return None;
         }
+        let shares_backends =
+            !shared_backends(after).is_empty() || old.backends.keys().any(|key| self.shared.contains(key));
+        if shares_backends || self.collides_with_other_services(&old, &new) {
+            return None;
+        }
+
+        let observed = &self.observed;
         let mut problems = BTreeSet::new();
-        let cells: BTreeSet<u32> = had
+        let old_cells: BTreeSet<u32> = old
             .backends
             .keys()
             .filter_map(|key| self.cells.get(key))
             .copied()
             .collect();
-        let cells = cells.into_iter().map(|cell| (cell, there.backend(cell)));
-        let size = there.sizes.backends;
-        let cells = Cells::among(&desired, cells, self.free_cells.iter(), size, &mut problems);
-        let named: Vec<SvcVal> = had
-            .keys
-            .keys()
-            .filter_map(|key| there.services.get(key))
-            .copied()
-            .collect();
-        let mut space = self.free.clone();
-        for row in &named {
-            space.free(row.lut_off, row.lut_len);
-        }
-        let rows = maglev_rows::assign(&desired, there, &cells, space, &named, &mut problems);
-        let services = had.keys.keys().filter(|key| there.services.contains_key(key));
-        let targets = had.targets.keys().filter(|key| there.targets.contains_key(key));
-        let steps = steps(
-            &desired,
-            there,
-            &cells,
-            &rows,
-            (services, targets, had.options.keys()),
+        let occupied = old_cells.into_iter().map(|cell| (cell, observed.backend(cell)));
+        let cells = Cells::assign_among(
+            &new,
+            occupied,
+            self.free_cells.iter(),
+            observed.sizes.backends,
             &mut problems,
         );
+
+        // The changed services may keep their own rows, so these count as free.
+        let old_entries: Vec<SvcVal> = old
+            .services
+            .keys()
+            .filter_map(|key| observed.services.get(key))
+            .copied()
+            .collect();
+        let mut free_lut = self.free_lut.clone();
+        for entry in &old_entries {
+            free_lut.free(entry.lut_off, entry.lut_len);
+        }
+        let rows = maglev_rows::assign_rows(&new, observed, &cells, free_lut, &old_entries, &mut problems);
+
+        let old_keys = OldKeys {
+            services: &mut old.services.keys().filter(|key| observed.services.contains_key(key)),
+            targets: &mut old.targets.keys().filter(|key| observed.targets.contains_key(key)),
+            options: &mut old.options.keys(),
+        };
+        let steps = plan_steps(&new, observed, &cells, &rows, old_keys, &mut problems);
         problems.is_empty().then_some(steps)
+    }
+
+    fn collides_with_other_services(&self, old: &DesiredMaps, new: &DesiredMaps) -> bool {
+        adds_existing_key(&old.services, &new.services, &self.observed.services)
+            || adds_existing_key(&old.targets, &new.targets, &self.observed.targets)
+            || adds_existing_key(&old.options, &new.options, &self.observed.options)
+            || adds_existing_key(&old.backends, &new.backends, &self.cells)
     }
 
     /// Records an applied step.
@@ -121,18 +133,16 @@ impl AppliedMaps {
                 }
                 if *value != Backend::default() {
                     self.cells.insert(CellKey::of_cell(value), *cell);
-                    self.free_cells.block(*cell, 1);
+                    self.free_cells.mark_used(*cell, 1);
                 }
             }
             MapStep::Service { key, value } => {
                 *self.rows.entry((value.lut_off, value.lut_len)).or_default() += 1;
-                self.free.block(value.lut_off, value.lut_len);
-                let old = self.observed.services.get(key).copied();
-                self.let_go(old);
+                self.free_lut.mark_used(value.lut_off, value.lut_len);
+                self.release_row(key);
             }
             MapStep::RemoveService { key } => {
-                let old = self.observed.services.get(key).copied();
-                self.let_go(old);
+                self.release_row(key);
             }
             MapStep::Lut { .. }
             | MapStep::Target { .. }
@@ -144,16 +154,17 @@ impl AppliedMaps {
         self.observed.apply(step);
     }
 
-    /// Drops an entry's reference to its row.
-    fn let_go(&mut self, entry: Option<SvcVal>) {
-        let Some(row) = entry.map(|e| (e.lut_off, e.lut_len)) else {
+    /// Drops the reference of the current entry at `key` to its row, and frees the row if that was the last one.
+    fn release_row(&mut self, key: &SvcKey) {
+        let Some(entry) = self.observed.services.get(key) else {
             return;
         };
+        let row = (entry.lut_off, entry.lut_len);
         if let Some(count) = self.rows.get_mut(&row) {
             *count -= 1;
             if *count == 0 {
                 self.rows.remove(&row);
-                self.free.free(row.0, row.1);
+                self.free_lut.free(entry.lut_off, entry.lut_len);
             }
         }
     }
@@ -163,9 +174,15 @@ impl AppliedMaps {
     }
 }
 
-/// Backends of more than one service.
-fn shared(wanted: &DesiredMesh) -> BTreeSet<CellKey> {
-    let mut seen = BTreeSet::new();
-    let all = wanted.services.values().flat_map(|s| s.backends.values());
-    all.map(CellKey::of).filter(|key| !seen.insert(*key)).collect()
+/// Whether `new` has a key that is in `existing` although `old` did not put it there.
+fn adds_existing_key<K: Ord, V, W>(old: &BTreeMap<K, V>, new: &BTreeMap<K, V>, existing: &BTreeMap<K, W>) -> bool {
+    new.keys()
+        .any(|key| !old.contains_key(key) && existing.contains_key(key))
+}
+
+/// The backends that belong to more than one service.
+fn shared_backends(wanted: &DesiredMesh) -> BTreeSet<CellKey> {
+    let mut visited = BTreeSet::new();
+    let backends = wanted.services.values().flat_map(|service| service.backends.values());
+    backends.map(CellKey::of).filter(|key| !visited.insert(*key)).collect()
 }

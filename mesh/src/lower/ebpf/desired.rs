@@ -1,4 +1,10 @@
 //! The desired map contents before cells and rows are allocated: keys, backend sets, targets.
+//!
+//! This is the first step of a plan; the [parent module](super) describes the maps. A service is reached at its
+//! virtual addresses (VIPs), and at the ports that it publishes on this node's addresses.
+//!
+//! The backend's own node normally translates a packet's destination. An IPVS node cannot, so the sender must
+//! translate *early* for its backends, and its own packets arrive already translated.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,21 +20,23 @@ use model::{Feature, NodeId, Proto, Vni, spec::Lb};
 use super::{
     cell_key::CellKey,
     options,
-    published_keys::{self, addr},
+    published_keys::{self, ANY_NETWORK, encode_address},
     scheduler,
 };
 use crate::{
     desired::{
         Backend, BackendId, BackendLocation, BackendState, DesiredMesh, MeshPort, MeshProblem, MeshRange, MeshService,
+        vip_addresses,
     },
-    distances::Distances,
+    family::Family,
     maglev::Seed,
 };
 
+/// The wanted entries of the maps, and the parts of the mesh that had to be left out.
 #[derive(Debug, Default)]
 pub(super) struct DesiredMaps {
     pub(super) backends: BTreeMap<CellKey, Cell>,
-    pub(super) keys: BTreeMap<SvcKey, ServiceRow>,
+    pub(super) services: BTreeMap<SvcKey, ServiceEntry>,
     pub(super) sets: Vec<BackendSet>,
     pub(super) targets: BTreeMap<TargetKey, TargetVal>,
     pub(super) options: BTreeMap<OptionKey, u32>,
@@ -37,11 +45,11 @@ pub(super) struct DesiredMaps {
 
 /// An entry of `services`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct ServiceRow {
+pub(super) struct ServiceEntry {
     pub(super) service: u32,
-    /// Port of the backends as on the wire, 0: unchanged.
+    /// The backends' port in network byte order, or 0 to keep the packet's port.
     pub(super) tport: u16,
-    /// `SVC_*`.
+    /// A combination of the `SVC_*` bits.
     pub(super) flags: u16,
     /// Index into `sets`; `None` if no backend takes new flows.
     pub(super) set: Option<usize>,
@@ -58,477 +66,499 @@ pub(super) struct BackendSet {
     pub(super) keys: Vec<SvcKey>,
 }
 
-/// The distinct sets of one service; most have one, used by all of its keys.
-struct ServiceSets {
-    service: u32,
-    lb: Lb,
-    distances: Distances,
-    /// Indices into `DesiredMaps::sets`.
-    by_cells: BTreeMap<Vec<CellKey>, usize>,
-}
+/// A usable backend of a service.
+type Candidate<'a> = (&'a BackendId, &'a Backend);
 
+/// A port in network byte order and an IP protocol number, as the maps' keys hold them.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Family {
-    V4,
-    V6,
+struct WirePort {
+    port: u16,
+    proto: u16,
 }
 
-/// An IPv4 address as the word on the wire.
-fn word(a: Ipv4Addr) -> u32 {
-    u32::from_ne_bytes(a.octets())
+impl WirePort {
+    /// Stands for all ports of a VIP that have no entry of their own.
+    const WILDCARD: WirePort = WirePort { port: 0, proto: 0 };
+
+    fn of(port: &MeshPort) -> Self {
+        WirePort {
+            port: port.published.to_be(),
+            proto: port.proto.number().into(),
+        }
+    }
+
+    /// Adds one of the `TARGET_*` flags, which share the protocol's field.
+    fn with_flag(mut self, flag: u16) -> Self {
+        self.proto |= flag;
+        self
+    }
+
+    fn service_key(self, addr: Addr, vni: u32) -> SvcKey {
+        SvcKey {
+            addr,
+            vni,
+            port: self.port,
+            proto: self.proto,
+        }
+    }
 }
 
 impl DesiredMaps {
     pub(super) fn new(wanted: &DesiredMesh) -> Self {
-        let mut out = DesiredMaps::default();
-        out.options.extend(published_keys::local_routes(wanted));
-        let mut owners: BTreeMap<CellKey, &BackendId> = BTreeMap::new();
+        let mut maps = DesiredMaps::default();
+        maps.options.extend(published_keys::local_routes(wanted));
+
+        let mut owners = BTreeMap::new();
         for (index, service) in &wanted.services {
-            let usable: Vec<(&BackendId, &Backend)> = service
-                .backends
-                .iter()
-                .filter(|(id, b)| out.take_backend(wanted, id, b, &mut owners))
-                .collect();
-            let first_set = out.sets.len();
-            out.take_service(wanted, *index, service, &usable);
-            // A sticky client leaves a backend that has no weight, so only the nearest get one.
-            let sets = out.sets.iter().skip(first_set).filter(|_| service.distances.matter());
-            let nearest: BTreeSet<&CellKey> = sets.flat_map(|set| &set.cells).collect();
-            let is_nearest = |b: &Backend| !service.distances.matter() || nearest.contains(&CellKey::of(b));
-            out.options
-                .extend(options::entries(*index, service, &usable, is_nearest));
+            let mut usable = Vec::new();
+            for (id, backend) in &service.backends {
+                match maps.add_backend(wanted, id, backend, &mut owners) {
+                    Ok(()) => usable.push((id, backend)),
+                    Err(problem) => {
+                        maps.problems.insert(problem);
+                    }
+                }
+            }
+
+            let builder = ServiceBuilder {
+                maps: &mut maps,
+                wanted,
+                index: *index,
+                service,
+                backends: &usable,
+                set_indices: BTreeMap::new(),
+            };
+            builder.build();
         }
-        out
+        maps
     }
 
-    /// Adds a backend's cell value. Returns false and records a problem if the backend is unusable.
-    fn take_backend<'w>(
+    /// Adds a backend's cell value. `owners` records which backend has claimed each network and MAC.
+    fn add_backend<'a>(
         &mut self,
         wanted: &DesiredMesh,
-        id: &'w BackendId,
-        b: &Backend,
-        owners: &mut BTreeMap<CellKey, &'w BackendId>,
-    ) -> bool {
-        let unreachable = |why| MeshProblem::Unreachable(id.clone(), why);
-        let (ifindex, vtep) = match b.location {
-            _ if b.v4.is_none() && b.v6.is_none() => {
-                return self.refuse(unreachable("it has no address"));
-            }
-            _ if b.mac.0 == [0; 6] => return self.refuse(unreachable("it has no MAC")),
-            BackendLocation::Local { ifindex: 0 } => {
-                return self.refuse(unreachable("its interface is not there yet"));
-            }
-            BackendLocation::Local { ifindex } => (ifindex, 0),
-            BackendLocation::Remote { vtep, .. } if vtep.is_unspecified() || vtep == wanted.node.vtep => {
-                return self.refuse(unreachable(
-                    "its node's data-path address is unspecified or equals this node's",
-                ));
-            }
-            BackendLocation::Remote {
-                vtep: IpAddr::V6(_), ..
-            } => {
-                return self.refuse(unreachable(
-                    "its node's data-path address is IPv6, but an eBPF node supports only IPv4",
-                ));
-            }
-            BackendLocation::Remote {
-                vtep: IpAddr::V4(vtep),
-                datapath,
-            } => match datapath.supports(Feature::LateTranslation) {
-                true => (0, word(vtep)),
-                false => (BACKEND_EARLY, word(vtep)),
-            },
-        };
-        let value = Cell {
-            addr6: b.v6.map_or(Addr::default(), |a| Addr::v6(a.octets())),
-            addr4: b.v4.map_or(0, word),
-            vtep,
-            ifindex,
-            vni: b.vni.get(),
-            mac: ebpf_abi::mac(b.mac.0),
-            state: match b.state {
-                BackendState::Active => BACKEND_ACTIVE,
-                BackendState::Draining => BACKEND_DRAINING,
-            },
-        };
+        id: &'a BackendId,
+        backend: &Backend,
+        owners: &mut BTreeMap<CellKey, &'a BackendId>,
+    ) -> Result<(), MeshProblem> {
+        let value =
+            encode_backend(backend, wanted.node.vtep).map_err(|reason| MeshProblem::Unreachable(id.clone(), reason))?;
         let key = CellKey::of_cell(&value);
+
         // An endpoint may serve two services; another endpoint with its MAC may not.
-        match owners.get(&key) {
-            Some(other) if *other != id => {
-                return self.refuse(MeshProblem::DuplicateMac(id.clone(), (*other).clone(), b.mac, b.vni));
-            }
-            Some(_) => {}
-            None => drop(owners.insert(key, id)),
+        let owner = *owners.entry(key).or_insert(id);
+        if owner != id {
+            return Err(MeshProblem::DuplicateMac(
+                id.clone(),
+                owner.clone(),
+                backend.mac,
+                backend.vni,
+            ));
         }
-        // Two services share the cell. If they disagree on its state, active wins.
+
+        // If two services share the cell and disagree on its state, active wins.
         let cell = self.backends.entry(key).or_insert(value);
         if value.state == BACKEND_ACTIVE {
             *cell = value;
         }
-        true
+        Ok(())
     }
 
-    fn refuse(&mut self, why: MeshProblem) -> bool {
-        self.problems.insert(why);
-        false
-    }
-
-    fn take_service(
-        &mut self,
-        wanted: &DesiredMesh,
-        index: u32,
-        service: &MeshService,
-        backends: &[(&BackendId, &Backend)],
-    ) {
-        let mut sets = ServiceSets {
-            service: index,
-            lb: service.traffic.lb,
-            distances: service.distances.clone(),
-            by_cells: BTreeMap::new(),
-        };
-        // A port published on several node addresses needs only one entry per VIP.
-        let of_mesh = service.ports.iter().filter(|p| !p.host);
-        let ports: BTreeMap<(u16, u16), &MeshPort> = of_mesh.map(|p| (numbers(p), p)).collect();
-        self.take_published(wanted, index, service, backends, &mut sets);
-        for (vni, vip) in &service.vips {
-            let addresses = [
-                Some((IpAddr::V4(vip.v4), Family::V4)),
-                vip.v6.map(|a| (IpAddr::V6(a), Family::V6)),
-            ];
-            for (ip, family) in addresses.into_iter().flatten() {
-                let there = backends.iter().filter(|(_, b)| b.vni == *vni && has(b, family));
-                let there: Vec<_> = there.collect();
-                let set_all = self.set(&mut sets, &there);
-                let offers = ports
-                    .iter()
-                    .map(|(numbers, port)| (*numbers, offer(service, port, &there)));
-                // The wildcard entry: other ports pass unchanged.
-                let any = PortBackends {
-                    tport: 0,
-                    flags: 0,
-                    by: None,
-                };
-                for ((port, proto), offer) in offers.chain([((0, 0), any)]) {
-                    let set = match &offer.by {
-                        None => set_all,
-                        Some(by) => self.set(&mut sets, by),
-                    };
-                    let key = SvcKey {
-                        addr: addr(ip),
-                        vni: vni.get(),
-                        port,
-                        proto,
-                    };
-                    let row = ServiceRow {
-                        service: index,
-                        tport: offer.tport,
-                        flags: offer.flags | options::vip_flags(service),
-                        set,
-                    };
-                    self.take_key(key, row);
-                }
+    /// Adds an entry of `services`. The first entry for a key wins; one of another service is reported.
+    fn add_entry(&mut self, key: SvcKey, entry: ServiceEntry) {
+        if let Some(existing) = self.services.get(&key) {
+            if existing.service != entry.service {
+                self.problems
+                    .insert(MeshProblem::Taken(entry.service, describe_key(&key), existing.service));
             }
-        }
-        self.take_targets(wanted, service, backends, &ports);
-    }
-
-    /// Fills `targets` with the ports of local backends for tunnelled packets, and with port overrides for backends
-    /// that this node translates for.
-    fn take_targets(
-        &mut self,
-        wanted: &DesiredMesh,
-        service: &MeshService,
-        backends: &[(&BackendId, &Backend)],
-        ports: &BTreeMap<(u16, u16), &MeshPort>,
-    ) {
-        let flags = options::target_flags(&service.traffic);
-        for (id, b) in backends.iter().filter(|(_, b)| translated_here(b)) {
-            let own = |p: &MeshPort| service.target(id, p).to_be();
-            let mut offers: Vec<((u16, u16), u16)> = Vec::new();
-            if is_local(b) {
-                for ip in [b.v4.map(IpAddr::V4), b.v6.map(IpAddr::V6)].into_iter().flatten() {
-                    let ranges = service.ranges.iter().filter(|range| !range.host);
-                    let blocks = ranges.flat_map(|range| published_keys::blocks(addr(ip), range));
-                    self.options.extend(blocks.map(|key| (key, 1)));
-                }
-                offers.extend(ports.iter().map(|(n, p)| (*n, own(p))));
-                offers.extend(service.vips.contains_key(&b.vni).then_some(((0, 0), 0)));
-                if wanted.early {
-                    let early = ports.iter().map(|((_, proto), p)| (own(p), *proto));
-                    offers.extend(early.map(|(port, proto)| ((port, proto | TARGET_EARLY), 0)));
-                }
-            }
-            offers.extend(service.ports.iter().filter_map(|p| {
-                let ((port, proto), own) = (numbers(p), own(p));
-                (own != p.target.to_be()).then_some(((port, proto | TARGET_HERE), own))
-            }));
-            for ((port, proto), tport) in offers {
-                for ip in [b.v4.map(IpAddr::V4), b.v6.map(IpAddr::V6)].into_iter().flatten() {
-                    let key = TargetKey {
-                        addr: addr(ip),
-                        vni: b.vni.get(),
-                        port,
-                        proto,
-                    };
-                    self.targets.entry(key).or_insert(TargetVal { tport, flags });
-                }
-            }
-        }
-    }
-
-    /// Published ports on the addresses of this node.
-    fn take_published(
-        &mut self,
-        wanted: &DesiredMesh,
-        index: u32,
-        service: &MeshService,
-        backends: &[(&BackendId, &Backend)],
-        sets: &mut ServiceSets,
-    ) {
-        if service.ports.is_empty() && service.ranges.is_empty() {
             return;
         }
-        for family in [Family::V4, Family::V6] {
-            let all = port_backends(backends, family, None);
-            // Send a client task to the backend on the network they share. A UDP reply leaves through that network and
-            // takes its interface's address.
-            let (networks, flags) = match further(backends, &all, family) {
-                none if none.is_empty() => (none, 0),
-                some => (some, SVC_NETWORKS),
-            };
-            self.take_doors_of(wanted, index, service, (family, 0, flags), &all, sets);
-            for vni in networks {
-                let there = port_backends(backends, family, Some(vni));
-                self.take_doors_of(wanted, index, service, (family, vni.get(), 0), &there, sets);
-            }
+
+        self.services.insert(key, entry);
+        if let Some(set) = entry.set.and_then(|index| self.sets.get_mut(index)) {
+            set.keys.push(key);
         }
     }
 
-    /// Adds the published ports of one family for clients on one network. Network 0 means any client.
-    fn take_doors_of(
-        &mut self,
-        wanted: &DesiredMesh,
-        index: u32,
-        service: &MeshService,
-        (family, vni, flags): (Family, u32, u16),
-        all: &[&(&BackendId, &Backend)],
-        sets: &mut ServiceSets,
-    ) {
-        let own: Vec<_> = all.iter().copied().filter(|(_, b)| is_local(b)).collect();
-        let (set_all, set_own) = (self.set(sets, all), self.set(sets, &own));
-        for port in &service.ports {
-            let (of, set) = if port.host { (&*own, set_own) } else { (all, set_all) };
-            // Without an IPv6 backend, or a local one in host mode, the host keeps the port and refuses. An IPv6 client
-            // then falls back to IPv4.
-            if of.is_empty() && (port.host || family == Family::V6) {
-                continue;
-            }
-            let (published, proto) = numbers(port);
-            let PortBackends { tport, flags: own, by } = offer(service, port, of);
-            let set = match &by {
-                None => set,
-                Some(by) => self.set(sets, by),
-            };
-            for addr in published_keys::addresses(wanted, port.on.as_ref(), family == Family::V6, vni) {
-                let key = SvcKey {
-                    addr,
-                    vni,
-                    port: published,
-                    proto,
-                };
-                let row = ServiceRow {
-                    service: index,
-                    tport,
-                    flags: flags | own | options::published_flags(service, port.host),
-                    set,
-                };
-                self.take_key(key, row);
-            }
-        }
-        for range in &service.ranges {
-            let (of, set) = if range.host { (&*own, set_own) } else { (all, set_all) };
-            if of.is_empty() && (range.host || family == Family::V6) {
-                continue;
-            }
-            let row = ServiceRow {
-                service: index,
-                tport: 0,
-                flags: flags | options::published_flags(service, range.host),
-                set,
-            };
-            for addr in published_keys::addresses(wanted, range.on.as_ref(), family == Family::V6, vni) {
-                self.take_range(
-                    SvcKey {
-                        addr,
-                        vni,
-                        ..SvcKey::default()
-                    },
-                    range,
-                    row,
-                );
-            }
-        }
-    }
-
-    fn take_range(&mut self, mut key: SvcKey, range: &MeshRange, row: ServiceRow) {
-        let handle = port_ranges::handle(row.service, range.host);
+    /// Adds a range at the address of `key`: `options` maps its blocks of ports to a handle, which takes the place
+    /// of the port in the key of `services`.
+    fn add_range(&mut self, mut key: SvcKey, range: &MeshRange, entry: ServiceEntry) {
+        let handle = port_ranges::handle(entry.service, range.host);
         key.set_handle(handle);
-        self.take_key(key, row);
-        for block in published_keys::blocks(key.addr, range) {
+        self.add_entry(key, entry);
+
+        for block in published_keys::port_blocks(key.addr, range) {
             key.set_handle(*self.options.entry(block).or_insert(handle));
-            if let Some(holder) = self.keys.get(&key).filter(|holder| holder.service != row.service) {
+            if let Some(holder) = self.services.get(&key)
+                && holder.service != entry.service
+            {
                 let what = format!("all of the ports {}-{}/{}", range.first, range.last, range.proto);
                 self.problems
-                    .insert(MeshProblem::Taken(row.service, what, holder.service));
+                    .insert(MeshProblem::Taken(entry.service, what, holder.service));
+            }
+        }
+    }
+}
+
+/// Adds the entries of one service to `maps`.
+struct ServiceBuilder<'a> {
+    maps: &'a mut DesiredMaps,
+    wanted: &'a DesiredMesh,
+    index: u32,
+    service: &'a MeshService,
+    backends: &'a [Candidate<'a>],
+    /// The service's distinct sets, as indices into `maps.sets`. Most services have one for all their keys.
+    set_indices: BTreeMap<Vec<CellKey>, usize>,
+}
+
+impl ServiceBuilder<'_> {
+    fn build(mut self) {
+        if !self.service.ports.is_empty() || !self.service.ranges.is_empty() {
+            for family in Family::ALL {
+                self.add_published(family);
+            }
+        }
+
+        // A port published on several node addresses needs only one entry per VIP.
+        let mesh_ports = self.service.ports.iter().filter(|port| !port.host);
+        let vip_ports: BTreeMap<WirePort, &MeshPort> = mesh_ports.map(|port| (WirePort::of(port), port)).collect();
+        for (vni, vip) in &self.service.vips {
+            for address in vip_addresses(vip) {
+                self.add_vip(*vni, address, &vip_ports);
+            }
+        }
+
+        for (id, backend) in self.backends {
+            if backend.is_local() {
+                self.add_local_targets(id, backend, &vip_ports);
+            }
+            if is_translated_here(backend) {
+                self.add_port_overrides(id, backend);
+            }
+        }
+        self.add_options();
+    }
+
+    /// Adds the published ports and ranges on this node's addresses of one family.
+    fn add_published(&mut self, family: Family) {
+        let default_backends = one_backend_per_task(self.backends, family, None);
+
+        // Send a client task to the backend on the network they share. A UDP reply leaves through that network and
+        // takes its interface's address.
+        let networks = networks_of_other_backends(self.backends, &default_backends, family);
+        let flags = if networks.is_empty() { 0 } else { SVC_NETWORKS };
+        self.add_published_for_clients(family, ANY_NETWORK, flags, &default_backends);
+        for vni in networks {
+            let backends = one_backend_per_task(self.backends, family, Some(vni));
+            self.add_published_for_clients(family, vni.get(), 0, &backends);
+        }
+    }
+
+    /// Adds the published ports and ranges for the clients on the network `vni`, or on [`ANY_NETWORK`].
+    fn add_published_for_clients(&mut self, family: Family, vni: u32, flags: u16, all: &[Candidate<'_>]) {
+        let local: Vec<_> = all.iter().copied().filter(|(_, backend)| backend.is_local()).collect();
+        let all_set = self.intern_set(all);
+        let local_set = self.intern_set(&local);
+
+        for port in &self.service.ports {
+            let (candidates, set) = if port.host {
+                (&*local, local_set)
+            } else {
+                (all, all_set)
+            };
+            if host_keeps_port(candidates, port.host, family) {
+                continue;
+            }
+            let mut entry = self.port_entry(port, candidates, set);
+            entry.flags |= flags | options::published_flags(self.service, port.host);
+            for addr in published_keys::listen_addresses(self.wanted, port.on.as_ref(), family, vni) {
+                self.maps.add_entry(WirePort::of(port).service_key(addr, vni), entry);
+            }
+        }
+
+        for range in &self.service.ranges {
+            let (candidates, set) = if range.host {
+                (&*local, local_set)
+            } else {
+                (all, all_set)
+            };
+            if host_keeps_port(candidates, range.host, family) {
+                continue;
+            }
+            let entry = ServiceEntry {
+                service: self.index,
+                tport: 0,
+                flags: flags | options::published_flags(self.service, range.host),
+                set,
+            };
+            for addr in published_keys::listen_addresses(self.wanted, range.on.as_ref(), family, vni) {
+                self.maps
+                    .add_range(WirePort::WILDCARD.service_key(addr, vni), range, entry);
             }
         }
     }
 
-    /// The set of the nearest backends that take new flows; `None` if it would be empty.
-    fn set(&mut self, sets: &mut ServiceSets, backends: &[&(&BackendId, &Backend)]) -> Option<usize> {
-        let (service, lb) = (sets.service, sets.lb);
-        let ready = backends.iter().filter(|(_, b)| scheduler::weight(lb, b) > 0);
-        let least = sets.distances.least(ready.clone().map(|(id, _)| id.node));
-        let (cells, seeds): (Vec<CellKey>, Vec<Seed>) = ready
-            .filter(|(id, _)| sets.distances.to(id.node) == least)
-            .map(|(id, b)| (CellKey::of(b), Seed::new(id).weighted(scheduler::weight(lb, b))))
-            .unzip();
+    /// Adds the entries of one virtual address: one for each published port, and one for all other ports.
+    fn add_vip(&mut self, vni: Vni, address: IpAddr, ports: &BTreeMap<WirePort, &MeshPort>) {
+        let candidates: Vec<_> = with_family(self.backends, Family::of(address))
+            .filter(|(_, backend)| backend.vni == vni)
+            .collect();
+        let set = self.intern_set(&candidates);
+        let addr = encode_address(address);
+        let flags = options::vip_flags(self.service);
+
+        for (wire_port, port) in ports {
+            let mut entry = self.port_entry(port, &candidates, set);
+            entry.flags |= flags;
+            self.maps.add_entry(wire_port.service_key(addr, vni.get()), entry);
+        }
+
+        let other_ports = ServiceEntry {
+            service: self.index,
+            tport: 0,
+            flags,
+            set,
+        };
+        self.maps
+            .add_entry(WirePort::WILDCARD.service_key(addr, vni.get()), other_ports);
+    }
+
+    /// Builds the entry of a published port. `full_set` is the set of all `candidates`.
+    fn port_entry(&mut self, port: &MeshPort, candidates: &[Candidate<'_>], full_set: Option<usize>) -> ServiceEntry {
+        let service = self.service;
+        let set = if service.silent.is_empty() {
+            full_set
+        } else {
+            let listening: Vec<_> = candidates
+                .iter()
+                .copied()
+                .filter(|(id, backend)| service.takes(id, backend, port))
+                .collect();
+            self.intern_set(&listening)
+        };
+
+        // While an update changes the target port, the programs must look up each backend's port in `targets`.
+        let has_overrides = !service.others.is_empty()
+            && candidates
+                .iter()
+                .any(|(id, backend)| is_translated_here(backend) && service.target(id, port) != port.target);
+        ServiceEntry {
+            service: self.index,
+            tport: port.target.to_be(),
+            flags: if has_overrides { SVC_TARGETS } else { 0 },
+            set,
+        }
+    }
+
+    /// Finds or adds the set of the nearest candidates that take new flows. Returns `None` if it would be empty.
+    fn intern_set(&mut self, candidates: &[Candidate<'_>]) -> Option<usize> {
+        let lb = self.service.traffic.lb;
+        let distances = &self.service.distances;
+        let ready = candidates
+            .iter()
+            .filter(|(_, backend)| scheduler::effective_weight(lb, backend) > 0);
+        let nearest = distances.to_nearest(ready.clone().map(|(id, _)| id.node));
+
+        let mut cells = Vec::new();
+        let mut seeds = Vec::new();
+        for (id, backend) in ready.filter(|(id, _)| distances.to(id.node) == nearest) {
+            cells.push(CellKey::of(backend));
+            seeds.push(Seed::new(id).weighted(scheduler::effective_weight(lb, backend)));
+        }
         if cells.is_empty() {
             return None;
         }
-        let next = self.sets.len();
-        let at = *sets.by_cells.entry(cells).or_insert_with_key(|cells| {
-            self.sets.push(BackendSet {
-                service,
+
+        let index = self.set_indices.entry(cells).or_insert_with_key(|cells| {
+            self.maps.sets.push(BackendSet {
+                service: self.index,
                 lb,
                 seeds,
                 cells: cells.clone(),
                 keys: Vec::new(),
             });
-            next
+            self.maps.sets.len() - 1
         });
-        Some(at)
+        Some(*index)
     }
 
-    fn take_key(&mut self, key: SvcKey, row: ServiceRow) {
-        if let Some(had) = self.keys.get(&key) {
-            if had.service != row.service {
-                self.problems
-                    .insert(MeshProblem::Taken(row.service, describe(&key), had.service));
+    /// Adds the ports at which other nodes may send tunnelled packets to a local backend.
+    fn add_local_targets(&mut self, id: &BackendId, backend: &Backend, ports: &BTreeMap<WirePort, &MeshPort>) {
+        for address in backend.addresses() {
+            for range in self.service.ranges.iter().filter(|range| !range.host) {
+                let blocks = published_keys::port_blocks(encode_address(address), range);
+                self.maps.options.extend(blocks.map(|key| (key, options::PRESENT)));
             }
-            return;
         }
-        self.keys.insert(key, row);
-        if let Some(set) = row.set.and_then(|at| self.sets.get_mut(at)) {
-            set.keys.push(key);
+
+        for (wire_port, port) in ports {
+            let target = self.service.target(id, port).to_be();
+            self.add_target(backend, *wire_port, target);
+            if self.wanted.early {
+                let translated = WirePort {
+                    port: target,
+                    ..*wire_port
+                };
+                self.add_target(backend, translated.with_flag(TARGET_EARLY), 0);
+            }
         }
+        if self.service.vips.contains_key(&backend.vni) {
+            self.add_target(backend, WirePort::WILDCARD, 0);
+        }
+    }
+
+    /// Adds the ports on which a backend listens instead of the service's target ports.
+    fn add_port_overrides(&mut self, id: &BackendId, backend: &Backend) {
+        for port in &self.service.ports {
+            let target = self.service.target(id, port);
+            if target != port.target {
+                self.add_target(backend, WirePort::of(port).with_flag(TARGET_HERE), target.to_be());
+            }
+        }
+    }
+
+    /// Adds an entry of `targets` for each address of a backend. `tport` is as in [`ServiceEntry`].
+    fn add_target(&mut self, backend: &Backend, WirePort { port, proto }: WirePort, tport: u16) {
+        let flags = options::target_flags(&self.service.traffic);
+        for address in backend.addresses() {
+            let key = TargetKey {
+                addr: encode_address(address),
+                vni: backend.vni.get(),
+                port,
+                proto,
+            };
+            self.maps.targets.entry(key).or_insert(TargetVal { tport, flags });
+        }
+    }
+
+    /// Adds the service's entries of `options`. All its sets must exist.
+    fn add_options(&mut self) {
+        // A sticky client leaves a backend that has no weight, so only the nearest get one.
+        let prefers_near = self.service.distances.has_preference();
+        let mut nearest: BTreeSet<&CellKey> = BTreeSet::new();
+        if prefers_near {
+            nearest.extend(self.set_indices.keys().flatten());
+        }
+
+        let is_nearest = |backend: &Backend| !prefers_near || nearest.contains(&CellKey::of(backend));
+        let entries = options::service_entries(self.index, self.service, self.backends, is_nearest);
+        self.maps.options.extend(entries);
     }
 }
 
-/// Published port and protocol as keys have them.
-fn numbers(p: &MeshPort) -> (u16, u16) {
-    (p.published.to_be(), u16::from(p.proto.number()))
-}
-
-/// The backends that serve a published port on this node.
-struct PortBackends<'c> {
-    /// Target port for backends that this node translates for, as on the wire; 0 means unchanged.
-    tport: u16,
-    /// `SVC_TARGETS` if some of them use another port.
-    flags: u16,
-    /// The candidates that take new flows on this port; `None` means all active ones.
-    by: Option<Vec<&'c (&'c BackendId, &'c Backend)>>,
-}
-
-/// Selects the candidates that serve a published port. While the target port changes, a flag makes the programs look up
-/// each backend's port.
-fn offer<'c>(
-    service: &MeshService,
-    port: &MeshPort,
-    candidates: &[&'c (&'c BackendId, &'c Backend)],
-) -> PortBackends<'c> {
-    let differs = |c: &&(&BackendId, &Backend)| translated_here(c.1) && service.target(c.0, port) != port.target;
-    let some_differ = !service.others.is_empty() && candidates.iter().any(differs);
-    let takes = |c: &&(&BackendId, &Backend)| service.takes(c.0, c.1, port);
-    PortBackends {
-        tport: port.target.to_be(),
-        flags: if some_differ { SVC_TARGETS } else { 0 },
-        by: (!service.silent.is_empty()).then(|| candidates.iter().copied().filter(takes).collect()),
+/// Converts a backend to the layout of the map `backends`, or says why it is unreachable.
+fn encode_backend(backend: &Backend, own_vtep: IpAddr) -> Result<Cell, &'static str> {
+    if backend.v4.is_none() && backend.v6.is_none() {
+        return Err("it has no address");
     }
+    if backend.mac.0 == [0; 6] {
+        return Err("it has no MAC");
+    }
+
+    let (ifindex, vtep) = match backend.location {
+        BackendLocation::Local { ifindex: 0 } => return Err("its interface is not there yet"),
+        BackendLocation::Local { ifindex } => (ifindex, 0),
+        BackendLocation::Remote { vtep, .. } => {
+            if vtep.is_unspecified() || vtep == own_vtep {
+                return Err("its node's data-path address is unspecified or equals this node's");
+            }
+            let IpAddr::V4(vtep) = vtep else {
+                return Err("its node's data-path address is IPv6, but an eBPF node supports only IPv4");
+            };
+            // A remote backend has no device here, so the field holds a flag instead.
+            let ifindex = if is_translated_here(backend) { BACKEND_EARLY } else { 0 };
+            (ifindex, encode_ipv4(vtep))
+        }
+    };
+
+    Ok(Cell {
+        addr6: backend.v6.map_or(Addr::default(), |address| Addr::v6(address.octets())),
+        addr4: backend.v4.map_or(0, encode_ipv4),
+        vtep,
+        ifindex,
+        vni: backend.vni.get(),
+        mac: ebpf_abi::mac(backend.mac.0),
+        state: match backend.state {
+            BackendState::Active => BACKEND_ACTIVE,
+            BackendState::Draining => BACKEND_DRAINING,
+        },
+    })
 }
 
-fn is_local(b: &Backend) -> bool {
-    matches!(b.location, BackendLocation::Local { .. })
+/// An IPv4 address in network byte order.
+fn encode_ipv4(address: Ipv4Addr) -> u32 {
+    u32::from_ne_bytes(address.octets())
+}
+
+/// Whether a published port gets no entry, so that the host refuses its clients. That is so without a local backend
+/// in host mode, and without an IPv6 backend. An IPv6 client then falls back to IPv4.
+fn host_keeps_port(candidates: &[Candidate<'_>], host_mode: bool, family: Family) -> bool {
+    candidates.is_empty() && (host_mode || family == Family::V6)
 }
 
 /// Whether this node translates for the backend: it is local, or its node uses IPVS.
-fn translated_here(b: &Backend) -> bool {
-    match b.location {
+fn is_translated_here(backend: &Backend) -> bool {
+    match backend.location {
         BackendLocation::Local { .. } => true,
         BackendLocation::Remote { datapath, .. } => !datapath.supports(Feature::LateTranslation),
     }
 }
 
-/// Selects one backend per task for published ports, preferring network `near`.
-fn port_backends<'s, 'b>(
-    backends: &'s [(&'b BackendId, &'b Backend)],
-    family: Family,
-    near: Option<Vni>,
-) -> Vec<&'s (&'b BackendId, &'b Backend)> {
-    let mut chosen: BTreeMap<(NodeId, u32), &'s (&'b BackendId, &'b Backend)> = BTreeMap::new();
-    for c in backends.iter().filter(|(_, b)| has(b, family)) {
-        let Some(slot) = c.1.slot else { continue };
-        let backend = chosen.entry((c.0.node, slot)).or_insert(c);
-        if near == Some(c.1.vni) && near != Some(backend.1.vni) {
-            *backend = c;
-        }
-    }
-    let is_chosen = |id: &BackendId, b: &Backend| {
-        b.slot
-            .is_none_or(|slot| chosen.get(&(id.node, slot)).is_some_and(|c| c.0 == id))
-    };
+fn with_family<'a>(backends: &[Candidate<'a>], family: Family) -> impl Iterator<Item = Candidate<'a>> {
     backends
         .iter()
-        .filter(|(id, b)| has(b, family) && is_chosen(id, b))
+        .copied()
+        .filter(move |(_, backend)| backend.address(family).is_some())
+}
+
+/// Selects each task's backend on the network `preferred`, or else its first one.
+fn one_backend_per_task<'a>(backends: &[Candidate<'a>], family: Family, preferred: Option<Vni>) -> Vec<Candidate<'a>> {
+    let mut by_task: BTreeMap<(NodeId, u32), Candidate<'a>> = BTreeMap::new();
+    for (id, backend) in with_family(backends, family) {
+        let Some(slot) = backend.slot else { continue };
+        let (chosen_id, chosen) = by_task.entry((id.node, slot)).or_insert((id, backend));
+        if preferred == Some(backend.vni) && preferred != Some(chosen.vni) {
+            *chosen_id = id;
+            *chosen = backend;
+        }
+    }
+
+    with_family(backends, family)
+        .filter(|(id, backend)| match backend.slot {
+            Some(slot) => by_task
+                .get(&(id.node, slot))
+                .is_some_and(|(chosen_id, _)| chosen_id == id),
+            None => true,
+        })
         .collect()
 }
 
-/// Networks on which some task has a backend other than the one in `port_backends`.
-fn further(
-    backends: &[(&BackendId, &Backend)],
-    port_backends: &[&(&BackendId, &Backend)],
-    family: Family,
-) -> BTreeSet<Vni> {
-    let port_backends: BTreeSet<&BackendId> = port_backends.iter().map(|(id, _)| *id).collect();
-    let others = backends
-        .iter()
-        .filter(|(id, b)| has(b, family) && !port_backends.contains(id));
-    others.map(|(_, b)| b.vni).collect()
+/// The networks on which some task has a backend other than its `chosen` one.
+fn networks_of_other_backends(backends: &[Candidate<'_>], chosen: &[Candidate<'_>], family: Family) -> BTreeSet<Vni> {
+    let chosen: BTreeSet<&BackendId> = chosen.iter().map(|(id, _)| *id).collect();
+    with_family(backends, family)
+        .filter(|(id, _)| !chosen.contains(id))
+        .map(|(_, backend)| backend.vni)
+        .collect()
 }
 
-fn has(b: &Backend, family: Family) -> bool {
-    match family {
-        Family::V4 => b.v4.is_some(),
-        Family::V6 => b.v6.is_some(),
-    }
-}
-
-/// A key as people read it: `10.77.0.2:80/tcp on network 4096`.
-pub(super) fn describe(key: &SvcKey) -> String {
+/// Formats a key for messages: `port 80/tcp of 10.77.0.2 on network 4096`.
+pub(super) fn describe_key(key: &SvcKey) -> String {
     let octets = key.addr.octets();
     let v6 = Ipv6Addr::from(octets);
     let ip = v6.to_ipv4_mapped().map_or(IpAddr::V6(v6), IpAddr::V4);
     let port = u16::from_be(key.port);
     let proto = [Proto::Tcp, Proto::Udp, Proto::Sctp]
         .into_iter()
-        .find(|p| u16::from(p.number()) == key.proto);
-    let at = match proto {
-        Some(p) => format!("port {port}/{p} of {ip}"),
+        .find(|proto| u16::from(proto.number()) == key.proto);
+
+    let destination = match proto {
+        Some(proto) => format!("port {port}/{proto} of {ip}"),
         None => format!("{ip}"),
     };
-    if key.vni == 0 {
-        at
+    if key.vni == ANY_NETWORK {
+        destination
     } else {
-        format!("{at} on network {}", key.vni)
+        format!("{destination} on network {}", key.vni)
     }
 }

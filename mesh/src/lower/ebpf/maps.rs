@@ -1,4 +1,7 @@
-//! The contents of the maps, and the steps that change them.
+//! The contents of the load balancer's BPF maps, and the steps that change them.
+//!
+//! The `kernel` crate reads the former and executes the latter. The [parent module](super) describes each map.
+//! A *cell* is an element of an array, and a *row* is one service's range of cells in the lookup table `lut`.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +18,7 @@ pub struct ObservedMaps {
     pub services: BTreeMap<SvcKey, SvcVal>,
     /// Array `backends`, from cell 0 on; cells past the end of this vector are zeros.
     pub backends: Vec<Backend>,
-    /// A plan writes each row that is not known. That changes only the cells that differ.
+    /// The rows whose contents are known. A plan writes every other row, which changes only the cells that differ.
     pub lut: KnownRows,
     /// A limit for all Maglev rows, if `lut` cannot hold them otherwise.
     pub longest_row: Option<u32>,
@@ -31,7 +34,7 @@ pub enum MapStep {
     Backend {
         /// Cell, from 1 on: cell 0 is never used, so that a zeroed cell of `lut` names no backend.
         cell: u32,
-        /// Value. State `BACKEND_GONE` with a MAC: the flows of this backend are yet to be purged; all zeros: free.
+        /// All zeros free the cell. The state `BACKEND_GONE` with a MAC marks a backend whose flows await the purge.
         value: Backend,
     },
     /// Write an entry of `targets`.
@@ -52,8 +55,8 @@ pub enum MapStep {
     RemoveTarget { key: TargetKey },
     /// Remove an entry of `options`.
     RemoveOption { key: OptionKey },
-    /// Remove the entries of `affinity` that name these cells, and those of `reverse` and `forward` that belong to
-    /// these backends' addresses. One walk for all of them.
+    /// Delete the flows of these backends, in one walk over the flow tables: the entries of `affinity` that name
+    /// their cells, and those of `reverse` and `forward` that have their addresses.
     Purge {
         /// Backends that are gone, by cell.
         gone: Vec<PurgedBackend>,
@@ -74,29 +77,41 @@ impl ObservedMaps {
         self.backends.get(cell as usize).copied().unwrap_or_default()
     }
 
-    /// Carries a step out, as the kernel would: the model that tests and simulations plan against. Cells beyond the
-    /// sizes of the arrays are ignored, as no such cell exists.
+    /// Applies a step to this copy, as the kernel would to the maps. A write past the end of `backends` is ignored.
     pub fn apply(&mut self, step: &MapStep) {
         match step {
-            MapStep::Backend { cell, value } if *cell < self.sizes.backends => put(&mut self.backends, *cell, *value),
+            MapStep::Backend { cell, value } => self.set_backend(*cell, *value),
             MapStep::Lut { off, row } => self.lut.insert(*off, row.clone()),
-            MapStep::Target { key, value } => drop(self.targets.insert(*key, *value)),
-            MapStep::Service { key, value } => drop(self.services.insert(*key, *value)),
-            MapStep::RemoveService { key } => drop(self.services.remove(key)),
-            MapStep::RemoveTarget { key } => drop(self.targets.remove(key)),
-            MapStep::Option { key, value } => drop(self.options.insert(*key, *value)),
-            MapStep::RemoveOption { key } => drop(self.options.remove(key)),
-            MapStep::Backend { .. } | MapStep::Purge { .. } => {}
+            MapStep::Target { key, value } => {
+                self.targets.insert(*key, *value);
+            }
+            MapStep::Service { key, value } => {
+                self.services.insert(*key, *value);
+            }
+            MapStep::Option { key, value } => {
+                self.options.insert(*key, *value);
+            }
+            MapStep::RemoveService { key } => {
+                self.services.remove(key);
+            }
+            MapStep::RemoveTarget { key } => {
+                self.targets.remove(key);
+            }
+            MapStep::RemoveOption { key } => {
+                self.options.remove(key);
+            }
+            MapStep::Purge { .. } => {}
         }
     }
-}
 
-fn put<T: Copy + Default>(array: &mut Vec<T>, cell: u32, value: T) {
-    let at = cell as usize;
-    if array.len() <= at {
-        array.resize(at + 1, T::default());
-    }
-    if let Some(c) = array.get_mut(at) {
-        *c = value;
+    fn set_backend(&mut self, cell: u32, value: Backend) {
+        if cell >= self.sizes.backends {
+            return;
+        }
+        let index = cell as usize;
+        if self.backends.len() <= index {
+            self.backends.resize(index + 1, Backend::default());
+        }
+        self.backends[index] = value;
     }
 }

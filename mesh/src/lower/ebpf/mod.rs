@@ -1,4 +1,15 @@
-//! Lowering to the BPF maps `services`, `backends`, `lut`, `targets` and `options` (layouts in `ebpf-abi`).
+//! Plans the contents of the BPF maps by which the eBPF data path balances flows (layouts in `ebpf-abi`).
+//!
+//! | map | holds |
+//! |---|---|
+//! | `services` | for each address, port and protocol, a *row*: a range of `lut` |
+//! | `lut` | the lookup table. A new flow picks one *cell* (element) of its row, which is an index into `backends` |
+//! | `backends` | each backend's addresses, node and state |
+//! | `targets` | the port to which a packet is translated at a backend |
+//! | `options` | allow lists, weights, sticky times and ranges of ports |
+//!
+//! `desired` derives the entries, `backend_cells` and `maglev_rows` allocate room in the two arrays, and `plan`
+//! orders the writes. `applied` does the same for a few changed services, and `sizes` decides when a map grows.
 //!
 //! Allocations are stable, and the maps are their only record. Network and MAC identify a backend's cell; service keys
 //! identify a row. So a restart changes no cell, and changing a service writes only its cells.

@@ -1,4 +1,7 @@
 //! Plans the map writes, in an order that keeps every intermediate state valid.
+//!
+//! The programs read the maps while they change, so an entry is written only after those that it refers to.
+//! The [parent module](super) describes the maps, and defines *cell* and *row*.
 
 use std::collections::BTreeSet;
 
@@ -6,13 +9,15 @@ use ebpf_abi::{BACKEND_ACTIVE, BACKEND_DRAINING, Backend, SvcKey, SvcVal, Target
 
 use super::{
     backend_cells::{self, Cells},
-    desired::{DesiredMaps, describe},
-    free_ranges::Space,
-    maglev_rows,
+    desired::{DesiredMaps, describe_key},
+    free_ranges::FreeRanges,
+    maglev_rows::{self, LutRow},
     maps::{MapStep, ObservedMaps, PurgedBackend},
+    purge_queue::purge_steps,
 };
 use crate::desired::{DesiredMesh, MeshProblem};
 
+/// The writes that make the maps match a desired mesh.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct MapPlan {
     /// Writes, in order.
@@ -29,14 +34,15 @@ impl MapPlan {
     /// Keeps only the steps that add to `observed`, so existing services and rows stay unchanged. Use it when the view
     /// may be older than the maps.
     pub fn additions(mut self, observed: &ObservedMaps) -> MapPlan {
-        let held: BTreeSet<(u32, u32)> = observed
+        let live_rows: BTreeSet<(u32, u32)> = observed
             .services
             .values()
-            .filter(|s| s.lut_len > 0)
-            .map(|s| (s.lut_off, s.lut_off.saturating_add(s.lut_len)))
+            .filter(|entry| entry.lut_len > 0)
+            .map(|entry| (entry.lut_off, entry.lut_off.saturating_add(entry.lut_len)))
             .collect();
-        let in_held = |from: u32, to: u32| held.iter().any(|(a, b)| from < *b && *a < to);
-        let existing: BTreeSet<u32> = observed.services.values().map(|s| s.id).collect();
+        let overlaps_live_row = |from: u32, to: u32| live_rows.iter().any(|(start, end)| from < *end && *start < to);
+        let existing: BTreeSet<u32> = observed.services.values().map(|entry| entry.id).collect();
+
         self.steps.retain(|step| match step {
             MapStep::RemoveService { .. }
             | MapStep::RemoveTarget { .. }
@@ -48,13 +54,14 @@ impl MapPlan {
             MapStep::Backend { cell, value } => {
                 observed.backend(*cell) == Backend::default() && *value != Backend::default()
             }
-            MapStep::Lut { off, row } => !in_held(*off, off.saturating_add(row.length())),
+            MapStep::Lut { off, row } => !overlaps_live_row(*off, off.saturating_add(row.length())),
             // Postpone a new service whose row would overlap an existing one.
             MapStep::Service { key, value } => {
-                let end = value.lut_off.saturating_add(value.lut_len);
-                let row = (value.lut_off, end);
-                !observed.services.contains_key(key)
-                    && (value.lut_len == 0 || held.contains(&row) || !in_held(row.0, row.1))
+                let start = value.lut_off;
+                let end = start.saturating_add(value.lut_len);
+                let row_is_usable =
+                    value.lut_len == 0 || live_rows.contains(&(start, end)) || !overlaps_live_row(start, end);
+                !observed.services.contains_key(key) && row_is_usable
             }
         });
         self
@@ -74,104 +81,137 @@ pub fn plan(wanted: &DesiredMesh, observed: &ObservedMaps) -> MapPlan {
     let mut desired = DesiredMaps::new(wanted);
     let mut problems = std::mem::take(&mut desired.problems);
     let cells = Cells::assign(&desired, observed, &mut problems);
-    let (space, named) = (Space::new(observed.sizes.lut), observed.services.values());
-    let rows = maglev_rows::assign(&desired, observed, &cells, space, named, &mut problems);
-    let had = (
-        observed.services.keys(),
-        observed.targets.keys(),
-        observed.options.keys(),
+    let free_lut = FreeRanges::new(observed.sizes.lut);
+    let rows = maglev_rows::assign_rows(
+        &desired,
+        observed,
+        &cells,
+        free_lut,
+        observed.services.values(),
+        &mut problems,
     );
-    let steps = steps(&desired, observed, &cells, &rows, had, &mut problems);
+
+    let old_keys = OldKeys {
+        services: &mut observed.services.keys(),
+        targets: &mut observed.targets.keys(),
+        options: &mut observed.options.keys(),
+    };
+    let steps = plan_steps(&desired, observed, &cells, &rows, old_keys, &mut problems);
     MapPlan {
         steps,
         problems: problems.into_iter().collect(),
     }
 }
 
-/// `had` lists existing entries of `services`, `targets` and `options`; unwanted ones are removed.
-pub(super) fn steps<'o>(
+/// The keys of the existing entries that a plan covers. It removes those that are no longer desired.
+pub(super) struct OldKeys<'a> {
+    pub(super) services: &'a mut dyn Iterator<Item = &'a SvcKey>,
+    pub(super) targets: &'a mut dyn Iterator<Item = &'a TargetKey>,
+    pub(super) options: &'a mut dyn Iterator<Item = &'a OptionKey>,
+}
+
+/// Lists the writes in the order that [`plan`] describes, once cells and rows are allocated.
+pub(super) fn plan_steps(
     desired: &DesiredMaps,
     observed: &ObservedMaps,
     cells: &Cells,
-    rows: &[Option<maglev_rows::LutRow>],
-    had: (
-        impl Iterator<Item = &'o SvcKey>,
-        impl Iterator<Item = &'o TargetKey>,
-        impl Iterator<Item = &'o OptionKey>,
-    ),
+    rows: &[Option<LutRow>],
+    old_keys: OldKeys<'_>,
     problems: &mut BTreeSet<MeshProblem>,
 ) -> Vec<MapStep> {
     let mut steps = Vec::new();
+    let mut drains = write_backends(desired, observed, cells, &mut steps);
+    write_targets(desired, observed, &mut steps, problems);
+    write_options(desired, observed, &mut steps, problems);
 
-    let mut draining = Vec::new();
-    for (key, value) in &desired.backends {
-        let Some(cell) = cells.at.get(key).copied() else {
-            continue;
-        };
-        let held = observed.backend(cell);
-        let step = MapStep::Backend { cell, value: *value };
-        match (held.state, value.state) {
-            _ if held == *value => {}
-            // Update its rows first, or a program that picks it from a row might refuse the client.
-            (BACKEND_ACTIVE, BACKEND_DRAINING) => draining.push(step),
-            _ => steps.push(step),
+    // A row in use is rewritten only after the entries that leave it have moved to their new rows.
+    write_rows(rows.iter().flatten().filter(|row| !row.kept), observed, &mut steps);
+    write_services(desired, observed, rows, &mut steps, problems);
+    write_rows(rows.iter().flatten().filter(|row| row.kept), observed, &mut steps);
+    steps.append(&mut drains);
+
+    remove_unwanted_entries(desired, old_keys, &mut steps);
+    retire_backends(&cells.gone, &mut steps);
+    steps
+}
+
+/// Writes new and changed backends, but returns the writes that start a drain.
+///
+/// Those must wait for the rows: a program that picks a draining backend from a row might refuse the client.
+fn write_backends(
+    desired: &DesiredMaps,
+    observed: &ObservedMaps,
+    cells: &Cells,
+    steps: &mut Vec<MapStep>,
+) -> Vec<MapStep> {
+    let mut drains = Vec::new();
+    for (key, &value) in &desired.backends {
+        let Some(&cell) = cells.assigned.get(key) else { continue };
+        let current = observed.backend(cell);
+        if current.state == BACKEND_ACTIVE && value.state == BACKEND_DRAINING {
+            drains.push(MapStep::Backend { cell, value });
+        } else if current != value {
+            steps.push(MapStep::Backend { cell, value });
         }
     }
+    drains
+}
 
+fn write_targets(
+    desired: &DesiredMaps,
+    observed: &ObservedMaps,
+    steps: &mut Vec<MapStep>,
+    problems: &mut BTreeSet<MeshProblem>,
+) {
     let mut room = FreeEntries::new("targets", observed.sizes.targets, observed.targets.len());
-    for (key, value) in &desired.targets {
-        let held = observed.targets.get(key);
-        if held != Some(value) && (held.is_some() || room.take(problems, || "a port of a local endpoint".into())) {
-            steps.push(MapStep::Target {
-                key: *key,
-                value: *value,
+    for (&key, &value) in &desired.targets {
+        let needs_write = match observed.targets.get(&key) {
+            Some(current) => *current != value,
+            None => room.reserve(problems, || "a port of a local endpoint".into()),
+        };
+        if needs_write {
+            steps.push(MapStep::Target { key, value });
+        }
+    }
+}
+
+fn write_rows<'a>(rows: impl Iterator<Item = &'a LutRow>, observed: &ObservedMaps, steps: &mut Vec<MapStep>) {
+    for row in rows {
+        if observed.lut.get(row.off) != Some(&row.content) {
+            steps.push(MapStep::Lut {
+                off: row.off,
+                row: row.content.clone(),
             });
         }
     }
+}
 
-    write_options(desired, observed, &mut steps, problems);
-
-    let changed = |row: &&maglev_rows::LutRow| observed.lut.get(row.off) != Some(&row.content);
-    let write = |row: &maglev_rows::LutRow| MapStep::Lut {
-        off: row.off,
-        row: row.content.clone(),
-    };
-    steps.extend(rows.iter().flatten().filter(|row| !row.kept).filter(changed).map(write));
-
+fn write_services(
+    desired: &DesiredMaps,
+    observed: &ObservedMaps,
+    rows: &[Option<LutRow>],
+    steps: &mut Vec<MapStep>,
+    problems: &mut BTreeSet<MeshProblem>,
+) {
     let mut room = FreeEntries::new("services", observed.sizes.services, observed.services.len());
-    for (key, row) in &desired.keys {
-        let span = row.set.and_then(|at| rows.get(at)).and_then(Option::as_ref);
+    for (&key, entry) in &desired.services {
+        let row = entry.set.and_then(|index| rows.get(index)).and_then(Option::as_ref);
         let value = SvcVal {
-            id: row.service,
-            lut_off: span.map_or(0, |p| p.off),
-            lut_len: span.map_or(0, maglev_rows::LutRow::len),
-            tport: row.tport,
-            flags: row.flags,
+            id: entry.service,
+            lut_off: row.map_or(0, |row| row.off),
+            lut_len: row.map_or(0, LutRow::len),
+            tport: entry.tport,
+            flags: entry.flags,
         };
-        let held = observed.services.get(key);
-        if held != Some(&value) && (held.is_some() || room.take(problems, || describe(key))) {
-            steps.push(MapStep::Service { key: *key, value });
+
+        let needs_write = match observed.services.get(&key) {
+            Some(current) => *current != value,
+            None => room.reserve(problems, || describe_key(&key)),
+        };
+        if needs_write {
+            steps.push(MapStep::Service { key, value });
         }
     }
-    steps.extend(rows.iter().flatten().filter(|row| row.kept).filter(changed).map(write));
-    steps.append(&mut draining);
-
-    let unwanted = |key: &&SvcKey| !desired.keys.contains_key(key);
-    let (services, targets, options) = had;
-    steps.extend(
-        services
-            .filter(unwanted)
-            .map(|key| MapStep::RemoveService { key: *key }),
-    );
-    steps.extend(
-        targets
-            .filter(|key| !desired.targets.contains_key(key))
-            .map(|key| MapStep::RemoveTarget { key: *key }),
-    );
-    let unused = options.filter(|key| !desired.options.contains_key(key));
-    steps.extend(unused.map(|key| MapStep::RemoveOption { key: *key }));
-    retire(&cells.gone, &mut steps);
-    steps
 }
 
 fn write_options(
@@ -182,33 +222,45 @@ fn write_options(
 ) {
     let mut room = FreeEntries::new("options", observed.sizes.options, observed.options.len());
     for (&key, &value) in &desired.options {
-        let held = observed.options.get(&key);
-        let what = || match key.service {
-            0 | u32::MAX => "a range of ports or a local route".to_owned(),
-            index => format!("an allowed source or a weight of service #{index}"),
+        let needs_write = match observed.options.get(&key) {
+            Some(current) => *current != value,
+            None => room.reserve(problems, || describe_option(&key)),
         };
-        if held != Some(&value) && (held.is_some() || room.take(problems, what)) {
+        if needs_write {
             steps.push(MapStep::Option { key, value });
         }
     }
 }
 
-fn retire(gone: &[PurgedBackend], steps: &mut Vec<MapStep>) {
-    let marked = gone
-        .iter()
-        .map(|g| (g.cell, backend_cells::retired(g.backend), g.backend));
-    steps.extend(
-        marked
-            .filter(|(_, to, from)| to != from)
-            .map(|(cell, value, _)| MapStep::Backend { cell, value }),
-    );
-    if !gone.is_empty() {
-        steps.push(MapStep::Purge { gone: gone.to_vec() });
+fn describe_option(key: &OptionKey) -> String {
+    match key.service {
+        // These two indices are reserved for entries that belong to no service.
+        0 | u32::MAX => "a range of ports or a local route".to_owned(),
+        index => format!("an allowed source or a weight of service #{index}"),
     }
-    steps.extend(gone.iter().map(|g| MapStep::Backend {
-        cell: g.cell,
-        value: Backend::default(),
-    }));
+}
+
+fn remove_unwanted_entries(desired: &DesiredMaps, old_keys: OldKeys<'_>, steps: &mut Vec<MapStep>) {
+    for &key in old_keys.services.filter(|key| !desired.services.contains_key(key)) {
+        steps.push(MapStep::RemoveService { key });
+    }
+    for &key in old_keys.targets.filter(|key| !desired.targets.contains_key(key)) {
+        steps.push(MapStep::RemoveTarget { key });
+    }
+    for &key in old_keys.options.filter(|key| !desired.options.contains_key(key)) {
+        steps.push(MapStep::RemoveOption { key });
+    }
+}
+
+/// Stops the traffic to removed backends, purges their flows, and then frees their cells.
+fn retire_backends(gone: &[PurgedBackend], steps: &mut Vec<MapStep>) {
+    for &PurgedBackend { cell, backend } in gone {
+        let value = backend_cells::mark_retired(backend);
+        if value != backend {
+            steps.push(MapStep::Backend { cell, value });
+        }
+    }
+    steps.extend(purge_steps(gone));
 }
 
 /// New entries that a map has room for. Removals come last in a plan, so what they free counts in the next one.
@@ -227,7 +279,8 @@ impl FreeEntries {
         }
     }
 
-    fn take(&mut self, problems: &mut BTreeSet<MeshProblem>, what: impl Fn() -> String) -> bool {
+    /// Reserves one entry. If the map is full, reports `what` as left out and returns `false`.
+    fn reserve(&mut self, problems: &mut BTreeSet<MeshProblem>, what: impl Fn() -> String) -> bool {
         if self.left == 0 {
             problems.insert(MeshProblem::Full {
                 map: self.map,

@@ -1,18 +1,29 @@
-//! The order of turns for `rr` and `wrr`.
+//! Precomputes the order in which backends take turns under plain and weighted round robin.
+//!
+//! The eBPF programs step through one *round*, in which each backend appears in proportion to its weight.
 
-/// A longer round is scaled down to about this many turns, or to 100 a backend if that is more.
-const LONGEST: u64 = 1024;
+/// A longer round is scaled down to about this many turns, unless [`TURNS_PER_BACKEND`] allows more.
+const MAX_ROUND_LEN: u64 = 1024;
+const TURNS_PER_BACKEND: u64 = 100;
+/// The fractional bits of a turn's position, which is a fixed-point number.
+const FRACTION_BITS: u32 = 32;
 
 /// One round, as indices into `weights`. The turns of each backend are spread evenly over it.
-pub(super) fn round(weights: &[u32]) -> Vec<u32> {
+pub(super) fn build_round(weights: &[u32]) -> Vec<u32> {
     let unit = weights.iter().copied().fold(0, gcd).max(1);
-    let sum: u64 = weights.iter().map(|w| u64::from(w / unit)).sum();
-    let length = sum.min(LONGEST.max(100 * weights.len() as u64));
+    let total_weight: u64 = weights.iter().map(|weight| u64::from(weight / unit)).sum();
+    let length = total_weight.min(MAX_ROUND_LEN.max(TURNS_PER_BACKEND * weights.len() as u64));
+
     let mut turns = Vec::new();
     for (index, weight) in (0u32..).zip(weights) {
-        let share = (u64::from(weight / unit) * length / sum.max(1)).max(1);
-        turns.extend((0..share).map(|n| (((2 * n + 1) << 32) / share, index)));
+        let turn_count = (u64::from(weight / unit) * length / total_weight.max(1)).max(1);
+        // Cut the round into `turn_count` equal parts, and put one turn in the middle of each.
+        for turn in 0..turn_count {
+            let position = ((2 * turn + 1) << FRACTION_BITS) / turn_count;
+            turns.push((position, index));
+        }
     }
+
     turns.sort_unstable();
     turns.into_iter().map(|(_, index)| index).collect()
 }
@@ -27,10 +38,10 @@ mod tests {
 
     #[test]
     fn rounds_are_short_and_interleaved() {
-        assert!(round(&[]).is_empty());
-        assert_eq!(round(&[5, 5, 5]), [0, 1, 2]);
-        assert_eq!(round(&[30, 20]), [0, 1, 0, 1, 0]);
-        let extreme = round(&[6_553_500, 1]);
+        assert!(build_round(&[]).is_empty());
+        assert_eq!(build_round(&[5, 5, 5]), [0, 1, 2]);
+        assert_eq!(build_round(&[30, 20]), [0, 1, 0, 1, 0]);
+        let extreme = build_round(&[6_553_500, 1]);
         assert!(extreme.len() == 1024 && extreme.contains(&1));
     }
 }

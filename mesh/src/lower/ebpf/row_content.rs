@@ -1,21 +1,28 @@
-//! Describes rows of `lut` by their inputs. The cells take 10 to 100 times the memory, and most of a plan's time.
+//! Describes the rows of the lookup table `lut` by the inputs from which they are computed.
+//!
+//! A *row* is the range of that BPF array from which a service picks its backends. Plans store and compare the
+//! inputs, because the computed cells would take 10 to 100 times the memory, and most of a plan's time.
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use crate::maglev::{self, Seed};
 
-/// Determines the cells of one row. Each names a cell of `backends`.
+/// Determines the cells of one row. Each cell holds an index into the array `backends`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RowContent {
+    /// The cells themselves, for schedulers that do not hash.
     Listed(Arc<[u32]>),
+    /// A Maglev table.
     Hashed {
         length: u32,
         seeds: Arc<[Seed]>,
+        /// The index of each seed's backend.
         backends: Arc<[u32]>,
     },
 }
 
 impl RowContent {
+    /// The number of cells.
     pub fn length(&self) -> u32 {
         match self {
             RowContent::Listed(cells) => cells.len() as u32,
@@ -23,6 +30,7 @@ impl RowContent {
         }
     }
 
+    /// Computes the cells, which is costly for a Maglev table.
     pub fn cells(&self) -> Vec<u32> {
         match self {
             RowContent::Listed(cells) => cells.to_vec(),
@@ -46,23 +54,23 @@ impl RowContent {
 pub struct KnownRows(BTreeMap<u32, RowContent>);
 
 impl KnownRows {
-    pub fn get(&self, off: u32) -> Option<&RowContent> {
-        self.0.get(&off)
+    pub fn get(&self, offset: u32) -> Option<&RowContent> {
+        self.0.get(&offset)
     }
 
-    /// All rows, beginning behind `off` and wrapping around.
-    pub fn after(&self, off: u32) -> impl Iterator<Item = (&u32, &RowContent)> {
-        self.0.range(off + 1..).chain(self.0.range(..=off))
+    /// Iterates over all rows with their offsets, starting after `offset` and wrapping around.
+    pub fn after(&self, offset: u32) -> impl Iterator<Item = (&u32, &RowContent)> {
+        self.0.range(offset + 1..).chain(self.0.range(..=offset))
     }
 
     /// Records a write, and forgets the rows that it overlaps.
-    pub fn insert(&mut self, off: u32, row: RowContent) {
-        while let Some((&start, other)) = self.0.range(..off + row.length()).next_back()
-            && start + other.length() > off
+    pub fn insert(&mut self, offset: u32, row: RowContent) {
+        while let Some((&start, other)) = self.0.range(..offset + row.length()).next_back()
+            && start + other.length() > offset
         {
             self.0.remove(&start);
         }
-        self.0.insert(off, row);
+        self.0.insert(offset, row);
     }
 }
 

@@ -1,4 +1,7 @@
-//! What each value of `--lb` needs in the maps: weights, flags and a row.
+//! Translates a service's balancing algorithm (`--lb`) for the eBPF programs.
+//!
+//! The programs pick a backend from the service's *row*, its part of the lookup table. The algorithm determines the
+//! backends' weights, the contents of the row, and the flags that say how to pick.
 
 use ebpf_abi::options::{SVC_BY_ADDRESS, SVC_IN_TURN, SVC_LEAST_LOADED};
 use model::spec::{Lb, Traffic};
@@ -7,18 +10,20 @@ use super::round_robin;
 use crate::desired::{Backend, BackendState};
 
 /// A backend's share of new flows; 0 if it takes none.
-pub(super) fn weight(lb: Lb, b: &Backend) -> u32 {
-    let weight = u32::from(b.weight) * u32::from(b.endpoint_weight);
-    match (b.state, lb) {
+pub(super) fn effective_weight(lb: Lb, backend: &Backend) -> u32 {
+    let weight = u32::from(backend.weight) * u32::from(backend.endpoint_weight);
+    match (backend.state, lb) {
         (BackendState::Draining, _) => 0,
+        // These algorithms are unweighted.
         (BackendState::Active, Lb::Rr | Lb::Lc) => weight.min(1),
         (BackendState::Active, _) => weight,
     }
 }
 
-pub(super) fn flags(traffic: &Traffic) -> u16 {
+/// The flags that tell the programs how to pick from the row. Without any, they hash the flow.
+pub(super) fn selection_flags(traffic: &Traffic) -> u16 {
     match traffic.lb {
-        // All nodes then choose the same backend for a sticky client.
+        // Hashing only the client's address makes all nodes choose the same backend for a sticky client.
         Lb::Maglev if traffic.sticky.is_some() => SVC_BY_ADDRESS,
         Lb::Maglev => 0,
         Lb::Sh => SVC_BY_ADDRESS,
@@ -28,10 +33,10 @@ pub(super) fn flags(traffic: &Traffic) -> u16 {
 }
 
 /// The row as positions in `weights`. Returns `None` for a scheduler that hashes, which needs a Maglev row.
-pub(super) fn row(lb: Lb, weights: impl Iterator<Item = u32>) -> Option<Vec<u32>> {
+pub(super) fn listed_row(lb: Lb, weights: impl Iterator<Item = u32>) -> Option<Vec<u32>> {
     match lb {
         Lb::Maglev | Lb::Sh => None,
         Lb::Lc | Lb::Wlc => Some((0..weights.count() as u32).collect()),
-        Lb::Rr | Lb::Wrr => Some(round_robin::round(&Vec::from_iter(weights))),
+        Lb::Rr | Lb::Wrr => Some(round_robin::build_round(&Vec::from_iter(weights))),
     }
 }

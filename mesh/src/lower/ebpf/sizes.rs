@@ -1,26 +1,38 @@
 //! Decides the sizes of the maps. They start small, and grow up to limits that follow from the node's memory.
+//!
+//! A BPF map cannot be resized, so the reconciler replaces it when [`Sizing`] returns new sizes. `lut` is the lookup
+//! table, in which each service has a *row* of *cells*. See docs/design/ebpf-maps.md, "Sizes".
 
 use ebpf_abi::size;
 
 use crate::desired::MeshProblem;
 
 /// Entries that the programs may make before the maps of flows get their full size.
-const QUIET: u64 = 2048;
-/// Flows of release 0.1, which accepts no other size. A node that it left keeps this one, so that it can go back.
+const BUSY_FLOW_ENTRIES: u64 = 2048;
+/// The size of the flow maps in release 0.1, which accepts no other. An upgraded node keeps it, to allow a downgrade.
 const FLOWS_OF_0_1: u32 = 262_144;
 /// An LRU map keeps up to 128 free entries for each CPU (`LOCAL_FREE_TARGET`, kernel/bpf/bpf_lru_list.c).
 const FLOWS_PER_CPU: u32 = 512;
 /// Each growth reloads the programs, so the steps are large.
-const GROWTH: u64 = 4;
+const GROWTH_FACTOR: u64 = 4;
 /// Most entries that a growth adds beyond the need: 64 MiB of `lut`.
 const MAX_SPARE: u64 = 1 << 23;
 /// Cells of `lut` in release 0.1.
 const LUT_OF_0_1: u32 = 1 << 22;
+/// The memory that one cell of `lut` costs.
+const LUT_CELL_BYTES: u64 = 8;
+/// The memory that one entry of any other growing map is assumed to cost.
+const ENTRY_BYTES: u64 = 128;
+/// Each map may grow to the node's memory divided by this.
+const MEMORY_DIVISOR: u64 = 32;
+const MAX_ENTRIES: u64 = 1 << 27;
+const MIN_FULL_FLOWS: u64 = 1 << 16;
+const MAX_FULL_FLOWS: u64 = 1 << 20;
 
 /// How many entries each map has room for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Sizes {
-    /// Of `affinity` and `reverse`; a power of two.
+    /// The size of the flow maps `affinity` and `reverse`; a power of two.
     pub flows: u32,
     pub services: u32,
     pub backends: u32,
@@ -48,7 +60,7 @@ impl Default for Sizes {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Demand {
     pub backends: u64,
-    /// Of `lut`, with no row longer than `longest_row`.
+    /// The cells of `lut`, with no row longer than `longest_row`.
     pub cells: u64,
     /// The limit for Maglev rows with which all rows fit, or else the lowest. `None` if they need none.
     pub longest_row: Option<u32>,
@@ -60,9 +72,9 @@ pub struct Sizing {
     /// In bytes.
     pub memory: u64,
     pub cpus: u32,
-    /// `datapath.flows`.
+    /// The setting `datapath.flows`, which fixes the size of the flow maps.
     pub flows: Option<u32>,
-    /// `datapath.lookup_cells`.
+    /// The setting `datapath.lookup_cells`, the minimum size of `lut`.
     pub lookup_cells: Option<u32>,
 }
 
@@ -78,79 +90,99 @@ impl Sizing {
     }
 
     /// Whether traffic can still make the maps of flows grow.
-    pub fn awaits_traffic(&self, now: Sizes) -> bool {
-        self.for_traffic(now, QUIET).is_some()
+    pub fn awaits_traffic(&self, current: Sizes) -> bool {
+        self.for_traffic(current, BUSY_FLOW_ENTRIES).is_some()
     }
 
-    /// Larger sizes, if the programs have made enough `entries` for flows.
-    pub fn for_traffic(&self, now: Sizes, entries: u64) -> Option<Sizes> {
+    /// Gives the flow maps their full size, once the programs have made enough `entries`. `None` means no change.
+    pub fn for_traffic(&self, current: Sizes, entries: u64) -> Option<Sizes> {
         let flows = self.full_flows();
-        let grows = entries >= QUIET && self.flows.is_none() && now.flows < flows && now.flows != FLOWS_OF_0_1;
-        grows.then_some(Sizes { flows, ..now })
+        let is_fixed = self.flows.is_some() || current.flows == FLOWS_OF_0_1;
+        if is_fixed || entries < BUSY_FLOW_ENTRIES || current.flows >= flows {
+            return None;
+        }
+        Some(Sizes { flows, ..current })
     }
 
-    /// Larger sizes, if a plan has left something out for lack of room and the memory allows more.
-    pub fn for_problems(&self, now: Sizes, problems: &[MeshProblem]) -> Option<Sizes> {
-        let lacks = |name: &str| -> u64 {
-            let lack = |problem: &MeshProblem| match problem {
-                MeshProblem::Full { map, .. } if *map == name => 1,
-                MeshProblem::ShortRow { wanted, got, .. } if name == "lut" => u64::from(wanted - got),
-                _ => 0,
-            };
-            problems.iter().map(lack).sum()
-        };
-        self.grown(now, lacks)
+    /// Grows the maps that a plan has found full. Returns `None` if none is full, or the memory allows no more.
+    pub fn for_problems(&self, current: Sizes, problems: &[MeshProblem]) -> Option<Sizes> {
+        self.grow_maps(current, |name| {
+            problems.iter().map(|problem| missing_entries(problem, name)).sum()
+        })
     }
 
-    /// Larger sizes in one step. A plan tells nothing of the rows of backends that it has left out.
-    pub fn for_demand(&self, now: Sizes, demand: Demand) -> Option<Sizes> {
-        self.grown(now, |name| match name {
+    /// Grows `backends` and `lut` to fit `demand` in one step. `None` means no change.
+    ///
+    /// [`Self::for_problems`] may need several steps, since a plan reports no rows for backends that it left out.
+    pub fn for_demand(&self, current: Sizes, demand: Demand) -> Option<Sizes> {
+        self.grow_maps(current, |name| match name {
             // Cell 0 is never used.
-            "backends" => (demand.backends + 1).saturating_sub(now.backends.into()),
+            "backends" => (demand.backends + 1).saturating_sub(current.backends.into()),
             // Shortened rows free their cells only for the next plan.
-            "lut" if demand.longest_row.is_some() && demand.cells > now.lut.into() => demand.cells,
-            "lut" => demand.cells.saturating_sub(now.lut.into()),
+            "lut" if demand.longest_row.is_some() && demand.cells > current.lut.into() => demand.cells,
+            "lut" => demand.cells.saturating_sub(current.lut.into()),
             _ => 0,
         })
     }
 
-    /// `lacks` gives the entries that each map is short of.
-    fn grown(&self, now: Sizes, lacks: impl Fn(&str) -> u64) -> Option<Sizes> {
-        let grown = |name: &str, now: u32, least: u32, bytes: u64| match lacks(name) {
-            0 => now,
-            lack => {
-                let limit = self.limit(least, bytes).min(u64::from(now) + lack + MAX_SPARE);
-                let wanted = (u64::from(now) + lack).next_power_of_two().max(u64::from(now) * GROWTH);
-                now.max(wanted.min(limit) as u32)
-            }
-        };
+    /// Grows each map by at least the entries that `missing` returns for its name, as far as the memory allows.
+    fn grow_maps(&self, current: Sizes, missing: impl Fn(&str) -> u64) -> Option<Sizes> {
+        let limit = |guaranteed| self.max_entries(guaranteed, ENTRY_BYTES);
         let sizes = Sizes {
-            flows: now.flows,
-            services: grown("services", now.services, size::SERVICES, 128),
-            backends: grown("backends", now.backends, size::BACKENDS, 128),
-            lut: grown("lut", now.lut, LUT_OF_0_1, 8),
-            targets: grown("targets", now.targets, size::TARGETS, 128),
-            options: grown("options", now.options, size::OPTIONS, 128),
-            routes: grown("routes", now.routes, size::ROUTES, 128),
+            flows: current.flows,
+            services: grown_size(current.services, missing("services"), limit(size::SERVICES)),
+            backends: grown_size(current.backends, missing("backends"), limit(size::BACKENDS)),
+            lut: grown_size(
+                current.lut,
+                missing("lut"),
+                self.max_entries(LUT_OF_0_1, LUT_CELL_BYTES),
+            ),
+            targets: grown_size(current.targets, missing("targets"), limit(size::TARGETS)),
+            options: grown_size(current.options, missing("options"), limit(size::OPTIONS)),
+            routes: grown_size(current.routes, missing("routes"), limit(size::ROUTES)),
         };
-        (sizes != now).then_some(sizes)
+        (sizes != current).then_some(sizes)
     }
 
     /// The cells that `lut` has, or may grow to.
-    pub fn most_cells(&self, now: Sizes) -> u32 {
-        now.lut.max(self.limit(LUT_OF_0_1, 8) as u32)
+    pub fn most_cells(&self, current: Sizes) -> u32 {
+        current.lut.max(self.max_entries(LUT_OF_0_1, LUT_CELL_BYTES) as u32)
     }
 
-    /// `least` is the size in release 0.1, which even a small machine may reach. `bytes` is the cost of an entry.
-    fn limit(&self, least: u32, bytes: u64) -> u64 {
-        (self.memory / 32 / bytes).clamp(least.into(), 1 << 27)
+    /// The size up to which a map may grow. Even a small machine may reach `guaranteed`, the size in release 0.1.
+    fn max_entries(&self, guaranteed: u32, entry_bytes: u64) -> u64 {
+        (self.memory / MEMORY_DIVISOR / entry_bytes).clamp(guaranteed.into(), MAX_ENTRIES)
     }
 
+    /// The size of the flow maps on a busy node.
+    ///
     /// A flow costs about 340 bytes. So the maps take 2 to 4 % of a small machine, and less of a large one.
     fn full_flows(&self) -> u32 {
-        let flows = (self.memory >> 14).min(FLOWS_OF_0_1.into()).max(self.memory >> 17);
-        flows.clamp(1 << 16, 1 << 20).next_power_of_two() as u32
+        const KIB: u64 = 1024;
+        let on_small_machine = (self.memory / (16 * KIB)).min(FLOWS_OF_0_1.into());
+        let on_large_machine = self.memory / (128 * KIB);
+        let flows = on_small_machine.max(on_large_machine);
+        flows.clamp(MIN_FULL_FLOWS, MAX_FULL_FLOWS).next_power_of_two() as u32
     }
+}
+
+/// The number of entries that the map `name` lacks according to `problem`.
+fn missing_entries(problem: &MeshProblem, name: &str) -> u64 {
+    match problem {
+        MeshProblem::Full { map, .. } if *map == name => 1,
+        MeshProblem::ShortRow { wanted, got, .. } if name == "lut" => u64::from(wanted - got),
+        _ => 0,
+    }
+}
+
+/// The next size of a map that lacks `missing` entries. It never shrinks, even if `limit` is below `current`.
+fn grown_size(current: u32, missing: u64, limit: u64) -> u32 {
+    if missing == 0 {
+        return current;
+    }
+    let needed = u64::from(current) + missing;
+    let wanted = needed.next_power_of_two().max(u64::from(current) * GROWTH_FACTOR);
+    current.max(wanted.min(limit).min(needed + MAX_SPARE) as u32)
 }
 
 #[cfg(test)]
@@ -181,9 +213,9 @@ mod tests {
         ] {
             let sizing = machine(gib);
             assert_eq!(sizing.at_start(idle), idle);
-            assert_eq!(sizing.for_traffic(idle, QUIET - 1), None);
+            assert_eq!(sizing.for_traffic(idle, BUSY_FLOW_ENTRIES - 1), None);
             let full = Sizes { flows, ..idle };
-            assert_eq!(sizing.for_traffic(idle, QUIET), Some(full), "{gib} GiB");
+            assert_eq!(sizing.for_traffic(idle, BUSY_FLOW_ENTRIES), Some(full), "{gib} GiB");
             assert!(sizing.awaits_traffic(idle) && !sizing.awaits_traffic(full));
             assert_eq!(sizing.at_start(full), full, "a restart changes nothing");
         }

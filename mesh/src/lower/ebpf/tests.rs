@@ -113,7 +113,7 @@ fn web(ports: &[&str], backends: impl IntoIterator<Item = (BackendId, Backend)>)
 
 fn key(ip: &str, net: u32, port: u16, proto: u16) -> SvcKey {
     SvcKey {
-        addr: published_keys::addr(ip.parse().unwrap()),
+        addr: published_keys::encode_address(ip.parse().unwrap()),
         vni: net,
         port: port.to_be(),
         proto,
@@ -257,7 +257,7 @@ fn a_service_becomes_rows() {
     };
     let (v4, v6) = (
         Addr::v4([10, 77, 1, 1]),
-        published_keys::addr("fd00:0:0:1::1".parse().unwrap()),
+        published_keys::encode_address("fd00:0:0:1::1".parse().unwrap()),
     );
     let expected = [v4, v6]
         .into_iter()

@@ -1,5 +1,8 @@
 //! Lowers a node's desired mesh to IPVS tables, marks and published ports.
 //!
+//! A *sandbox* is a network's own namespace on this node, and a *VIP* is a service's virtual address on a network.
+//! Packet rules give each packet a firewall *mark*, by which IPVS finds its service.
+//!
 //! A service is balanced in the sandbox of each network where it has a VIP, among its backends there. A published port
 //! leads to the VIP of the network with the most backends.
 
@@ -19,15 +22,18 @@ use model::{
 
 use super::{
     rules::{Allow, PublishedRange},
-    scheduler::{Scheduler, scheduler},
+    scheduler::{Scheduler, choose_scheduler},
     table::{
         self, BY_ADDRESS, Dest, DestKey, Family, Forward, IpvsService, IpvsTable, Mark, ServiceKey, Target,
         TargetRange, mark_of,
     },
 };
-use crate::desired::{self, Backend, BackendId, BackendLocation, BackendState, DesiredMesh, MeshPort, MeshProblem};
+use crate::desired::{
+    self, Backend, BackendId, BackendLocation, BackendState, DesiredMesh, MeshPort, MeshProblem, MeshService,
+    vip_addresses,
+};
 
-/// Marks of published ports end here; those of VIPs' other ports begin.
+/// The first mark index for the unpublished ports of VIPs. Published ports have the indices below it.
 pub const VIP_MARKS: u32 = 1 << 23;
 
 /// Multiplies the weights of the most preferred backends. `mh` keeps far ones in its table by their last weight, and
@@ -56,24 +62,19 @@ impl Lowered {
     /// Whether only backends differ, so that no packet rule changes. The result for a subset of services holds for all
     /// if the subset has no problems, since nothing conflicts then.
     pub fn differs_in_backends_alone(&self, other: &Lowered) -> bool {
-        let keys = |t: &IpvsTable| t.services.keys().copied().collect::<Vec<_>>();
-        let same = |a: &Sandbox, b: &Sandbox| {
-            a.vips == b.vips
-                && a.near == b.near
-                && a.sctp_vips == b.sctp_vips
-                && a.table.timeouts == b.table.timeouts
-                && keys(&a.table) == keys(&b.table)
-        };
-        let networks = || self.networks.iter().zip(&other.networks);
-        self.problems.is_empty()
-            && other.problems.is_empty()
-            && self.has_custom_timeouts == other.has_custom_timeouts
-            && self.published == other.published
-            && self.targets == other.targets
-            && self.ranges == other.ranges
-            && self.target_ranges == other.target_ranges
-            && self.networks.len() == other.networks.len()
-            && networks().all(|((vni, a), (of, b))| vni == of && same(a, b))
+        let has_problems = !self.problems.is_empty() || !other.problems.is_empty();
+        if has_problems || self.has_custom_timeouts != other.has_custom_timeouts {
+            return false;
+        }
+
+        let same_ports = self.published == other.published && self.targets == other.targets;
+        let same_ranges = self.ranges == other.ranges && self.target_ranges == other.target_ranges;
+        let same_networks = self.networks.keys().eq(other.networks.keys());
+        let mut sandboxes = self.networks.values().zip(other.networks.values());
+        same_ports
+            && same_ranges
+            && same_networks
+            && sandboxes.all(|(ours, theirs)| ours.differs_in_backends_alone(theirs))
     }
 }
 
@@ -90,6 +91,13 @@ pub struct Sandbox {
 }
 
 impl Sandbox {
+    fn differs_in_backends_alone(&self, other: &Sandbox) -> bool {
+        let same_marks = self.vips == other.vips && self.near == other.near && self.sctp_vips == other.sctp_vips;
+        same_marks
+            && self.table.timeouts == other.table.timeouts
+            && self.table.services.keys().eq(other.table.services.keys())
+    }
+
     /// The published ports at each address, with the mark of their service.
     fn destinations(&self) -> impl Iterator<Item = (Target, Mark)> {
         let of_vips = self.vips.iter().flat_map(|(vip, marks)| {
@@ -110,31 +118,37 @@ impl Sandbox {
         })
     }
 
-    /// Gives each destination that `is_chosen` a copy of its mark's service.
+    /// Copies services that IPVS finds by mark to services that it finds by address and port.
+    ///
+    /// `is_chosen` gets these two keys for each destination, and selects those to copy.
     fn copy_to_addresses(&mut self, is_chosen: impl Fn(ServiceKey, ServiceKey) -> bool) {
-        let copies = self.destinations().filter_map(|(to, mark)| {
-            let (by_mark, by_address) = (
-                ServiceKey::by_mark(mark, Family::of(to.address)),
-                ServiceKey::by_address(to),
-            );
-            let service = self
-                .table
-                .services
-                .get(&by_mark)
-                .filter(|_| is_chosen(by_mark, by_address))?;
-            Some((by_address, service.clone()))
-        });
-        for (key, service) in copies.collect::<Vec<_>>() {
+        let mut copies = Vec::new();
+        for (destination, mark) in self.destinations() {
+            let by_mark = ServiceKey::by_mark(mark, Family::of(destination.address));
+            let by_address = ServiceKey::by_address(destination);
+            if let Some(service) = self.table.services.get(&by_mark)
+                && is_chosen(by_mark, by_address)
+            {
+                copies.push((by_address, service.clone()));
+            }
+        }
+
+        for (key, service) in copies {
             self.table.services.entry(key).or_insert(service);
         }
     }
 
-    /// The table that replaces `seen`. A service by address stays as long as its port is published, even if no packet
-    /// is marked for it any more. Removing it would end its connections.
-    pub fn table_after(mut self, seen: &IpvsTable) -> IpvsTable {
-        // Their keys come first.
-        if seen.services.keys().next().is_some_and(|key| key.mark == BY_ADDRESS) {
-            self.copy_to_addresses(|_, by_address| seen.services.contains_key(&by_address));
+    /// The table that replaces `observed`. A service by address stays as long as its port is published, even if no
+    /// packet is marked for it any more. Removing it would end its connections.
+    pub fn table_after(mut self, observed: &IpvsTable) -> IpvsTable {
+        // Services by address sort first, so the first key shows whether there are any.
+        if observed
+            .services
+            .keys()
+            .next()
+            .is_some_and(|key| key.mark == BY_ADDRESS)
+        {
+            self.copy_to_addresses(|_, by_address| observed.services.contains_key(&by_address));
         }
         self.table
     }
@@ -168,27 +182,30 @@ pub struct PublishedTarget {
     pub v4: Option<Ipv4Addr>,
     /// The same for IPv6.
     pub v6: Option<Ipv6Addr>,
-    /// Port there.
+    /// The port at that address.
     pub port: u16,
     pub allow: Allow,
     /// Backends see the node's address in place of the client's.
     pub masquerade: bool,
 }
 
+/// Computes the IPVS tables and the input of the packet rules for `wanted`.
 pub fn lower(wanted: &DesiredMesh) -> Lowered {
-    let mut out = Lowering::default();
+    let mut lowering = Lowering::default();
     for (index, service) in &wanted.services {
-        let backends = out.usable(service);
-        out.vips(*index, service, &backends);
-        let ways = [Family::V4, Family::V6].map(|family| PortTargets::new(service, &backends, family));
+        let backends = lowering.usable_backends(service);
+        lowering.add_vips(*index, service, &backends);
+
+        let by_family = Family::ALL.map(|family| PortTargets::new(service, &backends, family));
         for port in &service.ports {
-            out.publish(wanted, *index, service, port, &ways);
+            lowering.publish_port(wanted, *index, service, port, &by_family);
         }
-        out.publish_ranges(service, &ways);
+        lowering.publish_ranges(service, &by_family);
     }
-    for (vni, sandbox) in &mut out.networks {
-        sandbox.table.timeouts = timeouts(wanted, *vni);
-        if let Some(keys) = out.sticky_by_address.get(vni) {
+
+    for (vni, sandbox) in &mut lowering.networks {
+        sandbox.table.timeouts = network_timeouts(wanted, *vni);
+        if let Some(keys) = lowering.sticky_by_address.get(vni) {
             sandbox.copy_to_addresses(|by_mark, _| keys.contains(&by_mark));
             // The service by mark keeps its older connections, and takes new ones until the rules have changed.
             for (_, service) in sandbox.table.services.iter_mut().filter(|(key, _)| keys.contains(key)) {
@@ -196,63 +213,66 @@ pub fn lower(wanted: &DesiredMesh) -> Lowered {
             }
         }
     }
+
     Lowered {
-        targets: targets(wanted, &out.networks),
-        target_ranges: ranges::targets(wanted, &out.networks),
-        ranges: out.ranges,
+        targets: local_targets(wanted, &lowering.networks),
+        target_ranges: ranges::local_target_ranges(wanted, &lowering.networks),
+        ranges: lowering.ranges,
         has_custom_timeouts: wanted
             .services
             .values()
-            .any(|s| s.traffic.timeouts != Timeouts::default()),
-        networks: out.networks,
-        published: out.published,
-        problems: out.problems.into_iter().collect(),
+            .any(|service| service.traffic.timeouts != Timeouts::default()),
+        networks: lowering.networks,
+        published: lowering.published,
+        problems: lowering.problems.into_iter().collect(),
     }
 }
 
-fn targets(wanted: &DesiredMesh, networks: &BTreeMap<Vni, Sandbox>) -> BTreeMap<Target, u32> {
-    let mut out = BTreeMap::new();
+/// Computes [`Lowered::targets`].
+fn local_targets(wanted: &DesiredMesh, networks: &BTreeMap<Vni, Sandbox>) -> BTreeMap<Target, u32> {
+    let mut targets = BTreeMap::new();
     for service in wanted.services.values() {
-        let local = service
-            .backends
-            .iter()
-            .filter(|(_, b)| matches!(b.location, BackendLocation::Local { .. }));
-        for (id, backend) in local {
-            let timeouts = timeouts_at(backend, networks);
-            for port in service.ports.iter().filter(|port| !port.host) {
-                let idle_s = if port.proto == Proto::Udp {
-                    timeouts.udp
-                } else {
-                    timeouts.tcp
-                };
-                let (proto, port) = (port.proto, service.target(id, port));
-                let addresses = [Family::V4, Family::V6]
-                    .into_iter()
-                    .filter_map(|family| address(backend, family));
-                out.extend(addresses.map(|address| (Target { address, proto, port }, idle_s)));
+        for (id, backend) in service.backends.iter().filter(|(_, backend)| backend.is_local()) {
+            for published in service.ports.iter().filter(|port| !port.host) {
+                let proto = published.proto;
+                let port = service.target(id, published);
+                let timeout = idle_timeout(backend, proto, networks);
+                for address in backend.addresses() {
+                    targets.insert(Target { address, proto, port }, timeout);
+                }
             }
         }
     }
-    out
+    targets
 }
 
-/// A namespace has one set of timeouts, which counts for all services there.
-fn timeouts(wanted: &DesiredMesh, vni: Vni) -> table::IpvsTimeouts {
-    let there = wanted.services.values().filter(|s| match s.vips.is_empty() {
-        false => s.vips.contains_key(&vni),
-        true => s.backends.values().any(|b| b.vni == vni),
+/// Combines the timeouts of a network's services, because IPVS has only one set of timeouts per namespace.
+fn network_timeouts(wanted: &DesiredMesh, vni: Vni) -> table::IpvsTimeouts {
+    let on_network = wanted.services.values().filter(|service| {
+        if service.vips.is_empty() {
+            service.backends.values().any(|backend| backend.vni == vni)
+        } else {
+            service.vips.contains_key(&vni)
+        }
     });
-    in_ipvs(Timeouts::kept(there.map(|s| &s.traffic.timeouts)))
+    to_ipvs_timeouts(Timeouts::kept(on_network.map(|service| &service.traffic.timeouts)))
 }
 
-/// A task may still be on a network that has no service any more.
-fn timeouts_at(backend: &Backend, networks: &BTreeMap<Vni, Sandbox>) -> table::IpvsTimeouts {
-    networks
-        .get(&backend.vni)
-        .map_or(in_ipvs(FlowTimeouts::USUAL), |s| s.table.timeouts)
+/// The idle timeout of a backend's flows, in seconds.
+fn idle_timeout(backend: &Backend, proto: Proto, networks: &BTreeMap<Vni, Sandbox>) -> u32 {
+    let timeouts = match networks.get(&backend.vni) {
+        Some(sandbox) => sandbox.table.timeouts,
+        // A task may still be on a network that has no service any more.
+        None => to_ipvs_timeouts(FlowTimeouts::USUAL),
+    };
+    if proto == Proto::Udp {
+        timeouts.udp
+    } else {
+        timeouts.tcp
+    }
 }
 
-fn in_ipvs(timeouts: FlowTimeouts) -> table::IpvsTimeouts {
+fn to_ipvs_timeouts(timeouts: FlowTimeouts) -> table::IpvsTimeouts {
     table::IpvsTimeouts {
         tcp: timeouts.tcp_s,
         tcp_fin: timeouts.tcp_fin_s,
@@ -262,9 +282,25 @@ fn in_ipvs(timeouts: FlowTimeouts) -> table::IpvsTimeouts {
 
 type UsableBackends<'w> = Vec<(&'w BackendId, &'w Backend)>;
 
+/// A usable backend with its address in one family.
+#[derive(Clone, Copy)]
+struct Candidate<'w> {
+    id: &'w BackendId,
+    address: IpAddr,
+    backend: &'w Backend,
+}
+
+fn candidates_in<'w>(backends: &UsableBackends<'w>, family: Family) -> impl Iterator<Item = Candidate<'w>> {
+    backends.iter().filter_map(move |&(id, backend)| {
+        let address = backend.address(family)?;
+        Some(Candidate { id, address, backend })
+    })
+}
+
 /// A service index and the addresses on which it holds a port; `None` means all.
 type PortHolder = (u32, Option<BTreeSet<IpAddr>>);
 
+/// A [`Lowered`] under construction.
 #[derive(Default)]
 struct Lowering {
     networks: BTreeMap<Vni, Sandbox>,
@@ -278,78 +314,74 @@ struct Lowering {
 }
 
 impl Lowering {
-    fn usable<'w>(&mut self, service: &'w desired::MeshService) -> UsableBackends<'w> {
-        let mut out = Vec::new();
-        for (id, b) in &service.backends {
-            let why = match b.location {
-                _ if b.v4.is_none() && b.v6.is_none() => "it has no address",
-                BackendLocation::Local { ifindex: 0 } => "its interface is not there yet",
-                _ => {
-                    out.push((id, b));
-                    continue;
-                }
-            };
-            self.problems.insert(MeshProblem::Unreachable(id.clone(), why));
+    /// Lists the backends that can get traffic, and records a problem for each other one.
+    fn usable_backends<'w>(&mut self, service: &'w MeshService) -> UsableBackends<'w> {
+        let mut usable = Vec::new();
+        for (id, backend) in &service.backends {
+            if backend.v4.is_none() && backend.v6.is_none() {
+                self.problems
+                    .insert(MeshProblem::Unreachable(id.clone(), "it has no address"));
+            } else if matches!(backend.location, BackendLocation::Local { ifindex: 0 }) {
+                self.problems
+                    .insert(MeshProblem::Unreachable(id.clone(), "its interface is not there yet"));
+            } else {
+                usable.push((id, backend));
+            }
         }
-        out
+        usable
     }
 
-    /// A service on its VIPs.
-    fn vips(&mut self, index: u32, service: &desired::MeshService, backends: &UsableBackends<'_>) {
-        let mesh: BTreeMap<(Proto, u16), &MeshPort> = service
-            .ports
-            .iter()
-            .filter(|p| !p.host)
-            // If a port is published on several addresses, the first wins. All have the same target.
-            .rev()
-            .map(|p| ((p.proto, p.published), p))
-            .collect();
-        for (vni, vip) in &service.vips {
-            let other = service.vip_marks.get(vni).and_then(|at| {
-                let mark = at.checked_add(VIP_MARKS).and_then(mark_of);
-                if mark.is_none() {
-                    let what = format!("VIP {}", vip.v4);
-                    self.problems.insert(MeshProblem::NoMark(index, what, *at));
-                }
-                mark
-            });
-            for ip in addresses(vip) {
-                let family = Family::of(ip);
-                let here = backends.iter().filter(|(_, b)| b.vni == *vni);
-                let here = here.filter_map(|(id, b)| Some((*id, address(b, family)?, *b)));
-                let here: Vec<(&BackendId, IpAddr, &Backend)> = here.collect();
+    /// Adds the marks and IPVS services of each VIP: one for each published port, and those for all other ports.
+    fn add_vips(&mut self, index: u32, service: &MeshService, backends: &UsableBackends<'_>) {
+        // If a port is published on several addresses, the first wins. All have the same target.
+        let mut ports: BTreeMap<(Proto, u16), &MeshPort> = BTreeMap::new();
+        for port in service.ports.iter().filter(|port| !port.host) {
+            ports.entry((port.proto, port.published)).or_insert(port);
+        }
+
+        for (&vni, vip) in &service.vips {
+            let mark_index = service.vip_marks.get(&vni).copied();
+            let other = mark_index.and_then(vip_mark);
+            if let Some(invalid) = mark_index
+                && other.is_none()
+            {
+                self.problems
+                    .insert(MeshProblem::NoMark(index, format!("VIP {}", vip.v4), invalid));
+            }
+            let other_udp = service.udp_marks.get(&vni).copied().and_then(vip_mark);
+
+            for address in vip_addresses(vip) {
+                let family = Family::of(address);
+                let candidates: Vec<_> = candidates_in(backends, family)
+                    .filter(|candidate| candidate.backend.vni == vni)
+                    .collect();
                 let mut marks = VipMarks {
                     ports: BTreeMap::new(),
                     other,
-                    other_udp: service
-                        .udp_marks
-                        .get(vni)
-                        .and_then(|at| mark_of(at.checked_add(VIP_MARKS)?)),
+                    other_udp,
                 };
-                for (at, port) in &mesh {
-                    if let Some(mark) = self.mark(index, port) {
-                        marks.ports.insert(*at, mark);
-                        self.put_port(
-                            *vni,
-                            mark,
-                            family,
-                            port,
-                            balanced(service, &here, Some(port), port.proto),
-                        );
-                    }
+
+                for (key, port) in &ports {
+                    let Some(mark) = self.port_mark(index, port) else {
+                        continue;
+                    };
+                    marks.ports.insert(*key, mark);
+                    let ipvs_service = build_service(service, &candidates, Some(port), port.proto);
+                    self.add_port_service(vni, mark, family, port, ipvs_service);
                 }
                 if let Some(mark) = other {
-                    self.put(*vni, mark, family, balanced(service, &here, None, Proto::Tcp));
+                    self.add_service(vni, mark, family, build_service(service, &candidates, None, Proto::Tcp));
                 }
-                if let Some(mark) = marks.other_udp {
-                    self.put(*vni, mark, family, balanced(service, &here, None, Proto::Udp));
+                if let Some(mark) = other_udp {
+                    self.add_service(vni, mark, family, build_service(service, &candidates, None, Proto::Udp));
                 }
-                self.networks.entry(*vni).or_default().vips.insert(ip, marks);
+                self.networks.entry(vni).or_default().vips.insert(address, marks);
             }
         }
     }
 
-    fn put_port(&mut self, vni: Vni, mark: Mark, family: Family, port: &MeshPort, service: IpvsService) {
+    /// Adds the IPVS service of a published port, and notes whether it also needs services by address.
+    fn add_port_service(&mut self, vni: Vni, mark: Mark, family: Family, port: &MeshPort, service: IpvsService) {
         let mut targets = service.dests.keys().map(|dest| dest.port).chain([port.target]);
         if service.timeout > 0 && targets.any(|target| target != port.published) {
             self.sticky_by_address
@@ -357,10 +389,10 @@ impl Lowering {
                 .or_default()
                 .insert(ServiceKey::by_mark(mark, family));
         }
-        self.put(vni, mark, family, service);
+        self.add_service(vni, mark, family, service);
     }
 
-    fn put(&mut self, vni: Vni, mark: Mark, family: Family, service: IpvsService) {
+    fn add_service(&mut self, vni: Vni, mark: Mark, family: Family, service: IpvsService) {
         let key = ServiceKey::by_mark(mark, family);
         self.networks
             .entry(vni)
@@ -370,25 +402,28 @@ impl Lowering {
             .insert(key, service);
     }
 
-    fn mark(&mut self, index: u32, port: &MeshPort) -> Option<Mark> {
-        let mark = mark_of(port.mark).filter(|_| port.mark < VIP_MARKS);
-        if mark.is_none() {
+    /// The mark of a published port. Records a problem and returns `None` if its index is out of range.
+    fn port_mark(&mut self, index: u32, port: &MeshPort) -> Option<Mark> {
+        if port.mark >= VIP_MARKS {
             let what = format!("port {}/{}", port.published, port.proto);
             self.problems.insert(MeshProblem::NoMark(index, what, port.mark));
+            return None;
         }
-        mark
+        mark_of(port.mark)
     }
 
-    /// A published port on the addresses of this node.
-    fn publish(
+    /// Publishes a port on the addresses of this node.
+    fn publish_port(
         &mut self,
         wanted: &DesiredMesh,
         index: u32,
-        service: &desired::MeshService,
+        service: &MeshService,
         port: &MeshPort,
-        ways: &[PortTargets<'_>; 2],
+        by_family: &[PortTargets<'_>; 2],
     ) {
-        let Some(mark) = self.mark(index, port) else { return };
+        let Some(mark) = self.port_mark(index, port) else {
+            return;
+        };
         let key = PublishedKey {
             proto: port.proto,
             port: port.published,
@@ -397,6 +432,14 @@ impl Lowering {
                 .as_ref()
                 .map(|on| on.iter().copied().filter(desired::publishable).collect()),
         };
+
+        // Only a port with a destination is claimed: two services may have the same port in host mode, since
+        // placement puts their tasks on different nodes.
+        let has_destination = by_family.iter().any(|targets| targets.can_serve(port));
+        if !has_destination || !self.claim_port(index, &key) {
+            return;
+        }
+
         let mut entry = PublishedTarget {
             v4: None,
             v6: None,
@@ -404,65 +447,60 @@ impl Lowering {
             allow: Allow::of(&service.traffic),
             masquerade: service.traffic.source_ip == SourceIp::Masquerade,
         };
-        let leads = |w: &PortTargets<'_>| match port.host {
-            true => w.own(service, port).is_some(),
-            false => w.vip.is_some(),
-        };
-        // Ports of mode host are kept apart by placement: two services may have one, on different nodes.
-        if !ways.iter().any(leads) || !self.hold(index, &key) {
-            return;
-        }
-        for way in ways {
-            // Tasks on these networks reach a backend on their own network. Others go through the host.
-            let (address, near) = if port.host {
+        for targets in by_family {
+            let family = targets.family;
+            let (address, marks) = if port.host {
                 // Without a local backend, the host keeps the port.
-                let Some((vni, address, target)) = way.own(service, port) else {
+                let Some(best) = targets.best_local(service, port) else {
                     continue;
                 };
-                entry.port = target;
-                let own: Vec<_> = way.own.iter().filter(|(_, _, b)| b.vni == vni).copied().collect();
-                self.put_port(
-                    vni,
-                    mark,
-                    way.family,
-                    port,
-                    balanced(service, &own, Some(port), port.proto),
-                );
-                (address, vec![(vni, mark)])
+                entry.port = service.target(best.id, port);
+
+                let vni = best.backend.vni;
+                let mut candidates = targets.local.clone();
+                candidates.retain(|candidate| candidate.backend.vni == vni);
+                let ipvs_service = build_service(service, &candidates, Some(port), port.proto);
+                self.add_port_service(vni, mark, family, port, ipvs_service);
+                (best.address, vec![(vni, mark)])
             } else {
-                let Some((_, address)) = way.vip else { continue };
-                (address, self.near(service, port, way.family))
+                let Some(vip) = targets.vip else { continue };
+                (vip, self.marks_on_vips(service, port, family))
             };
+
             match address {
-                IpAddr::V4(a) => entry.v4 = Some(a),
-                IpAddr::V6(a) => entry.v6 = Some(a),
+                IpAddr::V4(address) => entry.v4 = Some(address),
+                IpAddr::V6(address) => entry.v6 = Some(address),
             }
-            // The loopback of a task is its own.
-            let reached = |ip: &&IpAddr| {
-                Family::of(**ip) == way.family
-                    && desired::publishable(ip)
-                    && !ip.is_loopback()
-                    && key.on.as_ref().is_none_or(|on| on.contains(ip))
-            };
-            for ip in wanted.local.iter().filter(reached) {
-                for (vni, mark) in &near {
-                    if let Some(sandbox) = self.networks.get_mut(vni) {
-                        sandbox.near.insert((*ip, port.proto, port.published), *mark);
-                    }
-                }
-            }
+            self.mark_node_addresses(wanted, &key, family, &marks);
         }
         self.published.insert(key, entry);
     }
 
+    /// Marks packets to a published port of this node inside the given networks' sandboxes. Tasks on these networks
+    /// then reach a backend on their own network. Other tasks go through the host.
+    fn mark_node_addresses(&mut self, wanted: &DesiredMesh, key: &PublishedKey, family: Family, marks: &[(Vni, Mark)]) {
+        for ip in wanted.local.iter().filter(|ip| Family::of(**ip) == family) {
+            let port_answers = desired::publishable(ip) && key.on.as_ref().is_none_or(|on| on.contains(ip));
+            // A task has its own loopback, and cannot reach the node's.
+            if !port_answers || ip.is_loopback() {
+                continue;
+            }
+            for (vni, mark) in marks {
+                if let Some(sandbox) = self.networks.get_mut(vni) {
+                    sandbox.near.insert((*ip, key.proto, key.port), *mark);
+                }
+            }
+        }
+    }
+
     /// Claims a port for a service. Returns false if another service holds it on one of the addresses.
-    fn hold(&mut self, index: u32, key: &PublishedKey) -> bool {
+    fn claim_port(&mut self, index: u32, key: &PublishedKey) -> bool {
         let holders = self.holders.entry((key.proto, key.port)).or_default();
-        let meets = |on: &Option<BTreeSet<IpAddr>>| match (on, &key.on) {
+        let overlaps = |on: &Option<BTreeSet<IpAddr>>| match (on, &key.on) {
             (Some(a), Some(b)) => !a.is_disjoint(b),
             _ => true,
         };
-        if let Some((other, _)) = holders.iter().find(|(other, on)| *other != index && meets(on)) {
+        if let Some((other, _)) = holders.iter().find(|(other, on)| *other != index && overlaps(on)) {
             let what = format!("port {}/{}", key.port, key.proto);
             self.problems.insert(MeshProblem::Taken(index, what, *other));
             return false;
@@ -472,100 +510,126 @@ impl Lowering {
     }
 
     /// The marks that a port has on the VIPs of one family.
-    fn near(&self, service: &desired::MeshService, port: &MeshPort, family: Family) -> Vec<(Vni, Mark)> {
-        let of = |(vni, vip): (&Vni, &Vip)| {
-            let ip = addresses(vip).find(|ip| Family::of(*ip) == family)?;
-            let marks = self.networks.get(vni)?.vips.get(&ip)?;
-            Some((*vni, *marks.ports.get(&(port.proto, port.published))?))
-        };
-        service.vips.iter().filter_map(of).collect()
+    fn marks_on_vips(&self, service: &MeshService, port: &MeshPort, family: Family) -> Vec<(Vni, Mark)> {
+        service
+            .vips
+            .iter()
+            .filter_map(|(vni, vip)| {
+                let marks = self.networks.get(vni)?.vips.get(&vip_address(vip, family)?)?;
+                Some((*vni, *marks.ports.get(&(port.proto, port.published))?))
+            })
+            .collect()
     }
 }
 
-/// Where published ports of a service lead to, for one family.
+/// Where the published ports of a service lead, in one address family.
 struct PortTargets<'w> {
     family: Family,
-    /// Network and VIP.
-    vip: Option<(Vni, IpAddr)>,
-    /// Local backends, one per task.
-    own: Vec<(&'w BackendId, IpAddr, &'w Backend)>,
+    /// The destination of ordinary ports.
+    vip: Option<IpAddr>,
+    /// The destinations of ports in host mode: one backend of each local task.
+    local: Vec<Candidate<'w>>,
 }
 
 impl<'w> PortTargets<'w> {
-    fn new(service: &desired::MeshService, backends: &UsableBackends<'w>, family: Family) -> Self {
-        let able: Vec<(&'w BackendId, IpAddr, &'w Backend)> = backends
-            .iter()
-            .filter_map(|(id, b)| Some((*id, address(b, family)?, *b)))
-            .collect();
-        let vips = service
-            .vips
-            .iter()
-            .filter_map(|(vni, vip)| Some((*vni, addresses(vip).find(|ip| Family::of(*ip) == family)?)));
-        let many = |vni: Vni| {
-            let there = able.iter().filter(|(_, _, b)| b.vni == vni);
-            let active = there.clone().filter(|(_, _, b)| b.state == BackendState::Active);
-            (active.count(), there.count())
-        };
-        // An IPv6 client is refused by the host where no backend speaks IPv6, and falls back to IPv4.
-        let vip = vips
-            .filter(|(vni, _)| family == Family::V4 || many(*vni).1 > 0)
-            .max_by_key(|(vni, _)| (many(*vni), std::cmp::Reverse(*vni)));
+    fn new(service: &MeshService, backends: &UsableBackends<'w>, family: Family) -> Self {
+        let candidates: Vec<_> = candidates_in(backends, family).collect();
+        let vip = choose_vip(service, &candidates, family);
+
         let mut tasks = BTreeSet::new();
-        let own = able
-            .iter()
-            .filter(|(id, _, b)| {
-                matches!(b.location, BackendLocation::Local { .. })
-                    && b.slot.is_none_or(|slot| tasks.insert((id.node, slot)))
-            })
-            .copied()
-            .collect();
-        PortTargets { family, vip, own }
+        let mut local = candidates;
+        local.retain(|Candidate { id, backend, .. }| {
+            backend.is_local() && backend.slot.is_none_or(|slot| tasks.insert((id.node, slot)))
+        });
+        PortTargets { family, vip, local }
     }
 
-    /// The backend of this node that its ports of mode host lead to: one that takes new flows, if there is one.
-    fn own(&self, service: &desired::MeshService, port: &MeshPort) -> Option<(Vni, IpAddr, u16)> {
-        let own = self.own.iter();
-        let (id, ip, b) = own.min_by_key(|(id, _, b)| (!service.takes(id, b, port), b.state))?;
-        Some((b.vni, *ip, service.target(id, port)))
+    fn can_serve(&self, port: &MeshPort) -> bool {
+        if port.host {
+            !self.local.is_empty()
+        } else {
+            self.vip.is_some()
+        }
+    }
+
+    /// The backend to which a port in host mode leads: one that takes new flows, if there is one.
+    fn best_local(&self, service: &MeshService, port: &MeshPort) -> Option<&Candidate<'w>> {
+        self.local
+            .iter()
+            .min_by_key(|Candidate { id, backend, .. }| (!service.takes(id, backend, port), backend.state))
     }
 }
 
+/// Chooses the VIP of the network with the most active backends, then the most backends, then the lowest VNI.
+fn choose_vip(service: &MeshService, candidates: &[Candidate<'_>], family: Family) -> Option<IpAddr> {
+    let mut best = None;
+    let mut best_score = None;
+    for (vni, vip) in &service.vips {
+        let Some(address) = vip_address(vip, family) else {
+            continue;
+        };
+        let on_network = candidates.iter().filter(|candidate| candidate.backend.vni == *vni);
+        let total = on_network.clone().count();
+        // Without an IPv6 backend the host refuses an IPv6 client, which then falls back to IPv4.
+        if family == Family::V6 && total == 0 {
+            continue;
+        }
+
+        let active = on_network
+            .filter(|candidate| candidate.backend.state == BackendState::Active)
+            .count();
+        let score = Some((active, total));
+        if score > best_score {
+            best = Some(address);
+            best_score = score;
+        }
+    }
+    best
+}
+
 /// Builds the IPVS service for a published port. Without a port, it serves all ports of the VIP unchanged.
-fn balanced(
-    service: &desired::MeshService,
-    backends: &[(&BackendId, IpAddr, &Backend)],
+fn build_service(
+    service: &MeshService,
+    candidates: &[Candidate<'_>],
     port: Option<&MeshPort>,
     proto: Proto,
 ) -> IpvsService {
-    let (scheduler, mut flags) = scheduler(service.traffic.lb, service.distances.matter());
-    let share = |id: &BackendId, b: &Backend| {
-        let takes = port.map_or(b.state == BackendState::Active, |port| service.takes(id, b, port));
-        u32::from(takes) * u32::from(b.weight) * u32::from(b.endpoint_weight)
-    };
-    let ready = backends.iter().filter(|(id, _, b)| share(id, b) > 0);
-    let least = service.distances.least(ready.map(|(id, ..)| id.node));
+    let (scheduler, mut flags) = choose_scheduler(service.traffic.lb, service.distances.has_preference());
+    let ready = candidates
+        .iter()
+        .filter(|candidate| base_weight(service, candidate, port) > 0);
+    let nearest = service.distances.to_nearest(ready.map(|candidate| candidate.id.node));
+
     let mut dests: BTreeMap<DestKey, Dest> = BTreeMap::new();
-    for (id, address, b) in backends {
-        let port = port.map_or(0, |port| service.target(id, port));
-        let weight = match service.distances.to(id.node) {
-            // UDP has no end. Only the removal of a destination makes its flows choose anew.
-            distance if distance > least && proto == Proto::Udp && b.state == BackendState::Active => continue,
-            distance if distance > least => 0,
-            0 if scheduler == Scheduler::Mh => share(id, b) * NEAR_FACTOR,
-            _ => share(id, b),
+    for candidate in candidates {
+        let distance = service.distances.to(candidate.id.node);
+        let is_far = distance > nearest;
+        // A UDP flow never closes. Only the removal of its destination moves it to a nearer backend.
+        if is_far && proto == Proto::Udp && candidate.backend.state == BackendState::Active {
+            continue;
+        }
+
+        let mut weight = if is_far {
+            0
+        } else {
+            base_weight(service, candidate, port)
         };
-        let dest = Dest {
+        if distance == 0 && scheduler == Scheduler::Mh {
+            weight *= NEAR_FACTOR;
+        }
+
+        let key = DestKey {
+            address: candidate.address,
+            port: port.map_or(0, |port| service.target(candidate.id, port)),
+        };
+        let dest = dests.entry(key).or_insert(Dest {
             weight,
             forward: Forward::Masquerade,
-        };
-        let at = dests
-            .entry(DestKey {
-                address: *address,
-                port,
-            })
-            .or_insert(dest);
-        at.weight = at.weight.max(weight);
+        });
+        dest.weight = dest.weight.max(weight);
     }
+
+    // A sticky service hashes only the client's address.
     let sticky = service.traffic.sticky;
     flags.port &= sticky.is_none();
     IpvsService {
@@ -576,15 +640,27 @@ fn balanced(
     }
 }
 
-fn addresses(vip: &Vip) -> impl Iterator<Item = IpAddr> + use<> {
-    [Some(IpAddr::V4(vip.v4)), vip.v6.map(IpAddr::V6)].into_iter().flatten()
+/// A backend's weight regardless of its distance, or 0 if it takes no new flows.
+fn base_weight(service: &MeshService, candidate: &Candidate<'_>, port: Option<&MeshPort>) -> u32 {
+    let Candidate { id, backend, .. } = candidate;
+    let takes_new_flows = match port {
+        Some(port) => service.takes(id, backend, port),
+        None => backend.state == BackendState::Active,
+    };
+    if takes_new_flows {
+        u32::from(backend.weight) * u32::from(backend.endpoint_weight)
+    } else {
+        0
+    }
 }
 
-fn address(b: &Backend, family: Family) -> Option<IpAddr> {
-    match family {
-        Family::V4 => b.v4.map(IpAddr::V4),
-        Family::V6 => b.v6.map(IpAddr::V6),
-    }
+/// The mark for a VIP's unpublished ports, or `None` if `index` is out of range.
+fn vip_mark(index: u32) -> Option<Mark> {
+    mark_of(index.checked_add(VIP_MARKS)?)
+}
+
+fn vip_address(vip: &Vip, family: Family) -> Option<IpAddr> {
+    vip_addresses(vip).find(|address| Family::of(*address) == family)
 }
 
 #[cfg(test)]

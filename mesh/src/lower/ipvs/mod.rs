@@ -1,7 +1,10 @@
-//! Lowering to IPVS: services by firewall mark, in their network's namespace.
+//! Plans load balancing with the kernel's IPVS, which runs in a separate namespace for each network.
 //!
-//! [`IpvsTable`] describes both the observed and the wanted state, and [`plan()`] diffs them. Marks come from the log
-//! and are equal on all nodes. So a restarted daemon recognises its services, and a second plan is empty.
+//! [`lower()`] computes the wanted [`IpvsTable`] of each network, and [`plan()`] diffs it against the observed one.
+//! [`rules`] builds the packet rules that give each packet the firewall mark of its service.
+//!
+//! The managers assign the marks, which are equal on all nodes. So a restarted daemon recognises its services, and a
+//! second plan is empty.
 
 mod lower;
 mod plan;

@@ -1,14 +1,17 @@
 //! Diffs two IPVS tables, in an order that keeps every intermediate state valid.
+//!
+//! The `kernel` crate executes the steps. IPVS calls a backend a *destination*. A backend *drains* at weight 0: it
+//! keeps its flows, but gets no new ones. The Maglev scheduler `mh` rebuilds its table at every change of a backend.
 
 use super::{
     scheduler::Scheduler,
     table::{Dest, DestKey, IpvsService, IpvsTable, IpvsTimeouts, ServiceKey, Settings},
 };
 
-/// An empty hashing service is created anew for so many backends.
-const MANY: usize = 8;
+/// An empty `mh` service that gets at least this many backends is recreated, so that it builds its table only once.
+const RECREATE_MIN_BACKENDS: usize = 8;
 
-/// One write.
+/// One change to the IPVS table of a namespace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum IpvsStep {
     /// Timeouts of the namespace.
@@ -17,7 +20,7 @@ pub enum IpvsStep {
     SetService {
         key: ServiceKey,
         settings: Settings,
-        /// It is not there yet.
+        /// Whether the service must be created.
         new: bool,
     },
     /// Removes a service and its backends.
@@ -27,14 +30,14 @@ pub enum IpvsStep {
         service: ServiceKey,
         dest: DestKey,
         value: Dest,
-        /// It is not there yet.
+        /// Whether the backend must be created.
         new: bool,
     },
     /// Removes a backend and its flows.
     RemoveDest { service: ServiceKey, dest: DestKey },
 }
 
-/// The steps from `seen` to `wanted`, in this order:
+/// The steps from `observed` to `wanted`, in this order:
 ///
 /// 1. Timeouts, except those wanted as 0 or whose protocol the kernel lacks.
 /// 2. Draining backends, if another backend of the service already takes new flows.
@@ -46,38 +49,48 @@ pub enum IpvsStep {
 ///
 /// A service with an active backend before and after has one at every step. However, changing its scheduler leaves it
 /// without one for an RCU grace period.
-pub fn plan(seen: &IpvsTable, wanted: &IpvsTable) -> Vec<IpvsStep> {
+pub fn plan(observed: &IpvsTable, wanted: &IpvsTable) -> Vec<IpvsStep> {
     let mut steps = Vec::new();
-    let timeouts = merge(seen.timeouts, wanted.timeouts);
-    if timeouts != seen.timeouts {
+    let timeouts = merge_timeouts(observed.timeouts, wanted.timeouts);
+    if timeouts != observed.timeouts {
         steps.push(IpvsStep::SetTimeouts(timeouts));
     }
+
     for (key, new) in &wanted.services {
-        if let Some(old) = seen.services.get(key).filter(|old| has_other(old, new)) {
-            steps.extend(draining(*key, old, new));
+        if let Some(old) = observed.services.get(key).filter(|old| keeps_active_backend(old, new)) {
+            steps.extend(drain_steps(*key, old, new));
         }
     }
+
     for (key, new) in &wanted.services {
-        match seen.services.get(key) {
-            None => create(*key, new, &mut steps),
+        match observed.services.get(key) {
+            None => create_service(*key, new, &mut steps),
             // Taking its scheduler away instead would wait for an RCU grace period.
-            Some(old) if old.dests.is_empty() && old.scheduler == Scheduler::Mh && new.dests.len() >= MANY => {
+            Some(old)
+                if old.dests.is_empty()
+                    && old.scheduler == Scheduler::Mh
+                    && new.dests.len() >= RECREATE_MIN_BACKENDS =>
+            {
                 steps.push(IpvsStep::RemoveService { key: *key });
-                create(*key, new, &mut steps);
+                create_service(*key, new, &mut steps);
             }
-            Some(old) => change(*key, old, new, &mut steps),
+            Some(old) => update_service(*key, old, new, &mut steps),
         }
     }
-    let gone = seen.services.keys().filter(|key| !wanted.services.contains_key(key));
+
+    let gone = observed
+        .services
+        .keys()
+        .filter(|key| !wanted.services.contains_key(key));
     steps.extend(gone.map(|key| IpvsStep::RemoveService { key: *key }));
     steps
 }
 
 /// Like [`plan`], but keeps every backend and setting. For a view that may be older than the table.
-pub fn plan_additions(seen: &IpvsTable, wanted: &IpvsTable) -> Vec<IpvsStep> {
-    let mut both = seen.clone();
+pub fn plan_additions(observed: &IpvsTable, wanted: &IpvsTable) -> Vec<IpvsStep> {
+    let mut merged = observed.clone();
     for (key, new) in &wanted.services {
-        let service = both.services.entry(*key).or_insert_with(|| new.clone());
+        let service = merged.services.entry(*key).or_insert_with(|| new.clone());
         if service.scheduler == Scheduler::None {
             service.scheduler = new.scheduler;
         }
@@ -85,22 +98,23 @@ pub fn plan_additions(seen: &IpvsTable, wanted: &IpvsTable) -> Vec<IpvsStep> {
             service.dests.entry(*dest).or_insert(*value);
         }
     }
-    plan(seen, &both)
+    plan(observed, &merged)
 }
 
-fn merge(seen: IpvsTimeouts, wanted: IpvsTimeouts) -> IpvsTimeouts {
-    let pick = |seen, wanted| if seen == 0 || wanted == 0 { seen } else { wanted };
+/// The wanted timeouts, except where one is 0 (leave unchanged) or the observed one is 0 (protocol unsupported).
+fn merge_timeouts(observed: IpvsTimeouts, wanted: IpvsTimeouts) -> IpvsTimeouts {
+    let pick = |observed, wanted| if observed == 0 || wanted == 0 { observed } else { wanted };
     IpvsTimeouts {
-        tcp: pick(seen.tcp, wanted.tcp),
-        tcp_fin: pick(seen.tcp_fin, wanted.tcp_fin),
-        udp: pick(seen.udp, wanted.udp),
+        tcp: pick(observed.tcp, wanted.tcp),
+        tcp_fin: pick(observed.tcp_fin, wanted.tcp_fin),
+        udp: pick(observed.udp, wanted.udp),
     }
 }
 
-fn create(key: ServiceKey, new: &IpvsService, steps: &mut Vec<IpvsStep>) {
+fn create_service(key: ServiceKey, new: &IpvsService, steps: &mut Vec<IpvsStep>) {
     let settings = new.settings();
-    let late = settings.scheduler == Scheduler::Mh && new.dests.len() > 1;
-    let first = if late {
+    let defers_scheduler = settings.scheduler == Scheduler::Mh && new.dests.len() > 1;
+    let first = if defers_scheduler {
         Settings {
             scheduler: Scheduler::None,
             ..settings
@@ -108,6 +122,7 @@ fn create(key: ServiceKey, new: &IpvsService, steps: &mut Vec<IpvsStep>) {
     } else {
         settings
     };
+
     steps.push(IpvsStep::SetService {
         key,
         settings: first,
@@ -119,7 +134,7 @@ fn create(key: ServiceKey, new: &IpvsService, steps: &mut Vec<IpvsStep>) {
         value: *value,
         new: true,
     }));
-    if late {
+    if defers_scheduler {
         steps.push(IpvsStep::SetService {
             key,
             settings,
@@ -128,30 +143,39 @@ fn create(key: ServiceKey, new: &IpvsService, steps: &mut Vec<IpvsStep>) {
     }
 }
 
-fn change(key: ServiceKey, old: &IpvsService, new: &IpvsService, steps: &mut Vec<IpvsStep>) {
+fn update_service(key: ServiceKey, old: &IpvsService, new: &IpvsService, steps: &mut Vec<IpvsStep>) {
     // Filling this service was interrupted: add the remaining backends, then the scheduler.
-    let late = old.scheduler == Scheduler::None;
-    let settings = (old.settings() != new.settings()).then_some(IpvsStep::SetService {
+    let defers_scheduler = old.scheduler == Scheduler::None;
+    let settings_differ = old.settings() != new.settings();
+    let set_settings = IpvsStep::SetService {
         key,
         settings: new.settings(),
         new: false,
-    });
-    steps.extend(settings.filter(|_| !late));
+    };
+    if settings_differ && !defers_scheduler {
+        steps.push(set_settings);
+    }
+
     for (dest, value) in &new.dests {
-        let held = old.dests.get(dest);
-        if held != Some(value) && !held.is_some_and(|held| drains(held, value)) {
+        let current = old.dests.get(dest);
+        if current != Some(value) && !current.is_some_and(|current| starts_draining(current, value)) {
             steps.push(IpvsStep::SetDest {
                 service: key,
                 dest: *dest,
                 value: *value,
-                new: held.is_none(),
+                new: current.is_none(),
             });
         }
     }
-    if !has_other(old, new) {
-        steps.extend(draining(key, old, new));
+
+    // `plan` has already drained the backends of a service that keeps an active one.
+    if !keeps_active_backend(old, new) {
+        steps.extend(drain_steps(key, old, new));
     }
-    steps.extend(settings.filter(|_| late));
+    if settings_differ && defers_scheduler {
+        steps.push(set_settings);
+    }
+
     let gone = old.dests.keys().filter(|dest| !new.dests.contains_key(dest));
     steps.extend(gone.map(|dest| IpvsStep::RemoveDest {
         service: key,
@@ -160,28 +184,30 @@ fn change(key: ServiceKey, old: &IpvsService, new: &IpvsService, steps: &mut Vec
 }
 
 /// Whether some backend takes new flows both before and after.
-fn has_other(old: &IpvsService, new: &IpvsService) -> bool {
-    let takes = |d: &Dest| d.weight > 0;
+fn keeps_active_backend(old: &IpvsService, new: &IpvsService) -> bool {
+    let is_active = |dest: &Dest| dest.weight > 0;
     old.dests
         .iter()
-        .any(|(dest, held)| takes(held) && new.dests.get(dest).is_some_and(takes))
+        .any(|(dest, current)| is_active(current) && new.dests.get(dest).is_some_and(is_active))
 }
 
 /// Whether the change stops new flows to the backend.
-fn drains(held: &Dest, value: &Dest) -> bool {
-    held.weight > 0 && value.weight == 0
+fn starts_draining(current: &Dest, value: &Dest) -> bool {
+    current.weight > 0 && value.weight == 0
 }
 
-fn draining<'a>(key: ServiceKey, old: &'a IpvsService, new: &'a IpvsService) -> impl Iterator<Item = IpvsStep> + 'a {
-    new.dests.iter().filter_map(move |(dest, value)| {
-        old.dests
-            .get(dest)
-            .filter(|held| drains(held, value))
-            .map(|_| IpvsStep::SetDest {
-                service: key,
-                dest: *dest,
-                value: *value,
-                new: false,
-            })
-    })
+fn drain_steps<'a>(key: ServiceKey, old: &'a IpvsService, new: &'a IpvsService) -> impl Iterator<Item = IpvsStep> + 'a {
+    new.dests
+        .iter()
+        .filter(|(dest, value)| {
+            old.dests
+                .get(dest)
+                .is_some_and(|current| starts_draining(current, value))
+        })
+        .map(move |(dest, value)| IpvsStep::SetDest {
+            service: key,
+            dest: *dest,
+            value: *value,
+            new: false,
+        })
 }

@@ -1,4 +1,4 @@
-//! The schedulers of IPVS, and the one for each value of `--lb`.
+//! The schedulers of IPVS, and the choice among them for a service's balancing algorithm (`--lb`).
 
 use std::fmt;
 
@@ -28,7 +28,7 @@ pub enum Scheduler {
 }
 
 impl Scheduler {
-    /// Those that netd asks for.
+    /// All schedulers that netd configures.
     pub const ALL: [Scheduler; 6] = [
         Scheduler::Mh,
         Scheduler::Rr,
@@ -57,7 +57,7 @@ impl Scheduler {
         Scheduler::ALL
             .into_iter()
             .chain([Scheduler::None])
-            .find(|s| s.name() == name)
+            .find(|scheduler| scheduler.name() == name)
             .unwrap_or(Scheduler::Other)
     }
 }
@@ -68,7 +68,7 @@ impl fmt::Display for Scheduler {
     }
 }
 
-/// Switches of [`Scheduler::Mh`] and [`Scheduler::Sh`].
+/// The options of the hashing schedulers, [`Scheduler::Mh`] and [`Scheduler::Sh`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct SchedFlags {
     /// The hash is over the client's port too (`mh-port`).
@@ -86,19 +86,21 @@ impl SchedFlags {
     };
 }
 
+/// Chooses the scheduler for `lb`. With `prefers_near`, far backends stay in the service at weight 0.
+///
 /// The hashing schedulers need the fallback flag. They keep a backend of weight 0 in their tables (ip_vs_mh.c and
 /// ip_vs_sh.c use the last non-zero weight), and would refuse its share.
-pub(super) fn scheduler(lb: Lb, prefers_near: bool) -> (Scheduler, SchedFlags) {
+pub(super) fn choose_scheduler(lb: Lb, prefers_near: bool) -> (Scheduler, SchedFlags) {
     let plain = SchedFlags::default();
-    let address = SchedFlags {
+    let by_address = SchedFlags {
         port: false,
         ..SchedFlags::MAGLEV
     };
     match lb {
         Lb::Maglev => (Scheduler::Mh, SchedFlags::MAGLEV),
         // Far backends would fill the 256 buckets of `sh`, and each gives its clients to the next near one.
-        Lb::Sh if prefers_near => (Scheduler::Mh, address),
-        Lb::Sh => (Scheduler::Sh, address),
+        Lb::Sh if prefers_near => (Scheduler::Mh, by_address),
+        Lb::Sh => (Scheduler::Sh, by_address),
         Lb::Rr => (Scheduler::Rr, plain),
         Lb::Wrr => (Scheduler::Wrr, plain),
         Lb::Lc => (Scheduler::Lc, plain),

@@ -1,4 +1,7 @@
-//! The IPVS state of one network namespace.
+//! The IPVS state of one network namespace: services, their backends, and timeouts.
+//!
+//! The same types describe the wanted state and the one that is read from the kernel. IPVS finds most of netd's
+//! services by a packet's firewall mark, whose index the managers assign in their Raft log.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -9,6 +12,7 @@ use std::{
 use model::Proto;
 
 use super::scheduler::{SchedFlags, Scheduler};
+pub use crate::family::Family;
 
 /// A firewall mark: `MARK_BASE + index`, the index being the log's number for (service, target port, protocol).
 pub type Mark = u32;
@@ -18,25 +22,9 @@ pub const MARK_BASE: Mark = 0x6e00_0000;
 /// The number of service marks. Return-path marks start at 0x6f000000.
 pub const MARK_COUNT: u32 = 1 << 24;
 
-/// Returns `None` unless the log's `index` is below [`MARK_COUNT`].
+/// The mark with this index, or `None` unless it is below [`MARK_COUNT`].
 pub fn mark_of(index: u32) -> Option<Mark> {
     (index < MARK_COUNT).then(|| MARK_BASE + index)
-}
-
-/// An address family. IPVS keeps a separate service per family, even for the same mark.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Family {
-    V4,
-    V6,
-}
-
-impl Family {
-    pub fn of(address: IpAddr) -> Self {
-        match address {
-            IpAddr::V4(_) => Family::V4,
-            IpAddr::V6(_) => Family::V6,
-        }
-    }
 }
 
 /// The mark of packets for a service that is found by its address. No service has it, since the log's indices start
@@ -65,6 +53,7 @@ pub struct TargetRange {
 pub struct ServiceKey {
     /// netd ignores services whose mark is outside `MARK_BASE..MARK_BASE + MARK_COUNT`.
     pub mark: Mark,
+    /// IPVS keeps a separate service per family, even for the same mark.
     pub family: Family,
     /// With a destination, the mark is [`BY_ADDRESS`].
     pub destination: Option<Target>,
@@ -110,6 +99,7 @@ pub struct Settings {
     pub timeout: u32,
 }
 
+/// A virtual service with its backends, which IPVS calls destinations.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IpvsService {
     pub scheduler: Scheduler,
@@ -121,12 +111,19 @@ pub struct IpvsService {
 }
 
 impl IpvsService {
-    /// Without the backends.
+    /// The service's settings, without its backends.
     pub fn settings(&self) -> Settings {
         Settings {
             scheduler: self.scheduler,
             flags: self.flags,
             timeout: self.timeout,
+        }
+    }
+
+    /// Divides all weights by the largest power of two that they share.
+    fn reduce_weights(&mut self) {
+        while self.dests.values().any(|dest| dest.weight > 0) && self.dests.values().all(|dest| dest.weight % 2 == 0) {
+            self.dests.values_mut().for_each(|dest| dest.weight /= 2);
         }
     }
 }
@@ -197,24 +194,23 @@ pub struct IpvsTable {
 }
 
 impl IpvsTable {
-    /// Falls back to `wrr` or `rr` where the kernel lacks a scheduler, and returns the affected services. A hash of the client's
-    /// address alone falls back to `sh`, which also keeps each client with one backend.
-    pub fn settle_for(&mut self, offered: &BTreeSet<Scheduler>) -> BTreeMap<ServiceKey, Scheduler> {
+    /// Replaces each scheduler that is not `available` in the kernel.
+    ///
+    /// A hash of the client's address alone falls back to `sh`, which also keeps each client with one backend. All
+    /// other services fall back to `wrr` or `rr`, and are returned with the scheduler that they wanted.
+    pub fn settle_for(&mut self, available: &BTreeSet<Scheduler>) -> BTreeMap<ServiceKey, Scheduler> {
         let mut replaced = BTreeMap::new();
         for (key, service) in &mut self.services {
             let hashes_address = service.scheduler == Scheduler::Mh && !service.flags.port;
-            if hashes_address && !offered.contains(&Scheduler::Mh) && offered.contains(&Scheduler::Sh) {
+            if hashes_address && !available.contains(&Scheduler::Mh) && available.contains(&Scheduler::Sh) {
                 service.scheduler = Scheduler::Sh;
                 // `sh` gives each backend as many of its 256 buckets in a row as its weight says.
-                while service.dests.values().any(|dest| dest.weight > 0)
-                    && service.dests.values().all(|dest| dest.weight % 2 == 0)
-                {
-                    service.dests.values_mut().for_each(|dest| dest.weight /= 2);
-                }
+                service.reduce_weights();
             }
-            if service.scheduler != Scheduler::Rr && !offered.contains(&service.scheduler) {
-                let in_turn = offered.get(&Scheduler::Wrr).copied().unwrap_or(Scheduler::Rr);
-                replaced.insert(*key, std::mem::replace(&mut service.scheduler, in_turn));
+
+            if service.scheduler != Scheduler::Rr && !available.contains(&service.scheduler) {
+                let round_robin = available.get(&Scheduler::Wrr).copied().unwrap_or(Scheduler::Rr);
+                replaced.insert(*key, std::mem::replace(&mut service.scheduler, round_robin));
                 service.flags = SchedFlags::default();
             }
         }

@@ -34,7 +34,7 @@ fn ipvs_leads_to(wanted: &DesiredMesh, vip: &str, port: u16) -> BTreeSet<u8> {
     assert!(vip.is_ipv6() || dests.len() == 4, "far backends keep their flows");
     let chosen = dests.iter().filter(|(_, dest)| dest.weight > 0);
     chosen
-        .map(|(at, _)| published_keys::addr(at.address).octets()[15])
+        .map(|(at, _)| published_keys::encode_address(at.address).octets()[15])
         .collect()
 }
 

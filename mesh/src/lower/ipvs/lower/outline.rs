@@ -1,4 +1,7 @@
-//! Follows a change of some services in what the packet rules need, without lowering the other services again.
+//! Updates the input of the packet rules when a few services change, without lowering all services again.
+//!
+//! The rules do not depend on backends. So the reconciler keeps an *outline*, a [`Lowered`] without them, and
+//! replaces the changed services in it. If that fails, it lowers the whole mesh.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,36 +25,45 @@ impl Lowered {
         }
     }
 
-    /// Replaces some services in an outline. Returns `None` if they and the others may depend on each other.
+    /// Replaces the services of `before` by those of `after` in this outline.
+    ///
+    /// Returns `None` if these services and the others may depend on each other.
     pub fn replace(mut self, before: &Lowered, after: &Lowered) -> Option<Lowered> {
-        let is_plain = |part: &Lowered| part.problems.is_empty() && !part.has_custom_timeouts;
-        if ![&self, before, after].into_iter().all(is_plain) {
+        // A problem may be a conflict between services, and custom timeouts apply to a whole network.
+        let is_independent = |part: &Lowered| part.problems.is_empty() && !part.has_custom_timeouts;
+        if ![&self, before, after].into_iter().all(is_independent) {
             return None;
         }
-        let numbers = BTreeSet::from_iter(after.published.keys().map(|key| (key.proto, key.port)));
-        let mut namesakes = self
+
+        // Another service with the same port number may conflict on some address.
+        let new_ports = BTreeSet::from_iter(after.published.keys().map(|key| (key.proto, key.port)));
+        let mut same_port_keys = self
             .published
             .keys()
-            .filter(|key| numbers.contains(&(key.proto, key.port)));
-        if namesakes.any(|key| !before.published.contains_key(key)) {
+            .filter(|key| new_ports.contains(&(key.proto, key.port)));
+        if same_port_keys.any(|key| !before.published.contains_key(key)) {
             return None;
         }
-        let none = Sandbox::default();
+
+        let empty = Sandbox::default();
         for vni in BTreeSet::from_iter(before.networks.keys().chain(after.networks.keys())) {
-            let [old, new] = [before, after].map(|part| part.networks.get(vni).unwrap_or(&none));
+            let old = before.networks.get(vni).unwrap_or(&empty);
+            let new = after.networks.get(vni).unwrap_or(&empty);
             self.networks.get_mut(vni)?.replace(old, &new.outline())?;
         }
+
         replace_entries(&mut self.published, &before.published, &after.published)?;
         replace_entries(&mut self.targets, &before.targets, &after.targets)?;
         replace_entries(&mut self.target_ranges, &before.target_ranges, &after.target_ranges)?;
-        self.ranges = &(&self.ranges - &before.ranges) | &after.ranges;
+        self.ranges.retain(|range| !before.ranges.contains(range));
+        self.ranges.extend(after.ranges.iter().cloned());
         Some(self)
     }
 }
 
 impl Sandbox {
     fn outline(&self) -> Sandbox {
-        let empty = |service: &IpvsService| IpvsService {
+        let without_backends = |service: &IpvsService| IpvsService {
             dests: BTreeMap::new(),
             ..*service
         };
@@ -61,7 +73,7 @@ impl Sandbox {
                     .table
                     .services
                     .iter()
-                    .map(|(key, service)| (*key, empty(service)))
+                    .map(|(key, service)| (*key, without_backends(service)))
                     .collect(),
                 ..self.table
             },
@@ -71,17 +83,19 @@ impl Sandbox {
         }
     }
 
-    /// Also fails for the last service, which takes the sandbox's timeouts with it.
+    /// Replaces services in one network. Returns `None` if a key collides, or if no service remains: the last one
+    /// takes the network's timeouts with it.
     fn replace(&mut self, before: &Sandbox, after: &Sandbox) -> Option<()> {
         replace_entries(&mut self.table.services, &before.table.services, &after.table.services)?;
         replace_entries(&mut self.vips, &before.vips, &after.vips)?;
         replace_entries(&mut self.near, &before.near, &after.near)?;
-        self.sctp_vips = &(&self.sctp_vips - &before.sctp_vips) | &after.sctp_vips;
+        self.sctp_vips.retain(|vip| !before.sctp_vips.contains(vip));
+        self.sctp_vips.extend(&after.sctp_vips);
         (!self.table.services.is_empty()).then_some(())
     }
 }
 
-/// Fails if another service has one of the new keys.
+/// Replaces the entries `before` by `after` in `all`. Returns `None` if another service has one of the new keys.
 fn replace_entries<K: Ord + Clone, V: Clone>(
     all: &mut BTreeMap<K, V>,
     before: &BTreeMap<K, V>,
@@ -90,6 +104,7 @@ fn replace_entries<K: Ord + Clone, V: Clone>(
     for key in before.keys() {
         all.remove(key);
     }
+
     let expected = all.len() + after.len();
     all.extend(after.clone());
     (all.len() == expected).then_some(())

@@ -1,82 +1,86 @@
-//! Lowers published ranges. The host leads them to a VIP, whose service for all other ports balances them.
+//! Lowers published ranges of ports for the IPVS data path.
 //!
-//! A sandbox does not mark them at the node's addresses. That would catch the replies to masqueraded clients whose own
-//! port lies in the range.
+//! The host translates a range's packets to the service's virtual address (VIP). There the IPVS service for the
+//! VIP's unpublished ports balances them, so a range needs no IPVS service of its own.
+//!
+//! Unlike single ports, ranges get no firewall mark at the node's addresses inside a network's namespace. Such a
+//! mark would catch the replies to masqueraded clients whose own port lies in the range.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, net::IpAddr};
 
 use model::{Proto, Vni, spec::SourceIp};
 
 use super::{
     super::{
         rules::{Allow, PublishedRange},
-        table::{Family, TargetRange},
+        table::TargetRange,
     },
-    Lowering, PortTargets, Sandbox, address, addresses, timeouts_at,
+    Lowering, PortTargets, Sandbox, idle_timeout,
 };
-use crate::desired::{BackendLocation, DesiredMesh, MeshService};
+use crate::desired::{DesiredMesh, MeshRange, MeshService, vip_addresses};
 
 impl Lowering {
-    pub(super) fn publish_ranges(&mut self, service: &MeshService, ways: &[PortTargets<'_>; 2]) {
+    /// Publishes each range of `service` in the address families in which it has a destination.
+    pub(super) fn publish_ranges(&mut self, service: &MeshService, by_family: &[PortTargets<'_>; 2]) {
         for range in &service.ranges {
-            let destination = |way: &PortTargets<'_>| {
-                if range.host {
-                    return way.own.iter().min_by_key(|(_, _, b)| b.state).map(|(_, ip, _)| *ip);
-                }
-                way.vip.map(|(_, ip)| ip)
-            };
-            let networks = || {
-                service
-                    .vips
-                    .keys()
-                    .copied()
-                    .chain(service.backends.values().map(|b| b.vni))
-            };
-            self.ranges
-                .extend(ways.iter().filter_map(destination).map(|to| PublishedRange {
+            for to in by_family.iter().filter_map(|targets| range_destination(range, targets)) {
+                let backend_networks = service.backends.values().map(|backend| backend.vni);
+                self.ranges.insert(PublishedRange {
                     transport: range.proto.into(),
                     first: range.first,
                     last: range.last,
                     on: range.on.clone(),
                     to,
                     allow: Allow::of(&service.traffic),
-                    networks: networks().collect(),
+                    networks: service.vips.keys().copied().chain(backend_networks).collect(),
                     masquerade: service.traffic.source_ip == SourceIp::Masquerade,
-                }));
+                });
+            }
+
+            // A VIP's unpublished ports are otherwise marked only for TCP and UDP.
             if range.proto == Proto::Sctp && !range.host {
                 for (vni, vip) in &service.vips {
-                    self.networks.entry(*vni).or_default().sctp_vips.extend(addresses(vip));
+                    self.networks
+                        .entry(*vni)
+                        .or_default()
+                        .sctp_vips
+                        .extend(vip_addresses(vip));
                 }
             }
         }
     }
 }
 
-pub(super) fn targets(wanted: &DesiredMesh, networks: &BTreeMap<Vni, Sandbox>) -> BTreeMap<TargetRange, u32> {
-    let mut out = BTreeMap::new();
+/// The address to which the host translates a range: the VIP, or in host mode a local backend, if possible active.
+fn range_destination(range: &MeshRange, targets: &PortTargets<'_>) -> Option<IpAddr> {
+    if !range.host {
+        return targets.vip;
+    }
+    let best = targets.local.iter().min_by_key(|candidate| candidate.backend.state)?;
+    Some(best.address)
+}
+
+/// The ranges at local backends to which other nodes may send clients, with their idle timeouts in seconds.
+pub(super) fn local_target_ranges(
+    wanted: &DesiredMesh,
+    networks: &BTreeMap<Vni, Sandbox>,
+) -> BTreeMap<TargetRange, u32> {
+    let mut targets = BTreeMap::new();
     for service in wanted.services.values() {
-        for range in service.ranges.iter().filter(|range| !range.host) {
-            let target = |address| TargetRange {
-                address,
-                proto: range.proto,
-                first: range.first,
-                last: range.last,
-            };
-            for backend in service
-                .backends
-                .values()
-                .filter(|b| matches!(b.location, BackendLocation::Local { .. }))
-            {
-                let timeouts = timeouts_at(backend, networks);
-                let idle_s = if range.proto == Proto::Udp {
-                    timeouts.udp
-                } else {
-                    timeouts.tcp
-                };
-                let own = [Family::V4, Family::V6].map(|family| address(backend, family));
-                out.extend(own.into_iter().flatten().map(|ip| (target(ip), idle_s)));
+        for &MeshRange { proto, first, last, .. } in service.ranges.iter().filter(|range| !range.host) {
+            for backend in service.backends.values().filter(|backend| backend.is_local()) {
+                let timeout = idle_timeout(backend, proto, networks);
+                for address in backend.addresses() {
+                    let target = TargetRange {
+                        address,
+                        proto,
+                        first,
+                        last,
+                    };
+                    targets.insert(target, timeout);
+                }
             }
         }
     }
-    out
+    targets
 }

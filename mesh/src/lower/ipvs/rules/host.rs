@@ -1,4 +1,8 @@
-//! The packet rules of the host's namespace (docs/design/datapaths.md, "Rules").
+//! The packet rules of the host's namespace on the IPVS data path (docs/design/datapaths.md, "Rules").
+//!
+//! The host translates each published port to its service's virtual address (VIP), and routes the packet into the
+//! network's own namespace, where IPVS balances it. The rules also masquerade tasks' traffic to the outside, and
+//! protect the VXLAN tunnel, which only *members* (the cluster's nodes) may use.
 
 mod ranges;
 
@@ -11,7 +15,7 @@ use ipnet::{IpNet, Ipv4Net};
 
 use super::{
     super::{Family, Mark},
-    rule::{Action, Device, Holds, Hook, List, ListEntry, ListKey, ListValue, Match, Rules, TableName, Transport},
+    rule::{Action, Device, Hook, List, ListEntry, ListKey, ListValue, Match, Rules, TableName, Transport, ValueKind},
 };
 
 /// The input for the host's rules.
@@ -31,7 +35,7 @@ pub struct HostRules {
     /// The node's source address for traffic into a network from 127.0.0.0/8, from hairpins and from other networks.
     /// With `None`, this family has no such traffic.
     pub v4: Option<Ipv4Addr>,
-    /// The same for IPv6. There is no `[::1]`: it is refused.
+    /// The same for IPv6. Present is no `[::1]`: it is refused.
     pub v6: Option<Ipv6Addr>,
     /// Addresses of this node. A masquerading port shows the one that the client connected to, else `v4` or `v6`.
     pub addresses: BTreeSet<IpAddr>,
@@ -49,9 +53,9 @@ pub struct HostRules {
 pub struct HostNetwork {
     /// The host's end of the pair that leads into the network's namespace: `nvh<vni>`.
     pub device: String,
-    /// Its addresses.
+    /// Its subnets.
     pub pools: Vec<IpNet>,
-    /// Its tasks reach the outside, by the node's address.
+    /// Whether its tasks may reach the outside, masqueraded as the node.
     pub outside: bool,
 }
 
@@ -102,7 +106,7 @@ pub struct Published {
     pub v4: Option<Ipv4Addr>,
     /// The same for IPv6.
     pub v6: Option<Ipv6Addr>,
-    /// Port there.
+    /// The port at the VIP.
     pub target: u16,
     pub allow: Allow,
     /// Backends see the node's address in place of the client's.
@@ -119,16 +123,20 @@ const ALLOWED: &str = "allowed";
 const ALLOWED_ON: &str = "allowedon";
 /// VIPs and ports whose backends see the node's address.
 const MASKED: &str = "masked";
-/// Addresses of all networks, and of those that reach the outside.
+/// The subnets of all networks.
 const POOLS: &str = "pools";
+/// The subnets of the networks that may reach the outside.
+const OUTSIDE: &str = "outside";
 /// List of accepted tunnel sources.
 const MEMBERS: &str = "members";
-const OUTSIDE: &str = "outside";
 
-/// RFC 3927. Clouds serve a host's credentials there. A task's gateway answers in its sandbox.
+const LOOPBACK: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(127, 0, 0, 0), 8);
+
+/// Closed to tasks, because clouds serve a host's credentials there (RFC 3927). A task's link-local gateway
+/// answers in the network's namespace, and so is not affected.
 const LINK_LOCAL: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(169, 254, 0, 0), 16);
 
-/// List of the exceptions, by task and address.
+/// List of the link-local addresses that single tasks may reach nevertheless.
 const OPENED: &str = "opened";
 
 const SOURCE: ListKey = ListKey {
@@ -143,164 +151,170 @@ const PORT: ListKey = ListKey {
     transport: true,
     port: true,
 };
+const ADDRESS_AND_PORT: ListKey = ListKey { to: true, ..PORT };
 
 impl HostRules {
     /// The whole rule set.
     pub fn rules(&self) -> Rules {
-        let mut r = Rules::default();
-        self.raw(&mut r);
-        self.guard(&mut r);
-        self.lead_back(&mut r);
-        self.guard_loopback(&mut r);
-        self.guard_tunnel_port(&mut r);
-        self.translate(&mut r);
-        self.publish_ranges(&mut r);
-        self.sources(&mut r);
-        self.forward(&mut r);
-        r
+        let mut rules = Rules::default();
+
+        // Every packet of the host passes the table `raw`, so each rule there begins with its most selective match.
+        self.guard_tunnel(&mut rules);
+        self.guard_link_local(&mut rules);
+        self.drop_spoofed_sources(&mut rules);
+
+        self.enforce_allow_lists(&mut rules);
+        self.mark_replies(&mut rules);
+
+        self.guard_loopback(&mut rules);
+        self.guard_tunnel_port(&mut rules);
+        self.translate_published_ports(&mut rules);
+        self.publish_ranges(&mut rules);
+        self.translate_sources(&mut rules);
+
+        self.filter_forwarding(&mut rules);
+        rules
     }
 
-    fn inside(&self) -> Device {
+    /// The veths that lead into the networks' namespaces.
+    fn network_devices(&self) -> Device {
         Device::prefix(&self.prefix)
     }
 
-    /// Exempts the tunnel from conntrack, and drops outside packets with a source in the cluster's subnets. Keeps
-    /// tasks from link-local addresses, also from those of the host.
-    ///
-    /// Every packet of the host passes here, so each rule begins with the match that rules out most.
-    fn raw(&self, r: &mut Rules) {
+    /// The node's source addresses for traffic into a network, at most one of each family.
+    fn default_sources(&self) -> impl Iterator<Item = IpAddr> {
+        [self.v4.map(IpAddr::from), self.v6.map(IpAddr::from)]
+            .into_iter()
+            .flatten()
+    }
+
+    /// Exempts the tunnel from conntrack, and accepts its packets only from members and on the tunnel's device.
+    fn guard_tunnel(&self, rules: &mut Rules) {
         use {Hook::*, Match::*, TableName::Raw};
-        if let Some((address, port)) = self.tunnel {
-            let own = IpNet::from(address);
-            r.add(Raw, Output, [Port(Transport::Udp, port), From(own)], Action::NoTrack);
-            let members = self.members.iter().filter(|m| m.is_ipv4() == address.is_ipv4());
-            let members = List {
-                key: SOURCE,
-                holds: Holds::Nothing,
-                entries: members
-                    .map(|m| (entry(Family::of(*m)).from(IpNet::from(*m)).0, ListValue::There))
-                    .collect(),
-            };
-            r.lists.insert(MEMBERS, members);
-            // By the port alone, since the VXLAN socket listens on every address.
-            let tunnel = || Port(Transport::Udp, port);
-            if let Some(device) = self.tunnel_device.as_deref().map(Device::named) {
-                r.add(
-                    Raw,
-                    Prerouting,
-                    [tunnel(), To(own), In(device.clone())],
-                    Action::AcceptUntrackedBy(MEMBERS),
-                );
-                r.add(Raw, Prerouting, [tunnel()], Action::Drop);
-                r.add(Raw, Output, [tunnel(), Out(device)], Action::Return);
-                r.add(Raw, Output, [tunnel()], Action::Drop);
-            } else {
-                let family = || Of(Family::of(address));
-                r.add(Raw, Prerouting, [tunnel(), To(own)], Action::AcceptUntrackedBy(MEMBERS));
-                r.add(Raw, Prerouting, [tunnel(), family()], Action::AcceptBy(MEMBERS));
-                r.add(Raw, Prerouting, [tunnel(), family(), Local], Action::Drop);
-            }
+        let Some((address, port)) = self.tunnel else { return };
+        let own = IpNet::from(address);
+        let family = Family::of(address);
+
+        let members = self.members.iter().filter(|member| Family::of(**member) == family);
+        rules
+            .lists
+            .insert(MEMBERS, source_list(members.copied().map(IpNet::from).collect()));
+
+        // The drops match every local address, since the VXLAN socket listens on all of them.
+        let tunnel = || Port(Transport::Udp, port);
+        rules.add(Raw, Output, [tunnel(), From(own)], Action::NoTrack);
+        if let Some(device) = self.tunnel_device.as_deref().map(Device::named) {
+            rules.add(
+                Raw,
+                Prerouting,
+                [tunnel(), To(own), In(device.clone())],
+                Action::AcceptUntrackedBy(MEMBERS),
+            );
+            rules.add(Raw, Prerouting, [tunnel()], Action::Drop);
+            rules.add(Raw, Output, [tunnel(), Out(device)], Action::Return);
+            rules.add(Raw, Output, [tunnel()], Action::Drop);
+        } else {
+            rules.add(Raw, Prerouting, [tunnel(), To(own)], Action::AcceptUntrackedBy(MEMBERS));
+            rules.add(Raw, Prerouting, [tunnel(), InFamily(family)], Action::AcceptBy(MEMBERS));
+            rules.add(Raw, Prerouting, [tunnel(), InFamily(family), Local], Action::Drop);
         }
-        self.guard_link_local(r);
-        r.add(Raw, Prerouting, [In(self.inside())], Action::Return);
-        r.add(
+    }
+
+    /// Drops packets from outside whose source is in one of the cluster's subnets.
+    fn drop_spoofed_sources(&self, rules: &mut Rules) {
+        use {Hook::Prerouting, Match::*, TableName::Raw};
+        rules.lists.insert(POOLS, subnet_list(self.networks.iter()));
+        rules.add(Raw, Prerouting, [In(self.network_devices())], Action::Return);
+        rules.add(
             Raw,
             Prerouting,
             [Listed(POOLS), NotIn(Device::named("lo"))],
             Action::Drop,
         );
-        let sources = |nets: Vec<IpNet>| List {
-            key: SOURCE,
-            holds: Holds::Nothing,
-            entries: IpNet::aggregate(&nets)
-                .into_iter()
-                .map(|n| (entry(Family::of(n.addr())).from(n).0, ListValue::There))
-                .collect(),
-        };
-        let pools = |n: &HostNetwork| n.pools.clone();
-        let all = self.networks.iter().flat_map(pools).collect();
-        let outside = self.networks.iter().filter(|n| n.outside).flat_map(pools).collect();
-        r.lists.insert(POOLS, sources(all));
-        r.lists.insert(OUTSIDE, sources(outside));
     }
 
-    fn guard_link_local(&self, r: &mut Rules) {
+    /// Keeps tasks from link-local addresses, including the host's own, except for those that were opened.
+    fn guard_link_local(&self, rules: &mut Rules) {
         use {Hook::Prerouting, Match::*, TableName::Raw};
         if !self.open_link_local.is_empty() {
-            let mut opened = List::new(ListKey { to: true, ..SOURCE }, Holds::Nothing);
+            let mut opened = List::new(ListKey { to: true, ..SOURCE }, ValueKind::Nothing);
             for &(task, to) in &self.open_link_local {
-                let pair = entry(Family::V4).from(IpAddr::from(task).into()).to(to.into());
-                opened.entries.insert(pair.0, ListValue::There);
+                let entry = ListEntry::new(Family::V4)
+                    .with_source(IpAddr::from(task).into())
+                    .with_destination(to.into());
+                opened.entries.insert(entry, ListValue::Present);
             }
-            r.lists.insert(OPENED, opened);
-            r.add(Raw, Prerouting, [In(self.inside()), Listed(OPENED)], Action::Return);
+            rules.lists.insert(OPENED, opened);
+            rules.add(
+                Raw,
+                Prerouting,
+                [In(self.network_devices()), Listed(OPENED)],
+                Action::Return,
+            );
         }
-        r.add(
+        rules.add(
             Raw,
             Prerouting,
-            [To(LINK_LOCAL.into()), In(self.inside())],
+            [To(LINK_LOCAL.into()), In(self.network_devices())],
             Action::Drop,
         );
     }
 
     /// Drops disallowed sources before DNAT, so that no process on the host answers instead.
-    fn guard(&self, r: &mut Rules) {
-        use {Hook::Prerouting, Match::*, TableName::Mangle};
-        let set = |key| List::new(key, Holds::Nothing);
-        let mut lists = [
-            (ALLOWED, set(ListKey { from: true, ..PORT })),
-            (
-                ALLOWED_ON,
-                set(ListKey {
-                    from: true,
-                    to: true,
-                    ..PORT
-                }),
-            ),
-            (GUARDED, set(PORT)),
-            (GUARDED_ON, set(ListKey { to: true, ..PORT })),
-        ];
-        for p in &self.published {
-            let Allow::Only(nets) = &p.allow else { continue };
-            let nets = IpNet::aggregate(&nets.iter().copied().collect());
-            for at in p.at() {
-                let (allowed, guarded) = if at.0.to.is_none() { (0, 2) } else { (1, 3) };
-                for net in nets.iter().filter(|n| Family::of(n.addr()) == at.0.family) {
-                    lists[allowed].1.entries.insert(at.from(*net).0, ListValue::There);
-                }
-                lists[guarded].1.entries.insert(at.0, ListValue::There);
-            }
-        }
-        for (name, list) in lists {
-            if list.entries.is_empty() {
+    fn enforce_allow_lists(&self, rules: &mut Rules) {
+        let mut allowed = List::new(ListKey { from: true, ..PORT }, ValueKind::Nothing);
+        let mut allowed_on = List::new(
+            ListKey {
+                from: true,
+                ..ADDRESS_AND_PORT
+            },
+            ValueKind::Nothing,
+        );
+        let mut guarded = List::new(PORT, ValueKind::Nothing);
+        let mut guarded_on = List::new(ADDRESS_AND_PORT, ValueKind::Nothing);
+
+        for published in &self.published {
+            let Allow::Only(sources) = &published.allow else {
                 continue;
-            }
-            let then = if name == GUARDED || name == GUARDED_ON {
-                Action::Drop
-            } else {
-                Action::Return
             };
-            r.add(Mangle, Prerouting, [Listed(name), New, Local], then);
-            r.lists.insert(name, list);
+            let sources = IpNet::aggregate(&sources.iter().copied().collect());
+            for entry in published.list_entries() {
+                let (allowed, guarded) = match entry.to {
+                    None => (&mut allowed, &mut guarded),
+                    Some(_) => (&mut allowed_on, &mut guarded_on),
+                };
+                for source in sources
+                    .iter()
+                    .filter(|source| Family::of(source.addr()) == entry.family)
+                {
+                    allowed.entries.insert(entry.with_source(*source), ListValue::Present);
+                }
+                guarded.entries.insert(entry, ListValue::Present);
+            }
         }
+
+        filter_new_flows(rules, ALLOWED, allowed, Action::Return);
+        filter_new_flows(rules, ALLOWED_ON, allowed_on, Action::Return);
+        filter_new_flows(rules, GUARDED, guarded, Action::Drop);
+        filter_new_flows(rules, GUARDED_ON, guarded_on, Action::Drop);
     }
 
     /// Marks replies for policy routing. They are routed before NAT restores their source, so source-based rules would
     /// miss them.
-    fn lead_back(&self, r: &mut Rules) {
+    fn mark_replies(&self, rules: &mut Rules) {
         use {Hook::Prerouting, Match::*, TableName::Mangle};
         for (address, mark) in &self.answers {
-            r.add(
+            rules.add(
                 Mangle,
                 Prerouting,
-                [In(self.inside()), Answers(*address)],
+                [In(self.network_devices()), ReplyFrom(*address)],
                 Action::Mark(*mark),
             );
         }
     }
 
-    /// Keeps a port on 127.0.0.1 from the node's neighbours. DNAT would come before the kernel refuses that destination.
-    fn guard_loopback(&self, r: &mut Rules) {
+    /// Keeps other hosts from a port on 127.0.0.1. DNAT would come before the kernel refuses that destination.
+    fn guard_loopback(&self, rules: &mut Rules) {
         let loopback = IpAddr::from(Ipv4Addr::LOCALHOST);
         let bound = self
             .published
@@ -308,7 +322,7 @@ impl HostRules {
             .map(|port| &port.on)
             .chain(self.ranges.iter().map(|range| &range.on));
         if bound.flatten().any(|on| on.contains(&loopback)) {
-            r.add(
+            rules.add(
                 TableName::Nat,
                 Hook::Prerouting,
                 [Match::To(loopback.into())],
@@ -317,180 +331,206 @@ impl HostRules {
         }
     }
 
-    /// Keeps a member's tunnel port from published ports. A task's reply would pass there as this node's VXLAN.
-    fn guard_tunnel_port(&self, r: &mut Rules) {
+    /// Skips DNAT for packets from a member's tunnel port. A task's reply would pass there as this node's VXLAN.
+    fn guard_tunnel_port(&self, rules: &mut Rules) {
         if let Some((address, port)) = self.tunnel {
-            let matches = [Match::Of(Family::of(address)), Match::SourcePort(Transport::Udp, port)];
-            r.add(TableName::Nat, Hook::Prerouting, matches, Action::AcceptBy(MEMBERS));
+            let matches = [
+                Match::InFamily(Family::of(address)),
+                Match::SourcePort(Transport::Udp, port),
+            ];
+            rules.add(TableName::Nat, Hook::Prerouting, matches, Action::AcceptBy(MEMBERS));
         }
     }
 
     /// DNATs published ports to VIPs, for external and local clients.
-    fn translate(&self, r: &mut Rules) {
-        use {Hook::*, Match::*, TableName::Nat};
-        let mut every = List::new(PORT, Holds::Targets);
-        let mut one = List::new(ListKey { to: true, ..PORT }, Holds::Targets);
-        for p in &self.published {
-            for at in p.at() {
-                let to = match at.0.family {
-                    Family::V4 => p.v4.map(IpAddr::from),
-                    Family::V6 => p.v6.map(IpAddr::from),
-                };
-                let list = if at.0.to.is_none() { &mut every } else { &mut one };
-                list.entries.extend(to.map(|to| (at.0, ListValue::To(to, p.target))));
-            }
-        }
-        let lists = [(PORTS_ON, one), (PORTS, every)];
-        for hook in [Prerouting, Output] {
-            for (name, list) in &lists {
-                if *name == PORTS_ON && list.entries.is_empty() {
+    fn translate_published_ports(&self, rules: &mut Rules) {
+        let mut on_all_addresses = List::new(PORT, ValueKind::Targets);
+        let mut on_one_address = List::new(ADDRESS_AND_PORT, ValueKind::Targets);
+        for published in &self.published {
+            for entry in published.list_entries() {
+                let Some(vip) = published.destination(entry.family) else {
                     continue;
-                }
-                let local = IpNet::from(IpAddr::from(Ipv6Addr::LOCALHOST));
-                r.add(Nat, hook, [Of(Family::V4), Local], Action::TranslateBy(name));
-                r.add(Nat, hook, [NotTo(local), Local], Action::TranslateBy(name));
+                };
+                let list = match entry.to {
+                    None => &mut on_all_addresses,
+                    Some(_) => &mut on_one_address,
+                };
+                list.entries.insert(entry, ListValue::To(vip, published.target));
             }
         }
-        r.lists.extend(
-            lists
-                .into_iter()
-                .filter(|(name, l)| *name == PORTS || !l.entries.is_empty()),
-        );
+
+        if !on_one_address.entries.is_empty() {
+            translate_by_list(rules, PORTS_ON, on_one_address);
+        }
+        translate_by_list(rules, PORTS, on_all_addresses);
     }
 
-    /// The SNAT and masquerade rules.
-    fn sources(&self, r: &mut Rules) {
+    /// Adds the SNAT and masquerade rules.
+    fn translate_sources(&self, rules: &mut Rules) {
         use {Hook::Postrouting, Match::*, TableName::Nat};
-        let own = [self.v4.map(IpAddr::from), self.v6.map(IpAddr::from)];
-        let own = || own.into_iter().flatten();
         if let Some(v4) = self.v4 {
-            let local = "127.0.0.0/8".parse().map(From).ok();
-            let matches = local.into_iter().chain([Out(self.inside())]);
-            r.add(Nat, Postrouting, matches, Action::Source(v4.into()));
+            let from_loopback = [From(LOOPBACK.into()), Out(self.network_devices())];
+            rules.add(Nat, Postrouting, from_loopback, Action::Source(v4.into()));
         }
         // From a network into a network: a hairpin through a service, or another network's published port.
-        for a in own() {
-            r.add(
-                Nat,
-                Postrouting,
-                [In(self.inside()), Out(self.inside())],
-                Action::Source(a),
-            );
+        for address in self.default_sources() {
+            let between_networks = [In(self.network_devices()), Out(self.network_devices())];
+            rules.add(Nat, Postrouting, between_networks, Action::Source(address));
         }
-        let mut masked = List::new(ListKey { to: true, ..PORT }, Holds::Nothing);
-        for p in self.published.iter().filter(|p| p.masquerade) {
-            let vips = [p.v4.map(IpAddr::from), p.v6.map(IpAddr::from)];
-            let entries = vips.into_iter().flatten().map(|vip| {
-                let e = entry(Family::of(vip)).port(p.transport, p.target).to(vip).0;
-                (e, ListValue::There)
-            });
-            masked.entries.extend(entries);
-        }
-        if !masked.entries.is_empty() {
-            for a in self.addresses.iter().filter(|a| own().all(|own| own != **a)) {
-                r.add(
-                    Nat,
-                    Postrouting,
-                    [Out(self.inside()), Listed(MASKED), FirstTo(*a)],
-                    Action::Source(*a),
-                );
+        self.masquerade_published_ports(rules);
+
+        let with_outside_access = self.networks.iter().filter(|network| network.outside);
+        rules.lists.insert(OUTSIDE, subnet_list(with_outside_access));
+        rules.add(Nat, Postrouting, [Out(self.network_devices())], Action::Return);
+        rules.add(Nat, Postrouting, [Listed(OUTSIDE)], Action::Masquerade);
+    }
+
+    /// Hides the clients of masquerading ports behind the node address that they connected to.
+    fn masquerade_published_ports(&self, rules: &mut Rules) {
+        use {Hook::Postrouting, Match::*, TableName::Nat};
+        let mut masked = List::new(ADDRESS_AND_PORT, ValueKind::Nothing);
+        for published in self.published.iter().filter(|published| published.masquerade) {
+            for family in Family::ALL {
+                let Some(vip) = published.destination(family) else {
+                    continue;
+                };
+                let entry = ListEntry::new(family)
+                    .with_port(published.transport, published.target)
+                    .with_destination(vip);
+                masked.entries.insert(entry, ListValue::Present);
             }
-            for a in own() {
-                r.add(
-                    Nat,
-                    Postrouting,
-                    [Out(self.inside()), Listed(MASKED)],
-                    Action::Source(a),
-                );
-            }
-            r.lists.insert(MASKED, masked);
         }
-        r.add(Nat, Postrouting, [Out(self.inside())], Action::Return);
-        r.add(Nat, Postrouting, [Listed(OUTSIDE)], Action::Masquerade);
+        if masked.entries.is_empty() {
+            return;
+        }
+        rules.lists.insert(MASKED, masked);
+
+        for &address in &self.addresses {
+            if self.default_sources().all(|default| default != address) {
+                let matches = [
+                    Out(self.network_devices()),
+                    Listed(MASKED),
+                    OriginalDestination(address),
+                ];
+                rules.add(Nat, Postrouting, matches, Action::Source(address));
+            }
+        }
+        for address in self.default_sources() {
+            let matches = [Out(self.network_devices()), Listed(MASKED)];
+            rules.add(Nat, Postrouting, matches, Action::Source(address));
+        }
     }
 
     /// Tasks are reachable only through their services and the overlay. Their own traffic passes even if the host
     /// otherwise forwards nothing.
-    fn forward(&self, r: &mut Rules) {
+    fn filter_forwarding(&self, rules: &mut Rules) {
         use {Hook::Forward, Match::*, TableName::Filter};
         // Established flows hit only these rules, however many networks exist.
-        r.add(Filter, Forward, [Nftables, Known], Action::Accept);
-        r.add(Filter, Forward, [Out(self.inside()), Known], Action::Accept);
-        r.add(Filter, Forward, [In(self.inside()), Known], Action::Accept);
-        r.add(Filter, Forward, [Out(self.inside()), Translated], Action::Accept);
-        for n in &self.networks {
-            let itself = Device::named(&n.device);
-            r.add(Filter, Forward, [In(itself.clone()), Out(itself)], Action::Accept);
+        rules.add(Filter, Forward, [Nftables, Established], Action::Accept);
+        rules.add(
+            Filter,
+            Forward,
+            [Out(self.network_devices()), Established],
+            Action::Accept,
+        );
+        rules.add(
+            Filter,
+            Forward,
+            [In(self.network_devices()), Established],
+            Action::Accept,
+        );
+
+        rules.add(
+            Filter,
+            Forward,
+            [Out(self.network_devices()), Translated],
+            Action::Accept,
+        );
+        for network in &self.networks {
+            let itself = Device::named(&network.device);
+            rules.add(Filter, Forward, [In(itself.clone()), Out(itself)], Action::Accept);
         }
-        r.add(Filter, Forward, [Out(self.inside())], Action::Drop);
+        rules.add(Filter, Forward, [Out(self.network_devices())], Action::Drop);
+
         if let Some((_, port)) = self.tunnel {
-            // Masqueraded, it would pass as this node's VXLAN, at any address of another member.
-            r.add(
+            // Once masqueraded, a task's packet to this port would pass as this node's VXLAN at another member.
+            rules.add(
                 Filter,
                 Forward,
-                [In(self.inside()), Port(Transport::Udp, port)],
+                [In(self.network_devices()), Port(Transport::Udp, port)],
                 Action::Drop,
             );
         }
-        if let Some((address, port)) = self.tunnel.filter(|_| self.tunnel_device.is_some()) {
+        if let Some((address, port)) = self.tunnel
+            && self.tunnel_device.is_some()
+        {
             // A host that has lost its address would pass its peers' packets on to its gateway.
-            r.add(
+            rules.add(
                 Filter,
                 Forward,
                 [Port(Transport::Udp, port), To(address.into())],
                 Action::Drop,
             );
         }
-        r.add(Filter, Forward, [In(self.inside())], Action::Accept);
+        rules.add(Filter, Forward, [In(self.network_devices())], Action::Accept);
     }
 }
 
 impl Published {
-    /// Families and addresses that it answers on.
-    fn at(&self) -> Vec<Builder> {
-        let has = |f: Family| match f {
-            Family::V4 => self.v4.is_some(),
-            Family::V6 => self.v6.is_some(),
-        };
-        let families = [Family::V4, Family::V6].into_iter().filter(|f| has(*f));
-        let start = |f| entry(f).port(self.transport, self.port);
-        match &self.on {
-            None => families.map(start).collect(),
-            Some(on) => on
-                .iter()
-                .filter(|a| has(Family::of(**a)))
-                .map(|a| start(Family::of(*a)).to(*a))
-                .collect(),
+    fn destination(&self, family: Family) -> Option<IpAddr> {
+        match family {
+            Family::V4 => self.v4.map(IpAddr::from),
+            Family::V6 => self.v6.map(IpAddr::from),
         }
     }
+
+    /// The list entries that match packets to this port: one for each family, or for each address that it is bound to.
+    fn list_entries(&self) -> Vec<ListEntry> {
+        let port_entry = |family| ListEntry::new(family).with_port(self.transport, self.port);
+        let mut entries: Vec<_> = match &self.on {
+            None => Family::ALL.map(port_entry).into(),
+            Some(addresses) => addresses
+                .iter()
+                .map(|address| port_entry(Family::of(*address)).with_destination(*address))
+                .collect(),
+        };
+        entries.retain(|entry| self.destination(entry.family).is_some());
+        entries
+    }
 }
 
-/// An entry, field by field.
-#[derive(Clone, Copy)]
-struct Builder(ListEntry);
-
-fn entry(family: Family) -> Builder {
-    Builder(ListEntry {
-        family,
-        from: None,
-        to: None,
-        transport: None,
-        port: None,
-    })
+/// A list that matches packets from any of `sources`.
+fn source_list(sources: Vec<IpNet>) -> List {
+    let mut list = List::new(SOURCE, ValueKind::Nothing);
+    for source in sources {
+        let entry = ListEntry::new(Family::of(source.addr())).with_source(source);
+        list.entries.insert(entry, ListValue::Present);
+    }
+    list
 }
 
-impl Builder {
-    fn from(mut self, net: IpNet) -> Self {
-        self.0.from = Some(net);
-        self
+/// A list that matches packets from any subnet of `networks`.
+fn subnet_list<'a>(networks: impl Iterator<Item = &'a HostNetwork>) -> List {
+    let subnets = networks.flat_map(|network| &network.pools).copied().collect();
+    source_list(IpNet::aggregate(&subnets))
+}
+
+/// Applies `action` to the new flows to this host that match `list`. Adds nothing for an empty list.
+fn filter_new_flows(rules: &mut Rules, name: &'static str, list: List, action: Action) {
+    if !list.entries.is_empty() {
+        let matches = [Match::Listed(name), Match::New, Match::Local];
+        rules.add(TableName::Mangle, Hook::Prerouting, matches, action);
+        rules.lists.insert(name, list);
     }
-    fn to(mut self, address: IpAddr) -> Self {
-        self.0.to = Some(address);
-        self
+}
+
+/// DNATs packets to this host's addresses, except `::1`, to the destinations in `list`.
+fn translate_by_list(rules: &mut Rules, name: &'static str, list: List) {
+    use {Match::*, TableName::Nat};
+    let ipv6_loopback = IpNet::from(IpAddr::from(Ipv6Addr::LOCALHOST));
+    for hook in [Hook::Prerouting, Hook::Output] {
+        rules.add(Nat, hook, [InFamily(Family::V4), Local], Action::TranslateBy(name));
+        rules.add(Nat, hook, [NotTo(ipv6_loopback), Local], Action::TranslateBy(name));
     }
-    fn port(mut self, transport: Transport, port: u16) -> Self {
-        self.0.transport = Some(transport);
-        self.0.port = Some(port);
-        self
-    }
+    rules.lists.insert(name, list);
 }

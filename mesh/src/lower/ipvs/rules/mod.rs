@@ -17,16 +17,20 @@ mod tests;
 
 pub use host::{Allow, HostNetwork, HostRules, Published, PublishedRange};
 pub use rule::{
-    Action, Device, Holds, Hook, List, ListEntry, ListKey, ListValue, Match, Rule, Rules, TableName, Transport,
+    Action, Device, Hook, List, ListEntry, ListKey, ListValue, Match, Rule, Rules, TableName, Transport, ValueKind,
     families_of,
 };
 pub use sandbox::{Destination, SandboxRules};
 
 /// The hash in the comment of a rule or chain: 64-bit FNV-1a (draft-eastlake-fnv), as text.
 fn fingerprint<'a>(parts: impl IntoIterator<Item = &'a str>) -> String {
-    let octets = parts.into_iter().flat_map(|p| p.bytes().chain([0]));
-    let hash = octets.fold(0xcbf2_9ce4_8422_2325u64, |h, b| {
-        (h ^ u64::from(b)).wrapping_mul(0x100_0000_01b3)
+    const FNV_OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
+    const FNV_PRIME: u64 = 0x100_0000_01b3;
+
+    // A zero byte ends each part, so that the boundaries between the parts affect the hash.
+    let bytes = parts.into_iter().flat_map(|part| part.bytes().chain([0]));
+    let hash = bytes.fold(FNV_OFFSET_BASIS, |hash, byte| {
+        (hash ^ u64::from(byte)).wrapping_mul(FNV_PRIME)
     });
     format!("{OWNER}{hash:016x}")
 }
@@ -38,5 +42,5 @@ pub const OWNER: &str = "netd:";
 pub fn is_ours(comment: &str) -> bool {
     comment
         .strip_prefix(OWNER)
-        .is_some_and(|h| h.len() == 16 && h.bytes().all(|b| b.is_ascii_hexdigit()))
+        .is_some_and(|hash| hash.len() == 16 && hash.bytes().all(|byte| byte.is_ascii_hexdigit()))
 }

@@ -1,4 +1,8 @@
-//! Chains, rules and lists.
+//! A description of packet rules that is independent of nf_tables and iptables.
+//!
+//! [`super::host`] and [`super::sandbox`] write their rules in these types, and [`super::nft`] and
+//! [`super::iptables`] render them. A [`List`] is a lookup table that rules refer to by name. It becomes a set or
+//! map in nf_tables, and a tree of chains in iptables.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,7 +20,7 @@ use super::super::{Family, Mark};
 pub enum Transport {
     Tcp,
     Udp,
-    /// SCTP. Its destination port is where that of the others is (RFC 9260, 3.1).
+    /// Its header has the ports at the same offsets as TCP and UDP (RFC 9260, 3.1).
     Sctp,
 }
 
@@ -29,11 +33,17 @@ impl Transport {
             Transport::Sctp => 132,
         }
     }
+
+    pub(super) fn from_number(number: u8) -> Option<Self> {
+        [Transport::Tcp, Transport::Udp, Transport::Sctp]
+            .into_iter()
+            .find(|transport| transport.number() == number)
+    }
 }
 
 impl From<Proto> for Transport {
-    fn from(p: Proto) -> Self {
-        match p {
+    fn from(proto: Proto) -> Self {
+        match proto {
             Proto::Tcp => Transport::Tcp,
             Proto::Udp => Transport::Udp,
             Proto::Sctp => Transport::Sctp,
@@ -56,9 +66,9 @@ impl fmt::Display for Transport {
 pub enum TableName {
     /// Before connection tracking.
     Raw,
-    /// Marks.
+    /// Sets marks, before any translation.
     Mangle,
-    /// Addresses; only a flow's first packet passes.
+    /// Translates addresses. It sees only the first packet of a flow.
     Nat,
     Filter,
 }
@@ -86,7 +96,7 @@ impl fmt::Display for TableName {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Hook {
     Prerouting,
-    /// For `raw` only, and never beside [`Hook::Prerouting`]: iptables has no INPUT there, and takes that hook instead.
+    /// Only for `raw`. iptables has no INPUT chain there and uses PREROUTING, so a rule set must not use both hooks.
     Input,
     Forward,
     Output,
@@ -94,7 +104,7 @@ pub enum Hook {
 }
 
 impl Hook {
-    /// iptables' name of the chain there.
+    /// The name of iptables' built-in chain for this hook.
     pub const fn as_str(self) -> &'static str {
         match self {
             Hook::Prerouting | Hook::Input => "PREROUTING",
@@ -116,6 +126,7 @@ impl Device {
     pub fn named(name: &str) -> Self {
         Device::Named(name.to_owned())
     }
+
     pub fn prefix(name: &str) -> Self {
         Device::Prefix(name.to_owned())
     }
@@ -124,58 +135,58 @@ impl Device {
 /// A condition on a packet. A rule applies if all of its matches hold.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Match {
-    /// It is of this family. Matches with addresses imply theirs.
-    Of(Family),
+    /// The packet has this address family. Matches with addresses imply theirs.
+    InFamily(Family),
     /// Input device. At [`Hook::Postrouting`] this needs Linux 5.7.
     In(Device),
     /// Any other input device.
     NotIn(Device),
     /// Output device.
     Out(Device),
-    /// Its source.
+    /// The source is in this prefix.
     From(IpNet),
-    /// Its destination.
+    /// The destination is in this prefix.
     To(IpNet),
     /// The destination is outside this prefix.
     NotTo(IpNet),
     /// Its destination port.
     Port(Transport, u16),
     SourcePort(Transport, u16),
-    /// Its destination port is one from the first to the last.
+    /// The destination port is in this inclusive range.
     Ports(Transport, u16, u16),
     /// The destination is a local address. This costs a FIB lookup, so use it only for a flow's first packet.
     Local,
-    /// It begins a flow.
+    /// Conntrack state new.
     New,
     /// Conntrack state established or related.
-    Known,
+    Established,
     /// The flow was DNATed here.
     Translated,
     /// It is a reply in a flow that began with a packet to this address.
-    Answers(IpAddr),
+    ReplyFrom(IpAddr),
     /// Its flow began with a packet to this address.
-    FirstTo(IpAddr),
+    OriginalDestination(IpAddr),
     /// The reverse-path check fails.
-    NoWayBack,
-    /// It is in a list.
+    ReversePathFails,
+    /// The packet matches an entry of the named list.
     Listed(&'static str),
-    /// The chain is one of nf_tables. Only there does an accepted packet still meet the rules of other programs.
+    /// Restricts the rule to nf_tables. Only there does an accepted packet still meet the rules of other programs.
     Nftables,
 }
 
 /// The action on a matching packet.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Action {
-    /// It passes this table.
+    /// Lets the packet pass this table.
     Accept,
-    /// Accepts the packet if it is in a list of any length.
+    /// Accepts the packet if it is in the named list. Unlike [`Match::Listed`], this suits long lists in iptables.
     AcceptBy(&'static str),
-    /// The same, and the packet is not tracked. With iptables, neither is a matching packet that the list lacks.
+    /// Like `AcceptBy`, and exempts the packet from conntrack. iptables exempts it even if it is not in the list.
     AcceptUntrackedBy(&'static str),
     Drop,
     /// Skips the rest of the chain.
     Return,
-    /// It is not tracked. The chain goes on.
+    /// Exempts the packet from conntrack and continues.
     NoTrack,
     /// Sets the mark and continues.
     Mark(Mark),
@@ -191,6 +202,7 @@ pub enum Action {
     Masquerade,
 }
 
+/// An action for the packets that satisfy all `matches`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Rule {
     pub matches: Vec<Match>,
@@ -208,26 +220,27 @@ impl Rule {
 
 /// The families that a rule can match. Empty if its matches contradict each other.
 pub fn families_of(rule: &Rule) -> BTreeSet<Family> {
-    let of = |net: &IpNet| Family::of(net.addr());
-    let mut out = BTreeSet::from([Family::V4, Family::V6]);
-    for m in &rule.matches {
-        match m {
-            Match::Of(f) => out.retain(|o| o == f),
-            Match::From(n) | Match::To(n) | Match::NotTo(n) => out.retain(|o| *o == of(n)),
-            Match::Answers(a) | Match::FirstTo(a) => out.retain(|o| *o == Family::of(*a)),
-            _ => {}
-        }
+    let mut families = BTreeSet::from(Family::ALL);
+    for condition in &rule.matches {
+        let required = match condition {
+            Match::InFamily(family) => *family,
+            Match::From(net) | Match::To(net) | Match::NotTo(net) => Family::of(net.addr()),
+            Match::ReplyFrom(address) | Match::OriginalDestination(address) => Family::of(*address),
+            _ => continue,
+        };
+        families.retain(|family| *family == required);
     }
-    if let Action::Source(a) | Action::Translate(a) = &rule.action {
-        out.retain(|o| *o == Family::of(*a));
+
+    if let Action::Source(address) | Action::Translate(address) = &rule.action {
+        families.retain(|family| *family == Family::of(*address));
     }
-    out
+    families
 }
 
 /// The packet fields that form a list's key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ListKey {
-    /// Its source, by network.
+    /// The source address, which entries match by prefix.
     pub from: bool,
     /// Its destination.
     pub to: bool,
@@ -249,10 +262,40 @@ pub struct ListEntry {
     pub port: Option<u16>,
 }
 
+impl ListEntry {
+    /// An entry without any field.
+    pub(super) fn new(family: Family) -> Self {
+        ListEntry {
+            family,
+            from: None,
+            to: None,
+            transport: None,
+            port: None,
+        }
+    }
+
+    pub(super) fn with_source(mut self, prefix: IpNet) -> Self {
+        self.from = Some(prefix);
+        self
+    }
+
+    pub(super) fn with_destination(mut self, address: IpAddr) -> Self {
+        self.to = Some(address);
+        self
+    }
+
+    pub(super) fn with_port(mut self, transport: Transport, port: u16) -> Self {
+        self.transport = Some(transport);
+        self.port = Some(port);
+        self
+    }
+}
+
+/// The result of a successful lookup in a list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ListValue {
     /// Membership only.
-    There,
+    Present,
     Mark(Mark),
     /// A destination.
     To(IpAddr, u16),
@@ -260,8 +303,8 @@ pub enum ListValue {
 
 /// The type of a list's values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Holds {
-    /// [`ListValue::There`].
+pub enum ValueKind {
+    /// [`ListValue::Present`].
     Nothing,
     /// [`ListValue::Mark`].
     Marks,
@@ -269,29 +312,30 @@ pub enum Holds {
     Targets,
 }
 
-/// A list. Sources of entries that are otherwise the same do not overlap.
+/// A lookup table. If two entries differ only in their source prefixes, these must not overlap.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct List {
     pub key: ListKey,
-    pub holds: Holds,
+    pub value_kind: ValueKind,
     pub entries: BTreeMap<ListEntry, ListValue>,
 }
 
 impl List {
-    pub fn new(key: ListKey, holds: Holds) -> Self {
+    pub fn new(key: ListKey, value_kind: ValueKind) -> Self {
         List {
             key,
-            holds,
+            value_kind,
             entries: BTreeMap::new(),
         }
     }
+
     /// The entries of one family.
     pub fn of(&self, family: Family) -> impl Iterator<Item = (&ListEntry, &ListValue)> {
-        self.entries.iter().filter(move |(e, _)| e.family == family)
+        self.entries.iter().filter(move |(entry, _)| entry.family == family)
     }
 }
 
-/// The rules of one namespace. Both filters' own chains are empty where nothing is wanted.
+/// All of netd's rules and lists in one namespace.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Rules {
     /// Rules by table and hook, in order.

@@ -1,10 +1,13 @@
-//! The packet rules of a network's namespace (docs/design/datapaths.md, "Rules").
+//! The packet rules of a *sandbox*, a network's own namespace (docs/design/datapaths.md, "Rules").
+//!
+//! They give each packet to a service the firewall mark by which IPVS finds that service, and drop tasks' IPv6
+//! packets with a forged source.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
 use super::{
     super::{Family, Mark},
-    rule::{Action, Device, Holds, Hook, List, ListEntry, ListKey, ListValue, Match, Rules, TableName, Transport},
+    rule::{Action, Device, Hook, List, ListEntry, ListKey, ListValue, Match, Rules, TableName, Transport, ValueKind},
 };
 
 /// The input for a sandbox's rules.
@@ -21,6 +24,7 @@ pub struct SandboxRules {
     pub marks: BTreeMap<Destination, Mark>,
 }
 
+/// The destination of the packets that get one mark.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Destination {
     pub address: IpAddr,
@@ -29,64 +33,74 @@ pub struct Destination {
     pub port: Option<u16>,
 }
 
-/// Marks of a destination and port, and of a destination whatever the port.
+/// The list of marks by address, protocol and port.
 const MARKS: &str = "marks";
+/// The list of marks by address and protocol, for all other ports.
 const ANY_PORT: &str = "anyport";
 
 impl SandboxRules {
     /// The whole rule set.
     pub fn rules(&self) -> Rules {
         use {Hook::*, Match::*, TableName::*};
-        let mut r = Rules::default();
+        let mut rules = Rules::default();
         // Without tasks, only packets to VIPs need a mark. Those are local addresses, so replies pass no rule.
         let hook = if self.is_vacant { Input } else { Prerouting };
 
         // No rule here uses conntrack, so the kernel registers no hooks for it. The overlay's tc filters track flows
         // from outside.
-        r.add(Raw, hook, [NotIn(Device::prefix(&self.prefix))], Action::Return);
+        rules.add(Raw, hook, [NotIn(Device::prefix(&self.prefix))], Action::Return);
 
-        let key = |port| ListKey {
+        // The marks are set in `raw` too, because each further table adds hooks for every packet.
+        let lists = self.mark_lists();
+        for (name, _) in &lists {
+            rules.add(Raw, hook, [InFamily(Family::V4)], Action::MarkBy(name));
+        }
+
+        // For IPv4, rp_filter on the tasks' devices drops forged sources. The veth to the host is exempt: hairpin
+        // replies return through it with the task's address.
+        if !self.is_vacant {
+            let spoofed = [InFamily(Family::V6), NotIn(Device::named(&self.up)), ReversePathFails];
+            rules.add(Raw, hook, spoofed, Action::Drop);
+        }
+        for (name, _) in &lists {
+            rules.add(Raw, hook, [InFamily(Family::V6)], Action::MarkBy(name));
+        }
+
+        rules.lists.extend(lists);
+        rules
+    }
+
+    /// The named lists of marks, in the order of their lookups. A port's own mark comes first, and so wins.
+    fn mark_lists(&self) -> Vec<(&'static str, List)> {
+        let key = ListKey {
             from: false,
             to: true,
             transport: true,
-            port,
+            port: true,
         };
-        let list = |port| List::new(key(port), Holds::Marks);
-        // A port's own mark comes first and wins.
-        let mut lists = [(MARKS, list(true)), (ANY_PORT, list(false))];
-        for (d, mark) in &self.marks {
+        let mut by_port = List::new(key, ValueKind::Marks);
+        let mut any_port = List::new(ListKey { port: false, ..key }, ValueKind::Marks);
+
+        for (destination, mark) in &self.marks {
             let entry = ListEntry {
-                family: Family::of(d.address),
+                family: Family::of(destination.address),
                 from: None,
-                to: Some(d.address),
-                transport: Some(d.transport),
-                port: d.port,
+                to: Some(destination.address),
+                transport: Some(destination.transport),
+                port: destination.port,
             };
-            lists[usize::from(d.port.is_none())]
-                .1
-                .entries
-                .insert(entry, ListValue::Mark(*mark));
+            let list = if entry.port.is_some() {
+                &mut by_port
+            } else {
+                &mut any_port
+            };
+            list.entries.insert(entry, ListValue::Mark(*mark));
         }
-        let lists = Vec::from_iter(
-            lists
-                .into_iter()
-                .filter(|(name, list)| *name == MARKS || !list.entries.is_empty()),
-        );
-        // This is in `raw`, because each further table adds hooks for every packet.
-        let mark = |r: &mut Rules, family| {
-            for (name, _) in &lists {
-                r.add(Raw, hook, [Of(family)], Action::MarkBy(name));
-            }
-        };
-        mark(&mut r, Family::V4);
-        // For IPv4, rp_filter on the tasks' devices does this. The veth to the host is exempt: hairpin replies return
-        // through it with the task's address.
-        let spoofed = [Of(Family::V6), NotIn(Device::named(&self.up)), NoWayBack];
-        if !self.is_vacant {
-            r.add(Raw, hook, spoofed, Action::Drop);
+
+        let mut lists = vec![(MARKS, by_port)];
+        if !any_port.entries.is_empty() {
+            lists.push((ANY_PORT, any_port));
         }
-        mark(&mut r, Family::V6);
-        r.lists.extend(lists);
-        r
+        lists
     }
 }

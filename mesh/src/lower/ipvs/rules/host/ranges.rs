@@ -1,4 +1,6 @@
-//! The host's rules for published ranges. They are few, so each has rules of its own instead of entries in lists.
+//! The host's packet rules for published ranges of ports: allow lists, DNAT and masquerading.
+//!
+//! Single ports are entries in lookup lists. Ranges are few, so each gets rules of its own.
 
 use std::net::{IpAddr, Ipv6Addr};
 
@@ -11,16 +13,23 @@ use super::{
 };
 
 impl HostRules {
-    /// Must follow all other rules of `mangle`, and precede those that change sources.
-    pub(super) fn publish_ranges(&self, r: &mut Rules) {
+    /// Adds the rules of all ranges. Call it after all other rules of `mangle` are added, and before any SNAT rule.
+    pub(super) fn publish_ranges(&self, rules: &mut Rules) {
+        // Allow lists apply only to new flows, so established ones skip these rules.
         if self.ranges.iter().any(|range| range.allow != Allow::All) {
-            r.add(TableName::Mangle, Hook::Prerouting, [Match::Known], Action::Return);
+            rules.add(
+                TableName::Mangle,
+                Hook::Prerouting,
+                [Match::Established],
+                Action::Return,
+            );
         }
+
         for range in &self.ranges {
             for destination in range.destinations() {
-                self.guard_range(r, range, &destination);
+                self.enforce_range_allow_list(rules, range, &destination);
                 for hook in [Hook::Prerouting, Hook::Output] {
-                    r.add(
+                    rules.add(
                         TableName::Nat,
                         hook,
                         [destination.clone(), range.ports(), Match::Local],
@@ -29,26 +38,28 @@ impl HostRules {
                 }
             }
             if range.masquerade {
-                self.masquerade_range(r, range);
+                self.masquerade_range(rules, range);
             }
         }
     }
 
-    fn guard_range(&self, r: &mut Rules, range: &PublishedRange, destination: &Match) {
+    /// Drops new flows to a range unless they come from an allowed source, or from one of the service's networks.
+    fn enforce_range_allow_list(&self, rules: &mut Rules, range: &PublishedRange, destination: &Match) {
         let Allow::Only(sources) = &range.allow else { return };
         let tasks = range
             .networks
             .iter()
             .map(|vni| Match::In(Device::Named(format!("{}{vni}", self.prefix))));
         for allowed in sources.iter().copied().map(Match::From).chain(tasks) {
-            r.add(
+            rules.add(
                 TableName::Mangle,
                 Hook::Prerouting,
                 [destination.clone(), range.ports(), allowed],
                 Action::Return,
             );
         }
-        r.add(
+
+        rules.add(
             TableName::Mangle,
             Hook::Prerouting,
             [destination.clone(), range.ports(), Match::New, Match::Local],
@@ -56,22 +67,29 @@ impl HostRules {
         );
     }
 
-    /// The lowerings leave out the rules whose addresses are of two families.
-    fn masquerade_range(&self, r: &mut Rules, range: &PublishedRange) {
-        let translated = || [Match::Out(self.inside()), Match::To(range.to.into()), range.ports()].into_iter();
+    /// Replaces the client's address by the node address that it connected to, or else by the node's default one.
+    ///
+    /// Rules that mix IPv4 and IPv6 addresses are harmless: they are left out when the rules are rendered.
+    fn masquerade_range(&self, rules: &mut Rules, range: &PublishedRange) {
+        let translated = || {
+            [
+                Match::Out(self.network_devices()),
+                Match::To(range.to.into()),
+                range.ports(),
+            ]
+            .into_iter()
+        };
         for address in &self.addresses {
-            r.add(
+            rules.add(
                 TableName::Nat,
                 Hook::Postrouting,
-                translated().chain([Match::FirstTo(*address)]),
+                translated().chain([Match::OriginalDestination(*address)]),
                 Action::Source(*address),
             );
         }
-        for own in [self.v4.map(IpAddr::from), self.v6.map(IpAddr::from)]
-            .into_iter()
-            .flatten()
-        {
-            r.add(TableName::Nat, Hook::Postrouting, translated(), Action::Source(own));
+
+        for own in self.default_sources() {
+            rules.add(TableName::Nat, Hook::Postrouting, translated(), Action::Source(own));
         }
     }
 }
@@ -81,9 +99,10 @@ impl PublishedRange {
         Match::Ports(self.transport, self.first, self.last)
     }
 
+    /// The matches for the addresses on which the range answers. `::1` is never among them by default.
     fn destinations(&self) -> Vec<Match> {
         match (&self.on, Family::of(self.to)) {
-            (None, Family::V4) => vec![Match::Of(Family::V4)],
+            (None, Family::V4) => vec![Match::InFamily(Family::V4)],
             (None, Family::V6) => vec![Match::NotTo(IpAddr::from(Ipv6Addr::LOCALHOST).into())],
             (Some(on), family) => on
                 .iter()

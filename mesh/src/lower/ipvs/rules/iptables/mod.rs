@@ -34,93 +34,99 @@ pub struct Chains {
 
 /// The rules of a namespace, by table and family. Tables without a rule are absent.
 pub fn tables(rules: &Rules) -> BTreeMap<(TableName, Family), Chains> {
-    let mut out: BTreeMap<(TableName, Family), Chains> = BTreeMap::new();
+    let mut tables: BTreeMap<(TableName, Family), Chains> = BTreeMap::new();
     for ((table, hook), chain) in &rules.chains {
         for family in [Family::V4, Family::V6] {
             let mut lines = Vec::new();
-            let mut more = BTreeMap::new();
-            for rule in chain.iter().filter(|r| families_of(r).contains(&family)) {
-                lower(rule, rules, family, &mut lines, &mut more);
+            let mut list_chains = BTreeMap::new();
+            for rule in chain.iter().filter(|rule| families_of(rule).contains(&family)) {
+                render_rule(rule, rules, family, &mut lines, &mut list_chains);
             }
             if lines.is_empty() {
                 continue;
             }
-            let chains = out.entry((*table, family)).or_default();
+
+            let chains = tables.entry((*table, family)).or_default();
             let name = format!("{CHAIN_PREFIX}{}", hook.as_str());
             chains.jumps.insert(hook.as_str(), name.clone());
             chains.ours.insert(name, lines);
-            chains.ours.append(&mut more);
+            chains.ours.append(&mut list_chains);
         }
     }
-    for chains in out.values_mut() {
+
+    for chains in tables.values_mut() {
         for (name, lines) in &mut chains.ours {
             let hash = fingerprint([name.as_str()].into_iter().chain(lines.iter().map(String::as_str)));
             lines.push(format!("-m comment --comment \"{hash}\" -j RETURN"));
         }
     }
-    out
+    tables
 }
 
 /// The rule that leads from one of the kernel's chains into one of ours.
-fn jump(to: &str) -> String {
+fn jump_rule(to: &str) -> String {
     format!("-m comment --comment {JUMP_COMMENT} -j {to}")
 }
 
 /// Renders the tables as `iptables-save` would.
 pub fn text(tables: &BTreeMap<(TableName, Family), Chains>) -> String {
-    let mut out = String::new();
+    let mut text = String::new();
     for family in [Family::V4, Family::V6] {
-        for ((table, _), chains) in tables.iter().filter(|((_, f), _)| *f == family) {
-            let of = match family {
+        for ((table, _), chains) in tables.iter().filter(|((_, table_family), _)| *table_family == family) {
+            let program = match family {
                 Family::V4 => "iptables",
                 Family::V6 => "ip6tables",
             };
-            let _ = writeln!(out, "# {of}\n*{table}");
+            let _ = writeln!(text, "# {program}\n*{table}");
             for name in chains.ours.keys() {
-                let _ = writeln!(out, ":{name} - [0:0]");
+                let _ = writeln!(text, ":{name} - [0:0]");
             }
             for (hook, to) in &chains.jumps {
-                let _ = writeln!(out, "-A {hook} {}", jump(to));
+                let _ = writeln!(text, "-A {hook} {}", jump_rule(to));
             }
             for (name, lines) in &chains.ours {
-                lines.iter().for_each(|l| {
-                    let _ = writeln!(out, "-A {name} {l}");
-                });
+                for line in lines {
+                    let _ = writeln!(text, "-A {name} {line}");
+                }
             }
-            out.push_str("COMMIT\n");
+            text.push_str("COMMIT\n");
         }
     }
-    out
+    text
 }
 
-/// Chains beside the one that is being written.
-type More = BTreeMap<String, Vec<String>>;
+/// The chains that implement lookups in lists: their rules, by chain name.
+type ListChains = BTreeMap<String, Vec<String>>;
 
-fn lower(rule: &Rule, rules: &Rules, family: Family, lines: &mut Vec<String>, more: &mut More) {
+/// Appends the iptables rules for `rule` in one family to `lines`, and the chains that they jump to to `list_chains`.
+fn render_rule(rule: &Rule, rules: &Rules, family: Family, lines: &mut Vec<String>, list_chains: &mut ListChains) {
     if rule.matches.contains(&Match::Nftables) {
         return;
     }
-    let listed = rule.matches.iter().find_map(|m| match m {
+    let listed = rule.matches.iter().find_map(|condition| match condition {
         Match::Listed(name) => Some(rules.lists.get(name)),
         _ => None,
     });
-    // With an empty list, the rule matches no packet.
+
+    // A match on a list becomes one rule per entry, and so none for an empty list.
     let entries: Vec<Option<&ListEntry>> = match listed {
         None => vec![None],
         Some(list) => list
             .into_iter()
-            .flat_map(|l| l.of(family))
-            .map(|(e, _)| Some(e))
+            .flat_map(|list| list.of(family))
+            .map(|(entry, _)| Some(entry))
             .collect(),
     };
+
     for entry in entries {
-        let mut spec = Spec::default();
-        rule.matches.iter().for_each(|m| spec.add(m));
+        let mut matches = RuleMatches::default();
+        rule.matches.iter().for_each(|condition| matches.add(condition));
         if let Some(entry) = entry {
-            spec.entry(entry);
+            matches.add_entry(entry);
         }
+
         if matches!(rule.action, Action::AcceptUntrackedBy(_)) {
-            lines.push(spec.line(NO_TRACK));
+            lines.push(matches.line(NO_TRACK));
         }
         let target = match &rule.action {
             Action::Accept => "-j ACCEPT".to_owned(),
@@ -128,21 +134,27 @@ fn lower(rule: &Rule, rules: &Rules, family: Family, lines: &mut Vec<String>, mo
             Action::Return => "-j RETURN".to_owned(),
             Action::NoTrack => NO_TRACK.to_owned(),
             Action::Mark(mark) => set_mark(*mark),
-            Action::Source(a) => format!("-j SNAT --to-source {a}"),
-            Action::Translate(a) => format!("-j DNAT --to-destination {a}"),
+            Action::Source(address) => format!("-j SNAT --to-source {address}"),
+            Action::Translate(address) => format!("-j DNAT --to-destination {address}"),
             Action::Masquerade => "-j MASQUERADE".to_owned(),
             Action::AcceptBy(name)
             | Action::AcceptUntrackedBy(name)
             | Action::MarkBy(name)
             | Action::TranslateBy(name) => {
-                let Some(chain) = rules.lists.get(name).and_then(|l| by_list(name, l, family, more)) else {
+                let Some(chain) = rules
+                    .lists
+                    .get(name)
+                    .and_then(|list| render_list(name, list, family, list_chains))
+                else {
                     continue;
                 };
                 format!("-j {chain}")
             }
         };
-        lines.push(spec.line(&target));
+
+        lines.push(matches.line(&target));
         if matches!(rule.action, Action::MarkBy(_)) {
+            // Skip the rest of the chain if the list has set a service mark.
             lines.push(format!("-m mark --mark {MARK_BASE:#x}/0xff000000 -j RETURN"));
         }
     }
@@ -152,14 +164,14 @@ fn set_mark(mark: u32) -> String {
     format!("-j MARK --set-xmark {mark:#x}/0xffffffff")
 }
 
-/// The chain of a list; `None`: there is nothing in it.
-fn by_list(name: &str, list: &List, family: Family, more: &mut More) -> Option<String> {
+/// Renders a list as a tree of chains. Returns the name of its root, or `None` if it has no entry of this family.
+fn render_list(name: &str, list: &List, family: Family, list_chains: &mut ListChains) -> Option<String> {
     let leaf = |(entry, value): (&ListEntry, &ListValue)| {
         let target = match value {
-            ListValue::There => "-j ACCEPT".to_owned(),
+            ListValue::Present => "-j ACCEPT".to_owned(),
             ListValue::Mark(mark) => set_mark(*mark),
-            ListValue::To(IpAddr::V4(a), port) => format!("-j DNAT --to-destination {a}:{port}"),
-            ListValue::To(IpAddr::V6(a), port) => format!("-j DNAT --to-destination [{a}]:{port}"),
+            ListValue::To(IpAddr::V4(address), port) => format!("-j DNAT --to-destination {address}:{port}"),
+            ListValue::To(IpAddr::V6(address), port) => format!("-j DNAT --to-destination [{address}]:{port}"),
         };
         (*entry, target)
     };
@@ -168,35 +180,35 @@ fn by_list(name: &str, list: &List, family: Family, more: &mut More) -> Option<S
         return None;
     }
     let root = format!("{CHAIN_PREFIX}{}", name.to_ascii_uppercase());
-    tree::grow(&root, leaves, more);
+    tree::build_tree(&root, leaves, list_chains);
     Some(root)
 }
 
 /// The matches of a rule, in the order that iptables-save prints them.
 #[derive(Debug, Clone, Default)]
-struct Spec {
+struct RuleMatches {
     from: Option<String>,
     to: Option<String>,
     input: Option<String>,
     output: Option<String>,
     port: Option<String>,
     rest: Vec<&'static str>,
-    marks: Vec<String>,
+    conntrack_addresses: Vec<String>,
 }
 
 /// The match for a prefix, or `None` if it covers all addresses.
-fn net(flag: &str, net: IpNet) -> Option<String> {
+fn prefix_match(flag: &str, net: IpNet) -> Option<String> {
     (net.prefix_len() > 0).then(|| format!("{flag} {}", net.trunc()))
 }
 
-fn device(flag: &str, device: &Device) -> Option<String> {
-    Some(match device {
+fn device_match(flag: &str, device: &Device) -> String {
+    match device {
         Device::Named(name) => format!("{flag} {name}"),
         Device::Prefix(name) => format!("{flag} {name}+"),
-    })
+    }
 }
 
-fn port(transport: Transport, from: u16, to: u16) -> String {
+fn port_match(transport: Transport, from: u16, to: u16) -> String {
     let range = if from == to {
         from.to_string()
     } else {
@@ -205,48 +217,59 @@ fn port(transport: Transport, from: u16, to: u16) -> String {
     format!("-p {transport} -m {transport} --dport {range}")
 }
 
-impl Spec {
-    fn add(&mut self, m: &Match) {
-        match m {
+impl RuleMatches {
+    fn add(&mut self, condition: &Match) {
+        match condition {
             // Each family has its own program, and the caller adds a list's entries.
-            Match::Of(_) | Match::Listed(_) | Match::Nftables => {}
-            Match::In(d) => self.input = device("-i", d),
-            Match::NotIn(d) => self.input = device("! -i", d),
-            Match::Out(d) => self.output = device("-o", d),
-            Match::From(n) => self.from = net("-s", *n),
-            Match::To(n) => self.to = net("-d", *n),
-            Match::NotTo(n) => self.to = net("! -d", *n),
-            Match::Port(t, p) => self.port = Some(port(*t, *p, *p)),
-            Match::SourcePort(t, p) => self.port = Some(format!("-p {t} -m {t} --sport {p}")),
-            Match::Ports(t, first, last) => self.port = Some(port(*t, *first, *last)),
+            Match::InFamily(_) | Match::Listed(_) | Match::Nftables => {}
+            Match::In(device) => self.input = Some(device_match("-i", device)),
+            Match::NotIn(device) => self.input = Some(device_match("! -i", device)),
+            Match::Out(device) => self.output = Some(device_match("-o", device)),
+            Match::From(net) => self.from = prefix_match("-s", *net),
+            Match::To(net) => self.to = prefix_match("-d", *net),
+            Match::NotTo(net) => self.to = prefix_match("! -d", *net),
+            Match::Port(transport, port) => self.port = Some(port_match(*transport, *port, *port)),
+            Match::SourcePort(transport, port) => {
+                self.port = Some(format!("-p {transport} -m {transport} --sport {port}"))
+            }
+            Match::Ports(transport, first, last) => self.port = Some(port_match(*transport, *first, *last)),
             Match::Local => self.rest.push("-m addrtype --dst-type LOCAL"),
             Match::New => self.rest.push("-m conntrack --ctstate NEW"),
-            Match::Known => self.rest.push("-m conntrack --ctstate RELATED,ESTABLISHED"),
+            Match::Established => self.rest.push("-m conntrack --ctstate RELATED,ESTABLISHED"),
             Match::Translated => self.rest.push("-m conntrack --ctstate DNAT"),
-            Match::Answers(a) => self.marks.push(format!("-m conntrack --ctorigdst {a} --ctdir REPLY")),
-            Match::FirstTo(a) => self.marks.push(format!("-m conntrack --ctorigdst {a}")),
-            Match::NoWayBack => self.rest.push("-m rpfilter --invert"),
+            Match::ReplyFrom(address) => self
+                .conntrack_addresses
+                .push(format!("-m conntrack --ctorigdst {address} --ctdir REPLY")),
+            Match::OriginalDestination(address) => self
+                .conntrack_addresses
+                .push(format!("-m conntrack --ctorigdst {address}")),
+            Match::ReversePathFails => self.rest.push("-m rpfilter --invert"),
         }
     }
 
-    fn entry(&mut self, e: &ListEntry) {
-        if let Some(from) = e.from {
-            self.from = net("-s", from);
+    fn add_entry(&mut self, entry: &ListEntry) {
+        if let Some(from) = entry.from {
+            self.from = prefix_match("-s", from);
         }
-        if let Some(to) = e.to {
-            self.to = net("-d", to.into());
+        if let Some(to) = entry.to {
+            self.to = prefix_match("-d", to.into());
         }
-        self.port = match (e.transport, e.port) {
-            (Some(t), Some(p)) => Some(port(t, p, p)),
-            (Some(t), None) => Some(format!("-p {t}")),
+        self.port = match (entry.transport, entry.port) {
+            (Some(transport), Some(port)) => Some(port_match(transport, port, port)),
+            (Some(transport), None) => Some(format!("-p {transport}")),
             (None, _) => self.port.take(),
         };
     }
 
+    /// Formats the whole rule, with `target` (such as `-j DROP`) at its end.
     fn line(&self, target: &str) -> String {
         let parts = [&self.from, &self.to, &self.input, &self.output, &self.port];
         let parts = parts.into_iter().flatten().map(String::as_str);
-        let rest = self.marks.iter().map(String::as_str).chain(self.rest.iter().copied());
+        let rest = self
+            .conntrack_addresses
+            .iter()
+            .map(String::as_str)
+            .chain(self.rest.iter().copied());
         let all: Vec<&str> = parts.chain(rest).chain([target]).collect();
         all.join(" ")
     }

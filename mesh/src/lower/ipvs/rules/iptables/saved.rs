@@ -1,16 +1,16 @@
 //! Parses the output of `iptables-legacy-save`, and diffs it against the wanted chains.
+//!
+//! netd's chains are named `NETD-*`, and end with a rule whose comment holds a hash of the chain. A *jump* is netd's
+//! rule in a built-in chain that leads to one of them. All other chains and rules are foreign, and stay unchanged.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    fmt::Write,
-};
+use std::{collections::BTreeMap, fmt::Write};
 
 use super::{
     super::{super::Family, is_ours, rule::TableName},
-    CHAIN_PREFIX, Chains, JUMP_COMMENT, jump,
+    CHAIN_PREFIX, Chains, JUMP_COMMENT, jump_rule,
 };
 
-/// One family's tables as they are.
+/// The tables of one address family, as `iptables-save` printed them.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Saved {
     tables: BTreeMap<TableName, SavedTable>,
@@ -46,23 +46,28 @@ pub struct RestoreRun {
 impl Saved {
     /// Reads what iptables-save printed. Lines that are not understood are passed over: they are not ours.
     pub fn parse(text: &str) -> Self {
-        let mut out = Saved::default();
+        let mut saved = Saved::default();
         let mut current = None;
         for line in text.lines() {
             if let Some(name) = line.strip_prefix('*') {
-                current = TableName::ALL.into_iter().find(|t| t.as_str() == name.trim());
+                current = TableName::ALL.into_iter().find(|table| table.as_str() == name.trim());
                 continue;
             }
+
             let Some(table) = current else { continue };
-            let table = out.tables.entry(table).or_default();
+            let table = saved.tables.entry(table).or_default();
             if let Some(chain) = line.strip_prefix(':') {
                 let mut words = chain.split_whitespace();
                 if let Some(name) = words.next() {
                     table.chains.entry(name.to_owned()).or_default();
-                    let policy = words.next().filter(|p| *p != "-");
-                    table.policies.extend(policy.map(|p| (name.to_owned(), p.to_owned())));
+                    // User-defined chains have `-` in place of a policy.
+                    if let Some(policy) = words.next()
+                        && policy != "-"
+                    {
+                        table.policies.insert(name.to_owned(), policy.to_owned());
+                    }
                 }
-            } else if let Some((name, rule)) = line.strip_prefix("-A ").and_then(|r| r.split_once(' ')) {
+            } else if let Some((name, rule)) = line.strip_prefix("-A ").and_then(|rule| rule.split_once(' ')) {
                 table
                     .chains
                     .entry(name.to_owned())
@@ -72,14 +77,15 @@ impl Saved {
                 current = None;
             }
         }
-        out
+        saved
     }
 
-    /// Whether anything of ours is there.
+    /// Whether any table has a chain or a jump of netd's.
     pub fn has_ours(&self) -> bool {
-        self.tables.values().any(|t| {
-            let mut rules = t.chains.values().flatten();
-            t.chains.keys().any(|c| c.starts_with(CHAIN_PREFIX)) || rules.any(|r| leads_to(r).is_some())
+        self.tables.values().any(|table| {
+            let mut rules = table.chains.values().flatten();
+            table.chains.keys().any(|name| name.starts_with(CHAIN_PREFIX))
+                || rules.any(|rule| own_jump_target(rule).is_some())
         })
     }
 
@@ -89,53 +95,73 @@ impl Saved {
         filter.policies.get("FORWARD").map(String::as_str)
     }
 
+    /// Whether netd's chains in `table` match `wanted`.
+    ///
     /// Compares only rule counts, hashes and jumps. This tolerates iptables versions that print rules differently.
     pub fn looks_like(&self, table: TableName, wanted: &Chains) -> bool {
-        let Some(seen) = self.tables.get(&table) else {
+        let Some(observed) = self.tables.get(&table) else {
             return wanted.ours.is_empty();
         };
-        let ours: BTreeSet<&String> = seen.chains.keys().filter(|c| c.starts_with(CHAIN_PREFIX)).collect();
-        ours == wanted.ours.keys().collect()
-            && wanted.ours.iter().all(|(name, rules)| {
-                let held = &seen.chains[name];
-                let hash = |r: &[String]| r.last().and_then(|r| comment(r)).map(str::to_owned);
-                held.len() == rules.len() && hash(held) == hash(rules)
-            })
-            && seen.jumps_are(wanted)
+
+        let same_names = observed.own_chains().map(|(name, _)| name).eq(wanted.ours.keys());
+        let same_rules = observed
+            .own_chains()
+            .zip(wanted.ours.values())
+            .all(|((_, current), rules)| current.len() == rules.len() && chain_hash(current) == chain_hash(rules));
+        same_names && same_rules && observed.has_jumps_of(wanted)
     }
 }
 
 impl SavedTable {
+    /// The chains with netd's prefix.
+    fn own_chains(&self) -> impl Iterator<Item = (&String, &Vec<String>)> {
+        self.chains.iter().filter(|(name, _)| name.starts_with(CHAIN_PREFIX))
+    }
+
+    fn other_chains(&self) -> impl Iterator<Item = (&String, &Vec<String>)> {
+        self.chains.iter().filter(|(name, _)| !name.starts_with(CHAIN_PREFIX))
+    }
+
+    /// netd's jumps, each as the chain that holds it and the chain that it leads to.
     fn jumps(&self) -> impl Iterator<Item = (&str, &str)> {
-        let foreign = self.chains.iter().filter(|(c, _)| !c.starts_with(CHAIN_PREFIX));
-        foreign.flat_map(|(c, rules)| rules.iter().filter_map(|r| leads_to(r)).map(|to| (c.as_str(), to)))
-    }
-
-    fn jumps_are(&self, wanted: &Chains) -> bool {
-        let seen: Vec<(&str, &str)> = self.jumps().collect();
-        let wanted: Vec<(&str, &str)> = wanted.jumps.iter().map(|(c, to)| (*c, to.as_str())).collect();
-        seen == wanted
-    }
-
-    /// Chains under our names that netd did not make: there are rules in them, and none bears our mark. An empty one is
-    /// what somebody's `iptables -F` left of ours.
-    fn foreign(&self) -> impl Iterator<Item = (&String, &String)> {
-        let named = self.chains.iter().filter(|(c, _)| c.starts_with(CHAIN_PREFIX));
-        named.filter_map(|(chain, rules)| {
-            let ours = rules.iter().filter_map(|r| comment(r)).any(is_ours);
-            Some((chain, rules.first().filter(|_| !ours)?))
+        self.other_chains().flat_map(|(name, rules)| {
+            rules
+                .iter()
+                .filter_map(|rule| own_jump_target(rule))
+                .map(|to| (name.as_str(), to))
         })
     }
 
-    /// Whether a rule that is not in one of our chains, nor made by us, leads into a chain of ours.
+    fn has_jumps_of(&self, wanted: &Chains) -> bool {
+        let observed: Vec<(&str, &str)> = self.jumps().collect();
+        let wanted: Vec<(&str, &str)> = wanted.jumps.iter().map(|(name, to)| (*name, to.as_str())).collect();
+        observed == wanted
+    }
+
+    /// The chains that have netd's prefix but no rule with its comment, each with its first rule.
+    ///
+    /// An empty chain does not count: it is what `iptables -F` leaves of netd's own.
+    fn occupied_chains(&self) -> impl Iterator<Item = (&String, &String)> {
+        self.own_chains()
+            .filter(|(_, rules)| !rules.iter().filter_map(|rule| parse_comment(rule)).any(is_ours))
+            .filter_map(|(name, rules)| Some((name, rules.first()?)))
+    }
+
+    /// Whether a foreign rule jumps to `chain`.
     fn is_used_by_others(&self, chain: &str) -> bool {
-        let foreign = self.chains.iter().filter(|(c, _)| !c.starts_with(CHAIN_PREFIX));
-        let mut rules = foreign.flat_map(|(_, rules)| rules).filter(|r| leads_to(r).is_none());
-        rules.any(|r| target(r) == Some(chain))
+        let mut rules = self
+            .other_chains()
+            .flat_map(|(_, rules)| rules)
+            .filter(|rule| own_jump_target(rule).is_none());
+        rules.any(|rule| parse_target(rule) == Some(chain))
     }
 }
 
-fn comment(rule: &str) -> Option<&str> {
+fn chain_hash(rules: &[String]) -> Option<&str> {
+    parse_comment(rules.last()?)
+}
+
+fn parse_comment(rule: &str) -> Option<&str> {
     let (_, rest) = rule.split_once("--comment ")?;
     match rest.strip_prefix('"') {
         Some(quoted) => quoted.split('"').next(),
@@ -143,15 +169,15 @@ fn comment(rule: &str) -> Option<&str> {
     }
 }
 
-fn target(rule: &str) -> Option<&str> {
-    let at = rule.rfind(" -j ").or_else(|| rule.rfind(" -g "))?;
-    rule.get(at + 4..)?.split_whitespace().next()
+fn parse_target(rule: &str) -> Option<&str> {
+    let (_, rest) = rule.rsplit_once(" -j ").or_else(|| rule.rsplit_once(" -g "))?;
+    rest.split_whitespace().next()
 }
 
 /// The target of a rule in a built-in chain, if it is one of netd's jumps.
-fn leads_to(rule: &str) -> Option<&str> {
-    let to = target(rule)?;
-    (comment(rule) == Some(JUMP_COMMENT) && to.starts_with(CHAIN_PREFIX)).then_some(to)
+fn own_jump_target(rule: &str) -> Option<&str> {
+    let to = parse_target(rule)?;
+    (parse_comment(rule) == Some(JUMP_COMMENT) && to.starts_with(CHAIN_PREFIX)).then_some(to)
 }
 
 /// The runs that make netd's chains in one family match the wanted ones. Empty if they already do.
@@ -160,13 +186,15 @@ pub fn change(
     saved: &Saved,
     wanted: &BTreeMap<(TableName, Family), Chains>,
 ) -> Result<Vec<RestoreRun>, OccupiedChain> {
-    let nothing = (SavedTable::default(), Chains::default());
-    let mut out = Vec::new();
+    let empty_table = SavedTable::default();
+    let no_chains = Chains::default();
+
+    let mut runs = Vec::new();
     // Install filters before the NAT rules that they guard.
     for table in [TableName::Filter, TableName::Raw, TableName::Mangle, TableName::Nat] {
-        let seen = saved.tables.get(&table).unwrap_or(&nothing.0);
-        let wanted = wanted.get(&(table, family)).unwrap_or(&nothing.1);
-        if let Some((chain, rule)) = seen.foreign().next() {
+        let observed = saved.tables.get(&table).unwrap_or(&empty_table);
+        let wanted = wanted.get(&(table, family)).unwrap_or(&no_chains);
+        if let Some((chain, rule)) = observed.occupied_chains().next() {
             return Err(OccupiedChain {
                 family,
                 table,
@@ -174,80 +202,84 @@ pub fn change(
                 rule: rule.clone(),
             });
         }
-        let input = run(table, seen, wanted);
-        out.extend(input.map(|input| RestoreRun { family, table, input }));
+        if let Some(input) = restore_input(table, observed, wanted) {
+            runs.push(RestoreRun { family, table, input });
+        }
     }
-    Ok(out)
+    Ok(runs)
 }
 
-/// The runs that turn `held` into `wanted` in both families, if no other program has changed netd's chains.
+/// The runs that turn `applied` into `wanted` in both families, if no other program has changed netd's chains.
 pub fn change_between(
-    held: &BTreeMap<(TableName, Family), Chains>,
+    applied: &BTreeMap<(TableName, Family), Chains>,
     wanted: &BTreeMap<(TableName, Family), Chains>,
 ) -> Option<Vec<RestoreRun>> {
-    let mut out = Vec::new();
+    let mut runs = Vec::new();
     for family in [Family::V4, Family::V6] {
         let mut saved = Saved::default();
-        for ((table, _), chains) in held.iter().filter(|((_, f), _)| *f == family) {
+        for ((table, _), chains) in applied.iter().filter(|((_, table_family), _)| *table_family == family) {
             let jumps = chains
                 .jumps
                 .iter()
-                .map(|(from, to)| ((*from).to_owned(), vec![jump(to)]));
+                .map(|(from, to)| ((*from).to_owned(), vec![jump_rule(to)]));
             saved.tables.entry(*table).or_default().chains = chains.ours.clone().into_iter().chain(jumps).collect();
         }
-        out.extend(change(family, &saved, wanted).ok()?);
+        runs.extend(change(family, &saved, wanted).ok()?);
     }
-    Some(out)
+    Some(runs)
 }
 
 /// The runs that leave nothing of ours in one family's tables. Chains that others made under our names stay.
 pub fn removal(family: Family, saved: &Saved) -> Vec<RestoreRun> {
     let mut saved = saved.clone();
     for table in saved.tables.values_mut() {
-        let foreign: Vec<String> = table.foreign().map(|(c, _)| c.clone()).collect();
-        table.chains.retain(|c, _| !foreign.contains(c));
+        let foreign: Vec<String> = table.occupied_chains().map(|(name, _)| name.clone()).collect();
+        table.chains.retain(|name, _| !foreign.contains(name));
     }
     change(family, &saved, &BTreeMap::new()).unwrap_or_default()
 }
 
-fn run(table: TableName, seen: &SavedTable, wanted: &Chains) -> Option<String> {
-    let ours = || seen.chains.iter().filter(|(c, _)| c.starts_with(CHAIN_PREFIX));
-    // A chain that others lead to cannot go; it stays as an empty one.
-    let (kept, stale): (Vec<_>, Vec<_>) = ours()
-        .filter(|(c, _)| !wanted.ours.contains_key(*c))
-        .partition(|(c, _)| seen.is_used_by_others(c));
+/// The input for `iptables-restore` that turns `observed` into `wanted`, or `None` if they already match.
+fn restore_input(table: TableName, observed: &SavedTable, wanted: &Chains) -> Option<String> {
+    // A chain that a foreign rule jumps to cannot be deleted, so it is only emptied.
+    let (kept, stale): (Vec<_>, Vec<_>) = observed
+        .own_chains()
+        .filter(|(name, _)| !wanted.ours.contains_key(*name))
+        .partition(|(name, _)| observed.is_used_by_others(name));
     let kept = kept.into_iter().filter(|(_, rules)| !rules.is_empty());
-    let emptied: Vec<&String> = stale.iter().copied().chain(kept).map(|(c, _)| c).collect();
-    // With thousands of services a change is about a few chains: the others stay as they are.
-    let differ = wanted
+    let emptied: Vec<&String> = stale.iter().copied().chain(kept).map(|(name, _)| name).collect();
+
+    // Rewrite only the chains that differ. Even with thousands of services, a change affects few.
+    let changed = wanted
         .ours
         .iter()
-        .filter(|(c, rules)| seen.chains.get(*c) != Some(*rules));
-    let differ: Vec<(&String, &Vec<String>)> = differ.collect();
-    if differ.is_empty() && emptied.is_empty() && seen.jumps_are(wanted) {
+        .filter(|(name, rules)| observed.chains.get(*name) != Some(*rules));
+    let changed: Vec<(&String, &Vec<String>)> = changed.collect();
+    if changed.is_empty() && emptied.is_empty() && observed.has_jumps_of(wanted) {
         return None;
     }
-    let mut out = format!("*{table}\n");
-    // Naming a chain makes it, or empties it.
-    for name in differ.iter().map(|(c, _)| *c).chain(emptied) {
-        let _ = writeln!(out, ":{name} - [0:0]");
+
+    let mut input = format!("*{table}\n");
+    // Declaring a chain creates it, or flushes it if it exists.
+    for name in changed.iter().map(|(name, _)| *name).chain(emptied) {
+        let _ = writeln!(input, ":{name} - [0:0]");
     }
-    if !seen.jumps_are(wanted) {
-        for (from, to) in seen.jumps() {
-            let _ = writeln!(out, "-D {from} {}", jump(to));
+    if !observed.has_jumps_of(wanted) {
+        for (from, to) in observed.jumps() {
+            let _ = writeln!(input, "-D {from} {}", jump_rule(to));
         }
         for (from, to) in &wanted.jumps {
-            let _ = writeln!(out, "-I {from} 1 {}", jump(to));
+            let _ = writeln!(input, "-I {from} 1 {}", jump_rule(to));
         }
     }
-    for (name, rules) in differ {
+    for (name, rules) in changed {
         for rule in rules {
-            let _ = writeln!(out, "-A {name} {rule}");
+            let _ = writeln!(input, "-A {name} {rule}");
         }
     }
     for (name, _) in &stale {
-        let _ = writeln!(out, "-X {name}");
+        let _ = writeln!(input, "-X {name}");
     }
-    out.push_str("COMMIT\n");
-    Some(out)
+    input.push_str("COMMIT\n");
+    Some(input)
 }

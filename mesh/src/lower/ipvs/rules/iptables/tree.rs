@@ -1,153 +1,169 @@
 //! Arranges many entries as a tree of chains, so that a packet passes at most [`FANOUT`] rules per level.
+//!
+//! iptables tries the rules of a chain one by one, which is too slow for thousands of services. So the entries are
+//! split by the bits of their address, as in a radix tree, and those with the same address by ranges of ports.
 
-use std::{
-    collections::BTreeMap,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr},
-};
+use std::{collections::BTreeMap, net::IpAddr};
 
 use ipnet::IpNet;
 
-use super::{ListEntry, More, Spec, port};
+use super::{ListChains, ListEntry, RuleMatches, port_match, prefix_match};
 
 /// Maximum rules in an inner chain, and entries in a leaf chain.
 const FANOUT: usize = 16;
 /// Address bits per level: 2^4 = [`FANOUT`].
-const STEP: u32 = 4;
+const BITS_PER_LEVEL: u32 = 4;
+/// A group of up to this many entries gets no chain of its own.
+const MAX_INLINE_ENTRIES: usize = 2;
 
-/// An entry and its target.
+/// An entry and its iptables target, such as `-j ACCEPT`.
 type Leaf = (ListEntry, String);
 
-/// Writes the chain `root` and those below it. Entries have one family.
-pub(super) fn grow(root: &str, leaves: Vec<Leaf>, more: &mut More) {
-    let mut tree = Tree { root, next: 1, more };
-    let lines = tree.chain(leaves);
-    tree.more.insert(root.to_owned(), lines);
+/// Adds the chain `root` and those below it to `chains`. All entries must have the same address family.
+pub(super) fn build_tree(root: &str, leaves: Vec<Leaf>, chains: &mut ListChains) {
+    let mut tree = Tree {
+        root,
+        next_number: 1,
+        chains,
+    };
+    let lines = tree.render_chain(leaves);
+    tree.chains.insert(root.to_owned(), lines);
 }
 
 struct Tree<'a> {
     root: &'a str,
-    next: usize,
-    more: &'a mut More,
+    /// The suffix of the next chain's name.
+    next_number: usize,
+    chains: &'a mut ListChains,
 }
 
 impl Tree<'_> {
-    fn chain(&mut self, leaves: Vec<Leaf>) -> Vec<String> {
+    fn render_chain(&mut self, leaves: Vec<Leaf>) -> Vec<String> {
         if leaves.len() <= FANOUT {
-            return leaves.iter().map(line).collect();
+            return leaves.iter().map(render_leaf).collect();
         }
-        let first = leaves.first().map(|(e, _)| address(e));
-        if leaves.iter().any(|(e, _)| Some(address(e)) != first) {
-            by_address(leaves)
-                .into_iter()
-                .flat_map(|g| self.group(g, covering))
-                .collect()
+
+        let mut lines = Vec::new();
+        let addresses_differ = common_prefix_len(&leaves) < u128::BITS;
+        if addresses_differ {
+            for group in split_by_address(leaves) {
+                lines.extend(self.render_group(group, match_common_prefix));
+            }
         } else {
-            by_port(leaves).into_iter().flat_map(|g| self.group(g, range)).collect()
+            for group in split_by_port(leaves) {
+                lines.extend(self.render_group(group, match_port_range));
+            }
         }
+        lines
     }
 
     /// Emits a group inline, or as one goto to its own chain. After that chain, packets continue in the tree's caller.
-    fn group(&mut self, leaves: Vec<Leaf>, spec: fn(&[Leaf]) -> Spec) -> Vec<String> {
-        if leaves.len() <= 2 {
-            return leaves.iter().map(line).collect();
+    fn render_group(&mut self, leaves: Vec<Leaf>, match_group: fn(&[Leaf]) -> RuleMatches) -> Vec<String> {
+        if leaves.len() <= MAX_INLINE_ENTRIES {
+            return leaves.iter().map(render_leaf).collect();
         }
-        let name = format!("{}-{}", self.root, self.next);
-        self.next += 1;
-        let rule = spec(&leaves).line(&format!("-g {name}"));
-        let lines = self.chain(leaves);
-        self.more.insert(name, lines);
-        vec![rule]
+
+        let name = format!("{}-{}", self.root, self.next_number);
+        self.next_number += 1;
+        let goto = match_group(&leaves).line(&format!("-g {name}"));
+        let lines = self.render_chain(leaves);
+        self.chains.insert(name, lines);
+        vec![goto]
     }
 }
 
-fn line((entry, target): &Leaf) -> String {
-    let mut spec = Spec::default();
-    spec.entry(entry);
-    spec.line(target)
+fn render_leaf((entry, target): &Leaf) -> String {
+    let mut matches = RuleMatches::default();
+    matches.add_entry(entry);
+    matches.line(target)
 }
 
 /// An address as the highest bits of a number.
-fn bits(a: IpAddr) -> u128 {
-    match a {
-        IpAddr::V4(a) => u128::from(u32::from(a)) << 96,
-        IpAddr::V6(a) => a.into(),
+fn left_aligned_bits(address: IpAddr) -> u128 {
+    match address {
+        IpAddr::V4(address) => u128::from(u32::from(address)) << (u128::BITS - u32::BITS),
+        IpAddr::V6(address) => address.into(),
     }
 }
 
 /// The address that entries of a list differ in: the destination, or else the source.
-fn end(e: &ListEntry) -> Option<IpAddr> {
-    e.to.or_else(|| e.from.map(|n| n.addr()))
+fn key_address(entry: &ListEntry) -> Option<IpAddr> {
+    entry.to.or_else(|| entry.from.map(|source| source.addr()))
 }
 
-fn address(e: &ListEntry) -> u128 {
-    end(e).map_or(0, bits)
+fn key_bits(entry: &ListEntry) -> u128 {
+    key_address(entry).map_or(0, left_aligned_bits)
 }
 
 /// Length of the addresses' common prefix.
-fn common(leaves: &[Leaf]) -> u32 {
-    let mut all = leaves.iter().map(|(e, _)| address(e));
-    let first = all.next().unwrap_or(0);
-    all.map(|a| (a ^ first).leading_zeros()).min().unwrap_or(128)
+fn common_prefix_len(leaves: &[Leaf]) -> u32 {
+    let mut keys = leaves.iter().map(|(entry, _)| key_bits(entry));
+    let first = keys.next().unwrap_or(0);
+    keys.map(|key| (key ^ first).leading_zeros())
+        .min()
+        .unwrap_or(u128::BITS)
 }
 
 /// Groups by the bits that follow those in common.
-fn by_address(leaves: Vec<Leaf>) -> Vec<Vec<Leaf>> {
-    let at = common(&leaves).min(128 - STEP);
-    let mut out: BTreeMap<u128, Vec<Leaf>> = BTreeMap::new();
-    for leaf in leaves {
-        let part = (address(&leaf.0) << at) >> (128 - STEP);
-        out.entry(part).or_default().push(leaf);
+fn split_by_address(leaves: Vec<Leaf>) -> Vec<Vec<Leaf>> {
+    let skipped_bits = common_prefix_len(&leaves).min(u128::BITS - BITS_PER_LEVEL);
+    let mut groups: BTreeMap<u128, Vec<Leaf>> = BTreeMap::new();
+    for (entry, target) in leaves {
+        let digit = (key_bits(&entry) << skipped_bits) >> (u128::BITS - BITS_PER_LEVEL);
+        groups.entry(digit).or_default().push((entry, target));
     }
-    out.into_values().collect()
+    groups.into_values().collect()
 }
 
-/// The smallest network with all addresses of a group.
-fn covering(leaves: &[Leaf]) -> Spec {
-    let Some((entry, first)) = leaves.first().and_then(|(e, _)| Some((e, end(e)?))) else {
-        return Spec::default();
+/// Matches the longest prefix that contains all addresses of a group.
+fn match_common_prefix(leaves: &[Leaf]) -> RuleMatches {
+    let mut matches = RuleMatches::default();
+    let Some((entry, _)) = leaves.first() else {
+        return matches;
     };
-    let whole = if first.is_ipv4() { 32 } else { 128 };
-    let length = common(leaves).min(whole);
-    let mask = u128::MAX.checked_shl(128 - length).unwrap_or(0);
-    let start = bits(first) & mask;
-    let start = match first {
-        IpAddr::V4(_) => Ipv4Addr::from((start >> 96) as u32).into(),
-        IpAddr::V6(_) => Ipv6Addr::from(start).into(),
+    let Some(address) = key_address(entry) else {
+        return matches;
     };
-    let net = u8::try_from(length).ok().and_then(|l| IpNet::new(start, l).ok());
-    let mut spec = Spec::default();
+
+    // Equal IPv4 addresses have 128 bits in common, which is too long for a prefix: match the single address.
+    let prefix = IpNet::new(address, common_prefix_len(leaves) as u8).unwrap_or(IpNet::from(address));
     match entry.to {
-        Some(_) => spec.to = net.and_then(|n| super::net("-d", n)),
-        None => spec.from = net.and_then(|n| super::net("-s", n)),
+        Some(_) => matches.to = prefix_match("-d", prefix),
+        None => matches.from = prefix_match("-s", prefix),
     }
-    spec
+    matches
 }
 
-/// Groups of neighbouring ports, a protocol each.
-fn by_port(mut leaves: Vec<Leaf>) -> Vec<Vec<Leaf>> {
-    leaves.sort_by_key(|(e, _)| (e.transport, e.port));
+/// Splits entries into groups of neighbouring ports, each of a single protocol.
+fn split_by_port(mut leaves: Vec<Leaf>) -> Vec<Vec<Leaf>> {
+    leaves.sort_by_key(|(entry, _)| (entry.transport, entry.port));
+    // With three protocols, up to two groups end early.
     let size = leaves.len().div_ceil(FANOUT - 2);
-    let mut out: Vec<Vec<Leaf>> = Vec::new();
+
+    let mut groups: Vec<Vec<Leaf>> = Vec::new();
     for leaf in leaves {
-        match out.last_mut() {
+        match groups.last_mut() {
             Some(group)
-                if group.len() < size && group.first().is_some_and(|(e, _)| e.transport == leaf.0.transport) =>
+                if group.len() < size
+                    && group
+                        .first()
+                        .is_some_and(|(entry, _)| entry.transport == leaf.0.transport) =>
             {
                 group.push(leaf);
             }
-            _ => out.push(vec![leaf]),
+            _ => groups.push(vec![leaf]),
         }
     }
-    out
+    groups
 }
 
-/// The protocol of a group and its ports.
-fn range(leaves: &[Leaf]) -> Spec {
-    let mut spec = Spec::default();
+/// Matches the protocol and the range of ports of a sorted group.
+fn match_port_range(leaves: &[Leaf]) -> RuleMatches {
+    let mut matches = RuleMatches::default();
     if let (Some((first, _)), Some((last, _))) = (leaves.first(), leaves.last())
-        && let (Some(t), Some(from), Some(to)) = (first.transport, first.port, last.port)
+        && let (Some(transport), Some(from), Some(to)) = (first.transport, first.port, last.port)
     {
-        spec.port = Some(port(t, from, to));
+        matches.port = Some(port_match(transport, from, to));
     }
-    spec
+    matches
 }

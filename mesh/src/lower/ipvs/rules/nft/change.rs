@@ -1,12 +1,14 @@
 //! Diffs the observed nf_tables table against the wanted one.
-
-use std::collections::BTreeMap;
+//!
+//! The `kernel` crate applies the resulting [`Change`] in one transaction. Services are elements of sets and maps,
+//! so most changes leave the chains and rules alone.
 
 use super::{Elements, NftTable, ObservedNftTable};
 
 /// The content of one transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
+    /// The table is up to date.
     None,
     /// Only set elements change.
     Elements(Vec<SetChange>),
@@ -14,6 +16,7 @@ pub enum Change {
     Rebuild,
 }
 
+/// The changes to the elements of one set or map.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SetChange {
     pub set: String,
@@ -24,42 +27,45 @@ pub struct SetChange {
     pub add: Elements,
 }
 
-/// Changes only elements if everything else matches; otherwise rebuilds.
-pub fn change(seen: Option<&ObservedNftTable>, wanted: &NftTable) -> Change {
-    let Some(seen) = seen.filter(|s| s.shape == wanted.shape()) else {
+/// Returns the change from `observed`, which is `None` if the table does not exist, to `wanted`.
+///
+/// If anything other than elements differs, the table is rebuilt.
+pub fn change(observed: Option<&ObservedNftTable>, wanted: &NftTable) -> Change {
+    let Some(observed) = observed.filter(|observed| observed.shape == wanted.shape()) else {
         return Change::Rebuild;
     };
-    let none = Elements::new();
-    let mut out = Vec::new();
+
+    let empty = Elements::new();
+    let mut changes = Vec::new();
     for (name, set) in &wanted.sets {
-        let held = seen.elements.get(name).unwrap_or(&none);
-        if *held == set.elements {
+        let current = observed.elements.get(name).unwrap_or(&empty);
+        if *current == set.elements {
             continue;
         }
-        // Ranges of one field share their edges in the kernel: they are replaced together.
+
+        // In an interval set with one field, adjacent ranges share their edges in the kernel. So all are replaced.
         let clear = set.ranges && set.key.len() == 1;
-        let differing = |of: &Elements, from: &Elements| -> Elements {
-            let news = of.iter().filter(|(k, v)| from.get(*k) != Some(*v));
-            news.map(|(k, v)| (k.clone(), v.clone())).collect()
-        };
-        out.push(SetChange {
+        let remaining = if clear { &empty } else { current };
+        changes.push(SetChange {
             set: name.clone(),
             clear,
-            remove: if clear {
-                BTreeMap::new()
-            } else {
-                differing(held, &set.elements)
-            },
-            add: if clear {
-                set.elements.clone()
-            } else {
-                differing(&set.elements, held)
-            },
+            remove: subtract_elements(remaining, &set.elements),
+            add: subtract_elements(&set.elements, remaining),
         });
     }
-    if out.is_empty() {
+
+    if changes.is_empty() {
         Change::None
     } else {
-        Change::Elements(out)
+        Change::Elements(changes)
     }
+}
+
+/// The `elements` that `other` lacks, or has with another value.
+fn subtract_elements(elements: &Elements, other: &Elements) -> Elements {
+    elements
+        .iter()
+        .filter(|(key, value)| other.get(*key) != Some(*value))
+        .map(|(key, value)| (key.clone(), value.clone()))
+        .collect()
 }

@@ -1,4 +1,7 @@
-//! Lowers rules to nf_tables expressions.
+//! Compiles [`Rules`] to an nf_tables table.
+//!
+//! nf_tables is a register machine: each match loads a packet field into a register and compares it. Beside these
+//! expressions, each rule gets the text that `nft` would print for it. A list becomes one set or map per family.
 
 use std::net::IpAddr;
 
@@ -8,12 +11,13 @@ use super::{
     super::{
         super::Family,
         rule::{
-            Action, Device, Holds, Hook, List, ListEntry, ListKey, ListValue, Match, Rule as Said, Rules, TableName,
-            Transport, families_of,
+            Action, Device, Hook, List, ListEntry, ListKey, ListValue, Match, Rule, Rules, TableName, Transport,
+            ValueKind, families_of,
         },
     },
-    Comparison, Expression, Field, FlowKey, Header, Keys, MetaKey, NftChain, NftRule, NftSet, NftTable, Register,
-    Verdict, address,
+    Comparison,
+    Expression::{self, *},
+    Field, FlowKey, Header, Keys, MetaKey, NftChain, NftRule, NftSet, NftTable, Register, Verdict, address_field,
 };
 
 /// `IFNAMSIZ` of linux/if.h.
@@ -21,37 +25,43 @@ const NAME_OCTETS: usize = 16;
 /// `RTN_LOCAL` of linux/rtnetlink.h.
 const RTN_LOCAL: u32 = 2;
 /// `NF_CT_STATE_BIT` of nf_conntrack_common.h: established 2, related 4, new 8.
-const STATE_KNOWN: u32 = 2 | 4;
+const STATE_ESTABLISHED_OR_RELATED: u32 = 2 | 4;
 const STATE_NEW: u32 = 8;
 /// `IP_CT_DIR_REPLY` of nf_conntrack_tuple_common.h.
 const REPLY: u8 = 1;
 /// `IPS_DST_NAT` of nf_conntrack_common.h.
 const STATUS_TRANSLATED: u32 = 1 << 5;
+/// The address families of linux/netfilter.h.
+const NFPROTO_IPV4: u8 = 2;
+const NFPROTO_IPV6: u8 = 10;
+/// The offsets of the ports in a TCP, UDP or SCTP header.
+const SOURCE_PORT_OFFSET: u32 = 0;
+const DESTINATION_PORT_OFFSET: u32 = 2;
+
+/// The register that every match and action starts with. None of them needs a value of the one before.
+const REG0: Register = 0;
+const REGISTER_OCTETS: u32 = 4;
 
 /// The table of a namespace. It has no chains if there are no rules.
 pub fn table(rules: &Rules) -> NftTable {
-    let mut out = NftTable::default();
-    for ((table, hook), said) in &rules.chains {
+    let mut nft_table = NftTable::default();
+    for ((table, hook), chain_rules) in &rules.chains {
         let mut lowered = Vec::new();
-        for rule in said {
-            lower(rule, rules, &mut out, &mut lowered);
+        for rule in chain_rules {
+            lower_rule(rule, rules, &mut nft_table, &mut lowered);
         }
         if !lowered.is_empty() {
-            let (name, chain) = chain(*table, *hook, lowered);
-            out.chains.insert(name, chain);
+            let chain = NftChain::new(*table, *hook, lowered);
+            nft_table.chains.insert(format!("{table}-{}", chain.hook_name), chain);
         }
     }
-    out
-}
-
-fn chain(table: TableName, hook: Hook, rules: Vec<NftRule>) -> (String, NftChain) {
-    let chain = NftChain::new(table, hook, rules);
-    (format!("{table}-{}", chain.hook_name), chain)
+    nft_table
 }
 
 impl NftChain {
     /// A chain with the type and priority for `table` at `hook`.
     pub fn new(table: TableName, hook: Hook, rules: Vec<NftRule>) -> Self {
+        // The numbers are `NF_INET_*` of linux/netfilter.h.
         let (number, hook_name) = match hook {
             Hook::Prerouting => (0, "prerouting"),
             Hook::Input => (1, "input"),
@@ -65,11 +75,14 @@ impl NftChain {
             (TableName::Mangle, Hook::Output) => "route",
             _ => "filter",
         };
+
+        // The priorities are `NF_IP_PRI_*` of linux/netfilter_ipv4.h.
         let priority = match (table, hook) {
             (TableName::Raw, _) => -300,
             (TableName::Mangle, _) => -150,
             (TableName::Nat, Hook::Postrouting) => 100,
-            // One ahead of iptables. At equal priority the newer chain comes first, which may be Docker's with that port.
+            // Run before iptables' -100. At equal priority the newer chain comes first, which may be Docker's
+            // with the same port.
             (TableName::Nat, _) => -101,
             (TableName::Filter, _) => 0,
         };
@@ -83,37 +96,42 @@ impl NftChain {
     }
 }
 
-/// One rule, or one for each family where it has to do with addresses.
-fn lower(said: &Said, rules: &Rules, out: &mut NftTable, lowered: &mut Vec<NftRule>) {
-    let lists = said.matches.iter().filter_map(|m| match m {
-        Match::Listed(name) => Some(*name),
-        _ => None,
-    });
-    let lists: Vec<&str> = lists
-        .chain(match &said.action {
-            Action::AcceptBy(name)
-            | Action::AcceptUntrackedBy(name)
-            | Action::MarkBy(name)
-            | Action::TranslateBy(name) => Some(*name),
-            _ => None,
-        })
-        .collect();
-    let families = families_of(said);
-    if families.len() == 2 && lists.is_empty() {
-        lowered.push(one(said, rules, None));
+/// Appends `rule` to `lowered`, once per family if it uses addresses or lists, and adds its sets to `table`.
+fn lower_rule(rule: &Rule, rules: &Rules, table: &mut NftTable, lowered: &mut Vec<NftRule>) {
+    let lists = lists_used_by(rule);
+    let families = families_of(rule);
+    if families.len() == Family::ALL.len() && lists.is_empty() {
+        lowered.push(build_rule(rule, rules, None));
         return;
     }
+
     for family in families {
         for name in &lists {
             let Some(list) = rules.lists.get(name) else { continue };
-            out.sets
+            table
+                .sets
                 .entry(set_name(name, family))
-                .or_insert_with(|| set(list, family));
+                .or_insert_with(|| build_set(list, family));
         }
         if lists.iter().all(|name| rules.lists.contains_key(name)) {
-            lowered.push(one(said, rules, Some(family)));
+            lowered.push(build_rule(rule, rules, Some(family)));
         }
     }
+}
+
+fn lists_used_by(rule: &Rule) -> Vec<&'static str> {
+    let mut lists = Vec::new();
+    for condition in &rule.matches {
+        if let Match::Listed(name) = condition {
+            lists.push(*name);
+        }
+    }
+    if let Action::AcceptBy(name) | Action::AcceptUntrackedBy(name) | Action::MarkBy(name) | Action::TranslateBy(name) =
+        rule.action
+    {
+        lists.push(name);
+    }
+    lists
 }
 
 pub(super) fn set_name(list: &str, family: Family) -> String {
@@ -123,137 +141,172 @@ pub(super) fn set_name(list: &str, family: Family) -> String {
     }
 }
 
-fn fields(key: ListKey, family: Family) -> Vec<Field> {
+fn key_fields(key: ListKey, family: Family) -> Vec<Field> {
     let parts = [
-        (key.from, address(family)),
-        (key.to, address(family)),
+        (key.from, address_field(family)),
+        (key.to, address_field(family)),
         (key.transport, Field::Transport),
         (key.port, Field::Port),
     ];
-    parts.into_iter().filter(|(there, _)| *there).map(|(_, f)| f).collect()
+    parts
+        .into_iter()
+        .filter(|(is_used, _)| *is_used)
+        .map(|(_, field)| field)
+        .collect()
 }
 
-fn set(list: &List, family: Family) -> NftSet {
-    let value = match list.holds {
-        Holds::Nothing => vec![],
-        Holds::Marks => vec![Field::Mark],
-        Holds::Targets => vec![address(family), Field::Port],
+fn build_set(list: &List, family: Family) -> NftSet {
+    let value = match list.value_kind {
+        ValueKind::Nothing => vec![],
+        ValueKind::Marks => vec![Field::Mark],
+        ValueKind::Targets => vec![address_field(family), Field::Port],
     };
     NftSet {
-        key: fields(list.key, family),
+        key: key_fields(list.key, family),
         value,
         ranges: list.key.from,
-        elements: list.of(family).filter_map(|(e, v)| element(list.key, e, *v)).collect(),
+        elements: list
+            .of(family)
+            .filter_map(|(entry, value)| Some((encode_key(list.key, entry)?, encode_value(*value))))
+            .collect(),
     }
 }
 
-fn octets(a: IpAddr) -> Vec<u8> {
-    match a {
-        IpAddr::V4(a) => a.octets().to_vec(),
-        IpAddr::V6(a) => a.octets().to_vec(),
+fn octets(address: IpAddr) -> Vec<u8> {
+    match address {
+        IpAddr::V4(address) => address.octets().to_vec(),
+        IpAddr::V6(address) => address.octets().to_vec(),
     }
 }
 
-/// Returns `None` if the entry lacks a field of the list's key.
-fn element(key: ListKey, e: &ListEntry, value: ListValue) -> Option<(Keys, Vec<u8>)> {
-    let (mut first, mut last) = (Vec::new(), Vec::new());
-    let mut both = |octets: &[u8]| {
-        for side in [&mut first, &mut last] {
-            side.extend_from_slice(octets);
-            side.resize(side.len().next_multiple_of(4), 0);
-        }
-    };
+/// Appends a field to a concatenation, in which each field fills whole registers.
+fn push_padded(bytes: &mut Vec<u8>, field: &[u8]) {
+    bytes.extend_from_slice(field);
+    bytes.resize(bytes.len().next_multiple_of(REGISTER_OCTETS as usize), 0);
+}
+
+/// Encodes the first and last key that an entry covers. Returns `None` if it lacks a field of the list's key.
+fn encode_key(key: ListKey, entry: &ListEntry) -> Option<Keys> {
+    let mut exact = Vec::new();
     if key.to {
-        both(&octets(e.to?));
+        push_padded(&mut exact, &octets(entry.to?));
     }
     if key.transport {
-        both(&[e.transport?.number()]);
+        push_padded(&mut exact, &[entry.transport?.number()]);
     }
     if key.port {
-        both(&e.port?.to_be_bytes());
+        push_padded(&mut exact, &entry.port?.to_be_bytes());
     }
-    if key.from {
-        let net = e.from?;
-        first.splice(0..0, octets(net.network()));
-        last.splice(0..0, octets(net.broadcast()));
+    if !key.from {
+        return Some((exact.clone(), exact));
     }
-    let value = match value {
-        ListValue::There => Vec::new(),
-        ListValue::Mark(mark) => mark.to_ne_bytes().to_vec(),
-        ListValue::To(a, port) => {
-            let mut v = octets(a);
-            v.extend(port.to_be_bytes());
-            v.resize(v.len().next_multiple_of(4), 0);
-            v
-        }
-    };
-    Some(((first, last), value))
+
+    // The source comes first, and is the only field that can be a range.
+    let source = entry.from?;
+    let first = [octets(source.network()), exact.clone()].concat();
+    let last = [octets(source.broadcast()), exact].concat();
+    Some((first, last))
 }
 
-/// A rule in the making.
-struct Draft {
+fn encode_value(value: ListValue) -> Vec<u8> {
+    match value {
+        ListValue::Present => Vec::new(),
+        ListValue::Mark(mark) => mark.to_ne_bytes().to_vec(),
+        ListValue::To(address, port) => {
+            let mut bytes = octets(address);
+            push_padded(&mut bytes, &port.to_be_bytes());
+            bytes
+        }
+    }
+}
+
+/// One of the two addresses in an IP header.
+#[derive(Clone, Copy)]
+enum Side {
+    Source,
+    Destination,
+}
+
+impl Side {
+    fn keyword(self) -> &'static str {
+        match self {
+            Side::Source => "saddr",
+            Side::Destination => "daddr",
+        }
+    }
+}
+
+/// Collects the expressions of one rule, and its text in nft's syntax.
+struct RuleBuilder {
     expressions: Vec<Expression>,
     text: Vec<String>,
-    /// The family is known to be this.
+    /// The family to which the rule applies, or `None` for both.
     family: Option<Family>,
-    asked: bool,
+    has_family_check: bool,
 }
 
-fn one(said: &Said, rules: &Rules, family: Option<Family>) -> NftRule {
-    let family = family.or_else(|| {
-        let families = families_of(said);
-        families.first().copied().filter(|_| families.len() == 1)
-    });
-    let mut d = Draft {
+fn build_rule(rule: &Rule, rules: &Rules, family: Option<Family>) -> NftRule {
+    let mut builder = RuleBuilder {
         expressions: Vec::new(),
         text: Vec::new(),
         family,
-        asked: false,
+        has_family_check: false,
     };
-    for m in &said.matches {
-        d.matched(m, rules);
+    for condition in &rule.matches {
+        builder.add_match(condition, rules);
     }
-    d.action(&said.action, rules);
-    NftRule::new(d.text.join(" "), d.expressions)
+    builder.add_action(&rule.action, rules);
+    NftRule::new(builder.text.join(" "), builder.expressions)
 }
 
-use Expression::*;
-
-impl Draft {
-    fn say(&mut self, text: impl Into<String>) {
+impl RuleBuilder {
+    fn push_text(&mut self, text: impl Into<String>) {
         self.text.push(text.into());
     }
 
-    /// Adds the family check once, before the first header read.
-    fn of_family(&mut self, say: bool) {
+    /// Adds the family check once, before the first header read. It gets no text, as `ip daddr` and the like imply it.
+    fn check_family(&mut self) {
         let Some(family) = self.family else { return };
-        if !self.asked {
-            self.asked = true;
-            let (number, name) = match family {
-                Family::V4 => (2, "ipv4"),
-                Family::V6 => (10, "ipv6"),
-            };
-            self.expressions.push(Meta(MetaKey::Family, 0));
-            self.expressions.push(Compare(0, Comparison::Is, vec![number]));
-            if say {
-                self.say(format!("meta nfproto {name}"));
-            }
+        if self.has_family_check {
+            return;
         }
+
+        self.has_family_check = true;
+        let number = match family {
+            Family::V4 => NFPROTO_IPV4,
+            Family::V6 => NFPROTO_IPV6,
+        };
+        self.expressions.push(Meta(MetaKey::Family, REG0));
+        self.expressions.push(Compare(REG0, Comparison::Is, vec![number]));
     }
 
-    fn ip(&self) -> &'static str {
+    /// Like [`Self::check_family`], but also shows the check in the text.
+    fn check_family_explicitly(&mut self) {
+        if let Some(family) = self.family
+            && !self.has_family_check
+        {
+            self.push_text(match family {
+                Family::V4 => "meta nfproto ipv4",
+                Family::V6 => "meta nfproto ipv6",
+            });
+        }
+        self.check_family();
+    }
+
+    fn ip_keyword(&self) -> &'static str {
         match self.family {
             Some(Family::V6) => "ip6",
             _ => "ip",
         }
     }
 
-    fn load_address(&mut self, source: bool, to: Register) {
-        let (offset, length) = match (self.family, source) {
-            (Some(Family::V6), true) => (8, 16),
-            (Some(Family::V6), false) => (24, 16),
-            (_, true) => (12, 4),
-            (_, false) => (16, 4),
+    fn load_address(&mut self, side: Side, to: Register) {
+        // The header layouts of RFC 8200 and RFC 791.
+        let (offset, length) = match (self.family, side) {
+            (Some(Family::V6), Side::Source) => (8, 16),
+            (Some(Family::V6), Side::Destination) => (24, 16),
+            (_, Side::Source) => (12, 4),
+            (_, Side::Destination) => (16, 4),
         };
         self.expressions.push(Payload {
             header: Header::Network,
@@ -266,111 +319,113 @@ impl Draft {
     fn load_port(&mut self, to: Register) {
         self.expressions.push(Payload {
             header: Header::Transport,
-            offset: 2,
+            offset: DESTINATION_PORT_OFFSET,
             length: 2,
             to,
         });
     }
 
-    fn within(&mut self, source: bool, net: IpNet, is: Comparison) {
-        self.of_family(false);
-        let which = if source { "saddr" } else { "daddr" };
-        let not = if is == Comparison::IsNot { "!= " } else { "" };
+    fn match_prefix(&mut self, side: Side, net: IpNet, comparison: Comparison) {
+        self.check_family();
+
+        let not = if comparison == Comparison::IsNot { "!= " } else { "" };
         let net = net.trunc();
-        let full = net.prefix_len() == net.max_prefix_len();
-        let shown = if full { net.addr().to_string() } else { net.to_string() };
-        let text = format!("{} {which} {not}{shown}", self.ip());
-        self.say(text);
-        self.load_address(source, 0);
-        if !full {
-            self.expressions.push(And(0, octets(net.netmask())));
+        let is_single_address = net.prefix_len() == net.max_prefix_len();
+        let shown = if is_single_address {
+            net.addr().to_string()
+        } else {
+            net.to_string()
+        };
+        self.push_text(format!("{} {} {not}{shown}", self.ip_keyword(), side.keyword()));
+
+        self.load_address(side, REG0);
+        if !is_single_address {
+            self.expressions.push(And(REG0, octets(net.netmask())));
         }
-        self.expressions.push(Compare(0, is, octets(net.addr())));
+        self.expressions.push(Compare(REG0, comparison, octets(net.addr())));
     }
 
-    fn device(&mut self, input: bool, device: &Device, is: Comparison) {
-        let not = if is == Comparison::IsNot { "!= " } else { "" };
-        let (key, word) = if input {
-            (MetaKey::In, "iifname")
-        } else {
-            (MetaKey::Out, "oifname")
-        };
-        self.expressions.push(Meta(key, 0));
+    /// Matches the name of the input or output device: `key` is [`MetaKey::In`] or [`MetaKey::Out`].
+    fn match_device(&mut self, key: MetaKey, device: &Device, comparison: Comparison) {
+        let not = if comparison == Comparison::IsNot { "!= " } else { "" };
+        let word = if key == MetaKey::In { "iifname" } else { "oifname" };
+
+        self.expressions.push(Meta(key, REG0));
         let octets = match device {
             Device::Named(name) => {
-                self.say(format!("{word} {not}\"{name}\""));
+                self.push_text(format!("{word} {not}\"{name}\""));
                 let mut octets = name.clone().into_bytes();
                 octets.resize(NAME_OCTETS, 0);
                 octets
             }
             Device::Prefix(name) => {
-                self.say(format!("{word} {not}\"{name}*\""));
+                self.push_text(format!("{word} {not}\"{name}*\""));
                 name.clone().into_bytes()
             }
         };
-        self.expressions.push(Compare(0, is, octets));
+        self.expressions.push(Compare(REG0, comparison, octets));
     }
 
     /// Matches if any of `bits` is set, in host byte order.
-    fn any_bit(&mut self, bits: u32) {
-        self.expressions.push(And(0, bits.to_ne_bytes().to_vec()));
-        self.expressions.push(Compare(0, Comparison::IsNot, vec![0; 4]));
+    fn match_any_bit(&mut self, bits: u32) {
+        self.expressions.push(And(REG0, bits.to_ne_bytes().to_vec()));
+        self.expressions.push(Compare(REG0, Comparison::IsNot, vec![0; 4]));
     }
 
-    fn matched(&mut self, m: &Match, rules: &Rules) {
-        match m {
+    fn add_match(&mut self, condition: &Match, rules: &Rules) {
+        match condition {
             Match::Nftables => {}
-            Match::Of(_) => self.of_family(true),
-            Match::In(d) => self.device(true, d, Comparison::Is),
-            Match::NotIn(d) => self.device(true, d, Comparison::IsNot),
-            Match::Out(d) => self.device(false, d, Comparison::Is),
-            Match::From(n) => self.within(true, *n, Comparison::Is),
-            Match::To(n) => self.within(false, *n, Comparison::Is),
-            Match::NotTo(n) => self.within(false, *n, Comparison::IsNot),
-            Match::Port(t, p) => self.port(*t, *p),
-            Match::SourcePort(t, p) => self.source_port(*t, *p),
-            Match::Ports(t, first, last) => self.ports(*t, *first, *last),
+            Match::InFamily(_) => self.check_family_explicitly(),
+            Match::In(device) => self.match_device(MetaKey::In, device, Comparison::Is),
+            Match::NotIn(device) => self.match_device(MetaKey::In, device, Comparison::IsNot),
+            Match::Out(device) => self.match_device(MetaKey::Out, device, Comparison::Is),
+            Match::From(net) => self.match_prefix(Side::Source, *net, Comparison::Is),
+            Match::To(net) => self.match_prefix(Side::Destination, *net, Comparison::Is),
+            Match::NotTo(net) => self.match_prefix(Side::Destination, *net, Comparison::IsNot),
+            Match::Port(transport, port) => self.match_port(*transport, *port),
+            Match::SourcePort(transport, port) => self.match_source_port(*transport, *port),
+            Match::Ports(transport, first, last) => self.match_port_range(*transport, *first, *last),
             Match::Local => {
-                self.say("fib daddr type local");
-                self.expressions.push(DestinationType(0));
+                self.push_text("fib daddr type local");
+                self.expressions.push(DestinationType(REG0));
                 let local = RTN_LOCAL.to_ne_bytes().to_vec();
-                self.expressions.push(Compare(0, Comparison::Is, local));
+                self.expressions.push(Compare(REG0, Comparison::Is, local));
             }
             Match::New => {
-                self.say("ct state new");
-                self.expressions.push(Flow(FlowKey::State, 0));
-                self.any_bit(STATE_NEW);
+                self.push_text("ct state new");
+                self.expressions.push(Flow(FlowKey::State, REG0));
+                self.match_any_bit(STATE_NEW);
             }
-            Match::Known => {
-                self.say("ct state established,related");
-                self.expressions.push(Flow(FlowKey::State, 0));
-                self.any_bit(STATE_KNOWN);
+            Match::Established => {
+                self.push_text("ct state established,related");
+                self.expressions.push(Flow(FlowKey::State, REG0));
+                self.match_any_bit(STATE_ESTABLISHED_OR_RELATED);
             }
             Match::Translated => {
-                self.say("ct status dnat");
-                self.expressions.push(Flow(FlowKey::Status, 0));
-                self.any_bit(STATUS_TRANSLATED);
+                self.push_text("ct status dnat");
+                self.expressions.push(Flow(FlowKey::Status, REG0));
+                self.match_any_bit(STATUS_TRANSLATED);
             }
-            Match::Answers(a) => {
-                self.of_family(false);
-                self.say("ct direction reply");
-                self.expressions.push(Flow(FlowKey::Direction, 0));
-                self.expressions.push(Compare(0, Comparison::Is, vec![REPLY]));
-                self.matched(&Match::FirstTo(*a), rules);
+            Match::ReplyFrom(address) => {
+                self.check_family();
+                self.push_text("ct direction reply");
+                self.expressions.push(Flow(FlowKey::Direction, REG0));
+                self.expressions.push(Compare(REG0, Comparison::Is, vec![REPLY]));
+                self.add_match(&Match::OriginalDestination(*address), rules);
             }
-            Match::FirstTo(a) => {
-                self.of_family(false);
-                let text = format!("ct original {} daddr {a}", self.ip());
-                self.say(text);
+            Match::OriginalDestination(address) => {
+                self.check_family();
+                let text = format!("ct original {} daddr {address}", self.ip_keyword());
+                self.push_text(text);
                 self.expressions
-                    .push(Flow(FlowKey::FirstDestination(Family::of(*a)), 0));
-                self.expressions.push(Compare(0, Comparison::Is, octets(*a)));
+                    .push(Flow(FlowKey::FirstDestination(Family::of(*address)), REG0));
+                self.expressions.push(Compare(REG0, Comparison::Is, octets(*address)));
             }
-            Match::NoWayBack => {
-                self.say("fib saddr . iif oif missing");
-                self.expressions.push(WayBack(0));
+            Match::ReversePathFails => {
+                self.push_text("fib saddr . iif oif missing");
+                self.expressions.push(WayBack(REG0));
                 // The kernel writes 0 or 1, to the whole register or to its first byte.
-                self.expressions.push(Compare(0, Comparison::Is, vec![0; 4]));
+                self.expressions.push(Compare(REG0, Comparison::Is, vec![0; 4]));
             }
             Match::Listed(name) => {
                 if let Some(list) = rules.lists.get(name) {
@@ -380,155 +435,162 @@ impl Draft {
         }
     }
 
-    /// The port comes first: the kernel reads it without a call, and it rules out more packets.
-    fn port(&mut self, transport: Transport, port: u16) {
-        self.say(format!("th dport {port} meta l4proto {transport}"));
-        self.load_port(0);
+    /// Matches the port before the protocol: the kernel reads it without a call, and it rules out more packets.
+    fn match_port(&mut self, transport: Transport, port: u16) {
+        self.push_text(format!("th dport {port} meta l4proto {transport}"));
+        self.load_port(REG0);
         self.expressions.extend([
-            Compare(0, Comparison::Is, port.to_be_bytes().to_vec()),
-            Meta(MetaKey::Transport, 0),
-            Compare(0, Comparison::Is, vec![transport.number()]),
+            Compare(REG0, Comparison::Is, port.to_be_bytes().to_vec()),
+            Meta(MetaKey::Transport, REG0),
+            Compare(REG0, Comparison::Is, vec![transport.number()]),
         ]);
     }
 
-    fn source_port(&mut self, transport: Transport, port: u16) {
-        self.say(format!("{transport} sport {port}"));
+    fn match_source_port(&mut self, transport: Transport, port: u16) {
+        self.push_text(format!("{transport} sport {port}"));
         self.expressions.extend([
-            Meta(MetaKey::Transport, 0),
-            Compare(0, Comparison::Is, vec![transport.number()]),
+            Meta(MetaKey::Transport, REG0),
+            Compare(REG0, Comparison::Is, vec![transport.number()]),
             Payload {
                 header: Header::Transport,
-                offset: 0,
+                offset: SOURCE_PORT_OFFSET,
                 length: 2,
-                to: 0,
+                to: REG0,
             },
-            Compare(0, Comparison::Is, port.to_be_bytes().to_vec()),
+            Compare(REG0, Comparison::Is, port.to_be_bytes().to_vec()),
         ]);
     }
 
-    fn ports(&mut self, transport: Transport, first: u16, last: u16) {
-        self.say(format!("{transport} dport {first}-{last}"));
+    fn match_port_range(&mut self, transport: Transport, first: u16, last: u16) {
+        self.push_text(format!("{transport} dport {first}-{last}"));
         self.expressions.extend([
-            Meta(MetaKey::Transport, 0),
-            Compare(0, Comparison::Is, vec![transport.number()]),
+            Meta(MetaKey::Transport, REG0),
+            Compare(REG0, Comparison::Is, vec![transport.number()]),
         ]);
-        self.load_port(0);
+        self.load_port(REG0);
         self.expressions.extend([
-            Compare(0, Comparison::AtLeast, first.to_be_bytes().to_vec()),
-            Compare(0, Comparison::AtMost, last.to_be_bytes().to_vec()),
+            Compare(REG0, Comparison::AtLeast, first.to_be_bytes().to_vec()),
+            Compare(REG0, Comparison::AtMost, last.to_be_bytes().to_vec()),
         ]);
     }
 
     /// Loads a list's key into registers, and returns its nft syntax.
-    fn key(&mut self, key: ListKey) -> String {
-        self.of_family(!(key.from || key.to));
-        let mut at = 0;
+    fn load_key(&mut self, key: ListKey) -> String {
+        if key.from || key.to {
+            self.check_family();
+        } else {
+            self.check_family_explicitly();
+        }
+
+        let mut register = REG0;
         let mut parts = Vec::new();
-        for (there, source, name) in [(key.from, true, "saddr"), (key.to, false, "daddr")] {
-            if there {
-                self.load_address(source, at);
-                at += address(self.family.unwrap_or(Family::V4)).octets() / 4;
-                parts.push(format!("{} {name}", self.ip()));
+        for (is_used, side) in [(key.from, Side::Source), (key.to, Side::Destination)] {
+            if is_used {
+                self.load_address(side, register);
+                register += address_field(self.family.unwrap_or(Family::V4)).octets() / REGISTER_OCTETS;
+                parts.push(format!("{} {}", self.ip_keyword(), side.keyword()));
             }
         }
         if key.transport {
-            self.expressions.push(Meta(MetaKey::Transport, at));
-            at += 1;
+            self.expressions.push(Meta(MetaKey::Transport, register));
+            register += 1;
             parts.push("meta l4proto".to_owned());
         }
         if key.port {
-            self.load_port(at);
+            self.load_port(register);
             parts.push("th dport".to_owned());
         }
         parts.join(" . ")
     }
 
     fn match_set(&mut self, list: &str, key: ListKey) {
-        let read = self.key(key);
+        let key_text = self.load_key(key);
         let set = set_name(list, self.family.unwrap_or(Family::V4));
-        self.say(format!("{read} @{set}"));
+        self.push_text(format!("{key_text} @{set}"));
         self.expressions.push(Lookup {
             set,
-            key: 0,
+            key: REG0,
             value: None,
         });
     }
 
-    fn action(&mut self, action: &Action, rules: &Rules) {
+    fn add_action(&mut self, action: &Action, rules: &Rules) {
         match action {
-            Action::Accept => self.verdict("accept", Verdict::Accept),
+            Action::Accept => self.add_verdict("accept", Verdict::Accept),
             Action::AcceptBy(name) => {
-                self.matched(&Match::Listed(name), rules);
-                self.verdict("accept", Verdict::Accept);
+                self.add_match(&Match::Listed(name), rules);
+                self.add_verdict("accept", Verdict::Accept);
             }
             Action::AcceptUntrackedBy(name) => {
-                self.matched(&Match::Listed(name), rules);
-                self.action(&Action::NoTrack, rules);
-                self.verdict("accept", Verdict::Accept);
+                self.add_match(&Match::Listed(name), rules);
+                self.add_action(&Action::NoTrack, rules);
+                self.add_verdict("accept", Verdict::Accept);
             }
-            Action::Drop => self.verdict("drop", Verdict::Drop),
-            Action::Return => self.verdict("return", Verdict::Return),
+            Action::Drop => self.add_verdict("drop", Verdict::Drop),
+            Action::Return => self.add_verdict("return", Verdict::Return),
             Action::NoTrack => {
-                self.say("notrack");
+                self.push_text("notrack");
                 self.expressions.push(NoTrack);
             }
             Action::Mark(mark) => {
-                self.say(format!("meta mark set {mark:#x}"));
-                self.expressions.push(Load(0, mark.to_ne_bytes().to_vec()));
-                self.expressions.push(SetMark(0));
+                self.push_text(format!("meta mark set {mark:#x}"));
+                self.expressions.push(Load(REG0, mark.to_ne_bytes().to_vec()));
+                self.expressions.push(SetMark(REG0));
             }
             Action::MarkBy(name) => {
-                if self.map(name, rules, "meta mark set") {
-                    self.expressions.push(SetMark(0));
-                    self.verdict("accept", Verdict::Accept);
+                if self.look_up_map(name, rules, "meta mark set") {
+                    self.expressions.push(SetMark(REG0));
+                    self.add_verdict("accept", Verdict::Accept);
                 }
             }
             Action::TranslateBy(name) => {
                 let family = self.family.unwrap_or(Family::V4);
-                let how = format!("dnat {} to", self.ip());
-                if self.map(name, rules, &how) {
-                    let port = address(family).octets() / 4;
-                    self.expressions.push(Destination(family, 0, port));
+                let statement = format!("dnat {} to", self.ip_keyword());
+                if self.look_up_map(name, rules, &statement) {
+                    let port_register = address_field(family).octets() / REGISTER_OCTETS;
+                    self.expressions.push(Destination(family, REG0, port_register));
                 }
             }
-            Action::Source(a) => {
-                let family = Family::of(*a);
-                self.of_family(true);
-                let text = format!("snat {} to {a}", self.ip());
-                self.say(text);
-                self.expressions.push(Load(0, octets(*a)));
-                self.expressions.push(Source(family, 0));
+            Action::Source(address) => {
+                let family = Family::of(*address);
+                self.check_family_explicitly();
+                let text = format!("snat {} to {address}", self.ip_keyword());
+                self.push_text(text);
+                self.expressions.push(Load(REG0, octets(*address)));
+                self.expressions.push(Source(family, REG0));
             }
-            Action::Translate(a) => {
-                self.of_family(true);
-                self.say(format!("dnat {} to {a}", self.ip()));
-                self.expressions
-                    .extend([Load(0, octets(*a)), DestinationAddress(Family::of(*a), 0)]);
+            Action::Translate(address) => {
+                self.check_family_explicitly();
+                self.push_text(format!("dnat {} to {address}", self.ip_keyword()));
+                self.expressions.extend([
+                    Load(REG0, octets(*address)),
+                    DestinationAddress(Family::of(*address), REG0),
+                ]);
             }
             Action::Masquerade => {
-                self.say("masquerade");
+                self.push_text("masquerade");
                 self.expressions.push(Masquerade);
             }
         }
     }
 
-    fn verdict(&mut self, text: &str, v: Verdict) {
-        self.say(text);
-        self.expressions.push(Expression::Verdict(v));
+    fn add_verdict(&mut self, text: &str, verdict: Verdict) {
+        self.push_text(text);
+        self.expressions.push(Expression::Verdict(verdict));
     }
 
     /// Adds a map lookup. Returns false if the list does not exist.
-    fn map(&mut self, list: &str, rules: &Rules, how: &str) -> bool {
-        let Some(held) = rules.lists.get(list) else {
+    fn look_up_map(&mut self, list: &str, rules: &Rules, statement: &str) -> bool {
+        let Some(definition) = rules.lists.get(list) else {
             return false;
         };
-        let read = self.key(held.key);
+        let key_text = self.load_key(definition.key);
         let set = set_name(list, self.family.unwrap_or(Family::V4));
-        self.say(format!("{how} {read} map @{set}"));
+        self.push_text(format!("{statement} {key_text} map @{set}"));
         self.expressions.push(Lookup {
             set,
-            key: 0,
-            value: Some(0),
+            key: REG0,
+            value: Some(REG0),
         });
         true
     }

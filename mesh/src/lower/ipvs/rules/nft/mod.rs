@@ -40,6 +40,7 @@ impl Field {
             _ => 4,
         }
     }
+
     /// Size in bytes without padding.
     pub const fn length(self) -> u32 {
         match self {
@@ -49,6 +50,7 @@ impl Field {
             Field::Port => 2,
         }
     }
+
     /// nft's number for the type, by which it prints (datatype.h: TYPE_IPADDR, TYPE_IP6ADDR, TYPE_INET_PROTOCOL,
     /// TYPE_INET_SERVICE, TYPE_MARK).
     pub const fn number(self) -> u32 {
@@ -62,8 +64,8 @@ impl Field {
     }
 }
 
-/// The address of a family.
-pub(super) const fn address(family: Family) -> Field {
+/// The field type for an address of this family.
+pub(super) const fn address_field(family: Family) -> Field {
     match family {
         Family::V4 => Field::V4,
         Family::V6 => Field::V6,
@@ -94,7 +96,7 @@ pub struct NftChain {
     pub kind: &'static str,
     /// `NF_INET_*` of linux/netfilter.h.
     pub hook: u32,
-    /// Its name for people.
+    /// The hook's name in nft's syntax.
     pub hook_name: &'static str,
     /// `NF_IP_PRI_*` of linux/netfilter_ipv4.h.
     pub priority: i32,
@@ -102,6 +104,7 @@ pub struct NftChain {
     pub rules: Vec<NftRule>,
 }
 
+/// A rule, in the kernel's form and as text.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NftRule {
     pub expressions: Vec<Expression>,
@@ -112,7 +115,9 @@ pub struct NftRule {
 }
 
 impl NftRule {
-    /// The comment hashes the `Debug` form of `expressions`, so renaming a variant makes every node rebuild its table once.
+    /// Creates a rule whose comment hashes the `Debug` form of `expressions`.
+    ///
+    /// Renaming a variant of [`Expression`] therefore makes every node rebuild its table once.
     pub fn new(text: impl Into<String>, expressions: Vec<Expression>) -> Self {
         NftRule {
             comment: fingerprint([format!("{expressions:?}").as_str()]),
@@ -207,6 +212,7 @@ pub enum FlowKey {
     FirstDestination(Family),
 }
 
+/// The header from whose start a payload offset counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Header {
     /// IP.
@@ -232,6 +238,7 @@ pub enum Verdict {
     Return,
 }
 
+/// The wanted contents of netd's table in one namespace.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct NftTable {
     /// By name.
@@ -269,57 +276,71 @@ pub struct ObservedNftTable {
 }
 
 impl NftSet {
-    /// `NFT_SET_INTERVAL` 4, `NFT_SET_MAP` 8, `NFT_SET_CONCAT` 128 (with ranges alone, as nft has it).
+    /// The set's flags for netlink (linux/netfilter/nf_tables.h).
     pub fn flags(&self) -> u32 {
-        let map = if self.value.is_empty() { 0 } else { 8 };
+        const NFT_SET_INTERVAL: u32 = 4;
+        const NFT_SET_MAP: u32 = 8;
+        const NFT_SET_CONCAT: u32 = 128;
+
+        let map = if self.value.is_empty() { 0 } else { NFT_SET_MAP };
+        // Like nft, flag a concatenation only in an interval set.
         let ranges = match (self.ranges, self.key.len()) {
             (false, _) => 0,
-            (true, 1) => 4,
-            (true, _) => 4 | 128,
+            (true, 1) => NFT_SET_INTERVAL,
+            (true, _) => NFT_SET_INTERVAL | NFT_SET_CONCAT,
         };
         map | ranges
     }
+
     pub fn key_octets(&self) -> u32 {
-        octets(&self.key)
+        encoded_size(&self.key)
     }
+
     pub fn value_octets(&self) -> u32 {
-        octets(&self.value)
+        encoded_size(&self.value)
     }
 }
 
-/// A single field is as long as its value; several are whole registers.
-fn octets(fields: &[Field]) -> u32 {
+/// The size of a key or value in bytes. The fields of a concatenation are padded to whole registers.
+fn encoded_size(fields: &[Field]) -> u32 {
     match fields {
         [one] => one.length(),
-        many => many.iter().map(|f| f.octets()).sum(),
+        many => many.iter().map(|field| field.octets()).sum(),
     }
 }
 
 impl NftTable {
+    /// The table without its elements, in the form that can be compared with the kernel's.
     pub fn shape(&self) -> TableShape {
-        let set = |(name, s): (&String, &NftSet)| (name.clone(), (s.key_octets(), s.value_octets(), s.flags()));
-        let chain = |(name, c): (&String, &NftChain)| {
-            let rules = c.rules.iter().map(|r| r.comment.clone()).collect();
-            let shape = ChainShape {
-                kind: c.kind.to_owned(),
-                hook: c.hook,
-                priority: c.priority,
-                policy_drops: false,
-                rules,
-            };
-            (name.clone(), shape)
-        };
-        TableShape {
-            sets: self.sets.iter().map(set).collect(),
-            chains: self.chains.iter().map(chain).collect(),
+        let mut shape = TableShape::default();
+        for (name, set) in &self.sets {
+            shape
+                .sets
+                .insert(name.clone(), (set.key_octets(), set.value_octets(), set.flags()));
         }
+
+        for (name, chain) in &self.chains {
+            let chain_shape = ChainShape {
+                kind: chain.kind.to_owned(),
+                hook: chain.hook,
+                priority: chain.priority,
+                policy_drops: false,
+                rules: chain.rules.iter().map(|rule| rule.comment.clone()).collect(),
+            };
+            shape.chains.insert(name.clone(), chain_shape);
+        }
+        shape
     }
 
     /// The table as it would be read back from the kernel.
     pub fn seen(&self) -> ObservedNftTable {
         ObservedNftTable {
             shape: self.shape(),
-            elements: self.sets.iter().map(|(n, s)| (n.clone(), s.elements.clone())).collect(),
+            elements: self
+                .sets
+                .iter()
+                .map(|(name, set)| (name.clone(), set.elements.clone()))
+                .collect(),
         }
     }
 }

@@ -1,22 +1,33 @@
-//! Formats a table as nft prints it.
+//! Formats an [`NftTable`] in the syntax of `nft list table`, for people and for snapshot tests.
+//!
+//! Rules carry their own text. The elements of sets are stored in the kernel's binary layout, and are decoded here.
 
 use std::{
     fmt,
     net::{Ipv4Addr, Ipv6Addr},
 };
 
-use super::{Field, NftSet, NftTable};
+use super::{super::rule::Transport, Field, Keys, NftChain, NftSet, NftTable};
 
 impl fmt::Display for NftTable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "table inet netd {{")?;
         for (name, set) in &self.sets {
-            one_set(f, name, set)?;
+            write_set(f, name, set)?;
         }
+
         for (name, chain) in &self.chains {
             writeln!(f, "\tchain {name} {{")?;
-            let (kind, hook, priority) = (chain.kind, chain.hook_name, chain.priority);
-            writeln!(f, "\t\ttype {kind} hook {hook} priority {priority}; policy accept;")?;
+            let NftChain {
+                kind,
+                hook_name,
+                priority,
+                ..
+            } = chain;
+            writeln!(
+                f,
+                "\t\ttype {kind} hook {hook_name} priority {priority}; policy accept;"
+            )?;
             for rule in &chain.rules {
                 writeln!(f, "\t\t{} comment \"{}\"", rule.text, rule.comment)?;
             }
@@ -26,26 +37,31 @@ impl fmt::Display for NftTable {
     }
 }
 
-fn one_set(f: &mut fmt::Formatter<'_>, name: &str, set: &NftSet) -> fmt::Result {
-    let (word, value) = if set.value.is_empty() {
+fn write_set(f: &mut fmt::Formatter<'_>, name: &str, set: &NftSet) -> fmt::Result {
+    let (keyword, value) = if set.value.is_empty() {
         ("set", String::new())
     } else {
-        ("map", format!(" : {}", types(&set.value)))
+        ("map", format!(" : {}", format_types(&set.value)))
     };
-    writeln!(f, "\t{word} {name} {{")?;
-    writeln!(f, "\t\ttype {}{value}", types(&set.key))?;
+    writeln!(f, "\t{keyword} {name} {{")?;
+    writeln!(f, "\t\ttype {}{value}", format_types(&set.key))?;
     if set.ranges {
         writeln!(f, "\t\tflags interval")?;
     }
-    let elements: Vec<String> = set.elements.iter().map(|(k, v)| element(set, k, v)).collect();
+
+    let elements: Vec<String> = set
+        .elements
+        .iter()
+        .map(|(keys, value)| format_element(set, keys, value))
+        .collect();
     if !elements.is_empty() {
         writeln!(f, "\t\telements = {{ {} }}", elements.join(",\n\t\t\t     "))?;
     }
     writeln!(f, "\t}}")
 }
 
-fn types(fields: &[Field]) -> String {
-    let name = |f: &Field| match f {
+fn format_types(fields: &[Field]) -> String {
+    let name = |field: &Field| match field {
         Field::V4 => "ipv4_addr",
         Field::V6 => "ipv6_addr",
         Field::Transport => "inet_proto",
@@ -55,37 +71,43 @@ fn types(fields: &[Field]) -> String {
     fields.iter().map(name).collect::<Vec<_>>().join(" . ")
 }
 
-fn element(set: &NftSet, (first, last): &(Vec<u8>, Vec<u8>), value: &[u8]) -> String {
-    let (first, last) = (values(&set.key, first), values(&set.key, last));
-    let key = first
-        .iter()
-        .zip(&last)
-        .map(|(a, b)| if a == b { a.clone() } else { format!("{a}-{b}") });
+/// Formats an element such as `10.0.0.0-10.0.0.255 . tcp . 80`, followed by ` : value` in a map.
+fn format_element(set: &NftSet, (first, last): &Keys, value: &[u8]) -> String {
+    let first = format_fields(&set.key, first);
+    let last = format_fields(&set.key, last);
+    let key = first.iter().zip(&last).map(|(low, high)| {
+        if low == high {
+            low.clone()
+        } else {
+            format!("{low}-{high}")
+        }
+    });
     let key = key.collect::<Vec<_>>().join(" . ");
+
     if set.value.is_empty() {
         key
     } else {
-        format!("{key} : {}", values(&set.value, value).join(" . "))
+        format!("{key} : {}", format_fields(&set.value, value).join(" . "))
     }
 }
 
-fn values(fields: &[Field], mut octets: &[u8]) -> Vec<String> {
-    let mut out = Vec::new();
+/// Formats each field of a concatenation. A field that cannot be decoded becomes `?`.
+fn format_fields(fields: &[Field], mut octets: &[u8]) -> Vec<String> {
+    let mut texts = Vec::new();
     for field in fields {
-        let (own, rest) = octets.split_at(octets.len().min(field.octets() as usize));
+        let (bytes, rest) = octets.split_at(octets.len().min(field.octets() as usize));
         octets = rest;
-        out.push(match (field, own) {
-            (Field::V4, [a, b, c, d]) => Ipv4Addr::new(*a, *b, *c, *d).to_string(),
-            (Field::V6, own) => {
-                <[u8; 16]>::try_from(own).map_or_else(|_| "?".into(), |a| Ipv6Addr::from(a).to_string())
-            }
-            (Field::Transport, [6, ..]) => "tcp".to_owned(),
-            (Field::Transport, [17, ..]) => "udp".to_owned(),
-            (Field::Transport, [132, ..]) => "sctp".to_owned(),
-            (Field::Port, [a, b, ..]) => u16::from_be_bytes([*a, *b]).to_string(),
-            (Field::Mark, [a, b, c, d]) => format!("{:#010x}", u32::from_ne_bytes([*a, *b, *c, *d])),
-            _ => "?".to_owned(),
-        });
+        texts.push(format_field(*field, bytes).unwrap_or_else(|| "?".to_owned()));
     }
-    out
+    texts
+}
+
+fn format_field(field: Field, bytes: &[u8]) -> Option<String> {
+    Some(match field {
+        Field::V4 => Ipv4Addr::from(*bytes.first_chunk::<4>()?).to_string(),
+        Field::V6 => Ipv6Addr::from(*bytes.first_chunk::<16>()?).to_string(),
+        Field::Transport => Transport::from_number(*bytes.first()?)?.to_string(),
+        Field::Port => u16::from_be_bytes(*bytes.first_chunk()?).to_string(),
+        Field::Mark => format!("{:#010x}", u32::from_ne_bytes(*bytes.first_chunk()?)),
+    })
 }
