@@ -1,15 +1,20 @@
-//! Builds the reply to a DNS query.
+//! Builds the reply to a DNS query for a name of the cluster, or decides to forward the query.
+//!
+//! The node's DNS server calls [`answer`] for tasks and [`answer_host`] for the host's processes. [`crate::lookup`]
+//! finds the name; this module chooses the response code and writes the records. A *foreign* name is one that does
+//! not belong to the cluster.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 use ebpf_abi::names::{SOA, TTL};
 
 use crate::{
-    lookup::{LookupResult, find},
+    lookup::{LookupResult, look_up},
     table::{Addresses, Form, NameTable, View},
     wire::{self, BadQuery, CLASS_IN, QUESTION_NAME, Query, Reply, Section, Transport, rcode, rtype},
 };
 
+/// What the server must do with a query, and what the output buffer `out` holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum QueryAction {
     /// `out` holds the reply.
@@ -20,9 +25,10 @@ pub enum QueryAction {
     Drop,
 }
 
+/// The root name in wire form.
 const ROOT: &[u8] = &[0];
 
-/// Answers a query with the names visible in `view`. `spin`, a counter or random number, selects the order of
+/// Answers a query with the names visible in `view`. `shuffle_seed`, a counter or random number, selects the order of
 /// addresses.
 ///
 /// Accepts any input: malformed messages get FORMERR or are dropped. Refuses ANY (RFC 8482), zone transfers and classes
@@ -32,101 +38,134 @@ pub fn answer(
     view: &View,
     query: &[u8],
     transport: Transport,
-    spin: u32,
+    shuffle_seed: u32,
     out: &mut Vec<u8>,
 ) -> QueryAction {
-    answer_client(table, Some(view), query, transport, spin, out)
+    answer_client(table, Some(view), query, transport, shuffle_seed, out)
 }
 
 /// Answers a process of the host, which sees every network. Refuses foreign names, because the host's resolver may be
 /// the client.
-pub fn answer_host(table: &NameTable, query: &[u8], transport: Transport, spin: u32, out: &mut Vec<u8>) -> QueryAction {
-    answer_client(table, None, query, transport, spin, out)
-}
-
-fn answer_client(
+pub fn answer_host(
     table: &NameTable,
-    task: Option<&View>,
     query: &[u8],
     transport: Transport,
-    spin: u32,
+    shuffle_seed: u32,
     out: &mut Vec<u8>,
 ) -> QueryAction {
-    let view = task.unwrap_or(&table.host_view);
+    answer_client(table, None, query, transport, shuffle_seed, out)
+}
+
+/// Answers a task with the view `task_view`, or the host if that is `None`.
+fn answer_client(
+    table: &NameTable,
+    task_view: Option<&View>,
+    query: &[u8],
+    transport: Transport,
+    shuffle_seed: u32,
+    out: &mut Vec<u8>,
+) -> QueryAction {
+    let view = task_view.unwrap_or(&table.host_view);
     out.clear();
     let query = match Query::parse(query) {
         Ok(query) => query,
         Err(BadQuery::Drop) => return QueryAction::Drop,
         Err(BadQuery::Reply { id, flags, rcode }) => {
-            wire::bare_reply(id, flags, rcode, out);
+            wire::write_header_only_reply(id, flags, rcode, out);
             return QueryAction::Reply;
         }
     };
-    let found = match refusal(&query) {
-        Some(rcode) => Err(rcode),
-        None => match find(table, view, &query.name, query.qtype) {
-            LookupResult::Foreign if task.is_none() => Err(rcode::REFUSED),
-            LookupResult::Foreign if table.forwards(view) => return QueryAction::Forward,
-            // The table does not know this new network yet, so it may or may not be internal.
-            LookupResult::Foreign if !table.knows(view) => Err(rcode::SERVFAIL),
-            // Not REFUSED: some clients ignore that and wait for a timeout.
-            LookupResult::Foreign if query.name.labels().len() > 0 => Ok(LookupResult::Nothing),
-            LookupResult::Foreign => Ok(LookupResult::Empty),
-            found => Ok(found),
-        },
-    };
-    let mut reply = Reply::new(&query, transport, out);
-    match found {
-        Err(rcode) => reply.finish(transport, rcode, false),
-        Ok(found) => {
-            let rcode = if matches!(found, LookupResult::Nothing) {
-                rcode::NXDOMAIN
-            } else {
-                rcode::NOERROR
-            };
-            if !write(table, &query, &found, spin, &mut reply) {
-                reply.record(Section::Authority, ROOT, rtype::SOA, TTL, &[SOA]);
-            }
-            reply.finish(transport, rcode, true);
-        }
+    if let Some(code) = rejection_code(&query) {
+        return reply_with_error(&query, transport, code, out);
     }
+
+    let mut found = look_up(table, view, &query.name, query.qtype);
+    if matches!(found, LookupResult::Foreign) {
+        if task_view.is_none() {
+            return reply_with_error(&query, transport, rcode::REFUSED, out);
+        }
+        if table.forwards(view) {
+            return QueryAction::Forward;
+        }
+        if !table.knows(view) {
+            // The table does not know this new network yet, so it may or may not be internal.
+            return reply_with_error(&query, transport, rcode::SERVFAIL, out);
+        }
+        // Deny that the name exists. Some clients would ignore REFUSED and wait for a timeout.
+        let is_root = query.name.labels().len() == 0;
+        found = if is_root {
+            LookupResult::NoData
+        } else {
+            LookupResult::NxDomain
+        };
+    }
+
+    let mut reply = Reply::new(&query, transport, out);
+    if !write_records(table, &query, &found, shuffle_seed, &mut reply) {
+        reply.add_record(Section::Authority, ROOT, rtype::SOA, TTL, &[SOA]);
+    }
+    let code = match found {
+        LookupResult::NxDomain => rcode::NXDOMAIN,
+        _ => rcode::NOERROR,
+    };
+    reply.finish(transport, code, true);
     QueryAction::Reply
 }
 
-fn refusal(query: &Query<'_>) -> Option<u8> {
-    if query.edns.is_some_and(|e| e.version > 0) {
+fn reply_with_error(query: &Query<'_>, transport: Transport, code: u8, out: &mut Vec<u8>) -> QueryAction {
+    Reply::new(query, transport, out).finish(transport, code, false);
+    QueryAction::Reply
+}
+
+/// The response code for a query that is rejected whatever its name, or `None` for an acceptable one.
+fn rejection_code(query: &Query<'_>) -> Option<u8> {
+    if query.edns.is_some_and(|edns| edns.version > 0) {
         return Some(rcode::BADVERS);
     }
-    match (query.qclass, query.qtype) {
-        (_, 0 | rtype::OPT) => Some(rcode::FORMERR),
-        (CLASS_IN, qtype) if !(249..=rtype::ANY).contains(&qtype) => None,
-        // TKEY, TSIG, IXFR, AXFR, MAILB, MAILA, ANY; CH, HS, NONE, ANY.
-        _ => Some(rcode::REFUSED),
+    match query.qtype {
+        0 | rtype::OPT => Some(rcode::FORMERR),
+        // TKEY, TSIG, IXFR, AXFR, MAILB, MAILA and ANY.
+        rtype::TKEY..=rtype::ANY => Some(rcode::REFUSED),
+        _ if query.qclass != CLASS_IN => Some(rcode::REFUSED),
+        _ => None,
     }
 }
 
-/// Writes the requested records. Returns `false` if the name has none of that type, in which case the reply carries a
+/// Writes the requested records. Returns `false` if the name has none of that type, in which case the reply needs a
 /// SOA.
-fn write(table: &NameTable, query: &Query<'_>, found: &LookupResult<'_>, spin: u32, reply: &mut Reply<'_, '_>) -> bool {
-    let pointer = |reply: &mut Reply<'_, '_>, name: &[u8]| {
-        reply.record(Section::Answer, &QUESTION_NAME, rtype::PTR, TTL, &[name]);
-        true
-    };
-    match (found, query.qtype) {
-        (LookupResult::Addresses(a), rtype::A | rtype::AAAA) => addresses(query.qtype, a, spin, reply),
-        (LookupResult::Alias(a), rtype::A | rtype::AAAA) => addresses(query.qtype, a, spin, reply),
+fn write_records(
+    table: &NameTable,
+    query: &Query<'_>,
+    found: &LookupResult<'_>,
+    shuffle_seed: u32,
+    reply: &mut Reply<'_, '_>,
+) -> bool {
+    let qtype = query.qtype;
+    match (found, qtype) {
+        (LookupResult::Addresses(addresses), rtype::A | rtype::AAAA) => {
+            write_addresses(qtype, addresses, shuffle_seed, reply)
+        }
+        (LookupResult::Alias(addresses), rtype::A | rtype::AAAA) => {
+            write_addresses(qtype, addresses, shuffle_seed, reply)
+        }
         (LookupResult::Localhost, rtype::A | rtype::AAAA) => {
-            let local = Addresses {
+            let loopback = Addresses {
                 v4: vec![Ipv4Addr::LOCALHOST],
                 v6: vec![Ipv6Addr::LOCALHOST],
             };
-            addresses(query.qtype, &local, 0, reply)
+            write_addresses(qtype, &loopback, 0, reply)
         }
-        (LookupResult::Pointer(p), rtype::PTR) => match table.wire(p.vni, &p.service, p.form) {
-            Some(name) => pointer(reply, &name),
-            None => false,
-        },
-        (LookupResult::LocalhostPointer, rtype::PTR) => pointer(reply, b"\x09localhost\0"),
+        (LookupResult::Pointer(pointer), rtype::PTR) => {
+            let Some(name) = table.qualified_name(pointer.vni, &pointer.service, pointer.form) else {
+                return false;
+            };
+            reply.add_record(Section::Answer, &QUESTION_NAME, qtype, TTL, &[&name]);
+            true
+        }
+        (LookupResult::LocalhostPointer, rtype::PTR) => {
+            reply.add_record(Section::Answer, &QUESTION_NAME, qtype, TTL, &[b"\x09localhost\0"]);
+            true
+        }
         (
             LookupResult::Port {
                 vni,
@@ -136,76 +175,89 @@ fn write(table: &NameTable, query: &Query<'_>, found: &LookupResult<'_>, spin: u
             },
             rtype::SRV,
         ) => {
-            let Some(target) = table.wire(*vni, service, Form::Vip) else {
+            let Some(target) = table.qualified_name(*vni, service, Form::Vip) else {
                 return false;
             };
-            // Offset of the target name: after pointer, type, class, TTL, length, priority, weight and port.
-            let at = reply.len() + 2 + 10 + 6;
-            let number = port.to_be_bytes();
-            // Priority 0, weight 1: there is one target, the VIP, which balances.
-            if reply.record(
-                Section::Answer,
-                &QUESTION_NAME,
-                rtype::SRV,
-                TTL,
-                &[&[0, 0, 0, 1], &number, &target],
-            ) {
-                extra(addresses, at, reply);
-            }
+            write_srv(&target, *port, addresses, reply);
             true
         }
         _ => false,
     }
 }
 
-/// The addresses of one family, shuffled by `spin`; as many as fit.
-fn addresses(qtype: u16, a: &Addresses, spin: u32, reply: &mut Reply<'_, '_>) -> bool {
-    let mut put = |octets: &[u8]| reply.record(Section::Answer, &QUESTION_NAME, qtype, TTL, &[octets]);
+/// Writes as many addresses of the family of `qtype` as fit. Returns `false` if the name has none.
+fn write_addresses(qtype: u16, addresses: &Addresses, shuffle_seed: u32, reply: &mut Reply<'_, '_>) -> bool {
     if qtype == rtype::A {
-        shuffled(&a.v4, spin).all(|ip| put(&ip.octets()));
-        !a.v4.is_empty()
+        let octets = shuffled(&addresses.v4, shuffle_seed).map(Ipv4Addr::octets);
+        reply.add_records(Section::Answer, &QUESTION_NAME, qtype, TTL, octets);
+        !addresses.v4.is_empty()
     } else {
-        shuffled(&a.v6, spin).all(|ip| put(&ip.octets()));
-        !a.v6.is_empty()
+        let octets = shuffled(&addresses.v6, shuffle_seed).map(Ipv6Addr::octets);
+        reply.add_records(Section::Answer, &QUESTION_NAME, qtype, TTL, octets);
+        !addresses.v6.is_empty()
     }
 }
 
-/// Yields each item once. `spin` varies both the first item and the step, so that clients of a dead task fall back
+/// Writes an SRV record. The target's addresses follow as additional records, which saves the client a query.
+fn write_srv(target: &[u8], port: u16, addresses: &Addresses, reply: &mut Reply<'_, '_>) {
+    // There is only one target: the service's virtual address, which does the balancing.
+    const PRIORITY: u16 = 0;
+    const WEIGHT: u16 = 1;
+
+    let fields = [PRIORITY, WEIGHT, port].map(u16::to_be_bytes);
+    if !reply.add_record(
+        Section::Answer,
+        &QUESTION_NAME,
+        rtype::SRV,
+        TTL,
+        &[fields.as_flattened(), target],
+    ) {
+        return;
+    }
+
+    // The target ends the record just written, and the additional records point back at it.
+    let Ok(target_offset) = u16::try_from(reply.len() - target.len()) else {
+        return;
+    };
+    let owner = wire::compression_pointer(target_offset);
+    let v4 = addresses.v4.iter().map(Ipv4Addr::octets);
+    let v6 = addresses.v6.iter().map(Ipv6Addr::octets);
+    reply.add_records(Section::Additional, &owner, rtype::A, TTL, v4);
+    reply.add_records(Section::Additional, &owner, rtype::AAAA, TTL, v6);
+    reply.clear_truncation();
+}
+
+/// Yields each item once. `seed` varies both the first item and the step, so that clients of a dead task fall back
 /// evenly on the others.
-pub(crate) fn shuffled<T>(all: &[T], spin: u32) -> impl Iterator<Item = &T> {
-    let (n, spin) = (all.len(), spin as usize);
+pub(crate) fn shuffled<T>(items: &[T], seed: u32) -> impl Iterator<Item = &T> {
+    let len = items.len();
+    let seed = seed as usize;
     // Most names have one address, which needs no division.
-    let (first, step) = if n < 2 { (0, 0) } else { (spin % n, step(n, spin) % n) };
-    let next = move |at: &usize| Some(if at + step < n { at + step } else { at + step - n });
-    std::iter::successors(Some(first), next)
-        .take(n)
-        .filter_map(|at| all.get(at))
+    let (first, step) = if len < 2 {
+        (0, 0)
+    } else {
+        (seed % len, coprime_step(len, seed) % len)
+    };
+
+    let indices = std::iter::successors(Some(first), move |index| {
+        let next = index + step;
+        Some(if next < len { next } else { next - len })
+    });
+    indices.take(len).filter_map(|index| items.get(index))
 }
 
-/// A step coprime to the length visits each index once; n + 1 always qualifies.
-fn step(n: usize, spin: usize) -> usize {
-    let round = (spin / n).wrapping_mul(0x9e37_79b1) >> 7;
-    (round % n + 1..=n + 1).find(|s| coprime(*s, n)).unwrap_or(1)
+/// Picks a step that is coprime to `len`, and so visits each index once. `len + 1` always qualifies.
+fn coprime_step(len: usize, seed: usize) -> usize {
+    // A multiplicative hash of the part of the seed that does not choose the first item.
+    let hash = (seed / len).wrapping_mul(0x9e37_79b1) >> 7;
+    (hash % len + 1..=len + 1)
+        .find(|step| are_coprime(*step, len))
+        .unwrap_or(1)
 }
 
-fn coprime(mut a: usize, mut b: usize) -> bool {
+fn are_coprime(mut a: usize, mut b: usize) -> bool {
     while b > 0 {
         (a, b) = (b, a % b);
     }
     a == 1
-}
-
-/// Adds the addresses of the name at offset `at` as additional records, if they fit. This saves the client a query.
-fn extra(a: &Addresses, at: usize, reply: &mut Reply<'_, '_>) {
-    let Ok(at) = u16::try_from(at) else { return };
-    let owner = (0xc000 | at).to_be_bytes();
-    let v4 =
-        a.v4.iter()
-            .all(|ip| reply.record(Section::Additional, &owner, rtype::A, TTL, &[&ip.octets()]));
-    let v6 =
-        a.v6.iter()
-            .all(|ip| reply.record(Section::Additional, &owner, rtype::AAAA, TTL, &[&ip.octets()]));
-    if !(v4 && v6) {
-        reply.not_missed();
-    }
 }

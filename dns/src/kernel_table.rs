@@ -1,6 +1,8 @@
-//! Lowers the name table to the map of the kernel's DNS program (docs/design/names-in-the-kernel.md).
+//! Computes the map from which netd's eBPF program answers DNS queries (docs/design/names-in-the-kernel.md).
 //!
-//! An entry is the result of netd's own lookup on one network, so both give the same answer.
+//! An entry is the result of netd's own lookup of one name on one network, so both give the same answer. The program
+//! searches the client's networks, its *view*, and takes the entry with the best *rank*. A name without an entry is
+//! answered by netd, so names that need the whole view get none. A *slot* is a task's number, as in `1.web`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,40 +13,44 @@ use ebpf_abi::names::{MAX_ADDRESSES, NameEntry, NameKey, rank};
 use model::Vni;
 
 use crate::{
-    lookup::{LookupResult, alias_on_network, find},
+    lookup::{LookupResult, alias_on_network, look_up},
     name_buffer::{NameBuffer, split_alias_key},
     ports,
-    table::{Addresses, Form, NameTable, ServiceNames, View, wire},
+    table::{Addresses, Form, NameTable, ServiceNames, View, encode_name},
     wire::{QName, Reader, rtype},
 };
 
 pub use ebpf_abi::names::MAX_NAMES;
 
-/// Entries to write, and with `None` keys to delete.
+/// Changes to the map: the new entry for each key, or `None` to delete it.
 pub type NameChanges = BTreeMap<NameKey, Option<NameEntry>>;
 
-/// The names of some networks. The default is empty.
+/// The part of a name table that belongs in the kernel. The default is empty.
 #[derive(Debug, Clone, Default)]
 pub struct KernelTable {
     pub names: Arc<NameTable>,
     /// The networks that a namespace of this node sees.
     pub networks: BTreeSet<Vni>,
-    /// Leaves the names of slots and endpoints to netd, and of a service's aliases all but the short form.
+    /// Saves room: omits the names of slots and endpoints, and all but the short form of a service's aliases.
     pub services_only: bool,
 }
 
 impl KernelTable {
     /// An upper limit of the entries without `services_only`. Reads all services and aliases.
     pub fn most_entries(&self) -> usize {
-        let of_service = |service: &ServiceNames| -> usize {
-            let seen = service.on.iter().filter(|(vni, _)| self.networks.contains(vni));
-            seen.map(|(_, on)| 2 * (1 + service.aliases.len()) + on.slots.len())
-                .sum()
-        };
-        let aliases = self.names.aliases.keys().filter_map(|key| split_alias_key(key));
-        let aliases = aliases.filter(|(vni, _)| self.networks.contains(vni)).count();
-        // With and without the network's name.
-        2 * (aliases + self.names.services.values().map(of_service).sum::<usize>())
+        let endpoint_aliases = self.names.aliases.keys().filter_map(|key| split_alias_key(key));
+        let mut names = endpoint_aliases.filter(|(vni, _)| self.networks.contains(vni)).count();
+        for service in self.names.services.values() {
+            for (vni, on_network) in &service.by_network {
+                if self.networks.contains(vni) {
+                    // The service's name and each alias, with and without `tasks.`, and then the slots.
+                    names += 2 * (1 + service.aliases.len()) + on_network.slots.len();
+                }
+            }
+        }
+
+        // Each name has an entry with its network's name as a suffix, and one without.
+        2 * names
     }
 
     /// The writes that turn the map of `before` into this one. Reads only changed services and aliases, unless a
@@ -55,39 +61,48 @@ impl KernelTable {
             after: self,
             changes: NameChanges::new(),
         };
-        let hides_others = !self.networks_of_tasks().eq(before.networks_of_tasks())
+
+        let affects_all_networks = !self.networks_of_tasks().eq(before.networks_of_tasks())
             || self.services_only != before.services_only
             || (self.services_only && self.networks != before.networks);
         for vni in self.networks.union(&before.networks) {
-            if hides_others || self.network_name(*vni) != before.network_name(*vni) {
-                diff.network(before, *vni);
-                diff.network(self, *vni);
+            if affects_all_networks || self.network_name(*vni) != before.network_name(*vni) {
+                diff.compare_network(before, *vni);
+                diff.compare_network(self, *vni);
             }
         }
+
         for (name, old, new) in before.names.services.diff(&self.names.services) {
-            for (table, service, other) in [(before, old, new), (self, new, old)] {
-                let Some(service) = service else { continue };
-                for vni in service.on.keys() {
-                    diff.service(table, *vni, name, service, other);
+            if let Some(old) = old {
+                for vni in old.by_network.keys() {
+                    diff.compare_service(before, *vni, name, old, new);
+                }
+            }
+            if let Some(new) = new {
+                for vni in new.by_network.keys() {
+                    diff.compare_service(self, *vni, name, new, old);
                 }
             }
         }
+
         let aliases = before.names.aliases.diff(&self.names.aliases);
         let aliases = aliases.chain(before.names.short_only.diff(&self.names.short_only));
         for (vni, alias) in aliases.filter_map(|(key, ..)| split_alias_key(key)) {
-            diff.name(self, vni, alias, Form::Alias);
+            diff.compare_name(self, vni, alias, Form::Alias);
         }
         if self.services_only {
             let aliases = before.names.service_aliases.diff(&self.names.service_aliases);
             for (_, alias) in aliases.filter_map(|(key, ..)| split_alias_key(key)) {
-                self.networks
-                    .iter()
-                    .for_each(|vni| diff.name(self, *vni, alias, Form::Alias));
+                for vni in &self.networks {
+                    diff.compare_name(self, *vni, alias, Form::Alias);
+                }
             }
         }
         diff.changes
     }
 
+    /// Whether `services_only` leaves this alias out, because no service has it on any of the table's networks.
+    ///
     /// A name must have its entries on all networks or on none. Otherwise the wrong network might answer.
     fn omits_alias(&self, labels: &[&[u8]]) -> bool {
         let is_of_service = |vni: &Vni| {
@@ -98,6 +113,7 @@ impl KernelTable {
         self.services_only && !self.networks.iter().any(is_of_service)
     }
 
+    /// The name of a network, or `None` if it is unknown or not one of this table's.
     fn network_name(&self, vni: Vni) -> Option<&[u8]> {
         Some(&self.names.by_vni.get(self.networks.get(&vni)?)?.name)
     }
@@ -105,56 +121,62 @@ impl KernelTable {
     /// The names of the networks of a service that is called `tasks`.
     fn networks_of_tasks(&self) -> impl Iterator<Item = &[u8]> {
         let service = self.names.services.get(&b"tasks"[..]);
-        let networks = service.into_iter().flat_map(|service| service.on.keys());
+        let networks = service.into_iter().flat_map(|service| service.by_network.keys());
         networks.filter_map(|vni| Some(&*self.names.by_vni.get(vni)?.name))
     }
 
+    /// The entry for `name` on one network, or `None` if the kernel must leave the query to netd.
     fn entry(&self, vni: Vni, name: &QName) -> Option<NameEntry> {
         self.network_name(vni)?;
         let labels: Vec<&[u8]> = name.labels().collect();
         match labels[..] {
             // A service hides all names that look like its ports and slots. So such aliases stay with netd.
             [[b'_', ..], _, _, ..] => return None,
-            // It has two readings, and which one counts depends on the whole view.
+            // This could be `tasks.SERVICE`, or the service `tasks` with its network. Only the whole view decides.
             [b"tasks", last] if self.networks_of_tasks().any(|network| network == last) => return None,
-            [first, service, ..] if let Some(slot) = ports::number(first) => {
+            [first, service, ..] if let Some(slot) = ports::parse_decimal(first) => {
                 let addresses = common_slot(self.names.services.get(service)?, vni, slot)?;
-                let is_slot = self.find(vni, name) == LookupResult::Addresses(addresses);
-                return (is_slot && !self.services_only).then(|| lower(rank::SERVICE, addresses));
+                let is_slot = self.look_up(vni, name) == LookupResult::Addresses(addresses);
+                if !is_slot || self.services_only {
+                    return None;
+                }
+                return Some(encode_entry(rank::SERVICE, addresses));
             }
             _ => {}
         }
-        match self.find(vni, name) {
-            LookupResult::Addresses(addresses) => Some(lower(rank::SERVICE, addresses)),
+
+        match self.look_up(vni, name) {
+            LookupResult::Addresses(addresses) => Some(encode_entry(rank::SERVICE, addresses)),
             LookupResult::Alias(_) if self.omits_alias(&labels) => None,
             LookupResult::Alias(addresses) => match alias_on_network(&self.names, vni, &labels) {
-                Some(_) => Some(lower(rank::ALIAS, &addresses)),
-                None => Some(lower(rank::QUALIFIED_ALIAS, &addresses)),
+                Some(_) => Some(encode_entry(rank::ALIAS, &addresses)),
+                None => Some(encode_entry(rank::QUALIFIED_ALIAS, &addresses)),
             },
             _ => None,
         }
     }
 
-    fn find(&self, vni: Vni, name: &QName) -> LookupResult<'_> {
-        find(
-            &self.names,
-            &View {
-                is_shut_in: false,
-                networks: vec![vni],
-            },
-            name,
-            rtype::A,
-        )
+    fn look_up(&self, vni: Vni, name: &QName) -> LookupResult<'_> {
+        let view = View {
+            is_shut_in: false,
+            networks: vec![vni],
+        };
+        look_up(&self.names, &view, name, rtype::A)
     }
 }
 
 /// A slot's addresses, if all networks of the service have it. Otherwise the answer depends on the order of the view.
 fn common_slot(service: &ServiceNames, vni: Vni, slot: u32) -> Option<&Addresses> {
-    let is_common = service.on.values().all(|on| on.slots.contains_key(&slot));
-    service.on.get(&vni)?.slots.get(&slot).filter(|_| is_common)
+    if !service.by_network.values().all(|names| names.slots.contains_key(&slot)) {
+        return None;
+    }
+    service.by_network.get(&vni)?.slots.get(&slot)
 }
 
-fn lower(rank: u8, Addresses { v4, v6 }: &Addresses) -> NameEntry {
+/// Packs addresses into an entry, which stores one 96-bit prefix for all IPv6 addresses.
+///
+/// If they are too many or their prefixes differ, the entry only defers to netd.
+fn encode_entry(rank: u8, Addresses { v4, v6 }: &Addresses) -> NameEntry {
     let prefix = v6.first().map_or(0, |ip| ip.to_bits() >> 32);
     if v4.len().max(v6.len()) > MAX_ADDRESSES || v6.iter().any(|ip| ip.to_bits() >> 32 != prefix) {
         return NameEntry {
@@ -163,6 +185,7 @@ fn lower(rank: u8, Addresses { v4, v6 }: &Addresses) -> NameEntry {
             ..NameEntry::default()
         };
     }
+
     NameEntry {
         rank,
         deferred: 0,
@@ -174,7 +197,9 @@ fn lower(rank: u8, Addresses { v4, v6 }: &Addresses) -> NameEntry {
     }
 }
 
-/// Compares two tables at the names that one of them, `source`, has.
+/// Collects the entries that differ between two tables.
+///
+/// Each method takes candidate names from `source`, which is one of the two, and looks them up in both.
 struct Diff<'t> {
     before: &'t KernelTable,
     after: &'t KernelTable,
@@ -182,25 +207,29 @@ struct Diff<'t> {
 }
 
 impl Diff<'_> {
-    fn network(&mut self, source: &KernelTable, vni: Vni) {
+    fn compare_network(&mut self, source: &KernelTable, vni: Vni) {
         for (name, service) in &source.names.services {
-            self.service(source, vni, name, service, None);
+            self.compare_service(source, vni, name, service, None);
         }
+
         if source.services_only {
-            let aliases = source
+            for (_, alias) in source
                 .names
                 .service_aliases
                 .keys()
-                .filter_map(|key| split_alias_key(key));
-            return aliases.for_each(|(_, alias)| self.name(source, vni, alias, Form::Alias));
-        }
-        for alias in aliases_on(vni, source.names.aliases.keys()) {
-            self.name(source, vni, alias, Form::Alias);
+                .filter_map(|key| split_alias_key(key))
+            {
+                self.compare_name(source, vni, alias, Form::Alias);
+            }
+        } else {
+            for alias in aliases_on(vni, source.names.aliases.keys()) {
+                self.compare_name(source, vni, alias, Form::Alias);
+            }
         }
     }
 
-    /// Skips the slots that are equal in `other`.
-    fn service(
+    /// Compares a service's names on one network. Skips the slots that are equal in `other`, its other version.
+    fn compare_service(
         &mut self,
         source: &KernelTable,
         vni: Vni,
@@ -208,30 +237,38 @@ impl Diff<'_> {
         service: &ServiceNames,
         other: Option<&ServiceNames>,
     ) {
-        let Some(on) = service.on.get(&vni) else { return };
+        let Some(on_network) = service.by_network.get(&vni) else {
+            return;
+        };
         for name in aliases_on(vni, service.aliases.iter()).chain([name]) {
-            self.name(source, vni, name, Form::Vip);
-            self.name(source, vni, name, Form::Tasks);
+            self.compare_name(source, vni, name, Form::Vip);
+            self.compare_name(source, vni, name, Form::Tasks);
         }
         if source.services_only {
             return;
         }
-        for slot in on.slots.keys() {
+
+        for slot in on_network.slots.keys() {
             if common_slot(service, vni, *slot) != other.and_then(|other| common_slot(other, vni, *slot)) {
-                self.name(source, vni, name, Form::Slot(*slot));
+                self.compare_name(source, vni, name, Form::Slot(*slot));
             }
         }
     }
 
-    fn name(&mut self, source: &KernelTable, vni: Vni, name: &[u8], form: Form) {
+    /// Compares one name, with and without its network as a suffix.
+    fn compare_name(&mut self, source: &KernelTable, vni: Vni, name: &[u8], form: Form) {
         let Some(network) = source.network_name(vni) else {
             return;
         };
-        for wire in [wire(name, form, None), wire(name, form, Some(network))] {
-            let (Some(key), Some(name)) = (NameKey::new(vni.get(), &wire), QName::read(&mut Reader::new(&wire, 0)))
-            else {
+        for suffix in [None, Some(network)] {
+            let wire = encode_name(name, form, suffix);
+            let Some(key) = NameKey::new(vni.get(), &wire) else {
                 continue;
             };
+            let Some(name) = QName::read(&mut Reader::new(&wire, 0)) else {
+                continue;
+            };
+
             let entry = self.after.entry(vni, &name);
             if entry != self.before.entry(vni, &name) {
                 self.changes.insert(key, entry);

@@ -1,8 +1,10 @@
-//! DNS core: names, views and answers. Uses no clock, socket or randomness.
+//! The logic of netd's DNS server, which resolves the names of services and tasks. It uses no clock, socket or
+//! randomness; the node's agent does the I/O.
 //!
-//! A `NameTable` holds every name of the cluster, built from intent and facts. A `View` lists the networks that a
-//! client may see. `answer` replies to a query or asks the caller to forward it. `UpstreamQuery` does the part of
-//! forwarding that needs no socket.
+//! A [`NameTable`] holds every name of the cluster. A [`View`] lists the networks that a client may see.
+//! [`answer()`] replies to a query or asks the caller to forward it, for which [`upstream`] has the logic.
+//! [`kernel_table`] and [`PreparedNames`] precompute the common answers, for the kernel and for user space.
+//! [`stub`] is for the parts of netd that are DNS clients themselves.
 //!
 //! These queries are never forwarded:
 //!

@@ -1,4 +1,15 @@
 //! Looks a name up, and decides whether it belongs to the cluster.
+//!
+//! A service `web` has these names, each also with a network as a suffix, as in `web.shop`:
+//!
+//! | name | resolves to |
+//! |---|---|
+//! | `web` | the service's virtual address (VIP) |
+//! | `tasks.web` | all its tasks |
+//! | `1.web` | the task in slot 1 |
+//! | `_http._tcp.web` | a published port, as an SRV record |
+//!
+//! Services and single endpoints may also have *aliases*. A client sees only the networks of its [`View`].
 
 use std::{
     borrow::Cow,
@@ -12,17 +23,18 @@ use crate::{
     name_buffer::NameBuffer,
     ports,
     table::{Addresses, Form, NameTable, Pointer, ServiceNames, View},
-    wire::{QName, rtype},
+    wire::{MAX_LABELS, QName, rtype},
 };
 
+/// What a name stands for.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum LookupResult<'t> {
     /// Not a cluster name: forward the query.
     Foreign,
-    /// NXDOMAIN.
-    Nothing,
+    /// The name does not exist.
+    NxDomain,
     /// The name exists but has no records: a network's name, or part of a reverse name.
-    Empty,
+    NoData,
     /// A service, its tasks, or one of them.
     Addresses(&'t Addresses),
     /// The services and endpoints that have an alias.
@@ -44,7 +56,9 @@ pub(crate) enum LookupResult<'t> {
 
 /// A name without its network suffix.
 enum ServicePart<'n> {
+    /// A service's name, and which of its addresses are meant.
     Service(&'n [u8], Form),
+    /// The port's label, the protocol and the service of an SRV name.
     Port(&'n [u8], Proto, &'n [u8]),
 }
 
@@ -53,7 +67,7 @@ impl<'n> ServicePart<'n> {
         match labels {
             [service] => Some(ServicePart::Service(service, Form::Vip)),
             [b"tasks", service] => Some(ServicePart::Service(service, Form::Tasks)),
-            [slot, service] => ports::number(slot).map(|n| ServicePart::Service(service, Form::Slot(n))),
+            [slot, service] => ports::parse_decimal(slot).map(|slot| ServicePart::Service(service, Form::Slot(slot))),
             [[b'_', port @ ..], proto, service] => {
                 let proto = match *proto {
                     b"_tcp" => Proto::Tcp,
@@ -77,87 +91,98 @@ impl<'n> ServicePart<'n> {
 /// Looks a name up in a view. Only services and aliases belong to the cluster. A network's name claims nothing,
 /// since it may also be a top-level domain (`app`, `dev`). A service outside the view gets NXDOMAIN without forwarding,
 /// so its name leaks neither to the client nor upstream.
-pub(crate) fn find<'t>(table: &'t NameTable, view: &View, name: &QName, qtype: u16) -> LookupResult<'t> {
-    // A name has at most 127 labels. Most have few, and skip the large array.
+pub(crate) fn look_up<'t>(table: &'t NameTable, view: &View, name: &QName, qtype: u16) -> LookupResult<'t> {
+    // The labels are kept on the stack. Most names have few, and need not initialise the large array.
+    const FEW_LABELS: usize = 4;
     match name.labels().len() {
-        len @ ..=4 => find_labels(table, view, &split::<4>(name)[..len], qtype),
-        len => find_labels(table, view, &split::<127>(name)[..len], qtype),
+        len @ ..=FEW_LABELS => look_up_labels(table, view, &split_labels::<FEW_LABELS>(name)[..len], qtype),
+        len => look_up_labels(table, view, &split_labels::<MAX_LABELS>(name)[..len], qtype),
     }
 }
 
-fn split<const MOST: usize>(name: &QName) -> [&[u8]; MOST] {
+fn split_labels<const N: usize>(name: &QName) -> [&[u8]; N] {
     let mut labels = name.labels();
     std::array::from_fn(|_| labels.next().unwrap_or_default())
 }
 
-fn find_labels<'t>(table: &'t NameTable, view: &View, all: &[&[u8]], qtype: u16) -> LookupResult<'t> {
-    match all {
+fn look_up_labels<'t>(table: &'t NameTable, view: &View, labels: &[&[u8]], qtype: u16) -> LookupResult<'t> {
+    match labels {
         [] => return LookupResult::Foreign,
         [.., b"localhost"] => return LookupResult::Localhost,
-        [rest @ .., b"in-addr", b"arpa"] => return reverse4(table, view, rest),
-        [rest @ .., b"ip6", b"arpa"] => return reverse6(table, view, rest),
+        [rest @ .., b"in-addr", b"arpa"] => return look_up_reverse_v4(table, view, rest),
+        [rest @ .., b"ip6", b"arpa"] => return look_up_reverse_v6(table, view, rest),
         _ => {}
     }
+
     // Services are not signed, but public names below the same label may be: a validator asks for the label's keys.
     if matches!(qtype, rtype::DS | rtype::DNSKEY) && table.forwards(view) {
         return LookupResult::Foreign;
     }
-    match of_services(table, view, all, qtype) {
-        missed @ (LookupResult::Foreign | LookupResult::Nothing | LookupResult::Empty) => {
-            alias(table, view, all).map_or(missed, LookupResult::Alias)
+
+    match look_up_service(table, view, labels, qtype) {
+        missed @ (LookupResult::Foreign | LookupResult::NxDomain | LookupResult::NoData) => {
+            look_up_alias(table, view, labels).map_or(missed, LookupResult::Alias)
         }
         found => found,
     }
 }
 
 /// Looks up `ALIAS` or `ALIAS.NETWORK`. A service in the view keeps all its names, even those of absent slots.
-fn alias<'t>(table: &'t NameTable, view: &View, labels: &[&[u8]]) -> Option<Cow<'t, Addresses>> {
+fn look_up_alias<'t>(table: &'t NameTable, view: &View, labels: &[&[u8]]) -> Option<Cow<'t, Addresses>> {
     if table.aliases.is_empty() && table.service_aliases.is_empty() {
         return None;
     }
     let (last, rest) = labels.split_last()?;
-    let named = table.networks.get(*last).filter(|vni| view.networks.contains(vni));
-    let mut readings = view
-        .networks
-        .iter()
-        .map(|vni| (*vni, labels))
-        .chain(named.map(|vni| (*vni, rest)));
-    let mut services = readings
-        .clone()
-        .filter_map(|(vni, labels)| on_network(table, vni, &ServicePart::parse(labels)?));
-    if services.next().is_some() {
+    let suffix_network = table.networks.get(*last).filter(|vni| view.networks.contains(vni));
+
+    let is_service = view.networks.iter().any(|vni| names_service(table, *vni, labels));
+    if is_service || suffix_network.is_some_and(|vni| names_service(table, *vni, rest)) {
         return None;
     }
-    readings.find_map(|(vni, alias)| match alias.len() == labels.len() {
-        true => alias_on_network(table, vni, alias),
-        false => qualified_alias(table, vni, alias),
-    })
+
+    let unqualified = view
+        .networks
+        .iter()
+        .find_map(|vni| alias_on_network(table, *vni, labels));
+    unqualified.or_else(|| qualified_alias(table, *suffix_network?, rest))
 }
 
-/// The answer to `ALIAS.NETWORK`.
+/// Whether `labels` have the form of a name of a service on the network `vni`.
+fn names_service(table: &NameTable, vni: Vni, labels: &[&[u8]]) -> bool {
+    ServicePart::parse(labels).is_some_and(|part| service_on_network(table, vni, &part).is_some())
+}
+
+/// Resolves `ALIAS.NETWORK`, without the addresses of untrusted endpoints, which have only the short form.
 fn qualified_alias<'t>(table: &'t NameTable, vni: Vni, alias: &[&[u8]]) -> Option<Cow<'t, Addresses>> {
     let mut found = alias_on_network(table, vni, alias)?;
     let Some(hidden) = table.short_only.get(&*NameBuffer::alias_key(vni, alias)) else {
         return Some(found);
     };
+
     found.to_mut().v4.retain(|ip| !hidden.v4.contains(ip));
     found.to_mut().v6.retain(|ip| !hidden.v6.contains(ip));
     (*found != Addresses::default()).then_some(found)
 }
 
-/// Joins all that answer to a name on one network. A service's alias also has the forms `tasks.ALIAS` and `SLOT.ALIAS`.
+/// Merges the addresses of all endpoints and services that have an alias on one network.
+///
+/// A service's alias also has the forms `tasks.ALIAS` and `SLOT.ALIAS`.
 pub(crate) fn alias_on_network<'t>(table: &'t NameTable, vni: Vni, labels: &[&[u8]]) -> Option<Cow<'t, Addresses>> {
     let key = |labels: &[&[u8]]| NameBuffer::alias_key(vni, labels);
     let prefixed = match labels {
         [b"tasks", rest @ ..] => Some((rest, Form::Tasks)),
-        [slot, rest @ ..] => ports::number(slot).map(|n| (rest, Form::Slot(n))),
+        [slot, rest @ ..] => ports::parse_decimal(slot).map(|slot| (rest, Form::Slot(slot))),
         [] => None,
     };
+
     let mut found = table.aliases.get(&*key(labels)).map(Cow::Borrowed);
     for (alias, form) in prefixed.into_iter().chain([(labels, Form::Vip)]) {
         for service in table.service_aliases.get(&*key(alias)).into_iter().flatten() {
-            match (on_network(table, vni, &ServicePart::Service(service, form)), &mut found) {
-                (Some(LookupResult::Addresses(more)), Some(all)) => all.to_mut().merge(more),
+            match (
+                service_on_network(table, vni, &ServicePart::Service(service, form)),
+                &mut found,
+            ) {
+                (Some(LookupResult::Addresses(more)), Some(merged)) => merged.to_mut().merge(more),
                 (Some(LookupResult::Addresses(first)), None) => found = Some(Cow::Borrowed(first)),
                 _ => {}
             }
@@ -166,125 +191,134 @@ pub(crate) fn alias_on_network<'t>(table: &'t NameTable, vni: Vni, labels: &[&[u
     found
 }
 
-fn of_services<'t>(table: &'t NameTable, view: &View, all: &[&[u8]], qtype: u16) -> LookupResult<'t> {
-    if let Some(part) = ServicePart::parse(all)
+/// Looks a name up as one of a service's, first without and then with a network as its last label.
+fn look_up_service<'t>(table: &'t NameTable, view: &View, labels: &[&[u8]], qtype: u16) -> LookupResult<'t> {
+    if let Some(part) = ServicePart::parse(labels)
         && let Some((service, names)) = table.services.get_key_value(part.service())
     {
         let found = view
             .networks
             .iter()
-            .find_map(|vni| of_service(service, names, *vni, &part));
-        return found.unwrap_or(LookupResult::Nothing);
+            .find_map(|vni| resolve_service_part(service, names, *vni, &part));
+        return found.unwrap_or(LookupResult::NxDomain);
     }
-    let Some((last, rest)) = all.split_last() else {
+
+    let Some((last, rest)) = labels.split_last() else {
         return LookupResult::Foreign;
     };
     let network = table.networks.get(*last);
-    let seen = network.is_some_and(|vni| view.networks.contains(vni));
-    if let Some(found) = network.and_then(|vni| on_network(table, *vni, &ServicePart::parse(rest)?)) {
-        return if seen { found } else { LookupResult::Nothing };
+    let is_visible = network.is_some_and(|vni| view.networks.contains(vni));
+    if let Some(found) = network.and_then(|vni| service_on_network(table, *vni, &ServicePart::parse(rest)?)) {
+        return if is_visible { found } else { LookupResult::NxDomain };
     }
+
     // A single label names no public host, but a top-level domain has records of other types.
     match (rest, qtype) {
-        ([], rtype::A | rtype::AAAA | rtype::SRV) if seen => LookupResult::Empty,
-        ([], rtype::A | rtype::AAAA | rtype::SRV) => LookupResult::Nothing,
+        ([], rtype::A | rtype::AAAA | rtype::SRV) if is_visible => LookupResult::NoData,
+        ([], rtype::A | rtype::AAAA | rtype::SRV) => LookupResult::NxDomain,
         _ => LookupResult::Foreign,
     }
 }
 
 /// Looks `part` up in one network. Returns `None` only if the service is not on it, so a missing port or slot ends the
 /// search.
-fn on_network<'t>(table: &'t NameTable, vni: Vni, part: &ServicePart<'_>) -> Option<LookupResult<'t>> {
+fn service_on_network<'t>(table: &'t NameTable, vni: Vni, part: &ServicePart<'_>) -> Option<LookupResult<'t>> {
     let (service, names) = table.services.get_key_value(part.service())?;
-    of_service(service, names, vni, part)
+    resolve_service_part(service, names, vni, part)
 }
 
-fn of_service<'t>(
+fn resolve_service_part<'t>(
     service: &'t [u8],
     names: &'t ServiceNames,
     vni: Vni,
     part: &ServicePart<'_>,
 ) -> Option<LookupResult<'t>> {
-    let on = names.on.get(&vni)?;
+    let on_network = names.by_network.get(&vni)?;
     Some(match part {
-        ServicePart::Service(_, Form::Vip) if names.itself => LookupResult::Addresses(&on.tasks),
-        ServicePart::Service(_, Form::Vip) => LookupResult::Addresses(&on.vip),
-        ServicePart::Service(_, Form::Tasks) => LookupResult::Addresses(&on.tasks),
-        ServicePart::Service(_, Form::Slot(n)) => {
-            on.slots.get(n).map_or(LookupResult::Nothing, LookupResult::Addresses)
-        }
-        ServicePart::Service(_, Form::Alias) => LookupResult::Nothing,
-        ServicePart::Port(label, proto, _) => ports::port(label)
-            .filter(|port| names.ports.iter().any(|p| p.has(*proto, *port)))
-            .map_or(LookupResult::Nothing, |port| LookupResult::Port {
+        ServicePart::Service(_, Form::Vip) if names.resolves_to_tasks => LookupResult::Addresses(&on_network.tasks),
+        ServicePart::Service(_, Form::Vip) => LookupResult::Addresses(&on_network.vip),
+        ServicePart::Service(_, Form::Tasks) => LookupResult::Addresses(&on_network.tasks),
+        ServicePart::Service(_, Form::Slot(slot)) => on_network
+            .slots
+            .get(slot)
+            .map_or(LookupResult::NxDomain, LookupResult::Addresses),
+        ServicePart::Service(_, Form::Alias) => LookupResult::NxDomain,
+        ServicePart::Port(label, proto, _) => ports::parse_port(label)
+            .filter(|port| names.ports.iter().any(|range| range.has(*proto, *port)))
+            .map_or(LookupResult::NxDomain, |port| LookupResult::Port {
                 vni,
                 service,
                 port,
-                addresses: &on.vip,
+                addresses: &on_network.vip,
             }),
     })
 }
 
-/// Reads up to `MOST` numeric labels of a reverse name, starting at the root. Stops at the first other label.
-fn numbers<const MOST: usize>(labels: &[&[u8]], read: impl Fn(&[u8]) -> Option<u8>) -> ([u8; MOST], usize) {
-    let mut out = [0; MOST];
-    let mut n = 0;
-    for (to, value) in out.iter_mut().zip(labels.iter().rev().map_while(|l| read(l))) {
-        *to = value;
-        n += 1;
+/// Reads up to `N` numeric labels of a reverse name, starting at the root. Stops at the first other label.
+///
+/// Returns the values, padded with zeros, and their number.
+fn parse_reverse_labels<const N: usize>(labels: &[&[u8]], parse: impl Fn(&[u8]) -> Option<u8>) -> ([u8; N], usize) {
+    let mut values = [0; N];
+    let mut count = 0;
+    for (slot, value) in values
+        .iter_mut()
+        .zip(labels.iter().rev().map_while(|label| parse(label)))
+    {
+        *slot = value;
+        count += 1;
     }
-    (out, n)
+    (values, count)
 }
 
-fn reverse4<'t>(table: &'t NameTable, view: &View, labels: &[&[u8]]) -> LookupResult<'t> {
-    let octet = |l: &[u8]| ports::number(l).and_then(|n| u8::try_from(n).ok());
-    let (octets, n) = numbers::<4>(labels, octet);
-    let Ok(prefix) = Ipv4Net::new(Ipv4Addr::from(octets), 8 * n as u8) else {
-        return LookupResult::Foreign;
-    };
-    // Loopback reverse names are always served locally (RFC 6303 4.2).
-    let loopback = n > 0 && prefix.addr().is_loopback();
-    reverse(table, view, prefix.into(), n == 4, labels.len() == n, loopback)
+fn parse_octet(label: &[u8]) -> Option<u8> {
+    ports::parse_decimal(label)?.try_into().ok()
 }
 
-fn reverse6<'t>(table: &'t NameTable, view: &View, labels: &[&[u8]]) -> LookupResult<'t> {
-    let nibble = |l: &[u8]| match l {
-        [d @ b'0'..=b'9'] => Some(d - b'0'),
-        [x @ b'a'..=b'f'] => Some(x - b'a' + 10),
+fn parse_nibble(label: &[u8]) -> Option<u8> {
+    match label {
+        [digit @ b'0'..=b'9'] => Some(digit - b'0'),
+        [letter @ b'a'..=b'f'] => Some(letter - b'a' + 10),
         _ => None,
-    };
-    let (nibbles, n) = numbers::<32>(labels, nibble);
-    let bits = nibbles.iter().fold(0u128, |bits, d| bits << 4 | u128::from(*d));
-    let Ok(prefix) = Ipv6Net::new(Ipv6Addr::from(bits), 4 * n as u8) else {
-        return LookupResult::Foreign;
-    };
-    let loopback = n == 32 && prefix.addr().is_loopback();
-    reverse(table, view, prefix.into(), n == 32, labels.len() == n, loopback)
+    }
 }
 
-/// `whole`: the prefix is one address. `exact`: no labels stand before it.
-fn reverse<'t>(
-    table: &'t NameTable,
-    view: &View,
-    prefix: IpNet,
-    whole: bool,
-    exact: bool,
-    loopback: bool,
-) -> LookupResult<'t> {
-    if !loopback && !table.subnets.iter().any(|s| s.contains(&prefix)) {
+fn look_up_reverse_v4<'t>(table: &'t NameTable, view: &View, labels: &[&[u8]]) -> LookupResult<'t> {
+    let (octets, count) = parse_reverse_labels::<4>(labels, parse_octet);
+    match Ipv4Net::new(Ipv4Addr::from(octets), 8 * count as u8) {
+        Ok(prefix) => look_up_reverse(table, view, prefix.into(), labels.len() - count),
+        Err(_) => LookupResult::Foreign,
+    }
+}
+
+fn look_up_reverse_v6<'t>(table: &'t NameTable, view: &View, labels: &[&[u8]]) -> LookupResult<'t> {
+    let (nibbles, count) = parse_reverse_labels::<32>(labels, parse_nibble);
+    let bits = nibbles
+        .iter()
+        .fold(0u128, |bits, nibble| bits << 4 | u128::from(*nibble));
+    match Ipv6Net::new(Ipv6Addr::from(bits), 4 * count as u8) {
+        Ok(prefix) => look_up_reverse(table, view, prefix.into(), labels.len() - count),
+        Err(_) => LookupResult::Foreign,
+    }
+}
+
+/// Looks up a reverse name that spells `prefix`, preceded by `extra_labels` labels that are no part of an address.
+fn look_up_reverse<'t>(table: &'t NameTable, view: &View, prefix: IpNet, extra_labels: usize) -> LookupResult<'t> {
+    // Loopback reverse names are always served locally (RFC 6303 4.2).
+    if !prefix.addr().is_loopback() && !table.subnets.iter().any(|subnet| subnet.contains(&prefix)) {
         return LookupResult::Foreign;
     }
-    if !exact {
-        return LookupResult::Nothing;
+    if extra_labels > 0 {
+        return LookupResult::NxDomain;
     }
-    if !whole {
-        return LookupResult::Empty;
+    if prefix.prefix_len() < prefix.max_prefix_len() {
+        return LookupResult::NoData;
     }
+
     if prefix.addr() == IpAddr::V4(Ipv4Addr::LOCALHOST) || prefix.addr() == IpAddr::V6(Ipv6Addr::LOCALHOST) {
         return LookupResult::LocalhostPointer;
     }
     table
-        .pointer(prefix.addr())
-        .filter(|p| view.networks.contains(&p.vni))
-        .map_or(LookupResult::Nothing, LookupResult::Pointer)
+        .reverse_name(prefix.addr())
+        .filter(|pointer| view.networks.contains(&pointer.vni))
+        .map_or(LookupResult::NxDomain, LookupResult::Pointer)
 }

@@ -1,12 +1,14 @@
-//! Builds names on the stack, so that an answer allocates nothing.
+//! Builds DNS names, and the keys under which the name table stores aliases, on the stack. So answering a query
+//! allocates nothing.
 
 use std::ops::Deref;
 
 use model::Vni;
 
-/// The longest name, a VNI, and room for a prefix such as `tasks`.
+/// Room for the longest name (255 bytes), a network's identifier (VNI), and a prefix such as `tasks`.
 const CAPACITY: usize = 272;
 
+/// A byte string of at most [`CAPACITY`] bytes.
 pub(crate) struct NameBuffer {
     bytes: [u8; CAPACITY],
     len: usize,
@@ -20,7 +22,7 @@ impl NameBuffer {
         }
     }
 
-    /// The key of an alias: the VNI, then each label behind a dot.
+    /// Builds the key of an alias on one network: the four bytes of the VNI, then each label preceded by a dot.
     pub(crate) fn alias_key(vni: Vni, labels: &[&[u8]]) -> Self {
         let mut key = NameBuffer::new();
         key.extend(&vni.get().to_be_bytes());
@@ -42,10 +44,12 @@ impl NameBuffer {
         let digits = number.max(1).ilog10() + 1;
         self.extend(&[digits as u8]);
         for power in (0..digits).rev() {
-            self.extend(&[b'0' + (number / 10u32.pow(power) % 10) as u8]);
+            let digit = number / 10u32.pow(power) % 10;
+            self.extend(&[b'0' + digit as u8]);
         }
     }
 
+    /// Appends `bytes`, or nothing if they do not fit. Every valid name fits.
     fn extend(&mut self, bytes: &[u8]) {
         if let Some(room) = self.bytes.get_mut(self.len..self.len + bytes.len()) {
             room.copy_from_slice(bytes);
@@ -65,5 +69,7 @@ impl Deref for NameBuffer {
 /// The network and the dotted name in a key from [`NameBuffer::alias_key`].
 pub(crate) fn split_alias_key(key: &[u8]) -> Option<(Vni, &[u8])> {
     let (vni, rest) = key.split_first_chunk()?;
-    Some((u32::from_be_bytes(*vni).try_into().ok()?, rest.get(1..)?))
+    let vni = Vni::try_from(u32::from_be_bytes(*vni)).ok()?;
+    let (_dot, alias) = rest.split_first()?;
+    Some((vni, alias))
 }

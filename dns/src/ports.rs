@@ -1,6 +1,9 @@
-//! Names of ports for SRV (`_http._tcp.web`), from IANA's "Service Name and Transport Protocol Port Number Registry".
+//! Parses the labels of a DNS name that hold a port or a number.
+//!
+//! An SRV query gives its port by name (`_http._tcp.web`) or by number (`_8080._tcp.web`).
 
-/// Common ports only. Clients query other ports by number.
+/// Common ports from IANA's "Service Name and Transport Protocol Port Number Registry", sorted by name for a binary
+/// search. Clients query other ports by number.
 const NAMES: &[(&str, u16)] = &[
     ("amqp", 5672),
     ("amqps", 5671),
@@ -53,17 +56,18 @@ const NAMES: &[(&str, u16)] = &[
 ];
 
 /// The port that a label (without its underscore, in lower case) names: a number or a registered name.
-pub(crate) fn port(label: &[u8]) -> Option<u16> {
+pub(crate) fn parse_port(label: &[u8]) -> Option<u16> {
     let text = std::str::from_utf8(label).ok()?;
-    if let Ok(at) = NAMES.binary_search_by(|(name, _)| (*name).cmp(text)) {
-        return NAMES.get(at).map(|(_, port)| *port);
+    if let Ok(index) = NAMES.binary_search_by(|(name, _)| (*name).cmp(text)) {
+        return NAMES.get(index).map(|(_, port)| *port);
     }
-    number(label).and_then(|n| u16::try_from(n).ok()).filter(|n| *n > 0)
+    u16::try_from(parse_decimal(label)?).ok().filter(|port| *port > 0)
 }
 
-/// A decimal number without sign and leading zeros.
-pub(crate) fn number(label: &[u8]) -> Option<u32> {
-    if !label.iter().all(u8::is_ascii_digit) || (label.len() > 1 && label.first() == Some(&b'0')) {
+/// Parses a decimal number. Rejects a sign and leading zeros, so that each number has only one name.
+pub(crate) fn parse_decimal(label: &[u8]) -> Option<u32> {
+    let has_leading_zero = matches!(label, [b'0', _, ..]);
+    if has_leading_zero || !label.iter().all(u8::is_ascii_digit) {
         return None;
     }
     std::str::from_utf8(label).ok()?.parse().ok()
@@ -87,7 +91,7 @@ mod tests {
             ("nonesuch", None),
         ];
         for (label, expected) in table {
-            assert_eq!(port(label.as_bytes()), *expected, "{label}");
+            assert_eq!(parse_port(label.as_bytes()), *expected, "{label}");
         }
     }
 }

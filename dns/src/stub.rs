@@ -1,91 +1,112 @@
-//! The messages of a stub resolver: one question, and the addresses in its answer.
+//! Encodes the query and parses the response of a stub resolver.
+//!
+//! netd is a DNS client when it discovers managers, and when it traces a connection by name. The callers do the I/O.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
+
+use crate::wire::{self, CLASS_IN, HEADER_LEN, MAX_LABEL_LEN, MAX_LABELS, NAME_MAX, POINTER_TAG, Reader, flag};
 
 /// Record types (RFC 1035 3.2.2, RFC 3596 2.1, RFC 2782).
 pub const A: u16 = 1;
 pub const AAAA: u16 = 28;
 pub const SRV: u16 = 33;
 
-/// A question (RFC 1035 4.1), recursion desired.
+/// Encodes a recursive query for the records of type `kind` (RFC 1035 4.1). Returns `None` for an invalid name.
 pub fn query(id: u16, name: &str, kind: u16) -> Option<Vec<u8>> {
-    let mut out = id.to_be_bytes().to_vec();
-    out.extend([1, 0, 0, 1, 0, 0, 0, 0, 0, 0]);
+    let mut message = vec![0; HEADER_LEN];
+    wire::set_header(&mut message, id, flag::RD, 0, wire::ONE_QUESTION);
+
     for label in name.trim_end_matches('.').split('.') {
-        let len = u8::try_from(label.len()).ok().filter(|l| (1..=63).contains(l))?;
-        out.push(len);
-        out.extend(label.as_bytes());
+        let len = u8::try_from(label.len())
+            .ok()
+            .filter(|len| (1..=MAX_LABEL_LEN).contains(len))?;
+        message.push(len);
+        message.extend(label.as_bytes());
     }
-    out.push(0);
-    out.extend(kind.to_be_bytes());
-    out.extend([0, 1]);
-    (out.len() <= 12 + 255 + 4).then_some(out)
+    message.push(0);
+    if message.len() > HEADER_LEN + NAME_MAX {
+        return None;
+    }
+
+    message.extend(kind.to_be_bytes());
+    message.extend(CLASS_IN.to_be_bytes());
+    Some(message)
 }
 
-fn u16_at(m: &[u8], at: usize) -> Option<u16> {
-    m.get(at..)?.first_chunk::<2>().map(|b| u16::from_be_bytes(*b))
-}
+/// Parses the response to `query` into its response code and its answers of type `kind`.
+///
+/// An A record becomes `192.0.2.1`, an AAAA record `[2001:db8::1]`, and an SRV record `host:port`. Returns `None`
+/// if the response is malformed, or has another question.
+pub fn records(query: &[u8], response: &[u8], kind: u16) -> Option<(u8, Vec<String>)> {
+    let mut reader = Reader::new(response, 0);
+    let header = reader.header()?;
+    let [question_count, answer_count, ..] = header.counts;
 
-/// Response code and the addresses of an answer: `host:port` of SRV records, addresses of A and AAAA. `None`: malformed.
-pub fn records(query: &[u8], m: &[u8], kind: u16) -> Option<(u8, Vec<String>)> {
-    let code = m.get(3)? & 15;
-    if u16_at(m, 4)? != 1 || m.get(12..query.len())? != query.get(12..)? {
-        // Some resolvers change the case of the name.
-        let same = |a: &[u8], b: &[u8]| a.eq_ignore_ascii_case(b);
-        if u16_at(m, 4)? != 1 || !same(m.get(12..query.len())?, query.get(12..)?) {
-            return None;
+    // Some resolvers change the case of the name.
+    let question = query.get(HEADER_LEN..)?;
+    if question_count != 1 || !reader.take(question.len())?.eq_ignore_ascii_case(question) {
+        return None;
+    }
+
+    let mut answers = Vec::new();
+    for _ in 0..answer_count {
+        let (_owner, owner_end) = read_name(response, reader.offset)?;
+        reader.offset = owner_end;
+        let record = reader.record_fields()?;
+        if record.rtype != kind || record.class != CLASS_IN {
+            continue;
         }
-    }
-    let mut at = query.len();
-    let mut out = Vec::new();
-    for _ in 0..u16_at(m, 6)? {
-        at = name(m, at)?.1;
-        let (of, class, len) = (u16_at(m, at)?, u16_at(m, at + 2)?, usize::from(u16_at(m, at + 8)?));
-        at += 10;
-        let data = m.get(at..at + len)?;
-        if of == kind && class == 1 {
-            match kind {
-                A => out.push(Ipv4Addr::from(*data.first_chunk::<4>()?).to_string()),
-                AAAA => out.push(format!("[{}]", Ipv6Addr::from(*data.first_chunk::<16>()?))),
-                _ => {
-                    let port = u16_at(data, 4)?;
-                    let (target, _) = name(m, at + 6)?;
-                    // A target of "." means that the service is not available (RFC 2782).
-                    if !target.is_empty() {
-                        out.push(format!("{target}:{port}"));
-                    }
+
+        match kind {
+            A => answers.push(Ipv4Addr::from(*record.data.first_chunk::<4>()?).to_string()),
+            AAAA => answers.push(format!("[{}]", Ipv6Addr::from(*record.data.first_chunk::<16>()?))),
+            _ => {
+                let (target, port) = read_srv(response, record.data, reader.offset - record.data.len())?;
+                // A target of "." means that the service is not available (RFC 2782).
+                if !target.is_empty() {
+                    answers.push(format!("{target}:{port}"));
                 }
             }
         }
-        at += len;
     }
-    Some((code, out))
+    Some((header.rcode(), answers))
 }
 
-/// Reads a name and returns its end offset. Terminates, because pointers must point backwards.
-fn name(m: &[u8], mut at: usize) -> Option<(String, usize)> {
-    let mut labels: Vec<String> = Vec::new();
-    let mut end = None;
-    let mut limit = at;
+/// Reads the target and port from an SRV record's `data`, which starts at `data_offset` in `message`.
+fn read_srv(message: &[u8], data: &[u8], data_offset: usize) -> Option<(String, u16)> {
+    let mut fields = Reader::new(data, 0);
+    let _priority = fields.u16()?;
+    let _weight = fields.u16()?;
+    let port = fields.u16()?;
+    let (target, _) = read_name(message, data_offset + fields.offset)?;
+    Some((target, port))
+}
+
+/// Reads the possibly compressed name at `offset`. Returns it with dots, and the offset of the next field.
+fn read_name(message: &[u8], offset: usize) -> Option<(String, usize)> {
+    let mut reader = Reader::new(message, offset);
+    let mut labels = Vec::new();
+    let mut after_first_pointer = None;
+    // Each pointer must lead further back than the last, which rules out loops.
+    let mut lowest_offset = offset;
+
     loop {
-        let len = usize::from(*m.get(at)?);
-        match len {
-            0 => return Some((labels.join("."), end.unwrap_or(at + 1))),
-            1..=63 => {
-                let label = m.get(at + 1..at + 1 + len)?;
-                labels.push(String::from_utf8(label.to_vec()).ok()?);
-                at += 1 + len;
-                if labels.len() > 127 {
+        match reader.u8()? {
+            0 => return Some((labels.join("."), after_first_pointer.unwrap_or(reader.offset))),
+            len @ 1..=MAX_LABEL_LEN => {
+                labels.push(std::str::from_utf8(reader.take(len.into())?).ok()?);
+                if labels.len() > MAX_LABELS {
                     return None;
                 }
             }
-            0xc0.. => {
-                let to = usize::from(u16_at(m, at)? & 0x3fff);
-                end = end.or(Some(at + 2));
-                if to >= limit {
+            high @ POINTER_TAG.. => {
+                let target = usize::from(u16::from_be_bytes([high & !POINTER_TAG, reader.u8()?]));
+                if target >= lowest_offset {
                     return None;
                 }
-                (at, limit) = (to, to);
+                after_first_pointer.get_or_insert(reader.offset);
+                lowest_offset = target;
+                reader.offset = target;
             }
             _ => return None,
         }

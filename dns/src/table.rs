@@ -1,4 +1,8 @@
 //! The table of all cluster names, and the views that limit what a client sees.
+//!
+//! The node's agent builds the table from the *intent* (the networks and services that the managers store) and from
+//! the *rows* by which nodes announce their endpoints. An *endpoint* is a task's interface on one network, and a
+//! *VIP* is a service's virtual address. Later changes update only the affected names. [`crate::lookup`] reads it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,11 +18,11 @@ use model::{
 use crate::name_buffer::NameBuffer;
 
 /// The networks that a namespace may see. A short name resolves in the first one that has it. Without any, it sees
-/// foreign names alone.
+/// only names outside the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct View {
     pub networks: Vec<Vni>,
-    /// Foreign names do not exist, as on an internal network.
+    /// Whether names outside the cluster are denied too, as they are on an internal network.
     pub is_shut_in: bool,
 }
 
@@ -33,17 +37,31 @@ impl Addresses {
     pub(crate) fn merge(&mut self, other: &Addresses) {
         self.v4.extend(&other.v4);
         self.v6.extend(&other.v6);
-        self.seal();
+        self.sort_and_dedup();
     }
+
     fn add(&mut self, v4: Option<Ipv4Addr>, v6: Option<Ipv6Addr>) {
         self.v4.extend(v4);
         self.v6.extend(v6);
     }
-    fn seal(&mut self) {
+
+    fn sort_and_dedup(&mut self) {
         self.v4.sort_unstable();
         self.v4.dedup();
         self.v6.sort_unstable();
         self.v6.dedup();
+    }
+
+    /// Adds an endpoint's addresses to those of an alias. Duplicates stay, so that each endpoint can remove its own.
+    fn add_endpoint(&mut self, row: &EndpointRow) {
+        self.add(row.v4, advertised_v6(row));
+        self.v4.sort_unstable();
+        self.v6.sort_unstable();
+    }
+
+    fn remove_endpoint(&mut self, row: &EndpointRow) {
+        remove_one(&mut self.v4, row.v4.as_ref());
+        remove_one(&mut self.v6, advertised_v6(row).as_ref());
     }
 }
 
@@ -52,7 +70,7 @@ pub(crate) type Label = Arc<[u8]>;
 /// See [`NameBuffer::alias_key`].
 type AliasKey = Arc<[u8]>;
 
-/// Every name of the cluster at one moment. Clones share unchanged parts, and `follow` updates single services.
+/// Every name of the cluster at one moment. Clones share unchanged parts, and services can be updated singly.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct NameTable {
     pub(crate) networks: BTreeMap<Label, Vni>,
@@ -77,23 +95,24 @@ pub(crate) struct NetworkNames {
     pub(crate) internal: bool,
 }
 
+/// The names of one service, and the data from which they are derived.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct ServiceNames {
-    pub(crate) on: BTreeMap<Vni, ServiceNetworkNames>,
+    pub(crate) by_network: BTreeMap<Vni, ServiceNetworkNames>,
     /// The ports on its VIPs.
     pub(crate) ports: BTreeSet<PortRange>,
     /// The service has no VIP, so its name resolves to its tasks.
-    pub(crate) itself: bool,
+    pub(crate) resolves_to_tasks: bool,
     /// Names also resolve to tasks that are not ready.
-    pub(crate) early: bool,
+    pub(crate) includes_starting: bool,
     /// The reverse name of a task is its container's name.
     points_to_containers: bool,
-    /// The tasks whose aliases count only because of `early`, as if they were ready.
-    early_rows: Vec<EndpointRow>,
+    /// The tasks whose aliases count only because of `includes_starting`, as if they were ready.
+    starting_rows: Vec<EndpointRow>,
     /// Sorted. The names of tasks and slots follow from them.
     members: Vec<Member>,
     /// The service's VIPs in `NameTable::reverse`, sorted.
-    claims: Vec<IpAddr>,
+    vips: Vec<IpAddr>,
     /// Its keys in `NameTable::service_aliases`.
     pub(crate) aliases: Vec<AliasKey>,
 }
@@ -105,23 +124,23 @@ struct Member {
     v4: Option<Ipv4Addr>,
     v6: Option<Ipv6Addr>,
     slot: Option<u32>,
-    /// Without this, it has only its reverse name.
+    /// Whether the service's names resolve to it. If not, it has only its reverse name.
     is_named: bool,
     /// It listens on no port. So it counts as still starting, and appears in `tasks` only if all others do so too.
-    is_quiet: bool,
+    has_no_listener: bool,
     /// Its names have no AAAA record, because a client that tried only that address would be refused.
     ipv4_only: bool,
 }
 
 impl Member {
-    fn new(row: &EndpointRow, early: bool) -> Member {
+    fn new(row: &EndpointRow, includes_starting: bool) -> Member {
         Member {
             vni: row.vni,
             v4: row.v4,
             v6: row.v6,
             slot: row.slot,
-            is_named: row.state == EndpointState::Ready || (early && row.state == EndpointState::Starting),
-            is_quiet: row.listening.is_empty() && !early,
+            is_named: row.state == EndpointState::Ready || (includes_starting && row.state == EndpointState::Starting),
+            has_no_listener: row.listening.is_empty() && !includes_starting,
             ipv4_only: row.ipv4_only,
         }
     }
@@ -140,39 +159,31 @@ impl Member {
 }
 
 impl ServiceNames {
-    /// The entry of `early_rows` for a row, if it has one.
-    fn early_row(&self, row: &EndpointRow) -> Option<EndpointRow> {
-        let counts = self.early && row.state == EndpointState::Starting && !row.extras.aliases.names().is_empty();
-        let state = EndpointState::Ready;
-        counts.then(|| EndpointRow { state, ..row.clone() })
+    /// The entry of `starting_rows` for a row, if it has one.
+    fn starting_row(&self, row: &EndpointRow) -> Option<EndpointRow> {
+        if !self.includes_starting || row.state != EndpointState::Starting || row.extras.aliases.names().is_empty() {
+            return None;
+        }
+        Some(EndpointRow {
+            state: EndpointState::Ready,
+            ..row.clone()
+        })
     }
 
-    fn seal(&mut self) {
+    /// Derives the addresses on each network from the members, and restores the order of the sorted fields.
+    fn rebuild_addresses(&mut self) {
         self.members.sort();
-        for (vni, on) in &mut self.on {
-            let named = self.members.iter().filter(|m| m.vni == *vni && m.is_named);
-            let all_quiet = named.clone().all(|m| m.is_quiet);
-            let mut slots: BTreeMap<u32, Addresses> = BTreeMap::new();
-            on.tasks = Addresses::default();
-            // The balancer may choose any task for the VIP, so one without IPv6 is enough.
-            let serves_ipv6 = !named.clone().any(|m| m.ipv4_only);
-            on.vip.v6 = Vec::from_iter(on.vip_v6.filter(|_| serves_ipv6));
-            for member in named {
-                let v6 = member.v6.filter(|_| !member.ipv4_only);
-                if all_quiet || !member.is_quiet {
-                    on.tasks.add(member.v4, v6);
-                }
-                if let Some(slot) = member.slot {
-                    slots.entry(slot).or_default().add(member.v4, v6);
-                }
-            }
-            on.tasks.seal();
-            slots.values_mut().for_each(Addresses::seal);
-            on.slots = Arc::new(slots);
+        for (vni, names) in &mut self.by_network {
+            names.rebuild(
+                self.members
+                    .iter()
+                    .filter(|member| member.vni == *vni && member.is_named),
+            );
         }
-        self.early_rows.sort_unstable_by_key(|row| (row.vni, row.v4, row.v6));
-        self.claims.sort_unstable();
-        self.claims.dedup();
+
+        self.starting_rows.sort_unstable_by_key(|row| (row.vni, row.v4, row.v6));
+        self.vips.sort_unstable();
+        self.vips.dedup();
     }
 }
 
@@ -189,6 +200,35 @@ pub(crate) struct ServiceNetworkNames {
     pub(crate) slots: Arc<BTreeMap<u32, Addresses>>,
 }
 
+impl ServiceNetworkNames {
+    fn rebuild<'a>(&mut self, members: impl Iterator<Item = &'a Member> + Clone) {
+        // The balancer may choose any task for the VIP, so one task without IPv6 removes its AAAA record.
+        let lacks_ipv6 = members.clone().any(|member| member.ipv4_only);
+        self.vip.v6 = if lacks_ipv6 {
+            Vec::new()
+        } else {
+            Vec::from_iter(self.vip_v6)
+        };
+
+        let none_listens = members.clone().all(|member| member.has_no_listener);
+        let mut slots: BTreeMap<u32, Addresses> = BTreeMap::new();
+        self.tasks = Addresses::default();
+        for member in members {
+            let v6 = if member.ipv4_only { None } else { member.v6 };
+            if none_listens || !member.has_no_listener {
+                self.tasks.add(member.v4, v6);
+            }
+            if let Some(slot) = member.slot {
+                slots.entry(slot).or_default().add(member.v4, v6);
+            }
+        }
+
+        self.tasks.sort_and_dedup();
+        slots.values_mut().for_each(Addresses::sort_and_dedup);
+        self.slots = Arc::new(slots);
+    }
+}
+
 /// The reverse name of an address. VIPs sort first, so an endpoint that claims a VIP's address cannot take over its
 /// name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -198,7 +238,7 @@ pub(crate) struct Pointer {
     pub(crate) service: Label,
 }
 
-/// Which of a service's names.
+/// The forms of a name, shown for a service `web`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Form {
     /// `web`
@@ -211,7 +251,7 @@ pub(crate) enum Form {
     Alias,
 }
 
-fn label(name: &Name) -> Label {
+fn to_label(name: &Name) -> Label {
     name.as_str().as_bytes().into()
 }
 
@@ -219,28 +259,43 @@ fn alias_key(vni: Vni, alias: &str) -> AliasKey {
     (*NameBuffer::alias_key(vni, &[alias.as_bytes()])).into()
 }
 
-/// Only a ready endpoint has aliases.
-fn aliases(row: &EndpointRow) -> impl Iterator<Item = &String> {
-    let names = row.extras.aliases.names().iter();
-    names.filter(|_| row.state == EndpointState::Ready)
+/// The aliases that resolve to an endpoint. It has none unless it is ready.
+fn active_aliases(row: &EndpointRow) -> impl Iterator<Item = &String> {
+    let names = match row.state {
+        EndpointState::Ready => row.extras.aliases.names(),
+        _ => &[],
+    };
+    names.iter()
 }
 
 /// The address in the AAAA records of an endpoint's aliases.
-fn named_v6(row: &EndpointRow) -> Option<Ipv6Addr> {
-    row.v6.filter(|_| !row.ipv4_only)
+fn advertised_v6(row: &EndpointRow) -> Option<Ipv6Addr> {
+    if row.ipv4_only { None } else { row.v6 }
 }
 
+/// The reverse names that lead from an endpoint's addresses to its first alias.
 fn alias_pointers(row: &EndpointRow) -> impl Iterator<Item = (IpAddr, Pointer)> {
-    let both = [row.v4.map(IpAddr::V4), row.v6.map(IpAddr::V6)];
-    both.into_iter().filter_map(|ip| {
-        let (vni, service, form) = (row.vni, aliases(row).next()?.as_bytes().into(), Form::Alias);
-        Some((ip?, Pointer { form, vni, service }))
+    let addresses = [row.v4.map(IpAddr::V4), row.v6.map(IpAddr::V6)];
+    addresses.into_iter().flatten().filter_map(|ip| {
+        let alias = active_aliases(row).next()?;
+        let pointer = Pointer {
+            form: Form::Alias,
+            vni: row.vni,
+            service: alias.as_bytes().into(),
+        };
+        Some((ip, pointer))
     })
 }
 
+/// Whether a label could be a public top-level domain: those are alphabetic, or internationalised.
+fn may_be_top_level_domain(label: &[u8]) -> bool {
+    label.iter().all(u8::is_ascii_alphabetic) || label.starts_with(b"xn--")
+}
+
+/// Removes the first occurrence of `item`, if there is one.
 fn remove_one<T: PartialEq>(all: &mut Vec<T>, item: Option<&T>) {
-    if let Some(at) = all.iter().position(|other| Some(other) == item) {
-        all.remove(at);
+    if let Some(index) = all.iter().position(|other| Some(other) == item) {
+        all.remove(index);
     }
 }
 
@@ -248,72 +303,68 @@ impl NameTable {
     /// Builds the table from the intent and the endpoints of live nodes. Endpoints that are not ready get only reverse
     /// names, so that logs can identify them. Skips endpoints of unknown services or networks.
     pub fn new<'a>(intent: &Intent, endpoints: impl IntoIterator<Item = &'a EndpointRow>) -> Self {
-        let mut out = NameTable::default();
+        let mut table = NameTable::default();
         for (name, network) in &intent.networks {
-            let name = label(name);
-            out.networks.insert(name.clone(), network.vni);
-            out.by_vni.insert(
+            let name = to_label(name);
+            table.networks.insert(name.clone(), network.vni);
+            table.by_vni.insert(
                 network.vni,
                 NetworkNames {
                     name,
                     internal: network.internal,
                 },
             );
-            out.host_view.networks.push(network.vni);
-            out.subnets.extend(network.subnets());
+            table.host_view.networks.push(network.vni);
+            table.subnets.extend(network.subnets());
         }
+
         for (name, service) in &intent.services {
-            out.add_service(intent, label(name), service);
+            table.add_service(intent, to_label(name), service);
         }
+
         let endpoints: Vec<&EndpointRow> = endpoints.into_iter().collect();
-        endpoints.iter().for_each(|row| out.add_aliases(row));
-        out.replace_endpoints([], endpoints);
-        out
+        endpoints.iter().for_each(|row| table.add_aliases(row));
+        table.replace_endpoints([], endpoints);
+        table
     }
 
     /// Adds the aliases of an endpoint on a live node.
     pub fn add_aliases(&mut self, row: &EndpointRow) {
-        for key in aliases(row).map(|alias| alias_key(row.vni, alias)) {
-            let addresses = self.aliases.or_default(key);
-            addresses.add(row.v4, named_v6(row));
-            addresses.v4.sort_unstable();
-            addresses.v6.sort_unstable();
+        for key in active_aliases(row).map(|alias| alias_key(row.vni, alias)) {
+            self.aliases.or_default(key).add_endpoint(row);
         }
-        alias_pointers(row).for_each(|(ip, to)| self.claim(ip, to));
+        alias_pointers(row).for_each(|(ip, pointer)| self.add_reverse_name(ip, pointer));
     }
 
     /// Undoes [`NameTable::add_aliases`] for the same row.
     pub fn remove_aliases(&mut self, row: &EndpointRow) {
-        for key in aliases(row).map(|alias| alias_key(row.vni, alias)) {
+        for key in active_aliases(row).map(|alias| alias_key(row.vni, alias)) {
             let addresses = self.aliases.or_default(key.clone());
-            remove_one(&mut addresses.v4, row.v4.as_ref());
-            remove_one(&mut addresses.v6, named_v6(row).as_ref());
+            addresses.remove_endpoint(row);
             if *addresses == Addresses::default() {
                 self.aliases.remove(&key);
             }
         }
-        alias_pointers(row).for_each(|(ip, to)| self.unclaim(ip, &to));
+        alias_pointers(row).for_each(|(ip, pointer)| self.remove_reverse_name(ip, &pointer));
     }
 
-    /// Takes `ALIAS.NETWORK` from an endpoint that nobody vouches for, if that could be a public name. `false` undoes it.
+    /// Hides an untrusted endpoint from the form `ALIAS.NETWORK`, if that could be a public name such as `bank.com`.
+    ///
+    /// Calling it with `false` for the same row undoes that.
     pub fn set_untrusted(&mut self, row: &EndpointRow, is_untrusted: bool) {
-        let may_be_public = |name: &[u8]| name.iter().all(u8::is_ascii_alphabetic) || name.starts_with(b"xn--");
-        if !self
-            .by_vni
-            .get(&row.vni)
-            .is_some_and(|network| may_be_public(&network.name))
-        {
+        let Some(network) = self.by_vni.get(&row.vni) else {
+            return;
+        };
+        if !may_be_top_level_domain(&network.name) {
             return;
         }
-        for key in aliases(row).map(|alias| alias_key(row.vni, alias)) {
+
+        for key in active_aliases(row).map(|alias| alias_key(row.vni, alias)) {
             let addresses = self.short_only.or_default(key.clone());
             if is_untrusted {
-                addresses.add(row.v4, named_v6(row));
-                addresses.v4.sort_unstable();
-                addresses.v6.sort_unstable();
+                addresses.add_endpoint(row);
             } else {
-                remove_one(&mut addresses.v4, row.v4.as_ref());
-                remove_one(&mut addresses.v6, named_v6(row).as_ref());
+                addresses.remove_endpoint(row);
             }
             if *addresses == Addresses::default() {
                 self.short_only.remove(&key);
@@ -330,21 +381,22 @@ impl NameTable {
         endpoints: impl IntoIterator<Item = &'a EndpointRow>,
     ) {
         for name in services {
-            let label = label(name);
+            let label = to_label(name);
             self.remove_service(&label);
             if let Some(service) = intent.services.get(name) {
                 self.add_service(intent, label, service);
             }
         }
-        let of_them = |row: &&EndpointRow| row.service.as_ref().is_some_and(|s| services.contains(s));
-        self.replace_endpoints([], endpoints.into_iter().filter(of_them));
+
+        let is_affected = |row: &&EndpointRow| row.service.as_ref().is_some_and(|service| services.contains(service));
+        self.replace_endpoints([], endpoints.into_iter().filter(is_affected));
     }
 
     fn remove_service(&mut self, name: &Label) {
         let Some(names) = self.services.remove(&**name) else {
             return;
         };
-        names.early_rows.iter().for_each(|row| self.remove_aliases(row));
+        names.starting_rows.iter().for_each(|row| self.remove_aliases(row));
         for key in names.aliases {
             let services = self.service_aliases.or_default(key.clone());
             services.remove(name);
@@ -352,9 +404,15 @@ impl NameTable {
                 self.service_aliases.remove(&key);
             }
         }
-        for ip in names.members.iter().flat_map(|m| m.addresses()).chain(names.claims) {
+
+        for ip in names
+            .members
+            .iter()
+            .flat_map(|member| member.addresses())
+            .chain(names.vips)
+        {
             if let Some(claims) = self.reverse.get_mut(&ip) {
-                claims.retain(|to| to.service != *name || to.form == Form::Alias);
+                claims.retain(|pointer| pointer.service != *name || pointer.form == Form::Alias);
                 if claims.is_empty() {
                     self.reverse.remove(&ip);
                 }
@@ -369,50 +427,55 @@ impl NameTable {
                 .places()
                 .filter(|place| place.mode == PublishMode::Ingress)
                 .collect(),
-            itself: service.spec.endpoint_mode == EndpointMode::Dnsrr,
-            early: service.spec.names_before_ready,
+            resolves_to_tasks: service.spec.endpoint_mode == EndpointMode::Dnsrr,
+            includes_starting: service.spec.names_before_ready,
             points_to_containers: service.spec.follows_swarm(),
             ..ServiceNames::default()
         };
+
         for network in BTreeSet::from_iter(service.spec.networks.iter().chain(service.vips.keys())) {
-            let Some(vni) = intent.networks.get(network).map(|n| n.vni) else {
+            let Some(vni) = intent.networks.get(network).map(|network| network.vni) else {
                 continue;
             };
-            let on = names.on.entry(vni).or_default();
+            let on_network = names.by_network.entry(vni).or_default();
             let Some(vip) = service.vips.get(network) else { continue };
-            (on.vip.v4, on.vip_v6) = (vec![vip.v4], vip.v6);
-            let to = Pointer {
+            on_network.vip.v4 = vec![vip.v4];
+            on_network.vip_v6 = vip.v6;
+
+            let pointer = Pointer {
                 vni,
                 service: name.clone(),
                 form: Form::Vip,
             };
             for ip in vip.v6.map(IpAddr::V6).into_iter().chain([vip.v4.into()]) {
-                self.claim(ip, to.clone());
-                names.claims.push(ip);
+                self.add_reverse_name(ip, pointer.clone());
+                names.vips.push(ip);
             }
         }
-        for (network_name, network) in service.networks().filter_map(|n| intent.networks.get_key_value(n)) {
-            let plain = service
-                .spec
-                .aliases
-                .get(network_name)
-                .into_iter()
-                .flat_map(|all| all.names());
-            let literal = service
-                .spec
-                .fields
-                .literal_aliases
-                .get(network_name)
-                .into_iter()
-                .flatten();
+
+        names.aliases = self.add_service_aliases(intent, &name, service);
+
+        names.rebuild_addresses();
+        self.services.insert(name, names);
+    }
+
+    /// Registers a service's aliases on each of its networks, and returns their keys.
+    fn add_service_aliases(&mut self, intent: &Intent, name: &Label, service: &Service) -> Vec<AliasKey> {
+        let spec = &service.spec;
+        let mut keys = Vec::new();
+        for network_name in service.networks() {
+            let Some(network) = intent.networks.get(network_name) else {
+                continue;
+            };
+            let plain = spec.aliases.get(network_name).into_iter().flat_map(|all| all.names());
+            let literal = spec.fields.literal_aliases.get(network_name).into_iter().flatten();
             for alias in plain.chain(literal) {
                 let key = alias_key(network.vni, alias);
                 self.service_aliases.or_default(key.clone()).insert(name.clone());
-                names.aliases.push(key);
+                keys.push(key);
             }
         }
-        names.seal();
-        self.services.insert(name, names);
+        keys
     }
 
     /// Takes the rows `gone`, which the table has, out of their services, and adds `new`. Leaves their aliases alone.
@@ -421,76 +484,86 @@ impl NameTable {
         gone: impl IntoIterator<Item = &'a EndpointRow>,
         new: impl IntoIterator<Item = &'a EndpointRow>,
     ) {
-        let mut of: BTreeMap<&Name, Vec<(&EndpointRow, bool)>> = BTreeMap::new();
+        let mut rows_by_service: BTreeMap<&Name, Vec<(&EndpointRow, bool)>> = BTreeMap::new();
         let gone = gone.into_iter().map(|row| (row, false));
         for (row, is_new) in gone.chain(new.into_iter().map(|row| (row, true))) {
             if let Some(service) = &row.service {
-                of.entry(service).or_default().push((row, is_new));
+                rows_by_service.entry(service).or_default().push((row, is_new));
             }
         }
-        for (service, mut rows) in of {
-            let label = label(service);
+
+        for (service, mut rows) in rows_by_service {
+            let label = to_label(service);
             // Taken out during the update, because the reverse names borrow the same table.
             let Some(mut names) = self.services.get_mut(&*label).map(std::mem::take) else {
                 continue;
             };
-            rows.retain(|(row, _)| names.on.contains_key(&row.vni));
+
+            rows.retain(|(row, _)| names.by_network.contains_key(&row.vni));
             for (row, is_new) in rows {
-                match is_new {
-                    true => self.add_endpoint(&label, &mut names, row),
-                    false => self.remove_endpoint(&label, &mut names, row),
+                if is_new {
+                    self.add_endpoint(&label, &mut names, row);
+                } else {
+                    self.remove_endpoint(&label, &mut names, row);
                 }
             }
-            names.seal();
+            names.rebuild_addresses();
             self.services.insert(label, names);
         }
     }
 
     fn add_endpoint(&mut self, name: &Label, names: &mut ServiceNames, row: &EndpointRow) {
-        let member = Member::new(row, names.early);
+        let member = Member::new(row, names.includes_starting);
         names.members.push(member);
-        member.addresses().for_each(|ip| self.claim(ip, member.pointer(name)));
-        if let Some(row) = names.early_row(row) {
+        member
+            .addresses()
+            .for_each(|ip| self.add_reverse_name(ip, member.pointer(name)));
+        if let Some(row) = names.starting_row(row) {
             self.add_aliases(&row);
-            names.early_rows.push(row);
+            names.starting_rows.push(row);
         }
     }
 
     fn remove_endpoint(&mut self, name: &Label, names: &mut ServiceNames, row: &EndpointRow) {
-        let member = Member::new(row, names.early);
+        let member = Member::new(row, names.includes_starting);
         remove_one(&mut names.members, Some(&member));
         member
             .addresses()
-            .for_each(|ip| self.unclaim(ip, &member.pointer(name)));
-        if let Some(row) = names.early_row(row) {
+            .for_each(|ip| self.remove_reverse_name(ip, &member.pointer(name)));
+        if let Some(row) = names.starting_row(row) {
             self.remove_aliases(&row);
-            remove_one(&mut names.early_rows, Some(&row));
+            remove_one(&mut names.starting_rows, Some(&row));
         }
     }
 
     /// Adds a reverse name, also if the address has it already.
-    fn claim(&mut self, ip: IpAddr, to: Pointer) {
+    fn add_reverse_name(&mut self, ip: IpAddr, pointer: Pointer) {
         let claims = self.reverse.or_default(ip);
+        // Most addresses have one name, so avoid the spare capacity of `push`.
         claims.reserve_exact(1);
-        claims.push(to);
+        claims.push(pointer);
         claims.sort_unstable();
     }
 
-    fn unclaim(&mut self, ip: IpAddr, to: &Pointer) {
+    fn remove_reverse_name(&mut self, ip: IpAddr, pointer: &Pointer) {
         let claims = self.reverse.or_default(ip);
-        remove_one(claims, Some(to));
+        remove_one(claims, Some(pointer));
         if claims.is_empty() {
             self.reverse.remove(&ip);
         }
     }
 
-    pub(crate) fn pointer(&self, ip: IpAddr) -> Option<&Pointer> {
+    /// The name for a PTR query: the first that claims `ip`, except that a container's name may replace its slot's.
+    pub(crate) fn reverse_name(&self, ip: IpAddr) -> Option<&Pointer> {
         let claims = self.reverse.get(&ip)?;
         let first = claims.first()?;
         let service = self.services.get(&*first.service);
-        let is_container = matches!(first.form, Form::Slot(_)) && service.is_some_and(|s| s.points_to_containers);
-        let container = claims.iter().find(|to| is_container && to.form == Form::Alias);
-        container.or(Some(first))
+        let is_container =
+            matches!(first.form, Form::Slot(_)) && service.is_some_and(|service| service.points_to_containers);
+        if is_container && let Some(alias) = claims.iter().find(|pointer| pointer.form == Form::Alias) {
+            return Some(alias);
+        }
+        Some(first)
     }
 
     /// Whether an address lies in one of the cluster's networks.
@@ -501,7 +574,7 @@ impl NameTable {
     /// Whether external names are forwarded: true unless the view is shut in or has only internal networks.
     pub(crate) fn forwards(&self, view: &View) -> bool {
         let mut networks = view.networks.iter().filter_map(|vni| self.by_vni.get(vni));
-        !view.is_shut_in && (view.networks.is_empty() || networks.any(|n| !n.internal))
+        !view.is_shut_in && (view.networks.is_empty() || networks.any(|network| !network.internal))
     }
 
     /// Whether every network of a view is in the table.
@@ -510,23 +583,23 @@ impl NameTable {
     }
 
     /// A name qualified with its network, in wire form: `1.web.app.`
-    pub(crate) fn wire(&self, vni: Vni, service: &[u8], form: Form) -> Option<NameBuffer> {
+    pub(crate) fn qualified_name(&self, vni: Vni, service: &[u8], form: Form) -> Option<NameBuffer> {
         let network = &self.by_vni.get(&vni)?.name;
-        Some(wire(service, form, Some(network)))
+        Some(encode_name(service, form, Some(network)))
     }
 }
 
 /// A name in wire form, with its network or without.
-pub(crate) fn wire(service: &[u8], form: Form, network: Option<&[u8]>) -> NameBuffer {
-    let mut out = NameBuffer::new();
+pub(crate) fn encode_name(service: &[u8], form: Form, network: Option<&[u8]>) -> NameBuffer {
+    let mut name = NameBuffer::new();
     match form {
         Form::Vip | Form::Alias => {}
-        Form::Tasks => out.push_label(b"tasks"),
-        Form::Slot(n) => out.push_number(n),
+        Form::Tasks => name.push_label(b"tasks"),
+        Form::Slot(slot) => name.push_number(slot),
     }
-    for label in service.split(|b| *b == b'.').chain(network) {
-        out.push_label(label);
+    for label in service.split(|byte| *byte == b'.').chain(network) {
+        name.push_label(label);
     }
-    out.push_label(b"");
-    out
+    name.push_label(b"");
+    name
 }

@@ -2,20 +2,34 @@
 //!
 //! The upstream query has its own id and EDNS, and copies only the client's question. So clients can share answers, and
 //! their options (cookie, subnet) do not leak.
+//!
+//! The server parses an [`UpstreamQuery`], sends its encoding, and lets it classify what comes back. It may cache the
+//! [`UpstreamAnswer`], from which each client's query writes its own reply.
 
 use crate::table::Form;
-use crate::wire::{self, Edns, HEADER, OPT_LEN, Query, Reader, Transport, flag, rcode, rtype};
+use crate::wire::{self, Edns, HEADER_LEN, OPT_LEN, Query, Reader, Transport, flag, rcode, rtype};
 
 /// Maximum time in the cache, in seconds, whatever the record's TTL.
 pub const MAX_TTL: u32 = 3600;
 
-/// A client's query for a foreign name.
+/// The bytes of the type and class, which end a question and precede a record's TTL.
+const TYPE_AND_CLASS_LEN: usize = 4;
+const TTL_LEN: usize = 4;
+
+/// The number of records in each section after the question, indexed by [`ANSWER`] and [`AUTHORITY`]. The
+/// additional section is last.
+type SectionCounts = [u16; 3];
+const ANSWER: usize = 0;
+const AUTHORITY: usize = 1;
+
+/// A client's query for a name outside the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UpstreamQuery {
     id: u16,
     flags: u16,
     question: Vec<u8>,
     edns: Option<Edns>,
+    /// The largest reply that the client accepts, in bytes.
     limit: usize,
     key: UpstreamKey,
 }
@@ -30,8 +44,8 @@ pub struct UpstreamAnswer {
     /// The bytes after the question.
     records: Vec<u8>,
     /// Offsets of the TTLs in `records`.
-    ttls: Vec<u16>,
-    counts: [u16; 3],
+    ttl_offsets: Vec<u16>,
+    counts: SectionCounts,
     flags: u16,
     ttl: u32,
 }
@@ -41,24 +55,23 @@ impl UpstreamAnswer {
     pub fn ttl(&self) -> u32 {
         self.ttl
     }
+
     /// The answer did not fit a datagram: retry over TCP.
     pub fn truncated(&self) -> bool {
         self.flags & flag::TC != 0
     }
+
     /// Whether the answer contains NS records.
     pub fn has_ns(&self) -> bool {
-        // Before the TTL: type, class.
-        let at = |ttl: &u16| usize::from(*ttl).checked_sub(4);
-        let octets = rtype::NS.to_be_bytes();
-        let mut types = self
-            .ttls
+        self.ttl_offsets
             .iter()
-            .filter_map(|ttl| self.records.get(at(ttl)?..at(ttl)? + 2));
-        types.any(|t| t == octets)
+            .filter_map(|ttl_offset| usize::from(*ttl_offset).checked_sub(TYPE_AND_CLASS_LEN))
+            .any(|type_offset| Reader::new(&self.records, type_offset).u16() == Some(rtype::NS))
     }
+
     /// Approximate memory use, in bytes.
     pub fn size(&self) -> usize {
-        self.records.len() + 2 * self.ttls.len() + size_of::<Self>()
+        self.records.len() + size_of_val(self.ttl_offsets.as_slice()) + size_of::<Self>()
     }
 }
 
@@ -69,7 +82,7 @@ pub enum UpstreamReply {
     Ignore,
     /// The server refused or failed: ask the next one.
     NextServer,
-    /// The server may not support EDNS: retry with `ask_plain` (RFC 6891 6.2.2).
+    /// The server may not support EDNS: retry without it (RFC 6891 6.2.2).
     AskPlain,
     Answer(UpstreamAnswer),
 }
@@ -77,28 +90,30 @@ pub enum UpstreamReply {
 impl UpstreamQuery {
     /// Parses a query that `answer` said to forward. Returns `None` if it is no such query.
     pub fn parse(query: &[u8], transport: Transport) -> Option<Self> {
-        let q = Query::parse(query).ok()?;
-        let dnssec = q.edns.is_some_and(|e| e.dnssec_ok);
-        let unchecked = q.flags & flag::CD != 0;
-        let mut key = q.name.wire().to_vec();
-        key.extend(q.qtype.to_be_bytes());
-        key.extend(q.qclass.to_be_bytes());
-        key.push(u8::from(dnssec) | u8::from(unchecked) << 1);
+        let query = Query::parse(query).ok()?;
+        let dnssec_ok = query.edns.is_some_and(|edns| edns.dnssec_ok);
+        let checking_disabled = query.flags & flag::CD != 0;
+
+        let mut key = query.name.wire().to_vec();
+        key.extend(query.qtype.to_be_bytes());
+        key.extend(query.qclass.to_be_bytes());
+        key.push(u8::from(dnssec_ok) | u8::from(checking_disabled) << 1);
+
         Some(UpstreamQuery {
-            id: q.id,
-            flags: q.flags,
-            question: q.question.to_vec(),
-            edns: q.edns,
-            limit: q.limit(transport),
+            id: query.id,
+            flags: query.flags,
+            question: query.question.to_vec(),
+            edns: query.edns,
+            limit: query.limit(transport),
             key: UpstreamKey(key),
         })
     }
 
     /// An NS query for the top-level domain `name`.
     pub fn top_level(name: &model::Name) -> Option<Self> {
-        let mut query = vec![0; HEADER];
-        wire::set_header(&mut query, 0, flag::RD, 0, [1, 0, 0, 0]);
-        query.extend_from_slice(&crate::table::wire(name.as_str().as_bytes(), Form::Vip, None));
+        let mut query = vec![0; HEADER_LEN];
+        wire::set_header(&mut query, 0, flag::RD, 0, wire::ONE_QUESTION);
+        query.extend_from_slice(&crate::table::encode_name(name.as_str().as_bytes(), Form::Vip, None));
         query.extend(rtype::NS.to_be_bytes());
         query.extend(wire::CLASS_IN.to_be_bytes());
         Self::parse(&query, Transport::Tcp)
@@ -111,7 +126,7 @@ impl UpstreamQuery {
         }
     }
 
-    /// Keeps the answer from other namespaces, where the same servers' addresses may mean other servers.
+    /// Separates the cache key from those of other namespaces, where the same addresses may mean other servers.
     pub fn scope_to_namespace(&mut self, id: u64) {
         self.key.0.extend(format!(" @{id}").bytes());
     }
@@ -124,8 +139,9 @@ impl UpstreamQuery {
     /// Encodes the upstream query; `id` must be unpredictable. Always sets AD (RFC 6840 5.7), because clients that want
     /// it may share the answer.
     pub fn ask(&self, id: u16) -> Vec<u8> {
-        let mut out = vec![0; HEADER];
-        let flags = flag::RD | flag::AD | self.flags & flag::CD;
+        let mut out = vec![0; HEADER_LEN];
+        let flags = flag::RD | flag::AD | (self.flags & flag::CD);
+        // One question, and the OPT record in the additional section.
         wire::set_header(&mut out, id, flags, 0, [1, 0, 0, 1]);
         out.extend(&self.question);
         wire::write_opt(&mut out, 0, self.dnssec_ok());
@@ -134,187 +150,209 @@ impl UpstreamQuery {
 
     /// Encodes the query without EDNS, for servers that support only RFC 1035.
     pub fn ask_plain(&self, id: u16) -> Vec<u8> {
-        let mut out = vec![0; HEADER];
-        wire::set_header(&mut out, id, flag::RD, 0, [1, 0, 0, 0]);
+        let mut out = vec![0; HEADER_LEN];
+        wire::set_header(&mut out, id, flag::RD, 0, wire::ONE_QUESTION);
         out.extend(&self.question);
         out
     }
 
-    /// The client wants to know whether the answer is authentic, or to check it.
+    /// Whether the client has set AD or DO, to learn whether the answer is authentic or to validate it.
     pub fn asks_for_dnssec(&self) -> bool {
         self.dnssec_ok() || self.flags & flag::AD != 0
     }
 
     fn dnssec_ok(&self) -> bool {
-        self.edns.is_some_and(|e| e.dnssec_ok)
+        self.edns.is_some_and(|edns| edns.dnssec_ok)
     }
 
     /// Classifies a message from the server that was queried under `id`.
     pub fn judge(&self, id: u16, message: &[u8]) -> UpstreamReply {
-        let mut r = Reader::new(message, 0);
-        let (Some(got), Some(flags)) = (r.u16(), r.u16()) else {
+        let mut reader = Reader::new(message, 0);
+        let Some(header) = reader.header() else {
             return UpstreamReply::Ignore;
         };
-        if got != id || flags & flag::QR == 0 || flags & flag::OPCODE != 0 {
+        if header.id != id || header.flags & flag::QR == 0 || header.flags & flag::OPCODE != 0 {
             return UpstreamReply::Ignore;
         }
-        let code = (flags & 0x0f) as u8;
-        let failed = match code {
+
+        let failure = match header.rcode() {
             rcode::NOERROR | rcode::NXDOMAIN => None,
             rcode::FORMERR | rcode::NOTIMP => Some(UpstreamReply::AskPlain),
             _ => Some(UpstreamReply::NextServer),
         };
-        let Some(counts) = (|| Some([r.u16()?, r.u16()?, r.u16()?, r.u16()?]))() else {
-            return UpstreamReply::Ignore;
+
+        let [questions, counts @ ..] = header.counts;
+        let is_for_this_query = match questions {
+            // Servers that cannot read a query may leave the question out of their refusal.
+            0 => failure.is_some(),
+            1 => reader
+                .take(self.question.len())
+                .is_some_and(|question| self.same_question(question)),
+            _ => false,
         };
-        let [questions, counts @ ..] = counts;
-        // Servers that cannot read a query may leave the question out of their refusal.
-        if let (0, Some(failed)) = (questions, &failed) {
-            return failed.clone();
-        }
-        if questions != 1 || !r.take(self.question.len()).is_some_and(|q| self.same_question(q)) {
+        if !is_for_this_query {
             return UpstreamReply::Ignore;
         }
-        if let Some(failed) = failed {
-            return failed;
+        if let Some(failure) = failure {
+            return failure;
         }
-        UpstreamAnswer::read(message, r, flags, counts).map_or(UpstreamReply::NextServer, UpstreamReply::Answer)
+
+        UpstreamAnswer::read(message, reader, header.flags, counts)
+            .map_or(UpstreamReply::NextServer, UpstreamReply::Answer)
     }
 
     /// Compares the name ignoring case, and type and class exactly. Length octets are never letters, so the name can be
     /// compared whole.
     fn same_question(&self, other: &[u8]) -> bool {
-        let split = self.question.len() - 4;
-        other.len() == self.question.len()
-            && match (self.question.split_at_checked(split), other.split_at_checked(split)) {
-                (Some((name, end)), Some((other, other_end))) => name.eq_ignore_ascii_case(other) && end == other_end,
-                _ => false,
-            }
+        let (name, type_and_class) = self.question.split_at(self.question.len() - TYPE_AND_CLASS_LEN);
+        other
+            .strip_suffix(type_and_class)
+            .is_some_and(|other_name| other_name.eq_ignore_ascii_case(name))
     }
 
     /// Writes the client's reply from an answer that is `age` seconds old. Drops extra records first if it is too long.
     /// Sets TC only if requested data is missing (RFC 2181 9).
     pub fn reply(&self, answer: &UpstreamAnswer, age: u32, out: &mut Vec<u8>) {
-        let used = HEADER + self.question.len() + self.edns.map_or(0, |_| OPT_LEN);
-        let (records, counts) = answer.within(self.limit.saturating_sub(used));
-        let mut flags = answer.flags & (flag::AA | flag::AD | flag::TC | 0x0f);
+        let used = HEADER_LEN + self.question.len() + self.edns.map_or(0, |_| OPT_LEN);
+        let (records, counts) = answer.records_within(self.limit.saturating_sub(used));
+
+        let mut flags = answer.flags & (flag::AA | flag::AD | flag::TC | flag::RCODE);
         // With DNSSEC the authority section is part of the answer: it proves what does not exist (RFC 4035 3.1.3).
-        if counts[0] < answer.counts[0] || self.dnssec_ok() && counts[1] < answer.counts[1] {
+        let lacks_proof = self.dnssec_ok() && counts[AUTHORITY] < answer.counts[AUTHORITY];
+        if counts[ANSWER] < answer.counts[ANSWER] || lacks_proof {
             flags |= flag::TC;
         }
-        // RFC 6840 5.8.
+        // Only a client that has asked for AD may get it (RFC 6840 5.8).
         if !self.asks_for_dnssec() {
             flags &= !flag::AD;
         }
+
         out.clear();
-        out.resize(HEADER, 0);
+        out.resize(HEADER_LEN, 0);
         out.extend(&self.question);
         let start = out.len();
         out.extend(records);
-        for at in answer
-            .ttls
-            .iter()
-            .map(|at| usize::from(*at))
-            .take_while(|at| *at < records.len())
-        {
-            let at = start + at;
-            if let Some(Ok(field)) = out.get_mut(at..at + 4).map(<&mut [u8; 4]>::try_from) {
-                *field = u32::from_be_bytes(*field).saturating_sub(age).to_be_bytes();
-            }
-        }
+        reduce_ttls(&mut out[start..], &answer.ttl_offsets, age);
         self.finish(flags, counts, out);
     }
 
     /// Writes a reply that says `code` alone, e.g. SERVFAIL when nobody answered.
     pub fn fail(&self, code: u8, out: &mut Vec<u8>) {
         out.clear();
-        out.resize(HEADER, 0);
+        out.resize(HEADER_LEN, 0);
         out.extend(&self.question);
-        self.finish(u16::from(code & 0x0f), [0; 3], out);
+        self.finish(u16::from(code) & flag::RCODE, [0; 3], out);
     }
 
-    fn finish(&self, flags: u16, [an, ns, ar]: [u16; 3], out: &mut Vec<u8>) {
-        let flags = flags | flag::QR | flag::RA | self.flags & (flag::RD | flag::CD);
+    /// Completes a reply with its header, and with an OPT record if the client has sent one.
+    fn finish(&self, flags: u16, [answers, authorities, additional]: SectionCounts, out: &mut Vec<u8>) {
+        let flags = flags | flag::QR | flag::RA | (self.flags & (flag::RD | flag::CD));
         let opt = u16::from(self.edns.is_some());
         if let Some(edns) = self.edns {
             wire::write_opt(out, 0, edns.dnssec_ok);
         }
-        wire::set_header(out, self.id, flags, 0, [1, an, ns, ar + opt]);
+        wire::set_header(out, self.id, flags, 0, [1, answers, authorities, additional + opt]);
+    }
+}
+
+/// Subtracts `age` from the TTL at each of the ascending `offsets` that lies within `records`.
+fn reduce_ttls(records: &mut [u8], offsets: &[u16], age: u32) {
+    for offset in offsets {
+        let Some(ttl) = records
+            .get_mut(usize::from(*offset)..)
+            .and_then(|rest| rest.first_chunk_mut::<TTL_LEN>())
+        else {
+            break;
+        };
+        *ttl = u32::from_be_bytes(*ttl).saturating_sub(age).to_be_bytes();
     }
 }
 
 impl UpstreamAnswer {
     /// Returns the records that fit in `room` bytes, and the count of each section. Drops the additional section, then
     /// the authority section, then single answers. Compression pointers only point backwards, so cutting is safe.
-    fn within(&self, room: usize) -> (&[u8], [u16; 3]) {
+    fn records_within(&self, room: usize) -> (&[u8], SectionCounts) {
         let [answers, authorities, additional] = self.counts;
-        let whole = [
+        let with_all_answers = [
             [answers, authorities, additional],
             [answers, authorities, 0],
             [answers, 0, 0],
         ];
-        let parts = (0..answers).rev().map(|n| [n, 0, 0]);
-        for counts in whole.into_iter().chain(parts) {
-            let end = self.end(counts.iter().map(|n| usize::from(*n)).sum());
-            if let Some(records) = self.records.get(..end).filter(|r| r.len() <= room) {
+        let with_fewer_answers = (0..answers).rev().map(|count| [count, 0, 0]);
+
+        for counts in with_all_answers.into_iter().chain(with_fewer_answers) {
+            let end = self.end_of_records(counts.into_iter().map(usize::from).sum());
+            if end <= room
+                && let Some(records) = self.records.get(..end)
+            {
                 return (records, counts);
             }
         }
         (&[], [0; 3])
     }
 
-    /// Where the first `n` records end.
-    fn end(&self, n: usize) -> usize {
-        let Some(ttl) = n.checked_sub(1).and_then(|last| self.ttls.get(last)) else {
+    /// The offset at which the first `count` records end.
+    fn end_of_records(&self, count: usize) -> usize {
+        let Some(ttl_offset) = count.checked_sub(1).and_then(|last| self.ttl_offsets.get(last)) else {
             return 0;
         };
-        // Behind the TTL: the data's length, the data.
-        let at = usize::from(*ttl) + 4;
-        let len = self.records.get(at..at + 2).and_then(|l| l.try_into().ok());
-        at + 2 + usize::from(len.map_or(0, u16::from_be_bytes))
+        // The TTL is followed by the length of the data, and then by the data.
+        let mut reader = Reader::new(&self.records, usize::from(*ttl_offset) + TTL_LEN);
+        let data_len = reader.u16().unwrap_or(0);
+        reader.offset + usize::from(data_len)
     }
 
-    /// Reads the records after the question. None: malformed, or more records than a message can hold.
-    fn read(message: &[u8], mut r: Reader<'_>, flags: u16, counts: [u16; 3]) -> Option<Self> {
-        let start = r.at;
+    /// Reads the records after the question. Returns `None` if they are malformed, or longer than a message can be.
+    fn read(message: &[u8], mut reader: Reader<'_>, flags: u16, counts: SectionCounts) -> Option<Self> {
+        let start = reader.offset;
         let mut end = start;
-        let mut ttls = Vec::new();
-        let mut kept = [0u16; 3];
-        let mut least = u32::MAX;
-        let mut negative = None;
-        'sections: for (section, (count, kept)) in counts.into_iter().zip(&mut kept).enumerate() {
+        let mut ttl_offsets = Vec::new();
+        let mut kept = SectionCounts::default();
+        let mut min_answer_ttl = u32::MAX;
+        let mut negative_ttl = None;
+
+        'sections: for (section, count) in counts.into_iter().enumerate() {
             for _ in 0..count {
-                r.skip_name()?;
-                let (rtype, _class) = (r.u16()?, r.u16()?);
+                reader.skip_name()?;
+                let rtype = reader.u16()?;
+                let _class = reader.u16()?;
                 // Drop the records after OPT: they are only hints, and may point into it.
                 if rtype == rtype::OPT {
                     break 'sections;
                 }
-                let at = r.at;
-                let ttl = r.u32()?;
-                // RFC 2181 8: the highest bit set means 0.
+
+                ttl_offsets.push(u16::try_from(reader.offset - start).ok()?);
+                let ttl = reader.u32()?;
+                // A TTL with the highest bit set counts as 0 (RFC 2181 8).
                 let ttl = if ttl > i32::MAX as u32 { 0 } else { ttl };
-                let len = r.u16()?;
-                let rdata = r.take(len.into())?;
-                ttls.push(u16::try_from(at - start).ok()?);
-                *kept += 1;
-                end = r.at;
-                if section == 0 {
-                    least = least.min(ttl);
-                }
-                if section == 1 && rtype == rtype::SOA {
-                    let minimum = rdata.last_chunk::<4>().map_or(0, |m| u32::from_be_bytes(*m));
-                    negative = Some(ttl.min(minimum));
+                let len = reader.u16()?;
+                let data = reader.take(len.into())?;
+                kept[section] += 1;
+                end = reader.offset;
+
+                if section == ANSWER {
+                    min_answer_ttl = min_answer_ttl.min(ttl);
+                } else if section == AUTHORITY && rtype == rtype::SOA {
+                    // The SOA's last field, MINIMUM, limits how long a negative answer is cached.
+                    let minimum = data.last_chunk().copied().map_or(0, u32::from_be_bytes);
+                    negative_ttl = Some(ttl.min(minimum));
                 }
             }
         }
+
         // Do not cache negative answers without a SOA (RFC 2308 5), nor truncated answers.
-        let no = flags & 0x0f == u16::from(rcode::NXDOMAIN) || kept[0] == 0;
-        let ttl = if no { negative.unwrap_or(0).min(least) } else { least };
-        let ttl = if flags & flag::TC != 0 { 0 } else { ttl.min(MAX_TTL) };
+        let mut ttl = min_answer_ttl.min(MAX_TTL);
+        let is_negative = flags & flag::RCODE == u16::from(rcode::NXDOMAIN) || kept[ANSWER] == 0;
+        if is_negative {
+            ttl = ttl.min(negative_ttl.unwrap_or(0));
+        }
+        if flags & flag::TC != 0 {
+            ttl = 0;
+        }
+
         Some(UpstreamAnswer {
             records: message.get(start..end)?.to_vec(),
-            ttls,
+            ttl_offsets,
             counts: kept,
             flags,
             ttl,

@@ -1,4 +1,7 @@
 //! DNS wire format (RFC 1035 4, RFC 6891): parses queries and writes replies.
+//!
+//! Queries come from tasks and are untrusted, so every read is bounds-checked. Parsing allocates nothing, and
+//! replies are written into a buffer that the caller reuses.
 
 pub(crate) use ebpf_abi::names::UDP_MAX;
 
@@ -23,6 +26,7 @@ pub mod rcode {
     pub const BADVERS: u8 = 16;
 }
 
+/// Record types, as registered with IANA.
 pub(crate) mod rtype {
     pub(crate) const A: u16 = 1;
     pub(crate) const NS: u16 = 2;
@@ -33,18 +37,31 @@ pub(crate) mod rtype {
     pub(crate) const OPT: u16 = 41;
     pub(crate) const DS: u16 = 43;
     pub(crate) const DNSKEY: u16 = 48;
+    pub(crate) const TKEY: u16 = 249;
     pub(crate) const ANY: u16 = 255;
 }
 
 pub(crate) const CLASS_IN: u16 = 1;
-pub(crate) const HEADER: usize = 12;
+pub(crate) const HEADER_LEN: usize = 12;
 /// Octets of an OPT record without options.
 pub(crate) const OPT_LEN: usize = 11;
 /// Longest name, octets (RFC 1035 3.1).
-const NAME_MAX: usize = 255;
+pub(crate) const NAME_MAX: usize = 255;
+pub(crate) const MAX_LABEL_LEN: u8 = 63;
+/// Each label takes at least two octets.
+pub(crate) const MAX_LABELS: usize = NAME_MAX / 2;
+/// The two high bits that turn a label's length octet into the start of a compression pointer.
+pub(crate) const POINTER_TAG: u8 = 0xc0;
+/// Octets of a record between its owner and its data: type, class, TTL and length.
+const RECORD_FIELDS_LEN: usize = 10;
+/// The size of a UDP message that every client accepts (RFC 1035 4.2.1).
+const UDP_MIN: u16 = 512;
+/// The section counts of a message that has one question and no records.
+pub(crate) const ONE_QUESTION: [u16; 4] = [1, 0, 0, 0];
 /// DNSSEC OK, in the last 16 bits of OPT's TTL field.
 const DO: u16 = 0x8000;
 
+/// Masks for the header's flags (RFC 1035 4.1.1; AD and CD are from RFC 4035).
 pub(crate) mod flag {
     pub(crate) const QR: u16 = 0x8000;
     pub(crate) const OPCODE: u16 = 0x7800;
@@ -54,44 +71,102 @@ pub(crate) mod flag {
     pub(crate) const RA: u16 = 0x0080;
     pub(crate) const AD: u16 = 0x0020;
     pub(crate) const CD: u16 = 0x0010;
+    pub(crate) const RCODE: u16 = 0x000f;
+}
+
+/// The header of a message.
+pub(crate) struct Header {
+    pub(crate) id: u16,
+    pub(crate) flags: u16,
+    /// The number of questions, answers, authority records and additional records.
+    pub(crate) counts: [u16; 4],
+}
+
+impl Header {
+    pub(crate) fn rcode(&self) -> u8 {
+        (self.flags & flag::RCODE) as u8
+    }
+}
+
+/// The fields of a resource record that follow its owner's name.
+pub(crate) struct RecordFields<'m> {
+    pub(crate) rtype: u16,
+    pub(crate) class: u16,
+    pub(crate) ttl: u32,
+    pub(crate) data: &'m [u8],
 }
 
 /// A bounds-checked cursor over a message.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Reader<'m> {
     message: &'m [u8],
-    pub(crate) at: usize,
+    pub(crate) offset: usize,
 }
 
 impl<'m> Reader<'m> {
-    pub(crate) fn new(message: &'m [u8], at: usize) -> Self {
-        Reader { message, at }
+    pub(crate) fn new(message: &'m [u8], offset: usize) -> Self {
+        Reader { message, offset }
     }
-    pub(crate) fn take(&mut self, n: usize) -> Option<&'m [u8]> {
-        let end = self.at.checked_add(n)?;
-        let part = self.message.get(self.at..end)?;
-        self.at = end;
+
+    pub(crate) fn take(&mut self, len: usize) -> Option<&'m [u8]> {
+        let end = self.offset.checked_add(len)?;
+        let part = self.message.get(self.offset..end)?;
+        self.offset = end;
         Some(part)
     }
+
     pub(crate) fn u8(&mut self) -> Option<u8> {
         self.take(1)?.first().copied()
     }
+
     pub(crate) fn u16(&mut self) -> Option<u16> {
         Some(u16::from_be_bytes(self.take(2)?.try_into().ok()?))
     }
+
     pub(crate) fn u32(&mut self) -> Option<u32> {
         Some(u32::from_be_bytes(self.take(4)?.try_into().ok()?))
     }
-    pub(crate) fn done(&self) -> bool {
-        self.at >= self.message.len()
+
+    pub(crate) fn is_at_end(&self) -> bool {
+        self.offset >= self.message.len()
     }
+
+    pub(crate) fn header(&mut self) -> Option<Header> {
+        Some(Header {
+            id: self.u16()?,
+            flags: self.u16()?,
+            counts: [self.u16()?, self.u16()?, self.u16()?, self.u16()?],
+        })
+    }
+
+    /// Reads the rest of a record whose owner's name has been read.
+    pub(crate) fn record_fields(&mut self) -> Option<RecordFields<'m>> {
+        let rtype = self.u16()?;
+        let class = self.u16()?;
+        let ttl = self.u32()?;
+        let len = self.u16()?;
+        let data = self.take(len.into())?;
+        Some(RecordFields {
+            rtype,
+            class,
+            ttl,
+            data,
+        })
+    }
+
     /// Skips a name that may end in a compression pointer.
     pub(crate) fn skip_name(&mut self) -> Option<()> {
         loop {
             match self.u8()? {
                 0 => return Some(()),
-                n if n < 64 => drop(self.take(n.into())?),
-                n if n >= 0xc0 => return self.u8().map(drop),
+                len @ 1..=MAX_LABEL_LEN => {
+                    self.take(len.into())?;
+                }
+                POINTER_TAG.. => {
+                    // The pointer's second octet ends the name.
+                    self.u8()?;
+                    return Some(());
+                }
                 _ => return None,
             }
         }
@@ -104,33 +179,35 @@ pub(crate) struct QName {
     wire: [u8; NAME_MAX],
     len: usize,
     /// Where each label's length octet is.
-    starts: [u8; NAME_MAX / 2 + 1],
+    starts: [u8; MAX_LABELS + 1],
     labels: usize,
 }
 
 impl QName {
     /// Reads an uncompressed name: nothing precedes the question that a pointer could name.
-    pub(crate) fn read(r: &mut Reader<'_>) -> Option<Self> {
+    pub(crate) fn read(reader: &mut Reader<'_>) -> Option<Self> {
         let mut name = QName {
             wire: [0; NAME_MAX],
             len: 0,
-            starts: [0; NAME_MAX / 2 + 1],
+            starts: [0; MAX_LABELS + 1],
             labels: 0,
         };
         loop {
-            let n = r.u8()?;
-            if n > 63 {
+            let len = reader.u8()?;
+            if len > MAX_LABEL_LEN {
                 return None;
             }
+
             let from = name.len;
             // The root's octet has to fit as well.
-            let body = name.wire.get_mut(from..from + 1 + usize::from(n))?;
+            let body = name.wire.get_mut(from..from + 1 + usize::from(len))?;
             let (head, rest) = body.split_first_mut()?;
-            *head = n;
-            rest.copy_from_slice(r.take(n.into())?);
+            *head = len;
+            rest.copy_from_slice(reader.take(len.into())?);
             rest.make_ascii_lowercase();
-            name.len += 1 + usize::from(n);
-            if n == 0 {
+            name.len += 1 + usize::from(len);
+
+            if len == 0 {
                 return Some(name);
             }
             *name.starts.get_mut(name.labels)? = u8::try_from(from).ok()?;
@@ -145,10 +222,12 @@ impl QName {
 
     /// The labels from left to right.
     pub(crate) fn labels(&self) -> impl DoubleEndedIterator<Item = &[u8]> + ExactSizeIterator {
-        self.starts.get(..self.labels).unwrap_or_default().iter().map(|at| {
-            let at = usize::from(*at);
-            let n = self.wire.get(at).copied().unwrap_or_default();
-            self.wire.get(at + 1..at + 1 + usize::from(n)).unwrap_or_default()
+        self.starts.get(..self.labels).unwrap_or_default().iter().map(|offset| {
+            let offset = usize::from(*offset);
+            let len = self.wire.get(offset).copied().unwrap_or_default();
+            self.wire
+                .get(offset + 1..offset + 1 + usize::from(len))
+                .unwrap_or_default()
         })
     }
 }
@@ -177,6 +256,7 @@ pub(crate) struct Query<'q> {
     pub(crate) edns: Option<Edns>,
 }
 
+/// How to treat a message that is not a valid query.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum BadQuery {
     /// Not a query at all: an answer to it could start a loop.
@@ -187,49 +267,53 @@ pub(crate) enum BadQuery {
 
 impl<'q> Query<'q> {
     pub(crate) fn parse(message: &'q [u8]) -> Result<Self, BadQuery> {
-        let mut r = Reader::new(message, 0);
-        let (Some(id), Some(flags), Some(counts)) = (r.u16(), r.u16(), r.take(8)) else {
-            return Err(BadQuery::Drop);
-        };
+        let mut reader = Reader::new(message, 0);
+        let Header { id, flags, counts } = reader.header().ok_or(BadQuery::Drop)?;
         if flags & flag::QR != 0 {
             return Err(BadQuery::Drop);
         }
-        let bad = |rcode| BadQuery::Reply { id, flags, rcode };
+
+        let reject = |rcode| BadQuery::Reply { id, flags, rcode };
         if flags & flag::OPCODE != 0 {
-            return Err(bad(rcode::NOTIMP));
+            return Err(reject(rcode::NOTIMP));
         }
-        let &[0, 1, 0, 0, 0, 0, ar_high, ar_low] = counts else {
-            return Err(bad(rcode::FORMERR));
+        // A query has one question, and neither answers nor authority records.
+        let [1, 0, 0, additional] = counts else {
+            return Err(reject(rcode::FORMERR));
         };
-        let additional = u16::from_be_bytes([ar_high, ar_low]);
-        Self::parse_body(message, r, id, flags, additional).ok_or(bad(rcode::FORMERR))
+        Self::parse_body(message, reader, id, flags, additional).ok_or(reject(rcode::FORMERR))
     }
 
-    fn parse_body(message: &'q [u8], mut r: Reader<'q>, id: u16, flags: u16, additional: u16) -> Option<Self> {
-        let name = QName::read(&mut r)?;
-        let (qtype, qclass) = (r.u16()?, r.u16()?);
-        let question = message.get(HEADER..r.at)?;
+    fn parse_body(message: &'q [u8], mut reader: Reader<'q>, id: u16, flags: u16, additional: u16) -> Option<Self> {
+        let name = QName::read(&mut reader)?;
+        let qtype = reader.u16()?;
+        let qclass = reader.u16()?;
+        let question = message.get(HEADER_LEN..reader.offset)?;
+
         let mut edns = None;
         for _ in 0..additional {
-            let root = Reader::new(message, r.at).u8() == Some(0);
-            r.skip_name()?;
-            let (rtype, class, ttl, len) = (r.u16()?, r.u16()?, r.u32()?, r.u16()?);
-            r.take(len.into())?;
-            if rtype != rtype::OPT {
+            let owner_is_root = message.get(reader.offset) == Some(&0);
+            reader.skip_name()?;
+            let record = reader.record_fields()?;
+            if record.rtype != rtype::OPT {
                 continue;
             }
-            if !root || edns.is_some() {
+            // There may be only one OPT record, and its owner must be the root (RFC 6891 6.1).
+            if !owner_is_root || edns.is_some() {
                 return None;
             }
-            let [_, version, high, low] = ttl.to_be_bytes();
+
+            // OPT reuses the class for the UDP size, and the TTL for its version and flags.
+            let [_, version, high, low] = record.ttl.to_be_bytes();
             let dnssec_ok = u16::from_be_bytes([high, low]) & DO != 0;
             edns = Some(Edns {
-                size: class,
+                size: record.class,
                 version,
                 dnssec_ok,
             });
         }
-        r.done().then_some(Query {
+
+        reader.is_at_end().then_some(Query {
             id,
             flags,
             name,
@@ -244,36 +328,40 @@ impl<'q> Query<'q> {
     pub(crate) fn limit(&self, transport: Transport) -> usize {
         match transport {
             Transport::Tcp => usize::from(u16::MAX),
-            Transport::Udp => self.edns.map_or(512, |e| e.size.clamp(512, UDP_MAX)).into(),
+            Transport::Udp => self
+                .edns
+                .map_or(UDP_MIN, |edns| edns.size.clamp(UDP_MIN, UDP_MAX))
+                .into(),
         }
     }
 }
 
-/// Writes the only OPT record that we send.
+/// Appends an OPT record without options (RFC 6891 6.1.2).
 pub(crate) fn write_opt(out: &mut Vec<u8>, rcode: u8, dnssec_ok: bool) {
-    out.push(0);
+    out.push(0); // The owner is the root.
     out.extend(rtype::OPT.to_be_bytes());
     out.extend(UDP_MAX.to_be_bytes());
-    out.extend([rcode >> 4, 0]);
+    out.extend([rcode >> 4, 0]); // The high bits of the response code, and the version.
     out.extend(if dnssec_ok { DO } else { 0 }.to_be_bytes());
-    out.extend([0, 0]);
+    out.extend([0, 0]); // The length of the options.
 }
 
 /// Writes a header over the first octets of `out`, which must be there. `rcode` above 15 goes to OPT.
 pub(crate) fn set_header(out: &mut [u8], id: u16, flags: u16, rcode: u8, counts: [u16; 4]) {
-    let [qd, an, ns, ar] = counts;
-    let words = [id, flags | u16::from(rcode & 0x0f), qd, an, ns, ar];
+    let [questions, answers, authorities, additional] = counts;
+    let flags = flags | (u16::from(rcode) & flag::RCODE);
+    let words = [id, flags, questions, answers, authorities, additional];
     for (to, word) in out.chunks_exact_mut(2).zip(words) {
         to.copy_from_slice(&word.to_be_bytes());
     }
 }
 
 /// Writes a reply that has nothing but a header.
-pub(crate) fn bare_reply(id: u16, flags: u16, rcode: u8, out: &mut Vec<u8>) {
+pub(crate) fn write_header_only_reply(id: u16, flags: u16, rcode: u8, out: &mut Vec<u8>) {
     out.clear();
-    out.resize(HEADER, 0);
-    let kept = flags & (flag::OPCODE | flag::RD | flag::CD);
-    set_header(out, id, kept | flag::QR | flag::RA, rcode, [0; 4]);
+    out.resize(HEADER_LEN, 0);
+    let echoed = flags & (flag::OPCODE | flag::RD | flag::CD);
+    set_header(out, id, echoed | flag::QR | flag::RA, rcode, [0; 4]);
 }
 
 /// A section of a reply, by its place in the header's counts.
@@ -285,49 +373,74 @@ pub(crate) enum Section {
 }
 
 /// Pointer to the question's name, which begins right after the header (RFC 1035 4.1.4).
-pub(crate) const QUESTION_NAME: [u8; 2] = [0xc0, HEADER as u8];
+pub(crate) const QUESTION_NAME: [u8; 2] = compression_pointer(HEADER_LEN as u16);
+
+/// A compressed name that refers to the name at `offset` in the message.
+pub(crate) const fn compression_pointer(offset: u16) -> [u8; 2] {
+    let [high, low] = offset.to_be_bytes();
+    [POINTER_TAG | high, low]
+}
 
 /// A reply being written. Sections are written in their order.
 pub(crate) struct Reply<'q, 'o> {
     query: &'q Query<'q>,
     out: &'o mut Vec<u8>,
-    room: usize,
+    /// The length up to which records may be added. It leaves room for the OPT record.
+    max_len: usize,
     counts: [u16; 4],
-    full: bool,
+    truncated: bool,
 }
 
 impl<'q, 'o> Reply<'q, 'o> {
     pub(crate) fn new(query: &'q Query<'q>, transport: Transport, out: &'o mut Vec<u8>) -> Self {
         out.clear();
-        out.resize(HEADER, 0);
+        out.resize(HEADER_LEN, 0);
         out.extend(query.question);
-        let room = query.limit(transport) - query.edns.map_or(0, |_| OPT_LEN);
+        let max_len = query.limit(transport) - query.edns.map_or(0, |_| OPT_LEN);
         Reply {
             query,
             out,
-            room,
-            counts: [1, 0, 0, 0],
-            full: false,
+            max_len,
+            counts: ONE_QUESTION,
+            truncated: false,
         }
     }
 
     /// Adds a record; `false` (and nothing written) when it does not fit. `owner` is in wire form.
-    pub(crate) fn record(&mut self, section: Section, owner: &[u8], rtype: u16, ttl: u32, rdata: &[&[u8]]) -> bool {
+    pub(crate) fn add_record(&mut self, section: Section, owner: &[u8], rtype: u16, ttl: u32, rdata: &[&[u8]]) -> bool {
         let len: usize = rdata.iter().map(|part| part.len()).sum();
-        let (true, Ok(len)) = (self.out.len() + owner.len() + 10 + len <= self.room, u16::try_from(len)) else {
-            self.full = true;
+        if self.out.len() + owner.len() + RECORD_FIELDS_LEN + len > self.max_len {
+            self.truncated = true;
             return false;
-        };
+        }
+
         self.out.extend(owner);
         self.out.extend(rtype.to_be_bytes());
         self.out.extend(CLASS_IN.to_be_bytes());
         self.out.extend(ttl.to_be_bytes());
-        self.out.extend(len.to_be_bytes());
+        // `max_len` is at most `u16::MAX`, so the length fits.
+        self.out.extend((len as u16).to_be_bytes());
         rdata.iter().for_each(|part| self.out.extend(*part));
         if let Some(count) = self.counts.get_mut(section as usize) {
             *count += 1;
         }
         true
+    }
+
+    /// Adds one record for each item of `rdatas`, until one does not fit.
+    pub(crate) fn add_records(
+        &mut self,
+        section: Section,
+        owner: &[u8],
+        rtype: u16,
+        ttl: u32,
+        rdatas: impl Iterator<Item = impl AsRef<[u8]>>,
+    ) {
+        for rdata in rdatas {
+            if !self.add_record(section, owner, rtype, ttl, &[rdata.as_ref()]) {
+                break;
+            }
+        }
     }
 
     /// Offset of the next record.
@@ -342,24 +455,25 @@ impl<'q, 'o> Reply<'q, 'o> {
             write_opt(self.out, rcode, edns.dnssec_ok);
             self.counts[Section::Additional as usize] += 1;
         }
-        let tc = if self.full && transport == Transport::Udp {
+
+        let tc = if self.truncated && transport == Transport::Udp {
             flag::TC
         } else {
             0
         };
         let aa = if authoritative { flag::AA } else { 0 };
-        let kept = self.query.flags & (flag::RD | flag::CD);
+        let echoed = self.query.flags & (flag::RD | flag::CD);
         set_header(
             self.out,
             self.query.id,
-            kept | flag::QR | flag::RA | aa | tc,
+            echoed | flag::QR | flag::RA | aa | tc,
             rcode,
             self.counts,
         );
     }
 
-    /// Clears the truncation flag, because the record that did not fit was optional.
-    pub(crate) fn not_missed(&mut self) {
-        self.full = false;
+    /// Clears the truncation flag. Call it if only optional records were left out.
+    pub(crate) fn clear_truncation(&mut self) {
+        self.truncated = false;
     }
 }
