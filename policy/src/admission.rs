@@ -1,4 +1,7 @@
-//! Checks changes of rules and of services before they enter the log.
+//! Validates changes of rules and of services' policy, before the API commits them.
+//!
+//! Rules come from services' labels, or are *typed*: added with `netctl policy allow`. A service's *modes* say whether
+//! its traffic is unchecked, audited or restricted to the rules. The *intent* is the cluster's stored configuration.
 
 use std::collections::BTreeSet;
 
@@ -11,12 +14,14 @@ use crate::{
     rule_set::{Origin, RuleSet},
 };
 
-/// Of all origins together.
+/// The most rules that a cluster may have, typed ones and those of services together.
 pub const MAX_RULES: usize = 16_384;
-/// The text of the rules of `netctl policy allow`. Each change sends all of it to each node.
+/// The limit for the text of all typed rules. Each change sends all of it to each node.
 const MAX_TYPED_BYTES: usize = 192 << 10;
+/// The two quotes and the comma that each typed rule costs when it is stored.
+const OVERHEAD_PER_RULE: usize = 3;
 
-fn too_many(message: String) -> ApiError {
+fn limit_error(message: String) -> ApiError {
     ApiError::new(
         Code::Conflict,
         message,
@@ -29,15 +34,17 @@ fn check_count(count: usize) -> Result<(), ApiError> {
     if count <= MAX_RULES {
         Ok(())
     } else {
-        Err(too_many(format!(
+        Err(limit_error(format!(
             "the cluster would have {count} rules, and may have {MAX_RULES}"
         )))
     }
 }
 
+/// Parses rules. A text with a list of ports yields one rule for each.
 pub fn parse(texts: &[String]) -> Result<BTreeSet<Rule>, ApiError> {
     let mut rules = BTreeSet::new();
     for text in texts {
+        // Check before parsing, which would expand a long list of ports.
         check_count(rules.len() + text.split(',').count())?;
         rules.extend(
             Rule::parse(text).map_err(|why| ApiError::new(Code::Invalid, why, "netctl policy allow web db:5432"))?,
@@ -46,85 +53,78 @@ pub fn parse(texts: &[String]) -> Result<BTreeSet<Rule>, ApiError> {
     Ok(rules)
 }
 
-/// The new value of the cluster's field `policy_rules`.
+/// Applies `change` to the typed rules, and returns the new value of the cluster's field `policy_rules`.
 pub fn change_rules(intent: &Intent, change: &PolicyChange) -> Result<BTreeSet<String>, ApiError> {
-    let (set, before) = (RuleSet::new(intent), &intent.fields.cluster.policy_rules);
+    let set = RuleSet::new(intent);
+    let before = &intent.fields.cluster.policy_rules;
+
     let mut typed = before.clone();
     for rule in parse(&change.remove)? {
         if !typed.remove(&rule.to_string()) {
-            return Err(match set.rules.iter().find(|(other, _)| *other == rule) {
-                Some((_, origin)) => ApiError::new(
-                    Code::Conflict,
-                    format!("the rule \"{rule}\" comes from the {origin}"),
-                    "change that service, or its file",
-                ),
-                None => ApiError::new(
-                    Code::NotFound,
-                    format!("there is no rule \"{rule}\""),
-                    "netctl policy ls",
-                ),
-            });
+            return Err(removal_error(&set, &rule));
         }
     }
     typed.extend(parse(&change.add)?.iter().map(Rule::to_string));
+
     if !change.add.is_empty() {
         check_count((set.rules.len() + typed.len()).saturating_sub(before.len()))?;
     }
-    // With its quotes and its comma.
-    let bytes: usize = typed.iter().map(|text| text.len() + 3).sum();
+    let bytes: usize = typed.iter().map(|text| text.len() + OVERHEAD_PER_RULE).sum();
     if bytes > MAX_TYPED_BYTES {
-        return Err(too_many(format!(
+        return Err(limit_error(format!(
             "the rules would have {bytes} bytes, and may have {MAX_TYPED_BYTES} besides those in labels"
         )));
     }
     Ok(typed)
 }
 
-/// Returns the number of rules in the labels.
+/// Explains why a rule that is not among the typed ones cannot be removed.
+fn removal_error(set: &RuleSet<'_>, rule: &Rule) -> ApiError {
+    match set.rules.iter().find(|(other, _)| other == rule) {
+        Some((_, origin)) => ApiError::new(
+            Code::Conflict,
+            format!("the rule \"{rule}\" comes from the {origin}"),
+            "change that service, or its file",
+        ),
+        None => ApiError::new(
+            Code::NotFound,
+            format!("there is no rule \"{rule}\""),
+            "netctl policy ls",
+        ),
+    }
+}
+
+/// Validates a service's policy labels, and returns the number of rules in them.
 pub fn check_labels(name: &Name, spec: &ServiceSpec) -> Result<usize, ApiError> {
     labels::check_keys(
         spec.labels.keys().chain(spec.run().container_labels.keys()),
         &[IN, OUT, FROM, TO],
     )?;
-    labels::modes(spec)?;
-    Ok(labels::rules(name, spec, |end| end)?.len())
+    labels::parse_modes(spec)?;
+    Ok(labels::parse_rules(name, spec, |end| end)?.len())
 }
 
-/// For a new or changed service. A changed label replaces the mode that a flag has set earlier.
+/// Validates the policy of a new or changed service.
+///
+/// Also updates `spec`: a changed label replaces the mode that a flag has set earlier.
 pub fn admit(intent: &Intent, name: &Name, spec: &mut ServiceSpec) -> Result<(), ApiError> {
-    let count = match check_labels(name, spec) {
-        // Release 0.3 has stored any label, and such a service must stay changeable.
-        Err(e)
-            if intent
-                .services
-                .get(name)
-                .is_some_and(|had| check_labels(name, &had.spec).is_err_and(|old| old.message == e.message)) =>
-        {
-            0
-        }
-        checked => checked?,
+    // Release 0.3 stored labels unchecked, and such a service must stay changeable. So an update may keep a fault
+    // or a policy that the service already has. `RuleSet::warnings` reports faulty labels instead.
+    let old = intent.services.get(name).map(|service| &service.spec);
+    let rule_count = match check_labels(name, spec) {
+        Ok(count) => count,
+        Err(error) if old.is_some_and(|old| has_same_fault(name, old, &error)) => 0,
+        Err(error) => return Err(error),
     };
-    if let Some(had) = intent.services.get(name).map(|service| &service.spec) {
-        let [is_new_in, is_new_out] =
-            [IN, OUT].map(|key| labels::get(spec, key).is_some_and(|text| Some(text) != labels::get(had, key)));
-        spec.fields
-            .policy_in
-            .take_if(|mode| is_new_in && Some(*mode) == had.fields.policy_in);
-        spec.fields
-            .policy_out
-            .take_if(|mode| is_new_out && Some(*mode) == had.fields.policy_out);
+    if let Some(old) = old {
+        clear_superseded_modes(spec, old);
     }
-    if count == 0 && !modes::is_on(&modes::of_service(spec)) {
+
+    let uses_policy = rule_count > 0 || modes::is_on(&modes::of_service(spec));
+    if !uses_policy || old.is_some_and(|old| has_same_policy(spec, old)) {
         return Ok(());
     }
-    // Release 0.3 has stored any label, and such a service must stay changeable. `warnings` says that nothing is enforced.
-    if intent
-        .services
-        .get(name)
-        .is_some_and(|had| has_same_policy(spec, &had.spec))
-    {
-        return Ok(());
-    }
+
     if format::of(intent) < RELEASE {
         return Err(format::unfinished("policy", RELEASE, format::of(intent)));
     }
@@ -138,15 +138,29 @@ pub fn admit(intent: &Intent, name: &Name, spec: &mut ServiceSpec) -> Result<(),
             "name that service in the rules, or nodes for the host",
         ));
     }
+
     let own = Origin::Label(name.clone());
-    check_count(
-        count
-            + RuleSet::new(intent)
-                .rules
-                .iter()
-                .filter(|(_, origin)| *origin != own)
-                .count(),
-    )
+    let set = RuleSet::new(intent);
+    let other_rules = set.rules.iter().filter(|(_, origin)| *origin != own).count();
+    check_count(rule_count + other_rules)
+}
+
+fn has_same_fault(name: &Name, old: &ServiceSpec, error: &ApiError) -> bool {
+    check_labels(name, old).is_err_and(|old_error| old_error.message == error.message)
+}
+
+/// Clears each mode that a flag has set, if the update changes the mode's label but not the flag.
+fn clear_superseded_modes(spec: &mut ServiceSpec, old: &ServiceSpec) {
+    if sets_new_label(spec, old, IN) && spec.fields.policy_in == old.fields.policy_in {
+        spec.fields.policy_in = None;
+    }
+    if sets_new_label(spec, old, OUT) && spec.fields.policy_out == old.fields.policy_out {
+        spec.fields.policy_out = None;
+    }
+}
+
+fn sets_new_label(spec: &ServiceSpec, old: &ServiceSpec, key: &str) -> bool {
+    labels::label_value(spec, key).is_some_and(|value| Some(value) != labels::label_value(old, key))
 }
 
 fn shares_namespace(spec: &ServiceSpec) -> bool {
@@ -154,12 +168,12 @@ fn shares_namespace(spec: &ServiceSpec) -> bool {
 }
 
 /// Whether an update leaves all that concerns policy as it is.
-fn has_same_policy(spec: &ServiceSpec, had: &ServiceSpec) -> bool {
+fn has_same_policy(spec: &ServiceSpec, old: &ServiceSpec) -> bool {
     let has_same_labels = [IN, OUT, FROM, TO]
         .iter()
-        .all(|key| labels::get(spec, key) == labels::get(had, key));
+        .all(|key| labels::label_value(spec, key) == labels::label_value(old, key));
     has_same_labels
-        && spec.fields.policy_in == had.fields.policy_in
-        && spec.fields.policy_out == had.fields.policy_out
-        && shares_namespace(spec) == shares_namespace(had)
+        && spec.fields.policy_in == old.fields.policy_in
+        && spec.fields.policy_out == old.fields.policy_out
+        && shares_namespace(spec) == shares_namespace(old)
 }

@@ -1,4 +1,7 @@
-//! Answers `netctl policy check`.
+//! Answers `netctl policy check`, which asks whether a client may connect to a server's port, and why.
+//!
+//! A service may be on several networks, so each end of the question becomes one [`Party`] per network. Each pair
+//! that can reach each other is judged, and the verdicts are combined into one answer. No packet is sent.
 
 use std::net::IpAddr;
 
@@ -11,100 +14,111 @@ use model::{
 use crate::{
     frozen::FrozenGuard,
     party::Party,
-    rule::{End, Ports, Rule},
+    rule::{End, Port, Ports, Rule},
     rule_set::RuleSet,
     verdict::Verdict,
 };
 
-fn invalid(why: String) -> ApiError {
+fn invalid_question(why: String) -> ApiError {
     ApiError::new(Code::Invalid, why, "netctl policy check web db:5432")
 }
 
+/// The verdict for one pair of client and server.
+struct Judgement<'a> {
+    verdict: Verdict,
+    client: &'a Party,
+    server: &'a Party,
+}
+
 impl RuleSet<'_> {
-    /// `holder` finds the service of an endpoint's address. Among several common networks, one denial counts, since a name may lead there.
+    /// Says whether the rules let a connection pass. `service_at` finds the service of an endpoint's address.
     ///
-    /// The answer follows the rules, and names a guard among `frozen` that may judge otherwise.
+    /// If the ends share several networks, a denial on one of them counts, since a name may resolve to that one.
+    /// The answer also mentions a node among `frozen` that may decide otherwise, because its policy is outdated.
     pub fn check(
         &self,
         question: &PolicyQuestion,
-        holder: impl Fn(IpAddr) -> Option<Name>,
+        service_at: impl Fn(IpAddr) -> Option<Name>,
         frozen: &[FrozenGuard],
     ) -> Result<PolicyAnswer, ApiError> {
-        let asked = Rule::parse(&format!("{} {}", question.from, question.to)).map_err(invalid)?;
-        let ([asked], Some(port)) = (
-            &asked[..],
-            asked.first().and_then(|rule| rule.ports).and_then(Ports::single),
-        ) else {
-            return Err(invalid(format!("{} does not name exactly one port", question.to)));
-        };
-        let (clients, servers) = (self.parties(&asked.from, &holder)?, self.parties(&asked.to, &holder)?);
-        let pairs = clients.iter().flat_map(|from| servers.iter().map(move |to| (from, to)));
-        let joined =
-            pairs.filter(|(from, to)| from.network == to.network || from.network.is_none() || to.network.is_none());
-        let verdicts = Vec::from_iter(joined.map(|(from, to)| (self.judge(from, to, port), from, to)));
-        let closed = |why| {
-            Ok(PolicyAnswer {
-                passes: false,
-                why,
-                missing: None,
-            })
-        };
-        let Some((best, from, to)) = verdicts
+        let (asked, port) = parse_question(question)?;
+        let clients = self.resolve_parties(&asked.from, &service_at)?;
+        let servers = self.resolve_parties(&asked.to, &service_at)?;
+
+        let judgements = self.judge_pairs(&clients, &servers, port);
+        let best = judgements
             .iter()
-            .max_by_key(|(verdict, ..)| (verdict.passes(), verdict.permit.is_some()))
+            .max_by_key(|judgement| (judgement.verdict.passes(), judgement.verdict.permit.is_some()));
+        let Some(Judgement {
+            verdict,
+            client,
+            server,
+        }) = best
         else {
-            return closed(format!(
+            return Ok(unreachable_answer(format!(
                 "{} and {} share no network, and no rule joins two",
                 asked.from, asked.to
-            ));
+            )));
         };
+        if server.network.is_none() && clients.iter().all(|client| self.is_on_internal_network(client)) {
+            return Ok(unreachable_answer(format!(
+                "{} is only on internal networks",
+                asked.from
+            )));
+        }
 
-        let is_internal = |party: &Party| {
-            party
-                .network
-                .as_ref()
-                .and_then(|name| self.intent.networks.get(name))
-                .is_some_and(|network| network.internal)
-        };
-        if to.network.is_none() && clients.iter().all(is_internal) {
-            return closed(format!("{} is only on internal networks", asked.from));
-        }
-        let mut answer = describe(best);
-        if from.service == to.service && from.service.is_some() && !answer.passes {
-            answer.why += "; the way out to its own VIP is always open";
-        }
-        if from.is_node && !answer.passes {
-            answer.why += "; a node always reaches its own tasks";
-        }
-        if answer.passes
-            && let Some((
-                denied,
-                Party {
-                    network: Some(network), ..
-                },
-                _,
-            )) = verdicts.iter().find(|(verdict, ..)| !verdict.passes())
+        let mut answer = explain_verdict(verdict);
+        if !answer.passes {
+            if client.service.is_some() && client.service == server.service {
+                answer.why += "; the way out to its own VIP is always open";
+            }
+            if client.is_node {
+                answer.why += "; a node always reaches its own tasks";
+            }
+        } else if let Some(denied) = judgements.iter().find(|judgement| !judgement.verdict.passes())
+            && let Some(network) = &denied.client.network
         {
-            answer = describe(denied);
+            answer = explain_verdict(&denied.verdict);
             answer.why += &format!(" on {network}, though another of their networks lets it pass");
         }
+
         if let Some(guard) = frozen
             .iter()
-            .find(|guard| guard.belongs_to(from) || guard.belongs_to(to))
+            .find(|guard| guard.belongs_to(client) || guard.belongs_to(server))
         {
             answer.why += &format!("; but {}", guard.describe());
         }
         Ok(answer)
     }
 
-    fn parties(&self, end: &End, holder: impl Fn(IpAddr) -> Option<Name>) -> Result<Vec<Party>, ApiError> {
-        let node = Party {
-            is_node: true,
-            ..Party::default()
-        };
+    /// Judges each pair that is on the same network, or of which one side is outside all networks.
+    fn judge_pairs<'p>(&self, clients: &'p [Party], servers: &'p [Party], port: Port) -> Vec<Judgement<'p>> {
+        let mut judgements = Vec::new();
+        for client in clients {
+            for server in servers {
+                if client.network == server.network || client.network.is_none() || server.network.is_none() {
+                    let verdict = self.judge(client, server, port);
+                    judgements.push(Judgement {
+                        verdict,
+                        client,
+                        server,
+                    });
+                }
+            }
+        }
+        judgements
+    }
+
+    fn is_on_internal_network(&self, party: &Party) -> bool {
+        let network = party.network.as_ref().and_then(|name| self.intent.networks.get(name));
+        network.is_some_and(|network| network.internal)
+    }
+
+    /// The parties that one end of a question stands for. Fails unless it names one service or address.
+    fn resolve_parties(&self, end: &End, service_at: impl Fn(IpAddr) -> Option<Name>) -> Result<Vec<Party>, ApiError> {
         match end {
             End::Service(name) => match self.intent.services.get(name) {
-                Some(service) if service.spec.run().host_network => Ok(vec![node]),
+                Some(service) if service.spec.run().host_network => Ok(vec![Party::node()]),
                 Some(service) => Ok(service
                     .spec
                     .networks
@@ -120,16 +134,41 @@ impl RuleSet<'_> {
             End::Range(range) if range.prefix_len() == range.max_prefix_len() => Ok(vec![Party::at(
                 self.intent,
                 range.addr(),
-                holder(range.addr()).as_ref(),
+                service_at(range.addr()).as_ref(),
             )]),
-            End::Nodes => Ok(vec![node]),
+            End::Nodes => Ok(vec![Party::node()]),
             End::Outside => Ok(vec![Party::default()]),
-            _ => Err(invalid(format!("{end} stands for many; name one service or address"))),
+            _ => Err(invalid_question(format!(
+                "{end} stands for many; name one service or address"
+            ))),
         }
     }
 }
 
-fn describe(verdict: &Verdict) -> PolicyAnswer {
+/// Parses a question as a rule, which must have exactly one port.
+fn parse_question(question: &PolicyQuestion) -> Result<(Rule, Port), ApiError> {
+    let rules = Rule::parse(&format!("{} {}", question.from, question.to)).map_err(invalid_question)?;
+    if let [rule] = rules.as_slice()
+        && let Some(port) = rule.ports.and_then(Ports::single)
+    {
+        return Ok((rule.clone(), port));
+    }
+    Err(invalid_question(format!(
+        "{} does not name exactly one port",
+        question.to
+    )))
+}
+
+/// The answer for a connection that no rule could allow.
+fn unreachable_answer(why: String) -> PolicyAnswer {
+    PolicyAnswer {
+        passes: false,
+        why,
+        missing: None,
+    }
+}
+
+fn explain_verdict(verdict: &Verdict) -> PolicyAnswer {
     let Rule { from, to, .. } = &verdict.needed;
     let why = match (&verdict.permit, verdict.outward, verdict.inward) {
         (Some(permit), ..) => format!("allowed by {permit}"),

@@ -1,4 +1,7 @@
-//! Names the traffic that the kernel has counted, and finds the rules that it lacks.
+//! Turns the kernel's traffic counters into named *edges*, for `netctl policy ls` and `learn`.
+//!
+//! An edge is the traffic from one client to one server's ports. The kernel knows services, networks and rules only by
+//! the hashes of [`identity`]. This module finds their names, and proposes a rule for each edge that lacks one.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -13,30 +16,32 @@ use crate::{
     party::Party,
     rule::{Port, Rule},
     rule_set::RuleSet,
-    verdict::{Permit, translations},
+    verdict::{Permit, translated_ports},
 };
 
-/// Stands in [`PolicyEdge::rule`].
-const PUBLISHED_WORD: &str = "published";
+/// The value of [`PolicyEdge::rule`] for traffic that needs no rule, such as that to a published port.
+const PUBLISHED_RULE: &str = "published";
 
-/// The kernel has only the hash of a name.
-const REMOVED: &str = "a-removed-service";
+/// The placeholder for a service that no longer exists, and whose name the hash cannot reveal.
+const REMOVED_SERVICE: &str = "a-removed-service";
 
+/// Converts the policy program's ticks, which last 2^30 nanoseconds each, to seconds.
 pub fn seconds(ticks: u64) -> u64 {
     (ticks << 30) / 1_000_000_000
 }
 
-struct Names<'a> {
+/// The cluster's services, networks and rules, by their hashes.
+struct Resolver<'a> {
     set: &'a RuleSet<'a>,
     services: BTreeMap<u64, &'a Name>,
     networks: BTreeMap<u64, &'a Name>,
     rules: BTreeMap<u64, &'a Rule>,
 }
 
-/// Leaves out the counters of removed networks and rules. `now` is in the kernel's ticks.
+/// Converts a node's counters to edges, leaving out those of removed networks and rules. `now` is in ticks.
 pub fn name(intent: &Intent, counters: &[(EdgeKey, EdgeCounts)], now: u64) -> Vec<PolicyEdge> {
     let set = &RuleSet::new(intent);
-    let names = Names {
+    let resolver = Resolver {
         set,
         services: intent.services.keys().map(|name| (identity::of(name), name)).collect(),
         networks: intent
@@ -46,82 +51,94 @@ pub fn name(intent: &Intent, counters: &[(EdgeKey, EdgeCounts)], now: u64) -> Ve
             .collect(),
         rules: set.rules.iter().map(|(rule, _)| (identity::of(rule), rule)).collect(),
     };
+
     merge(counters.iter().filter_map(|(key, counts)| {
-        let mut edge = names.edge(key)?;
-        // These passed before their rule existed, and are no hits of it.
+        let mut edge = resolver.resolve_edge(key)?;
+        // Connections that passed before their rule existed do not count as hits of that rule.
         let passed = if key.rule == NO_RULE && edge.rule.is_some() {
             0
         } else {
             counts.passed
         };
         if key.direction == IN {
-            (edge.passed_in, edge.denied_in) = (passed, counts.denied);
+            edge.passed_in = passed;
+            edge.denied_in = counts.denied;
         } else {
-            (edge.passed_out, edge.denied_out) = (passed, counts.denied);
+            edge.passed_out = passed;
+            edge.denied_out = counts.denied;
         }
         edge.idle_s = seconds(now.saturating_sub(counts.last_seen));
         Some(edge)
     }))
 }
 
-impl Names<'_> {
-    fn party(&self, identity: u64, network: &Name) -> Option<Party> {
-        Some(
-            match (identity, self.services.get(&identity), self.networks.get(&identity)) {
-                (HERE | NODES, ..) => Party {
-                    is_node: true,
-                    ..Party::default()
-                },
-                (OUTSIDE, ..) => Party::default(),
-                (_, Some(service), _) => Party::of_service(service, network),
-                (_, _, Some(zone)) => Party {
-                    network: Some((*zone).clone()),
-                    ..Party::default()
-                },
-                _ => match identity::address_in(identity) {
-                    Some(address) => Party::at(self.set.intent, address.into(), None),
-                    None => Party::of_service(&REMOVED.parse().ok()?, network),
-                },
-            },
-        )
+impl Resolver<'_> {
+    /// Finds the party with this identity, as seen from an endpoint on `network`.
+    fn resolve_party(&self, identity: u64, network: &Name) -> Option<Party> {
+        let party = if matches!(identity, HERE | NODES) {
+            Party::node()
+        } else if identity == OUTSIDE {
+            Party::default()
+        } else if let Some(service) = self.services.get(&identity) {
+            Party::of_service(service, network)
+        } else if let Some(&peer_network) = self.networks.get(&identity) {
+            Party {
+                network: Some(peer_network.clone()),
+                ..Party::default()
+            }
+        } else if let Some(address) = identity::address_in(identity) {
+            Party::at(self.set.intent, address.into(), None)
+        } else {
+            Party::of_service(&REMOVED_SERVICE.parse().ok()?, network)
+        };
+        Some(party)
     }
 
-    fn edge(&self, key: &EdgeKey) -> Option<PolicyEdge> {
-        let network = *self.networks.get(&key.zone)?;
-        let (own, mut peer) = (
-            self.party(key.identity, network)?,
-            self.party(key.peer & !VIP, network)?,
-        );
+    /// Finds the client and the server of a counter. Returns `None` for traffic that is not reported.
+    fn resolve_ends(&self, key: &EdgeKey, network: &Name) -> Option<(Party, Party)> {
+        let own = self.resolve_party(key.identity, network)?;
+        let mut peer = self.resolve_party(key.peer & !VIP, network)?;
+
         let address = IpAddr::from(Addr { w: key.address }.octets()).to_canonical();
-        // No rule would carry these.
+        // No rule could allow traffic with these addresses.
         if address.is_multicast() || matches!(address, IpAddr::V4(v4) if v4.is_broadcast() || v4.is_link_local()) {
             return None;
         }
-        if key.address != [0; 4] {
+        let has_address = key.address != [0; 4];
+        if has_address {
             peer.addresses.push(address);
         } else if key.rule == NO_RULE && key.peer == OUTSIDE {
             return None;
         }
-        let (from, to) = if key.direction == IN { (peer, own) } else { (own, peer) };
+
+        Some(if key.direction == IN { (peer, own) } else { (own, peer) })
+    }
+
+    /// Builds the edge of a counter, without its counts.
+    fn resolve_edge(&self, key: &EdgeKey) -> Option<PolicyEdge> {
+        let network = *self.networks.get(&key.zone)?;
+        let (from, to) = self.resolve_ends(key, network)?;
         let mut edge = PolicyEdge {
             from: from.end().to_string(),
             to: to.end().to_string(),
             networks: [network.clone()].into(),
             ..PolicyEdge::default()
         };
-        let is_removed = edge.from == REMOVED || edge.to == REMOVED;
+
+        let is_removed = edge.from == REMOVED_SERVICE || edge.to == REMOVED_SERVICE;
         let ports = match key.rule {
             PUBLISHED => {
-                edge.rule = Some(PUBLISHED_WORD.to_owned());
+                edge.rule = Some(PUBLISHED_RULE.to_owned());
                 None
             }
             NO_RULE => {
-                let verdict = self.set.judge(&from, &to, self.target(key, &to));
+                // The rules may have changed since the kernel counted this traffic, so judge it again.
+                let verdict = self.set.judge(&from, &to, self.target_port(key, &to));
                 edge.blocked = !verdict.passes();
                 match verdict.permit {
                     Some(Permit::Rule(rule)) => edge.rule = Some(rule.to_string()),
-                    Some(_) => edge.rule = Some(PUBLISHED_WORD.to_owned()),
-                    // A rule for an address without a known holder would favour the next one.
+                    Some(_) => edge.rule = Some(PUBLISHED_RULE.to_owned()),
+                    // Propose no rule for an address without a known holder: it would admit the next holder.
                     None if self.networks.contains_key(&key.peer) || is_removed => {}
                     None => edge.missing = Some(verdict.needed.to_string()),
                 }
@@ -137,22 +154,21 @@ impl Names<'_> {
         Some(edge)
     }
 
-    /// The client's node sees a VIP's port, and rules name that of the tasks.
-    fn target(&self, key: &EdgeKey, to: &Party) -> Port {
+    /// The port on which the server's tasks listen, which is the one that rules name.
+    ///
+    /// The client's node may have counted another one: the published port at the service's virtual address.
+    fn target_port(&self, key: &EdgeKey, to: &Party) -> Port {
         let port = Port {
             protocol: key.protocol,
             number: u16::from_be(key.port),
         };
-        let service = to
-            .service
-            .as_ref()
-            .filter(|_| key.peer & VIP != 0)
-            .and_then(|name| self.set.intent.services.get(name));
-        service
-            .into_iter()
-            .flat_map(translations)
-            .find(|(published, _)| *published == port)
-            .map_or(port, |(_, target)| target)
+        if key.peer & VIP != 0
+            && let Some(service) = self.set.service_of(to)
+            && let Some((_, target)) = translated_ports(service).find(|(published, _)| *published == port)
+        {
+            return target;
+        }
+        port
     }
 }
 
@@ -170,6 +186,7 @@ pub fn merge(edges: impl IntoIterator<Item = PolicyEdge>) -> Vec<PolicyEdge> {
             merged.insert(key, edge);
             continue;
         };
+
         sum.networks.extend(edge.networks);
         sum.blocked |= edge.blocked;
         sum.passed_in = sum.passed_in.saturating_add(edge.passed_in);
@@ -181,7 +198,7 @@ pub fn merge(edges: impl IntoIterator<Item = PolicyEdge>) -> Vec<PolicyEdge> {
     merged.into_values().collect()
 }
 
-/// Whether a text is a rule that [`name`] could call missing. A shell takes it as two plain words.
+/// Whether `text` could be the missing rule of an edge. Such a rule is safe in a shell, as two plain words.
 pub fn is_learnable(text: &str) -> bool {
     !text.contains('=') && Rule::parse(text).is_ok_and(|rules| rules.iter().map(Rule::to_string).eq([text]))
 }

@@ -1,4 +1,8 @@
-//! The guards on nodes whose netd is stopped or locked. They keep their last modes, rules and addresses.
+//! Finds the endpoints whose policy is *frozen*, because netd is stopped or locked on their node.
+//!
+//! A *guard* is the kernel's policy state for one endpoint, a task's interface on one network. Without netd it keeps
+//! its last modes, rules and addresses, and so may deny what the current rules allow. netd reports such guards, and
+//! delays updates whose new tasks they would deny.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +15,9 @@ use crate::{party::Party, rule::End, rule_set::RuleSet};
 pub struct FrozenGuard {
     pub node: NodeId,
     pub host: String,
+    /// Why netd is not running there.
     pub outage: Outage,
+    /// The service or endpoint that the guards protect.
     pub party: Party,
 }
 
@@ -31,7 +37,8 @@ pub fn guards<'a>(
             (None, None) => continue,
         };
 
-        // Only the row of a guarded endpoint has a key, so its mode was turned off after its netd had stopped.
+        // Only an endpoint with an inward mode announces a probe key. If its mode is off nevertheless, it was
+        // turned off after that netd had stopped.
         let modes = party.modes(intent);
         let misses_change = modes.inward == PolicyMode::Off && row.probe_key.is_some();
         if modes.enforce() || misses_change {
@@ -76,16 +83,17 @@ impl RuleSet<'_> {
         let (Some(network), Some(service)) = (&guard.party.network, self.intent.services.get(client)) else {
             return false;
         };
-        if guard.party.modes(self.intent).inward != PolicyMode::Enforce || !service.networks().any(|own| own == network)
-        {
+        let enforces = guard.party.modes(self.intent).inward == PolicyMode::Enforce;
+        let shares_network = service.networks().any(|own| own == network);
+        if !enforces || !shares_network {
             return false;
         }
 
-        let client_ends = self.ends(&Party::of_service(client, network));
-        let server_ends = self.ends(&guard.party);
+        let client_ends = self.matching_ends(&Party::of_service(client, network));
+        let server_ends = self.matching_ends(&guard.party);
         server_ends
             .iter()
-            .flat_map(|end| self.arriving(end))
+            .flat_map(|end| self.rules_to(end))
             .any(|rule| client_ends.contains(&rule.from) && !matches!(rule.from, End::Network(_)))
     }
 }

@@ -1,4 +1,7 @@
-//! The numbers by which the kernel knows services, networks and rules.
+//! Computes *identities*: the 64-bit numbers by which the kernel's policy program knows services, networks and rules.
+//!
+//! They are hashes of names, so a restarted netd finds its own numbers in the maps. Each is even, because the program
+//! sets the lowest bit to mean a service's virtual address.
 
 use std::{
     fmt::Display,
@@ -10,29 +13,39 @@ use model::{Intent, Name};
 
 /// Set in each hash. So none equals a constant of `ebpf_abi::policy`, or the identity of an address.
 const HASHED: u64 = 1 << 63;
+/// Shifts an IPv4 address past the small constants of `ebpf_abi::policy`.
+const ADDRESS_SHIFT: u32 = 8;
 
-/// An even number, from FNV-1a: fixed for ever, unlike the standard library's hashes.
+const FNV_OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
+const FNV_PRIME: u64 = 0x100_0000_01b3;
+
+/// The identity of a name or a rule. It uses FNV-1a, which never changes, unlike the standard library's hashes.
 pub fn of(text: impl Display) -> u64 {
-    let hash = text.to_string().bytes().fold(0xcbf2_9ce4_8422_2325u64, |hash, byte| {
-        (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3)
+    let hash = text.to_string().bytes().fold(FNV_OFFSET_BASIS, |hash, byte| {
+        (hash ^ u64::from(byte)).wrapping_mul(FNV_PRIME)
     });
     HASHED | hash << 1
 }
 
+/// The identity of a network, which differs from that of a service with the same name.
 pub fn of_network(name: &Name) -> u64 {
     of(format_args!("network:{name}"))
 }
 
-/// An endpoint without a service is known by its IPv4 address, in both families.
+/// The identity of an endpoint: that of its service, or else its IPv4 address, also for its IPv6 traffic.
 pub fn of_endpoint(service: Option<&Name>, address: Ipv4Addr) -> u64 {
-    service.map_or(u64::from(address.to_bits()) << 8, of)
+    match service {
+        Some(service) => of(service),
+        None => u64::from(address.to_bits()) << ADDRESS_SHIFT,
+    }
 }
 
-/// The reverse of [`of_endpoint`] without a service.
+/// The address in the identity of an endpoint without a service. Returns `None` for a hash.
 pub(crate) fn address_in(identity: u64) -> Option<Ipv4Addr> {
-    u32::try_from(identity >> 8).ok().map(Ipv4Addr::from_bits)
+    u32::try_from(identity >> ADDRESS_SHIFT).ok().map(Ipv4Addr::from_bits)
 }
 
+/// Converts an address to the layout of the maps.
 pub fn words(address: IpAddr) -> Addr {
     match address {
         IpAddr::V4(address) => Addr::v4(address.octets()),
@@ -40,16 +53,11 @@ pub fn words(address: IpAddr) -> Addr {
     }
 }
 
-/// Those that the log knows.
+/// The addresses that count as `nodes` in rules: those that the managers know of each node, and the cluster's own.
 pub fn node_addresses(intent: &Intent) -> impl Iterator<Item = IpAddr> {
     let own = intent.nodes.values().flat_map(|node| {
-        [
-            node.machine.address,
-            node.rpc
-                .as_ref()
-                .and_then(|at| at.parse::<SocketAddr>().ok())
-                .map(|at| at.ip()),
-        ]
+        let rpc = node.rpc.as_ref().and_then(|text| text.parse::<SocketAddr>().ok());
+        [node.machine.address, rpc.map(|socket| socket.ip())]
     });
     own.flatten().chain(intent.fields.cluster.addresses.keys().copied())
 }

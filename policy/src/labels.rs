@@ -1,4 +1,11 @@
-//! Modes and rules as labels, for stack files and Docker's API.
+//! Reads policy from labels, which is how stack files and Docker's API express it.
+//!
+//! ```yaml
+//! netd.policy.in: enforce
+//! netd.allow.from: "web:5432, backup:5432"
+//! ```
+//!
+//! A *mode* is `off`, `audit` or `enforce`. Services take modes and rules, and networks only modes.
 
 use std::collections::BTreeMap;
 
@@ -6,21 +13,25 @@ use model::{ApiError, Code, Name, ServiceSpec, api::PolicyModes, spec::PolicyMod
 
 use crate::rule::{End, Rule};
 
+/// The mode for incoming connections.
 pub const IN: &str = "netd.policy.in";
+/// The mode for outgoing connections.
 pub const OUT: &str = "netd.policy.out";
-/// Clients of the service, each with the service's ports.
+/// The allowed clients of the service, each with the service's ports.
 pub const FROM: &str = "netd.allow.from";
+/// The servers that the service may reach, each with its ports.
 pub const TO: &str = "netd.allow.to";
 const STACK: &str = "com.docker.stack.namespace";
 
-/// Compose's `labels` are those of the containers, so they count too.
-pub(crate) fn get<'a>(spec: &'a ServiceSpec, key: &str) -> Option<&'a str> {
+/// Looks a label up on the service, and then on its containers, where Compose's `labels` end up.
+pub(crate) fn label_value<'a>(spec: &'a ServiceSpec, key: &str) -> Option<&'a str> {
     spec.labels
         .get(key)
         .or_else(|| spec.run().container_labels.get(key))
         .map(String::as_str)
 }
 
+/// The name of the stack to which a service belongs, in lower case.
 pub fn stack(spec: &ServiceSpec) -> Option<String> {
     stack_in(&spec.labels)
 }
@@ -30,7 +41,7 @@ pub fn stack_in(labels: &BTreeMap<String, String>) -> Option<String> {
     labels.get(STACK).map(|name| name.to_ascii_lowercase())
 }
 
-fn refusal(key: &str, why: String) -> ApiError {
+fn invalid_label(key: &str, why: String) -> ApiError {
     let example = if [IN, OUT].contains(&key) {
         "audit"
     } else {
@@ -43,34 +54,37 @@ fn refusal(key: &str, why: String) -> ApiError {
     )
 }
 
-fn mode(key: &str, text: Option<&str>) -> Result<Option<PolicyMode>, ApiError> {
-    text.map(str::parse).transpose().map_err(|why| refusal(key, why))
+fn parse_mode(key: &str, text: Option<&str>) -> Result<Option<PolicyMode>, ApiError> {
+    text.map(str::parse).transpose().map_err(|why| invalid_label(key, why))
 }
 
-pub(crate) fn modes(spec: &ServiceSpec) -> Result<PolicyModes, ApiError> {
+pub(crate) fn parse_modes(spec: &ServiceSpec) -> Result<PolicyModes, ApiError> {
     Ok(PolicyModes {
-        policy_in: mode(IN, get(spec, IN))?,
-        policy_out: mode(OUT, get(spec, OUT))?,
+        policy_in: parse_mode(IN, label_value(spec, IN))?,
+        policy_out: parse_mode(OUT, label_value(spec, OUT))?,
     })
 }
 
+/// Parses the modes in a network's labels. Fails for any other policy label.
 pub fn of_network(labels: &BTreeMap<String, String>) -> Result<PolicyModes, ApiError> {
     check_keys(labels.keys(), &[IN, OUT])?;
-    let read = |key| mode(key, labels.get(key).map(String::as_str));
+    let read = |key| parse_mode(key, labels.get(key).map(String::as_str));
     Ok(PolicyModes {
         policy_in: read(IN)?,
         policy_out: read(OUT)?,
     })
 }
 
-/// A misspelt label must not leave a service open.
+fn resembles_policy_label(key: &str) -> bool {
+    let key = key.trim().to_ascii_lowercase();
+    ["netd.pol", "netd.allow.", "netd.allow-to"]
+        .iter()
+        .any(|prefix| key.starts_with(prefix))
+}
+
+/// Rejects a key that resembles a policy label but is not `known`. A misspelt label must not leave a service open.
 pub(crate) fn check_keys<'a>(mut keys: impl Iterator<Item = &'a String>, known: &[&str]) -> Result<(), ApiError> {
-    let is_meant = |key: &str| {
-        ["netd.pol", "netd.allow.", "netd.allow-to"]
-            .iter()
-            .any(|start| key.trim().to_ascii_lowercase().starts_with(start))
-    };
-    match keys.find(|key| is_meant(key) && !known.contains(&key.as_str())) {
+    match keys.find(|key| resembles_policy_label(key) && !known.contains(&key.as_str())) {
         Some(key) => Err(ApiError::new(
             Code::Invalid,
             format!("the label {key:.80} has no meaning here"),
@@ -80,8 +94,9 @@ pub(crate) fn check_keys<'a>(mut keys: impl Iterator<Item = &'a String>, known: 
     }
 }
 
-/// Commas and blanks separate the entries. A bare port continues the entry before it.
-fn entries(text: &str) -> Vec<String> {
+/// Splits a label's value at commas and blanks. A bare port continues the entry before it, so `web:80,443, db` has
+/// the entries `web:80,443` and `db`.
+fn split_entries(text: &str) -> Vec<String> {
     let mut entries: Vec<String> = Vec::new();
     for word in unquoted(text.trim())
         .split(',')
@@ -91,7 +106,7 @@ fn entries(text: &str) -> Vec<String> {
         let is_port = word
             .split('/')
             .next()
-            .is_some_and(|ports| ports.bytes().all(|b| b.is_ascii_digit() || b == b'-'));
+            .is_some_and(|ports| ports.bytes().all(|byte| byte.is_ascii_digit() || byte == b'-'));
         match entries.last_mut() {
             Some(last) if is_port => *last += &format!(",{word}"),
             _ => entries.push(word.to_owned()),
@@ -100,13 +115,18 @@ fn entries(text: &str) -> Vec<String> {
     entries
 }
 
-/// `resolve` may replace the other end of each rule.
-pub(crate) fn rules(name: &Name, spec: &ServiceSpec, resolve: impl Fn(End) -> End) -> Result<Vec<Rule>, ApiError> {
+/// Parses the rules in the labels of the service `name`. `resolve` may replace the other end of each rule.
+pub(crate) fn parse_rules(
+    name: &Name,
+    spec: &ServiceSpec,
+    resolve: impl Fn(End) -> End,
+) -> Result<Vec<Rule>, ApiError> {
     let mut rules = Vec::new();
     for key in [FROM, TO] {
-        for entry in entries(get(spec, key).unwrap_or_default()) {
-            let (other, ports) = End::parse_with_ports(&entry).map_err(|why| refusal(key, why))?;
-            let (own, other) = (End::Service(name.clone()), resolve(other));
+        for entry in split_entries(label_value(spec, key).unwrap_or_default()) {
+            let (other, ports) = End::parse_with_ports(&entry).map_err(|why| invalid_label(key, why))?;
+            let own = End::Service(name.clone());
+            let other = resolve(other);
             let (from, to) = if key == FROM { (other, own) } else { (own, other) };
             rules.extend(ports.into_iter().map(|ports| Rule {
                 from: from.clone(),
@@ -120,7 +140,7 @@ pub(crate) fn rules(name: &Name, spec: &ServiceSpec, resolve: impl Fn(End) -> En
 
 /// The whole value of the label `key`, with these entries added.
 pub fn extended(spec: &ServiceSpec, key: &str, added: impl IntoIterator<Item = String>) -> String {
-    let mut all = entries(get(spec, key).unwrap_or_default());
+    let mut all = split_entries(label_value(spec, key).unwrap_or_default());
     all.extend(added);
     all.join(", ")
 }

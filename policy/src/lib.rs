@@ -1,4 +1,12 @@
-//! Who may talk to whom. The same rules answer `netctl policy check` and fill the kernel's maps (docs/design/policy.md).
+//! Network policy: decides which tasks may open connections to which (docs/design/policy.md). It does no I/O.
+//!
+//! A [`Rule`] allows traffic from one [`End`] to another. Each endpoint has a *mode* for each direction, which says
+//! whether traffic without a rule passes, is counted or is denied. A [`RuleSet`] holds all rules of the cluster.
+//!
+//! - [`admission`] validates changes, and [`labels`] and [`modes`] read the settings of services and networks.
+//! - [`RuleSet::judge`] decides one connection between two [`Party`]s, for `netctl policy check` and `trace`.
+//! - [`lower`] compiles the same rules to the kernel's maps, with the numbers from [`identity`].
+//! - [`edges`] names the traffic that the kernel has counted, and [`frozen`] finds nodes with outdated rules.
 
 #![forbid(unsafe_code)]
 

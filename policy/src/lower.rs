@@ -1,4 +1,8 @@
-//! Turns the rules that concern a node's endpoints into the entries of its maps.
+//! Compiles the rules that concern a node's endpoints to the maps of the kernel's policy program.
+//!
+//! An *endpoint* is a task's interface on one network, and its *guard* holds its modes. Endpoints that match the same
+//! rules share a *class*. The trie `rules` maps a class, direction, peer and port to the rule that allows the flow.
+//! Peers and rules are known by the hashes of [`identity`]. The reconciler writes the maps (docs/design/policy.md).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,19 +17,22 @@ use ebpf_abi::{
     port_ranges::PortBlock,
 };
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
-use model::{Intent, Name, spec::PolicyMode};
+use model::{Intent, Name, intent::Service, spec::PolicyMode};
 
 use crate::{
     identity,
     modes::Modes,
-    party::{Party, network_around, widening},
+    party::{Party, enclosing_ranges, network_containing},
     rule::{End, Port, Ports},
     rule_set::RuleSet,
-    verdict::{published_targets, translations},
+    verdict::{published_targets, translated_ports},
 };
 
-/// The rest of the map is kept for health checks and published ports.
+/// The entries that users' rules may take. The rest of the map is kept for health checks and published ports.
 pub const ROOM_FOR_RULES: usize = 200_000;
+
+/// Matches all traffic, by leaving the 8 bits of the protocol and the 16 bits of the port open.
+const ALL_PORTS: PortBlock = PortBlock { word: 0, free_bits: 24 };
 
 /// An endpoint of this node that has a mode.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -35,7 +42,7 @@ pub struct Local {
     pub v4: Ipv4Addr,
     pub v6: Option<IpAddr>,
     pub modes: Modes,
-    /// The targets of an attachment's port mappings.
+    /// The ports to which a container's port mappings lead. They count as published.
     pub mapped: Vec<Port>,
 }
 
@@ -55,11 +62,14 @@ impl Local {
     }
 }
 
+/// The wanted contents of the policy maps.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Tables {
-    /// By [`Guard::endpoint`], and without tags.
+    /// By [`Guard::endpoint`]. [`Guard::tag`] is left for the writer to fill in.
     pub guards: BTreeMap<u64, Guard>,
+    /// The identity and the network of each range of addresses.
     pub ranges: BTreeMap<RangeKey, Range>,
+    /// The identity of the allowing rule, or one of `NO_RULE`, `PUBLISHED` and `ALWAYS`.
     pub rules: BTreeMap<RuleKey, u64>,
     /// `rules` had no room for all entries.
     pub is_cut: bool,
@@ -72,44 +82,52 @@ struct Side {
     direction: u8,
 }
 
+/// An entry of `rules` whose peer is a range of addresses.
+struct RangeEntry {
+    side: Side,
+    ports: Option<Ports>,
+    rule: u64,
+}
+
+/// [`Tables`] under construction.
 struct Lowering<'a> {
     set: &'a RuleSet<'a>,
     tables: Tables,
-    /// Entries for ranges, which the narrower ranges must get too.
-    for_ranges: BTreeMap<IpNet, Vec<(Side, Option<Ports>, u64)>>,
+    /// These wait until all ranges are known, because narrower ranges inherit them.
+    range_entries: BTreeMap<IpNet, Vec<RangeEntry>>,
 }
 
+/// Builds the maps for the local endpoints that have a mode. `locals` is keyed by [`Guard::endpoint`].
 pub fn tables(intent: &Intent, locals: &BTreeMap<u64, Local>) -> Tables {
     // A node that has lost its last guard must equal one that never had any.
     if locals.is_empty() {
         return Tables::default();
     }
+
     let set = &RuleSet::new(intent);
     let mut lowering = Lowering {
         set,
         tables: Tables::default(),
-        for_ranges: BTreeMap::new(),
+        range_entries: BTreeMap::new(),
     };
-    let mut done = BTreeSet::new();
+
+    let mut lowered_classes = BTreeSet::new();
     for (endpoint, local) in locals {
-        let ends = set.ends(&local.party());
-        let ranges = Vec::from_iter(ends.iter().filter(|end| matches!(end, End::Range(_))));
-        let class = identity::of(format_args!(
-            "{:?} {} {ranges:?} {:?}",
-            local.service, local.network, local.mapped
-        ));
-        // Also for a direction that is off: its rules let a lost flow be restored by an answer.
-        if done.insert(class) {
-            lowering.way_in(Side { class, direction: IN }, local, &ends);
-            lowering.way_out(Side { class, direction: OUT }, local, &ends);
+        let ends = set.matching_ends(&local.party());
+        let class = class_of(local, &ends);
+        // A direction whose mode is off needs its rules too: they let a reply restore a flow that was evicted.
+        if lowered_classes.insert(class) {
+            lowering.add_inbound(Side { class, direction: IN }, local, &ends);
+            lowering.add_outbound(Side { class, direction: OUT }, local, &ends);
         }
+
         let guard = Guard {
             endpoint: *endpoint,
             identity: identity::of_endpoint(local.service.as_ref(), local.v4),
             class,
             zone: identity::of_network(&local.network),
-            inward: number(local.modes.inward),
-            outward: number(local.modes.outward),
+            inward: encode_mode(local.modes.inward),
+            outward: encode_mode(local.modes.outward),
             ..Guard::default()
         };
         lowering.tables.guards.insert(*endpoint, guard);
@@ -117,7 +135,16 @@ pub fn tables(intent: &Intent, locals: &BTreeMap<u64, Local>) -> Tables {
     lowering.finish()
 }
 
-fn number(mode: PolicyMode) -> u8 {
+/// Hashes everything on which an endpoint's entries depend. `ends` are the ends of rules that match it.
+fn class_of(local: &Local, ends: &BTreeSet<End>) -> u64 {
+    let ranges = Vec::from_iter(ends.iter().filter(|end| matches!(end, End::Range(_))));
+    identity::of(format_args!(
+        "{:?} {} {ranges:?} {:?}",
+        local.service, local.network, local.mapped
+    ))
+}
+
+fn encode_mode(mode: PolicyMode) -> u8 {
     match mode {
         PolicyMode::Off => abi::OFF,
         PolicyMode::Audit => abi::AUDIT,
@@ -126,129 +153,168 @@ fn number(mode: PolicyMode) -> u8 {
 }
 
 impl Lowering<'_> {
-    fn way_in(&mut self, side: Side, local: &Local, ends: &BTreeSet<End>) {
+    fn add_inbound(&mut self, side: Side, local: &Local, ends: &BTreeSet<End>) {
         let set = self.set;
-        self.put(side, HERE, None, ALWAYS);
+        // A node always reaches its own tasks, for example with health checks.
+        self.add_entries(side, HERE, None, ALWAYS);
+
+        // A published port hides its client's identity, so its target is open to all peers outside the network.
         let service = local.service.as_ref().and_then(|name| set.intent.services.get(name));
-        for ports in service
-            .into_iter()
-            .flat_map(published_targets)
-            .chain(local.mapped.iter().filter_map(|port| port.alone()))
-        {
-            self.put(side, FOREIGN, Some(ports), PUBLISHED);
+        let published = service.into_iter().flat_map(published_targets);
+        let mapped = local.mapped.iter().filter_map(|port| port.alone());
+        for ports in published.chain(mapped) {
+            self.add_entries(side, FOREIGN, Some(ports), PUBLISHED);
         }
-        for rule in ends.iter().flat_map(|end| set.arriving(end)) {
-            self.allow(side, local, &rule.from, rule.ports, identity::of(rule));
+
+        for rule in ends.iter().flat_map(|end| set.rules_to(end)) {
+            self.allow_peer(side, local, &rule.from, rule.ports, identity::of(rule));
         }
     }
 
-    fn way_out(&mut self, side: Side, local: &Local, ends: &BTreeSet<End>) {
+    fn add_outbound(&mut self, side: Side, local: &Local, ends: &BTreeSet<End>) {
         let set = self.set;
         for (name, service) in &set.intent.services {
             if local.service.as_ref() == Some(name) {
-                self.put(side, identity::of(name) | VIP, None, ALWAYS);
+                // A task may always call its own service, and the link-local addresses that the service has opened.
+                self.add_entries(side, identity::of(name) | VIP, None, ALWAYS);
                 for address in &service.spec.fields.allow_link_local {
-                    self.allow(side, local, &End::Range(IpAddr::V4(*address).into()), None, ALWAYS);
+                    self.allow_peer(side, local, &End::Range(IpAddr::V4(*address).into()), None, ALWAYS);
                 }
-            } else if let Some(vip) = service
-                .vips
-                .get(&local.network)
-                .filter(|_| translations(service).next().is_some())
-            {
-                let server = set.ends(&Party {
-                    addresses: vec![vip.v4.into()],
-                    ..Party::of_service(name, &local.network)
-                });
-                for (published, target) in translations(service) {
-                    self.put(
-                        side,
-                        identity::of(name) | VIP,
-                        published.alone(),
-                        set.find(ends, &server, target).map_or(NO_RULE, identity::of),
-                    );
-                }
+            } else {
+                self.add_translated_ports(side, local, ends, name, service);
             }
         }
-        for rule in ends.iter().flat_map(|end| set.leaving(end)) {
-            self.allow(side, local, &rule.to, rule.ports, identity::of(rule));
+
+        for rule in ends.iter().flat_map(|end| set.rules_from(end)) {
+            self.allow_peer(side, local, &rule.to, rule.ports, identity::of(rule));
         }
     }
 
-    fn allow(&mut self, side: Side, local: &Local, peer: &End, ports: Option<Ports>, rule: u64) {
+    /// Adds a verdict for each port of a service's virtual address (VIP) that leads to another port of its tasks.
+    ///
+    /// The client's guard sees the VIP's port, whereas rules name the tasks' port.
+    fn add_translated_ports(
+        &mut self,
+        side: Side,
+        local: &Local,
+        ends: &BTreeSet<End>,
+        name: &Name,
+        service: &Service,
+    ) {
+        let Some(vip) = service.vips.get(&local.network) else {
+            return;
+        };
+        if translated_ports(service).next().is_none() {
+            return;
+        }
+
+        let server_ends = self.set.matching_ends(&Party {
+            addresses: vec![vip.v4.into()],
+            ..Party::of_service(name, &local.network)
+        });
+        for (published, target) in translated_ports(service) {
+            let rule = self
+                .set
+                .find_rule(ends, &server_ends, target)
+                .map_or(NO_RULE, identity::of);
+            self.add_entries(side, identity::of(name) | VIP, published.alone(), rule);
+        }
+    }
+
+    /// Adds entries for each identity that `peer` matches.
+    fn allow_peer(&mut self, side: Side, local: &Local, peer: &End, ports: Option<Ports>, rule: u64) {
+        if self.tables.is_cut {
+            return;
+        }
+
         let set = self.set;
         match peer {
-            _ if self.tables.is_cut => {}
             End::Service(_) | End::Label(..) | End::Stack(_) => {
-                let is_near = |name: &Name| {
+                let shares_network = |name: &Name| {
                     set.intent
                         .services
                         .get(name)
                         .is_some_and(|service| service.networks().any(|network| *network == local.network))
                 };
-                for name in set.services(peer).iter().filter(|name| is_near(name)) {
-                    self.put(side, identity::of(name), ports, rule);
+                for name in set.selected_services(peer).iter().filter(|name| shares_network(name)) {
+                    self.add_entries(side, identity::of(name), ports, rule);
                 }
             }
-            End::Network(name) => self.put(side, identity::of_network(name), ports, rule),
-            End::Outside => self.put(side, OUTSIDE, ports, rule),
+            End::Network(name) => self.add_entries(side, identity::of_network(name), ports, rule),
+            End::Outside => self.add_entries(side, OUTSIDE, ports, rule),
             End::Nodes => {
-                self.put(side, HERE, ports, rule);
-                self.put(side, NODES, ports, rule);
+                self.add_entries(side, HERE, ports, rule);
+                self.add_entries(side, NODES, ports, rule);
             }
             End::Range(range) => {
+                // A single address in a network may be the identity of an endpoint without a service.
                 if let IpNet::V4(single) = range
                     && single.prefix_len() == 32
                     && !set.is_outside(peer)
                 {
-                    self.put(side, identity::of_endpoint(None, single.addr()), ports, rule);
+                    self.add_entries(side, identity::of_endpoint(None, single.addr()), ports, rule);
                 }
-                self.for_ranges.entry(*range).or_default().push((side, ports, rule));
+                self.range_entries
+                    .entry(*range)
+                    .or_default()
+                    .push(RangeEntry { side, ports, rule });
             }
         }
     }
 
-    fn put(&mut self, side: Side, peer: u64, ports: Option<Ports>, rule: u64) {
-        let everything = ports.is_none().then_some(PortBlock { word: 0, free_bits: 24 });
-        for block in ports
-            .into_iter()
-            .flat_map(|ports| PortBlock::covering(ports.protocol, ports.first, ports.last))
-            .chain(everything)
-        {
-            let room = if rule <= ALWAYS {
-                MAX_RULE_ENTRIES
-            } else {
-                ROOM_FOR_RULES
-            };
-            if self.tables.rules.len() >= room {
-                self.tables.is_cut = true;
-            } else {
-                self.tables
-                    .rules
-                    .entry(RuleKey::new(side.class, side.direction, peer, block))
-                    .or_insert(rule);
+    /// Adds the entries that cover `ports` for one peer. `None` covers all traffic.
+    fn add_entries(&mut self, side: Side, peer: u64, ports: Option<Ports>, rule: u64) {
+        match ports {
+            None => self.add_entry(side, peer, ALL_PORTS, rule),
+            Some(ports) => {
+                for block in PortBlock::covering(ports.protocol, ports.first, ports.last) {
+                    self.add_entry(side, peer, block, rule);
+                }
             }
         }
     }
 
-    /// The kernel finds only the narrowest range of an address.
+    /// Adds one entry if there is room. The first entry for a key wins.
+    fn add_entry(&mut self, side: Side, peer: u64, block: PortBlock, rule: u64) {
+        let capacity = match rule {
+            NO_RULE | PUBLISHED | ALWAYS => MAX_RULE_ENTRIES,
+            _ => ROOM_FOR_RULES,
+        };
+        if self.tables.rules.len() >= capacity {
+            self.tables.is_cut = true;
+            return;
+        }
+
+        let key = RuleKey::new(side.class, side.direction, peer, block);
+        self.tables.rules.entry(key).or_insert(rule);
+    }
+
+    /// Adds the ranges of addresses and their entries.
+    ///
+    /// The kernel finds only the narrowest range of an address. So each range also gets the entries of the wider
+    /// ones, as long as they lie in the same network.
     fn finish(mut self) -> Tables {
-        let (intent, for_ranges) = (self.set.intent, std::mem::take(&mut self.for_ranges));
+        let intent = self.set.intent;
+        let range_entries = std::mem::take(&mut self.range_entries);
         let subnets = intent.networks.values().flat_map(|network| network.subnets());
-        let families = [Ipv4Net::default().into(), Ipv6Net::default().into()];
-        for range in for_ranges.keys().copied().chain(subnets).chain(families) {
-            let network = network_around(intent, range);
+        let all_addresses = [Ipv4Net::default().into(), Ipv6Net::default().into()];
+
+        for range in range_entries.keys().copied().chain(subnets).chain(all_addresses) {
+            let network = network_containing(intent, range);
             let mut value = Range {
                 id: 0,
                 zone: network.map_or(OUTSIDE, identity::of_network),
             };
-            for (wider, entries) in widening(range).filter_map(|wider| for_ranges.get_key_value(&wider)) {
-                if network_around(intent, *wider) == network && !self.tables.is_cut {
+            for (wider, entries) in enclosing_ranges(range).filter_map(|wider| range_entries.get_key_value(&wider)) {
+                if network_containing(intent, *wider) == network && !self.tables.is_cut {
                     value.id = identity::of(range);
-                    for (side, ports, rule) in entries {
-                        self.put(*side, value.id, *ports, *rule);
+                    for entry in entries {
+                        self.add_entries(entry.side, value.id, entry.ports, entry.rule);
                     }
                 }
             }
+
+            // IPv4 addresses are stored as IPv4-mapped IPv6 addresses.
             let prefix_len = u32::from(128 - range.max_prefix_len() + range.prefix_len());
             self.tables.ranges.insert(
                 RangeKey {

@@ -1,4 +1,9 @@
-//! The modes in effect for an endpoint.
+//! Determines the policy modes of an endpoint, a task's interface on one network.
+//!
+//! A mode says what happens to a connection that no rule allows: `off` ignores it, `audit` counts it, and `enforce`
+//! denies it. Modes are ordered by strictness. A service's own mode overrides those of its networks.
+
+use std::collections::BTreeSet;
 
 use model::{
     Intent, Name, Release, ServiceSpec,
@@ -8,9 +13,10 @@ use model::{
 
 use crate::labels;
 
-/// The first release that enforces.
+/// The first release that enforces policy.
 pub const RELEASE: Release = Release(0, 4);
 
+/// The modes in effect for incoming and for outgoing connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Modes {
     pub inward: PolicyMode,
@@ -23,20 +29,22 @@ impl Modes {
         outward: Off,
     };
 
+    /// Whether either direction is enforced.
     pub fn enforce(self) -> bool {
         self.inward == Enforce || self.outward == Enforce
     }
 }
 
-/// The modes that a service names itself.
+/// The modes that a service sets itself. A flag overrides the label, and invalid labels count as absent.
 pub fn of_service(spec: &ServiceSpec) -> PolicyModes {
-    let labelled = labels::modes(spec).unwrap_or_default();
+    let labelled = labels::parse_modes(spec).unwrap_or_default();
     PolicyModes {
         policy_in: spec.fields.policy_in.or(labelled.policy_in),
         policy_out: spec.fields.policy_out.or(labelled.policy_out),
     }
 }
 
+/// The modes that a network sets for its endpoints.
 pub fn of_network(intent: &Intent, name: &Name) -> PolicyModes {
     intent
         .fields
@@ -48,29 +56,34 @@ pub fn of_network(intent: &Intent, name: &Name) -> PolicyModes {
         })
 }
 
+/// Whether either direction is set to `audit` or `enforce`.
 pub fn is_on(modes: &PolicyModes) -> bool {
     modes.policy_in.max(modes.policy_out) > Some(Off)
 }
 
-/// `beside` has the networks of the other endpoints in its namespace. A task's way out is the strictest of them.
-pub fn of_endpoint(intent: &Intent, service: Option<&Name>, network: &Name, beside: &[&Name]) -> Modes {
+/// The modes in effect for an endpoint on `network`. `other_networks` are those of the other endpoints in its
+/// namespace.
+///
+/// Unless the service sets them, the inward mode is that of `network`, and the outward mode is the strictest among
+/// all networks of the task.
+pub fn of_endpoint(intent: &Intent, service: Option<&Name>, network: &Name, other_networks: &[&Name]) -> Modes {
     // Release 0.3 stores any label, and its nodes enforce none.
     if model::format::of(intent) < RELEASE {
         return Modes::OFF;
     }
+
     let service = service.and_then(|name| intent.services.get(name));
     let own = service.map(|service| of_service(&service.spec)).unwrap_or_default();
     let networks = service
         .into_iter()
         .flat_map(|service| &service.spec.networks)
-        .chain(beside.iter().copied())
+        .chain(other_networks.iter().copied())
         .chain([network]);
+    let strictest_out = networks.filter_map(|name| of_network(intent, name).policy_out).max();
+
     Modes {
         inward: own.policy_in.or(of_network(intent, network).policy_in).unwrap_or(Off),
-        outward: own
-            .policy_out
-            .or(networks.filter_map(|name| of_network(intent, name).policy_out).max())
-            .unwrap_or(Off),
+        outward: own.policy_out.or(strictest_out).unwrap_or(Off),
     }
 }
 
@@ -84,38 +97,30 @@ pub fn are_used_on(intent: &Intent, network: &Name) -> bool {
         || services.any(|(name, _)| of_endpoint(intent, Some(name), network, &[]) != Modes::OFF)
 }
 
+/// Whether any network or service of the cluster has a mode other than `off`.
 pub fn are_used(intent: &Intent) -> bool {
-    intent
-        .fields
-        .networks
-        .keys()
-        .any(|name| is_on(&of_network(intent, name)))
-        || intent
-            .services
-            .values()
-            .any(|service| is_on(&of_service(&service.spec)))
+    let mut networks = intent.fields.networks.keys();
+    let mut services = intent.services.values();
+    networks.any(|name| is_on(&of_network(intent, name))) || services.any(|service| is_on(&of_service(&service.spec)))
 }
 
-/// Each network or service and direction whose traffic is counted.
-pub fn watched(intent: &Intent) -> std::collections::BTreeSet<String> {
-    let networks = intent
-        .fields
-        .networks
-        .keys()
-        .map(|name| ("network", name, of_network(intent, name)));
-    let all = networks.chain(
-        intent
-            .services
-            .iter()
-            .map(|(name, service)| ("service", name, of_service(&service.spec))),
-    );
-    let ways = all.flat_map(|(kind, name, modes)| {
-        [
-            (kind, name, "in", modes.policy_in),
-            (kind, name, "out", modes.policy_out),
-        ]
-    });
-    ways.filter(|(.., mode)| *mode > Some(Off))
-        .map(|(kind, name, way, _)| format!("{kind} {name} {way}"))
-        .collect()
+/// Lists each network or service and direction whose traffic is counted, in the form `service db in`.
+pub fn watched(intent: &Intent) -> BTreeSet<String> {
+    let mut watched = BTreeSet::new();
+    for name in intent.fields.networks.keys() {
+        add_watched(&mut watched, "network", name, &of_network(intent, name));
+    }
+    for (name, service) in &intent.services {
+        add_watched(&mut watched, "service", name, &of_service(&service.spec));
+    }
+    watched
+}
+
+fn add_watched(watched: &mut BTreeSet<String>, kind: &str, name: &Name, modes: &PolicyModes) {
+    if modes.policy_in > Some(Off) {
+        watched.insert(format!("{kind} {name} in"));
+    }
+    if modes.policy_out > Some(Off) {
+        watched.insert(format!("{kind} {name} out"));
+    }
 }

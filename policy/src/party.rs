@@ -1,4 +1,6 @@
-//! One side of a connection, and the ends of rules that match it.
+//! Describes the client or the server of one connection, so that the rules can judge it.
+//!
+//! A [`Party`] is concrete, whereas the [`End`] of a rule is a pattern that may match many parties.
 
 use std::net::IpAddr;
 
@@ -10,18 +12,27 @@ use crate::{
     rule::End,
 };
 
-/// The default is some address outside.
+/// One side of a connection. The default is an unknown address outside all networks.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Party {
     pub service: Option<Name>,
-    /// `None`: it is outside.
+    /// The overlay network that it is on, or `None` if it is outside all of them.
     pub network: Option<Name>,
-    /// As far as they are known.
+    /// Its addresses, as far as they are known.
     pub addresses: Vec<IpAddr>,
     pub is_node: bool,
 }
 
 impl Party {
+    /// Any node of the cluster.
+    pub(crate) fn node() -> Party {
+        Party {
+            is_node: true,
+            ..Party::default()
+        }
+    }
+
+    /// Any task of `service`, on `network`.
     pub fn of_service(service: &Name, network: &Name) -> Party {
         Party {
             service: Some(service.clone()),
@@ -30,29 +41,27 @@ impl Party {
         }
     }
 
-    /// The log knows VIPs and nodes. `holder` is the service of the endpoint that has the address.
+    /// The party at `address`.
+    ///
+    /// `intent` identifies nodes and services' virtual addresses (VIPs), but not tasks. So the caller passes the
+    /// service of the task that has the address, if any, as `holder`.
     pub fn at(intent: &Intent, address: IpAddr, holder: Option<&Name>) -> Party {
-        let network = network_around(intent, address.into());
-        let has_vip = |service: &model::intent::Service| {
-            service
-                .vips
-                .values()
-                .any(|vip| vip.v4 == address || vip.v6.is_some_and(|v6| v6 == address))
-        };
-        let owner = || {
-            network
-                .and_then(|_| intent.services.iter().find(|(_, service)| has_vip(service)))
-                .map(|(name, _)| name)
+        let network = network_containing(intent, address.into());
+        let vip_owner = if network.is_some() {
+            service_with_vip(intent, address)
+        } else {
+            None
         };
         Party {
-            service: holder.or_else(owner).cloned(),
+            service: holder.or(vip_owner).cloned(),
             network: network.cloned(),
-            // The server never sees its VIP, so no range matches by it.
-            addresses: Vec::from_iter(owner().is_none().then_some(address)),
+            // The server never sees its VIP, so no range of addresses may match by it.
+            addresses: if vip_owner.is_some() { Vec::new() } else { vec![address] },
             is_node: crate::identity::node_addresses(intent).any(|node| node == address),
         }
     }
 
+    /// Its policy modes. Both are off for a party outside the networks.
     pub fn modes(&self, intent: &Intent) -> Modes {
         self.network.as_ref().map_or(Modes::OFF, |network| {
             modes::of_endpoint(intent, self.service.as_ref(), network, &[])
@@ -61,18 +70,32 @@ impl Party {
 
     /// The end by which a new rule would name it.
     pub fn end(&self) -> End {
-        match (&self.service, self.addresses.first(), &self.network) {
-            (Some(service), ..) => End::Service(service.clone()),
-            _ if self.is_node => End::Nodes,
-            (_, Some(address), _) => End::Range((*address).into()),
-            (_, _, Some(network)) => End::Network(network.clone()),
-            _ => End::Outside,
+        if let Some(service) = &self.service {
+            End::Service(service.clone())
+        } else if self.is_node {
+            End::Nodes
+        } else if let Some(address) = self.addresses.first() {
+            End::Range((*address).into())
+        } else if let Some(network) = &self.network {
+            End::Network(network.clone())
+        } else {
+            End::Outside
         }
     }
 }
 
-/// The network that has all of `range`.
-pub(crate) fn network_around(intent: &Intent, range: IpNet) -> Option<&Name> {
+fn service_with_vip(intent: &Intent, address: IpAddr) -> Option<&Name> {
+    for (name, service) in &intent.services {
+        let mut vips = service.vips.values();
+        if vips.any(|vip| vip.v4 == address || vip.v6.is_some_and(|v6| v6 == address)) {
+            return Some(name);
+        }
+    }
+    None
+}
+
+/// The network with a subnet that contains all of `range`.
+pub(crate) fn network_containing(intent: &Intent, range: IpNet) -> Option<&Name> {
     let mut networks = intent.networks.iter();
     networks
         .find(|(_, network)| network.subnets().any(|subnet| subnet.contains(&range)))
@@ -80,6 +103,6 @@ pub(crate) fn network_around(intent: &Intent, range: IpNet) -> Option<&Name> {
 }
 
 /// The range itself, and each wider one.
-pub(crate) fn widening(range: IpNet) -> impl Iterator<Item = IpNet> {
+pub(crate) fn enclosing_ranges(range: IpNet) -> impl Iterator<Item = IpNet> {
     std::iter::successors(Some(range), IpNet::supernet)
 }

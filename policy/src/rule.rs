@@ -1,30 +1,36 @@
-//! A rule and its text: `FROM TO[:PORTS][/PROTOCOL]`.
+//! Parses and prints policy rules, whose syntax is `FROM TO[:PORTS][/PROTOCOL]`.
+//!
+//! Examples are `web db:5432`, `proxy label:tier=web:80,8000-8100` and `web 203.0.113.0/24:53/udp`. The cluster
+//! stores rules as text, so a printed rule must parse back to itself. Errors are messages for the user.
 
 use std::{fmt, net::IpAddr, str::FromStr};
 
 use ipnet::IpNet;
 use model::{Name, Proto, text::unquoted};
 
-/// It stands for ICMPv6 too.
+/// The protocol number of ICMP, which in rules stands for ICMPv6 too.
 const ICMP: u8 = 1;
 const TCP: u8 = 6;
 const PROTOCOLS: [(&str, u8); 4] = [("icmp", ICMP), ("tcp", TCP), ("udp", 17), ("sctp", 132)];
-/// A service with such a name is written `service:NAME`.
-const KEYWORDS: [&str; 6] = ["nodes", "outside", "label", "stack", "network", "service"];
-/// In bytes.
-const MAX_END: usize = 300;
+/// The words that are an end by themselves. A service with such a name is written `service:NAME`.
+const KEYWORDS: [&str; 2] = ["nodes", "outside"];
+/// The words that precede a colon in an end. A service with such a name is written `service:NAME` too.
+const PREFIXES: [&str; 4] = ["label", "stack", "network", "service"];
+/// The longest text of an end, in bytes.
+const MAX_END_LEN: usize = 300;
 
-/// Who opens a connection, or who takes it.
+/// One end of a rule: a pattern for the clients or for the servers of a connection.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum End {
     Service(Name),
+    /// The services that have a label with this key and value.
     Label(String, String),
     Stack(String),
     Network(Name),
     Nodes,
     /// Every address that is in no network, the nodes' included.
     Outside,
-    /// It matches endpoints only if it lies within a subnet of their network.
+    /// A range of addresses. It matches tasks only if it lies within a subnet of their network.
     Range(IpNet),
 }
 
@@ -36,6 +42,7 @@ pub struct Port {
     pub number: u16,
 }
 
+/// An inclusive range of ports of one IP protocol. A range that starts at 0 covers the whole protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Ports {
     pub protocol: u8,
@@ -43,6 +50,7 @@ pub struct Ports {
     pub last: u16,
 }
 
+/// Allows connections from one end to the other.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Rule {
     pub from: End,
@@ -59,25 +67,36 @@ impl Port {
         }
     }
 
-    /// The narrowest ports that a rule for it can have.
+    /// The narrowest ports of a rule that covers this port. Port 0, as in ICMP, needs the whole protocol.
+    ///
+    /// Returns `None`, which in a rule means all traffic, for a protocol that rules cannot name.
     pub fn alone(self) -> Option<Ports> {
-        let last = if self.number == 0 { u16::MAX } else { self.number };
-        PROTOCOLS
-            .iter()
-            .any(|(_, known)| *known == self.protocol)
-            .then_some(Ports {
+        protocol_name(self.protocol)?;
+        Some(match self.number {
+            0 => Ports::whole_protocol(self.protocol),
+            number => Ports {
                 protocol: self.protocol,
-                first: self.number,
-                last,
-            })
+                first: number,
+                last: number,
+            },
+        })
     }
 }
 
 impl Ports {
+    fn whole_protocol(protocol: u8) -> Ports {
+        Ports {
+            protocol,
+            first: 0,
+            last: u16::MAX,
+        }
+    }
+
     pub fn contain(self, port: Port) -> bool {
         self.protocol == port.protocol && (self.first..=self.last).contains(&port.number)
     }
 
+    /// The only port of the range, or `None` if it has several. ICMP counts as one port.
     pub(crate) fn single(self) -> Option<Port> {
         (self.first == self.last || self.protocol == ICMP).then_some(Port {
             protocol: self.protocol,
@@ -86,9 +105,12 @@ impl Ports {
     }
 
     fn parse(protocol: u8, text: &str) -> Result<Ports, String> {
+        if protocol == ICMP {
+            return Err("icmp has no ports".to_owned());
+        }
+
         let (first, last) = text.split_once('-').unwrap_or((text, text));
         match (first.parse(), last.parse()) {
-            _ if protocol == ICMP => Err("icmp has no ports".to_owned()),
             (Ok(first @ 1..), Ok(last)) if first <= last => Ok(Ports { protocol, first, last }),
             _ => Err(format!(
                 "\"{text:.40}\" is neither a port from 1 to 65535 nor a range such as 8000-8100"
@@ -99,10 +121,7 @@ impl Ports {
 
 impl fmt::Display for Ports {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let name = PROTOCOLS
-            .iter()
-            .find(|(_, number)| *number == self.protocol)
-            .map_or("", |(name, _)| name);
+        let name = protocol_name(self.protocol).unwrap_or_default();
         match (self.first, self.last) {
             (0, _) => return f.write_str(name),
             (first, last) if first == last => write!(f, "{first}")?,
@@ -116,7 +135,23 @@ impl fmt::Display for Ports {
     }
 }
 
-fn range(text: &str) -> Option<IpNet> {
+fn protocol_name(protocol: u8) -> Option<&'static str> {
+    let (name, _) = PROTOCOLS.iter().find(|(_, number)| *number == protocol)?;
+    Some(name)
+}
+
+/// Splits a suffix such as `/udp` off `text`, and returns the rest and the protocol's number.
+fn split_protocol(text: &str) -> (&str, Option<u8>) {
+    if let Some((rest, suffix)) = text.rsplit_once('/')
+        && let Some((_, number)) = PROTOCOLS.iter().find(|(name, _)| name.eq_ignore_ascii_case(suffix))
+    {
+        return (rest, Some(*number));
+    }
+    (text, None)
+}
+
+/// Parses a prefix or a single address, with or without brackets.
+fn parse_range(text: &str) -> Option<IpNet> {
     let text = text
         .strip_prefix('[')
         .and_then(|text| text.strip_suffix(']'))
@@ -124,6 +159,55 @@ fn range(text: &str) -> Option<IpNet> {
     text.parse()
         .ok()
         .or_else(|| Some(text.parse::<IpAddr>().ok()?.to_canonical().into()))
+}
+
+/// Rejects a range that a rule must not have. `text` is what the user wrote.
+fn check_range(range: IpNet, text: &str) -> Result<(), String> {
+    if range != range.trunc() {
+        return Err(format!("{range} has host bits set; write {}", range.trunc()));
+    }
+    match range {
+        // It lies within 169.254.0.0/16.
+        IpNet::V4(range) if range.prefix_len() >= 16 && range.addr().is_link_local() => {
+            Err(format!("no rule opens {text}; a service's --allow-link-local does"))
+        }
+        IpNet::V6(range) if range.addr().to_ipv4_mapped().is_some() => Err(format!("write {text} as a range of IPv4")),
+        _ => Ok(()),
+    }
+}
+
+/// Parses any end other than a range of addresses.
+fn parse_named_end(text: &str) -> Option<End> {
+    let Some((prefix, rest)) = text.split_once(':') else {
+        return match text.to_ascii_lowercase().as_str() {
+            "nodes" => Some(End::Nodes),
+            "outside" => Some(End::Outside),
+            _ => parse_name(text).map(End::Service),
+        };
+    };
+
+    match prefix.to_ascii_lowercase().as_str() {
+        "service" => parse_name(rest).map(End::Service),
+        "network" => parse_name(rest).map(End::Network),
+        "stack" => parse_name(rest).map(|name| End::Stack(name.to_string())),
+        "label" => {
+            let (key, value) = rest.split_once('=')?;
+            // Accepting a colon would hide a mistyped port.
+            if key.is_empty() || rest.contains(':') {
+                return None;
+            }
+            Some(End::Label(key.to_owned(), value.to_owned()))
+        }
+        _ => None,
+    }
+}
+
+fn parse_name(text: &str) -> Option<Name> {
+    text.to_ascii_lowercase().parse().ok()
+}
+
+fn is_reserved_word(name: &str) -> bool {
+    KEYWORDS.contains(&name) || PREFIXES.contains(&name)
 }
 
 impl FromStr for End {
@@ -136,49 +220,24 @@ impl FromStr for End {
                 text.escape_debug().to_string()
             )
         };
-        if text.len() > MAX_END || text.contains(|c: char| c.is_whitespace() || c.is_control() || ",'\"".contains(c)) {
+        if text.len() > MAX_END_LEN
+            || text.contains(|c: char| c.is_whitespace() || c.is_control() || ",'\"".contains(c))
+        {
             return Err(unknown());
         }
-        match range(text) {
-            Some(range) if range != range.trunc() => {
-                return Err(format!("{range} has host bits set; write {}", range.trunc()));
-            }
-            Some(IpNet::V4(range)) if range.prefix_len() >= 16 && range.addr().is_link_local() => {
-                return Err(format!("no rule opens {text}; a service's --allow-link-local does"));
-            }
-            Some(IpNet::V6(range)) if range.addr().to_ipv4_mapped().is_some() => {
-                return Err(format!("write {text} as a range of IPv4"));
-            }
-            Some(range) => return Ok(End::Range(range)),
-            None => {}
+
+        if let Some(range) = parse_range(text) {
+            check_range(range, text)?;
+            return Ok(End::Range(range));
         }
-        let name = |text: &str| text.to_ascii_lowercase().parse::<Name>().map_err(|_| unknown());
-        let (kind, rest) = text
-            .split_once(':')
-            .map_or((text, None), |(kind, rest)| (kind, Some(rest)));
-        match (kind.to_ascii_lowercase().as_str(), rest) {
-            ("nodes", None) => Ok(End::Nodes),
-            ("outside", None) => Ok(End::Outside),
-            (_, None) => name(text).map(End::Service),
-            ("service", Some(rest)) => name(rest).map(End::Service),
-            ("network", Some(rest)) => name(rest).map(End::Network),
-            ("stack", Some(rest)) => name(rest).map(|name| End::Stack(name.to_string())),
-            ("label", Some(rest)) => match rest.split_once('=') {
-                // A colon would hide a mistyped port.
-                Some((key, value)) if !key.is_empty() && !rest.contains(':') => {
-                    Ok(End::Label(key.to_owned(), value.to_owned()))
-                }
-                _ => Err(unknown()),
-            },
-            _ => Err(unknown()),
-        }
+        parse_named_end(text).ok_or_else(unknown)
     }
 }
 
 impl fmt::Display for End {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            End::Service(name) if KEYWORDS.contains(&name.as_str()) => write!(f, "service:{name}"),
+            End::Service(name) if is_reserved_word(name.as_str()) => write!(f, "service:{name}"),
             End::Service(name) => write!(f, "{name}"),
             End::Label(key, value) => write!(f, "label:{key}={value}"),
             End::Stack(name) => write!(f, "stack:{name}"),
@@ -192,30 +251,27 @@ impl fmt::Display for End {
 }
 
 impl End {
-    /// Reads `END[:PORTS][/PROTOCOL]`, with commas between ports.
+    /// Parses `END[:PORTS][/PROTOCOL]`, with commas between ports. Returns the [`Rule::ports`] of each rule.
     pub(crate) fn parse_with_ports(text: &str) -> Result<(End, Vec<Option<Ports>>), String> {
-        let named = text.rsplit_once('/').and_then(|(rest, word)| {
-            let (_, number) = PROTOCOLS.iter().find(|(name, _)| name.eq_ignore_ascii_case(word))?;
-            Some((rest, Some(*number)))
-        });
-        let (text, protocol) = named.unwrap_or((text, None));
-        match (text.parse(), text.rsplit_once(':')) {
-            (Ok(end), _) => Ok((
-                end,
-                vec![protocol.map(|protocol| Ports {
-                    protocol,
-                    first: 0,
-                    last: u16::MAX,
-                })],
-            )),
-            (Err(_), Some((end, ports))) if range(text).is_none() && !KEYWORDS[2..].contains(&end) => {
-                let ports = ports
-                    .split(',')
-                    .map(|ports| Ports::parse(protocol.unwrap_or(TCP), ports).map(Some));
-                Ok((end.parse()?, ports.collect::<Result<_, _>>()?))
-            }
-            (Err(why), _) => Err(why),
+        let (text, protocol) = split_protocol(text);
+
+        // Ends may contain colons themselves, so first try the whole text as an end without ports.
+        let error = match text.parse() {
+            Ok(end) => return Ok((end, vec![protocol.map(Ports::whole_protocol)])),
+            Err(error) => error,
+        };
+        let Some((end, ports)) = text.rsplit_once(':') else {
+            return Err(error);
+        };
+        let colon_belongs_to_end = parse_range(text).is_some() || PREFIXES.contains(&end);
+        if colon_belongs_to_end {
+            return Err(error);
         }
+
+        let ports = ports
+            .split(',')
+            .map(|ports| Ports::parse(protocol.unwrap_or(TCP), ports).map(Some));
+        Ok((end.parse()?, ports.collect::<Result<_, _>>()?))
     }
 
     /// The text that [`End::parse_with_ports`] reads. It needs no brackets, which a shell would expand.
@@ -230,7 +286,7 @@ impl End {
 }
 
 impl Rule {
-    /// Returns one rule for each port or range of ports.
+    /// Parses a rule's text into one rule for each port or range of ports in it.
     pub fn parse(text: &str) -> Result<Vec<Rule>, String> {
         let [from, to] = Vec::from_iter(text.split_whitespace().map(unquoted))[..] else {
             return Err(format!(
@@ -238,11 +294,13 @@ impl Rule {
                 text.escape_debug().to_string()
             ));
         };
+
         let from = from.parse::<End>().map_err(|why| match End::parse_with_ports(from) {
             Ok(_) => format!("only the destination takes ports, not {from}"),
             Err(_) => why,
         })?;
         let (to, ports) = End::parse_with_ports(to)?;
+
         Ok(ports
             .into_iter()
             .map(|ports| Rule {

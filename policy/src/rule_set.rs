@@ -1,22 +1,30 @@
-//! All rules of a cluster, indexed by their ends.
+//! Collects all rules of a cluster, and indexes them by their ends.
+//!
+//! A rule's two [`End`]s are patterns for its client and its server. To judge a connection, callers find the ends
+//! that match each [`Party`], and then the rules between those. The set is built from the *intent*, the cluster's
+//! stored configuration.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
 };
 
-use model::{Intent, Name, Proto, ServiceSpec, https::PROXY};
+use model::{Intent, Name, Proto, ServiceSpec, https::PROXY, intent::Service};
 
 use crate::{
     labels,
-    party::{Party, network_around, widening},
+    party::{Party, enclosing_ranges, network_containing},
     rule::{End, Port, Rule},
 };
 
+/// Where a rule comes from.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Origin {
+    /// The user has added it with `netctl policy allow`.
     Typed,
+    /// It is in a label of this service.
     Label(Name),
+    /// It lets netd's HTTPS proxy reach this service.
     Https(Name),
 }
 
@@ -30,6 +38,7 @@ impl fmt::Display for Origin {
     }
 }
 
+/// The rules of a cluster at one moment.
 pub struct RuleSet<'a> {
     pub(crate) intent: &'a Intent,
     /// Sorted. A rule appears once for each origin.
@@ -41,6 +50,7 @@ pub struct RuleSet<'a> {
 }
 
 impl<'a> RuleSet<'a> {
+    /// Collects the rules of all origins. Texts and labels that do not parse are skipped.
     pub fn new(intent: &'a Intent) -> Self {
         let typed = intent
             .fields
@@ -50,38 +60,23 @@ impl<'a> RuleSet<'a> {
             .flat_map(|text| Rule::parse(text).unwrap_or_default());
         let mut rules = Vec::from_iter(typed.map(|rule| (rule, Origin::Typed)));
         for (name, service) in &intent.services {
-            let labelled = labels::rules(name, &service.spec, |end| {
-                in_stack(intent, &service.spec, &end).unwrap_or(end)
-            });
-            rules.extend(
-                labelled
-                    .unwrap_or_default()
-                    .into_iter()
-                    .map(|rule| (rule, Origin::Label(name.clone()))),
-            );
-            for route in service.spec.fields.https.values() {
-                let rule = |from| Rule {
-                    from,
-                    to: End::Service(name.clone()),
-                    ports: Port::new(Proto::Tcp, route.port).alone(),
-                };
-                rules.extend(PROXY.parse().map(|proxy| (rule(proxy), Origin::Https(name.clone()))));
-            }
+            add_service_rules(&mut rules, intent, name, &service.spec);
         }
-        rules.sort_by(|a, b| a.0.cmp(&b.0));
+        rules.sort_by(|(a, _), (b, _)| a.cmp(b));
         rules.dedup();
+
         let mut set = RuleSet {
             intent,
             rules,
             by_destination: BTreeMap::new(),
             selected: BTreeMap::new(),
         };
-        for (at, (rule, _)) in set.rules.iter().enumerate() {
-            set.by_destination.entry(rule.to.clone()).or_default().push(at);
+        for (index, (rule, _)) in set.rules.iter().enumerate() {
+            set.by_destination.entry(rule.to.clone()).or_default().push(index);
         }
         for (name, service) in &intent.services {
-            for end in selectors(name, &service.spec) {
-                if set.names(&end) {
+            for end in service_ends(name, &service.spec) {
+                if set.is_in_any_rule(&end) {
                     set.selected.entry(end).or_default().push(name);
                 }
             }
@@ -89,11 +84,12 @@ impl<'a> RuleSet<'a> {
         set
     }
 
-    fn names(&self, end: &End) -> bool {
-        self.by_destination.contains_key(end) || self.leaving(end).next().is_some()
+    fn is_in_any_rule(&self, end: &End) -> bool {
+        self.by_destination.contains_key(end) || self.rules_from(end).next().is_some()
     }
 
-    pub(crate) fn leaving(&self, end: &End) -> impl Iterator<Item = &Rule> {
+    /// The rules whose client is exactly `end`.
+    pub(crate) fn rules_from(&self, end: &End) -> impl Iterator<Item = &Rule> {
         let first = self.rules.partition_point(|(rule, _)| rule.from < *end);
         self.rules[first..]
             .iter()
@@ -101,63 +97,97 @@ impl<'a> RuleSet<'a> {
             .take_while(move |rule| rule.from == *end)
     }
 
-    pub(crate) fn arriving(&self, end: &End) -> impl Iterator<Item = &Rule> {
+    /// The rules whose server is exactly `end`.
+    pub(crate) fn rules_to(&self, end: &End) -> impl Iterator<Item = &Rule> {
         self.by_destination
             .get(end)
             .into_iter()
             .flatten()
-            .map(|at| &self.rules[*at].0)
+            .map(|index| &self.rules[*index].0)
     }
 
-    pub(crate) fn between(&self, from: &End, to: &End) -> &[(Rule, Origin)] {
-        let rest = &self.rules[self
+    /// The rules that have exactly these two ends.
+    pub(crate) fn rules_between(&self, from: &End, to: &End) -> &[(Rule, Origin)] {
+        let first = self
             .rules
-            .partition_point(|(rule, _)| (&rule.from, &rule.to) < (from, to))..];
+            .partition_point(|(rule, _)| (&rule.from, &rule.to) < (from, to));
+        let rest = &self.rules[first..];
         &rest[..rest.partition_point(|(rule, _)| (&rule.from, &rule.to) == (from, to))]
     }
 
-    pub(crate) fn services(&self, end: &End) -> &[&'a Name] {
+    pub(crate) fn service_of(&self, party: &Party) -> Option<&'a Service> {
+        self.intent.services.get(party.service.as_ref()?)
+    }
+
+    /// The services that the end of a rule selects by name, label or stack.
+    pub(crate) fn selected_services(&self, end: &End) -> &[&'a Name] {
         self.selected.get(end).map_or(&[], Vec::as_slice)
     }
 
     /// The ends of rules that match a party.
-    pub(crate) fn ends(&self, party: &Party) -> BTreeSet<End> {
-        let service = party
-            .service
-            .as_ref()
-            .and_then(|name| self.intent.services.get_key_value(name));
-        let of_service = service
-            .into_iter()
-            .flat_map(|(name, service)| selectors(name, &service.spec));
-        let ranges = party.addresses.iter().flat_map(|address| widening((*address).into()));
-        let ranges = ranges.filter(|range| {
-            self.names(&End::Range(*range)) && network_around(self.intent, *range) == party.network.as_ref()
-        });
-        let zone = party.network.clone().map_or(End::Outside, End::Network);
-        of_service
-            .chain([zone])
-            .chain(party.is_node.then_some(End::Nodes))
-            .filter(|end| self.names(end))
-            .chain(ranges.map(End::Range))
-            .collect()
+    pub(crate) fn matching_ends(&self, party: &Party) -> BTreeSet<End> {
+        let mut ends = BTreeSet::new();
+        if let Some(name) = &party.service
+            && let Some(service) = self.service_of(party)
+        {
+            ends.extend(service_ends(name, &service.spec));
+        }
+        ends.insert(party.network.clone().map_or(End::Outside, End::Network));
+        if party.is_node {
+            ends.insert(End::Nodes);
+        }
+        ends.retain(|end| self.is_in_any_rule(end));
+
+        // A range matches a party on a network only if it lies within that network.
+        for range in party
+            .addresses
+            .iter()
+            .flat_map(|address| enclosing_ranges((*address).into()))
+        {
+            let end = End::Range(range);
+            if self.is_in_any_rule(&end) && network_containing(self.intent, range) == party.network.as_ref() {
+                ends.insert(end);
+            }
+        }
+        ends
     }
 
+    /// Whether `end` matches only addresses outside the overlay networks.
     pub(crate) fn is_outside(&self, end: &End) -> bool {
         match end {
-            End::Range(range) => network_around(self.intent, *range).is_none(),
+            End::Range(range) => network_containing(self.intent, *range).is_none(),
             end => matches!(end, End::Nodes | End::Outside),
         }
     }
 
-    /// Whether a party has any use for foreign names.
+    /// Whether a rule lets `party` reach some address outside the networks. If not, it needs no external DNS names.
     pub fn leads_outside(&self, party: &Party) -> bool {
-        self.ends(party)
+        self.matching_ends(party)
             .iter()
-            .any(|end| self.leaving(end).any(|rule| self.is_outside(&rule.to)))
+            .any(|end| self.rules_from(end).any(|rule| self.is_outside(&rule.to)))
     }
 }
 
-fn selectors(name: &Name, spec: &ServiceSpec) -> impl Iterator<Item = End> {
+/// Adds the rules in a service's labels, and those that let the HTTPS proxy reach it.
+fn add_service_rules(rules: &mut Vec<(Rule, Origin)>, intent: &Intent, name: &Name, spec: &ServiceSpec) {
+    let labelled = labels::parse_rules(name, spec, |end| resolve_in_stack(intent, spec, &end).unwrap_or(end));
+    for rule in labelled.unwrap_or_default() {
+        rules.push((rule, Origin::Label(name.clone())));
+    }
+
+    for route in spec.fields.https.values() {
+        let Ok(proxy) = PROXY.parse() else { continue };
+        let rule = Rule {
+            from: proxy,
+            to: End::Service(name.clone()),
+            ports: Port::new(Proto::Tcp, route.port).alone(),
+        };
+        rules.push((rule, Origin::Https(name.clone())));
+    }
+}
+
+/// All ends that match a service: its name, its stack, and its and its containers' labels other than netd's own.
+fn service_ends(name: &Name, spec: &ServiceSpec) -> impl Iterator<Item = End> {
     let of_containers = spec
         .run()
         .container_labels
@@ -173,15 +203,15 @@ fn selectors(name: &Name, spec: &ServiceSpec) -> impl Iterator<Item = End> {
         .chain([End::Service(name.clone())])
 }
 
-/// The stack's own service or network of that name.
-fn in_stack(intent: &Intent, spec: &ServiceSpec, end: &End) -> Option<End> {
-    let own = |name| format!("{}_{name}", labels::stack(spec)?).parse::<Name>().ok();
+/// Resolves a short name in a service's label, such as `db`, to `STACK_db` if the stack has that service or network.
+fn resolve_in_stack(intent: &Intent, spec: &ServiceSpec, end: &End) -> Option<End> {
+    let prefixed = |name| format!("{}_{name}", labels::stack(spec)?).parse::<Name>().ok();
     match end {
-        End::Service(name) => own(name)
-            .filter(|own| intent.services.contains_key(own))
+        End::Service(name) => prefixed(name)
+            .filter(|prefixed| intent.services.contains_key(prefixed))
             .map(End::Service),
-        End::Network(name) => own(name)
-            .filter(|own| intent.networks.contains_key(own))
+        End::Network(name) => prefixed(name)
+            .filter(|prefixed| intent.networks.contains_key(prefixed))
             .map(End::Network),
         _ => None,
     }

@@ -1,4 +1,7 @@
-//! Judges one connection.
+//! Judges one connection by the rules, as the kernel's policy program would.
+//!
+//! `netctl policy check`, `learn` and `trace` use the verdict to explain why traffic passes or is denied. A property
+//! test keeps it equal to the result of the maps that [`crate::lower`] builds.
 
 use std::{collections::BTreeSet, fmt, net::IpAddr};
 
@@ -14,9 +17,9 @@ use crate::{
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Permit {
     Rule(Rule),
-    /// A published port hides its caller, so its target is open to all that is not on the network.
+    /// The port is the target of a published one. That hides the client, so it is open to all outside the network.
     Published,
-    /// `allow_link_local` names the address.
+    /// The client's service has opened this link-local address with `--allow-link-local`.
     LinkLocal,
 }
 
@@ -30,48 +33,31 @@ impl fmt::Display for Permit {
     }
 }
 
+/// The result of judging a connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Verdict {
+    /// Why it is allowed, or `None` if nothing allows it.
     pub permit: Option<Permit>,
     /// The client's mode.
     pub outward: PolicyMode,
     /// The server's mode.
     pub inward: PolicyMode,
-    /// The narrowest rule for the connection.
+    /// The narrowest rule that would allow the connection.
     pub needed: Rule,
 }
 
 impl Verdict {
+    /// Whether the connection is allowed, or neither side enforces its policy.
     pub fn passes(&self) -> bool {
         self.permit.is_some() || self.outward.max(self.inward) != PolicyMode::Enforce
     }
 }
 
 impl RuleSet<'_> {
-    /// `port` is the one on which the server listens.
+    /// Judges a connection. `port` is the one on which the server listens, not a published one.
     pub fn judge(&self, from: &Party, to: &Party, port: Port) -> Verdict {
-        let service = |party: &Party| self.intent.services.get(party.service.as_ref()?);
-        let is_opened = |client: &Service| {
-            client
-                .spec
-                .fields
-                .allow_link_local
-                .iter()
-                .any(|open| to.addresses.contains(&IpAddr::V4(*open)))
-        };
-        let permit = if from.network != to.network
-            && service(to).is_some_and(|server| published_targets(server).any(|ports| ports.contain(port)))
-        {
-            Some(Permit::Published)
-        } else if service(from).is_some_and(is_opened) {
-            Some(Permit::LinkLocal)
-        } else {
-            self.find(&self.ends(from), &self.ends(to), port)
-                .cloned()
-                .map(Permit::Rule)
-        };
         Verdict {
-            permit,
+            permit: self.find_permit(from, to, port),
             outward: from.modes(self.intent).outward,
             inward: to.modes(self.intent).inward,
             needed: Rule {
@@ -82,33 +68,57 @@ impl RuleSet<'_> {
         }
     }
 
-    pub(crate) fn find(&self, from: &BTreeSet<End>, to: &BTreeSet<End>, port: Port) -> Option<&Rule> {
+    fn find_permit(&self, from: &Party, to: &Party, port: Port) -> Option<Permit> {
+        if from.network != to.network
+            && let Some(server) = self.service_of(to)
+            && published_targets(server).any(|ports| ports.contain(port))
+        {
+            return Some(Permit::Published);
+        }
+
+        if let Some(client) = self.service_of(from) {
+            let mut opened = client.spec.fields.allow_link_local.iter();
+            if opened.any(|address| to.addresses.contains(&IpAddr::V4(*address))) {
+                return Some(Permit::LinkLocal);
+            }
+        }
+
+        let rule = self.find_rule(&self.matching_ends(from), &self.matching_ends(to), port)?;
+        Some(Permit::Rule(rule.clone()))
+    }
+
+    /// Finds the first rule that leads from one of the ends `from` to one of `to`, and covers `port`.
+    pub(crate) fn find_rule(&self, from: &BTreeSet<End>, to: &BTreeSet<End>, port: Port) -> Option<&Rule> {
         let between = from
             .iter()
-            .flat_map(|from| to.iter().flat_map(|to| self.between(from, to)));
+            .flat_map(|from| to.iter().flat_map(|to| self.rules_between(from, to)));
         between.map(|(rule, _)| rule).find(|rule| rule.covers(port))
     }
 }
 
-/// During an update, the old tasks keep the old targets.
+/// The ports of a service's tasks to which its published ports and ranges lead.
 pub(crate) fn published_targets(service: &Service) -> impl Iterator<Item = Ports> {
     let is_updating = service.rollout.as_ref().is_some_and(|rollout| rollout.is_open());
-    let single = service.ports.values().flat_map(move |port| {
-        let targets = service
-            .targets_before(port)
-            .filter(move |_| is_updating)
-            .chain([port.spec.target]);
-        targets.filter_map(|target| Port::new(port.spec.proto, target).alone())
-    });
-    single.chain(service.spec.fields.port_ranges.iter().map(|range| Ports {
+    let mut targets = Vec::new();
+    for port in service.ports.values() {
+        let to_ports = |target| Port::new(port.spec.proto, target).alone();
+        // During an update, the old tasks keep the old targets.
+        if is_updating {
+            targets.extend(service.targets_before(port).filter_map(to_ports));
+        }
+        targets.extend(to_ports(port.spec.target));
+    }
+
+    let ranges = service.spec.fields.port_ranges.iter().map(|range| Ports {
         protocol: range.proto.number(),
         first: range.first,
         last: range.last,
-    }))
+    });
+    targets.into_iter().chain(ranges)
 }
 
-/// The ports of a service's VIPs that lead to another port of its tasks, each with that one.
-pub(crate) fn translations(service: &Service) -> impl Iterator<Item = (Port, Port)> {
+/// The pairs of published port and target port that differ, at a service's virtual addresses.
+pub(crate) fn translated_ports(service: &Service) -> impl Iterator<Item = (Port, Port)> {
     let ports = service
         .ports
         .values()

@@ -1,38 +1,47 @@
-//! Rules that allow nothing, and ways around the rules.
+//! Finds likely mistakes in a cluster's policy, and describes them for the user.
+//!
+//! These are rules that allow nothing, rules that no mode enforces, and services that can be reached past the rules.
+//! None of them is an error: a rule may, for example, name a service that does not exist yet.
 
 use std::collections::BTreeSet;
 
+use ipnet::IpNet;
 use model::{
     Name,
     https::PROXY,
+    intent::Service,
     spec::PolicyMode::{self, Enforce},
 };
 
 use crate::{
     admission, modes,
-    party::network_around,
+    party::network_containing,
     rule::{End, Rule},
     rule_set::{Origin, RuleSet},
-    verdict::{published_targets, translations},
+    verdict::{published_targets, translated_ports},
 };
 
 impl RuleSet<'_> {
-    /// Why a rule of this set allows nothing now.
+    /// Explains why a rule of this set currently allows nothing. Returns `None` if no mistake is found.
     pub fn problem(&self, rule: &Rule) -> Option<String> {
         if self.is_outside(&rule.from) && self.is_outside(&rule.to) {
             return Some("neither end is on a network".to_owned());
         }
-        let (from, to) = (self.networks_of(&rule.from), self.networks_of(&rule.to));
+
+        let from = self.networks_of(&rule.from);
+        let to = self.networks_of(&rule.to);
         for (end, networks) in [(&rule.from, &from), (&rule.to, &to)] {
-            match end {
-                _ if !networks.is_empty() || self.is_outside(end) => {}
-                End::Network(name) => return Some(format!("there is no network {name}")),
-                _ => return Some(format!("{end} matches no service")),
+            if networks.is_empty() && !self.is_outside(end) {
+                return Some(match end {
+                    End::Network(name) => format!("there is no network {name}"),
+                    _ => format!("{end} matches no service"),
+                });
             }
         }
         if !from.is_empty() && !to.is_empty() && from.is_disjoint(&to) {
             return Some("its ends share no network".to_owned());
         }
+
         if let End::Range(range) = rule.to
             && range.prefix_len() == range.max_prefix_len()
             && let Some(service) = crate::Party::at(self.intent, range.addr(), None).service
@@ -42,25 +51,28 @@ impl RuleSet<'_> {
         if let End::Range(range) = rule.from
             && range.prefix_len() > 0
             && from.is_empty()
-            && to
-                .iter()
-                .filter_map(|name| self.intent.networks.get(*name))
-                .any(|network| network.subnets().any(|subnet| range.contains(&subnet)))
+            && to.iter().any(|network| self.contains_subnet_of(range, network))
         {
             return Some(format!(
                 "{range} is wider than the network, so it matches no task; write network:NAME"
             ));
         }
+
         let End::Service(name) = &rule.to else { return None };
         let (published, target) =
-            translations(self.intent.services.get(name)?).find(|(published, _)| published.alone() == rule.ports)?;
+            translated_ports(self.intent.services.get(name)?).find(|(published, _)| published.alone() == rule.ports)?;
         Some(format!(
             "{} is a published port; rules name its target, {}",
             published.number, target.number
         ))
     }
 
-    /// Why a rule restricts nothing: the end that should enforce it has a weaker mode.
+    fn contains_subnet_of(&self, range: IpNet, network: &Name) -> bool {
+        let network = self.intent.networks.get(network);
+        network.is_some_and(|network| network.subnets().any(|subnet| range.contains(&subnet)))
+    }
+
+    /// Explains that a rule restricts nothing, if the end that should enforce it has a weaker mode.
     ///
     /// That end is the server. Only for a server outside the networks, which has no mode, it is the client.
     pub fn unenforced(&self, rule: &Rule, origin: &Origin) -> Option<String> {
@@ -85,7 +97,7 @@ impl RuleSet<'_> {
                 let modes = modes::of_endpoint(self.intent, None, network, &[]);
                 found.push((End::Network(network.clone()), direction(modes)));
             }
-            for name in self.services(end) {
+            for name in self.selected_services(end) {
                 let is_on_network = self
                     .intent
                     .services
@@ -100,6 +112,7 @@ impl RuleSet<'_> {
         found.into_iter().min_by_key(|(_, mode)| *mode)
     }
 
+    /// The networks on which `end` matches something.
     fn networks_of(&self, end: &End) -> BTreeSet<&Name> {
         match end {
             End::Network(name) => self
@@ -109,9 +122,9 @@ impl RuleSet<'_> {
                 .map(|(name, _)| name)
                 .into_iter()
                 .collect(),
-            End::Range(range) => network_around(self.intent, *range).into_iter().collect(),
+            End::Range(range) => network_containing(self.intent, *range).into_iter().collect(),
             _ => self
-                .services(end)
+                .selected_services(end)
                 .iter()
                 .filter_map(|name| self.intent.services.get(*name))
                 .flat_map(|service| &service.spec.networks)
@@ -119,46 +132,59 @@ impl RuleSet<'_> {
         }
     }
 
+    /// Lists the ways in which services are more open than their policy suggests.
     pub fn warnings(&self) -> Vec<String> {
-        let (intent, mut warnings) = (self.intent, Vec::new());
-        for (name, service) in &intent.services {
-            let spec = &service.spec;
-            let all = Vec::from_iter(
-                spec.networks
-                    .iter()
-                    .map(|network| (network, modes::of_endpoint(intent, Some(name), network, &[]))),
-            );
-            let is_closed = all.iter().any(|(_, modes)| modes.inward == Enforce);
-            if is_closed
-                && name.as_str() != PROXY
-                && spec.traffic.allow_from.is_empty()
-                && published_targets(service).next().is_some()
-            {
-                warnings.push(format!(
-                    "{name} publishes a port without --allow-from, so every client and task reaches it through a node"
-                ));
-            }
-            let has_foreign_interface = spec.fields.default_bridge.is_some()
-                || spec
-                    .networks
-                    .iter()
-                    .any(|network| intent.fields.network(network).docker_network.is_some());
-            if has_foreign_interface && all.iter().any(|(_, modes)| modes.enforce()) {
-                warnings.push(format!(
-                    "{name} is also on one of Docker's own networks, where policy does not apply"
-                ));
-            }
-            let (labelled, own) = (crate::labels::modes(spec).unwrap_or_default(), modes::of_service(spec));
-            if own.policy_in < labelled.policy_in || own.policy_out < labelled.policy_out {
-                warnings.push(format!("a flag makes {name} more open than its label says; try: netctl service update {name} --policy-in default --policy-out default"));
-            }
-            // Release 0.3 has stored such labels unchecked.
-            warnings.extend(
-                admission::check_labels(name, spec)
-                    .err()
-                    .map(|e| format!("{name}: {}", e.message)),
-            );
+        let mut warnings = Vec::new();
+        for (name, service) in &self.intent.services {
+            self.warn_of_bypasses(name, service, &mut warnings);
+            warn_of_labels(name, service, &mut warnings);
         }
         warnings
+    }
+
+    /// Warns of paths on which an enforcing service's traffic is not checked.
+    fn warn_of_bypasses(&self, name: &Name, service: &Service, warnings: &mut Vec<String>) {
+        let spec = &service.spec;
+        let network_modes = Vec::from_iter(
+            spec.networks
+                .iter()
+                .map(|network| modes::of_endpoint(self.intent, Some(name), network, &[])),
+        );
+
+        let enforces_inward = network_modes.iter().any(|modes| modes.inward == Enforce);
+        let has_open_port = spec.traffic.allow_from.is_empty() && published_targets(service).next().is_some();
+        if enforces_inward && has_open_port && name.as_str() != PROXY {
+            warnings.push(format!(
+                "{name} publishes a port without --allow-from, so every client and task reaches it through a node"
+            ));
+        }
+
+        let is_on_docker_network = spec.fields.default_bridge.is_some()
+            || spec
+                .networks
+                .iter()
+                .any(|network| self.intent.fields.network(network).docker_network.is_some());
+        if is_on_docker_network && network_modes.iter().any(|modes| modes.enforce()) {
+            warnings.push(format!(
+                "{name} is also on one of Docker's own networks, where policy does not apply"
+            ));
+        }
+    }
+}
+
+/// Warns of policy labels that have no effect.
+fn warn_of_labels(name: &Name, service: &Service, warnings: &mut Vec<String>) {
+    let labelled = crate::labels::parse_modes(&service.spec).unwrap_or_default();
+    let effective = modes::of_service(&service.spec);
+    if effective.policy_in < labelled.policy_in || effective.policy_out < labelled.policy_out {
+        warnings.push(format!(
+            "a flag makes {name} more open than its label says; \
+             try: netctl service update {name} --policy-in default --policy-out default"
+        ));
+    }
+
+    // Release 0.3 stored labels unchecked, so they may be invalid.
+    if let Err(error) = admission::check_labels(name, &service.spec) {
+        warnings.push(format!("{name}: {}", error.message));
     }
 }
