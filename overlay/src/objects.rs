@@ -59,7 +59,8 @@ pub enum LinkKind {
         /// UDP port.
         port: u16,
     },
-    /// VXLAN of one network, in its sandbox. It is made in the host's namespace, so that its outer packets are the host's.
+    /// VXLAN of one network, in its sandbox. It is made in the host's namespace, so that its outer packets are the
+    /// host's.
     Tunnel(Tunnel),
     /// The near side of a veth pair that leads to a task or to a sandbox.
     Veth {

@@ -13,9 +13,9 @@
 //! At its egress, a member's mark selects that member's MAC, and all marks are cleared. Each step is one lookup however
 //! many members exist, or two with single addresses.
 //!
-//! At a task's veth, the flow program (`ebpf/prog/ipvs`) records the ingress node of each flow from outside, and marks the
-//! replies. With a member's mark they are redirected to the VXLAN device. Routing them would expose them to IPVS, which
-//! cannot tell apart equal 4-tuples that entered through different nodes.
+//! At a task's veth, the flow program (`ebpf/prog/ipvs`) records the ingress node of each flow from outside, and
+//! marks the replies. With a member's mark they are redirected to the VXLAN device. Routing them would expose them
+//! to IPVS, which cannot tell apart equal 4-tuples that entered through different nodes.
 //!
 //! Ahead of all that, the program's shortcut carries the common packets of these flows between both devices.
 //!
