@@ -280,6 +280,7 @@ pub(crate) fn endpoints() -> Vec<EndpointView> {
 
 pub(crate) fn convergence() -> Convergence {
     let progress = |id, living, applied| NodeProgress {
+        seen_by_leader: Vec::new(),
         id: NodeId(id),
         hostname: host(id),
         living,

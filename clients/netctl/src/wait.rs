@@ -11,6 +11,7 @@ use model::{
     ApiError, Code, Name,
     api::{BackendView, Convergence, NodeProgress, ServiceView, TaskState, TaskView},
     intent::RolloutState,
+    reasons::v0_4,
     spec::Mode,
 };
 use tokio::{
@@ -335,7 +336,7 @@ async fn ready(
             Ok((v, _)) if v.job => return job::completed(cx, args, name, progress).await,
             Ok((_, Stability::Crashing(why))) => {
                 // A task that exits with 0 restarts too, unless its restart condition says otherwise.
-                let hint = match why.contains("exit status 0,") {
+                let hint = match v0_4::mentions_successful_exit(&why) {
                     true => format!("netctl service update {name} --restart-condition on-failure"),
                     false => format!("netctl service logs {name}"),
                 };

@@ -125,7 +125,7 @@ impl Checker {
 
 /// Connects to the first of the task's addresses that accepts. Only creating the socket needs the task's namespace.
 async fn connect(at: &CheckedTask, port: u16) -> Result<TcpStream, String> {
-    let mut last = "it has no address".to_owned();
+    let mut first_error = None;
     for ip in &at.addresses {
         let (netns, v4) = (at.netns.clone(), ip.is_ipv4());
         let made = tokio::task::spawn_blocking(move || socket(&netns, v4)).await;
@@ -134,11 +134,11 @@ async fn connect(at: &CheckedTask, port: u16) -> Result<TcpStream, String> {
         match socket.connect(to).await {
             Ok(stream) => return Ok(stream),
             // Report the first address's error; tasks rarely listen on the others.
-            Err(e) if last == "it has no address" => last = format!("{to}: {e}"),
+            Err(e) if first_error.is_none() => first_error = Some(format!("{to}: {e}")),
             Err(_) => {}
         }
     }
-    Err(last)
+    Err(first_error.unwrap_or_else(|| "it has no address".to_owned()))
 }
 
 fn socket(netns: &Path, v4: bool) -> Result<TcpSocket, String> {

@@ -13,7 +13,7 @@ use crate::{
     data_guard::Inspection,
     pidfd,
     secret_files::{PrepareError, PreparedFiles},
-    task::{ProcessEnd, TaskEvent},
+    task::{AttachFailure, ProcessEnd, TaskEvent},
 };
 
 pub(crate) enum SupervisorMessage {
@@ -25,7 +25,7 @@ pub(crate) enum SupervisorMessage {
     /// A new stream of assignments begins.
     Connected,
     /// Answer to an attach.
-    Attached(EndpointId, Result<Box<EndpointView>, String>),
+    Attached(EndpointId, Result<Box<EndpointView>, AttachFailure>),
     /// The findings for a task that waits to start on its data.
     DataInspected(EndpointId, Box<Inspection>),
     /// Answer to a start.

@@ -9,6 +9,7 @@ use std::{
 use model::{
     EndpointId, ServiceSpec,
     api::{RunnerStatus, TaskStatus},
+    reasons::TaskReason,
 };
 use netd_client::Client;
 use netd_sync::watch;
@@ -54,7 +55,7 @@ impl Reports {
                 self.more.notified().await;
                 continue;
             };
-            let answer = netd
+            let answer = with_reason(&netd, status.reason)
                 .put::<serde_json::Value>(&format!("/v1/tasks/{id}/status"), &status)
                 .await;
             match answer {
@@ -102,6 +103,14 @@ impl Reports {
     fn with<T>(&self, f: impl FnOnce(&mut Waiting) -> T) -> T {
         // A panic under the lock would leave the queues consistent.
         netd_sync::without_reentry("the waiting reports", || f(&mut self.waiting.lock().ignore_poison()))
+    }
+}
+
+/// Returns a client that sends a report's reason, if there is one, in its header.
+fn with_reason(netd: &Client, reason: Option<TaskReason>) -> Client {
+    match serde_json::json!(reason).as_str() {
+        Some(word) => netd.with_header(TaskReason::HEADER, word),
+        None => netd.clone(),
     }
 }
 

@@ -11,6 +11,7 @@ pub mod format;
 pub mod https;
 pub mod link_local;
 pub mod pushed_image;
+pub mod reasons;
 pub mod row;
 pub mod task_data;
 pub mod verdict;

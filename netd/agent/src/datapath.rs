@@ -60,6 +60,10 @@ pub struct Reconciled {
     pub attached: Map<EndpointId, u32>,
     /// The endpoints that policy lets reach nothing outside.
     pub shut_in: BTreeSet<EndpointId>,
+    /// The first problem that keeps this node from enforcing policy.
+    pub policy_failure: Option<String>,
+    /// The endpoints that stay unattached because their policy cannot be enforced.
+    pub unguarded: BTreeSet<EndpointId>,
     /// Overlay MTU, in bytes.
     pub mtu: u16,
     /// Addresses of this host.

@@ -46,6 +46,7 @@ impl Agent {
             resolv_conf: self.names.resolv_conf(),
             problem: e
                 .address_problem(&intent, self.me)
+                .map(|problem| problem.to_string())
                 .or_else(|| e.problem.clone())
                 .or_else(|| self.names.namespace_problem(&e.netns)),
             extras: EndpointExtras {

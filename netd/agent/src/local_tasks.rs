@@ -48,6 +48,7 @@ impl LocalTasks {
         // Results of health checks would cause a write each.
         let plain = |status: &TaskStatus| TaskStatus {
             message: String::new(),
+            reason: None,
             health: None,
             ..status.clone()
         };

@@ -7,7 +7,7 @@ use std::{
 };
 
 use ipnet::IpNet;
-use model::EndpointId;
+use model::{EndpointId, reasons::v0_4::NO_LOG_FILE};
 use netd_config::Config;
 use netd_rpc::{
     message::{NodeAnswer, NodeQuery},
@@ -102,6 +102,7 @@ async fn read_logs(
     let read = tokio::task::spawn_blocking(move || {
         let mut parts = BTreeMap::<EndpointId, LogPart>::new();
         let mut problems = BTreeMap::new();
+        let mut without_log = BTreeSet::new();
         // Each log gives some lines however small its share is, so many logs would exceed a message.
         let mut room = limits.max.saturating_mul(16).clamp(1, MAX_LOG_ANSWER);
         for (id, from, path) in wanted {
@@ -111,7 +112,10 @@ async fn read_logs(
             }
             let part = match path {
                 Some(path) => task_logs::read(&path, from, each).map_err(|e| format!("{}: {e}", path.display())),
-                None => Err("its runner has not reported a log file".to_owned()),
+                None => {
+                    without_log.insert(id.clone());
+                    Err(format!("its runner {NO_LOG_FILE}"))
+                }
             };
             match part {
                 Ok(part) => {
@@ -121,7 +125,11 @@ async fn read_logs(
                 Err(why) => drop(problems.insert(id, why)),
             }
         }
-        NodeAnswer::Logs { parts, problems }
+        NodeAnswer::Logs {
+            parts,
+            problems,
+            without_log,
+        }
     });
     let _ = reply.send(read.await.unwrap_or_else(|e| NodeAnswer::Failed { why: e.to_string() }));
 }

@@ -53,6 +53,7 @@ pub(crate) async fn send_reports(agent: &Agent) {
         agent.to_manager.report(NodeReport {
             applied: pass.applied,
             problems,
+            reasons: netd_rpc::task_reports::TaskReasons::collect(&current, &past),
             tasks: current,
             past,
             held: pass.held.clone(),

@@ -3,7 +3,10 @@
 //! Every way to gain a port asks here: publishing, a setting, a mapping, and the arrival of a task with a port of mode host.
 
 use cluster::state::own_ports::own_ports;
-use model::{ApiError, Code, Intent, NodeId, PortRange, PortSpec, PublishMode, api::PORT_IN_USE};
+use model::{
+    ApiError, Code, Intent, NodeId, PortRange, PortSpec, PublishMode,
+    reasons::{ErrorReason, v0_4::PORT_IN_USE},
+};
 use netd_rpc::message::NodeAnswer;
 
 use crate::{
@@ -58,15 +61,17 @@ impl PortRegister {
 
     /// Blocking, like the following.
     pub(crate) fn check_port(&self, port: &PortSpec) -> NodeAnswer {
-        self.holder(&PortRange::of(port))
-            .map_or_else(|| address::check_publishable(port), |owner| NodeAnswer::Taken { owner })
+        self.holder(&PortRange::of(port)).map_or_else(
+            || address::check_publishable(port),
+            |owner| NodeAnswer::Taken { owner, program: None },
+        )
     }
 
     /// The programs in `except` may hold the range.
     pub(crate) fn check_range(&self, range: &PortRange, except: &[String]) -> NodeAnswer {
         self.holder(range).map_or_else(
             || address::check_range(range, except),
-            |owner| NodeAnswer::Taken { owner },
+            |owner| NodeAnswer::Taken { owner, program: None },
         )
     }
 
@@ -78,6 +83,6 @@ impl PortRegister {
 pub(crate) fn held(port: &str, holder: &str) -> ApiError {
     let message = format!("port {port} {PORT_IN_USE} {holder}");
     ApiError::new(Code::Conflict, message, "another port of the host")
-        .because("port_held")
+        .because(ErrorReason::PortHeld.as_str())
         .about("port", port)
 }

@@ -56,6 +56,7 @@ pub(crate) fn interrupted(status: TaskStatus) -> TaskStatus {
     TaskStatus {
         state: TaskState::Failed,
         message: "its node restarted".to_owned(),
+        reason: None,
         pid: None,
         health: None,
         at: unix_secs(),

@@ -8,6 +8,7 @@ use std::{
 use model::{
     ApiError, Code, NodeId, NodeRow,
     api::{Finding, NodeHealth},
+    reasons::{ErrorReason, is_manager_unreachable},
 };
 use serde::{Deserialize, Serialize};
 
@@ -67,11 +68,10 @@ impl Member {
             return self.assign(Check::NETD.ok("netd answers"));
         };
         let why = model::hint::split(&error.message).0;
-        let on_the_way = why.contains("cannot reach the manager") && !self.manager;
+        let on_the_way = is_manager_unreachable(error) && !self.manager;
         self.assign(match self.health {
             _ if contested => Check::NETD.skipped(format!("another node has the address of {name}: {why}"), ""),
-            // The second text is the TLS alert of the other side.
-            _ if !on_the_way && (why.contains("one clock is wrong") || why.contains("CertificateExpired")) => {
+            _ if !on_the_way && ErrorReason::ClockSkew.matches(error) => {
                 Check::CLOCK.failed(why, "timedatectl set-ntp true")
             }
             NodeHealth::DaemonDown => Check::NETD.failed(

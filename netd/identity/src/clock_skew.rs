@@ -30,6 +30,16 @@ fn wrong_clock(about: &CertificateError) -> Option<IdentityError> {
     })
 }
 
+/// Whether a TLS connection failed because either side found the other's certificate outside its validity period.
+pub fn is_clock_skew(error: &io::Error) -> bool {
+    let Some(cause) = error.get_ref() else {
+        return false;
+    };
+    let refused_here = matches!(cause.downcast_ref(), Some(IdentityError::Clock { .. }));
+    let expired_alert = Error::AlertReceived(rustls::AlertDescription::CertificateExpired);
+    refused_here || cause.downcast_ref::<Error>() == Some(&expired_alert)
+}
+
 fn shown(time: UnixTime) -> String {
     let seconds = i64::try_from(time.as_secs()).ok();
     let date = seconds.and_then(|s| ASN1Time::from_timestamp(s).ok());

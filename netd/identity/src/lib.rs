@@ -17,9 +17,16 @@ mod tls;
 mod vault;
 mod wireguard_keys;
 
-use model::ids::NodeId;
+use model::{
+    ids::NodeId,
+    reasons::{
+        ErrorReason, Problem,
+        v0_4::{THE_TOKEN, WRONG_CLOCK},
+    },
+};
 
 pub use ca::{CERTIFICATE_LIFE, Csr, Root, Subject, fingerprint};
+pub use clock_skew::is_clock_skew;
 pub use cluster::key_rotation::{Holding, RotationStep};
 pub use cluster_secrets::ClusterSecrets;
 pub use credentials::{Credentials, Issued, NodeKey};
@@ -30,33 +37,28 @@ pub use vault::{LOG_KEY, LockedNode, UnlockKey, Vault};
 pub use wireguard_keys::WireguardKeys;
 
 #[derive(Debug, thiserror::Error)]
+#[error("{}", self.describe())]
 pub enum IdentityError {
     /// The key or certificate on disk cannot be used.
-    #[error("{path}: {why}; hint: restore the state directory, or remove it and join again")]
-    Disk { path: std::path::PathBuf, why: String },
+    Disk {
+        path: std::path::PathBuf,
+        why: String,
+    },
     /// A file cannot be replaced. Its old content is intact.
-    #[error("cannot write {0}: the disk is full; hint: free some space")]
     DiskFull(std::path::PathBuf),
     /// A malformed join token.
-    #[error("the token {0}; hint: on a manager: netctl cluster token worker")]
     Token(&'static str),
     /// Key, request or certificate cannot be made or read.
-    #[error("{what}: {why}; hint: join again with a new token")]
     Certificate {
         /// The operation that failed.
         what: &'static str,
         why: String,
     },
     /// rustls rejects the configuration.
-    #[error("TLS cannot be set up: {0}; hint: join again with a new token")]
     Tls(#[from] rustls::Error),
     /// The peer shows no certificate of this cluster.
-    #[error("the peer is not a node of this cluster: {0}; try: netctl cluster members")]
     NotOurs(&'static str),
     /// This host's clock is wrong, or that of the certificate's issuer.
-    #[error(
-        "this host's clock says {here}, and the certificate of the other node {there}: one clock is wrong; try: timedatectl set-ntp true"
-    )]
     Clock {
         /// Local time.
         here: String,
@@ -64,45 +66,106 @@ pub enum IdentityError {
         there: String,
     },
     /// The peer was removed, or is not known yet.
-    #[error("{0} is not in the cluster; hint: a removed node joins again as a new one: netctl node ls")]
     NotMember(NodeId),
     /// A different node answered than the one dialled.
-    #[error("expected {want}, but {got} answered; hint: an address may be used twice: netctl cluster members")]
-    Other { want: NodeId, got: NodeId },
+    Other {
+        want: NodeId,
+        got: NodeId,
+    },
     /// The managers' secrets cannot be decoded.
-    #[error("the managers' secrets cannot be read: {what}: {why}; hint: run the same version of netd on all managers")]
-    Secrets { what: String, why: String },
+    Secrets {
+        what: String,
+        why: String,
+    },
     /// A CA rotation is already running, or the new root is the current one.
-    #[error("the CA is being changed already, or the new CA equals the current one; try: netctl cluster ca show")]
     UnderWay,
     /// An external signer did not sign.
-    #[error(
-        "the external signer {url} did not sign: {why}; hint: the signer's log may tell more: netctl cluster inspect"
-    )]
-    Outside { url: String, why: String },
+    Outside {
+        url: String,
+        why: String,
+    },
     /// The certificate expired too long ago to be renewed.
-    #[error("its certificate expired {0} days ago; hint: on that node: netctl cluster renew TOKEN ADDR")]
     TooOld(u64),
     /// This manager's secrets are sealed.
-    #[error(
-        "this manager is locked: its keys are sealed, and it has not been given the key since it started. Its tasks keep their traffic, and it gets no new tasks; try: netctl cluster unlock"
-    )]
     Locked,
     /// A malformed unlock key.
-    #[error("the unlock key {0}; hint: on a manager that is not locked: netctl cluster unlock-key")]
     UnlockKey(&'static str),
     /// The wrong unlock key.
-    #[error(
-        "the key {got} does not open this manager, which was sealed with key {want}; hint: use the key of before its last change, or on a manager that is not locked: netctl cluster unlock-key"
-    )]
     WrongKey {
         /// Name of the required key.
         want: String,
         /// Name of the given key.
         got: String,
     },
-    #[error("the kernel returned no random bytes; hint: look at the host's log")]
     Random,
+}
+
+impl IdentityError {
+    /// Returns the message and the hint for the user.
+    fn describe(&self) -> Problem {
+        match self {
+            Self::Disk { path, why } => Problem::new(
+                format!("{}: {why}", path.display()),
+                "restore the state directory, or remove it and join again",
+            ),
+            Self::DiskFull(path) => Problem::new(
+                format!("cannot write {}: the disk is full", path.display()),
+                "free some space",
+            ),
+            Self::Token(why) => Problem::new(
+                format!("{THE_TOKEN} {why}"),
+                "on a manager: netctl cluster token worker",
+            ),
+            Self::Certificate { what, why } => Problem::new(format!("{what}: {why}"), "join again with a new token"),
+            Self::Tls(why) => Problem::new(format!("TLS cannot be set up: {why}"), "join again with a new token"),
+            Self::NotOurs(why) => Problem::new(
+                format!("the peer is not a node of this cluster: {why}"),
+                "netctl cluster members",
+            ),
+            Self::Clock { here, there } => Problem::new(
+                format!("this host's clock says {here}, and the certificate of the other node {there}: {WRONG_CLOCK}"),
+                "timedatectl set-ntp true",
+            ),
+            Self::NotMember(node) => Problem::new(
+                format!("{node} is not in the cluster"),
+                "a removed node joins again as a new one: netctl node ls",
+            ),
+            Self::Other { want, got } => Problem::new(
+                format!("expected {want}, but {got} answered"),
+                "an address may be used twice: netctl cluster members",
+            ),
+            Self::Secrets { what, why } => Problem::new(
+                format!("the managers' secrets cannot be read: {what}: {why}"),
+                "run the same version of netd on all managers",
+            ),
+            Self::UnderWay => Problem::new(
+                "the CA is being changed already, or the new CA equals the current one",
+                "netctl cluster ca show",
+            ),
+            Self::Outside { url, why } => Problem::new(
+                format!("the external signer {url} did not sign: {why}"),
+                "the signer's log may tell more: netctl cluster inspect",
+            ),
+            Self::TooOld(days) => Problem::new(
+                format!("its certificate expired {days} days ago"),
+                "on that node: netctl cluster renew TOKEN ADDR",
+            ),
+            Self::Locked => Problem::new(
+                "this manager is locked: its keys are sealed, and it has not been given the key \
+                 since it started. Its tasks keep their traffic, and it gets no new tasks",
+                "netctl cluster unlock",
+            ),
+            Self::UnlockKey(why) => Problem::new(
+                format!("the unlock key {why}"),
+                "on a manager that is not locked: netctl cluster unlock-key",
+            ),
+            Self::WrongKey { got, want } => Problem::new(
+                format!("the key {got} does not open this manager, which was sealed with key {want}"),
+                "use the key of before its last change, or on a manager that is not locked: netctl cluster unlock-key",
+            ),
+            Self::Random => Problem::new("the kernel returned no random bytes", "look at the host's log"),
+        }
+    }
 }
 
 impl From<IdentityError> for model::ApiError {
@@ -120,12 +183,11 @@ impl From<IdentityError> for model::ApiError {
             IdentityError::Outside { .. } | IdentityError::Clock { .. } => model::Code::Unavailable,
             _ => model::Code::Internal,
         };
-        // The text carries its own hint.
-        let text = e.to_string();
-        let (message, hint) = model::hint::split(&text);
-        let error = model::ApiError::new(code, message, hint);
+        let error = e.describe().into_error(code);
         match e {
             IdentityError::UnderWay => error.because("wrong_state").about("cluster", "self"),
+            IdentityError::Token(_) => error.because(ErrorReason::BadToken.as_str()),
+            IdentityError::Clock { .. } => error.because(ErrorReason::ClockSkew.as_str()),
             _ => error,
         }
     }

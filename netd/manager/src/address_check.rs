@@ -51,7 +51,7 @@ impl Manager {
             match answer {
                 Ok(NodeAnswer::Free) => on_link.push(node),
                 Ok(NodeAnswer::NotHere) => {}
-                Ok(NodeAnswer::Taken { owner }) => owners.push((owner, name)),
+                Ok(NodeAnswer::Taken { owner, .. }) => owners.push((owner, name)),
                 Ok(NodeAnswer::Failed { why }) | Err(why) => {
                     let message = format!("{name} cannot say whether {address} is free: {why}");
                     return Err(ApiError::new(Code::Unavailable, message, "netctl node ls"));

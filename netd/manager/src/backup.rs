@@ -9,7 +9,7 @@
 
 use std::num::NonZeroU32;
 
-use model::{ApiError, Code};
+use model::{ApiError, Code, reasons::Problem};
 use ring::{
     aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey},
     digest::{SHA256, digest},
@@ -31,23 +31,44 @@ const MAX_ROUNDS: u32 = 10_000_000;
 pub const MIN_SECRET: usize = 8;
 
 #[derive(Debug, thiserror::Error)]
+#[error("{}", self.describe())]
 pub enum BackupError {
     /// The passphrase is too short.
-    #[error("the passphrase has fewer than {MIN_SECRET} characters; hint: use a longer one, or --key-file")]
     Short,
     /// Not a backup.
-    #[error("the file is not a netd backup; hint: give a file that was written by: netctl cluster backup FILE")]
     Foreign,
     /// Made by a newer netd.
-    #[error("the backup has format {0}, this netd knows {FORMAT}; hint: the netd that wrote it")]
     Newer(u32),
-    #[error("the backup is damaged: {0}; hint: another copy of it")]
     Damaged(&'static str),
-    #[error("this is not the passphrase or key file that the backup was sealed with; hint: the right one")]
     WrongSecret,
     /// The random source or a library failed.
-    #[error("the backup cannot be sealed; hint: look at the host's log")]
     Seal,
+}
+
+impl BackupError {
+    /// Returns the message and the hint for the user.
+    fn describe(&self) -> Problem {
+        match self {
+            Self::Short => Problem::new(
+                format!("the passphrase has fewer than {MIN_SECRET} characters"),
+                "use a longer one, or --key-file",
+            ),
+            Self::Foreign => Problem::new(
+                "the file is not a netd backup",
+                "give a file that was written by: netctl cluster backup FILE",
+            ),
+            Self::Newer(format) => Problem::new(
+                format!("the backup has format {format}, this netd knows {FORMAT}"),
+                "the netd that wrote it",
+            ),
+            Self::Damaged(why) => Problem::new(format!("the backup is damaged: {why}"), "another copy of it"),
+            Self::WrongSecret => Problem::new(
+                "this is not the passphrase or key file that the backup was sealed with",
+                "the right one",
+            ),
+            Self::Seal => Problem::new("the backup cannot be sealed", "look at the host's log"),
+        }
+    }
 }
 
 #[derive(Serialize, Deserialize)]
@@ -200,10 +221,7 @@ impl From<BackupError> for ApiError {
             BackupError::Seal => Code::Internal,
             _ => Code::Invalid,
         };
-        // The text carries its own hint.
-        let text = e.to_string();
-        let (message, hint) = model::hint::split(&text);
-        ApiError::new(code, message, hint)
+        e.describe().into_error(code)
     }
 }
 

@@ -383,12 +383,13 @@ impl Manager {
                 let mut problems = report
                     .map(|received| received.report.problems.clone())
                     .unwrap_or_default();
-                problems.extend(copies.remove(id));
+                let mut seen_by_leader = Vec::from_iter(copies.remove(id));
                 let seen_as = report
                     .filter(|received| received.connected)
                     .and_then(|received| received.from);
-                problems
+                seen_by_leader
                     .extend(seen_as.and_then(|from| cluster::verdict::undeclared_nat(intent, facts, *id, from.ip())));
+                problems.extend_from_slice(&seen_by_leader);
 
                 // While gossip has no opinion on a node, its open stream shows that it lives.
                 let is_living = match health {
@@ -403,6 +404,7 @@ impl Manager {
                     living: is_living,
                     applied: report.map_or(0, |received| received.report.applied),
                     problems,
+                    seen_by_leader,
                     datapath: report
                         .map(|received| received.report.datapath.clone())
                         .unwrap_or_default(),

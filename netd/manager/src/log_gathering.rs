@@ -86,8 +86,12 @@ impl Manager {
             ..Logs::default()
         };
         for (node, hostname, ids, answer) in join_all(asked).await {
-            let (parts, problems) = match answer {
-                Ok(NodeAnswer::Logs { parts, problems }) => (parts, problems),
+            let (parts, problems, without_log) = match answer {
+                Ok(NodeAnswer::Logs {
+                    parts,
+                    problems,
+                    without_log,
+                }) => (parts, problems, without_log),
                 Ok(NodeAnswer::Failed { why }) | Err(why) => {
                     out.problems.push(format!("{node} ({hostname}): {why}"));
                     continue;
@@ -98,10 +102,13 @@ impl Manager {
                     continue;
                 }
             };
-            let why = problems
-                .into_iter()
-                .map(|(id, why)| format!("{id} on {node} ({hostname}): {why}"));
-            out.problems.extend(why);
+            for (id, why) in problems {
+                let problem = format!("{id} on {node} ({hostname}): {why}");
+                if without_log.contains(&id) {
+                    out.without_log.push(problem.clone());
+                }
+                out.problems.push(problem);
+            }
 
             // Ignore logs that this node was not asked for, so that it cannot forge the output of other nodes' tasks.
             for (task, part) in parts.into_iter().filter(|(task, _)| ids.contains(task)) {

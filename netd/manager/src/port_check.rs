@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use cluster::state::{Command, own_ports::own_port_held};
-use model::{ApiError, Code, Name, NodeId, PortRange, PortSpec, PublishAddress, ServiceSpec};
+use model::{ApiError, Code, Name, NodeId, PortRange, PortSpec, PublishAddress, ServiceSpec, reasons::v0_4};
 use netd_rpc::message::{NodeAnswer, NodeQuery};
 
 use crate::{Manager, own_node::OwnNode};
@@ -20,11 +20,6 @@ impl Manager {
 
     /// Like [`Manager::port_free`], but accepts a port that a process with one of these names holds.
     pub async fn port_free_or_held_by(&self, port: PortSpec, programs: &[&str]) -> Result<(), ApiError> {
-        let yields = |owner: &str| {
-            owner
-                .split_once(" (pid ")
-                .is_some_and(|(name, _)| programs.contains(&name))
-        };
         if port.is_auto() {
             self.see_ports().await?;
             if port.on == PublishAddress::All {
@@ -34,7 +29,10 @@ impl Manager {
         } else if self.store.with(|state| state.is_published(&port)) {
             return Ok(());
         }
-        let refusal = |node, owner: &str| (!yields(owner)).then(|| taken(&self.node, node, port, owner));
+        let refusal = |node, owner: &str, program: Option<&str>| match program {
+            Some(program) if programs.contains(&program) => None,
+            _ => Some(taken(&self.node, node, port, owner)),
+        };
         self.free_on_nodes(
             NodeQuery::PortFree(port),
             PortRange::of(&port),
@@ -57,7 +55,7 @@ impl Manager {
             .with(|state| Vec::from_iter(ranges.iter().flat_map(|range| state.unpublished_parts(*range))));
         for range in parts {
             let except = Vec::from_iter(programs.iter().map(ToString::to_string));
-            let refusal = |node, owner: &str| Some(range_taken(&self.node, node, range, owner));
+            let refusal = |node, owner: &str, _: Option<&str>| Some(range_taken(&self.node, node, range, owner));
             self.free_on_nodes(NodeQuery::RangeFree { range, except }, range, &range.key(), refusal)
                 .await?;
         }
@@ -83,7 +81,7 @@ impl Manager {
             // netd's own WireGuard process may still hold the port from an earlier setting.
             let except = vec!["wireguard-go".to_owned()];
             for (node, answer) in self.ask_all(NodeQuery::RangeFree { range, except }).await {
-                if let Ok(NodeAnswer::Taken { owner }) = answer {
+                if let Ok(NodeAnswer::Taken { owner, .. }) = answer {
                     let hostname = hostname_of(&self.node, node);
                     return Err(own_port_held(
                         setting,
@@ -98,14 +96,14 @@ impl Manager {
 
     /// Sends `query` to all living nodes. Fails if the port is taken on one, or if none has the address to publish on.
     ///
-    /// `refusal` returns the error for a program that holds the port, or `None` to tolerate that program. `written` is
-    /// the port as the user wrote it.
+    /// `refusal` gets the description and the program of the port's holder. It returns the error, or `None` to
+    /// tolerate that holder. `written` is the port as the user wrote it.
     async fn free_on_nodes(
         &self,
         query: NodeQuery,
         port: PortRange,
         written: &str,
-        refusal: impl Fn(NodeId, &str) -> Option<ApiError>,
+        refusal: impl Fn(NodeId, &str, Option<&str>) -> Option<ApiError>,
     ) -> Result<(), ApiError> {
         let mut asked = 0;
         let mut usable_on = 0;
@@ -114,10 +112,13 @@ impl Manager {
             match answer {
                 Ok(NodeAnswer::Free) => usable_on += 1,
                 Ok(NodeAnswer::NotHere) => {}
-                Ok(NodeAnswer::Taken { owner }) => match refusal(node, &owner) {
-                    Some(error) => return Err(error),
-                    None => usable_on += 1,
-                },
+                Ok(NodeAnswer::Taken { owner, program }) => {
+                    let program = program.as_deref().or_else(|| v0_4::program_of_port_holder(&owner));
+                    match refusal(node, &owner, program) {
+                        Some(error) => return Err(error),
+                        None => usable_on += 1,
+                    }
+                }
                 Ok(NodeAnswer::Failed { why }) | Err(why) => {
                     return Err(ApiError::new(
                         Code::Unavailable,

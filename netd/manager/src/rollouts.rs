@@ -20,6 +20,7 @@ use model::{
     ApiError, EndpointId, Intent, Name, NodeId, Outage, RowBody,
     api::{NodeHealth, TaskStatus},
     intent::{PortKey, Service},
+    reasons::TaskReason,
     spec::Condition,
 };
 use netd_util::IgnorePoison;
@@ -300,6 +301,7 @@ fn observe_task(service: Option<&Service>, status: &TaskStatus, ready: bool, fit
         restarts: status.restarts,
         process: status.pid,
         declined: status.is_declined(),
+        check_undecided: status.has_reason(TaskReason::CheckUndecided),
         over: status.exhausted || once,
         message: status.message.chars().take(300).collect(),
     }

@@ -29,7 +29,11 @@ pub(crate) fn find_stranded_slots(
 ) -> StrandedSlots {
     let mut found = StrandedSlots::new();
     manager.dispatcher.each(|node, report| {
-        for (id, status) in report.tasks.iter().filter(|(_, status)| !status.message.is_empty()) {
+        for (id, status) in report
+            .tasks
+            .iter()
+            .filter(|(_, status)| status.reason.is_some() || !status.message.is_empty())
+        {
             let past = report.past.get(id).map_or(&[][..], Vec::as_slice);
             if is_rejected(intent, node, id, status, past)
                 && let Some((name, slot)) = id.slot()

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use model::{
     EndpointId, Intent, Name,
     api::{TaskState, TaskStatus},
+    reasons::TaskReason,
 };
 use netd_util::text::and_more_in_parens;
 use serde::{Deserialize, Serialize};
@@ -37,7 +38,7 @@ pub(crate) fn is_complete_or_failing(status: &TaskStatus) -> bool {
 
 fn fails(s: &TaskStatus) -> bool {
     // Ignore the message of a healthy task (one failed probe) and of a draining one.
-    let held_up = || s.state <= TaskState::Running && s.health != Some(true) && s.message != "draining";
+    let held_up = || s.state <= TaskState::Running && s.health != Some(true) && !s.has_reason(TaskReason::Draining);
     s.state.is_failure() || ((!s.message.is_empty() || s.health == Some(false)) && held_up())
 }
 

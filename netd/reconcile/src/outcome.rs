@@ -43,6 +43,10 @@ pub struct PassOutcome {
     pub attached: Map<EndpointId, u32>,
     /// The endpoints that policy lets reach nothing outside.
     pub shut_in: BTreeSet<EndpointId>,
+    /// The first problem that keeps this node from enforcing policy.
+    pub policy_failure: Option<String>,
+    /// The endpoints that stay unattached because their policy cannot be enforced.
+    pub unguarded: BTreeSet<EndpointId>,
     /// Overlay MTU, in bytes.
     pub mtu: u16,
     /// Addresses of this host, when they could be read.
@@ -81,6 +85,12 @@ impl PassOutcome {
     pub(crate) fn add_problem(&mut self, problem: String, is_of_object: bool) {
         self.of_objects.extend(is_of_object.then_some(self.problems.len()));
         self.problems.push(problem);
+    }
+
+    /// Records a failure to enforce policy. It holds back no revision.
+    pub(crate) fn add_policy_failure(&mut self, problem: String) {
+        self.policy_failure.get_or_insert_with(|| problem.clone());
+        self.add_problem(problem, true);
     }
 
     pub(crate) fn record_mesh<'a>(&mut self, problems: impl IntoIterator<Item = &'a MeshProblem>) {

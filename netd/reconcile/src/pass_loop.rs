@@ -478,6 +478,7 @@ impl PassLoop {
         for id in &self.ended {
             let why = format!("its process has ended; try: netctl endpoint rm {id}");
             outcome.endpoints.insert(id.clone(), why);
+            outcome.unguarded.remove(id);
         }
         self.mark_endpoints(&before, &outcome);
         let mut held = before.held.clone();
@@ -499,6 +500,8 @@ impl PassLoop {
             endpoints: outcome.endpoints,
             attached: outcome.attached,
             shut_in: outcome.shut_in,
+            policy_failure: outcome.policy_failure,
+            unguarded: outcome.unguarded,
             mtu: outcome.mtu,
             addresses: outcome.addresses.unwrap_or(before.addresses.clone()),
             floating: outcome.floating,

@@ -27,7 +27,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     compact_delta::CompactDelta,
-    task_reports::{LogFrom, LogPart, PastTasks},
+    task_reports::{LogFrom, LogPart, PastTasks, TaskReasons},
 };
 
 /// The single message that a client without a valid certificate may send.
@@ -107,6 +107,9 @@ pub struct NodeReport {
     /// Tasks that have ended.
     #[serde(default)]
     pub past: PastTasks,
+    /// The reasons of `tasks` and `past`, while the report travels. Release 0.4 neither sends nor reads them.
+    #[serde(default, skip_serializing_if = "TaskReasons::is_empty")]
+    pub reasons: TaskReasons,
     /// The highest applied row version of each owner, including itself. Only owners with draining endpoints are
     /// required.
     pub held: BTreeMap<NodeId, u64>,
@@ -299,6 +302,9 @@ pub enum NodeAnswer {
     Taken {
         /// The holder, e.g. `nginx (pid 812)`.
         owner: String,
+        /// The name of the holder's program, if it is a known process. Release 0.4 does not send it.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        program: Option<String>,
     },
     /// The node has no such address, device or runner.
     NotHere,
@@ -323,6 +329,9 @@ pub enum NodeAnswer {
         parts: BTreeMap<EndpointId, LogPart>,
         /// Unreadable logs, with the reason.
         problems: BTreeMap<EndpointId, String>,
+        /// The tasks in `problems` that have no log yet. Release 0.4 does not send this.
+        #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+        without_log: BTreeSet<EndpointId>,
     },
     /// Answers `NodeQuery::CanRun`.
     Verdict(CheckAnswer),

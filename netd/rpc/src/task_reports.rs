@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use model::{
     EndpointId,
     api::{LogPosition, TaskState, TaskStatus},
+    reasons::TaskReason,
 };
 use serde::{Deserialize, Serialize};
 
@@ -43,6 +44,53 @@ pub struct LogPart {
 /// Ended tasks by slot, the newest first.
 pub type PastTasks = BTreeMap<EndpointId, Vec<TaskStatus>>;
 
+/// The reasons of the statuses in a node's report. A [`TaskStatus`] does not serialize its own.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct TaskReasons {
+    current: Vec<(EndpointId, TaskReason)>,
+    /// For each slot, in the order of its ended tasks.
+    past: Vec<(EndpointId, Vec<Option<TaskReason>>)>,
+}
+
+impl TaskReasons {
+    /// Copies the reasons out of the statuses that a node is about to send.
+    pub fn collect(current: &BTreeMap<EndpointId, TaskStatus>, past: &PastTasks) -> TaskReasons {
+        let mut reasons = TaskReasons::default();
+        for (id, status) in current {
+            if let Some(reason) = status.reason {
+                reasons.current.push((id.clone(), reason));
+            }
+        }
+        for (id, ends) in past {
+            if ends.iter().any(|end| end.reason.is_some()) {
+                reasons
+                    .past
+                    .push((id.clone(), ends.iter().map(|end| end.reason).collect()));
+            }
+        }
+        reasons
+    }
+
+    /// Puts the reasons back into the statuses that a manager has received. Drops reasons without a status.
+    pub fn restore(self, current: &mut BTreeMap<EndpointId, TaskStatus>, past: &mut PastTasks) {
+        for (id, reason) in self.current {
+            if let Some(status) = current.get_mut(&id) {
+                status.reason = Some(reason);
+            }
+        }
+        for (id, reasons) in self.past {
+            for (end, reason) in past.get_mut(&id).into_iter().flatten().zip(reasons) {
+                end.reason = reason;
+            }
+        }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.current.is_empty() && self.past.is_empty()
+    }
+}
+
 /// Whether a report may follow the slot's previous one: a valid transition, or a new task.
 pub fn follows(before: &TaskStatus, next: &TaskStatus) -> bool {
     let same_task = before.restarts == next.restarts && [0, before.generation].contains(&next.generation);
@@ -53,4 +101,43 @@ pub fn follows(before: &TaskStatus, next: &TaskStatus) -> bool {
     let starts_again = before.state.is_end() && next.state < TaskState::Running;
     let resumes = (before.state, next.state) == (TaskState::Shutdown, TaskState::Running);
     starts_again || resumes || before.state == next.state || before.state.may_become(next.state)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::message::NodeReport;
+
+    #[test]
+    fn reasons_travel_beside_statuses_that_keep_their_released_form() {
+        let id: EndpointId = "web.1".parse().unwrap();
+        let plain = TaskStatus::of(TaskState::Failed);
+        let unhealthy = TaskStatus {
+            reason: Some(TaskReason::Unhealthy),
+            ..plain.clone()
+        };
+        let tasks = BTreeMap::from([(id.clone(), unhealthy.clone())]);
+        let past = PastTasks::from([(id, vec![plain.clone(), unhealthy])]);
+        let sent = NodeReport {
+            reasons: TaskReasons::collect(&tasks, &past),
+            tasks,
+            past,
+            ..NodeReport::default()
+        };
+
+        let json = serde_json::to_value(&sent).unwrap();
+        assert_eq!(json["tasks"]["web.1"], serde_json::to_value(plain).unwrap());
+
+        let mut received: NodeReport = serde_json::from_str(&json.to_string()).unwrap();
+        received.reasons.restore(&mut received.tasks, &mut received.past);
+        assert_eq!(received.tasks, sent.tasks);
+        assert_eq!(received.past, sent.past);
+    }
+
+    #[test]
+    fn a_later_release_may_add_reasons() {
+        for (word, reason) in [("port_held", TaskReason::PortHeld), ("new_word", TaskReason::Other)] {
+            assert_eq!(serde_json::from_value::<TaskReason>(word.into()).unwrap(), reason);
+        }
+    }
 }

@@ -67,8 +67,14 @@ impl<N: Nodes> Lookup<'_, N> {
         let node = self.view.name(self.view.me);
         let Some(holder) = view.holder else {
             found.address = None;
-            let (detail, hint) = model::hint::split(view.problem.as_deref()?);
-            return Some(failed(HopKind::Name, &node, "no_holder", detail.to_owned(), hint));
+            let problem = floating::describe_vacancy(view.address, &view.others);
+            return Some(failed(
+                HopKind::Name,
+                &node,
+                "no_holder",
+                problem.message,
+                &problem.hint,
+            ));
         };
         found.node = Some(holder.id);
         let detail = format!(

@@ -8,6 +8,7 @@ use cluster::{
 };
 use model::{
     api::{Hop, HopKind, HopState},
+    reasons::v0_4::POLICY_EVIDENCE,
     spec::PolicyMode,
 };
 use policy::{Party, Port, RuleSet, Verdict, frozen};
@@ -91,7 +92,7 @@ fn blame_frozen_guard(view: View<'_>, seen: &Observations, hops: &mut [Hop]) {
 
     let detail = format!("the probe gets no answer; {}", guard.describe());
     *last = Hop {
-        evidence: vec![model::api::POLICY_EVIDENCE.to_owned()],
+        evidence: vec![POLICY_EVIDENCE.to_owned()],
         ..failed(
             HopKind::Device,
             &guard.host,
@@ -142,7 +143,7 @@ fn add(hops: &mut Vec<Hop>, kind: HopKind, verdict: &Verdict, has_failed: bool) 
     hops.insert(
         at + 1,
         Hop {
-            evidence: vec![model::api::POLICY_EVIDENCE.to_owned()],
+            evidence: vec![POLICY_EVIDENCE.to_owned()],
             ..hop
         },
     );

@@ -112,7 +112,7 @@ fn read(files: &[PathBuf], variables: &Variables) -> Value {
     };
     let mut words = Vec::new();
     let requests = StackFile::load(files, &options).and_then(|file| {
-        words.extend_from_slice(file.notices());
+        words.extend(file.notices());
         file.requests("s")
     });
     words.extend(requests.as_ref().err().map(ToString::to_string));

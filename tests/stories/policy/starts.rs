@@ -83,7 +83,9 @@ fn a_node_that_cannot_enforce_keeps_no_task_that_needs_it() {
         lab::eventually("both tasks to run on n1", LIMIT * 3, || {
             Ok(n1.script("pgrep -cx sleep", &[])?.stdout.trim() == "2")
         })?;
-        ensure!(n2.processes("sleep 1000")?.is_empty() && n2.netd_log()?.contains(model::api::CANNOT_ENFORCE));
+        ensure!(
+            n2.processes("sleep 1000")?.is_empty() && n2.netd_log()?.contains(model::reasons::v0_4::CANNOT_ENFORCE)
+        );
         Ok(())
     });
 }

@@ -267,8 +267,7 @@ impl Reader {
             }
         }
         // A task that has not started has no log.
-        logs.problems
-            .retain(|problem| !problem.ends_with("has not reported a log file"));
+        logs.ignore_tasks_without_log();
         if self.next.tail.is_some() && !logs.problems.is_empty() {
             // A silent node would send its whole log when it returns.
             self.next.since_ms = self.next.since_ms.max(Some(asked_ms));

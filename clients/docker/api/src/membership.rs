@@ -6,6 +6,7 @@ use model::{
     ApiError, Code,
     api::{ClusterAdvertise, ClusterInit, ClusterInitAnswer, ClusterJoin, ClusterJoined, ClusterLeave, ClusterUnlock},
     intent::{Availability, Role},
+    reasons::ErrorReason,
 };
 use netd_client::Client;
 use netd_swarm::{Error, Result, cluster::Spec, json::from_slice, node};
@@ -243,7 +244,7 @@ fn refusal(e: ApiError) -> Error {
     match e.code {
         // The docker command adds its advice to these words.
         Code::Ambiguous => Error::invalid(format!("could not choose an IP address to advertise: {e}")),
-        Code::Invalid if e.message.starts_with("the token ") => Error::new(500, "invalid join token"),
+        Code::Invalid if ErrorReason::BadToken.matches(&e) => Error::new(500, "invalid join token"),
         Code::Forbidden if e.reason.is_empty() => {
             Error::invalid_argument(format!("A valid join token is necessary to join this cluster: {e}"))
         }

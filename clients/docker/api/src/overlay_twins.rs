@@ -153,7 +153,7 @@ pub(crate) async fn sweep(dockerd: &Dockerd, mirror: &Mirror) -> Result<()> {
     let twins = list(dockerd).await?;
     let cluster = match mirror.member().await {
         Ok(cluster) => cluster,
-        Err(e) if e.message == Error::no_swarm().message => mirror.last(),
+        Err(e) if e.is_no_swarm() => mirror.last(),
         Err(e) => return Err(e),
     };
     let mut swept = Ok(());

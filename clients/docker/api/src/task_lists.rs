@@ -118,6 +118,7 @@ mod tests {
 
     fn set_task(cluster: &mut Cluster, state: TaskState) {
         let history = TaskHistory {
+            reasons: Default::default(),
             id: "web.1".parse().unwrap(),
             service_id: String::new(),
             slot: 1,

@@ -82,6 +82,6 @@ mod tests {
     fn line_endings_hide_no_variable() {
         let read = |text: &str| parse_env_file(text.as_bytes(), &Variables::new());
         assert_eq!(read("\u{feff}# why\r\nA=1\r\n").unwrap()["A"], "1");
-        assert!(read("# why\rA=1\r").unwrap_err().0.contains("carriage return"));
+        assert!(read("# why\rA=1\r").unwrap_err().message.contains("carriage return"));
     }
 }

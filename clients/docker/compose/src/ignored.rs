@@ -58,12 +58,12 @@ pub(crate) fn refuse_forbidden(document: &Value) -> Result<()> {
     }
 }
 
-/// Returns the warnings about unsupported and deprecated keys.
-pub(crate) fn notices(document: &Value) -> Vec<String> {
+/// Returns the warnings about unsupported and deprecated keys, but not about the unsupported keys in `handled`.
+pub(crate) fn notices(document: &Value, handled: &[&str]) -> Vec<String> {
     let mut notices = Vec::new();
     let unsupported: Vec<&str> = UNSUPPORTED
         .split(' ')
-        .filter(|key| any_service_uses(document, key))
+        .filter(|key| any_service_uses(document, key) && !handled.contains(key))
         .collect();
     if !unsupported.is_empty() {
         notices.push(format!("Ignoring unsupported options: {}\n", unsupported.join(", ")));

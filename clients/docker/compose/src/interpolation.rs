@@ -37,9 +37,9 @@ pub(crate) fn interpolate(value: &mut Value, path: &[&str], variables: &Variable
         }
         Value::String(template) if template.contains('$') => {
             let place = path.join(".");
-            let text = substitute(template, variables).map_err(|Error(cause)| {
+            let text = substitute(template, variables).map_err(|Error { message: cause, .. }| {
                 let advice = "you may need to escape any $ with another $";
-                Error(format!("invalid interpolation format for {place}: {cause:?}; {advice}"))
+                Error::new(format!("invalid interpolation format for {place}: {cause:?}; {advice}"))
             })?;
             *value = cast(&text, path).map_err(|e| {
                 e.context(format!(
@@ -70,7 +70,7 @@ fn substitute(template: &str, variables: &Variables) -> Result<String> {
         last_result = match found.get(1).or(found.get(2)) {
             Some(expression) => evaluate(expression.as_str(), variables),
             None if &found[0] == "$$" => return "$".to_owned(),
-            None => Err(Error(template.to_owned())),
+            None => Err(Error::new(template.to_owned())),
         };
         last_result.clone().unwrap_or_default()
     });
@@ -87,7 +87,9 @@ fn evaluate(expression: &str, variables: &Variables) -> Result<String> {
         return match variables.get(name) {
             Some(value) if !(value.is_empty() && operator.starts_with(':')) => Ok(value.clone()),
             _ if operator.ends_with('-') => Ok(operand.to_owned()),
-            _ => Err(Error(format!("required variable {name} is missing a value: {operand}"))),
+            _ => Err(Error::new(format!(
+                "required variable {name} is missing a value: {operand}"
+            ))),
         };
     }
     Ok(variables.get(expression).cloned().unwrap_or_default())

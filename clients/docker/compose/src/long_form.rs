@@ -188,7 +188,7 @@ impl<'a> Expander<'a> {
 }
 
 fn decode_error(field: &str, why: impl std::fmt::Display) -> Error {
-    Error(format!(
+    Error::new(format!(
         "decoding failed due to the following error(s):\n\n'{field}' {why}"
     ))
 }

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Component, Path, PathBuf};
 
-use crate::error::{Error, Result, refuse};
+use crate::error::{Error, Result};
 
 const MAX_FILE_MIB: u64 = 16;
 
@@ -25,16 +25,24 @@ pub(crate) fn resolve(folder: &Path, path: &str) -> String {
 }
 
 pub(crate) fn read(path: &Path) -> Result<Vec<u8>> {
-    read_from(File::open(path).map_err(|e| io_error("open", path, &e))?, path)
+    read_from(
+        File::open(path).map_err(|e| Error::unusable_input(io_error("open", path, &e)))?,
+        path,
+    )
 }
 
 /// Reads `source` to its end, and refuses more than [`MAX_FILE_MIB`]. `path` is only for messages.
 pub(crate) fn read_from(source: impl Read, path: &Path) -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
     let mut source = source.take((MAX_FILE_MIB << 20) + 1);
-    source.read_to_end(&mut bytes).map_err(|e| io_error("read", path, &e))?;
+    source
+        .read_to_end(&mut bytes)
+        .map_err(|e| Error::unusable_input(io_error("read", path, &e)))?;
     if source.limit() == 0 {
-        refuse!("read {}: the file is larger than {MAX_FILE_MIB} MiB", path.display());
+        return Err(Error::unusable_input(format!(
+            "read {}: the file is larger than {MAX_FILE_MIB} MiB",
+            path.display()
+        )));
     }
     Ok(bytes)
 }
@@ -43,5 +51,5 @@ pub(crate) fn read_from(source: impl Read, path: &Path) -> Result<Vec<u8>> {
 pub(crate) fn io_error(action: &str, path: &Path, error: &io::Error) -> Error {
     let reason = error.to_string().to_lowercase();
     let reason = reason.split(" (os error").next().unwrap_or_default();
-    Error(format!("{action} {}: {reason}", path.display()))
+    Error::new(format!("{action} {}: {reason}", path.display()))
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 
-use crate::error::{Result, refuse};
+use crate::error::{Error, Result};
 use crate::namespace::{Namespace, is_predefined};
 use crate::tree::{entries, items, omit_empty, text, text_or};
 use crate::{files, image, service};
@@ -28,7 +28,10 @@ pub(crate) fn build(namespace: Namespace) -> Result<Requests> {
         .chars()
         .all(|c| c.is_whitespace() || c == '"' || c == '\'')
     {
-        refuse!("invalid stack name: {:?}", namespace.stack);
+        return Err(Error::unusable_input(format!(
+            "invalid stack name: {:?}",
+            namespace.stack
+        )));
     }
 
     let mut requests = Requests {

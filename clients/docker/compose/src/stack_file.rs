@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
 
-use crate::error::{Result, refuse};
+use crate::error::{Error, Result, refuse};
 use crate::interpolation::{self, Variables};
 use crate::long_form::Expander;
 use crate::namespace::Namespace;
@@ -55,7 +55,7 @@ impl StackFile {
         let mut first_version = None;
 
         for content in contents {
-            let mut document = parse_mapping(content.as_ref())?;
+            let mut document = parse_mapping(content.as_ref()).map_err(Error::unusable_input)?;
             let version = schema::version(&document);
             let first = first_version.get_or_insert_with(|| version.clone());
             if *first != version {
@@ -73,15 +73,21 @@ impl StackFile {
 
         port_addresses::move_to_labels(&mut merged, &mut expander.notices);
         Ok(StackFile {
-            notices: expander.notices.into_iter().chain(ignored::notices(&merged)).collect(),
+            notices: expander.notices,
             document: merged,
             interpolated: !options.skip_interpolation,
         })
     }
 
     /// The warnings that `docker stack deploy` prints for these files.
-    pub fn notices(&self) -> &[String] {
-        &self.notices
+    pub fn notices(&self) -> Vec<String> {
+        self.notices_except(&[])
+    }
+
+    /// Like [`StackFile::notices`], for a caller that itself implements the unsupported keys in `handled`.
+    pub fn notices_except(&self, handled: &[&str]) -> Vec<String> {
+        let ignored_keys = ignored::notices(&self.document, handled);
+        self.notices.iter().cloned().chain(ignored_keys).collect()
     }
 
     /// Keys that have no effect although no notice names them.

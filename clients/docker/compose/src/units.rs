@@ -76,12 +76,12 @@ pub(crate) fn parse_size(text: &str) -> Result<i64> {
 
 pub(crate) fn parse_float(text: &str) -> Result<f64> {
     text.parse()
-        .map_err(|_| Error(format!("strconv.ParseFloat: parsing {text:?}: invalid syntax")))
+        .map_err(|_| Error::new(format!("strconv.ParseFloat: parsing {text:?}: invalid syntax")))
 }
 
 /// Parses a number of CPUs, written as `0.5`, `5e-1` or `1/2`, into billionths of a CPU.
 pub(crate) fn parse_nano_cpus(text: &str) -> Result<i64> {
-    let invalid = || Error(format!("failed to parse {text} as a rational number"));
+    let invalid = || Error::new(format!("failed to parse {text} as a rational number"));
     let (sign, magnitude) = split_sign(text);
     let fraction = match magnitude.split_once('/') {
         Some((numerator, denominator)) => numerator
@@ -106,5 +106,6 @@ pub(crate) fn parse_nano_cpus(text: &str) -> Result<i64> {
 }
 
 pub(crate) fn parse_file_mode(text: &str) -> Result<u32> {
-    u32::from_str_radix(text, 8).map_err(|_| Error(format!("the mode {text:?} is not an octal number such as 0440")))
+    u32::from_str_radix(text, 8)
+        .map_err(|_| Error::new(format!("the mode {text:?} is not an octal number such as 0440")))
 }

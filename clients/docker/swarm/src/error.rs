@@ -14,6 +14,21 @@ pub struct Error {
     pub message: String,
     /// netd's own refusal, which netctl prefers.
     pub cause: Option<Box<ApiError>>,
+    pub(crate) kind: Kind,
+}
+
+/// Tells apart errors that share an HTTP status.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Kind {
+    /// The node is in no cluster.
+    NoSwarm,
+    /// The request needs a manager, and the node is a worker.
+    Worker,
+    /// An error of Swarm's managers. `description` is the message without the gRPC prefix.
+    Rpc {
+        description: String,
+    },
+    Other,
 }
 
 impl Error {
@@ -22,7 +37,22 @@ impl Error {
             status,
             message: message.to_string(),
             cause: None,
+            kind: Kind::Other,
         }
+    }
+
+    fn with_kind(self, kind: Kind) -> Error {
+        Error { kind, ..self }
+    }
+
+    /// Whether the request failed because the node is in no cluster.
+    pub fn is_no_swarm(&self) -> bool {
+        self.kind == Kind::NoSwarm
+    }
+
+    /// Whether the request failed because the node is a worker.
+    pub fn is_worker(&self) -> bool {
+        self.kind == Kind::Worker
     }
 
     pub fn invalid(message: impl Display) -> Error {
@@ -35,7 +65,8 @@ impl Error {
 
     /// dockerd passes on the gRPC errors of Swarm's managers in this form.
     fn rpc(status: u16, code: &str, text: impl Display) -> Error {
-        Error::new(status, format!("rpc error: code = {code} desc = {text}"))
+        let description = text.to_string();
+        Error::new(status, format!("rpc error: code = {code} desc = {text}")).with_kind(Kind::Rpc { description })
     }
 
     pub fn invalid_argument(text: impl Display) -> Error {
@@ -65,13 +96,13 @@ impl Error {
     pub fn no_swarm() -> Error {
         let text = "This node is not a swarm manager. Use \"docker swarm init\" or \"docker swarm join\" to connect \
             this node to swarm and try again.";
-        Error::new(503, text)
+        Error::new(503, text).with_kind(Kind::NoSwarm)
     }
 
     pub fn worker() -> Error {
         let text = "This node is not a swarm manager. Worker nodes can't be used to view or modify cluster state. \
             Please run this command on a manager node or promote the current node to a manager.";
-        Error::new(503, text)
+        Error::new(503, text).with_kind(Kind::Worker)
     }
 
     pub fn locked() -> Error {
@@ -121,10 +152,10 @@ impl From<Error> for ApiError {
             503 => Code::Unavailable,
             _ => Code::Internal,
         };
-        let text = error
-            .message
-            .split_once(" desc = ")
-            .map_or(&*error.message, |(_, text)| text);
+        let text = match error.kind {
+            Kind::Rpc { description } => description,
+            _ => error.message,
+        };
         ApiError::new(code, text, "")
     }
 }

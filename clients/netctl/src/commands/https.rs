@@ -8,6 +8,7 @@ use model::{
     api::{ChangeAnswer, Done, HttpsView, ServiceView},
     hint,
     https::PROXY,
+    reasons::v0_4,
 };
 
 use crate::{
@@ -136,6 +137,7 @@ pub(super) async fn served(cx: &Context, args: &WaitArgs, retried: &HttpsView) -
     loop {
         let views = cx.client.get::<Vec<HttpsView>>("/v1/https").await;
         let mut patience = args.timeout;
+        let mut is_progress = true;
         let state = match views.map(|views| views.into_iter().find(|view| view.name == name)) {
             Ok(Some(view)) if view.order_failed && view.next_order_at == awaited => {
                 patience += Duration::from_secs(LEAST_PAUSE);
@@ -168,7 +170,11 @@ pub(super) async fn served(cx: &Context, args: &WaitArgs, retried: &HttpsView) -
                     advice,
                 ));
             }
-            Ok(Some(view)) => pending(cx, &view).await,
+            Ok(Some(view)) => {
+                let pending = pending(cx, &view).await;
+                is_progress = pending.is_progress;
+                pending.message
+            }
             Ok(None) => {
                 return Err(ApiError::new(
                     Code::NotFound,
@@ -179,8 +185,7 @@ pub(super) async fn served(cx: &Context, args: &WaitArgs, retried: &HttpsView) -
             Err(e) if e.retryable => e.message,
             Err(e) => return Err(e),
         };
-        // A task that keeps failing changes its message, but makes no progress.
-        if state != last && (!state.starts_with(PROXY) || state.contains("pulling")) {
+        if state != last && is_progress {
             poller.extend(patience);
         }
         progress.say(&format!("https://{name}: {state}"));
@@ -194,12 +199,32 @@ pub(super) async fn served(cx: &Context, args: &WaitArgs, retried: &HttpsView) -
     }
 }
 
-async fn pending(cx: &Context, view: &HttpsView) -> String {
+/// What a name that is not served yet waits for.
+struct Pending {
+    message: String,
+    /// Whether a change to this message extends the timeout.
+    is_progress: bool,
+}
+
+async fn pending(cx: &Context, view: &HttpsView) -> Pending {
     match cx.client.get::<ServiceView>(&format!("/v1/services/{PROXY}")).await {
-        Ok(ServiceView { failing: Some(why), .. }) => why,
-        Ok(proxy) if proxy.ready > 0 && view.expires_at.is_none() => "ordering its certificate".into(),
-        Ok(proxy) if proxy.ready > 0 => format!("waiting for each task of {PROXY} to load it"),
-        _ => format!("{PROXY} is starting"),
+        // A task that keeps failing changes its message, but makes no progress.
+        Ok(ServiceView { failing: Some(why), .. }) => Pending {
+            is_progress: !v0_4::is_about_task_of(&why, PROXY) || v0_4::mentions_pull(&why),
+            message: why,
+        },
+        Ok(proxy) if proxy.ready > 0 && view.expires_at.is_none() => Pending {
+            message: "ordering its certificate".into(),
+            is_progress: true,
+        },
+        Ok(proxy) if proxy.ready > 0 => Pending {
+            message: format!("waiting for each task of {PROXY} to load it"),
+            is_progress: true,
+        },
+        _ => Pending {
+            message: format!("{PROXY} is starting"),
+            is_progress: false,
+        },
     }
 }
 

@@ -6,6 +6,7 @@ use clap::Args;
 use model::{
     ApiError, Code, Proto,
     api::{Hop, HopState, Trace, TraceRequest},
+    reasons::v0_4,
 };
 
 use crate::{
@@ -106,7 +107,7 @@ pub(crate) async fn run(cx: &Context, args: TraceArgs) -> Run {
 }
 
 fn kind(hop: &Hop) -> String {
-    if hop.evidence == [model::api::POLICY_EVIDENCE] {
+    if v0_4::is_policy_hop(hop) {
         return "policy".to_owned();
     }
     format!("{:?}", hop.kind).to_lowercase()
@@ -146,7 +147,7 @@ fn table(trace: &Trace) -> Table {
 
 fn failure(hop: &Hop) -> ApiError {
     let mut lines = [std::slice::from_ref(&hop.detail), &hop.evidence].concat();
-    lines.retain(|line| line != model::api::POLICY_EVIDENCE);
+    lines.retain(|line| line != v0_4::POLICY_EVIDENCE);
     ApiError::new(Code::Degraded, lines.join("\n  "), hop.hint.clone().unwrap_or_default())
 }
 

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use tokio::sync::Mutex;
 
 use super::engine::Engine;
-use crate::docker::{DockerError, escape};
+use crate::docker::{DockerError, Refusal, escape};
 
 /// Docker 20.10 lets concurrent requests create two networks of one name.
 static CREATING: Mutex<()> = Mutex::const_new(());
@@ -35,7 +35,7 @@ impl Engine {
             let body = json!({"Container": container, "EndpointConfig": {"DriverOpts": network.options}});
             match self.docker.post::<()>(&path, &body).await {
                 // An interrupted try has connected it.
-                Err(e) if e.to_string().contains("already") => {}
+                Err(e) if e.is_caused_by(Refusal::AlreadyConnected) => {}
                 connected => connected?,
             }
         }

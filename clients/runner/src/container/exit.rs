@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use kernel::netns::Process;
+use model::reasons::{TaskReason, v0_4::EXIT_STATUS};
 use netd_sync::watch;
 use nix::{
     sys::signal::{Signal, kill},
@@ -41,7 +42,11 @@ pub(super) async fn stop_requested(stop: &watch::Receiver<bool>) {
 
 fn failure(how: &str) -> ProcessEnd {
     let how = how.to_owned();
-    ProcessEnd { how, code: None }
+    ProcessEnd {
+        how,
+        code: None,
+        reason: None,
+    }
 }
 
 impl Engine {
@@ -108,18 +113,22 @@ impl Engine {
     async fn exit_status(&self, name: &str) -> Result<ProcessEnd, DockerError> {
         let exit: Value = self.docker.post(&format!("/containers/{name}/wait"), &()).await?;
         let code = &exit["StatusCode"];
-        let how = format!("exit status {code}");
+        let how = format!("{EXIT_STATUS} {code}");
         if *code == 0 {
-            return Ok(ProcessEnd { how, code: Some(0) });
+            return Ok(ProcessEnd {
+                how,
+                code: Some(0),
+                reason: Some(TaskReason::ContainerExited),
+            });
         }
         let state = self.container_state(name).await?;
-        let how = match state.status.as_str() {
-            "removing" | "dead" => "its container was removed".to_owned(),
-            _ if state.oom_killed => format!("out of memory ({how})"),
-            _ => how,
+        let (how, reason) = match state.status.as_str() {
+            "removing" | "dead" => ("its container was removed".to_owned(), None),
+            _ if state.oom_killed => (format!("out of memory ({how})"), None),
+            _ => (how, Some(TaskReason::ContainerExited)),
         };
         let code = code.as_i64().and_then(|code| code.try_into().ok());
-        Ok(ProcessEnd { how, code })
+        Ok(ProcessEnd { how, code, reason })
     }
 }
 

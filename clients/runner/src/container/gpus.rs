@@ -105,9 +105,3 @@ impl HostGpus {
 pub(super) fn wants_all(request: &GpuRequest) -> bool {
     request.count.is_none() && request.ids.is_empty()
 }
-
-/// Whether the engine's refusal means that no vendor's toolkit is installed.
-pub(super) fn lacks_driver(message: &str) -> bool {
-    (message.contains("could not select device driver") && message.contains("gpu"))
-        || message.contains("no known GPU vendor")
-}

@@ -10,6 +10,7 @@ use base64::{Engine as _, engine::general_purpose::URL_SAFE};
 use model::{
     api::ImageQuestion,
     pushed_image,
+    reasons::v0_4::PULLING,
     spec::{
         DockerHealth,
         image::{platform, registry, server, without_digest},
@@ -224,7 +225,7 @@ impl Engine {
         match self.local_image(reference).await? {
             Some(image) if !refresh.applies(self, reference, &image).await => return Ok(image),
             Some(_) => {}
-            None => progress(format!("pulling {name}")),
+            None => progress(format!("{PULLING} {name}")),
         }
         // Registries count pulls, so the tasks of a node share one.
         let lock = self.pull_lock(reference);
@@ -237,7 +238,7 @@ impl Engine {
         };
         let began = Instant::now();
         let pulled = self.pull(reference, auth, local.is_some(), |bytes| {
-            progress(format!("pulling {name}: {bytes}"))
+            progress(format!("{PULLING} {name}: {bytes}"))
         });
         let pulled = pulled.await;
         *last_pull = Some(began);

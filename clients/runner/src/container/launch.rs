@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, fs, io, time::Duration};
 
 use kernel::netns::{Netns, NetnsId, Process};
-use model::{data_sharing::written_mounts, spec::Health};
+use model::{data_sharing::written_mounts, pushed_image, reasons::TaskReason, spec::Health};
 use netd_sync::watch;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -15,13 +15,16 @@ use super::{
     engine::{Engine, PATIENCE, RETRY},
     etc_files::EtcFiles,
     exit::{ContainerState, stop_requested},
-    gpus,
     image::{Image, Refresh},
     interface_sysctls, log_options, own_files,
     partners::Partners,
-    runtime::{EngineInfo, NO_WRAPPER, lacks_containerd, lacks_wrapper},
+    runtime::{EngineInfo, NO_WRAPPER},
 };
-use crate::{docker::DockerError, process, task::CheckRules};
+use crate::{
+    docker::{DockerError, Refusal},
+    process,
+    task::CheckRules,
+};
 
 pub(super) const NO_DOCKER: &str =
     "Docker is not installed on this node; hint: install it, or keep the service off this node with --constraint";
@@ -65,6 +68,8 @@ pub(crate) struct Launched {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Delay {
     pub(crate) why: String,
+    /// What `why` means, if netd acts on it.
+    pub(crate) reason: Option<TaskReason>,
     /// Another node should take the task if one can.
     pub(crate) move_away: bool,
 }
@@ -83,9 +88,11 @@ impl From<DockerError> for StartError {
         let text = error.to_string();
         match error {
             DockerError::Away(_) => StartError::Away(format!("{text}; try: systemctl status docker")),
-            _ if lacks_wrapper(&text) => StartError::Unfit(NO_WRAPPER),
-            _ if gpus::lacks_driver(&text) => StartError::Failed(NO_GPU_DRIVER.into()),
-            _ if lacks_containerd(&text) => StartError::Away(format!("containerd does not answer: {text}")),
+            _ if error.is_caused_by(Refusal::NoWrapper) => StartError::Unfit(NO_WRAPPER),
+            _ if error.is_caused_by(Refusal::NoGpuDriver) => StartError::Failed(NO_GPU_DRIVER.into()),
+            _ if error.is_caused_by(Refusal::NoContainerd) => {
+                StartError::Away(format!("containerd does not answer: {text}"))
+            }
             _ => StartError::Failed(cause(&text).to_owned()),
         }
     }
@@ -141,7 +148,11 @@ impl Engine {
                 }
             };
             self.state().info = None;
-            delay.send_replace(Delay { why, move_away });
+            delay.send_replace(Delay {
+                why,
+                reason: None,
+                move_away,
+            });
             tokio::select! {
                 () = sleep(if move_away { UNFIT_RETRY } else { RETRY }) => {}
                 () = stop_requested(stop) => return Err(CANCELLED.into()),
@@ -244,7 +255,14 @@ impl Engine {
             ));
         }
         let reference = start.order.task.run.image.as_deref().unwrap_or_default();
-        let progress = |why| drop(delay.send_replace(Delay { why, move_away: false }));
+        let reason = pushed_image::digest(reference).map(|_| TaskReason::AwaitsPushedImage);
+        let progress = |why| {
+            drop(delay.send_replace(Delay {
+                why,
+                reason,
+                move_away: false,
+            }))
+        };
         let refresh = match start.order.task.swarm_containers {
             true => Refresh::AlsoBuiltHere,
             false => Refresh::IfPulled,

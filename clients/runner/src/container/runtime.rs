@@ -6,11 +6,12 @@ use serde::Deserialize;
 use serde_json::Value;
 use tokio::sync::OnceCell;
 
+pub(super) use crate::docker::SHIM_PROGRAM;
+
 /// netd-runc's key among the `runtimes` of daemon.json.
 pub(super) const RUNTIME: &str = "netd";
 /// containerd looks for this runtime in its PATH, as [`SHIM_PROGRAM`].
 pub(super) const SHIM: &str = "io.containerd.netd.v2";
-pub(super) const SHIM_PROGRAM: &str = "containerd-shim-netd-v2";
 pub(super) const NO_WRAPPER: &str = "Docker lacks netd's runtime on this node; try: netd-run setup-docker";
 
 /// The answer to `GET /info`.
@@ -110,23 +111,6 @@ impl EngineInfo {
             Err(NO_WRAPPER)
         }
     }
-}
-
-/// Whether the engine's refusal means that netd-runc is not installed.
-pub(super) fn lacks_wrapper(message: &str) -> bool {
-    let signs = [
-        SHIM_PROGRAM,
-        "Unknown runtime",
-        "invalid runtime name",
-        "netd-runc: no such file",
-    ];
-    signs.iter().any(|sign| message.contains(sign))
-}
-
-/// Whether the engine's refusal means that it has lost containerd.
-pub(super) fn lacks_containerd(message: &str) -> bool {
-    let signs = ["containerd.sock", "transport is closing", "error reading from server"];
-    message.ends_with(": unavailable") || signs.iter().any(|sign| message.contains(sign))
 }
 
 #[cfg(test)]

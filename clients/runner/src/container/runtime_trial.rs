@@ -7,14 +7,12 @@ use serde_json::json;
 
 use super::{
     engine::Engine,
-    runtime::{EngineInfo, NO_WRAPPER, lacks_wrapper},
+    runtime::{EngineInfo, NO_WRAPPER},
 };
-use crate::docker::{Docker, DockerError};
+use crate::docker::{Docker, DockerError, Refusal};
 
 /// A tar archive without files.
 const EMPTY_ARCHIVE: &[u8] = &[0; 1024];
-/// From netd-runc's refusal of a container that is no task.
-const REFUSAL: &str = "only for netd's tasks";
 
 impl Engine {
     /// The reason why this engine cannot run tasks. `None` also if it does not answer.
@@ -46,8 +44,8 @@ pub(super) async fn reaches_wrapper(docker: &Docker, runtime: &str) -> Result<bo
         let _ = docker.delete(&path).await;
     }
     match started {
-        Err(e) if e.to_string().contains(REFUSAL) => Ok(true),
-        Err(e) if !lacks_wrapper(&e.to_string()) => Err(e),
+        Err(e) if e.is_caused_by(Refusal::NotATask) => Ok(true),
+        Err(e) if !e.is_caused_by(Refusal::NoWrapper) => Err(e),
         _ => Ok(false),
     }
 }

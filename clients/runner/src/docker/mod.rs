@@ -1,6 +1,7 @@
 //! A client of the Docker engine's API. Each call has its own connection, so dropping a call cancels it.
 
 mod piped_body;
+mod refusal;
 mod stream;
 
 use std::{
@@ -21,6 +22,7 @@ use hyper_util::rt::TokioIo;
 use kernel::socket_activation::SocketActivation;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use piped_body::PipedBody;
+pub(crate) use refusal::{Refusal, SHIM_PROGRAM};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 pub(crate) use stream::{Stream, read_frame, split_frame};
 use tokio::{io::DuplexStream, net::UnixStream, time::timeout};
@@ -200,7 +202,7 @@ impl Docker {
         };
         match Box::pin(self.exchange(request(self.api)?)).await {
             // The answer to HEAD has no message.
-            Err(e) if e.is(400) && (method == Method::HEAD || e.to_string().contains("is too old")) => {
+            Err(e) if e.is(400) && (method == Method::HEAD || e.is_caused_by(Refusal::ApiTooOld)) => {
                 Box::pin(self.exchange(request(NEWER_API)?)).await
             }
             answer => answer,

@@ -13,7 +13,7 @@ use std::{
 };
 
 use kernel::netns::{Netns, NetnsId, Process, boot_id};
-use model::EndpointId;
+use model::{EndpointId, reasons::v0_4::EXIT_STATUS};
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
@@ -160,17 +160,22 @@ impl Stat {
 pub(crate) fn ending(status: Option<ExitStatus>) -> ProcessEnd {
     let Some(status) = status else {
         let how = "ended (it was started by an earlier netd-run, so its exit status is not known)".into();
-        return ProcessEnd { how, code: None };
+        return ProcessEnd {
+            how,
+            code: None,
+            reason: None,
+        };
     };
     let number = status.signal().unwrap_or_default();
     let how = match (status.code(), Signal::try_from(number)) {
-        (Some(code), _) => format!("exit status {code}"),
+        (Some(code), _) => format!("{EXIT_STATUS} {code}"),
         (None, Ok(signal)) => format!("killed by {signal}"),
         (None, Err(_)) => format!("killed by signal {number}"),
     };
     ProcessEnd {
         how,
         code: status.code(),
+        reason: None,
     }
 }
 

@@ -16,7 +16,7 @@ use crate::{
     health::CheckedTask,
     messages::{SupervisorMessage, send},
     secret_files::{PrepareError, PreparedFiles},
-    task::{TaskAction, TaskEvent, TaskOrder},
+    task::{AttachFailure, TaskAction, TaskEvent, TaskOrder},
 };
 
 /// Pause of a start that waits for another task of this node.
@@ -38,7 +38,7 @@ impl Supervisor {
                     && let Err(e) = self.store.note_attach(&id)
                 {
                     // Without the note, a restart of netd-run would leave the endpoint behind.
-                    return self.feed(&id, TaskEvent::NotAttached(format!("{e:#}")));
+                    return self.feed(&id, TaskEvent::NotAttached(AttachFailure::local(format!("{e:#}"))));
                 }
                 let engine = self.engine.clone();
                 let run = slot
@@ -49,7 +49,8 @@ impl Supervisor {
                 let awaits_container = run.is_some() && slot.container.is_none();
                 tokio::spawn(async move {
                     if awaits_container && let Err(e) = engine.prepare_namespaces(&netd, turn.clone(), &id).await {
-                        return send(&sender, SupervisorMessage::Attached(id, Err(format!("{e:#}")))).await;
+                        let failure = AttachFailure::local(format!("{e:#}"));
+                        return send(&sender, SupervisorMessage::Attached(id, Err(failure))).await;
                     }
                     body.netns = engine.own_netns(&id);
                     let mut answer = netd.attach(turn, &id, &body).await;
@@ -58,7 +59,7 @@ impl Supervisor {
                     {
                         answer = Err(e);
                     }
-                    let answer = answer.map(Box::new).map_err(|e| e.message);
+                    let answer = answer.map(Box::new).map_err(AttachFailure::from);
                     send(&sender, SupervisorMessage::Attached(id, answer)).await;
                 });
             }
@@ -234,7 +235,14 @@ impl Supervisor {
         let Some(order) = waiting.and_then(|slot| slot.order.clone()) else {
             return self.feed(&id, TaskEvent::NotStarted(why));
         };
-        self.feed(&id, TaskEvent::Delayed { why, move_away: false });
+        self.feed(
+            &id,
+            TaskEvent::Delayed {
+                why,
+                reason: None,
+                move_away: false,
+            },
+        );
         self.prepare(id, order);
     }
 

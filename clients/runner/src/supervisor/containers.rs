@@ -209,10 +209,10 @@ async fn report_delays(
 ) -> Infallible {
     loop {
         if delays.changed().await.is_ok() {
-            let Delay { why, move_away } = delays.borrow_and_update().clone();
+            let Delay { why, reason, move_away } = delays.borrow_and_update().clone();
             send(
                 sender,
-                SupervisorMessage::Task(id.clone(), TaskEvent::Delayed { why, move_away }),
+                SupervisorMessage::Task(id.clone(), TaskEvent::Delayed { why, reason, move_away }),
             )
             .await;
         }

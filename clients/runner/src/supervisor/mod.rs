@@ -43,7 +43,7 @@ use crate::{
     record::RecordStore,
     report::{Reports, report_problems},
     secret_files::SecretFiles,
-    task::{Task, TaskEvent, TaskOrder},
+    task::{AttachFailure, Task, TaskEvent, TaskOrder},
 };
 
 /// Capacity of the message queue. Senders wait when it is full.
@@ -314,7 +314,10 @@ impl Supervisor {
         if slot.container.is_none()
             && let Err(e) = self.store.save_resolv_conf(id, &text)
         {
-            return self.feed(id, TaskEvent::NotAttached(format!("its resolv.conf: {e}")));
+            return self.feed(
+                id,
+                TaskEvent::NotAttached(AttachFailure::local(format!("its resolv.conf: {e}"))),
+            );
         }
         self.feed(id, TaskEvent::Attached { same });
     }

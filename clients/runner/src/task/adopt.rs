@@ -61,6 +61,10 @@ impl Task {
     /// The process ended while no netd-run watched it. That counts as a failure, since it may have been one.
     pub(crate) fn lose_exit_status(&mut self) {
         let how = "ended while netd-run was not running, so its exit status is not known".to_owned();
-        self.unseen_end = Some(ProcessEnd { how, code: None });
+        self.unseen_end = Some(ProcessEnd {
+            how,
+            code: None,
+            reason: None,
+        });
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use model::api::TaskStatus;
+use model::reasons::v0_4;
 
 use super::CheckRules;
 
@@ -127,7 +127,7 @@ impl Checks {
         if self.failures >= self.rules.health.retries {
             return Some(CheckResult::Unhealthy(why));
         }
-        let why = TaskStatus::undecided(self.failures, self.rules.health.retries, &why);
+        let why = v0_4::describe_undecided_check(self.failures, self.rules.health.retries, &why);
         Some(match self.healthy {
             true => CheckResult::Healthy(Some(why)),
             false => CheckResult::NotYet(why),

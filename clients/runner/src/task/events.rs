@@ -3,8 +3,9 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use model::{
-    NodeId,
+    ApiError, NodeId,
     api::{Assignment, EndpointCreate, TaskStatus},
+    reasons::TaskReason,
     spec::Health,
 };
 use serde::{Deserialize, Serialize};
@@ -52,12 +53,14 @@ pub(crate) enum TaskEvent {
         same: bool,
     },
     /// Attaching failed, with the reason.
-    NotAttached(String),
+    NotAttached(AttachFailure),
     /// Whether the task may start on its volumes and binds.
     DataChecked(Result<(), DataWait>),
     /// The start takes long.
     Delayed {
         why: String,
+        /// What `why` means, if netd acts on it.
+        reason: Option<TaskReason>,
         /// Another node should take the task if one can.
         move_away: bool,
     },
@@ -99,6 +102,33 @@ pub(crate) enum TaskEvent {
     Tick,
 }
 
+/// Why a task got no endpoint.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct AttachFailure {
+    pub(crate) message: String,
+    /// Set if the leader should try another node.
+    pub(crate) reason: Option<TaskReason>,
+}
+
+impl AttachFailure {
+    /// A failure of netd-run itself.
+    pub(crate) fn local(message: impl Into<String>) -> Self {
+        AttachFailure {
+            message: message.into(),
+            reason: None,
+        }
+    }
+}
+
+impl From<ApiError> for AttachFailure {
+    fn from(error: ApiError) -> Self {
+        AttachFailure {
+            reason: TaskReason::of_attach_error(&error),
+            message: error.message,
+        }
+    }
+}
+
 /// Why a task cannot start on its data yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct DataWait {
@@ -114,6 +144,8 @@ pub(crate) struct ProcessEnd {
     pub(crate) how: String,
     /// Its exit status, if it has a known one.
     pub(crate) code: Option<i32>,
+    /// What `how` means, if netd or its clients act on it.
+    pub(crate) reason: Option<TaskReason>,
 }
 
 impl ProcessEnd {

@@ -6,7 +6,8 @@
 use std::time::Duration;
 
 use model::{
-    api::{TaskDetails, TaskState, TaskStatus},
+    api::{TaskDetails, TaskState},
+    reasons::{TaskReason, v0_4},
     spec::lead_elsewhere,
 };
 
@@ -21,6 +22,8 @@ pub(super) struct Trial {
     pub(super) checks: Checks,
     /// The trial's status message; empty before the first result.
     pub(super) told: String,
+    /// What that message means.
+    pub(super) reason: Option<TaskReason>,
 }
 
 impl TaskOrder {
@@ -74,6 +77,7 @@ impl Task {
                 *trial = Some(Box::new(Trial {
                     checks: Checks::beside(checks.as_ref(), rules.clone(), now),
                     told: String::new(),
+                    reason: None,
                 }));
                 if checks.is_none() {
                     // It was ready without a check, and must stay ready even if netd restarts.
@@ -120,8 +124,14 @@ impl Task {
                 self.health = Some(true);
                 self.current.clone_from(&self.wanted);
             }
-            (Some(CheckResult::NotYet(why)), Some(trial)) => trial.told = format!("new health check: {why}"),
-            (Some(CheckResult::Unhealthy(why)), Some(trial)) => trial.told = TaskStatus::declined(&why),
+            (Some(CheckResult::NotYet(why)), Some(trial)) => {
+                trial.told = format!("new health check: {why}");
+                trial.reason = None;
+            }
+            (Some(CheckResult::Unhealthy(why)), Some(trial)) => {
+                trial.told = v0_4::describe_failed_new_check(&why);
+                trial.reason = Some(TaskReason::NewCheckFails);
+            }
         }
         self.report(TaskState::Running, "", Some(pid), out);
         true

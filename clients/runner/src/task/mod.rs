@@ -33,12 +33,13 @@ use std::time::Duration;
 use model::{
     EndpointId,
     api::{EndpointCreate, TaskState, TaskStatus},
+    reasons::{TaskReason, v0_4},
 };
 
 pub(crate) use backoff::Backoff;
 pub(crate) use check_rules::CheckRules;
 use checks::Checks;
-pub(crate) use events::{DataWait, Leftover, ProcessEnd, TaskAction, TaskEvent, TaskOrder};
+pub(crate) use events::{AttachFailure, DataWait, Leftover, ProcessEnd, TaskAction, TaskEvent, TaskOrder};
 use follow::Trial;
 use lease::Lease;
 use policy::RestartPolicy;
@@ -260,7 +261,13 @@ impl Task {
             Phase::Done => self.begin_again(now, out),
             Phase::Running { pid, .. } => {
                 self.phase = Phase::Draining;
-                self.report(TaskState::Running, "draining", Some(pid), out);
+                self.report_with_reason(
+                    TaskState::Running,
+                    v0_4::DRAINING,
+                    Some(TaskReason::Draining),
+                    Some(pid),
+                    out,
+                );
                 let timeout_ms = self.current.as_ref().map_or(0, |o| o.task.drain_timeout_ms);
                 out.push(TaskAction::Drain { timeout_ms });
             }
@@ -362,7 +369,7 @@ impl Task {
         self.open();
         self.report(TaskState::Preparing, "", None, out);
         if !self.attach(out) {
-            self.attach_failed(now, "the service has no network", out);
+            self.attach_failed(now, &AttachFailure::local("the service has no network"), out);
         }
     }
 
@@ -395,11 +402,15 @@ impl Task {
         true
     }
 
-    fn attach_failed(&mut self, now: Duration, why: &str, out: &mut Vec<TaskAction>) {
+    fn attach_failed(&mut self, now: Duration, failure: &AttachFailure, out: &mut Vec<TaskAction>) {
         let pause = self.attach_pause.fail();
         self.phase = Phase::AttachPause { until: now + pause };
-        let message = format!("not attached: {why}; next try in {} s", pause.as_secs_f64());
-        self.report(TaskState::Preparing, &message, None, out);
+        let message = format!(
+            "not attached: {}; next try in {} s",
+            failure.message,
+            pause.as_secs_f64()
+        );
+        self.report_with_reason(TaskState::Preparing, &message, failure.reason, None, out);
     }
 
     /// Counts a new task in this slot, unless the previous one has not ended.

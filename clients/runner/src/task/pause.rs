@@ -20,7 +20,7 @@ impl Task {
     pub(super) fn show_pause(&self, status: &mut TaskStatus) {
         if self.is_paused() {
             status.health = Some(false);
-            status.message = "its container is paused; hint: run docker unpause on its node".into();
+            status.replace_message("its container is paused; hint: run docker unpause on its node");
         }
     }
 }

@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use model::api::{TaskState, TaskStatus};
+use model::{
+    api::TaskState,
+    reasons::{TaskReason, v0_4},
+};
 
 use super::{
     Backoff, CheckRules, KILL_AGAIN, Phase, ProcessEnd, Task, TaskAction, TaskEvent,
@@ -40,7 +43,9 @@ impl Task {
                 self.attach_pause = Backoff::default();
             }
             (Phase::AwaitingData { .. }, TaskEvent::DataChecked(result)) => self.data_checked(now, result, out),
-            (Phase::Starting, TaskEvent::Delayed { why, move_away }) => self.report_delay(&why, move_away, out),
+            (Phase::Starting, TaskEvent::Delayed { why, reason, move_away }) => {
+                self.report_delay(&why, reason, move_away, out)
+            }
             (Phase::Starting, TaskEvent::ImageCheck(check)) => self.image_check = check.map(|check| *check),
             (Phase::Starting, TaskEvent::Started { pid }) => self.started(now, pid, out),
             (Phase::Starting, TaskEvent::NotStarted(_)) | (Phase::Stopping { .. }, TaskEvent::Empty)
@@ -51,7 +56,11 @@ impl Task {
             (Phase::Starting, TaskEvent::NotStarted(why)) => {
                 // The namespace may be gone, so attach again before the next start.
                 self.attached = false;
-                let end = ProcessEnd { how: why, code: None };
+                let end = ProcessEnd {
+                    how: why,
+                    code: None,
+                    reason: None,
+                };
                 self.ended(now, TaskState::Rejected, &end, Duration::ZERO, out);
             }
             (Phase::Running { since, .. }, TaskEvent::Exiting) => {
@@ -79,7 +88,12 @@ impl Task {
             }
             (Phase::Stopping { unhealthy, .. }, TaskEvent::Empty) if unhealthy.is_some() => {
                 let (how, ran) = unhealthy.take().unwrap_or_default();
-                self.ended(now, TaskState::Failed, &ProcessEnd { how, code: None }, ran, out);
+                let end = ProcessEnd {
+                    how,
+                    code: None,
+                    reason: Some(TaskReason::Unhealthy),
+                };
+                self.ended(now, TaskState::Failed, &end, ran, out);
             }
             (Phase::Draining | Phase::Stopping { .. }, TaskEvent::Empty) => self.detach(out),
             (Phase::Draining, TaskEvent::Drained) => self.stop(now, None, out),
@@ -147,20 +161,28 @@ impl Task {
             None => {}
             Some(CheckResult::Healthy(doubt)) => {
                 self.health = Some(true);
-                self.report(TaskState::Running, &doubt.unwrap_or_default(), Some(pid), out);
+                match doubt {
+                    Some(why) => self.report_undecided_check(&why, pid, out),
+                    None => self.report(TaskState::Running, "", Some(pid), out),
+                }
             }
-            Some(CheckResult::NotYet(why)) => self.report(TaskState::Running, &why, Some(pid), out),
+            Some(CheckResult::NotYet(why)) => self.report_undecided_check(&why, pid, out),
             Some(CheckResult::Unhealthy(why)) if slow_start && self.health != Some(true) => {
-                self.report(TaskState::Running, &TaskStatus::undecided(0, 0, &why), Some(pid), out);
+                self.report_undecided_check(&v0_4::describe_undecided_check(0, 0, &why), pid, out);
             }
             Some(CheckResult::Unhealthy(why)) => {
-                let why = format!("unhealthy: {why}");
+                let why = format!("{}: {why}", v0_4::UNHEALTHY);
                 self.health = Some(false);
-                self.report(TaskState::Running, &why, Some(pid), out);
+                self.report_with_reason(TaskState::Running, &why, Some(TaskReason::Unhealthy), Some(pid), out);
                 // Skip the drain, since the task does not respond.
                 self.stop(now, Some((why, ran)), out);
             }
         }
+    }
+
+    fn report_undecided_check(&mut self, message: &str, pid: u32, out: &mut Vec<TaskAction>) {
+        let reason = Some(TaskReason::CheckUndecided);
+        self.report_with_reason(TaskState::Running, message, reason, Some(pid), out);
     }
 
     /// Handles a task that ended although it is still assigned.
@@ -191,6 +213,9 @@ impl Task {
             AfterEnd::UsedUp => (failure, format!("{how}, restarts on this node are used up")),
         };
         let mut status = self.status(state, &message, None);
+        if state != TaskState::Complete {
+            status.reason = end.reason;
+        }
         status.exhausted = next == AfterEnd::UsedUp;
         let recent = self.policy.recent();
         self.report_if_changed(status.clone(), out);

@@ -42,9 +42,11 @@ impl Task {
             return;
         }
         (self.open, self.health) = (false, None);
-        match end.succeeded() {
-            true => self.report(TaskState::Complete, "", None, out),
-            false => self.report(TaskState::Failed, &format!("{}, not restarted", end.how), None, out),
+        if end.succeeded() {
+            self.report(TaskState::Complete, "", None, out);
+        } else {
+            let message = format!("{}, not restarted", end.how);
+            self.report_with_reason(TaskState::Failed, &message, end.reason, None, out);
         }
     }
 }

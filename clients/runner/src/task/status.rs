@@ -1,6 +1,9 @@
 //! Builds a task's reports, and drops those that repeat the last one.
 
-use model::api::{TaskState, TaskStatus};
+use model::{
+    api::{TaskState, TaskStatus},
+    reasons::TaskReason,
+};
 
 use super::{CheckRules, Phase, Task, TaskAction, TaskOrder};
 
@@ -36,8 +39,15 @@ impl Task {
     }
 
     /// The managers move an exhausted task if another node may take it. Otherwise it starts here as soon as it can.
-    pub(super) fn report_delay(&mut self, why: &str, move_away: bool, out: &mut Vec<TaskAction>) {
+    pub(super) fn report_delay(
+        &mut self,
+        why: &str,
+        reason: Option<TaskReason>,
+        move_away: bool,
+        out: &mut Vec<TaskAction>,
+    ) {
         let mut status = self.status(TaskState::Starting, why, None);
+        status.reason = reason;
         status.exhausted = move_away;
         self.report_if_changed(status, out);
     }
@@ -55,11 +65,27 @@ impl Task {
     }
 
     pub(super) fn report(&mut self, state: TaskState, message: &str, pid: Option<u32>, out: &mut Vec<TaskAction>) {
-        let message = match &self.phase {
-            Phase::Running { trial: Some(trial), .. } if message.is_empty() => trial.told.clone(),
-            _ => message.to_owned(),
-        };
-        let mut status = self.status(state, &message, pid);
+        self.report_with_reason(state, message, None, pid, out);
+    }
+
+    /// Reports a state with a message that netd acts on. The result of a new check's trial replaces an empty message.
+    pub(super) fn report_with_reason(
+        &mut self,
+        state: TaskState,
+        message: &str,
+        reason: Option<TaskReason>,
+        pid: Option<u32>,
+        out: &mut Vec<TaskAction>,
+    ) {
+        let mut status = self.status(state, message, pid);
+        status.reason = reason;
+        if let Phase::Running { trial: Some(trial), .. } = &self.phase
+            && message.is_empty()
+        {
+            status.message.clone_from(&trial.told);
+            status.reason = trial.reason;
+        }
+
         self.show_pause(&mut status);
         self.report_if_changed(status, out);
     }

@@ -20,6 +20,7 @@ use super::*;
 
 fn bad(how: &str) -> TaskEvent {
     TaskEvent::Exited(ProcessEnd {
+        reason: None,
         how: how.into(),
         code: None,
     })
@@ -36,6 +37,7 @@ fn wanted(order: TaskOrder) -> TaskEvent {
 
 fn well() -> TaskEvent {
     TaskEvent::Exited(ProcessEnd {
+        reason: None,
         how: "exit status 0".into(),
         code: Some(0),
     })
@@ -277,13 +279,13 @@ fn attaching_is_tried_again() {
             (0, wanted(order(1)), &["Preparing", "attach"]),
             (
                 0,
-                TaskEvent::NotAttached("no block".into()),
+                TaskEvent::NotAttached(AttachFailure::local("no block")),
                 &["Preparing: not attached: no block; next try in 0.1 s"],
             ),
             (100, TaskEvent::Tick, &["Preparing", "attach"]),
             (
                 100,
-                TaskEvent::NotAttached("no block".into()),
+                TaskEvent::NotAttached(AttachFailure::local("no block")),
                 &["Preparing: not attached: no block; next try in 0.2 s"],
             ),
             (300, TaskEvent::Tick, &["Preparing", "attach"]),
@@ -319,7 +321,7 @@ fn unwanted_at_any_point_ends_with_the_endpoint_gone() {
         &[
             (0, wanted(order(1)), &["Preparing", "attach"]),
             (1, TaskEvent::Unwanted, &[]),
-            (2, TaskEvent::NotAttached("refused".into()), &["detach"]),
+            (2, TaskEvent::NotAttached(AttachFailure::local("refused")), &["detach"]),
             (3, TaskEvent::NotDetached("netd is away".into()), &[]),
             (103, TaskEvent::Tick, &["detach"]),
             (104, TaskEvent::Detached, &["Shutdown", "forget"]),
@@ -399,7 +401,7 @@ fn netd_is_told_again_when_it_is_back() {
         &mut t,
         &[
             (5, TaskEvent::Reconnected, &["Running", "attach"]),
-            (6, TaskEvent::NotAttached("starting".into()), &[]),
+            (6, TaskEvent::NotAttached(AttachFailure::local("starting")), &[]),
             (106, TaskEvent::Tick, &["attach"]),
             (107, TaskEvent::Attached { same: false }, &["kill"]),
             (108, bad("killed by SIGKILL"), &["kill"]),

@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, net::IpAddr};
 use model::{
     EndpointId, EndpointState, NodeId,
     api::{BackendView, ServiceView, TaskState, TaskView},
+    reasons::v0_4,
 };
 use serde::Serialize;
 
@@ -51,8 +52,9 @@ impl Backend {
             _ if endpoint.in_use => return,
             // netd's reason names the node by its id, which the page does not show.
             _ if is_on_dead_node(endpoint) => (BackendState::Failed, format!("node {} is down", endpoint.hostname)),
-            (EndpointState::Ready, Some(why)) | (_, Some(why @ "unhealthy")) => (BackendState::Failed, why.to_owned()),
-            (_, why) => (BackendState::Waiting, why.unwrap_or("starting").to_owned()),
+            (EndpointState::Ready, Some(why)) => (BackendState::Failed, why.to_owned()),
+            (_, Some(why)) if v0_4::is_unhealthy_backend(why) => (BackendState::Failed, why.to_owned()),
+            (_, why) => (BackendState::Waiting, why.unwrap_or(v0_4::STARTING).to_owned()),
         };
         if state > self.state {
             (self.state, self.why) = (state, Some(why));
@@ -68,7 +70,7 @@ impl Backend {
         let (state, word) = match task.state {
             state if state.is_failure() => (BackendState::Failed, "failed"),
             _ if task.health == Some(false) => (BackendState::Failed, "unhealthy"),
-            _ if attached && self.why.as_deref() != Some("starting") => return,
+            _ if attached && !self.why.as_deref().is_some_and(v0_4::is_starting_backend) => return,
             TaskState::Assigned => (BackendState::Waiting, "its node has not started it yet"),
             TaskState::Shutdown => (BackendState::Waiting, "stopped"),
             _ => (BackendState::Waiting, "starting"),

@@ -1,5 +1,6 @@
 //! Requests and answers on the sockets of netd and of runners.
 
+mod convergence;
 mod datapath;
 mod diagnosis;
 mod https;
@@ -7,9 +8,12 @@ mod images;
 mod policy;
 mod recovery;
 mod runner;
+mod task_logs;
+mod task_status;
 mod volume_changes;
 mod volumes;
 
+pub use convergence::{Convergence, NodeProgress};
 pub use datapath::*;
 pub use diagnosis::*;
 pub use https::*;
@@ -17,6 +21,8 @@ pub use images::*;
 pub use policy::*;
 pub use recovery::*;
 pub use released_model::api::*;
-pub use runner::{KeptVolumes, Leases, PORT_IN_USE, RunnerRequest, VolumeAction, VolumeFacts, archive_frame};
+pub use runner::{KeptVolumes, Leases, RunnerRequest, VolumeAction, VolumeFacts, archive_frame};
+pub use task_logs::Logs;
+pub use task_status::{TaskHistory, TaskStatus};
 pub use volume_changes::*;
 pub use volumes::*;

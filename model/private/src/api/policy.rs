@@ -5,11 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use released_model::{Name, spec::PolicyMode};
 use serde::{Deserialize, Serialize};
 
-/// In the message of a task that its node refuses. The leader then moves it.
-pub const CANNOT_ENFORCE: &str = "this node cannot enforce policy";
-
-/// The evidence of a hop of a trace that gives a verdict of policy.
-pub const POLICY_EVIDENCE: &str = "rules of policy";
+use crate::reasons::{ErrorReason, v0_4};
 
 /// Answer to `GET /v1/policy`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,10 +21,25 @@ pub struct PolicyView {
     pub edges: Vec<PolicyEdge>,
     /// Reasons why `edges` may lack traffic.
     pub gaps: Vec<String>,
+    /// The first of `gaps` that says that a node cannot enforce the rules.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.5")))]
+    pub cannot_enforce: Option<String>,
     /// The shortest time for which a node has counted, in seconds; null: none counts.
     pub counted_s: Option<u64>,
     /// Ways around the rules.
     pub warnings: Vec<String>,
+}
+
+impl PolicyView {
+    /// Returns a gap that says that a node cannot enforce the rules, whichever release that node runs.
+    pub fn enforcement_failure(&self) -> Option<&String> {
+        self.cannot_enforce.as_ref().or_else(|| {
+            self.gaps
+                .iter()
+                .find(|gap| v0_4::error_means(gap, ErrorReason::CannotEnforce))
+        })
+    }
 }
 
 /// A rule that allows connections.
@@ -111,6 +122,10 @@ pub struct NodePolicy {
     pub edges: Vec<PolicyEdge>,
     /// Reasons why `edges` may lack traffic.
     pub gaps: Vec<String>,
+    /// The first of `gaps` that says that a node cannot enforce the rules.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.5")))]
+    pub cannot_enforce: Option<String>,
     /// For how many seconds it has counted; null: it does not count.
     pub counted_s: Option<u64>,
 }

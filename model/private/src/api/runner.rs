@@ -83,9 +83,6 @@ pub mod archive_frame {
     pub const SILENCE: Duration = Duration::from_secs(30);
 }
 
-/// Part of the refusal of a port. A runner repeats it in its task's status, and the leader then tries another node.
-pub const PORT_IN_USE: &str = "of this host is in use by";
-
 /// When a leader last confirmed each task with `stop_when_cut_off_ms`, in ms since the host's boot.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Leases(pub BTreeMap<EndpointId, u64>);

@@ -163,6 +163,7 @@ fn check_holders(
         Ok(all) => match all.iter().find(|h| overlaps(h.at.ip(), selected.as_ref())) {
             Some(holder) => NodeAnswer::Taken {
                 owner: holder.to_string(),
+                program: holder.command.clone(),
             },
             None => NodeAnswer::Free,
         },

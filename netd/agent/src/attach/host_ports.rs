@@ -26,7 +26,7 @@ impl Agent {
         let had_them = self.tasks.has_run(&EndpointId::task(name, slot));
         let checked = tokio::task::spawn_blocking(move || {
             let holder = |port| match register.check_range(port, &PREDECESSORS.map(str::to_owned)) {
-                NodeAnswer::Taken { owner } if !had_them => Some(owner),
+                NodeAnswer::Taken { owner, .. } if !had_them => Some(owner),
                 _ => register.holder(port),
             };
             ports

@@ -22,6 +22,7 @@ use kernel::netns::{self, Netns};
 use model::{
     ApiError, Code, EndpointId, Name,
     api::{AttachmentCreate, EndpointCreate, EndpointView, Reservation},
+    reasons::ErrorReason,
     row::EndpointExtras,
 };
 
@@ -321,17 +322,21 @@ impl Agent {
         let wait = status.wait_for(|s| s.attached.contains_key(id) || s.endpoints.contains_key(id));
         let nodes = self.intent().nodes.len() as u32;
         let limit = (KERNEL_TIMEOUT + KERNEL_TIMEOUT_PER_NODE * nodes).min(KERNEL_TIMEOUT_LIMIT);
+        let mut reason = "";
         let problem = match tokio::time::timeout(limit, wait).await {
-            Ok(Ok(s)) => s.endpoints.get(id).cloned(),
+            Ok(Ok(pass)) => {
+                if pass.unguarded.contains(id) {
+                    reason = ErrorReason::CannotEnforce.as_str();
+                }
+                pass.endpoints.get(id).cloned()
+            }
             Ok(Err(_)) => Some("netd is stopping".to_owned()),
             Err(_) => Some(format!("it was not set up in the kernel within {} s", limit.as_secs())),
         };
         if let Some(why) = problem {
-            return Err(ApiError::new(
-                Code::Internal,
-                format!("endpoint {id}: {why}"),
-                "netctl status",
-            ));
+            return Err(
+                ApiError::new(Code::Internal, format!("endpoint {id}: {why}"), "netctl status").because(reason),
+            );
         }
         let table = self.endpoints();
         let e = table

@@ -61,7 +61,7 @@ pub(super) fn check_free(register: &PortRegister, ports: &[PortMapping]) -> Resu
         let mut range = place(&run[0]);
         range.last = run[run.len() - 1].published;
         match register.check_range(&range, &keepers) {
-            NodeAnswer::Taken { owner } => return Err(held(&range.key(), &owner)),
+            NodeAnswer::Taken { owner, .. } => return Err(held(&range.key(), &owner)),
             NodeAnswer::Failed { why } => return Err(ApiError::internal("listing the ports in use", why)),
             NodeAnswer::NotHere => {
                 let message = format!("cannot map port {}: this host does not have that address", range.key());

@@ -237,7 +237,10 @@ pub(super) fn check_addresses_kept(
     else {
         return Ok(());
     };
-    let (why, hint) = model::hint::split(&problem);
-    let refusal = ApiError::new(Code::Conflict, format!("endpoint {id}: {why}"), hint);
+    let refusal = ApiError::new(
+        Code::Conflict,
+        format!("endpoint {id}: {}", problem.message),
+        problem.hint,
+    );
     Err(refusal.because("wrong_state").about("endpoint", id))
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use cluster::addresses::{self, AddressRequest, AddressSpace, InUse, SlotRule, Want};
-use model::{ApiError, Intent, NodeId, Vni, intent::BLOCK, ledger::Owner};
+use model::{ApiError, Intent, NodeId, Vni, intent::BLOCK, ledger::Owner, reasons::Problem};
 
 use super::{Endpoint, Endpoints, LocalEndpoints, now_s};
 use crate::{dispatcher_client::DispatcherClient, local_view::LocalView};
@@ -78,14 +78,17 @@ impl Endpoint {
         }
     }
 
-    pub(crate) fn address_problem(&self, intent: &Intent, me: NodeId) -> Option<String> {
+    pub(crate) fn address_problem(&self, intent: &Intent, me: NodeId) -> Option<Problem> {
         let network = intent
             .networks
             .get(&self.network)
             .filter(|_| self.has_lost_address(intent, me))?;
-        Some(format!(
-            "it lost the address {} while this node was away; hint: restart its container, or remove and add the endpoint",
-            network.v4(self.offset)
+        Some(Problem::new(
+            format!(
+                "it lost the address {} while this node was away",
+                network.v4(self.offset)
+            ),
+            "restart its container, or remove and add the endpoint",
         ))
     }
 }

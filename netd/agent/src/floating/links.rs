@@ -89,7 +89,7 @@ pub(crate) fn check_free(address: IpAddr) -> NodeAnswer {
         Ok(host) => host,
         Err(e) => return NodeAnswer::Failed { why: chain(&e) },
     };
-    let taken = |owner| NodeAnswer::Taken { owner };
+    let taken = |owner| NodeAnswer::Taken { owner, program: None };
     if let Some(device) = host.configured_on(address) {
         return taken(format!("an address of {device}"));
     }

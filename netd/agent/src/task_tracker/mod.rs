@@ -164,7 +164,7 @@ impl TaskTracker {
         if !status.state.is_end()
             && let Some(why) = self.waits_for_runner(intent, id, now)
         {
-            status.message = why;
+            status.replace_message(why);
         }
     }
 

@@ -10,6 +10,7 @@ use model::{
     EndpointId, Intent,
     api::{TaskState, TaskStatus},
     intent::Service,
+    reasons::{TaskReason, v0_4::WAITS},
     spec::Unplaced,
 };
 
@@ -95,14 +96,18 @@ impl TaskTracker {
     }
 
     /// Why a slot must keep off its data.
-    fn data_wait(&self, intent: &Intent, id: &EndpointId, begun: bool) -> Option<String> {
+    fn data_wait(&self, intent: &Intent, id: &EndpointId, begun: bool) -> Option<volumes::Hold> {
         let (me, (name, slot)) = (self.view.me(), id.slot()?);
         if intent.fields.cluster.awaits_survivors && !begun {
-            return Some("waits for the nodes that have survived the restore".to_owned());
+            return Some(volumes::Hold::Waiting(format!(
+                "{WAITS} for the nodes that have survived the restore"
+            )));
         }
         if let Some(rival) = fences::rival(intent, &name, slot, me, begun) {
             let host = intent.nodes.get(&rival).map_or("another node", |node| &node.hostname);
-            return Some(format!("waits until its task on {host} has certainly stopped"));
+            return Some(volumes::Hold::Waiting(format!(
+                "{WAITS} until its task on {host} has certainly stopped"
+            )));
         }
         volumes::hold(intent, &name, intent.services.get(&name)?, slot, me)
     }
@@ -142,6 +147,7 @@ impl TaskTracker {
         if !matches!(status.state, TaskState::Accepted | TaskState::Shutdown) {
             return false;
         }
+        let mut reason = None;
         let (state, message) = match self.withheld(intent, moves, id, false) {
             None | Some(Withheld::Ended | Withheld::WrongAddress) => return false,
             Some(Withheld::Leaving) => {
@@ -156,7 +162,14 @@ impl TaskTracker {
                 TaskState::Shutdown,
                 "not started, since it may have ended here; try: netctl status".to_owned(),
             ),
-            Some(Withheld::Data) => (status.state, self.data_wait(intent, id, false).unwrap_or_default()),
+            Some(Withheld::Data) => match self.data_wait(intent, id, false) {
+                Some(volumes::Hold::Waiting(message)) => {
+                    reason = Some(TaskReason::AwaitsData);
+                    (status.state, message)
+                }
+                Some(volumes::Hold::Blocked(message)) => (status.state, message),
+                None => (status.state, String::new()),
+            },
             Some(Withheld::Unencrypted) => (TaskState::Accepted, self.encryption_message()),
             Some(Withheld::Behind(Predecessor { slot, node })) => {
                 let hostname = intent.nodes.get(&node).map_or("", |n| &n.hostname);
@@ -171,6 +184,7 @@ impl TaskTracker {
             .and_then(|(name, slot)| Some((intent.services.get(&name)?, slot)));
         *status = TaskStatus {
             message,
+            reason,
             generation: service.map_or(0, |(service, slot)| service.template(slot).1),
             ..TaskStatus::of(state)
         };

@@ -89,7 +89,8 @@ fn history(now: &Sources, id: &EndpointId, node: NodeId) -> Option<Shared<Object
     let desired = intent.slots(&name, node).is_some_and(|slots| slots.contains(slot));
     let lost = intent.nodes.get(&node)?.down && !desired;
     if let Some(status) = current.as_mut().filter(|status| lost && !status.state.is_end()) {
-        (status.state, status.message) = (TaskState::Orphaned, "its node is lost".into());
+        status.state = TaskState::Orphaned;
+        status.replace_message("its node is lost");
     }
     let mut runs = Vec::from_iter(current);
     let run_id = |status: &TaskStatus| status.run.as_ref().map(|run| run.id.clone());
@@ -114,6 +115,7 @@ fn history(now: &Sources, id: &EndpointId, node: NodeId) -> Option<Shared<Object
         slot,
         node,
         desired,
+        reasons: TaskHistory::collect_reasons(&runs),
         runs,
         limit: u32::try_from(intent.settings.task_history_limit).unwrap_or(u32::MAX),
     };

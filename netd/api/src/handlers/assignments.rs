@@ -11,6 +11,7 @@ use model::{
         TaskDetails, TaskStatus,
     },
     intent::{ObjectKey, Service},
+    reasons::TaskReason,
     spec::{DockerHealth, Limits, RestartBackoff},
 };
 use netd_agent::{
@@ -321,9 +322,12 @@ fn filled(env: &BTreeMap<String, String>, task: &TaskContext<'_>) -> BTreeMap<St
 pub(crate) async fn task_status(
     State(d): State<ApiState>,
     path: Path<String>,
-    Body(status): Body<TaskStatus>,
+    headers: axum::http::HeaderMap,
+    Body(mut status): Body<TaskStatus>,
 ) -> Result<Answer<Done>, Fail> {
     let id: EndpointId = segment(path)?;
+    let reason = headers.get(TaskReason::HEADER).and_then(|value| value.to_str().ok());
+    status.reason = reason.and_then(|word| serde_json::from_value(word.into()).ok());
     d.cluster()?.record_task_report(id, status)?;
     Ok(Answer(Done {}))
 }

@@ -75,11 +75,8 @@ pub(crate) async fn status(State(d): State<ApiState>) -> Result<Answer<Status>, 
         .iter()
         .flat_map(|p| &p.nodes)
         .filter(|node| node.id == c.me)
-        .flat_map(|node| &node.problems);
-    problems.extend(
-        own.filter(|problem| problem.starts_with(cluster::verdict::SEEN_BY_LEADER))
-            .cloned(),
-    );
+        .flat_map(|node| node.leader_findings());
+    problems.extend(own.cloned());
     problems.extend(progress.iter().flat_map(crate::handlers::recovery::other_epochs));
     problems.extend(
         floating::views(&intent, &c.facts())

@@ -6,16 +6,18 @@ use std::{
     time::Duration,
 };
 
-use model::{EndpointState, Intent, Name, NodeId, PublishAddress, PublishMode, api::NodeHealth, spec::Mode};
+use model::{
+    EndpointState, Intent, Name, NodeId, PublishAddress, PublishMode,
+    api::NodeHealth,
+    reasons::{AddressPenalty, v0_4},
+    spec::Mode,
+};
 
 use crate::{
     rows::Facts,
     view::{endpoints_of, is_reached, is_stuck},
 };
 
-/// A row lists its handicaps after these words in its obstacle, which releases before 0.4 only display.
-const INTRODUCTION: &str = "it would serve only in part: ";
-const SEPARATOR: &str = "; ";
 /// Bounds the row.
 const MAX_SERVICES: usize = 6;
 /// Both ends of a tunnel judge it within this time, so the holder can then compare itself with the standbys.
@@ -25,33 +27,20 @@ const FIRST_START: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, Default)]
 pub struct Handicaps {
-    pub(super) all: BTreeSet<String>,
+    pub(super) all: BTreeSet<AddressPenalty>,
     /// Those that are worth a move, which resets connections.
-    pub(super) pressing: BTreeSet<String>,
+    pub(super) pressing: BTreeSet<AddressPenalty>,
 }
 
 impl Handicaps {
     /// Whether a node with the handicaps `other` serves all that this one does, and more.
-    pub(super) fn yield_to(&self, other: &BTreeSet<String>) -> bool {
+    pub(super) fn yield_to(&self, other: &BTreeSet<AddressPenalty>) -> bool {
         other.is_subset(&self.all) && !self.pressing.is_subset(other)
     }
 
     pub(super) fn obstacle(&self) -> Option<String> {
-        (!self.all.is_empty()).then(|| {
-            format!(
-                "{INTRODUCTION}{}",
-                Vec::from_iter(self.all.iter().cloned()).join(SEPARATOR)
-            )
-        })
+        v0_4::encode_penalties(&self.all)
     }
-}
-
-pub(super) fn in_obstacle(obstacle: Option<&str>) -> BTreeSet<String> {
-    let list = obstacle.and_then(|text| text.strip_prefix(INTRODUCTION));
-    list.into_iter()
-        .flat_map(|list| list.split(SEPARATOR))
-        .map(str::to_owned)
-        .collect()
 }
 
 #[derive(Debug, Default)]
@@ -62,7 +51,7 @@ pub struct HandicapWatch {
     needed: Vec<Name>,
     /// Those that have had a ready task here.
     served: BTreeSet<Name>,
-    pressing_at: BTreeMap<String, Duration>,
+    pressing_at: BTreeMap<AddressPenalty, Duration>,
 }
 
 impl HandicapWatch {
@@ -87,7 +76,7 @@ impl HandicapWatch {
     }
 
     /// Each with the time after which it presses.
-    fn observe(&mut self, me: NodeId, facts: &Facts) -> Vec<(String, Duration)> {
+    fn observe(&mut self, me: NodeId, facts: &Facts) -> Vec<(AddressPenalty, Duration)> {
         let mut found = Vec::new();
         for name in &self.needed {
             if endpoints_of(facts, me)
@@ -100,7 +89,7 @@ impl HandicapWatch {
                 } else {
                     FIRST_START
                 };
-                found.push((format!("no ready task of {name}"), delay));
+                found.push((AddressPenalty::NoReadyTask(name.to_string()), delay));
             }
         }
         let suspects = BTreeSet::from_iter(facts.verdicts.keys().chain(&facts.unreached));
@@ -116,11 +105,17 @@ impl HandicapWatch {
                 .count()
         };
         for (applies, handicap, delay) in [
-            (is_stuck(facts, me), "it applies no changes", Duration::ZERO),
-            (cut > 0, "a broken tunnel", SETTLING),
-            (cut > 1 && 2 * cut >= living(), "most tunnels broken", SETTLING),
+            (is_stuck(facts, me), AddressPenalty::AppliesNoChanges, Duration::ZERO),
+            (cut > 0, AddressPenalty::BrokenTunnel, SETTLING),
+            (
+                cut > 1 && 2 * cut >= living(),
+                AddressPenalty::MostTunnelsBroken,
+                SETTLING,
+            ),
         ] {
-            found.extend(applies.then(|| (handicap.to_owned(), delay)));
+            if applies {
+                found.push((handicap, delay));
+            }
         }
         found
     }

@@ -24,4 +24,4 @@ pub use frozen_tables::Outdated;
 pub use handicaps::{HandicapWatch, Handicaps};
 pub use peers::{Peers, rows};
 pub use stopped_holder::{OutdatedHolder, StandbyView, StoppedHolderWatch};
-pub use view::{holder, view, views};
+pub use view::{describe_vacancy, holder, view, views};

@@ -7,13 +7,12 @@ use model::{
     api::NodeHealth,
     floating::{AddressRow, AddressState},
     intent::Availability,
+    reasons::{AddressPenalty, v0_4},
 };
 
-use super::{eligibility::Eligibility, handicaps::in_obstacle, turn::Turn};
+use super::{eligibility::Eligibility, turn::Turn};
 use crate::{rows::Facts, view::node_row};
 
-/// The obstacle of a node at another site.
-pub(super) const ELSEWHERE: &str = "it is on another link with the same subnet: the holder does not answer there";
 /// Standbys that ask the link. This bounds the broadcasts of a large cluster.
 const SEEKERS: u32 = 3;
 
@@ -55,7 +54,7 @@ pub struct Peers {
     /// A node that answers could take it.
     pub(super) has_standby: bool,
     /// The handicaps of those of them that tell theirs.
-    pub(super) standbys: BTreeSet<BTreeSet<String>>,
+    pub(super) standbys: BTreeSet<BTreeSet<AddressPenalty>>,
     /// The number of such nodes before this one. Those with fewer handicaps come first.
     pub(super) rank: u32,
     /// Nodes that answer, and offer the address to a successor.
@@ -108,8 +107,8 @@ impl Peers {
         let own = all.iter().find(|(id, _)| *id == me).map(|(_, row)| *row);
         let own_obstacle = own.and_then(|row| row.obstacle.as_deref());
         peers.own_term = own.map_or(0, |row| row.term);
-        peers.was_elsewhere = own_obstacle == Some(ELSEWHERE);
-        let own_handicaps = in_obstacle(own_obstacle).len();
+        peers.was_elsewhere = v0_4::is_on_another_link(own_obstacle);
+        let own_handicaps = v0_4::decode_penalties(own_obstacle).len();
         let holding = all.iter().filter(|(_, row)| has_address(row));
         let last_takeover = holding.map(|(_, row)| row.term).max().unwrap_or(0);
         let (mut precedes, mut at_home) = (true, 0);
@@ -151,7 +150,7 @@ impl Peers {
                 AddressState::Leaving => _ = peers.leaving.insert(row.mac),
                 AddressState::Standby if eligibility.may_take(id) => {
                     peers.has_standby = true;
-                    let handicaps = in_obstacle(row.obstacle.as_deref());
+                    let handicaps = v0_4::decode_penalties(row.obstacle.as_deref());
                     peers.rank +=
                         u32::from(handicaps.len() < own_handicaps || (handicaps.len() == own_handicaps && precedes));
                     if node_row(facts, id).and_then(|row| Release::read(&row.version)) >= Some(Release(0, 4)) {

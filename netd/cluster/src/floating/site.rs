@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use super::peers::{ELSEWHERE, Peers};
+use model::reasons::v0_4::ON_ANOTHER_LINK;
+
+use super::peers::Peers;
 
 /// Unanswered queries that prove another link, and their interval.
 const QUERIES: u32 = 6;
@@ -36,6 +38,6 @@ impl SiteCheck {
     }
 
     pub(super) fn fault(&self) -> Option<String> {
-        (self.unanswered > Some(QUERIES)).then(|| ELSEWHERE.to_owned())
+        (self.unanswered > Some(QUERIES)).then(|| ON_ANOTHER_LINK.to_owned())
     }
 }

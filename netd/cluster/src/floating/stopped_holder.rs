@@ -6,11 +6,11 @@
 
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc, time::Duration};
 
-use model::{Intent, Mac, NodeId, api::NodeHealth};
+use model::{Intent, Mac, NodeId, api::NodeHealth, reasons::v0_4};
 
 use super::{
     frozen_tables::{self, Outdated, View},
-    handicaps::{Handicaps, in_obstacle},
+    handicaps::Handicaps,
     peers::rows,
     view::holder,
 };
@@ -95,7 +95,11 @@ impl StoppedHolderWatch {
 
         // A node with a fault of its own may misjudge the holder, and would not serve better.
         let (_, row) = rows(view.facts, address).into_iter().find(|(id, _)| *id == holder)?;
-        if !view.handicaps.all.is_subset(&in_obstacle(row.obstacle.as_deref())) {
+        if !view
+            .handicaps
+            .all
+            .is_subset(&v0_4::decode_penalties(row.obstacle.as_deref()))
+        {
             return None;
         }
 

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use model::{
     Intent, NodeId,
     api::{AddressNode, AddressState, AddressView, NodeHealth},
+    reasons::Problem,
 };
 
 use super::{
@@ -60,13 +61,16 @@ pub fn view(intent: &Intent, facts: &Facts, address: IpAddr) -> Option<AddressVi
     Some(AddressView {
         address,
         constraints: spec.constraints.clone(),
-        problem: holders.is_empty().then(|| vacancy(address, &others)),
+        problem: holders
+            .is_empty()
+            .then(|| describe_vacancy(address, &others).to_string()),
         holder: holders.pop(),
         others,
     })
 }
 
-fn vacancy(address: IpAddr, nodes: &[AddressNode]) -> String {
+/// Explains why none of `nodes` holds the address.
+pub fn describe_vacancy(address: IpAddr, nodes: &[AddressNode]) -> Problem {
     let mut nodes = Vec::from_iter(nodes);
     nodes.sort_by_key(|node| node.state != AddressState::Standby);
     let describe = |n: &&AddressNode| format!("{}: {}", n.hostname, n.why.as_deref().unwrap_or("it asks the link"));
@@ -74,8 +78,8 @@ fn vacancy(address: IpAddr, nodes: &[AddressNode]) -> String {
     if reasons.is_empty() {
         reasons.push("no node is on its link".to_owned());
     }
-    model::hint::inline(
-        &format!("no node holds the address {address} ({})", reasons.join(", ")),
-        &format!("netctl address inspect {address}"),
+    Problem::new(
+        format!("no node holds the address {address} ({})", reasons.join(", ")),
+        format!("netctl address inspect {address}"),
     )
 }

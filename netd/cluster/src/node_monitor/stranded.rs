@@ -4,7 +4,8 @@ use std::{collections::BTreeSet, time::Duration};
 
 use model::{
     EndpointId, Intent, Name, NodeId, Outage, RowKey, ServiceSpec,
-    api::{CANNOT_ENFORCE, PORT_IN_USE, TaskState, TaskStatus},
+    api::{TaskState, TaskStatus},
+    reasons::TaskReason,
     spec::{Mode, MountKind},
     verdict::Condition,
 };
@@ -16,7 +17,7 @@ use crate::{job, rows::Facts, volumes};
 pub fn is_rejected(intent: &Intent, node: NodeId, task: &EndpointId, status: &TaskStatus, past: &[TaskStatus]) -> bool {
     let is_refused = match status.state {
         TaskState::Rejected => status.restarts > 0,
-        TaskState::Preparing => status.message.contains(PORT_IN_USE) || status.message.contains(CANNOT_ENFORCE),
+        TaskState::Preparing => status.has_reason(TaskReason::PortHeld) || status.has_reason(TaskReason::CannotEnforce),
         _ => false,
     };
     let Some((name, slot)) = task.slot().filter(|_| is_refused) else {

@@ -62,6 +62,8 @@ pub struct ObservedTask {
     pub process: Option<u32>,
     /// It failed the service's new health check and keeps running unchanged.
     pub declined: bool,
+    /// Its health check has failed, but not often enough for a verdict.
+    pub check_undecided: bool,
     /// It has ended, and is not started there again.
     pub over: bool,
     /// The node's status message.

@@ -107,7 +107,7 @@ impl RolloutMemory {
         }
         // Only the node knows the times that an image gives to a check, and it ends a task that fails them.
         let has_images_times = service.spec.follows_swarm() || service.spec.health.is_none();
-        if has_images_times && !ready && current.is_some_and(|s| model::api::TaskStatus::is_undecided(&s.message)) {
+        if has_images_times && !ready && current.is_some_and(|s| s.check_undecided) {
             watch.until = now + patience(service);
         }
         if goes_on.is_some() {
@@ -193,6 +193,7 @@ mod tests {
             restarts,
             process: None,
             declined: false,
+            check_undecided: false,
             over: false,
             message: String::new(),
         };

@@ -17,5 +17,5 @@ mod tests;
 pub use evidence::{Carriage, Knock, KnockTarget, ProbeOutcome, Testimony, Vitals};
 pub(crate) use inquiry::NEVER_KNOCKED;
 pub use judge::{Judge, Observed, OwnState, Question, TICK};
-pub use problems::{SEEN_BY_LEADER, own_problems, problems_of, undeclared_nat};
+pub use problems::{own_problems, problems_of, undeclared_nat};
 pub(crate) use sparing::spare_last_backends;

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 
 use model::{
     Intent, NodeId, hint,
+    reasons::v0_4::SEEN_BY_LEADER,
     verdict::{Condition, Fault},
 };
 
@@ -12,8 +13,6 @@ use crate::{
     view::{is_reached, node_row},
 };
 
-/// Begins each problem of a node that the node cannot know itself.
-pub const SEEN_BY_LEADER: &str = "the leader sees";
 /// Peers or endpoints that one line names.
 const MAX_NAMED: usize = 5;
 

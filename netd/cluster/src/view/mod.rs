@@ -13,6 +13,7 @@ use model::{
     EndpointId, EndpointRow, EndpointState, Intent, Name, NodeId, NodeRow, Proto, RowBody, RowKey,
     api::{BackendView, NodeHealth},
     intent::{PortKey, PublishedPort, Service},
+    reasons::v0_4,
     row::{describe_silence, listens},
     verdict::Verdict,
 };
@@ -151,13 +152,13 @@ pub fn out_because(intent: &Intent, facts: &Facts, e: EndpointFact<'_>) -> Optio
     match e.row.state {
         EndpointState::Ready => None,
         EndpointState::Draining => Some("draining".to_owned()),
-        EndpointState::Starting if e.row.extras.healthy == Some(false) => Some("unhealthy".to_owned()),
+        EndpointState::Starting if e.row.extras.healthy == Some(false) => Some(v0_4::UNHEALTHY.to_owned()),
         EndpointState::Starting => {
             let service = e.row.service.as_ref().and_then(|s| intent.services.get(s));
             let targets = |really| service.into_iter().flat_map(move |s| targets(s, e.row, really));
             // If it listens, the cause is its process or its health check.
             let silent = nothing_listens(e.row, targets(false).filter(|_| targets(true).next().is_none()));
-            Some(silent.unwrap_or_else(|| "starting".to_owned()))
+            Some(silent.unwrap_or_else(|| v0_4::STARTING.to_owned()))
         }
     }
 }

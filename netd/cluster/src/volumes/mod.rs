@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 pub use group::Group;
 pub(crate) use homes::{NOWHERE, Seeded, has_data_for_surge, seed};
 pub use mounts::{copy, has_data_mounts, hostname, is_bind, is_tracked, lists, of_slot};
-pub use notices::{all_left_behind, hold, left_behind, recorded};
+pub use notices::{Hold, all_left_behind, hold, left_behind, recorded};
 pub use scope::{DataMount, MAX_SLOTS, is_surge, stays, stays_with_all};
 pub use survey::{Use, idle_copies, orphans, unrecorded};
 pub use unnamed::{UnnamedUse, can_keep_unnamed, has_unnamed, keeps_unnamed, unnamed_of_slot};

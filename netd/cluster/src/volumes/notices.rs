@@ -6,6 +6,7 @@ use model::{
     Intent, Name, NodeId,
     api::{LeftBehind, RecordedCopy},
     intent::Service,
+    reasons::v0_4::WAITS,
     register::{CopyState, Users},
     spec::VolumePolicy,
 };
@@ -15,15 +16,24 @@ use super::{
     scope::DataMount,
 };
 
+/// Why a slot must keep off its data, with the message for its status.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Hold {
+    /// The slot waits for other nodes, or for a move to end.
+    Waiting(String),
+    /// The slot needs the operator's decision, or has gone to another node.
+    Blocked(String),
+}
+
 /// Why no task of this slot may run on `node`.
-pub fn hold(intent: &Intent, name: &Name, service: &Service, slot: u32, node: NodeId) -> Option<String> {
+pub fn hold(intent: &Intent, name: &Name, service: &Service, slot: u32, node: NodeId) -> Option<Hold> {
     if intent.register().volumes.is_empty() {
         return None;
     }
     let mounts = of_slot(intent, name, service.template(slot).0, slot);
     for DataMount { source, .. } in &mounts {
         if is_moving(intent, source, node) {
-            return Some(format!("waits while its volume {source} is moved"));
+            return Some(Hold::Waiting(format!("{WAITS} while its volume {source} is moved")));
         }
         let here = copy(intent, source, node);
         if let Some(copy) = here.filter(|copy| matches!(copy.state, CopyState::Incoming | CopyState::Outdated)) {
@@ -32,9 +42,9 @@ pub fn hold(intent: &Intent, name: &Name, service: &Service, slot: u32, node: No
                 CopyState::Outdated => format!("to run on it: netctl volume use {source} {host}; "),
                 _ => String::new(),
             };
-            return Some(format!(
+            return Some(Hold::Blocked(format!(
                 "waits, since a move has left an outdated copy of its volume {source} here; {keep}to start with an empty one: netctl volume rm {source} --node {host}"
-            ));
+            )));
         }
     }
     let all = mounts.iter().flat_map(|mount| copies(intent, &mount.source));
@@ -44,9 +54,9 @@ pub fn hold(intent: &Intent, name: &Name, service: &Service, slot: u32, node: No
     );
     let is_placed_here = intent.slots(name, node).is_some_and(|slots| slots.contains(slot));
     if !is_placed_here && !homes.is_empty() && !homes.contains(&node) {
-        return Some("goes on with the data on another node".to_owned());
+        return Some(Hold::Blocked("goes on with the data on another node".to_owned()));
     }
-    dispute(intent, name, slot, &mounts)
+    dispute(intent, name, slot, &mounts).map(Hold::Blocked)
 }
 
 /// After a restore, a node says that this slot's newest data is there, and the log cannot tell.

@@ -14,7 +14,7 @@ use model::{
     ApiError, Code, Intent, NodeId,
     api::{ImageCopies, NodeHealth, RunnerRequest, TaskState},
     intent::Role,
-    pushed_image,
+    reasons::TaskReason,
 };
 use netd_images::{
     copies::{Copies, Demand, Member, Step},
@@ -204,7 +204,8 @@ fn live_members(member: &ClusterMember, manager: &Manager, intent: &Intent) -> B
                 architecture: node.machine.arch.clone(),
                 is_manager: node.role == Role::Manager,
                 is_confined: intent.is_confined(*id),
-                waits: tasks.any(|task| task.state < TaskState::Running && task.message.contains(pushed_image::PREFIX)),
+                waits: tasks
+                    .any(|task| task.state < TaskState::Running && task.has_reason(TaskReason::AwaitsPushedImage)),
             };
             (*id, summary)
         })

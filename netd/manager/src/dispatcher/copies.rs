@@ -9,8 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use cluster::verdict::SEEN_BY_LEADER;
-use model::{ApiError, Code, NodeId, hint};
+use model::{ApiError, Code, NodeId, hint, reasons::v0_4::SEEN_BY_LEADER};
 use netd_rpc::message::{DUPLICATE, NodeQuery};
 
 use super::Dispatcher;

@@ -3,14 +3,22 @@
 //! If either end is a manager, the hop leads straight to the destination. Workers accept no streams from each
 //! other, so a worker dials a manager, which opens the second hop.
 
-use std::{fmt::Display, time::Duration};
+use std::{fmt::Display, io, time::Duration};
 
 use cluster::{
     nat,
     view::{forwards, node_row},
 };
-use model::{ApiError, Code, NodeId, api::NodeHealth, intent::Role};
-use netd_identity::{PeerId, admit_manager, admit_node};
+use model::{
+    ApiError, Code, NodeId,
+    api::NodeHealth,
+    intent::Role,
+    reasons::{
+        ErrorReason, UNREACHABLE_MANAGER,
+        v0_4::{CANNOT_REACH, THE_MANAGER},
+    },
+};
+use netd_identity::{PeerId, admit_manager, admit_node, is_clock_skew};
 use netd_lifecycle::ClusterMember;
 use netd_rpc::{
     HANDSHAKE, frame,
@@ -76,10 +84,9 @@ async fn connect(member: &ClusterMember, node: NodeId, request: &StreamRequest) 
 
     let mss = matches!(request.socket, LocalSocket::Api(_)).then_some(CALL_MSS);
     let dialled = timeout(HANDSHAKE, member.gossip.dial_stream(addr, mss)).await;
-    let (io, peer) = dialled
-        .unwrap_or_else(|e| Err(e.into()))
-        .map_err(|e| unreachable_error(member, node, format!("{shown_addr}: {e}")))?;
-
+    let (io, peer) = dialled.unwrap_or_else(|e| Err(e.into())).map_err(|e| {
+        unreachable_error(member, node, format!("{shown_addr}: {e}")).because(classify_failure(&e).as_str())
+    })?;
     if peer.node != node {
         return Err(unreachable_error(
             member,
@@ -102,19 +109,26 @@ async fn send_request(member: &ClusterMember, (mut io, peer): Hop, request: &Str
     let response = timeout(ACCEPT_TIMEOUT, exchange)
         .await
         .unwrap_or_else(|e| Err(e.into()));
-    response.map_err(|e| unreachable_error(member, peer.node, e))??;
+    response.map_err(|e| unreachable_error(member, peer.node, &e).because(classify_failure(&e).as_str()))??;
     Ok((io, peer))
 }
 
+fn classify_failure(error: &io::Error) -> ErrorReason {
+    if is_clock_skew(error) {
+        ErrorReason::ClockSkew
+    } else {
+        ErrorReason::NodeUnreachable
+    }
+}
+
 fn unreachable_error(member: &ClusterMember, id: NodeId, why: impl Display) -> ApiError {
-    let name = match member.intent().nodes.get(&id) {
-        Some(node) if node.role == Role::Manager => format!("the manager {}", node.hostname),
-        Some(node) => node.hostname.clone(),
-        None => format!("node {id}"),
+    let (kind, name) = match member.intent().nodes.get(&id) {
+        Some(node) if node.role == Role::Manager => (UNREACHABLE_MANAGER, format!("{THE_MANAGER} {}", node.hostname)),
+        Some(node) => ("node", node.hostname.clone()),
+        None => ("node", format!("node {id}")),
     };
-    ApiError::new(
-        Code::Unavailable,
-        format!("{} cannot reach {name}: {why}", member.hostname),
-        "netctl node ls",
-    )
+    let message = format!("{} {CANNOT_REACH} {name}: {why}", member.hostname);
+    ApiError::new(Code::Unavailable, message, "netctl node ls")
+        .because(ErrorReason::NodeUnreachable.as_str())
+        .about(kind, id)
 }

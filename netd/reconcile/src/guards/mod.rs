@@ -18,8 +18,8 @@ use kernel::bpf::{
 };
 use model::{
     EndpointId, Intent, Map, Name,
-    api::CANNOT_ENFORCE,
     error::chain,
+    reasons::v0_4::CANNOT_ENFORCE,
     row::{Datapath, ProbeKey},
 };
 use netd_agent::endpoints::Endpoint;
@@ -126,7 +126,7 @@ impl Guards {
             for number in self.locals.keys().filter(|number| !self.checked.contains_key(number)) {
                 self.refuse(*number, &endpoints, &why, outcome);
             }
-            outcome.add_problem(why, true);
+            outcome.add_policy_failure(why);
         }
     }
 
@@ -163,6 +163,7 @@ impl Guards {
             .filter(|(_, e)| enforces && !e.attached && !e.served)
         {
             outcome.attached.remove(*id);
+            outcome.unguarded.insert((*id).clone());
             outcome.endpoints.insert((*id).clone(), why.to_owned());
         }
     }
@@ -304,7 +305,7 @@ impl Guards {
                         .map_or("a removed endpoint", |(id, _)| id.as_str());
                     let why = format!("{CANNOT_ENFORCE} for {id}: {}", chain(&e));
                     self.refuse(number, endpoints, &why, outcome);
-                    outcome.add_problem(why, true);
+                    outcome.add_policy_failure(why);
                 }
             }
         }

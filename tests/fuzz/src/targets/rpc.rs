@@ -89,7 +89,10 @@ pub(crate) fn node_seeds() -> Vec<Vec<u8>> {
         })),
         ToManager::Answer {
             id: 1,
-            answer: NodeAnswer::Taken { owner: "nginx".into() },
+            answer: NodeAnswer::Taken {
+                owner: "nginx".into(),
+                program: None,
+            },
         },
         ToManager::Request {
             id: 2,

@@ -78,6 +78,7 @@ impl World {
                 restarts: 0,
                 process: None,
                 declined: false,
+                check_undecided: false,
                 over: false,
                 message: String::new(),
             }),

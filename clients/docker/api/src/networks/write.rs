@@ -76,11 +76,11 @@ async fn check_driver(api: &Api, body: &Value) -> Result<()> {
 }
 
 fn forbidden_outside_managers(error: Error) -> Error {
-    if error.message == Error::worker().message {
+    if error.is_worker() {
         let text = "Cannot create a multi-host network from a worker node. \
             Please create the network from a manager node.";
         Error::new(403, text)
-    } else if error.message == Error::no_swarm().message {
+    } else if error.is_no_swarm() {
         Error::new(403, error)
     } else {
         error

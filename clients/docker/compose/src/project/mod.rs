@@ -67,7 +67,7 @@ impl Project {
     /// Returns standard input as UTF-8.
     pub fn read_stdin() -> Result<String> {
         let bytes = paths::read_from(std::io::stdin(), Path::new("standard input"))?;
-        yaml::decode(&bytes).map_err(|e| Error(e.0.replacen("yaml", "standard input", 1)))
+        yaml::decode(&bytes).map_err(|e| Error::new(e.message.replacen("yaml", "standard input", 1)))
     }
 
     /// Parses and checks the output of `docker compose config --format json`.
@@ -76,7 +76,7 @@ impl Project {
             |e: Error| e.context("this is not the output of `docker compose config --format json`");
         // Compose doubles each dollar sign of the finished text, so that its output is a valid input.
         let document = serde_json::from_str(&json.replace("$$", "$"));
-        let mut document = document.map_err(|e| not_compose_output(Error(e.to_string())))?;
+        let mut document = document.map_err(|e| not_compose_output(Error::new(e.to_string())))?;
 
         let without_effect = schema::check_project(&mut document).map_err(not_compose_output)?;
         if is_empty(&document["services"]) {

@@ -78,7 +78,7 @@ impl Checker {
             is_type_error,
         };
         if self.worst.as_ref().is_none_or(|(worst, _)| rank > *worst) {
-            self.worst = Some((rank, Error(format!("{field} {message}"))));
+            self.worst = Some((rank, Error::new(format!("{field} {message}"))));
         }
     }
 

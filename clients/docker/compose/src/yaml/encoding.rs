@@ -25,7 +25,7 @@ fn decode_utf8(bytes: &[u8]) -> Result<String> {
     String::from_utf8(bytes.to_vec()).map_err(|error| {
         let valid = &bytes[..error.utf8_error().valid_up_to()];
         let line = valid.split(|byte| *byte == b'\n').count();
-        Error(format!("yaml: line {line}: invalid UTF-8; save the file as UTF-8"))
+        Error::new(format!("yaml: line {line}: invalid UTF-8; save the file as UTF-8"))
     })
 }
 

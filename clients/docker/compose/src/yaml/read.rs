@@ -56,7 +56,7 @@ impl Reader<'_> {
     fn next_event(&mut self) -> Result<Event> {
         let (event, marker) = self.parser.next_token().map_err(|error| {
             let error = self.syntax_error.insert(error);
-            Error(format!("line {}: {}", error.marker().line(), error.info()))
+            Error::new(format!("line {}: {}", error.marker().line(), error.info()))
         })?;
         self.line = marker.line();
         Ok(event)

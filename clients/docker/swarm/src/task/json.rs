@@ -2,7 +2,10 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
-use model::api::{NetworkInfo, TaskIds, TaskState};
+use model::{
+    api::{NetworkInfo, TaskIds, TaskState},
+    reasons::TaskReason,
+};
 use serde_json::{Value, json};
 
 use super::{Task, Tasks};
@@ -133,12 +136,16 @@ fn error(task: &Task<'_>) -> Option<String> {
     let message = &task.status.message;
     Some(match (task.state(), task.exit_code()) {
         ("pending", _) => format!("no suitable node ({})", task.service.service.problem.as_ref()?),
-        ("failed", Some(code)) if message.starts_with("exit status") => format!("task: non-zero exit ({code})"),
+        ("failed", Some(code)) if task.status.has_reason(TaskReason::ContainerExited) => {
+            format!("task: non-zero exit ({code})")
+        }
         ("failed", Some(code)) if code != 0 => format!("task: non-zero exit ({code}): {message}"),
         ("failed" | "rejected" | "orphaned" | "preparing", _) => message.clone(),
         // `docker service ps` shows no other field, so a reason to wait must be here.
         ("assigned" | "accepted" | "ready", _) => message.clone(),
-        ("shutdown", _) if task.desired_state() == "running" && message.starts_with("waits ") => message.clone(),
+        ("shutdown", _) if task.desired_state() == "running" && task.status.has_reason(TaskReason::AwaitsData) => {
+            message.clone()
+        }
         _ if task.status.exhausted => message.clone(),
         _ => return None,
     })

@@ -131,7 +131,7 @@ impl<'a> Tasks<'a> {
             service: info,
             slot: history.slot,
             node,
-            status: Cow::Borrowed(status),
+            status: history.with_reason(status),
             current: history.desired && at == 0 && failed_for(info, status).is_none(),
             lost,
             left_behind: None,

@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use model::{
     ServiceSpec,
     api::{LeftBehind, NodeInfo, ServiceInfo, TaskIds, TaskRun, TaskState, TaskStatus},
+    reasons::TaskReason,
 };
 
 use crate::derived_id;
@@ -119,7 +120,7 @@ impl<'a> Task<'a> {
             TaskState::Starting | TaskState::Running => "starting",
             TaskState::Complete => "complete",
             // netd calls every end before a restart a failure.
-            TaskState::Failed if self.exit_code() == Some(0) && !self.status.message.starts_with("unhealthy") => {
+            TaskState::Failed if self.exit_code() == Some(0) && !self.status.has_reason(TaskReason::Unhealthy) => {
                 "complete"
             }
             TaskState::Failed => "failed",

@@ -91,7 +91,7 @@ async fn change(cx: &Context, args: &RuleArgs, adds: bool) -> Run {
     if !args.wait.detach {
         wait::everywhere(cx, &args.wait, changed.revision, &mut Progress::new(cx.out)).await?;
         let view = view(cx).await?;
-        if let Some(gap) = view.gaps.iter().find(|gap| gap.contains(model::api::CANNOT_ENFORCE)) {
+        if let Some(gap) = view.enforcement_failure() {
             return Err(wait::not_converged(
                 format!("the change is stored, but may not hold on {gap}"),
                 "netctl status",

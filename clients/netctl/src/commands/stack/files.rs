@@ -20,7 +20,7 @@ pub(crate) struct Files {
 }
 
 impl Files {
-    fn load(&self, skip_interpolation: bool) -> Result<StackFile, ApiError> {
+    fn load(&self, skip_interpolation: bool) -> Result<StackFile, netd_compose::Error> {
         StackFile::load(
             &self.compose_file,
             &Options {
@@ -29,11 +29,10 @@ impl Files {
                 keep_port_addresses: true,
             },
         )
-        .map_err(refused)
     }
 
     pub(super) fn print(&self, cx: &Context, skip_interpolation: bool) -> Run {
-        let file = self.load(skip_interpolation)?;
+        let file = self.load(skip_interpolation).map_err(refused)?;
         match cx.out.format {
             Format::Json => cx.out.one("", &file.to_json()),
             Format::Name => Ok(()),
@@ -44,13 +43,8 @@ impl Files {
     /// Also prints the notices of Docker's client.
     pub(super) fn convert(&self, stack: &str, builds: bool) -> Result<Conversion, ApiError> {
         let file = self.load(false).map_err(suggest_compose)?;
-        for mut notice in file.notices().iter().cloned() {
-            // The list of ignored keys is sorted.
-            if builds && notice.trim_end().ends_with("options: build") {
-                continue;
-            } else if builds {
-                notice = notice.replace("options: build, ", "options: ");
-            }
+        let handled: &[&str] = if builds { &["build"] } else { &[] };
+        for notice in file.notices_except(handled) {
             stderr(&format!("{notice}\n"));
         }
         let ignored = |key| format!("the key {key} has no effect in a stack without --spec compose");
@@ -62,7 +56,7 @@ impl Files {
         };
         let notes = file.keys_without_effect().into_iter().map(ignored);
         Ok(Conversion {
-            requests: file.requests(stack).map_err(refused).map_err(suggest_compose)?,
+            requests: file.requests(stack).map_err(suggest_compose)?,
             notes: notes.chain(file.keys_with_labels().into_iter().map(labelled)).collect(),
             ..Conversion::default()
         })
@@ -70,11 +64,10 @@ impl Files {
 }
 
 /// Compose has more keys, more forms of them, and the variables of `.env`. It cannot mend an unreadable file.
-fn suggest_compose(mut error: ApiError) -> ApiError {
-    if !["open ", "read ", "yaml: ", "top-level ", "invalid stack name"]
-        .iter()
-        .any(|start| error.message.starts_with(start))
-    {
+fn suggest_compose(cause: netd_compose::Error) -> ApiError {
+    let compose_may_help = !cause.is_unusable_input();
+    let mut error = refused(cause);
+    if compose_may_help {
         error.hint = "if the file is written for `docker compose`, add --spec compose".into();
     }
     error

@@ -24,7 +24,7 @@ fn any_event() -> impl Strategy<Value = TaskEvent> {
         Just(TaskEvent::Unwanted),
         Just(TaskEvent::Reconnected),
         any::<bool>().prop_map(|same| TaskEvent::Attached { same }),
-        Just(TaskEvent::NotAttached("x".into())),
+        Just(TaskEvent::NotAttached(AttachFailure::local("x"))),
         Just(TaskEvent::Started { pid: 7 }),
         Just(TaskEvent::NotStarted("x".into())),
         Just(bad("x")),
@@ -88,7 +88,7 @@ impl World {
         if self.attach > 0 {
             self.attach -= 1;
             if !luck {
-                return Some(vec![TaskEvent::NotAttached("x".into())]);
+                return Some(vec![TaskEvent::NotAttached(AttachFailure::local("x"))]);
             }
             self.endpoint = true;
             return Some(vec![TaskEvent::Attached { same: true }]);

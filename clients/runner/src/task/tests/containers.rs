@@ -21,6 +21,7 @@ fn a_node_that_cannot_start_a_task_offers_it_to_others_and_keeps_trying() {
     t.handle(
         ms(2),
         TaskEvent::Delayed {
+            reason: None,
             why: "no Docker".into(),
             move_away: true,
         },
@@ -63,6 +64,7 @@ fn a_dead_task_gets_no_traffic_while_its_status_is_unknown() {
     t.handle(
         ms(7),
         TaskEvent::Exited(ProcessEnd {
+            reason: None,
             how: "exit status 3".into(),
             code: None,
         }),

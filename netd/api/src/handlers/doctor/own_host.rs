@@ -212,7 +212,7 @@ fn published_ports(c: &ClusterMember) -> Vec<Finding> {
     let findings = contested
         .take(MAX_CONFLICTS)
         .filter_map(|(name, port)| match check_range(&port, &[]) {
-            NodeAnswer::Taken { owner } => Some(Check::LISTENERS.failed(
+            NodeAnswer::Taken { owner, .. } => Some(Check::LISTENERS.failed(
                 format!(
                     "service {name} publishes {}, so {owner} gets no new connections",
                     port.key()

@@ -7,9 +7,7 @@ use cluster::{outage, view};
 use kernel::bpf::policy::Counters;
 use model::{
     ApiError, Intent,
-    api::{
-        CANNOT_ENFORCE, CallerRole, Done, NodePolicy, PolicyAnswer, PolicyModes, PolicyQuestion, PolicyRule, PolicyView,
-    },
+    api::{CallerRole, Done, NodePolicy, PolicyAnswer, PolicyModes, PolicyQuestion, PolicyRule, PolicyView},
 };
 use netd_lifecycle::ClusterMember;
 use netd_peer::{Caller, NodeCall};
@@ -35,14 +33,12 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) 
 /// The busiest edges come first.
 pub(crate) async fn read(c: &ClusterMember) -> Result<NodePolicy, ApiError> {
     let (intent, pins) = (c.intent(), c.config.policy_pin_dir());
-    let mut node = NodePolicy::default();
-    node.gaps.extend(
-        c.reconciled()
-            .problems
-            .iter()
-            .find(|problem| problem.contains(CANNOT_ENFORCE))
-            .cloned(),
-    );
+    let cannot_enforce = c.reconciled().policy_failure.clone();
+    let mut node = NodePolicy {
+        gaps: Vec::from_iter(cannot_enforce.clone()),
+        cannot_enforce,
+        ..NodePolicy::default()
+    };
     blocking(move || {
         let Some(counters) = Counters::read(&pins).map_err(|e| ApiError::internal("the counters of policy", e))? else {
             return Ok(node);
@@ -83,6 +79,9 @@ pub(crate) async fn all(
             });
             view.gaps
                 .extend(answer.gaps.iter().map(|why| format!("{}: {why}", node.hostname)));
+            if view.cannot_enforce.is_none() {
+                view.cannot_enforce = answer.cannot_enforce.map(|why| format!("{}: {why}", node.hostname));
+            }
             view.counted_s = view.counted_s.into_iter().chain(answer.counted_s).min();
             view.edges.extend(answer.edges);
         }

@@ -62,8 +62,7 @@ fn an_update_waits_for_an_optional_port_but_does_not_fail_on_it() {
 
 #[test]
 fn a_task_in_the_start_period_of_its_image_is_not_late() {
-    let undecided = model::api::TaskStatus::undecided(0, 3, "exit status 1");
-    for (message, late) in [(undecided, false), (String::new(), true)] {
+    for (check_undecided, late) in [(true, false), (false, true)] {
         let task = ObservedTask {
             state: TaskState::Running,
             generation: 1,
@@ -72,8 +71,9 @@ fn a_task_in_the_start_period_of_its_image_is_not_late() {
             restarts: 0,
             process: None,
             declined: false,
+            check_undecided,
             over: false,
-            message,
+            message: String::new(),
         };
         let slot = SlotNode {
             slot: 1,

@@ -54,6 +54,7 @@ fn a_stop_first_move_is_released_once_its_task_has_stopped_but_not_for_good() {
             restarts: 0,
             process: None,
             declined: false,
+            check_undecided: false,
             over: false,
             message: String::new(),
         };

@@ -372,6 +372,7 @@ impl World {
                             restarts: t.restarts + u32::from(t.state != Life::Starting || t.at <= self.now + 100),
                             process: Some(t.process as u32),
                             declined: t.declined,
+                            check_undecided: false,
                             over: false,
                             message: match t.state {
                                 Life::Failed => "exit status 1".into(),

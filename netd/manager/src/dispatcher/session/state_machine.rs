@@ -246,7 +246,10 @@ impl SessionMachine {
             return;
         }
         self.actions.push(match message {
-            ToManager::Report(report) => SessionAction::StoreReport(report),
+            ToManager::Report(mut report) => {
+                std::mem::take(&mut report.reasons).restore(&mut report.tasks, &mut report.past);
+                SessionAction::StoreReport(report)
+            }
             ToManager::Answer { id, answer } => SessionAction::DeliverAnswer(id, answer),
             ToManager::Request { id, request } => {
                 self.asked_to_leave |= matches!(request, ManagerRequest::Leave);

@@ -347,6 +347,7 @@ async fn reports_reach_the_hub_and_asks_reach_the_node() {
         ..TaskStatus::of(TaskState::Running)
     };
     let report = NodeReport {
+        reasons: Default::default(),
         bypassed: Vec::new(),
         encryption: None,
         applied: 9,
@@ -404,9 +405,19 @@ async fn reports_reach_the_hub_and_asks_reach_the_node() {
     let (answer, ()) = tokio::join!(m.dispatcher.ask(w.id, ask.clone(), wait), async {
         let (got, tx) = soon(w.asks.recv()).await.unwrap();
         assert_eq!(got, ask);
-        tx.send(NodeAnswer::Taken { owner: "nginx".into() }).unwrap();
+        tx.send(NodeAnswer::Taken {
+            owner: "nginx".into(),
+            program: None,
+        })
+        .unwrap();
     });
-    assert_eq!(answer, Ok(NodeAnswer::Taken { owner: "nginx".into() }));
+    assert_eq!(
+        answer,
+        Ok(NodeAnswer::Taken {
+            owner: "nginx".into(),
+            program: None
+        })
+    );
     let short = Duration::from_millis(50);
     assert_eq!(
         m.dispatcher.ask(w.id, ask.clone(), short).await,

@@ -1,0 +1,50 @@
+//! Copies of the released answers about convergence, extended by the origin of a node's problems.
+
+use released_model::NodeId;
+use serde::{Deserialize, Serialize};
+
+use crate::reasons::v0_4;
+
+/// `GET /v1/convergence?revision=N`: whether all nodes have applied a revision.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct Convergence {
+    /// Revision from the request.
+    pub revision: u64,
+    /// Whether every living node has applied it.
+    pub converged: bool,
+    /// Progress of each node.
+    pub nodes: Vec<NodeProgress>,
+}
+
+/// How far a node has applied the cluster's configuration.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct NodeProgress {
+    /// Id of the node.
+    pub id: NodeId,
+    /// Host name.
+    pub hostname: String,
+    /// Whether the node is alive. Dead nodes are listed, but `converged` does not depend on them.
+    pub living: bool,
+    /// Newest revision that it has applied.
+    pub applied: u64,
+    /// Changes that it could not apply.
+    pub problems: Vec<String>,
+    /// Reason for the data path that it uses; empty: not reported.
+    #[serde(default)]
+    pub datapath: String,
+    /// Those of `problems` that the leader has found, and that the node cannot know itself.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.5")))]
+    pub seen_by_leader: Vec<String>,
+}
+
+impl NodeProgress {
+    /// Returns the problems that the leader has found, whichever release the leader runs.
+    pub fn leader_findings(&self) -> impl Iterator<Item = &String> {
+        self.problems
+            .iter()
+            .filter(|problem| self.seen_by_leader.contains(problem) || v0_4::is_seen_by_leader(problem))
+    }
+}

@@ -1,0 +1,149 @@
+//! Typed reasons, which let code decide without reading a message that was written for users.
+//!
+//! A reason travels beside its message. Release 0.4 sends only the message, so a missing reason is derived
+//! from the text by [`v0_4`]. See `docs/design/reasons.md`.
+
+#[cfg(test)]
+mod tests;
+pub mod v0_4;
+
+use std::fmt;
+
+use released_model::{ApiError, Code, hint};
+use serde::{Deserialize, Serialize};
+
+/// Why a task is in its state. Later releases may add words.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum TaskReason {
+    /// A host port that the task needs is in use.
+    PortHeld,
+    /// The node cannot enforce the task's network policy.
+    CannotEnforce,
+    /// The node waits for a copy of a pushed image.
+    AwaitsPushedImage,
+    /// The task may not use its volumes or binds yet.
+    AwaitsData,
+    /// The health check has failed, but not often enough for a verdict.
+    CheckUndecided,
+    /// The task fails its service's new health check, and keeps running under the old one.
+    NewCheckFails,
+    /// The task is stopped because it failed its health check.
+    Unhealthy,
+    /// The task finishes its connections before it stops.
+    Draining,
+    /// The container exited, and its exit status is the only known cause.
+    ContainerExited,
+    /// A reason that this release does not know.
+    #[serde(other)]
+    Other,
+}
+
+impl TaskReason {
+    /// The header of `PUT /v1/tasks/ID/status` that carries the reason. netd 0.4 ignores unknown headers, but
+    /// refuses unknown keys and parameters.
+    pub const HEADER: &str = "netd-task-reason";
+
+    /// Returns the reason of a task whose endpoint netd has refused, if another node might accept the task.
+    pub fn of_attach_error(error: &ApiError) -> Option<TaskReason> {
+        if ErrorReason::PortHeld.matches(error) {
+            Some(TaskReason::PortHeld)
+        } else if ErrorReason::CannotEnforce.matches(error) {
+            Some(TaskReason::CannotEnforce)
+        } else {
+            None
+        }
+    }
+}
+
+/// The values of [`ApiError::reason`] that stand for a sentence of release 0.4.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ErrorReason {
+    /// A port is in use.
+    PortHeld,
+    /// The node cannot enforce an endpoint's network policy.
+    CannotEnforce,
+    /// A join token is malformed.
+    BadToken,
+    /// By one node's clock, another node's certificate has expired or is not valid yet.
+    ClockSkew,
+    /// A stream to another node could not be opened, for a cause other than the clocks.
+    NodeUnreachable,
+}
+
+impl ErrorReason {
+    /// Returns the word to pass to [`ApiError::because`].
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            ErrorReason::PortHeld => "port_held",
+            ErrorReason::CannotEnforce => "cannot_enforce",
+            ErrorReason::BadToken => "bad_token",
+            ErrorReason::ClockSkew => "clock_skew",
+            ErrorReason::NodeUnreachable => "node_unreachable",
+        }
+    }
+
+    /// Whether `error` has this reason. Its message counts only if it has no reason at all.
+    pub fn matches(self, error: &ApiError) -> bool {
+        if error.reason.is_empty() {
+            return v0_4::error_means(&error.message, self);
+        }
+        error.reason == self.as_str()
+    }
+}
+
+/// The kind in [`ApiError::about`] of a manager that could not be reached.
+pub const UNREACHABLE_MANAGER: &str = "manager";
+
+/// Whether a call failed on its way to a manager, which may be its destination or its relay.
+pub fn is_manager_unreachable(error: &ApiError) -> bool {
+    match &error.about {
+        Some(about) => about.kind == UNREACHABLE_MANAGER,
+        None => v0_4::is_manager_unreachable(&error.message),
+    }
+}
+
+/// A way in which a node would serve a floating address only in part.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum AddressPenalty {
+    /// The named service answers only through a task on the address's holder, and the node has no ready one.
+    NoReadyTask(String),
+    /// The node does not apply the cluster's changes.
+    AppliesNoChanges,
+    /// The node does not reach some live node.
+    BrokenTunnel,
+    /// The node fails to reach several live nodes, and at least half of them.
+    MostTunnelsBroken,
+    /// A penalty that this release does not know, in the peer's words.
+    Other(String),
+}
+
+/// A message for the user, and the advice that goes with it. `Display` joins them on one line.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Problem {
+    /// What is wrong.
+    pub message: String,
+    /// A command or advice. May be empty.
+    pub hint: String,
+}
+
+impl Problem {
+    pub fn new(message: impl Into<String>, hint: impl Into<String>) -> Problem {
+        Problem {
+            message: message.into(),
+            hint: hint.into(),
+        }
+    }
+
+    /// Converts the problem into the answer to a failed request.
+    pub fn into_error(self, code: Code) -> ApiError {
+        ApiError::new(code, self.message, self.hint)
+    }
+}
+
+impl fmt::Display for Problem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&hint::inline(&self.message, &self.hint))
+    }
+}
