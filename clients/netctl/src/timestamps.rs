@@ -1,16 +1,10 @@
 //! Parses and formats times: RFC 3339, in UTC.
 
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use time::{OffsetDateTime, PrimitiveDateTime, format_description::well_known::Rfc3339};
 
 use crate::context::duration;
-
-/// ms since 1970 by this machine's clock.
-pub(crate) fn now_ms() -> u64 {
-    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
-    ms(since.unwrap_or_default())
-}
 
 pub(crate) fn ms(d: Duration) -> u64 {
     u64::try_from(d.as_millis()).unwrap_or(u64::MAX)

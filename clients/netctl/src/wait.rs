@@ -14,6 +14,7 @@ use model::{
     reasons::v0_4,
     spec::Mode,
 };
+use netd_util::Backoff;
 use tokio::{
     signal::unix::{Signal, SignalKind, signal},
     time::{Instant, sleep_until},
@@ -25,8 +26,8 @@ use crate::{
     progress::Progress,
 };
 
-/// Initial and maximum poll interval.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(50), Duration::from_millis(500));
+const FIRST_POLL_INTERVAL: Duration = Duration::from_millis(50);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A running task is expected to listen on all its ports within this time.
 const LISTENS_WITHIN: Duration = Duration::from_secs(60);
@@ -180,7 +181,7 @@ pub(crate) fn task_summary(t: &TaskView) -> String {
 pub(crate) struct Poller {
     begin: Instant,
     end: Instant,
-    pause: Duration,
+    backoff: Backoff,
     /// Catches Ctrl-C, to tell the user that the change continues without the wait.
     interrupt: Option<Signal>,
 }
@@ -191,7 +192,7 @@ impl Poller {
         Poller {
             begin,
             end: begin + timeout,
-            pause: PAUSE.0,
+            backoff: Backoff::new(FIRST_POLL_INTERVAL, MAX_POLL_INTERVAL),
             interrupt: signal(SignalKind::interrupt()).ok(),
         }
     }
@@ -199,7 +200,7 @@ impl Poller {
     /// Restarts the timeout after progress.
     pub(crate) fn extend(&mut self, timeout: Duration) {
         self.end = Instant::now() + timeout;
-        self.pause = PAUSE.0;
+        self.backoff.reset();
     }
 
     /// Ensures that at least `least` remains.
@@ -226,8 +227,7 @@ impl Poller {
         if Instant::now() >= self.end {
             return false;
         }
-        let until = self.end.min(Instant::now() + self.pause);
-        self.pause = (self.pause * 2).min(PAUSE.1);
+        let until = self.end.min(Instant::now() + self.backoff.next_delay());
         match &mut self.interrupt {
             Some(interrupt) => tokio::select! {
                 _ = interrupt.recv() => false,
@@ -349,7 +349,7 @@ async fn ready(
                     "{name}: {} of {} ready, watched for {whole} s",
                     v.ready, v.wanted
                 ));
-                poller.grant(left + PAUSE.1);
+                poller.grant(left + MAX_POLL_INTERVAL);
                 unready(name, poller.waited(), &v)
             }
             Ok((v, _)) if v.hopeless => return Err(unready(name, poller.waited(), &v)),

@@ -3,9 +3,9 @@
 use std::{
     fs, io,
     path::{Path, PathBuf},
-    time::SystemTime,
 };
 
+use netd_util::clock::unix_secs;
 use tar::{Builder, EntryType, Header};
 
 const REQUIRED_PROGRAMS: [&str; 4] = ["netd", "netctl", "netd-run", "netd-runc"];
@@ -128,7 +128,7 @@ fn header(kind: EntryType, mode: u32, size: usize) -> Header {
     header.set_size(size as u64);
     header.set_uid(0);
     header.set_gid(0);
-    header.set_mtime(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs());
+    header.set_mtime(unix_secs());
     header
 }
 

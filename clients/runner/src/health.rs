@@ -15,6 +15,7 @@ use model::{
     api::ProbeRun,
     spec::{Health, Probe},
 };
+use netd_util::clock::unix_ms;
 use nix::{
     fcntl::OFlag,
     sys::{signal::Signal, stat::Mode},
@@ -31,7 +32,6 @@ use crate::{
     container,
     docker::Docker,
     process::{command_beside, why},
-    run::unix_ms,
     task::TaskOrder,
 };
 

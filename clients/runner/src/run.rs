@@ -3,10 +3,10 @@
 use std::{
     collections::BTreeMap,
     hash::{BuildHasher, RandomState},
-    time::{SystemTime, UNIX_EPOCH},
 };
 
 use model::api::{Assignment, TaskIds, TaskRun, TaskState};
+use netd_util::clock::unix_ms;
 use serde::{Deserialize, Serialize};
 
 const ID_LENGTH: usize = 25;
@@ -87,9 +87,4 @@ impl Run {
 
 fn service_name(task: &Assignment) -> &str {
     task.details.spelling.as_deref().unwrap_or(task.service.as_str())
-}
-
-pub(crate) fn unix_ms() -> u64 {
-    let elapsed = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX)
 }

@@ -4,6 +4,7 @@
 use std::{collections::BTreeSet, fmt};
 
 use ipnet::IpNet;
+use netd_util::text::and_more;
 use released_model::{Name, PortRange, PublishAddress, intent::Service, spec::PortList};
 
 use crate::{
@@ -130,8 +131,5 @@ impl fmt::Display for Bypass<'_> {
 fn listed(names: &BTreeSet<impl fmt::Display>) -> String {
     let shown = Vec::from_iter(names.iter().take(MAX_NAMES).map(|name| format!("{name:.200}")));
     let shown = shown.join(", ").replace(char::is_control, " ");
-    match names.len().saturating_sub(MAX_NAMES) {
-        0 => shown,
-        more => format!("{shown} and {more} more"),
-    }
+    and_more(shown, names.len().saturating_sub(MAX_NAMES))
 }

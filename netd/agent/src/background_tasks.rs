@@ -2,6 +2,7 @@
 
 use std::sync::Mutex;
 
+use netd_util::IgnorePoison;
 use tokio::task::JoinSet;
 
 /// Dropping it aborts the tasks.
@@ -18,10 +19,7 @@ impl BackgroundTasks {
 
     /// Aborts all tasks, and waits until they have ended.
     pub(crate) async fn abort_all(&self) {
-        let mut running = match self.0.lock() {
-            Ok(mut running) => std::mem::take(&mut *running),
-            Err(e) => std::mem::take(&mut *e.into_inner()),
-        };
+        let mut running = std::mem::take(&mut *self.0.lock().ignore_poison());
         running.shutdown().await;
     }
 }

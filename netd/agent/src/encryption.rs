@@ -1,15 +1,12 @@
 //! What this node tells users about encryption between nodes.
 
-use std::{
-    collections::BTreeMap,
-    sync::Arc,
-    time::{Duration, SystemTime, UNIX_EPOCH},
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use model::{
     ApiError, Code, Name,
     api::{EncryptedPeer, EncryptionProgress, EncryptionView},
 };
+use netd_util::clock::unix_secs;
 
 use crate::Agent;
 
@@ -91,10 +88,7 @@ impl Agent {
         let intent = self.intent();
         let facts = self.facts();
         let phase = status.report.phase;
-        let now = SystemTime::now()
-            .duration_since(UNIX_EPOCH)
-            .unwrap_or_default()
-            .as_secs();
+        let now = unix_secs();
         let others = intent
             .nodes
             .iter()

@@ -1,8 +1,9 @@
 //! Compares the nodes' clocks with that of the majority.
 
-use std::{collections::BTreeMap, time::SystemTime};
+use std::collections::BTreeMap;
 
 use model::{NodeId, api::Finding};
+use netd_util::clock::unix_ms;
 
 use crate::{check::Check, members::Members};
 
@@ -13,7 +14,7 @@ const FAIL_MS: i64 = 60_000;
 
 /// Milliseconds since 1970.
 pub fn now_ms() -> i64 {
-    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as i64
+    unix_ms().cast_signed()
 }
 
 /// Bounds of a node's clock minus the asker's, in milliseconds. A slow answer widens them, and so accuses nobody.

@@ -12,6 +12,7 @@ use model::{
     intent::{Intent, Role},
 };
 use netd_sync::watch;
+use netd_util::clock::since_epoch;
 use rustls::{
     ClientConfig, CommonState, DigitallySignedStruct, DistinguishedName, RootCertStore, ServerConfig, SignatureScheme,
     client::{
@@ -345,7 +346,7 @@ pub fn former<'a>(pem: &str, roots: impl Iterator<Item = &'a str>) -> Result<Pee
         .build()
         .map_err(|_| IdentityError::NotOurs("no root certificate is known"))?;
     // Verify as of its last valid second. The caller judges the expiry.
-    let last = peer.until.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    let last = since_epoch(peer.until);
     let last = UnixTime::since_unix_epoch(last.saturating_sub(Duration::from_secs(1)));
     verifier
         .verify_client_cert(leaf, rest, last)

@@ -7,18 +7,19 @@ use std::{
 
 use model::{ApiError, Code, api::ClusterJoin, intent::Availability};
 use netd_identity::{Credentials, JoinToken, read_token};
+use netd_util::Backoff;
 
 use crate::Daemon;
 
 /// First and longest pause between two rounds over all addresses.
-const RETRY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
+const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 /// The setting's name, for problem reports.
 const PROBLEM_KEY: &str = "cluster.join";
 
 /// Retries every address until this node is in a cluster. An existing member stays, and reports a problem if the token
 /// is for another cluster.
 pub(crate) async fn run(daemon: Weak<Daemon>) {
-    let mut pause = RETRY.0;
+    let mut backoff = RETRY;
     loop {
         let Some(d) = daemon.upgrade() else { return };
         if let Some(c) = d.cluster_now() {
@@ -50,8 +51,7 @@ pub(crate) async fn run(daemon: Weak<Daemon>) {
         let mut changed = d.cluster_changes();
         drop(d);
         // Somebody may init or join by hand meanwhile.
-        let _ = tokio::time::timeout(pause, changed.wait_for(Option::is_some)).await;
-        pause = (pause * 2).min(RETRY.1);
+        let _ = tokio::time::timeout(backoff.next_delay(), changed.wait_for(Option::is_some)).await;
     }
 }
 

@@ -1,10 +1,6 @@
 //! Creates a backup of the managers' state, and restores a cluster from one.
 
-use std::{
-    net::SocketAddr,
-    sync::Arc,
-    time::{Duration, UNIX_EPOCH},
-};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use base64::{Engine, engine::general_purpose::STANDARD as BASE64};
 use cluster::state::{NewNode, Restart, State};
@@ -20,6 +16,7 @@ use netd_manager::{
     backup::{self, BackupContent},
     store::Store,
 };
+use netd_util::clock::unix_ms;
 use tokio::{net::TcpStream, time::timeout};
 
 use crate::{Daemon, log_dir, recover::other_managers, survivors};
@@ -42,7 +39,7 @@ pub async fn backup(m: &Manager, secret: &str) -> Result<BackupAnswer, ApiError>
     let (index, cluster, state) = encoded.await.map_err(|e| ApiError::internal("the backup", e))?;
 
     let content = BackupContent {
-        made_ms: Some(now_ms()),
+        made_ms: Some(unix_ms()),
         cluster: cluster.clone(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         state: state.map_err(|e| ApiError::internal("the state", e))?,
@@ -54,10 +51,6 @@ pub async fn backup(m: &Manager, secret: &str) -> Result<BackupAnswer, ApiError>
         index,
         file: BASE64.encode(file),
     })
-}
-
-fn now_ms() -> u64 {
-    UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64
 }
 
 async fn open(req: &Restore) -> Result<(BackupContent, State), ApiError> {
@@ -194,7 +187,7 @@ impl Daemon {
         let listener = bind_rpc(rpc_listen(&addressing.effective(&self.config), &now)).await?;
         let restart = Restart {
             highest_revision: survivors::highest_revision(listener, &tls, others).await,
-            at_ms: now_ms(),
+            at_ms: unix_ms(),
             from_backup: true,
         };
         let (node, raft) = state.alone(&me, restart)?;

@@ -1,10 +1,11 @@
 //! `cluster renew`: this node gets a new certificate with a token.
 
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use model::{ApiError, Code, api::ClusterRenew, intent::Availability};
 use netd_agent::join_client::{self, JoinOffer};
 use netd_identity::{Credentials, Issued, PeerId};
+use netd_util::clock::since_epoch;
 use tokio::time::timeout;
 
 use crate::{Daemon, member::ClusterMember, resolve};
@@ -50,10 +51,7 @@ impl ClusterMember {
             .about("node", "self"));
         }
         let until = PeerId::of_pem(&new.certificate)?.until;
-        let until = until
-            .duration_since(SystemTime::UNIX_EPOCH)
-            .unwrap_or_default()
-            .as_secs();
+        let until = since_epoch(until).as_secs();
         self.credentials().install(Issued {
             certificate: new.certificate,
             ca: new.ca,

@@ -18,6 +18,7 @@ use netd_agent::{
     endpoints::Endpoint,
 };
 use netd_sync::watch;
+use netd_util::Backoff;
 
 use crate::{
     outcome::PassOutcome,
@@ -44,7 +45,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// daemon would stay as large as its busiest moment has made it. A trim stalls allocations while it runs, so it is rare.
 const HEAP_TRIM_INTERVAL: Duration = Duration::from_secs(60);
 /// First and longest pause after a pass that failed in part.
-const RETRY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
+const RETRY: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
 
 /// Reported while this node has neither a saved view nor a manager.
 const NO_INTENT: &str = "this node knows no intent from its disk or from a manager, so it leaves the kernel unchanged; hint: start a manager: netctl cluster members";
@@ -155,7 +156,7 @@ impl PassLoop {
     }
 
     pub(crate) fn run(mut self) {
-        let mut retry = RETRY.0;
+        let mut backoff = RETRY;
         let mut next_heap_trim = Instant::now();
         loop {
             let end = if self.follow_backends() {
@@ -173,15 +174,11 @@ impl PassLoop {
             }
             let pause = match end {
                 PassEnd::Clean => {
-                    retry = RETRY.0;
+                    backoff.reset();
                     // Passes for changed facts do not postpone the resync.
                     self.until_resync()
                 }
-                PassEnd::Failed => {
-                    let now = retry;
-                    retry = (retry * 2).min(RETRY.1);
-                    now
-                }
+                PassEnd::Failed => backoff.next_delay(),
                 PassEnd::Postponed(left) => left,
             };
             if !self.wait(pause) {

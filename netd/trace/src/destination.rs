@@ -8,6 +8,7 @@ use model::{
     api::{Hop, HopKind},
     intent::Service,
 };
+use netd_util::text::and_more;
 
 use crate::{
     hop::{failed, passed},
@@ -219,18 +220,10 @@ impl<N: Nodes> Lookup<'_, N> {
                     )
                 }
                 [first, ref rest @ ..] => {
-                    let more = if rest.is_empty() {
-                        String::new()
-                    } else {
-                        format!(" and {} more", rest.len())
-                    };
+                    let records = and_more(first, rest.len());
                     (
                         Some(first),
-                        passed(
-                            HopKind::Name,
-                            &node,
-                            format!("{name} has the {kind} record {first}{more}"),
-                        ),
+                        passed(HopKind::Name, &node, format!("{name} has the {kind} record {records}")),
                     )
                 }
             },

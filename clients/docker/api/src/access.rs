@@ -6,11 +6,11 @@ use std::{
     os::unix::fs::{PermissionsExt, chown},
     path::Path,
     sync::atomic::{AtomicU32, Ordering},
-    time::UNIX_EPOCH,
 };
 
 use anyhow::Context;
 use model::{NodeId, api::CallerRole};
+use netd_util::clock::unix_nanos;
 use nix::unistd::Group;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -71,7 +71,7 @@ impl Caller {
     /// The id links the lines of one request in the audit logs of several nodes.
     pub(crate) fn with_new_request_id(mut self) -> Caller {
         static COUNT: AtomicU32 = AtomicU32::new(0);
-        let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos();
+        let now = unix_nanos();
         self.request_id = Some(format!("{now:x}{:08x}", COUNT.fetch_add(1, Ordering::Relaxed)));
         self
     }

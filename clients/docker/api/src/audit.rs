@@ -1,12 +1,10 @@
 //! Sends a line for each change to netd's audit log.
 
-use std::{
-    pin::pin,
-    time::{Duration, UNIX_EPOCH},
-};
+use std::{pin::pin, time::Duration};
 
 use model::{Code, api::Done};
 use netd_client::Client;
+use netd_util::clock::unix_nanos;
 use serde_json::{Value, json};
 use tokio::{
     sync::{mpsc, oneshot},
@@ -113,9 +111,9 @@ fn is_change(request: &Request) -> bool {
 }
 
 fn line_of(caller: &Caller, request: &Request) -> Value {
-    let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos();
+    let now = unix_nanos();
     let mut line = json!(caller);
-    line["time"] = json!(netd_swarm::time::format_nanos(now.try_into().unwrap_or_default()));
+    line["time"] = json!(netd_swarm::time::format_nanos(now));
     line["method"] = json!(format!("{:.16}", request.method));
     line["path"] = json!(format!("{:.512}", redacted_target(request)));
     line

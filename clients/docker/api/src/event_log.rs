@@ -1,9 +1,6 @@
 //! Swarm's events, made from the differences between versions of the mirror, and the health events of tasks.
 
-use std::{
-    collections::BTreeMap,
-    time::{SystemTime, UNIX_EPOCH},
-};
+use std::collections::BTreeMap;
 
 use model::{
     Map, Meta,
@@ -12,6 +9,7 @@ use model::{
 };
 use netd_swarm::node;
 use netd_sync::watch;
+use netd_util::clock::unix_nanos;
 use serde_json::{Value, json};
 
 use crate::mirror::{Cluster, Kind};
@@ -47,11 +45,6 @@ impl Event {
         }
         event
     }
-}
-
-pub(crate) fn now_nanos() -> u64 {
-    let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since_1970.as_nanos()).unwrap_or(u64::MAX)
 }
 
 /// Each update of the channel clones the history, which a persistent map makes cheap.
@@ -147,7 +140,7 @@ impl EventLog {
             action,
             id: actor.id.clone(),
             attributes,
-            nanos: now_nanos(),
+            nanos: unix_nanos(),
         });
     }
 
@@ -164,7 +157,7 @@ impl EventLog {
             action,
             id: text(&container["Id"]),
             attributes,
-            nanos: now_nanos(),
+            nanos: unix_nanos(),
         });
     }
 

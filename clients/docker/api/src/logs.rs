@@ -3,7 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     io,
-    time::{Duration, UNIX_EPOCH},
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -13,6 +13,7 @@ use model::{
     api::{ClusterView, LogLine, Logs, LogsRequest, ServiceInfo},
 };
 use netd_swarm::{Error, Result, task::Task, time};
+use netd_util::clock::unix_ms;
 use tokio::time::sleep;
 
 use crate::{
@@ -247,7 +248,7 @@ impl Reader {
     }
 
     async fn read(&mut self) -> Result<()> {
-        let asked_ms = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
+        let asked_ms = unix_ms();
         let mut logs: Logs = self.api.netd.post(&self.path, &self.next).await?;
         // The run that wrote a line may be newer than the mirror.
         let kinds: &[Kind] = if logs.lines.is_empty() { &[] } else { &[Kind::Tasks] };

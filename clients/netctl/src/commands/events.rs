@@ -8,6 +8,7 @@ use model::{
     api::{Event, EventAction, LineKind, WatchLine},
 };
 use netd_client::WatchEvent;
+use netd_util::clock::unix_ms;
 
 use crate::{
     Run,
@@ -34,7 +35,7 @@ pub(crate) struct EventArgs {
 }
 
 fn since(text: &str) -> Result<u64, String> {
-    timestamps::since(text, timestamps::now_ms())
+    timestamps::since(text, unix_ms())
 }
 
 impl EventArgs {

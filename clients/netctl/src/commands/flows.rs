@@ -7,6 +7,7 @@ use model::{
     ApiError, Name, NodeId,
     api::{FlowCounts, FlowKey, Flows},
 };
+use netd_util::clock::unix_ms;
 use serde::Serialize;
 use serde_json::json;
 
@@ -144,7 +145,7 @@ async fn follow(cx: &Context, args: &FlowArgs, path: &str, mut before: Flows) ->
         }
         let mut text = args.render(cx.out, &now, &rows, &rates, scaled)?;
         if matches!(cx.out.format, Format::Table | Format::Wide) {
-            text = format!("{}, per second\n{text}\n", timestamps::rfc3339(timestamps::now_ms()));
+            text = format!("{}, per second\n{text}\n", timestamps::rfc3339(unix_ms()));
         }
         if !output::stdout_while_read(&text)? {
             break;
@@ -204,7 +205,7 @@ impl FlowArgs {
                 .iter()
                 .map(|(key, counts)| json!({ "key": key, "counts": counts }))
                 .collect();
-            let mut line = json!({ "at_ms": timestamps::now_ms(), "rows": rows, "gaps": flows.gaps });
+            let mut line = json!({ "at_ms": unix_ms(), "rows": rows, "gaps": flows.gaps });
             if !denials.is_empty() {
                 line["denials"] = denials.iter().map(|([to, from, port, reason], n)| json!({"from": from, "to": to, "port": port, "reason": reason, "drops": n})).collect();
             }

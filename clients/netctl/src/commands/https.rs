@@ -10,13 +10,14 @@ use model::{
     https::PROXY,
     reasons::v0_4,
 };
+use netd_util::clock::unix_secs;
 
 use crate::{
     Run,
     context::{Context, ListArgs, WaitArgs},
     output::{Cell, Column, Table, Tone, cell, column, maybe, optional, stderr},
     progress::Progress,
-    timestamps::{now_ms, rfc3339},
+    timestamps::rfc3339,
     wait::{Poller, not_converged},
 };
 
@@ -133,7 +134,7 @@ pub(super) async fn served(cx: &Context, args: &WaitArgs, retried: &HttpsView) -
     let (mut poller, mut progress, mut last) = (Poller::new(args.timeout), Progress::new(cx.out), String::new());
     let awaited = retried
         .next_order_at
-        .filter(|at| retried.order_failed && *at <= now_ms() / 1000 + LEAST_PAUSE);
+        .filter(|at| retried.order_failed && *at <= unix_secs() + LEAST_PAUSE);
     loop {
         let views = cx.client.get::<Vec<HttpsView>>("/v1/https").await;
         let mut patience = args.timeout;
@@ -150,7 +151,7 @@ pub(super) async fn served(cx: &Context, args: &WaitArgs, retried: &HttpsView) -
                 if view.served
                     && view
                         .next_order_at
-                        .is_none_or(|at| awaited.is_none() || at > now_ms() / 1000) =>
+                        .is_none_or(|at| awaited.is_none() || at > unix_secs()) =>
             {
                 view.problem
                     .iter()
@@ -163,7 +164,7 @@ pub(super) async fn served(cx: &Context, args: &WaitArgs, retried: &HttpsView) -
                 order_failed,
                 expires_at,
                 ..
-            })) if order_failed || expires_at.is_none_or(|at| at > now_ms() / 1000) => {
+            })) if order_failed || expires_at.is_none_or(|at| at > unix_secs()) => {
                 let (why, advice) = hint::split(&problem);
                 return Err(not_converged(
                     format!("https://{name} is stored, but not served: {why}"),

@@ -7,6 +7,7 @@ use model::{
     ApiError,
     api::{LogLine, Logs, LogsRequest},
 };
+use netd_util::clock::unix_ms;
 
 use crate::{
     Run,
@@ -35,7 +36,7 @@ pub(crate) struct LogArgs {
 }
 
 fn since(text: &str) -> Result<u64, String> {
-    timestamps::since(text, timestamps::now_ms())
+    timestamps::since(text, unix_ms())
 }
 
 /// Prints log lines, as one object each with `-o json`.

@@ -4,14 +4,9 @@ use std::time::Duration;
 
 use indicatif::HumanDuration;
 use model::api::{BackupView, NodeHealth, NodeView, RecoveryView};
+use netd_util::clock::unix_ms;
 
-use crate::{
-    context::Context,
-    output::stderr,
-    progress::Progress,
-    timestamps::{now_ms, rfc3339},
-    wait::Poller,
-};
+use crate::{context::Context, output::stderr, progress::Progress, timestamps::rfc3339, wait::Poller};
 
 /// A cluster below this revision was never restored.
 pub(super) const FIRST_REVISION: u64 = 1 << 40;
@@ -20,7 +15,7 @@ const PATH: &str = "/v1/cluster/recovery";
 const SHOWN: Duration = Duration::from_secs(24 * 3600);
 
 fn age(at_ms: u64) -> Duration {
-    Duration::from_millis(now_ms().saturating_sub(at_ms))
+    Duration::from_millis(unix_ms().saturating_sub(at_ms))
 }
 
 pub(super) fn describe(backup: &BackupView) -> String {

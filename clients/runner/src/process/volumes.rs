@@ -4,12 +4,12 @@ use std::{
     fs, io,
     os::unix::fs::{DirBuilderExt, chown},
     path::{Path, PathBuf},
-    time::UNIX_EPOCH,
 };
 
 use anyhow::{Context, ensure};
 use kernel::isolation::Credentials;
 use model::EndpointId;
+use netd_util::clock::unix_nanos;
 
 /// No volume's name starts with a dot.
 const ANONYMOUS: &str = ".tasks";
@@ -76,7 +76,7 @@ impl Volumes {
         if !folder.exists() {
             return Ok(());
         }
-        let removed = folder.with_file_name(format!(".{}", UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos()));
+        let removed = folder.with_file_name(format!(".{}", unix_nanos()));
         fs::rename(folder, &removed)?;
         tokio::task::spawn_blocking(move || {
             if let Err(e) = fs::remove_dir_all(&removed) {

@@ -5,13 +5,14 @@ use std::{net::IpAddr, path::PathBuf, time::Duration};
 use kernel::netns::{NetnsId, Process};
 use model::api::{ContainerHealth, TaskState, TaskStatus};
 use netd_sync::watch;
+use netd_util::clock::unix_secs;
 use tokio::task::JoinHandle;
 
 use crate::{
     container::{Claim, ContainerRecord},
     files::Own,
     netd::Turn,
-    run::{Run, unix_ms},
+    run::Run,
     task::{Task, TaskOrder},
 };
 
@@ -112,7 +113,7 @@ impl TaskSlot {
     /// When it came into a state, seconds since 1970.
     pub(super) fn since(&mut self, state: TaskState, restarts: u32) -> u64 {
         if (self.since.0, self.since.1) != (state, restarts) {
-            self.since = (state, restarts, unix_ms() / 1000);
+            self.since = (state, restarts, unix_secs());
         }
         self.since.2
     }

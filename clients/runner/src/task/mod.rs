@@ -12,7 +12,6 @@
 //! a bind passes through `AwaitingData` before each `Starting`.
 
 mod adopt;
-mod backoff;
 mod check_rules;
 mod checks;
 mod data_wait;
@@ -35,8 +34,8 @@ use model::{
     api::{EndpointCreate, TaskState, TaskStatus},
     reasons::{TaskReason, v0_4},
 };
+use netd_util::Backoff;
 
-pub(crate) use backoff::Backoff;
 pub(crate) use check_rules::CheckRules;
 use checks::Checks;
 pub(crate) use events::{AttachFailure, DataWait, Leftover, ProcessEnd, TaskAction, TaskEvent, TaskOrder};
@@ -46,6 +45,8 @@ use policy::RestartPolicy;
 
 /// Interval for repeating SIGKILL. Only a process stuck in the kernel survives it.
 const KILL_AGAIN: Duration = Duration::from_secs(5);
+/// Delays between attempts to attach, so that immediate failures do not load the machine.
+const ATTACH_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
 
 #[derive(Debug, Clone)]
 enum Phase {
@@ -107,7 +108,7 @@ pub(crate) struct Task {
     /// The assignment that the endpoint and process were created for.
     current: Option<TaskOrder>,
     phase: Phase,
-    attach_pause: Backoff,
+    attach_backoff: Backoff,
     policy: RestartPolicy,
     restarts: u32,
     /// This slot has had an earlier task.
@@ -143,7 +144,7 @@ impl Task {
             wanted: None,
             current: None,
             phase: Phase::Void,
-            attach_pause: Backoff::default(),
+            attach_backoff: ATTACH_BACKOFF,
             policy: RestartPolicy::default(),
             restarts: 0,
             begun_before: false,
@@ -403,7 +404,7 @@ impl Task {
     }
 
     fn attach_failed(&mut self, now: Duration, failure: &AttachFailure, out: &mut Vec<TaskAction>) {
-        let pause = self.attach_pause.fail();
+        let pause = self.attach_backoff.next_delay();
         self.phase = Phase::AttachPause { until: now + pause };
         let message = format!(
             "not attached: {}; next try in {} s",

@@ -8,7 +8,7 @@ use model::{
 };
 
 use super::{
-    Backoff, CheckRules, KILL_AGAIN, Phase, ProcessEnd, Task, TaskAction, TaskEvent,
+    CheckRules, KILL_AGAIN, Phase, ProcessEnd, Task, TaskAction, TaskEvent,
     checks::{CheckResult, Checks},
     policy::{self, AfterEnd},
 };
@@ -19,7 +19,7 @@ impl Task {
         match (&mut self.phase, event) {
             (Phase::Attaching, TaskEvent::Attached { .. }) => {
                 self.attached = true;
-                self.attach_pause = Backoff::default();
+                self.attach_backoff.reset();
                 if self.stale() {
                     self.detach(out);
                 } else {
@@ -37,10 +37,10 @@ impl Task {
                 out.push(TaskAction::Kill);
             }
             (Phase::Running { attach_at, .. }, TaskEvent::NotAttached(_)) => {
-                *attach_at = Some(now + self.attach_pause.fail());
+                *attach_at = Some(now + self.attach_backoff.next_delay());
             }
             (Phase::Running { .. }, TaskEvent::Attached { same: true }) => {
-                self.attach_pause = Backoff::default();
+                self.attach_backoff.reset();
             }
             (Phase::AwaitingData { .. }, TaskEvent::DataChecked(result)) => self.data_checked(now, result, out),
             (Phase::Starting, TaskEvent::Delayed { why, reason, move_away }) => {
@@ -100,7 +100,7 @@ impl Task {
             (Phase::Detaching, TaskEvent::Detached) => {
                 self.found_draining = false;
                 self.attached = false;
-                self.attach_pause = Backoff::default();
+                self.attach_backoff.reset();
                 if self.finished.is_some() && !self.stale() {
                     self.phase = Phase::Done;
                     return;
@@ -112,7 +112,7 @@ impl Task {
                 self.begin_again(now, out);
             }
             (Phase::Detaching, TaskEvent::NotDetached(_)) => {
-                let until = now + self.attach_pause.fail();
+                let until = now + self.attach_backoff.next_delay();
                 self.phase = Phase::DetachPause { until };
             }
             _ => {}

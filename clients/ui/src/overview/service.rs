@@ -10,6 +10,7 @@ use model::{
     api::{ServiceView, TaskView},
     spec::Locality,
 };
+use netd_util::text::and_more_in_parens;
 use serde::Serialize;
 
 use super::{
@@ -125,10 +126,7 @@ fn problem(view: &ServiceView, backends: &[Backend]) -> Option<String> {
             .filter(|backend| backend.state == state && !dead_nodes.contains(&backend.node));
         let first = all.next()?;
         let text = format!("{} is out: {}", first.name, first.why.as_ref()?);
-        Some(match all.count() {
-            0 => text,
-            more => format!("{text} (and {more} more)"),
-        })
+        Some(and_more_in_parens(text, all.count()))
     };
     let missing = || {
         let short = view.service.spec.job.is_none() && backends.len() < Service::wanted_backends(view);

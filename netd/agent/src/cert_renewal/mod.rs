@@ -20,6 +20,7 @@ use model::{
 use netd_identity::{Credentials, Csr, Holding, IdentityError, Issued, NodeKey, Tls, Vault, fingerprint};
 use netd_rpc::{LocalDispatcher, LocalManager};
 use netd_sync::watch;
+use netd_util::clock::since_epoch;
 use state_machine::{RenewalAction, RenewalEvent, RenewalMachine, RenewalNow, WantedCertificate};
 
 use crate::dispatcher_client::DispatcherClient;
@@ -49,11 +50,10 @@ pub struct CredentialKeeper {
 
 /// Summarises credentials for the node's report.
 pub(crate) fn holding(c: &Credentials, tls: &Tls) -> Holding {
-    let until = tls.not_after().duration_since(SystemTime::UNIX_EPOCH);
     Holding {
         roots: split_pem(&c.ca).map(|p| fingerprint(&p)).collect(),
         issuer: c.issuer.clone(),
-        until: until.map_or(0, |d| d.as_secs()),
+        until: since_epoch(tls.not_after()).as_secs(),
         gossip: c.gossip.iter().map(|k| k.id).collect(),
     }
 }

@@ -32,6 +32,7 @@ use netd_rpc::{
     Heartbeat,
     message::{ManagerReply, ManagerRequest, NodeQuery, ToManager, ToNode},
 };
+use netd_util::Backoff;
 use rand::{prelude::*, rngs::StdRng};
 
 /// Pause after the first failure. It doubles with each further one.
@@ -149,7 +150,7 @@ pub(super) struct ClientMachine {
     me: NodeId,
     rng: StdRng,
     phase: ClientPhase,
-    backoff: Duration,
+    backoff: Backoff,
     /// Streams start from revision 0 until a snapshot has arrived.
     needs_snapshot: bool,
     last_message_at: Option<Instant>,
@@ -163,7 +164,7 @@ impl ClientMachine {
             me,
             rng: StdRng::seed_from_u64(seed),
             phase: ClientPhase::Connecting,
-            backoff: BACKOFF_MIN,
+            backoff: Backoff::new(BACKOFF_MIN, BACKOFF_MAX),
             needs_snapshot: false,
             last_message_at: None,
             announced_leader: None,
@@ -304,7 +305,7 @@ impl ClientMachine {
     }
 
     fn receive(&mut self, now: &ClientNow, message: ToNode) {
-        self.backoff = BACKOFF_MIN;
+        self.backoff.reset();
         self.last_message_at = Some(now.time);
         match message {
             ToNode::Welcome { keys } => self.actions.push(ClientAction::PublishKeys(keys)),
@@ -328,7 +329,7 @@ impl ClientMachine {
             }
             ToNode::Refused(refusal) => {
                 // An early retry would be refused too.
-                self.backoff = BACKOFF_MAX;
+                self.backoff.set_next(BACKOFF_MAX);
                 self.fail(now, Error::other(refusal));
             }
             ToNode::Ping => {}
@@ -367,14 +368,13 @@ impl ClientMachine {
     }
 
     fn reconnect_soon(&mut self, now: &ClientNow, why: &str) {
-        self.backoff = BACKOFF_MIN;
+        self.backoff.reset();
         self.fail(now, Error::other(why));
     }
 
     fn fail(&mut self, now: &ClientNow, error: Error) {
         // Jitter keeps nodes from reconnecting all at once.
-        let until = now.time + self.backoff.mul_f64(self.rng.random_range(0.5..1.0));
-        self.backoff = (self.backoff * 2).min(BACKOFF_MAX);
+        let until = now.time + self.backoff.next_delay().mul_f64(self.rng.random_range(0.5..1.0));
         self.phase = ClientPhase::Backoff { until };
         self.actions.push(ClientAction::Disconnect(Some(error)));
     }

@@ -19,7 +19,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
     path::{Path, PathBuf},
-    time::{Duration, SystemTime},
+    time::Duration,
 };
 
 use cluster::addresses::{AddressSpace, Returned};
@@ -31,6 +31,7 @@ use model::{
     intent::{PublishedPort, Service},
     row::{Aliases, EndpointExtras},
 };
+use netd_util::clock::unix_secs;
 use serde::{Deserialize, Serialize};
 
 pub(crate) use local_endpoints::{LocalEndpoints, not_found};
@@ -191,13 +192,6 @@ pub struct Endpoints {
     return_failure: Option<String>,
 }
 
-fn now_s() -> u64 {
-    SystemTime::now()
-        .duration_since(SystemTime::UNIX_EPOCH)
-        .unwrap_or_default()
-        .as_secs()
-}
-
 impl Endpoints {
     /// A missing file is an empty table. A damaged one is an error, because its addresses must not be allocated twice.
     pub fn open(state_dir: &Path) -> std::io::Result<Endpoints> {
@@ -299,7 +293,7 @@ impl Endpoints {
 
     /// Lowest free offset of a network in this node's blocks.
     pub fn free_offset(&self, intent: &Intent, me: NodeId, vni: Vni) -> Result<u32, NoAddress> {
-        let now = now_s();
+        let now = unix_secs();
         let taken: BTreeSet<u32> = self
             .stored
             .endpoints
@@ -435,7 +429,7 @@ impl Endpoints {
     }
 
     fn remove_from_memory(&mut self, group: &BTreeMap<EndpointId, Endpoint>) {
-        let now = now_s();
+        let now = unix_secs();
         self.stored.quarantined.retain(|(_, _, until)| *until > now);
         for (id, e) in group {
             self.stored.endpoints.remove(id);

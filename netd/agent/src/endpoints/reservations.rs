@@ -6,15 +6,16 @@ use std::time::Duration;
 
 use cluster::addresses::AddressSpace;
 use model::{EndpointId, Intent, NodeId, Vni, intent::BLOCK};
+use netd_util::clock::unix_secs;
 
-use super::{Endpoints, now_s};
+use super::Endpoints;
 
 /// Longer than a container takes to start.
 pub(crate) const RESERVATION: Duration = Duration::from_secs(120);
 
 impl Endpoints {
     pub(crate) fn reserve(&mut self, vni: Vni, offset: u32) -> std::io::Result<()> {
-        let now = now_s();
+        let now = unix_secs();
         self.stored.quarantined.retain(|(_, _, until)| *until > now);
         self.stored.reserved.retain(|(_, _, until)| *until > now);
         let entry = (vni, offset, now + RESERVATION.as_secs());
@@ -37,7 +38,7 @@ impl Endpoints {
 
     /// Whether a new endpoint may take this address. After its reservation has expired, it must be free.
     pub(crate) fn may_claim(&self, intent: &Intent, me: NodeId, vni: Vni, offset: u32) -> bool {
-        let now = now_s();
+        let now = unix_secs();
         let holds = |(v, o, until): &(Vni, u32, u64)| (*v, *o) == (vni, offset) && *until > now;
         if self.all().values().any(|e| (e.vni, e.offset) == (vni, offset)) {
             return false;

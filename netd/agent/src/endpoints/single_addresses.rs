@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use cluster::addresses::{self, AddressRequest, AddressSpace, InUse, SlotRule, Want};
 use model::{ApiError, Intent, NodeId, Vni, intent::BLOCK, ledger::Owner, reasons::Problem};
+use netd_util::clock::unix_secs;
 
-use super::{Endpoint, Endpoints, LocalEndpoints, now_s};
+use super::{Endpoint, Endpoints, LocalEndpoints};
 use crate::{dispatcher_client::DispatcherClient, local_view::LocalView};
 
 /// Interval of retries, and of checks for expired reservations.
@@ -158,7 +159,7 @@ impl Endpoints {
     }
 
     pub(super) fn is_quarantined(&self, vni: Vni, offset: u32) -> bool {
-        let now = now_s();
+        let now = unix_secs();
         self.stored
             .quarantined
             .iter()
@@ -170,7 +171,7 @@ impl Endpoints {
     }
 
     fn in_use(&self, vni: Vni) -> InUse {
-        let now = now_s();
+        let now = unix_secs();
         let reserved = self
             .stored
             .reserved

@@ -9,8 +9,9 @@ use std::{
 };
 
 use model::{Intent, NodeId, Vni, intent::BLOCK};
+use netd_util::clock::unix_secs;
 
-use super::{Endpoints, LocalEndpoints, now_s};
+use super::{Endpoints, LocalEndpoints};
 use crate::{dispatcher_client::DispatcherClient, local_view::LocalView};
 
 /// Interval between checks for unused blocks.
@@ -95,7 +96,7 @@ impl Endpoints {
             .filter(|(_, _, owner)| *owner == me)
             .map(|(vni, k, _)| (vni, k))
             .collect();
-        let at = now_s();
+        let at = unix_secs();
         let quarantined = self.stored.quarantined.iter().filter(|(_, _, until)| *until > at);
         let used = self.stored.endpoints.values().map(|e| (e.vni, e.offset));
         let used = used.chain(quarantined.map(|(vni, offset, _)| (*vni, *offset)));

@@ -6,13 +6,12 @@ use std::{
     os::unix::fs::{DirBuilderExt, FileExt},
     path::{Path, PathBuf},
     sync::{Arc, Mutex},
-    time::SystemTime,
 };
 
 use cluster::gossip::{Counters, Reservation, SavedView};
 use netd_config::{failures, write_atomic};
 use netd_sync::watch;
-use netd_util::IgnorePoison;
+use netd_util::{IgnorePoison, clock::unix_secs};
 
 use super::GossipError;
 
@@ -104,9 +103,7 @@ impl GossipDisk {
                 SavedView::default()
             }),
         };
-        let clock = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
-        let clock = clock.map_or(0, |d| d.as_secs());
-        let reservation = Reservation::after(counters, clock);
+        let reservation = Reservation::after(counters, unix_secs());
         let disk = GossipDisk {
             dir,
             queue: watch::Sender::default(),

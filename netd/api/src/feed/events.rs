@@ -1,9 +1,6 @@
 //! Describes the difference between two views as events.
 
-use std::{
-    fmt::Display,
-    time::{SystemTime, UNIX_EPOCH},
-};
+use std::fmt::Display;
 
 use cluster::view::{each_difference, each_row};
 use model::{
@@ -11,6 +8,7 @@ use model::{
     api::{Event, EventAction, FileKind, NodeHealth, TaskInfo},
     intent::ObjectKey,
 };
+use netd_util::clock::unix_ms;
 use serde::Serialize;
 
 use super::{
@@ -35,9 +33,8 @@ fn word(state: impl Serialize) -> Option<String> {
 }
 
 fn event(kind: &str, name: impl Display, action: EventAction, state: impl Serialize) -> Event {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     Event {
-        at_ms: u64::try_from(now.as_millis()).unwrap_or(u64::MAX),
+        at_ms: unix_ms(),
         kind: kind.to_owned(),
         name: name.to_string(),
         action,

@@ -8,12 +8,10 @@ use model::{
     https::{PROXY, follow_labels, has_dormant_labels, parse_name},
 };
 use netd_https::{OrderRecord, acme::AccountKey, check, proxy};
-use netd_leader::https::{
-    controller, orders,
-    stored::{Stored, now},
-};
+use netd_leader::https::{controller, orders, stored::Stored};
 use netd_lifecycle::ClusterMember;
 use netd_manager::{Condition, Manager};
+use netd_util::clock::unix_secs;
 
 use crate::{
     ApiState,
@@ -66,7 +64,7 @@ pub(crate) async fn rotate(State(d): State<ApiState>) -> Result<Answer<ChangeAns
 
 /// On the leader.
 pub(crate) fn problems(c: &ClusterMember, m: &Manager) -> Vec<String> {
-    let views = Stored::read(m).routes().views(now(), |_, _| false).into_iter();
+    let views = Stored::read(m).routes().views(unix_secs(), |_, _| false).into_iter();
     let of_names = views.filter_map(|view| Some(format!("https://{}: {}", view.name, view.problem?)));
     controller::proxy_problem(c).into_iter().chain(of_names).collect()
 }
@@ -122,7 +120,7 @@ fn check_certificates(m: &Manager, name: &Name, spec: &ServiceSpec) -> Result<()
         return Ok(());
     }
     let stored = Stored::read(m);
-    check::certificates(&stored.intent, &stored, name, spec, now())
+    check::certificates(&stored.intent, &stored, name, spec, unix_secs())
 }
 
 /// Refuses a value of `https-constraints` that would stop every task of the proxy.

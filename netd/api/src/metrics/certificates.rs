@@ -1,14 +1,15 @@
 //! The certificates of HTTPS, from a manager's own log.
 
 use model::api::HttpsView;
-use netd_leader::https::{Stored, now};
+use netd_leader::https::Stored;
 use netd_lifecycle::ClusterMember;
+use netd_util::clock::unix_secs;
 
 use super::exposition::Exposition;
 
 pub(super) fn write(out: &mut Exposition, c: &ClusterMember) {
     let Some(m) = c.manager_now() else { return };
-    let views = Stored::read(&m).routes().views(now(), |_, _| false);
+    let views = Stored::read(&m).routes().views(unix_secs(), |_, _| false);
     let mut family = |name, help, value: fn(&HttpsView) -> Option<u64>| {
         out.gauge(name, help);
         for (view, value) in views.iter().filter_map(|view| Some((view, value(view)?))) {

@@ -1,6 +1,6 @@
 //! The metrics that netd reads from its own memory.
 
-use std::{collections::BTreeMap, time::UNIX_EPOCH};
+use std::collections::BTreeMap;
 
 use cluster::{floating, view};
 use model::{
@@ -9,6 +9,7 @@ use model::{
     row::{Datapath, EndpointState},
 };
 use netd_lifecycle::{ClusterMember, Daemon};
+use netd_util::clock::since_epoch;
 
 use super::exposition::Exposition;
 use crate::handlers::{cluster::quorum_of, services, status};
@@ -46,7 +47,7 @@ fn node(out: &mut Exposition, c: &ClusterMember) {
     out.gauge("netd_manager_connected", "Whether this node has a stream to a manager.")
         .flag(*c.to_manager.connected().borrow());
     let (issued, expiry) = c.credentials().tls().life();
-    let [issued, expiry] = [issued, expiry].map(|t| t.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs());
+    let [issued, expiry] = [issued, expiry].map(|time| since_epoch(time).as_secs());
     out.gauge(
         "netd_certificate_issue_timestamp_seconds",
         "Start of this node's certificate.",

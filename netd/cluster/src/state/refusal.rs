@@ -3,6 +3,7 @@
 use std::fmt::Display;
 
 use model::{ApiError, Code, error::About, settings::SettingError};
+use netd_util::text::list_at_most;
 use serde::{Deserialize, Serialize};
 
 /// The `reason` and `about` of an [`ApiError`].
@@ -94,10 +95,5 @@ pub(crate) fn listed(all: Vec<String>) -> String {
     if all.is_empty() {
         return "none".into();
     }
-    let more = all.len().saturating_sub(SHOWN);
-    let mut text = all.into_iter().take(SHOWN).collect::<Vec<_>>().join(", ");
-    if more > 0 {
-        text.push_str(&format!(" and {more} more"));
-    }
-    text
+    list_at_most(all, SHOWN)
 }

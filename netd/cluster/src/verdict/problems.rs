@@ -7,6 +7,7 @@ use model::{
     reasons::v0_4::SEEN_BY_LEADER,
     verdict::{Condition, Fault},
 };
+use netd_util::text::list_at_most;
 
 use crate::{
     rows::Facts,
@@ -21,10 +22,7 @@ fn hostname(intent: &Intent, node: NodeId) -> &str {
 }
 
 fn list(names: &[&str]) -> String {
-    match names.split_at_checked(MAX_NAMED) {
-        Some((first, rest)) if !rest.is_empty() => format!("{} and {} more", first.join(", "), rest.len()),
-        _ => names.join(", "),
-    }
+    list_at_most(names, MAX_NAMED)
 }
 
 /// The findings against one node, without those that concern a pair.

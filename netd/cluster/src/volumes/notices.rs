@@ -10,6 +10,7 @@ use model::{
     register::{CopyState, Users},
     spec::VolumePolicy,
 };
+use netd_util::text::and_more_in_parens;
 
 use super::{
     mounts::{copies, copy, hostname, is_bind, is_moving, is_tracked, lists, of_slot},
@@ -186,13 +187,9 @@ fn describe_abandoned(intent: &Intent, name: &Name, abandoned: &Abandoned<'_>, o
 
     // Only the operator knows which of several copies counts.
     let host = if let [only] = hosts[..] { only } else { "NODE" };
-    let hosts = hosts.join(" and ");
-    let more = match others {
-        0 => String::new(),
-        count => format!(" (and {count} more)"),
-    };
+    let hosts = and_more_in_parens(hosts.join(" and "), others);
     format!(
-        "{name}.{slot} has left its volume {volume} behind on {hosts}{more}; to return to it: netctl volume use {volume} {host}; \
+        "{name}.{slot} has left its volume {volume} behind on {hosts}; to return to it: netctl volume use {volume} {host}; \
          to give it up: netctl volume rm {volume} --node {host}"
     )
 }

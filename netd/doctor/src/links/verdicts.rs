@@ -6,6 +6,7 @@ use model::{
     NodeId,
     api::{DoctorVerdict, Finding},
 };
+use netd_util::text::list_at_most;
 
 use super::{
     Links,
@@ -116,11 +117,7 @@ fn directions(node: &Member, pairs: &[Pair<'_>]) -> String {
 }
 
 fn list(names: BTreeSet<&str>) -> String {
-    let named = Vec::from_iter(names.iter().copied().take(NAMED)).join(", ");
-    match names.len().saturating_sub(NAMED) {
-        0 => named,
-        more => format!("{named} and {more} more"),
-    }
+    list_at_most(names, NAMED)
 }
 
 fn describe(fault: &Fault, node: &Member, way: &str) -> Finding {

@@ -13,7 +13,7 @@ use model::{ApiError, Intent, Name, ServiceSpec, api::HttpsView, hint, https::PR
 use netd_https::{Authority, Bundle, OrderRecord, Routes, acme::AccountKey, has_routes, proxy};
 use netd_lifecycle::{ClusterMember, Daemon, MemberLocal};
 use netd_manager::Manager;
-use netd_util::Backoff;
+use netd_util::{Backoff, clock::unix_secs};
 use tokio::{
     task::JoinSet,
     time::{sleep, timeout},
@@ -24,7 +24,7 @@ use super::{
     plan::{LoadState, ProxyState},
     proxy_service,
     proxy_tasks::{self, ProxyTask},
-    stored::{Stored, now, write_secret},
+    stored::{Stored, write_secret},
 };
 use crate::leading::{SharedState, while_leading};
 
@@ -58,7 +58,7 @@ pub fn route_views(member: &ClusterMember, manager: &Manager) -> Vec<HttpsView> 
 
     let shared = STATE.get(member);
     let state = shared.lock();
-    let mut views = routes.views(now(), |name, route| state.all_serve(&tasks, name, route));
+    let mut views = routes.views(unix_secs(), |name, route| state.all_serve(&tasks, name, route));
     let problem = state.problem(&stored.intent);
     for view in views.iter_mut().filter(|view| !view.served && view.problem.is_none()) {
         view.problem.clone_from(&problem);
@@ -224,7 +224,7 @@ impl BundleController {
             return;
         };
         for (name, route) in &self.routes.by_name {
-            let is_due = self.routes.due_at(route).is_some_and(|due_at| due_at <= now());
+            let is_due = self.routes.due_at(route).is_some_and(|due_at| due_at <= unix_secs());
             let has_capacity = self.names_being_ordered.len() < MAX_CONCURRENT_ORDERS;
             if is_due && has_capacity && self.names_being_ordered.insert(name.clone()) {
                 self.orders
@@ -235,7 +235,7 @@ impl BundleController {
 
     async fn remove_one_obsolete_record(&mut self, manager: &Manager) {
         if let Some((obsolete_at, name)) = self.unrouted.first()
-            && *obsolete_at <= now()
+            && *obsolete_at <= unix_secs()
         {
             // After a failure, the next round tries again.
             let _ = write_secret(manager, format!("{}{name}", OrderRecord::SECRET), None).await;

@@ -11,4 +11,4 @@ mod proxy_service;
 mod proxy_tasks;
 pub mod stored;
 
-pub use stored::{Stored, now};
+pub use stored::Stored;

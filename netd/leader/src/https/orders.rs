@@ -9,8 +9,9 @@ use netd_https::{
     acme::{AccountKey, Client},
 };
 use netd_manager::Manager;
+use netd_util::clock::unix_secs;
 
-use super::stored::{now, write_secret};
+use super::stored::write_secret;
 
 /// Applies `change` to the record of `name`, writes the result to the log if it differs, and returns it.
 pub async fn update_record(
@@ -45,7 +46,7 @@ pub(super) async fn attempt_order(
     authority: &Authority,
     key: &AccountKey,
 ) -> Result<(), ApiError> {
-    let record = update_record(manager, name, |record| record.begin(authority, now())).await?;
+    let record = update_record(manager, name, |record| record.begin(authority, unix_secs())).await?;
     let result = match Box::pin(obtain_certificate(manager, name, authority, key, record)).await {
         Ok(certificate) => Ok(certificate),
         Err(OrderError::Ca(failure)) => Err(failure),
@@ -56,7 +57,7 @@ pub(super) async fn attempt_order(
         Ok(_) => tracing::info!("{name} has a new certificate"),
         Err(failure) => tracing::warn!("the order for {name} failed: {}", failure.why),
     }
-    update_record(manager, name, |record| record.end(authority, result, now()))
+    update_record(manager, name, |record| record.end(authority, result, unix_secs()))
         .await
         .map(drop)
 }

@@ -3,11 +3,7 @@
 //! The routes are part of the services' specifications. Certificates that users supply are ordinary secrets. The
 //! ACME account and the ordered certificates are secrets of the managers, whose names begin with `https.`.
 
-use std::{
-    collections::BTreeMap,
-    sync::Arc,
-    time::{SystemTime, UNIX_EPOCH},
-};
+use std::{collections::BTreeMap, sync::Arc};
 
 use cluster::{
     files::Files,
@@ -19,14 +15,6 @@ use model::{
 };
 use netd_https::{Bundle, OrderRecord, Routes, Secrets, proxy};
 use netd_manager::Manager;
-
-/// Seconds since 1970.
-pub fn now() -> u64 {
-    SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .unwrap_or_default()
-        .as_secs()
-}
 
 /// A snapshot of the log's HTTPS data. It is a copy, so that parsing certificates does not block the log.
 pub struct Stored {

@@ -4,12 +4,13 @@ use std::time::Duration;
 
 use netd_config::registry_url::Url;
 use netd_sync::watch;
+use netd_util::Backoff;
 use tokio::{task::JoinHandle, time::timeout};
 
 use super::{DiscoverContext, DiscoverError, OPERATION_TIMEOUT, Registry, open};
 
 /// First and longest pause after a failure.
-const RETRY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
+const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 /// Longest interval between renewals, in case someone deleted the entry.
 const MAX_RENEW_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -67,7 +68,7 @@ pub(super) async fn keep_announced(
     mut addr: watch::Receiver<Option<String>>,
     problem: watch::Sender<Option<String>>,
 ) {
-    let mut retry = RETRY.0;
+    let mut backoff = RETRY;
     let mut announced = false;
     loop {
         let now = addr.borrow_and_update().clone();
@@ -86,13 +87,12 @@ pub(super) async fn keep_announced(
         let wait = match result {
             Ok(granted) => {
                 announced = now.is_some();
-                retry = RETRY.0;
+                backoff.reset();
                 (granted / 3).min(MAX_RENEW_INTERVAL)
             }
             Err(why) => {
                 announced |= now.is_some();
-                let wait = retry.min(ttl / 3);
-                retry = (retry * 2).min(RETRY.1);
+                let wait = backoff.next_delay().min(ttl / 3);
                 if *problem.borrow() != failed {
                     tracing::warn!("this manager cannot be announced: {why}");
                 }

@@ -9,6 +9,7 @@ use kernel::{
 };
 use model::{Intent, error::chain, intent::Service};
 use netd_agent::host::{self, Host};
+use netd_util::text::and_more;
 
 use super::CleanPass;
 use crate::{
@@ -240,11 +241,7 @@ fn moved_vteps(before: &BTreeMap<u32, MemberVal>, now: &BTreeMap<u32, MemberVal>
 fn missing_ipv6_warning(intent: &Intent) -> Option<String> {
     let asked = intent.networks.iter().filter(|(_, n)| n.subnet6.is_some());
     let names: Vec<&str> = asked.map(|(name, _)| name.as_str()).collect();
-    let some = names.first()?;
-    let all = match names.len() {
-        1 => (*some).to_owned(),
-        n => format!("{some} and {} more", n - 1),
-    };
+    let all = and_more(names.first()?, names.len() - 1);
     Some(format!(
         "this host's kernel runs without IPv6, so its tasks have IPv4 alone on the network {all}; hint: take ipv6.disable=1 off the kernel's command line (cat /proc/cmdline), and restart the host"
     ))

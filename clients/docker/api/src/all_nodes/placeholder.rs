@@ -1,8 +1,7 @@
 //! A row that stands for the containers of a node without an answer. `docker ps` can show no warning.
 
-use std::time::UNIX_EPOCH;
-
 use netd_swarm::Error;
+use netd_util::clock::unix_secs;
 use serde_json::{Value, json};
 
 use super::engines::{NODE_LABEL, Node};
@@ -26,7 +25,7 @@ pub(super) fn row(node: &Node, why: &str) -> Value {
         "Image": "unknown",
         "ImageID": "",
         "Command": "",
-        "Created": UNIX_EPOCH.elapsed().unwrap_or_default().as_secs(),
+        "Created": unix_secs(),
         "State": "dead",
         "Status": format!("Unknown ({why})"),
         "Labels": {NODE_LABEL: node.name},

@@ -8,12 +8,13 @@ use std::{future::ready, io, ops::RangeInclusive, time::Duration};
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt, stream};
 use netd_swarm::{Error, Filters, Result, time};
+use netd_util::clock::unix_nanos;
 use serde_json::Value;
 use tokio::time::sleep;
 
 use crate::{
     api::Api,
-    event_log::{Cursor, Event, now_nanos},
+    event_log::{Cursor, Event},
     http::{Answer, Query, Request, Response, Version},
     overlay_twins,
 };
@@ -38,7 +39,7 @@ const LAST_EVENTS: Duration = Duration::from_millis(200);
 pub(crate) async fn stream(api: &Api, mut request: Request) -> Answer {
     let filters = parse_filters(request.query.text("filters"))?;
     overlay_twins::widen_event_filter(&api.mirror.last(), &filters, &mut request.query);
-    let (now, version) = (now_nanos(), request.version);
+    let (now, version) = (unix_nanos(), request.version);
     let period = period(&request.query, now)?;
     let (since, until) = (*period.start(), *period.end());
     let wanted = move |event: &Event| period.contains(&event.nanos) && matches(event, &filters);

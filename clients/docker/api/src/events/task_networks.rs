@@ -4,12 +4,13 @@ use std::{collections::BTreeMap, pin::pin};
 
 use futures_util::StreamExt;
 use netd_swarm::network;
+use netd_util::clock::unix_nanos;
 use serde_json::json;
 
 use super::local;
 use crate::{
     api::Api,
-    event_log::{Event, now_nanos},
+    event_log::Event,
     http::{Request, escape},
     mirror::{Cluster, Kind},
     networks::endpoints,
@@ -24,7 +25,7 @@ type Overlays = BTreeMap<String, String>;
 pub(crate) async fn record_task_networks(api: Api) {
     let filters = json!({"type": ["container"], "event": ["start", "die"], "label": [TASK_LABEL]});
     let request = Request::new("GET", &format!("/events?filters={}", escape(&filters.to_string())));
-    let mut events = pin!(local::follow(api.dockerd.clone(), request, now_nanos()));
+    let mut events = pin!(local::follow(api.dockerd.clone(), request, unix_nanos()));
     // An endpoint may be gone before the event `die` arrives.
     let mut connected: BTreeMap<String, Overlays> = BTreeMap::new();
     while let Some(event) = events.next().await {
@@ -49,7 +50,7 @@ pub(crate) async fn record_task_networks(api: Api) {
                 action,
                 id,
                 attributes: attributes.map(|(key, value)| (key.to_owned(), value.to_owned())).into(),
-                nanos: now_nanos(),
+                nanos: unix_nanos(),
             });
         }
     }

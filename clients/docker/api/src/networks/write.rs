@@ -1,12 +1,10 @@
 //! Creates, removes and prunes networks.
 
-use std::{
-    collections::BTreeMap,
-    time::{SystemTime, UNIX_EPOCH},
-};
+use std::collections::BTreeMap;
 
 use model::{api::NetworkInfo, units::parse_time};
 use netd_swarm::{Error, Filters, Result, json::field, network, time};
+use netd_util::clock::unix_ms;
 use serde_json::{Value, json};
 
 use super::{endpoints, lookup};
@@ -202,6 +200,5 @@ fn until_ms(filters: &Filters) -> Result<u64> {
         return Ok(nanos / 1_000_000);
     }
     let age = parse_time(text).ok_or_else(|| Error::invalid(format!("invalid filter 'until={text}'")))?;
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    Ok((now.as_millis() as u64).saturating_sub(age))
+    Ok(unix_ms().saturating_sub(age))
 }

@@ -10,6 +10,7 @@ use model::{
     ApiError, Code,
     api::{ChangeAnswer, Done, PolicyAnswer, PolicyChange, PolicyEdge, PolicyQuestion, PolicyView},
 };
+use netd_util::text::and_more;
 
 use crate::{
     Run,
@@ -146,13 +147,9 @@ pub(super) async fn warn(cx: &Context, network: &model::Name) {
             .filter_map(|edge| edge.missing.as_deref()),
     );
     if let Some(first) = broken.first() {
-        let more = if broken.len() > 1 {
-            format!(" and {} more", broken.len() - 1)
-        } else {
-            String::new()
-        };
+        let denied = and_more(first, broken.len() - 1);
         stderr(&format!(
-            "warning: the audit has seen traffic that is denied now: {first}{more}; try: netctl policy learn\n"
+            "warning: the audit has seen traffic that is denied now: {denied}; try: netctl policy learn\n"
         ));
     }
     for warning in view.warnings.iter().chain(&view.gaps) {

@@ -14,6 +14,7 @@ use std::{
 use clap::Args;
 use flate2::{Compression, write::GzEncoder};
 use model::{ApiError, Code};
+use netd_util::clock::unix_ms;
 
 use crate::{Run, context::Context, output, progress::Progress, timestamps};
 
@@ -32,7 +33,7 @@ pub(crate) struct BundleArgs {
 }
 
 pub(crate) async fn run(cx: &Context, args: BundleArgs) -> Run {
-    let now = timestamps::now_ms();
+    let now = unix_ms();
     let time: String = timestamps::rfc3339(now)
         .replace(['-', ':'], "")
         .chars()

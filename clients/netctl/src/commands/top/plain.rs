@@ -2,6 +2,7 @@
 
 use model::{ApiError, Code};
 use netd_ui::overview::Overview;
+use netd_util::clock::unix_ms;
 use serde_json::json;
 
 use super::{
@@ -56,7 +57,7 @@ fn note(notes: Vec<String>, noted: &mut Vec<String>) {
 }
 
 fn render(overview: &Overview, order: Order, format: Format, first: bool) -> String {
-    let time = timestamps::rfc3339(timestamps::now_ms());
+    let time = timestamps::rfc3339(unix_ms());
     let rows = rows(overview, order);
     let lines: Vec<String> = match format {
         Format::Json => vec![

@@ -191,7 +191,7 @@ fn the_cause_of_a_disconnect_sets_the_backoff() {
         (gossiped(2, 7), 100),
     ] {
         let mut s = Script::streaming();
-        s.machine.backoff = Duration::from_millis(800);
+        s.machine.backoff.set_next(Duration::from_millis(800));
         s.run([
             (0, gossiped(1, 7), ""),
             (0, gossiped(1, 7), ""),
