@@ -6,19 +6,17 @@
 
 use std::{sync::Arc, time::Duration};
 
-use http_body_util::{BodyExt, Full, Limited};
+use http_body_util::Full;
 use hyper::{
     Method, Request, StatusCode, Uri,
     body::Bytes,
-    client::conn::http1,
     header::{CONTENT_TYPE, HOST},
 };
-use hyper_util::rt::TokioIo;
 use model::settings::ExternalCa;
 use rustls::pki_types::{CertificateDer, ServerName, pem::PemObject};
 use serde::{Deserialize, Serialize};
 use tokio::{net::TcpStream, time::timeout};
-use tokio_rustls::TlsConnector;
+use tokio_rustls::{TlsConnector, client::TlsStream};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::{
@@ -138,13 +136,8 @@ async fn ask(signer: &ExternalCa, tls: &Tls, ca: &Ca, csr: &Csr, who: &Subject) 
         .connect(name, tcp)
         .await
         .map_err(|e| format!("its HTTPS is not trusted: {e}"))?;
-    let (mut sender, connection) = http1::handshake(TokioIo::new(stream))
-        .await
-        .map_err(|e| e.to_string())?;
-    let connection = tokio::spawn(connection);
-    let answer = exchange(&mut sender, &uri, csr, who).await;
-    connection.abort();
-    let pem = answer?;
+    let pem = exchange(stream, &uri, csr, who).await?;
+
     let trusted = ca.root().cert();
     match check_issued(&pem, [trusted].into_iter(), who, csr.key()) {
         Ok(()) => Ok(SignerAnswer::Good(pem)),
@@ -165,12 +158,7 @@ async fn ask(signer: &ExternalCa, tls: &Tls, ca: &Ca, csr: &Csr, who: &Subject) 
     }
 }
 
-async fn exchange(
-    sender: &mut http1::SendRequest<Full<Bytes>>,
-    uri: &Uri,
-    csr: &Csr,
-    who: &Subject,
-) -> Result<String, String> {
+async fn exchange(stream: TlsStream<TcpStream>, uri: &Uri, csr: &Csr, who: &Subject) -> Result<String, String> {
     let (node, named) = (who.node.plain(), who.uri());
     let sign = Sign {
         certificate_request: csr.pem(),
@@ -193,10 +181,10 @@ async fn exchange(
         .header(CONTENT_TYPE, "application/json")
         .body(Full::new(Bytes::from(body)))
         .map_err(|e| e.to_string())?;
-    let response = sender.send_request(request).await.map_err(|e| refused(&e))?;
-    let status = response.status();
-    let body = Limited::new(response.into_body(), MAX_ANSWER).collect().await;
-    let body = body.map_err(|e| format!("its answer: {e}"))?.to_bytes();
+
+    let (head, body) = netd_http::send(stream, request).await.map_err(|e| refused(&e))?;
+    let status = head.status;
+    let body = body.read(MAX_ANSWER).await.map_err(|e| format!("its answer: {e}"))?;
     let signed: Signed = match serde_json::from_slice(&body) {
         Ok(s) => s,
         Err(_) if status != StatusCode::OK => return Err(format!("it answered {status}")),

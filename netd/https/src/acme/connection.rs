@@ -9,15 +9,13 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use http_body_util::{BodyExt, Limited};
 use hyper::{
     Request, Uri,
     body::Bytes,
-    client::conn::http1,
     header::{HOST, RETRY_AFTER},
 };
-use hyper_util::rt::TokioIo;
 use instant_acme::{BodyWrapper, BytesResponse, Error, HttpClient};
+use netd_http::BoxError;
 use rustls::{
     ClientConfig, RootCertStore,
     pki_types::{CertificateDer, ServerName, pem::PemObject},
@@ -33,8 +31,6 @@ const PATIENCE: Duration = Duration::from_secs(30);
 const CONNECTING: Duration = Duration::from_secs(5);
 /// In bytes.
 const MAX_ANSWER: usize = 256 << 10;
-
-type Failure = Box<dyn std::error::Error + Send + Sync>;
 
 #[derive(Clone)]
 pub(super) struct Connector {
@@ -82,7 +78,7 @@ impl Connector {
         self.pause.load(Ordering::Relaxed)
     }
 
-    async fn send(&self, mut request: Request<BodyWrapper<Bytes>>) -> Result<BytesResponse, Failure> {
+    async fn send(&self, mut request: Request<BodyWrapper<Bytes>>) -> Result<BytesResponse, BoxError> {
         let uri = request.uri().clone();
         let server = uri
             .authority()
@@ -91,11 +87,10 @@ impl Connector {
         let host = server.host().trim_matches(['[', ']']);
         let tcp = connect(host, server.port_u16().unwrap_or(443)).await?;
         let tls = self.tls.connect(ServerName::try_from(host.to_owned())?, tcp).await?;
-        let (mut sender, connection) = http1::handshake(TokioIo::new(tls)).await?;
-        tokio::spawn(timeout(PATIENCE, connection));
+
         request.headers_mut().insert(HOST, server.as_str().parse()?);
         *request.uri_mut() = uri.path_and_query().map_or("/", |path| path.as_str()).parse()?;
-        let (parts, body) = sender.send_request(request).await?.into_parts();
+        let (parts, body) = netd_http::send(tls, request).await?;
         if !parts.status.is_success()
             && let Some(pause) = parts
                 .headers
@@ -104,7 +99,7 @@ impl Connector {
         {
             self.pause.store(pause, Ordering::Relaxed);
         }
-        let body = Limited::new(body, MAX_ANSWER).collect().await?.to_bytes();
+        let body = body.read(MAX_ANSWER).await?;
         Ok(BytesResponse {
             parts,
             body: Box::new(body),
@@ -112,7 +107,7 @@ impl Connector {
     }
 }
 
-async fn connect(host: &str, port: u16) -> Result<TcpStream, Failure> {
+async fn connect(host: &str, port: u16) -> Result<TcpStream, BoxError> {
     let mut last = "its name has no address".into();
     for address in tokio::net::lookup_host((host, port)).await? {
         match timeout(CONNECTING, TcpStream::connect(address)).await {

@@ -1,9 +1,9 @@
 //! A minimal HTTP/1.1 client for registries: one request per connection, with failover between hosts.
 
-use http_body_util::{BodyExt, Full, Limited};
-use hyper::{Method, Request, body::Bytes, client::conn::http1, header};
-use hyper_util::rt::TokioIo;
+use http_body_util::Full;
+use hyper::{Method, Request, body::Bytes, header};
 use netd_config::registry_url::Url;
+use netd_http::BoxError;
 use serde::de::DeserializeOwned;
 use tokio::net::TcpStream;
 
@@ -62,11 +62,8 @@ pub(super) async fn request(
         .await
 }
 
-type BoxError = Box<dyn std::error::Error + Send + Sync>;
-
 async fn request_host(host: &str, method: Method, path: &str, body: Bytes) -> Result<HttpAnswer, BoxError> {
     let stream = TcpStream::connect(host).await?;
-    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
     let request = Request::builder()
         .method(method)
         .uri(path)
@@ -74,16 +71,10 @@ async fn request_host(host: &str, method: Method, path: &str, body: Bytes) -> Re
         .header(header::CONTENT_TYPE, "application/json")
         .header(header::CONNECTION, "close")
         .body(Full::new(body))?;
-    let exchange = async {
-        let answer = sender.send_request(request).await?;
-        let status = answer.status().as_u16();
-        let body = Limited::new(answer.into_body(), MAX_ANSWER).collect().await?.to_bytes();
-        Ok::<_, BoxError>(HttpAnswer { status, body })
-    };
-    tokio::pin!(exchange, connection);
-    tokio::select! {
-        answer = &mut exchange => answer,
-        // The connection may finish before the whole body has been read.
-        _ = &mut connection => exchange.await,
-    }
+
+    let (head, body) = netd_http::send(stream, request).await?;
+    Ok(HttpAnswer {
+        status: head.status.as_u16(),
+        body: body.read(MAX_ANSWER).await?,
+    })
 }
