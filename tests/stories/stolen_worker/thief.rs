@@ -108,7 +108,7 @@ impl<'a> Thief<'a> {
         let node = self.credentials.node.to_string();
         for round in ["first", "second", "third"] {
             report.machine.os = round.to_owned();
-            self.query(manager, report.clone(), "stuck")?;
+            self.query(manager, report.clone(), "/internal/stuck")?;
             eventually("a round of the leader", SOON, || {
                 Ok(inspect_node(manager, &node)?.machine.os == round)
             })?;

@@ -1,8 +1,7 @@
 //! Reads that travel over a node's stream to its manager, since managers take no HTTP from workers.
 //!
 //! A client's request travels whole, as `relay_wire` defines. The daemon's own reads, and those that any manager
-//! answers, are the bare path of a GET: a manager of release 0.3 takes a relayed request only for a public route, and
-//! only while it leads. Nodes of 0.3 also send `stuck`, `told` and `logs NAME BODY`.
+//! answers, are the bare path of a GET: a manager takes a relayed request only for a public route.
 
 use std::{sync::Arc, time::Duration};
 
@@ -112,26 +111,12 @@ pub async fn query(router: Router, node: NodeId, query: String) -> (u16, String)
         .unwrap_or_else(|e| (e.code.http(), serde_json::to_string(&e).unwrap_or_default()))
 }
 
+/// Turns a bare path into a GET that is marked [`FromStream`]. Returns `None` if `query` is not a path.
 pub(crate) fn request(query: &str) -> Option<Request> {
-    let (head, body) = if let Some(logs) = query.strip_prefix("logs ") {
-        let (name, body) = logs.split_once(' ')?;
-        let name: model::EndpointId = name.parse().ok()?;
-        let noun = if name.slot().is_some() { "tasks" } else { "services" };
-        (Request::post(format!("/v1/{noun}/{name}/logs")), body)
-    } else if let Some(node) = query.strip_prefix("/v1/nodes/").and_then(|p| p.strip_suffix("/tasks")) {
-        // In a query `n2` is an id, even if a host has that name.
-        let node: NodeId = node.parse().ok()?;
-        (Request::get(format!("/v1/nodes/{}/tasks", node.in_path())), "")
-    } else {
-        let path = match query {
-            "stuck" => STUCK,
-            "told" => TROUBLE,
-            path if path.starts_with('/') => path,
-            _ => return None,
-        };
-        (Request::get(path), "")
-    };
-    head.extension(FromStream).body(Body::from(body.to_owned())).ok()
+    if !query.starts_with('/') {
+        return None;
+    }
+    Request::get(query).extension(FromStream).body(Body::empty()).ok()
 }
 
 pub(crate) fn not_offered(query: &str) -> ApiError {
@@ -154,14 +139,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn queries_of_every_release_become_marked_requests() {
+    fn paths_become_marked_requests() {
         for (query, want) in [
-            ("stuck", "GET /internal/stuck"),
             (STUCK, "GET /internal/stuck"),
-            ("told", "GET /internal/task-trouble"),
-            ("logs web {}", "POST /v1/services/web/logs"),
-            ("logs web.2 {\"tail\": 1}", "POST /v1/tasks/web.2/logs"),
-            ("/v1/nodes/n2/tasks", "GET /v1/nodes/n+2/tasks"),
+            (TROUBLE, "GET /internal/task-trouble"),
             ("/v1/nodes/n+2/tasks", "GET /v1/nodes/n+2/tasks"),
             ("/v1/convergence?revision=7", "GET /v1/convergence?revision=7"),
         ] {
@@ -169,14 +150,7 @@ mod tests {
             assert_eq!(format!("{} {}", request.method(), request.uri()), want);
             assert!(request.extensions().get::<FromStream>().is_some());
         }
-        for query in [
-            "",
-            "other",
-            "logs web",
-            "logs web/scale? {}",
-            "/v1/nodes/db/tasks",
-            "/a b",
-        ] {
+        for query in ["", "other", "logs web", "logs web/scale? {}", "/a b"] {
             assert!(request(query).is_none(), "{query}");
         }
     }

@@ -164,7 +164,7 @@ pub(super) fn text_seeds() -> Vec<Vec<u8>> {
         "2001-09-09T03:46:40.5+02:00",
         "1f-2-a0",
         "a=b,c!=d,!e",
-        "logs web.1 {}",
+        "/internal/stuck",
         "/v1/nodes/n2/tasks",
         r#"request {"method":"PUT","path":"/v1/a?b=c","content":{"headers":[["if-match","*"]],"body":"e30="}}"#,
         r#"{"status":200,"revision":7,"content":{"headers":[["etag","1"]],"body":"e30="}}"#,

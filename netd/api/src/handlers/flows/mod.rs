@@ -4,7 +4,7 @@ pub(crate) mod reading;
 
 use axum::{Extension, extract::State};
 use model::{
-    Code, Name,
+    Name,
     api::{FlowCounts, Flows, NodeFlows},
 };
 use netd_peer::{Caller, NodeCall};
@@ -50,27 +50,20 @@ pub(crate) async fn all(
 ) -> Result<Answer<Flows>, Fail> {
     let c = d.cluster()?;
     let intent = c.intent();
-    let path = match &q.service {
+    let mut path = match &q.service {
         Some(name) if !intent.services.contains_key(name) => return Err(services::unknown(&c, name)),
         Some(name) => format!("/v1/flows/local?service={name}"),
         None => "/v1/flows/local".to_owned(),
     };
     let nodes = intent.nodes.keys().copied().collect();
     let mut flows = Flows::default();
-    let plain = &NodeCall::get(&d, &caller, &path);
-    let separator = if q.service.is_some() { '&' } else { '?' };
-    let with_bytes = &NodeCall::get(&d, &caller, &format!("{path}{separator}task_bytes=true"));
-    let ask = |node| async move {
-        if q.task_bytes {
-            match with_bytes.on::<NodeFlows>(node).await {
-                // Release 0.3 refuses the parameter.
-                Err(e) if e.code == Code::Invalid => {}
-                answer => return answer,
-            }
-        }
-        plain.on(node).await
-    };
-    for (node, answer) in plain.fan_out(nodes, ask).await {
+    if q.task_bytes {
+        path.push(if q.service.is_some() { '&' } else { '?' });
+        path.push_str("task_bytes=true");
+    }
+
+    let call = NodeCall::get(&d, &caller, &path);
+    for (node, answer) in call.on_each::<NodeFlows>(nodes).await {
         match answer {
             Ok(counters) => drop(flows.nodes.insert(node, counters)),
             Err(e) => drop(flows.gaps.insert(node, e.message)),
