@@ -6,7 +6,7 @@ use model::{
     ApiError, Code, ServiceSpec,
     api::{RecordedCopy, ServiceInfo},
     spec::MountKind,
-    task_data::is_random_name,
+    task_data::{SLOT_TEMPLATE, is_random_name, slot_in_derived_name},
 };
 use netd_compose::{Origin, STACK_LABEL};
 use netd_swarm::derived_id;
@@ -29,19 +29,19 @@ fn derived_name(body: &Value, target: &str) -> String {
     format!("{}_{hash:.8}_{{{{.Task.Slot}}}}", name_in(body))
 }
 
-/// Whether `volume` has the derived name of a path at which the body mounts nothing.
+/// Whether `volume` has the name that slot 1 derives for a path at which the body mounts nothing.
 pub(super) fn is_unmounted(body: &Value, volume: &str) -> bool {
-    let rest = volume
-        .strip_prefix(name_in(body))
-        .and_then(|rest| rest.strip_prefix('_'));
-    let hash = rest
-        .and_then(|rest| rest.strip_suffix("_1"))
-        .filter(|hash| hash.len() == 8);
-    hash.is_some_and(|hash| {
-        mounts::all(body)
-            .iter()
-            .all(|mount| !derived_name(body, text(&mount["Target"])).contains(hash))
-    })
+    let Ok(service) = name_in(body).parse() else {
+        return false;
+    };
+    // The parser ignores case, but `derived_name` keeps the body's spelling.
+    if !volume.starts_with(name_in(body)) || slot_in_derived_name(&service, volume) != Some("1") {
+        return false;
+    }
+
+    mounts::all(body)
+        .iter()
+        .all(|mount| derived_name(body, text(&mount["Target"])).replace(SLOT_TEMPLATE, "1") != volume)
 }
 
 /// Adds a volume with a derived name, unless the body mounts something at `target`.
