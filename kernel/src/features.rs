@@ -1,7 +1,7 @@
 //! Finds the features that a data path needs and the kernel lacks, by trying them in a temporary namespace.
 //!
-//! `netctl doctor` prints the results. A [`Lack`] names
-//! one missing feature with its configuration option and module.
+//! `netctl doctor` prints the results. A [`Lack`] names one missing feature with its configuration option
+//! and module.
 
 use std::net::{Ipv4Addr, SocketAddrV4};
 

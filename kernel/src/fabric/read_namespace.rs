@@ -128,7 +128,7 @@ pub(super) fn read_host(rtnl: &mut Rtnl) -> Result<ObservedNamespace, RtnlError>
     for (name, link) in vpns.into_iter().filter(|(_, link)| with_clsact.contains(&link.index)) {
         observed.clsact.insert(name.clone());
         for filter in rtnl.classifiers(link.index, &|_| None)? {
-            if let Some(Match::Program { role: role::STAMP, .. }) = filter.classifier.map(|filter| filter.on) {
+            if let Some(Match::Program { role: role::STAMP, .. }) = filter.classifier.map(|classifier| classifier.on) {
                 observed
                     .classifiers
                     .insert(filter_position(name, &filter), filter.classifier);

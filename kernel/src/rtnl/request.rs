@@ -247,7 +247,7 @@ pub fn move_link(link: &LinkRef<'_>, netns: BorrowedFd<'_>) -> Request {
 pub const DELETE_AT_ONCE: usize = 100;
 
 /// Deletes up to [`DELETE_AT_ONCE`] devices and their veth peers as one group. The kernel then waits for its
-/// readers (about 30 ms) once instead of once per device. Request `index` adds device `index` to the group; the
+/// readers (about 30 ms) once instead of once per device. Request `i` adds `indices[i]` to the group; the
 /// last request deletes it.
 ///
 /// Takes indices, because an unknown name would make the kernel change the whole group.

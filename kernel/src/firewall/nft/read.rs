@@ -270,7 +270,7 @@ impl BaseChain {
 
     /// Whether iptables-nft reads it.
     pub(in crate::firewall) fn is_of_iptables(&self) -> bool {
-        self.protocol != INET && self.table == "filter" && self.name.chars().all(|chain| chain.is_ascii_uppercase())
+        self.protocol != INET && self.table == "filter" && self.name.chars().all(|letter| letter.is_ascii_uppercase())
     }
 }
 

@@ -6,6 +6,7 @@
 use std::os::fd::RawFd;
 
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_REPLACE};
+use overlay::PROGRAM_HANDLE;
 
 use super::{
     CLSACT, EGRESS, ETH_P_ALL, ETH_P_IP, INGRESS, RTM_GETQDISC, RTM_GETTFILTER, RTM_NEWTFILTER, Rtnl, RtnlError,
@@ -22,7 +23,6 @@ const TCA_BPF_FLAGS: u16 = 8;
 const TCA_BPF_ID: u16 = 11;
 /// `TCA_BPF_FLAG_ACT_DIRECT`: the program returns the verdict.
 const DIRECT_ACTION: u32 = 1;
-const HANDLE: u32 = 1;
 
 /// The kernel's id of the program that a filter runs, and the class id that the filter passes to it.
 #[derive(Debug, PartialEq, Eq)]
@@ -34,7 +34,7 @@ pub(crate) struct FilterProgram {
 /// Creates or atomically replaces a filter for IPv4. The program reads `class` as `tc_classid`.
 pub(crate) fn set_egress_program(index: u32, priority: u16, program: RawFd, name: &str, class: u32) -> Request {
     set(
-        header(index, HANDLE, EGRESS, pack_info(priority, ETH_P_IP)),
+        header(index, PROGRAM_HANDLE, EGRESS, pack_info(priority, ETH_P_IP)),
         program,
         name,
         class,
@@ -44,7 +44,7 @@ pub(crate) fn set_egress_program(index: u32, priority: u16, program: RawFd, name
 /// Like [`set_egress_program`], but at the ingress and for all protocols.
 pub(crate) fn set_ingress_program(index: u32, priority: u16, program: RawFd, name: &str, class: u32) -> Request {
     set(
-        header(index, HANDLE, INGRESS, pack_info(priority, ETH_P_ALL)),
+        header(index, PROGRAM_HANDLE, INGRESS, pack_info(priority, ETH_P_ALL)),
         program,
         name,
         class,
@@ -77,7 +77,7 @@ pub(super) fn set(mut writer: Writer, program: RawFd, name: &str, class: u32) ->
 
 /// Creates or atomically replaces an ingress filter in classic BPF. `code` holds its `struct sock_filter`s.
 pub(crate) fn set_classic_program(index: u32, priority: u16, code: &[[u8; 8]]) -> Request {
-    let mut writer = header(index, HANDLE, INGRESS, pack_info(priority, ETH_P_ALL));
+    let mut writer = header(index, PROGRAM_HANDLE, INGRESS, pack_info(priority, ETH_P_ALL));
     writer.string(TCA_KIND, "bpf").nest(TCA_OPTIONS, |options| {
         options
             .bytes(TCA_BPF_OPS_LEN, &(code.len() as u16).to_ne_bytes())
