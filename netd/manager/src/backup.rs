@@ -229,20 +229,20 @@ impl From<BackupError> for ApiError {
 mod tests {
     use super::*;
 
-    fn content(declared_len: usize) -> BackupContent {
+    fn content(state_len: usize) -> BackupContent {
         BackupContent {
             made_ms: None,
             cluster: "c1".into(),
             version: "1".into(),
-            state: (0..declared_len).map(|i| (i * 7) as u8).collect(),
+            state: (0..state_len).map(|i| (i * 7) as u8).collect(),
         }
     }
 
     #[test]
     fn what_was_sealed_is_opened_by_its_secret_alone() {
-        for declared_len in [0, 1, PIECE_LEN - 10, PIECE_LEN * 2 + 5] {
-            let file = seal_with(&content(declared_len), b"long enough", 2).unwrap();
-            assert_eq!(open(&file, b"long enough").unwrap().state, content(declared_len).state);
+        for state_len in [0, 1, PIECE_LEN - 10, PIECE_LEN * 2 + 5] {
+            let file = seal_with(&content(state_len), b"long enough", 2).unwrap();
+            assert_eq!(open(&file, b"long enough").unwrap().state, content(state_len).state);
             assert!(matches!(open(&file, b"another one"), Err(BackupError::WrongSecret)));
         }
         assert!(matches!(seal(&content(1), b"short"), Err(BackupError::Short)));

@@ -46,12 +46,10 @@ pub(crate) fn obstacle(
     let image = pushed_image::of_spec(&service.spec)?;
 
     // A gate for an earlier version of the service says nothing about this image.
-    let gate = gate.filter(
-        |ImageGate {
-             of: (changed, gated_image),
-             ..
-         }| *changed == service.changed && *gated_image == image,
-    );
+    let gate = gate.filter(|gate| {
+        let (changed, gated_image) = &gate.of;
+        *changed == service.changed && gated_image == image
+    });
     let mut live_slots = slots.iter().filter(|slot| slot.alive && !slot.leaving);
     let lacking = live_slots.find(|slot| gate.is_none_or(|gate| !gate.admits(slot)))?;
 

@@ -1,5 +1,5 @@
 //! Task states and log lines, as nodes report them to managers. A *slot* is one replica of a service, and a *task* is
-//! one run of its container.
+//! one run of that slot.
 
 use std::collections::BTreeMap;
 

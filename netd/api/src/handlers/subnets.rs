@@ -1,4 +1,4 @@
-//! `POST /v1/networks/NAME/subnets`, and the checks of any new subnet that the log cannot make.
+//! `POST /v1/networks/NAME/subnets`: adds subnets to a network, after checking them against the hosts.
 
 use std::collections::BTreeSet;
 

@@ -402,7 +402,7 @@ mod tests {
             .map(|message| message.entries.iter().map(estimate_size).sum())
             .collect();
         assert!(
-            sizes.len() > 1 && sizes.iter().all(|snapshot| *snapshot <= MAX_MERGED),
+            sizes.len() > 1 && sizes.iter().all(|size| *size <= MAX_MERGED),
             "{sizes:?}"
         );
         assert_eq!(all.iter().map(|message| message.entries.len()).sum::<usize>(), 20_000);
