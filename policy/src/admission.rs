@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use model::{ApiError, Code, Intent, Name, ServiceSpec, api::PolicyChange, format};
 
 use crate::{
-    labels::{self, FROM, IN, OUT, TO},
+    labels::{self, FROM, IN, LabelFault, OUT, TO},
     modes::{self, RELEASE},
     rule::Rule,
     rule_set::{Origin, RuleSet},
@@ -96,6 +96,11 @@ fn removal_error(set: &RuleSet<'_>, rule: &Rule) -> ApiError {
 
 /// Validates a service's policy labels, and returns the number of rules in them.
 pub fn check_labels(name: &Name, spec: &ServiceSpec) -> Result<usize, ApiError> {
+    Ok(count_label_rules(name, spec)?)
+}
+
+/// Counts the rules in a service's labels, or returns the first fault in any of its policy labels.
+fn count_label_rules(name: &Name, spec: &ServiceSpec) -> Result<usize, LabelFault> {
     labels::check_keys(
         spec.labels.keys().chain(spec.run().container_labels.keys()),
         &[IN, OUT, FROM, TO],
@@ -111,10 +116,10 @@ pub fn admit(intent: &Intent, name: &Name, spec: &mut ServiceSpec) -> Result<(),
     // Release 0.3 stored labels unchecked, and such a service must stay changeable. So an update may keep a fault
     // or a policy that the service already has. `RuleSet::warnings` reports faulty labels instead.
     let old = intent.services.get(name).map(|service| &service.spec);
-    let rule_count = match check_labels(name, spec) {
+    let rule_count = match count_label_rules(name, spec) {
         Ok(count) => count,
-        Err(error) if old.is_some_and(|old| has_same_fault(name, old, &error)) => 0,
-        Err(error) => return Err(error),
+        Err(fault) if old.is_some_and(|old| has_same_fault(name, old, &fault)) => 0,
+        Err(fault) => return Err(fault.into()),
     };
     if let Some(old) = old {
         clear_superseded_modes(spec, old);
@@ -145,8 +150,8 @@ pub fn admit(intent: &Intent, name: &Name, spec: &mut ServiceSpec) -> Result<(),
     check_count(rule_count + other_rules)
 }
 
-fn has_same_fault(name: &Name, old: &ServiceSpec, error: &ApiError) -> bool {
-    check_labels(name, old).is_err_and(|old_error| old_error.message == error.message)
+fn has_same_fault(name: &Name, old: &ServiceSpec, fault: &LabelFault) -> bool {
+    count_label_rules(name, old).is_err_and(|old_fault| old_fault == *fault)
 }
 
 /// Clears each mode that a flag has set, if the update changes the mode's label but not the flag.

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 
 use model::{ApiError, Code, Name, ServiceSpec, api::PolicyModes, spec::PolicyMode, text::unquoted};
 
-use crate::rule::{End, Rule};
+use crate::rule::{End, ParseEndError, Rule};
 
 /// The mode for incoming connections.
 pub const IN: &str = "netd.policy.in";
@@ -41,12 +41,41 @@ pub fn stack_in(labels: &BTreeMap<String, String>) -> Option<String> {
     labels.get(STACK).map(|name| name.to_ascii_lowercase())
 }
 
-fn invalid_label(key: &str, why: String) -> ApiError {
-    let example = if [IN, OUT].contains(&key) {
-        "audit"
-    } else {
-        "web:5432,203.0.113.0/24:443"
-    };
+/// What is wrong with a policy label. Equal values mean the same mistake in the same label.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum LabelFault {
+    UnknownKey {
+        key: String,
+        known: &'static [&'static str],
+    },
+    InvalidMode {
+        key: &'static str,
+        value: String,
+        why: String,
+    },
+    InvalidRule {
+        key: &'static str,
+        error: ParseEndError,
+    },
+}
+
+impl From<LabelFault> for ApiError {
+    fn from(fault: LabelFault) -> ApiError {
+        match fault {
+            LabelFault::UnknownKey { key, known } => ApiError::new(
+                Code::Invalid,
+                format!("the label {key:.80} has no meaning here"),
+                format!("write one of {}", known.join(", ")),
+            ),
+            LabelFault::InvalidMode { key, why, .. } => invalid_label(key, &why, "audit"),
+            LabelFault::InvalidRule { key, error } => {
+                invalid_label(key, &error.to_string(), "web:5432,203.0.113.0/24:443")
+            }
+        }
+    }
+}
+
+fn invalid_label(key: &str, why: &str, example: &str) -> ApiError {
     ApiError::new(
         Code::Invalid,
         format!("label {key}: {why}"),
@@ -54,11 +83,16 @@ fn invalid_label(key: &str, why: String) -> ApiError {
     )
 }
 
-fn parse_mode(key: &str, text: Option<&str>) -> Result<Option<PolicyMode>, ApiError> {
-    text.map(str::parse).transpose().map_err(|why| invalid_label(key, why))
+fn parse_mode(key: &'static str, text: Option<&str>) -> Result<Option<PolicyMode>, LabelFault> {
+    let Some(text) = text else { return Ok(None) };
+    text.parse().map(Some).map_err(|why| LabelFault::InvalidMode {
+        key,
+        value: text.to_owned(),
+        why,
+    })
 }
 
-pub(crate) fn parse_modes(spec: &ServiceSpec) -> Result<PolicyModes, ApiError> {
+pub(crate) fn parse_modes(spec: &ServiceSpec) -> Result<PolicyModes, LabelFault> {
     Ok(PolicyModes {
         policy_in: parse_mode(IN, label_value(spec, IN))?,
         policy_out: parse_mode(OUT, label_value(spec, OUT))?,
@@ -83,13 +117,15 @@ fn resembles_policy_label(key: &str) -> bool {
 }
 
 /// Rejects a key that resembles a policy label but is not `known`. A misspelt label must not leave a service open.
-pub(crate) fn check_keys<'a>(mut keys: impl Iterator<Item = &'a String>, known: &[&str]) -> Result<(), ApiError> {
+pub(crate) fn check_keys<'a>(
+    mut keys: impl Iterator<Item = &'a String>,
+    known: &'static [&'static str],
+) -> Result<(), LabelFault> {
     match keys.find(|key| resembles_policy_label(key) && !known.contains(&key.as_str())) {
-        Some(key) => Err(ApiError::new(
-            Code::Invalid,
-            format!("the label {key:.80} has no meaning here"),
-            format!("write one of {}", known.join(", ")),
-        )),
+        Some(key) => Err(LabelFault::UnknownKey {
+            key: key.clone(),
+            known,
+        }),
         None => Ok(()),
     }
 }
@@ -120,11 +156,12 @@ pub(crate) fn parse_rules(
     name: &Name,
     spec: &ServiceSpec,
     resolve: impl Fn(End) -> End,
-) -> Result<Vec<Rule>, ApiError> {
+) -> Result<Vec<Rule>, LabelFault> {
     let mut rules = Vec::new();
     for key in [FROM, TO] {
         for entry in split_entries(label_value(spec, key).unwrap_or_default()) {
-            let (other, ports) = End::parse_with_ports(&entry).map_err(|why| invalid_label(key, why))?;
+            let (other, ports) =
+                End::parse_with_ports(&entry).map_err(|error| LabelFault::InvalidRule { key, error })?;
             let own = End::Service(name.clone());
             let other = resolve(other);
             let (from, to) = if key == FROM { (other, own) } else { (own, other) };

@@ -27,6 +27,6 @@ mod verdict;
 mod warnings;
 
 pub use party::Party;
-pub use rule::{End, Port, Ports, Rule};
+pub use rule::{End, ParseEndError, Port, Ports, Rule};
 pub use rule_set::{Origin, RuleSet};
 pub use verdict::{Permit, Verdict};

@@ -59,6 +59,38 @@ pub struct Rule {
     pub ports: Option<Ports>,
 }
 
+/// Why an end or its ports do not parse. Each string is the faulty part of the text.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ParseEndError {
+    Unknown(String),
+    HostBits(IpNet),
+    LinkLocal(String),
+    Ipv4Mapped(String),
+    InvalidPorts(String),
+    IcmpWithPorts,
+}
+
+impl fmt::Display for ParseEndError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Unknown(text) => write!(
+                f,
+                "\"{:.80}\" is not a service, label:KEY=VALUE, stack:NAME, network:NAME, nodes, outside \
+                 or a range of addresses",
+                text.escape_debug().to_string()
+            ),
+            Self::HostBits(range) => write!(f, "{range} has host bits set; write {}", range.trunc()),
+            Self::LinkLocal(text) => write!(f, "no rule opens {text}; a service's --allow-link-local does"),
+            Self::Ipv4Mapped(text) => write!(f, "write {text} as a range of IPv4"),
+            Self::InvalidPorts(text) => write!(
+                f,
+                "\"{text:.40}\" is neither a port from 1 to 65535 nor a range such as 8000-8100"
+            ),
+            Self::IcmpWithPorts => f.write_str("icmp has no ports"),
+        }
+    }
+}
+
 impl Port {
     pub fn new(proto: Proto, number: u16) -> Port {
         Port {
@@ -104,17 +136,15 @@ impl Ports {
         })
     }
 
-    fn parse(protocol: u8, text: &str) -> Result<Ports, String> {
+    fn parse(protocol: u8, text: &str) -> Result<Ports, ParseEndError> {
         if protocol == ICMP {
-            return Err("icmp has no ports".to_owned());
+            return Err(ParseEndError::IcmpWithPorts);
         }
 
         let (first, last) = text.split_once('-').unwrap_or((text, text));
         match (first.parse(), last.parse()) {
             (Ok(first @ 1..), Ok(last)) if first <= last => Ok(Ports { protocol, first, last }),
-            _ => Err(format!(
-                "\"{text:.40}\" is neither a port from 1 to 65535 nor a range such as 8000-8100"
-            )),
+            _ => Err(ParseEndError::InvalidPorts(text.to_owned())),
         }
     }
 }
@@ -162,16 +192,16 @@ fn parse_range(text: &str) -> Option<IpNet> {
 }
 
 /// Rejects a range that a rule must not have. `text` is what the user wrote.
-fn check_range(range: IpNet, text: &str) -> Result<(), String> {
+fn check_range(range: IpNet, text: &str) -> Result<(), ParseEndError> {
     if range != range.trunc() {
-        return Err(format!("{range} has host bits set; write {}", range.trunc()));
+        return Err(ParseEndError::HostBits(range));
     }
     match range {
         // It lies within 169.254.0.0/16.
         IpNet::V4(range) if range.prefix_len() >= 16 && range.addr().is_link_local() => {
-            Err(format!("no rule opens {text}; a service's --allow-link-local does"))
+            Err(ParseEndError::LinkLocal(text.to_owned()))
         }
-        IpNet::V6(range) if range.addr().to_ipv4_mapped().is_some() => Err(format!("write {text} as a range of IPv4")),
+        IpNet::V6(range) if range.addr().to_ipv4_mapped().is_some() => Err(ParseEndError::Ipv4Mapped(text.to_owned())),
         _ => Ok(()),
     }
 }
@@ -211,15 +241,10 @@ fn is_reserved_word(name: &str) -> bool {
 }
 
 impl FromStr for End {
-    type Err = String;
+    type Err = ParseEndError;
 
-    fn from_str(text: &str) -> Result<End, String> {
-        let unknown = || {
-            format!(
-                "\"{:.80}\" is not a service, label:KEY=VALUE, stack:NAME, network:NAME, nodes, outside or a range of addresses",
-                text.escape_debug().to_string()
-            )
-        };
+    fn from_str(text: &str) -> Result<End, ParseEndError> {
+        let unknown = || ParseEndError::Unknown(text.to_owned());
         if text.len() > MAX_END_LEN
             || text.contains(|c: char| c.is_whitespace() || c.is_control() || ",'\"".contains(c))
         {
@@ -252,7 +277,7 @@ impl fmt::Display for End {
 
 impl End {
     /// Parses `END[:PORTS][/PROTOCOL]`, with commas between ports. Returns the [`Rule::ports`] of each rule.
-    pub(crate) fn parse_with_ports(text: &str) -> Result<(End, Vec<Option<Ports>>), String> {
+    pub(crate) fn parse_with_ports(text: &str) -> Result<(End, Vec<Option<Ports>>), ParseEndError> {
         let (text, protocol) = split_protocol(text);
 
         // Ends may contain colons themselves, so first try the whole text as an end without ports.
@@ -297,9 +322,9 @@ impl Rule {
 
         let from = from.parse::<End>().map_err(|why| match End::parse_with_ports(from) {
             Ok(_) => format!("only the destination takes ports, not {from}"),
-            Err(_) => why,
+            Err(_) => why.to_string(),
         })?;
-        let (to, ports) = End::parse_with_ports(to)?;
+        let (to, ports) = End::parse_with_ports(to).map_err(|why| why.to_string())?;
 
         Ok(ports
             .into_iter()

@@ -174,6 +174,29 @@ fn bad_labels_and_too_many_rules_are_refused() {
 }
 
 #[test]
+fn an_update_may_keep_a_stored_fault_but_add_no_other() {
+    for (stored, same_fault, other_fault) in [
+        ((labels::IN, "on"), (labels::IN, "on"), (labels::OUT, "on")),
+        (
+            (labels::TO, "db:x"),
+            (labels::TO, "web:80, api:x"),
+            (labels::TO, "db:y"),
+        ),
+        (
+            ("netd.policy-in", "audit"),
+            ("netd.policy-in", "off"),
+            ("netd.policy-out", "audit"),
+        ),
+    ] {
+        let mut intent = cluster();
+        add(&mut intent, "old", &[stored]);
+        let admit = |label| admission::admit(&intent, &name("old"), &mut labelled(&[label]));
+        assert!(admit(same_fault).is_ok(), "{same_fault:?}");
+        assert!(admit(other_fault).is_err(), "{other_fault:?}");
+    }
+}
+
+#[test]
 fn a_service_overrides_its_network_and_the_strictest_way_out_counts() {
     let mut intent = cluster();
     intent.fields.networks.or_default(name("app")).policy_in = Some(PolicyMode::Enforce);
