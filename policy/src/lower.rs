@@ -136,6 +136,8 @@ pub fn tables(intent: &Intent, locals: &BTreeMap<u64, Local>) -> Tables {
 }
 
 /// Hashes everything on which an endpoint's entries depend. `ends` are the ends of rules that match it.
+///
+/// The hash covers `Debug` forms, so renaming [`End::Range`] or a field of [`Port`] changes keys in the kernel.
 fn class_of(local: &Local, ends: &BTreeSet<End>) -> u64 {
     let ranges = Vec::from_iter(ends.iter().filter(|end| matches!(end, End::Range(_))));
     identity::of(format_args!(

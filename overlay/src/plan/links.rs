@@ -338,7 +338,7 @@ impl Planner<'_> {
 
         let wanted_space = match far {
             Ns::Host => Some(&wanted.host),
-            Ns::Sandbox(path) => wanted.sandboxes.get(path).map(|space| &space.space),
+            Ns::Sandbox(path) => wanted.sandboxes.get(path).map(|sandbox| &sandbox.space),
             Ns::Task(path) => wanted.tasks.get(path),
         };
         let Some(wanted_peer) = wanted_space.and_then(|space| space.links.get(peer)) else {

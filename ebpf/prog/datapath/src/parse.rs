@@ -96,7 +96,7 @@ pub(crate) enum Parsed {
     /// IP with unknown ports: another protocol, or a fragment whose first fragment was not seen.
     NoPorts,
     NotIp,
-    /// Truncated.
+    /// A header is cut short or malformed.
     Truncated,
 }
 

@@ -207,7 +207,7 @@ fn claim_port(scratch: &mut Scratch) -> Step {
     drop_without_port(scratch)
 }
 
-/// Puts a random port into `scratch.back`, and returns whether it is unused.
+/// Puts a random port into `scratch.reply_flow`, and returns whether it is unused.
 #[inline(never)]
 fn draw_random_port(scratch: &mut Scratch) -> bool {
     // SAFETY: no arguments.

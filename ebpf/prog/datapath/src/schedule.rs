@@ -127,7 +127,7 @@ extern "C" fn compare_some() -> u32 {
     u32::from((0..STEP).all(|_| compare_next(&arguments.packet.flow, &arguments.service, &mut scratch.least_loaded)))
 }
 
-/// Compares the next backend. Returns false at the end of the row.
+/// Compares the next backend. Returns false at the end of the row, or once the best one is idle.
 #[inline(never)]
 fn compare_next(flow: &Flow, service: &SvcVal, best: &mut LeastLoaded) -> bool {
     let cell = cell_at(service, best.first.wrapping_add(best.compared));

@@ -39,8 +39,7 @@ impl Cells {
         Cells::assign_among(desired, occupied, free, size, problems)
     }
 
-    /// Like `assign`, but searches only the occupied cells `occupied` and allocates from `free`. Both must be
-    /// ascending.
+    /// Like `assign`, but searches only the `occupied` cells and allocates from `free`. Both must be ascending.
     pub(super) fn assign_among(
         desired: &DesiredMaps,
         occupied: impl IntoIterator<Item = (u32, Backend)>,

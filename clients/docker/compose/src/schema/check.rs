@@ -133,10 +133,10 @@ impl Checker {
 
     fn check_set(&mut self, list: &Value, rule: &Rule) {
         self.check_list(list, rule);
-        let mut first_index = BTreeMap::new();
+        let mut last_index = BTreeMap::new();
         for (index, item) in items(list).iter().enumerate() {
-            if let Some(first) = first_index.insert(item.to_string(), index) {
-                self.report(&format!("array items[{first},{index}] must be unique"));
+            if let Some(previous) = last_index.insert(item.to_string(), index) {
+                self.report(&format!("array items[{previous},{index}] must be unique"));
             }
         }
     }

@@ -35,7 +35,7 @@ pub struct HostRules {
     /// The node's source address for traffic into a network from 127.0.0.0/8, from hairpins and from other networks.
     /// With `None`, this family has no such traffic.
     pub v4: Option<Ipv4Addr>,
-    /// The same for IPv6. Present is no `[::1]`: it is refused.
+    /// The same for IPv6. A client of `[::1]` needs none, because it is refused.
     pub v6: Option<Ipv6Addr>,
     /// Addresses of this node. A masquerading port shows the one that the client connected to, else `v4` or `v6`.
     pub addresses: BTreeSet<IpAddr>,
