@@ -1,6 +1,6 @@
 //! Keeps the watched feeds up to date.
 
-use std::{future::pending, time::Duration};
+use std::{future::pending, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
 use model::ApiError;
@@ -22,20 +22,14 @@ const RETRY: Duration = Duration::from_millis(500);
 
 /// Records events and serves the watches of every cluster that this node enters. Runs until it is dropped.
 pub async fn run_feeds(d: ApiState) {
-    let mut membership = d.cluster_changes();
-    loop {
-        let member = membership.borrow_and_update().clone();
-        let follow_all = async {
-            let Some(c) = member else { return pending().await };
-            let feeds = Feeds::of(&d, &c);
-            let _recorder = feeds.get(Resource::Events).subscribe();
-            join_all(Resource::ALL.map(|resource| follow(&d, &c, &feeds, resource))).await
-        };
-        tokio::select! {
-            _ = follow_all => {}
-            () = changed(Some(&mut membership)) => {}
-        }
-    }
+    d.while_member(|c| follow_all(&d, c)).await;
+}
+
+async fn follow_all(d: &ApiState, c: Arc<ClusterMember>) {
+    let feeds = Feeds::of(d, &c);
+    // This permanent watcher makes the node record events even while no client watches them.
+    let _recorder = feeds.get(Resource::Events).subscribe();
+    join_all(Resource::ALL.map(|resource| follow(d, &c, &feeds, resource))).await;
 }
 
 async fn follow(d: &ApiState, c: &ClusterMember, feeds: &Feeds, resource: Resource) {

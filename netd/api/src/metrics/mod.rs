@@ -35,6 +35,10 @@ pub async fn run_metrics(d: ApiState) {
     tokio::join!(listener::serve(&d, router), follow_membership(&d));
 }
 
+/// Runs the background work of the metrics for each cluster that this node enters.
+///
+/// Unlike `Daemon::while_member`, this loop also acts when the node leaves: it clears the problem of
+/// `in_tasks`.
 async fn follow_membership(d: &ApiState) {
     let mut membership = d.cluster_changes();
     loop {
