@@ -184,7 +184,7 @@ fn on_socket() -> Vec<Route> {
         route("GET /v1/https/proxy", Reports, Read, https::proxy, "The revision that the proxy has loaded"),
         route("POST /v1/https/rotate", Leader(Assumed), Administer, https::rotate,
             "Replace all keys that netd has made"),
-        route("POST /v1/https/{name}/retry", Leader(Assumed), Operate, https::retry, "Repeat a failed order sooner"),
+        route("POST /v1/https/{name}/retry", Leader(Confirmed), Operate, https::retry, "Repeat a failed order sooner"),
 
         route("GET /v1/secrets", Leader(Assumed), Read, files::list::<Secrets>, "List secrets"),
         route("PUT /v1/secrets/{name}", Leader(Assumed), Operate, files::create::<Secrets>, "Create a secret")
@@ -347,6 +347,7 @@ mod tests {
                 "POST /v1/networks/{name}/subnets: Confirmed",
                 "POST /v1/networks/{name}/policy: Confirmed",
                 "POST /v1/policy/rules: Confirmed",
+                "POST /v1/https/{name}/retry: Confirmed",
             ]
         );
     }
