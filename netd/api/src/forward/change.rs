@@ -11,6 +11,7 @@ use axum::{
     response::Response,
 };
 use cluster::state::Command;
+use futures_util::future::BoxFuture;
 use model::{
     ApiError, Code,
     api::{ClusterUpdate, REQUEST_HEADER},
@@ -119,13 +120,25 @@ fn content(head: &Parts, body: &[u8]) -> Vec<u8> {
     content
 }
 
-/// Proposes the command of `prepare`, unless the request is a repeat. All checks of the state belong into `prepare`.
-pub(crate) async fn commit(
-    c: &ClusterMember,
-    condition: &Condition,
-    prepare: impl Future<Output = Result<Command, Fail>>,
-) -> Result<Changed, Fail> {
-    c.manager()?.change(condition, prepare).await
+/// Proposes the command that `prepare` builds, and waits until it is applied.
+///
+/// A repeated request gets its first result, and `prepare` does not run. So all checks of the state belong in
+/// `prepare`: elsewhere, the request's own effect could make them fail.
+pub(crate) fn commit<'a>(
+    c: &'a ClusterMember,
+    condition: &'a Condition,
+    prepare: impl Future<Output = Result<Command, Fail>> + Send + 'a,
+) -> BoxFuture<'a, Result<Changed, Fail>> {
+    commit_boxed(c, condition, Box::pin(prepare))
+}
+
+/// The non-generic part of [`commit`]. With both futures boxed, [`Manager::change`] compiles once for all handlers.
+fn commit_boxed<'a>(
+    c: &'a ClusterMember,
+    condition: &'a Condition,
+    prepare: BoxFuture<'a, Result<Command, Fail>>,
+) -> BoxFuture<'a, Result<Changed, Fail>> {
+    Box::pin(async move { c.manager()?.change(condition, prepare).await })
 }
 
 /// The error for a repeat whose note was lost in a snapshot of release 0.1.

@@ -85,9 +85,10 @@ fn parse(text: &str) -> Result<IpAddr, Fail> {
     Ok(address.to_canonical())
 }
 
-async fn change<F: Future<Output = Result<Command, ApiError>>>(
+/// Commits the command that `command` derives from the intent, provided that the cluster's fields stay as they were.
+async fn change<F: Future<Output = Result<Command, ApiError>> + Send>(
     c: &ClusterMember,
-    command: impl FnOnce(Arc<Intent>) -> F,
+    command: impl FnOnce(Arc<Intent>) -> F + Send,
 ) -> Result<Changed, Fail> {
     let _turn = ONE_CHANGE.lock().await;
     let prepare = async {

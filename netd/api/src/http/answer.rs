@@ -22,15 +22,15 @@ pub(crate) struct Answer<T>(pub T);
 
 impl<T: Serialize> IntoResponse for Answer<T> {
     fn into_response(self) -> Response {
-        match serde_json::to_vec(&self.0) {
-            Ok(body) => (StatusCode::OK, [(header::CONTENT_TYPE, "application/json")], body).into_response(),
-            Err(e) => Fail(ApiError::new(
-                Code::Internal,
-                format!("the answer cannot be written as JSON: {e}"),
-                "",
-            ))
-            .into_response(),
-        }
+        json_response(serde_json::to_vec(&self.0))
+    }
+}
+
+/// Turns encoded JSON into a response. Not generic, so that it compiles once for all types of [`Answer`].
+fn json_response(encoded: serde_json::Result<Vec<u8>>) -> Response {
+    match encoded {
+        Ok(body) => (StatusCode::OK, [(header::CONTENT_TYPE, "application/json")], body).into_response(),
+        Err(e) => Fail::new(Code::Internal, format!("the answer cannot be written as JSON: {e}"), "").into_response(),
     }
 }
 

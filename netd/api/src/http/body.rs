@@ -12,7 +12,7 @@ use axum::{
 };
 use model::Code;
 use netd_util::IgnorePoison;
-use schemars::{JsonSchema, generate::SchemaSettings};
+use schemars::{JsonSchema, Schema, SchemaGenerator, generate::SchemaSettings};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use serde_path_to_error::Segment;
@@ -24,8 +24,8 @@ pub(crate) struct Body<T>(pub(crate) T);
 
 impl<T: DeserializeOwned + JsonSchema, S: Send + Sync> FromRequest<S> for Body<T> {
     type Rejection = Fail;
-    async fn from_request(req: Request, state: &S) -> Result<Self, Fail> {
-        decode(&read(req, state).await?).map(Body)
+    async fn from_request(req: Request, _: &S) -> Result<Self, Fail> {
+        decode(&read_body(req).await?).map(Body)
     }
 }
 
@@ -34,14 +34,14 @@ pub(crate) struct BodyWithJson<T>(pub(crate) T, pub(crate) Value);
 
 impl<T: DeserializeOwned + JsonSchema, S: Send + Sync> FromRequest<S> for BodyWithJson<T> {
     type Rejection = Fail;
-    async fn from_request(req: Request, state: &S) -> Result<Self, Fail> {
-        let bytes = read(req, state).await?;
+    async fn from_request(req: Request, _: &S) -> Result<Self, Fail> {
+        let bytes = read_body(req).await?;
         Ok(BodyWithJson(decode(&bytes)?, decode(&bytes)?))
     }
 }
 
-async fn read<S: Send + Sync>(req: Request, state: &S) -> Result<Bytes, Fail> {
-    Bytes::from_request(req, state).await.map_err(|e| {
+async fn read_body(req: Request) -> Result<Bytes, Fail> {
+    Bytes::from_request(req, &()).await.map_err(|e| {
         Fail::new(
             Code::Invalid,
             format!("the body cannot be read: {e}"),
@@ -50,14 +50,23 @@ async fn read<S: Send + Sync>(req: Request, state: &S) -> Result<Bytes, Fail> {
     })
 }
 
+/// Checks a body against the schema of `T`, and deserialises it.
+///
+/// This function compiles once for each type of body, so it leaves all that it can to non-generic ones.
 pub(crate) fn decode<T: DeserializeOwned + JsonSchema>(bytes: &[u8]) -> Result<T, Fail> {
-    let text = json_text(bytes)?;
-    let schema = schema_of::<T>();
-    let value: Value = serde_json::from_slice(text).map_err(|e| refusal("", &format!("is not JSON: {e}"), &schema))?;
-    // serde alone would read an array as the fields of a struct in their order.
-    check_types(&schema, &value, "")?;
+    let schema = cached_schema(T::schema_id(), SchemaGenerator::into_root_schema_for::<T>);
+    let text = validate(bytes, &schema)?;
     serde_path_to_error::deserialize(&mut serde_json::Deserializer::from_slice(text))
         .map_err(|e| invalid_value(&schema, &e))
+}
+
+/// Returns the JSON text of a body, if it parses and its values have the types that `schema` allows.
+fn validate<'a>(bytes: &'a [u8], schema: &Value) -> Result<&'a [u8], Fail> {
+    let text = json_text(bytes)?;
+    let value: Value = serde_json::from_slice(text).map_err(|e| refusal("", &format!("is not JSON: {e}"), schema))?;
+    // serde alone would read an array as the fields of a struct in their order.
+    check_types(schema, &value, "")?;
+    Ok(text)
 }
 
 fn json_text(bytes: &[u8]) -> Result<&[u8], Fail> {
@@ -72,15 +81,16 @@ fn json_text(bytes: &[u8]) -> Result<&[u8], Fail> {
     }
 }
 
-/// The schema of `T` without references, made once.
-fn schema_of<T: JsonSchema>() -> Arc<Value> {
-    static MADE: Mutex<BTreeMap<Cow<'static, str>, Arc<Value>>> = Mutex::new(BTreeMap::new());
-    let make = || {
-        let settings = SchemaSettings::draft2020_12().with(|s| s.inline_subschemas = true);
-        Arc::new(settings.into_generator().into_root_schema_for::<T>().to_value())
-    };
-    let mut made = MADE.lock().ignore_poison();
-    made.entry(T::schema_id()).or_insert_with(make).clone()
+/// Returns the schema `id` with all references inlined. Calls `generate` only the first time.
+fn cached_schema(id: Cow<'static, str>, generate: fn(SchemaGenerator) -> Schema) -> Arc<Value> {
+    static SCHEMAS: Mutex<BTreeMap<Cow<'static, str>, Arc<Value>>> = Mutex::new(BTreeMap::new());
+
+    let mut schemas = SCHEMAS.lock().ignore_poison();
+    let schema = schemas.entry(id).or_insert_with(|| {
+        let settings = SchemaSettings::draft2020_12().with(|settings| settings.inline_subschemas = true);
+        Arc::new(generate(settings.into_generator()).to_value())
+    });
+    schema.clone()
 }
 
 /// The alternatives of an enum or option, else the schema itself.

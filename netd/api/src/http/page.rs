@@ -70,17 +70,25 @@ pub(crate) struct Page<T> {
 
 impl<T: Serialize> IntoResponse for Page<T> {
     fn into_response(self) -> Response {
-        let mut answer = Answer(self.items).into_response();
-        let position = match self.position {
-            Ok(position) => (POSITION_HEADER, position),
-            Err(why) => (STALE_HEADER, why),
-        };
-        for (name, value) in self.next.map(|next| (NEXT_HEADER, next)).into_iter().chain([position]) {
-            if let Ok(value) = HeaderValue::try_from(value) {
-                answer.headers_mut().insert(name, value);
-            }
-        }
-        answer
+        add_page_headers(Answer(self.items).into_response(), self.next, self.position)
+    }
+}
+
+/// Adds the headers of a [`Page`]. Not generic, so that it compiles once for all lists.
+fn add_page_headers(mut response: Response, next: Option<String>, position: Result<String, String>) -> Response {
+    if let Some(next) = next {
+        insert_if_valid(&mut response, NEXT_HEADER, next);
+    }
+    match position {
+        Ok(position) => insert_if_valid(&mut response, POSITION_HEADER, position),
+        Err(reason) => insert_if_valid(&mut response, STALE_HEADER, reason),
+    }
+    response
+}
+
+fn insert_if_valid(response: &mut Response, name: &'static str, value: String) {
+    if let Ok(value) = HeaderValue::try_from(value) {
+        response.headers_mut().insert(name, value);
     }
 }
 

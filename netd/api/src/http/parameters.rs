@@ -4,10 +4,10 @@ use std::error::Error;
 
 use axum::{
     extract::{FromRequestParts, Request},
-    http::request::Parts,
+    http::{Uri, request::Parts},
 };
 use model::Code;
-use schemars::{JsonSchema, SchemaGenerator};
+use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::de::DeserializeOwned;
 
 use super::answer::Fail;
@@ -18,18 +18,28 @@ pub(crate) struct Query<T>(pub(crate) T);
 impl<T: DeserializeOwned + JsonSchema, S: Send + Sync> FromRequestParts<S> for Query<T> {
     type Rejection = Fail;
     async fn from_request_parts(head: &mut Parts, _: &S) -> Result<Self, Fail> {
-        let query = axum::extract::Query::try_from_uri(&head.uri).map_err(|e| {
-            let schema = T::json_schema(&mut SchemaGenerator::default());
-            let known = schema.get("properties").and_then(|p| p.as_object());
-            let known: Vec<&str> = known.into_iter().flatten().map(|(name, _)| name.as_str()).collect();
-            Fail::new(
-                Code::Invalid,
-                format!("invalid parameters in {}: {}", head.uri, e.source().unwrap_or(&e)),
-                format!("the parameters are: {}", known.join(", ")),
-            )
-        })?;
-        Ok(Query(query.0))
+        match axum::extract::Query::try_from_uri(&head.uri) {
+            Ok(query) => Ok(Query(query.0)),
+            Err(e) => Err(invalid_parameters(&head.uri, &e, T::json_schema)),
+        }
     }
+}
+
+/// Builds an error that lists the route's parameters. Not generic, so that it compiles once for all routes.
+fn invalid_parameters(uri: &Uri, error: &(dyn Error + 'static), schema_of: fn(&mut SchemaGenerator) -> Schema) -> Fail {
+    let schema = schema_of(&mut SchemaGenerator::default());
+    let properties = schema.get("properties").and_then(|value| value.as_object());
+    let names: Vec<&str> = properties
+        .into_iter()
+        .flatten()
+        .map(|(name, _)| name.as_str())
+        .collect();
+
+    Fail::new(
+        Code::Invalid,
+        format!("invalid parameters in {uri}: {}", error.source().unwrap_or(error)),
+        format!("the parameters are: {}", names.join(", ")),
+    )
 }
 
 /// For routes without parameters.

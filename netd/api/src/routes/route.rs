@@ -1,11 +1,15 @@
 //! One row of the table of routes.
 
+use std::sync::Arc;
+
 use axum::{
-    extract::DefaultBodyLimit,
+    extract::{DefaultBodyLimit, Request, State},
     handler::Handler,
     http::Method,
+    response::Response,
     routing::{MethodFilter, MethodRouter, on},
 };
+use futures_util::future::BoxFuture;
 use model::api::CallerRole;
 
 use crate::{
@@ -13,6 +17,9 @@ use crate::{
     forward::leader_route::{Access, AnsweredBy},
     http::signature::{Described, Signature},
 };
+
+/// A handler whose arguments and result no longer show in its type.
+type ErasedHandler = Arc<dyn Fn(Request, ApiState) -> BoxFuture<'static, Response> + Send + Sync>;
 
 pub(crate) struct Route {
     pub(crate) method: Method,
@@ -35,13 +42,28 @@ where
     H: Handler<T, ApiState> + Described<A>,
     T: 'static,
 {
+    // axum instantiates its service wrappers for each type of handler. With one type for all routes, they compile
+    // once, which saves about a sixth of this package's build time.
+    let erased: ErasedHandler = Arc::new(move |request, state| Box::pin(handler.clone().call(request, state)));
+    build_route(request, by, role, erased, summary, H::signature())
+}
+
+/// The non-generic part of [`route`].
+fn build_route(
+    request: &'static str,
+    by: AnsweredBy,
+    role: CallerRole,
+    erased: ErasedHandler,
+    summary: &'static str,
+    signature: Signature,
+) -> Route {
     let (method, path) = request.split_once(' ').expect("a method and a pattern");
     let method: Method = method.parse().expect("a method");
+    let filter = MethodFilter::try_from(method.clone()).expect("a standard method");
+    let handler = move |State(state): State<ApiState>, request: Request| erased(request, state);
+
     Route {
-        handler: on(
-            MethodFilter::try_from(method.clone()).expect("a standard method"),
-            handler,
-        ),
+        handler: on(filter, handler),
         method,
         access: Access {
             path,
@@ -50,7 +72,7 @@ where
             on_socket: true,
         },
         summary,
-        signature: H::signature(),
+        signature,
     }
 }
 
