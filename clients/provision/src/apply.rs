@@ -1,4 +1,4 @@
-//! Executes the steps of a plan.
+//! Executes the steps of a [`HostPlan`], through a root shell on the host and through the manager's socket.
 
 use std::time::Duration;
 
@@ -21,22 +21,25 @@ use crate::{
     user::User,
 };
 
-const START: &str =
+/// Starts the units, and prints the end of netd's journal if that fails.
+const START_SCRIPT: &str =
     "if ! systemctl enable --quiet --now netd netd-run; then journalctl -u netd -n 8 -o cat; exit 1; fi";
-/// `setup-docker` also succeeds if the engine does not answer, and has then tried nothing.
-const SET_UP_DOCKER: &str = r#"said=$("$1/netd-run" setup-docker); echo "$said"
+/// Fails if the Docker engine does not answer. `setup-docker` alone would succeed then, without a test of the runtime.
+const SET_UP_DOCKER_SCRIPT: &str = r#"said=$("$1/netd-run" setup-docker); echo "$said"
 case $said in *"does not answer"*) exit 1 ;; esac"#;
-/// `echo` is part of the shell, so the token is no program's argument.
-const JOIN: &str = r#"bin=$1 token=$2; shift 2; echo "$token" | "$bin/netctl" cluster join - "$@""#;
+/// Passes the token on standard input. `echo` is built into the shell, so the token appears in no process list.
+const JOIN_SCRIPT: &str = r#"bin=$1 token=$2; shift 2; echo "$token" | "$bin/netctl" cluster join - "$@""#;
 
 pub(crate) struct Applier<'a> {
     pub(crate) client: &'a Client,
+    /// The release to install, which is the manager's.
     pub(crate) release: Release,
+    /// The time limit for joining the cluster.
     pub(crate) timeout: Duration,
 }
 
 impl Applier<'_> {
-    /// Stops at the first step that fails. Returns the host's id as a node.
+    /// Runs the plan's steps up to the first failure. Returns the host's node id, if the plan has it or the host joins.
     pub(crate) async fn apply(
         &self,
         plan: &HostPlan,
@@ -46,20 +49,22 @@ impl Applier<'_> {
         let mut node = plan.node;
         for step in &plan.steps {
             user.progress(&format!("{}: {step} ...", plan.host));
-            let done = match step {
+            let result = match step {
                 Step::Install { package, prefix } => self.install(shell, package.as_ref(), prefix).await,
-                Step::Start => shell.run(START, &[]).await.map(drop),
-                Step::SetUpDocker { bin } => shell.run(SET_UP_DOCKER, &[bin]).await.map(drop),
+                Step::Start => shell.run(START_SCRIPT, &[]).await.map(drop),
+                Step::SetUpDocker { bin } => shell.run(SET_UP_DOCKER_SCRIPT, &[bin]).await.map(drop),
                 Step::Join { bin, manager, flags } => {
                     self.join(shell, bin, *manager, flags).await.map(|id| node = Some(id))
                 }
                 Step::Promote(id) => self.promote(*id).await,
             };
-            done.map_err(|e| ApiError::new(e.code, format!("{}: cannot {step}: {}", plan.host, e.message), e.hint))?;
+            result
+                .map_err(|e| ApiError::new(e.code, format!("{}: cannot {step}: {}", plan.host, e.message), e.hint))?;
         }
         Ok(node)
     }
 
+    /// Uploads and installs `package`, or this host's own files if it is `None`.
     async fn install(&self, shell: &mut Shell, package: Option<&Package>, prefix: &str) -> Result<(), ApiError> {
         if let Some(package) = package {
             let (file, size) = package.open()?;
@@ -69,6 +74,7 @@ impl Applier<'_> {
             let archive = own_files::pack().map_err(unreadable)?;
             shell.upload(&archive[..], archive.len() as u64).await?;
         }
+
         let format = package.map_or(Format::Tarball, |package| package.format);
         let arguments = [format.extension(), prefix, &self.release.to_string()];
         shell
@@ -82,7 +88,8 @@ impl Applier<'_> {
         let timeout = format!("--timeout={}ms", self.timeout.as_millis());
         let mut arguments = vec![bin, &invitation.token, &invitation.addr, &timeout];
         arguments.extend(flags.iter().map(String::as_str));
-        shell.run(JOIN, &arguments).await.map_err(with_own_flags)?;
+        shell.run(JOIN_SCRIPT, &arguments).await.map_err(extract_flag_hints)?;
+
         let id = Host::observe(shell).await?.status.and_then(|status| status.me);
         id.ok_or_else(|| {
             ApiError::new(
@@ -104,16 +111,20 @@ impl Applier<'_> {
 }
 
 /// Turns the flags that the host suggests for its `cluster join` into hints for the command that the user typed.
-fn with_own_flags(error: ApiError) -> ApiError {
+fn extract_flag_hints(error: ApiError) -> ApiError {
     let known = Options::default().join_values().map(|(flag, _)| flag);
-    let (mut message, mut hints) = (Vec::new(), Vec::new());
+    let mut message = Vec::new();
+    let mut hints = Vec::new();
     for line in error.message.lines() {
         let suggestion = line.split_once(" cluster join - ").map_or("", |(_, rest)| rest);
         let words = Vec::from_iter(suggestion.split(' '));
         let flags = words.windows(2).filter(|pair| known.contains(&pair[0]));
         let flags = Vec::from_iter(flags.map(|pair| pair.join(" ")));
-        message.extend(flags.is_empty().then_some(line));
-        hints.extend(flags);
+        if flags.is_empty() {
+            message.push(line);
+        } else {
+            hints.extend(flags);
+        }
     }
     ApiError::new(error.code, message.join("\n"), hints.join("\n"))
 }

@@ -1,4 +1,4 @@
-//! A host as the user names it.
+//! Parses the hosts on the command line of `netctl node add`, and turns them into arguments for ssh.
 
 use std::{fmt, net::Ipv6Addr, str::FromStr};
 
@@ -10,9 +10,15 @@ pub(crate) struct Destination(pub(crate) Ssh);
 
 impl Destination {
     pub(crate) fn ssh_arguments(&self) -> Vec<String> {
-        let user = self.0.user.iter().flat_map(|user| ["-l".into(), user.clone()]);
-        let port = self.0.port.iter().flat_map(|port| ["-p".into(), port.to_string()]);
-        user.chain(port).chain([self.0.host.clone()]).collect()
+        let mut arguments = Vec::new();
+        if let Some(user) = &self.0.user {
+            arguments.extend(["-l".into(), user.clone()]);
+        }
+        if let Some(port) = self.0.port {
+            arguments.extend(["-p".into(), port.to_string()]);
+        }
+        arguments.push(self.0.host.clone());
+        arguments
     }
 }
 
@@ -20,12 +26,14 @@ impl FromStr for Destination {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
+        // Reuse the parser of `ssh://` URLs, which needs brackets around an IPv6 address.
         let text = text.strip_prefix("ssh://").unwrap_or(text);
         let (user, host) = text.split_at(text.rfind('@').map_or(0, |at| at + 1));
         let url = match host.parse::<Ipv6Addr>() {
             Ok(_) => format!("ssh://{user}[{host}]"),
             Err(_) => format!("ssh://{text}"),
         };
+
         match url.parse() {
             Ok(Target::Ssh(ssh)) if ssh.path.is_none() => Ok(Destination(ssh)),
             _ => Err("use [USER@]HOST[:PORT], such as root@n2 or me@[2001:db8::2]:2222, or an alias of ~/.ssh/config"),

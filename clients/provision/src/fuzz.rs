@@ -2,16 +2,16 @@
 
 use crate::{destination::Destination, host::Host, package::Package, release::Release};
 
+/// Feeds `bytes` to each parser. Only a panic counts as a failure.
 pub fn read(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
-    let _ = (
-        text.parse::<Destination>(),
-        Host::parse(&text),
-        Release::parse(&text),
-        text.parse::<Package>(),
-    );
+    let _ = text.parse::<Destination>();
+    let _ = Host::parse(&text);
+    let _ = Release::parse(&text);
+    let _ = text.parse::<Package>();
 }
 
+/// Returns well-formed inputs for the fuzzer to mutate.
 pub fn seeds() -> Vec<Vec<u8>> {
     let host = "name=n2\nformat=deb\ntcp=0949\ndocker=set-up\nbin=/usr/bin\nversion=0.4.0\n";
     [

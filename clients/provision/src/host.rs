@@ -1,10 +1,11 @@
-//! The observed state of a host.
+//! Finds out the state of a host, by running `scripts/observe.sh` there and parsing its `KEY=VALUE` lines.
 
 use model::{ApiError, NodeId, Proto};
 use serde::Deserialize;
 
 use crate::{package::Format, release::Release, shell::Shell};
 
+/// What the planner must know about a host.
 #[derive(Debug)]
 pub(crate) struct Host {
     /// The name that it has, or will have, as a node.
@@ -13,12 +14,13 @@ pub(crate) struct Host {
     pub(crate) kernel: String,
     pub(crate) arch: String,
     pub(crate) has_systemd: bool,
-    /// The formats that it can install.
+    /// The package formats that it can install.
     pub(crate) formats: Vec<Format>,
-    /// The place for a new installation from files.
+    /// The prefix for a new installation from a tarball.
     pub(crate) free_prefix: String,
+    /// The ports that are in use.
     pub(crate) held_ports: Vec<(u16, Proto)>,
-    /// `ufw` or `firewalld`.
+    /// The active firewall: `ufw` or `firewalld`.
     pub(crate) firewall: Option<String>,
     pub(crate) docker: Docker,
     pub(crate) is_in_swarm: bool,
@@ -32,13 +34,16 @@ pub(crate) struct Host {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Docker {
     Absent,
+    /// Docker runs, but lacks netd's runtime.
     Plain,
+    /// `netd-run setup-docker` has been run.
     SetUp,
 }
 
+/// A netd that is already on the host.
 #[derive(Debug)]
 pub(crate) struct Installation {
-    /// The folder of the programs.
+    /// The directory of the programs.
     pub(crate) bin: String,
     /// `None` if the installation was interrupted.
     pub(crate) release: Option<Release>,
@@ -51,6 +56,7 @@ pub(crate) struct Installation {
 /// The part of `netctl status` that every release has.
 #[derive(Debug, Deserialize)]
 pub(crate) struct Status {
+    /// The host's node id, or `None` if it is in no cluster.
     pub(crate) me: Option<NodeId>,
     pub(crate) cluster: String,
 }
@@ -60,37 +66,62 @@ impl Host {
         Ok(Host::parse(&shell.run(include_str!("scripts/observe.sh"), &[]).await?))
     }
 
-    /// Reads the output of `observe.sh`. Of a key with one value, the last line counts.
+    /// Parses the output of `observe.sh`.
     pub(crate) fn parse(text: &str) -> Host {
-        let all = |key: &'static str| text.lines().filter_map(move |l| l.strip_prefix(key)?.strip_prefix('='));
-        let one = |key| all(key).next_back().filter(|value| !value.is_empty());
-        let word = |key| one(key).unwrap_or_default().to_owned();
-        let format = |value: &str| Format::ALL.into_iter().find(|format| format.extension() == value);
-        let ports = |key, proto| all(key).filter_map(move |hex| Some((u16::from_str_radix(hex, 16).ok()?, proto)));
+        let report = Report(text);
         Host {
-            name: word("name"),
-            system: word("system"),
-            kernel: word("kernel"),
-            arch: word("arch"),
-            has_systemd: one("systemd").is_some(),
-            formats: all("format").filter_map(format).collect(),
-            free_prefix: word("free_prefix"),
-            held_ports: ports("tcp", Proto::Tcp).chain(ports("udp", Proto::Udp)).collect(),
-            firewall: one("firewall").map(str::to_owned),
-            docker: match one("docker") {
+            name: report.text("name"),
+            system: report.text("system"),
+            kernel: report.text("kernel"),
+            arch: report.text("arch"),
+            has_systemd: report.value("systemd").is_some(),
+            formats: report.values("format").filter_map(Format::from_extension).collect(),
+            free_prefix: report.text("free_prefix"),
+            held_ports: report
+                .ports("tcp", Proto::Tcp)
+                .chain(report.ports("udp", Proto::Udp))
+                .collect(),
+            firewall: report.value("firewall").map(str::to_owned),
+            docker: match report.value("docker") {
                 None => Docker::Absent,
                 Some("set-up") => Docker::SetUp,
                 Some(_) => Docker::Plain,
             },
-            is_in_swarm: one("swarm").is_some(),
-            netd: one("bin").map(|bin| Installation {
+            is_in_swarm: report.value("swarm").is_some(),
+            netd: report.value("bin").map(|bin| Installation {
                 bin: bin.to_owned(),
-                release: one("release").and_then(Release::parse),
-                format: one("installed_from").and_then(format),
-                has_idle_units: one("idle_units").is_some(),
+                release: report.value("release").and_then(Release::parse),
+                format: report.value("installed_from").and_then(Format::from_extension),
+                has_idle_units: report.value("idle_units").is_some(),
             }),
-            has_identity: one("identity").is_some(),
-            status: one("status").and_then(|json| serde_json::from_str(json).ok()),
+            has_identity: report.value("identity").is_some(),
+            status: report.value("status").and_then(|json| serde_json::from_str(json).ok()),
         }
+    }
+}
+
+/// Lines of `KEY=VALUE`, in which a key may repeat.
+struct Report<'a>(&'a str);
+
+impl Report<'_> {
+    fn values(&self, key: &'static str) -> impl DoubleEndedIterator<Item = &str> {
+        self.0
+            .lines()
+            .filter_map(move |line| line.strip_prefix(key)?.strip_prefix('='))
+    }
+
+    /// Returns the last value of `key`, unless it is empty.
+    fn value(&self, key: &'static str) -> Option<&str> {
+        self.values(key).next_back().filter(|value| !value.is_empty())
+    }
+
+    fn text(&self, key: &'static str) -> String {
+        self.value(key).unwrap_or_default().to_owned()
+    }
+
+    /// Reads the values of `key` as hexadecimal port numbers.
+    fn ports(&self, key: &'static str, proto: Proto) -> impl Iterator<Item = (u16, Proto)> {
+        self.values(key)
+            .filter_map(move |hex| Some((u16::from_str_radix(hex, 16).ok()?, proto)))
     }
 }

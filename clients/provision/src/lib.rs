@@ -1,6 +1,10 @@
-//! `netctl node add`: observes hosts over ssh, plans, installs netd, joins, and checks the result.
+//! Implements `netctl node add`, which installs netd on hosts over ssh and joins them to the cluster.
 //!
-//! It stores no progress, so a repeated run plans only the steps that are still missing.
+//! A [`Run`] has four phases: `cluster` and `host` observe, `plan` decides the steps without any I/O, `apply`
+//! executes them through one `shell` on each host, and `verify` checks the new nodes. The installed files come from a
+//! `package`, or from this host's `own_files`.
+//!
+//! No progress is stored. A repeated run observes again, and plans only the steps that are still missing.
 
 mod apply;
 mod cluster;

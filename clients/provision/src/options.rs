@@ -1,4 +1,4 @@
-//! The user's choices.
+//! The command line of `netctl node add`, and the flags that it passes on to `netctl cluster join` on each host.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -41,7 +41,7 @@ pub struct Options {
 }
 
 impl Options {
-    /// The flags with a value that `netctl cluster join` gets unchanged.
+    /// Lists the flags that take a value and are passed on, each with the user's value if there is one.
     pub(crate) fn join_values(&self) -> [(&'static str, Option<String>); 4] {
         [
             ("--advertise-addr", self.advertise_addr.clone()),
@@ -51,17 +51,27 @@ impl Options {
         ]
     }
 
+    /// Returns the user's arguments for `netctl cluster join`.
     pub(crate) fn join_flags(&self) -> Vec<String> {
-        let values = self.join_values().into_iter();
-        let values = values.filter_map(|(flag, value)| Some(format!("{flag}={}", value?)));
-        values.chain(self.behind_nat.then(|| "--behind-nat".into())).collect()
+        let mut flags = Vec::new();
+        for (flag, value) in self.join_values() {
+            if let Some(value) = value {
+                flags.push(format!("{flag}={value}"));
+            }
+        }
+        if self.behind_nat {
+            flags.push("--behind-nat".into());
+        }
+        flags
     }
 
     /// Refuses one address for several hosts, and packages that cannot be read.
     pub(crate) fn check(&self) -> Result<(), ApiError> {
         for (flag, value) in self.join_values() {
             let value = value.unwrap_or_default();
-            let address = value.parse().or_else(|_| value.parse().map(|at: SocketAddr| at.ip()));
+            let address = value
+                .parse()
+                .or_else(|_| value.parse().map(|socket: SocketAddr| socket.ip()));
             if self.hosts.len() > 1 && address.is_ok_and(|ip: IpAddr| !ip.is_unspecified()) {
                 return Err(ApiError::new(
                     Code::Invalid,
@@ -70,6 +80,7 @@ impl Options {
                 ));
             }
         }
+
         self.packages.iter().try_for_each(|package| package.open().map(drop))
     }
 }

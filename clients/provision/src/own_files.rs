@@ -1,4 +1,7 @@
-//! Packs this host's installation in the layout of the tarball.
+//! Packs this host's own installation of netd, so that a new node can be installed without a package file.
+//!
+//! The archive has the layout of the released tarball. Programs and manuals are read from the disk, beside the
+//! running netctl. Units and scripts are compiled in.
 
 use std::{
     fs, io,
@@ -18,7 +21,9 @@ macro_rules! from_dist {
     };
 }
 
-/// Built in, since the .deb and the .rpm have other units and no `setup`, and Cargo installs none of these.
+/// Files of `dist`, as their path in the archive and their content.
+///
+/// They cannot be read from the disk: the .deb and the .rpm have other units and no `setup`, and Cargo installs none.
 const BUILT_IN: &[(&str, &str)] = from_dist! {
     "setup" => "lib/netd/setup",
     "hooks" => "lib/netd/hooks",
@@ -39,8 +44,8 @@ const BUILT_IN: &[(&str, &str)] = from_dist! {
     "systemd/netd-ui.service" => "lib/systemd/system/netd-ui.service",
 };
 
-/// Folders below the prefix in which netd has entries beside those of other programs.
-const SHARED_FOLDERS: [&str; 8] = [
+/// Directories below the prefix in which netd has entries beside those of other programs.
+const SHARED_DIRECTORIES: [&str; 8] = [
     "share",
     "share/doc",
     "share/man/man1",
@@ -51,20 +56,22 @@ const SHARED_FOLDERS: [&str; 8] = [
     "share/zsh/vendor-completions",
 ];
 
-/// The folder of this program.
-pub(crate) fn program_folder() -> PathBuf {
+/// Returns the directory of the running program.
+pub(crate) fn program_directory() -> PathBuf {
     std::env::current_exe().unwrap_or_default().with_file_name("")
 }
 
-/// A program that a node needs and this host lacks, as on a laptop with netctl alone.
+/// Returns a program that a node needs and this host lacks, as on a laptop with netctl alone.
 pub(crate) fn missing_program() -> Option<PathBuf> {
-    let programs = REQUIRED_PROGRAMS.map(|name| program_folder().join(name));
+    let programs = REQUIRED_PROGRAMS.map(|name| program_directory().join(name));
     programs.into_iter().find(|path| !path.is_file())
 }
 
 /// Returns a tar archive. It has nothing of this node's settings or state.
 pub(crate) fn pack() -> io::Result<Vec<u8>> {
-    let (bin, mut archive) = (program_folder(), Archive(Builder::new(Vec::new())));
+    let bin = program_directory();
+    let mut archive = Archive(Builder::new(Vec::new()));
+
     let optional = OPTIONAL_PROGRAMS.into_iter().filter(|name| bin.join(name).is_file());
     for name in optional.chain(REQUIRED_PROGRAMS) {
         archive.copy(&bin.join(name), &Path::new("bin").join(name))?;
@@ -74,36 +81,42 @@ pub(crate) fn pack() -> io::Result<Vec<u8>> {
             archive.link(link, "../../bin/netd-cni")?;
         }
     }
+
     for (path, text) in BUILT_IN {
         archive.add(Path::new(path), text.as_bytes())?;
     }
-    for folder in SHARED_FOLDERS {
-        let to = PathBuf::from(folder.replace("zsh/vendor-completions", "zsh/site-functions"));
+
+    for directory in SHARED_DIRECTORIES {
+        let to = PathBuf::from(directory.replace("zsh/vendor-completions", "zsh/site-functions"));
         // Minimal systems install no manuals.
-        let entries = fs::read_dir(bin.join("..").join(folder)).into_iter().flatten();
-        for entry in entries.flatten().filter(|e| is_ours(&e.file_name().to_string_lossy())) {
+        let entries = fs::read_dir(bin.join("..").join(directory)).into_iter().flatten();
+        for entry in entries
+            .flatten()
+            .filter(|entry| belongs_to_netd(&entry.file_name().to_string_lossy()))
+        {
             archive.copy(&entry.path(), &to.join(entry.file_name()))?;
         }
     }
     archive.0.into_inner()
 }
 
-fn is_ours(name: &str) -> bool {
+fn belongs_to_netd(name: &str) -> bool {
     matches!(name.split(['.', '-']).next(), Some("netd" | "netctl" | "_netctl"))
 }
 
 struct Archive(Builder<Vec<u8>>);
 
 impl Archive {
+    /// Adds a file or a directory tree from the disk, except the files that [`BUILT_IN`] provides.
     fn copy(&mut self, from: &Path, to: &Path) -> io::Result<()> {
-        let named = |e: io::Error| io::Error::new(e.kind(), format!("{}: {e}", from.display()));
+        let with_path = |e: io::Error| io::Error::new(e.kind(), format!("{}: {e}", from.display()));
         if from.is_dir() {
-            for entry in fs::read_dir(from).map_err(named)? {
+            for entry in fs::read_dir(from).map_err(with_path)? {
                 let name = entry?.file_name();
                 self.copy(&from.join(&name), &to.join(name))?;
             }
         } else if !BUILT_IN.iter().any(|(path, _)| to == Path::new(path)) {
-            self.add(to, &fs::read(from).map_err(named)?)?;
+            self.add(to, &fs::read(from).map_err(with_path)?)?;
         }
         Ok(())
     }
@@ -147,7 +160,11 @@ mod tests {
 
     #[test]
     fn files_of_other_programs_stay_here() {
-        assert!(["netd", "netctl-node-add.1.gz", "_netctl"].into_iter().all(is_ours));
-        assert!(!["netdata", "netdevice.7.gz", "inetd"].into_iter().any(is_ours));
+        assert!(
+            ["netd", "netctl-node-add.1.gz", "_netctl"]
+                .into_iter()
+                .all(belongs_to_netd)
+        );
+        assert!(!["netdata", "netdevice.7.gz", "inetd"].into_iter().any(belongs_to_netd));
     }
 }

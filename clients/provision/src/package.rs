@@ -1,4 +1,4 @@
-//! The files of `cargo xtask package`.
+//! Recognises the package files that `cargo xtask package` builds, and that users pass with `--package`.
 
 use std::{fs::File, io, path::PathBuf, str::FromStr};
 
@@ -6,7 +6,7 @@ use model::{ApiError, Code};
 
 use crate::release::Release;
 
-/// In the order of preference.
+/// A package format. The variants are in the order of preference.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Format {
     Deb,
@@ -25,23 +25,27 @@ impl Format {
         }
     }
 
+    pub(crate) fn from_extension(extension: &str) -> Option<Format> {
+        Format::ALL.into_iter().find(|format| format.extension() == extension)
+    }
+
     pub(crate) fn file_name(self, release: Release, arch: &str) -> String {
         match self {
-            Format::Deb => format!("netd_{release}-1_{}.deb", debian_name(arch)),
+            Format::Deb => format!("netd_{release}-1_{}.deb", debian_arch(arch)),
             Format::Rpm => format!("netd-{release}-1.{arch}.rpm"),
             Format::Tarball => format!("netd-{release}-{arch}-linux.tar.gz"),
         }
     }
 }
 
-/// As `uname -m` names them.
+/// The supported architectures, as `uname -m` names them.
 pub(crate) const ARCHITECTURES: [&str; 2] = ["x86_64", "aarch64"];
 
-fn debian_name(arch: &str) -> &'static str {
+fn debian_arch(arch: &str) -> &'static str {
     if arch == "x86_64" { "amd64" } else { "arm64" }
 }
 
-/// A package as its name describes it. The installation checks the content.
+/// A package file, described by its name alone. Its content is checked when it is installed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Package {
     pub(crate) path: PathBuf,
@@ -53,8 +57,8 @@ pub struct Package {
 impl Package {
     /// Returns the file and its size in bytes.
     pub(crate) fn open(&self) -> Result<(File, u64), ApiError> {
-        let open = || Ok((File::open(&self.path)?, self.path.metadata()?.len()));
-        open().map_err(|e: io::Error| {
+        let opened = File::open(&self.path).and_then(|file| Ok((file, self.path.metadata()?.len())));
+        opened.map_err(|e: io::Error| {
             ApiError::new(
                 Code::Invalid,
                 format!("cannot read the package {}: {e}", self.path.display()),
@@ -63,14 +67,17 @@ impl Package {
         })
     }
 
-    fn named(path: &str) -> Option<Package> {
+    fn from_path(path: &str) -> Option<Package> {
         let name = path.rsplit('/').next()?;
-        let is_named = |arch: &&str| name.contains(arch) || name.contains(debian_name(arch));
         Some(Package {
             path: path.into(),
-            format: Format::ALL.into_iter().find(|f| name.ends_with(f.extension()))?,
+            format: Format::ALL
+                .into_iter()
+                .find(|format| name.ends_with(format.extension()))?,
             release: Release::parse(name.strip_prefix("netd")?.strip_prefix(['-', '_'])?)?,
-            arch: ARCHITECTURES.into_iter().find(is_named)?,
+            arch: ARCHITECTURES
+                .into_iter()
+                .find(|arch| name.contains(arch) || name.contains(debian_arch(arch)))?,
         })
     }
 }
@@ -79,7 +86,7 @@ impl FromStr for Package {
     type Err = &'static str;
 
     fn from_str(path: &str) -> Result<Self, Self::Err> {
-        Package::named(path).ok_or(
+        Package::from_path(path).ok_or(
             "the name must give the release and the architecture, as in netd_0.4.0-1_arm64.deb, \
              netd-0.4.0-1.aarch64.rpm or netd-0.4.0-aarch64-linux.tar.gz",
         )

@@ -1,15 +1,19 @@
-//! Release numbers.
+//! Parses and compares the version numbers of netd and of the Linux kernel.
 
 use std::fmt;
 
+/// A version as its major, minor and patch numbers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Release(pub(crate) u32, pub(crate) u32, pub(crate) u32);
 
 impl Release {
     /// Reads the first three numbers of `0.4.0` or `6.1.0-59-amd64`.
     pub(crate) fn parse(text: &str) -> Option<Release> {
-        let mut numbers = text.split(|c: char| !c.is_ascii_digit()).map(|n| n.parse().ok());
-        Some(Release(numbers.next()??, numbers.next()??, numbers.next()??))
+        let mut numbers = text.split(|c: char| !c.is_ascii_digit());
+        let major = numbers.next()?.parse().ok()?;
+        let minor = numbers.next()?.parse().ok()?;
+        let patch = numbers.next()?.parse().ok()?;
+        Some(Release(major, minor, patch))
     }
 }
 

@@ -1,4 +1,6 @@
-//! One run of the command: the logins, the plan, and its outcome.
+//! Drives one run of `netctl node add`.
+//!
+//! netctl calls [`Run::prepare`], shows the plan to the user, and then calls [`Run::apply`].
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -29,10 +31,11 @@ pub struct Run<'a> {
     client: &'a Client,
     release: Release,
     plan: Plan,
-    /// By the host's position in the plan.
+    /// The shells, by the host's index in the plan. A host that could not be reached has none.
     shells: BTreeMap<usize, Shell>,
 }
 
+/// The result of applying a plan.
 #[derive(Debug, Default, Serialize)]
 pub struct Outcome {
     /// The nodes that are ready, and against which no check has failed.
@@ -46,15 +49,22 @@ impl<'a> Run<'a> {
     pub async fn prepare(client: &'a Client, options: &Options, user: &mut dyn User) -> Result<Run<'a>, ApiError> {
         let mut cluster = Cluster::observe(client).await?;
         options.check()?;
-        let (mut hosts, mut shells) = (Vec::new(), BTreeMap::new());
-        for to in &options.hosts {
-            user.progress(&format!("{to}: log in ..."));
-            let observed = observe_as_root(to, options, user).await.map(|(shell, host)| {
-                shells.insert(hosts.len(), shell);
-                host
-            });
-            hosts.push((to.to_string(), observed.map_err(|e| inline(&e.message, &e.hint))));
+
+        let mut hosts = Vec::new();
+        let mut shells = BTreeMap::new();
+        for destination in &options.hosts {
+            user.progress(&format!("{destination}: log in ..."));
+            let observed = match observe_as_root(destination, options, user).await {
+                Ok((shell, host)) => {
+                    shells.insert(hosts.len(), shell);
+                    Ok(host)
+                }
+                Err(e) => Err(inline(&e.message, &e.hint)),
+            };
+            hosts.push((destination.to_string(), observed));
         }
+
+        // This comes first, because it corrects `cluster.has_docker` for the planner.
         let manager = plan_for_manager(client.target(), &mut cluster, options, user).await;
         let planner = Planner {
             cluster: &cluster,
@@ -77,6 +87,7 @@ impl<'a> Run<'a> {
                 cluster.manager_name, e.message
             )),
         }
+
         Ok(Run {
             client,
             release: cluster.release,
@@ -89,13 +100,17 @@ impl<'a> Run<'a> {
         &self.plan
     }
 
-    /// An error that names the blocked hosts, if there are any.
+    /// Returns an error that names the blocked hosts, if there are any.
     pub fn refusal(&self) -> Option<ApiError> {
         let blocked = self.plan.hosts.iter().filter(|host| host.blocked.is_some());
         let names = Vec::from_iter(blocked.map(|host| host.host.as_str())).join(", ");
+        if names.is_empty() {
+            return None;
+        }
+
         let message = format!("cannot add {names}, so no host was changed");
         let hint = "follow the hints in the plan, or name only the other hosts";
-        (!names.is_empty()).then(|| ApiError::new(Code::Conflict, message, hint))
+        Some(ApiError::new(Code::Conflict, message, hint))
     }
 
     /// Applies the plan, unless a host is blocked. A host that fails does not stop the others.
@@ -105,6 +120,7 @@ impl<'a> Run<'a> {
             outcome.errors.push(refusal);
             return outcome;
         }
+
         let applier = Applier {
             client: self.client,
             release: self.release,
@@ -117,6 +133,7 @@ impl<'a> Run<'a> {
                 Err(e) => outcome.errors.push(e),
             }
         }
+
         if !nodes.is_empty() {
             user.progress("check the nodes ...");
             outcome.verify(self.client, &nodes, timeout).await;
@@ -128,12 +145,13 @@ impl<'a> Run<'a> {
 impl Outcome {
     async fn verify(&mut self, client: &Client, nodes: &[NodeId], timeout: Duration) {
         for id in nodes {
-            match verify::ready(client, *id, timeout).await {
+            match verify::wait_until_ready(client, *id, timeout).await {
                 Ok(member) => self.ready.push(member),
                 Err(e) => self.errors.push(e),
             }
         }
-        match verify::complaints(client, nodes).await {
+
+        match verify::doctor_findings(client, nodes).await {
             Ok(findings) => findings.iter().for_each(|finding| self.record(finding)),
             Err(e) => {
                 self.ready.clear();
@@ -143,6 +161,7 @@ impl Outcome {
         }
     }
 
+    /// Records a finding of `netctl doctor` as an error, which also takes its node out of `ready`, or as a warning.
     fn record(&mut self, finding: &Finding) {
         let text = format!("on {}: {}", finding.node, inline(&finding.reason, &finding.fix));
         let text = text.replace(char::is_control, " ");
@@ -157,14 +176,20 @@ impl Outcome {
     }
 }
 
-async fn observe_as_root(to: &Destination, options: &Options, user: &mut dyn User) -> Result<(Shell, Host), ApiError> {
-    let mut shell = Shell::over_ssh(to, &options.ssh_options).await?;
+async fn observe_as_root(
+    destination: &Destination,
+    options: &Options,
+    user: &mut dyn User,
+) -> Result<(Shell, Host), ApiError> {
+    let mut shell = Shell::over_ssh(destination, &options.ssh_options).await?;
     shell.become_root(user).await?;
     let host = Host::observe(&mut shell).await?;
     Ok((shell, host))
 }
 
-/// Plans the Docker setup of the manager's own host, which nobody has added with this command.
+/// Plans the Docker setup of the manager's own host, which was not added by this command and may still lack it.
+///
+/// Returns `None` if nothing is to be done, or if `target` does not show which host that is.
 async fn plan_for_manager(
     target: &Target,
     cluster: &mut Cluster,
@@ -178,12 +203,14 @@ async fn plan_for_manager(
         // Another socket may lead to another host.
         _ => return Ok(None),
     };
+
     let host = Host::observe(&mut shell).await?;
     // In a new cluster the runner may not have described its engine yet.
     cluster.has_docker |= host.docker != Docker::Absent;
     let Some(step) = missing_docker_setup(&host) else {
         return Ok(None);
     };
+
     shell.become_root(user).await?;
     let plan = HostPlan {
         host: shell.name.clone(),

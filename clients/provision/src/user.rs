@@ -1,8 +1,8 @@
-//! The person who runs the command.
+//! The interface through which provisioning talks to the user. netctl implements it for its terminal.
 
 use model::ApiError;
 
-/// The calling program's terminal.
+/// Shows progress to the user, and asks for passwords.
 pub trait User {
     /// Shows a line of progress.
     fn progress(&mut self, line: &str);

@@ -1,4 +1,4 @@
-//! Checks the new nodes from the cluster's side.
+//! Checks new nodes through the manager's socket: waits until they are ready, then runs the checks of `netctl doctor`.
 
 use std::time::Duration;
 
@@ -10,54 +10,58 @@ use model::{
 use netd_client::Client;
 use tokio::time::{Instant, sleep};
 
-const POLL: Duration = Duration::from_millis(300);
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// A node that has just joined may not know all its peers yet, so only a failure that stays counts.
-const EXAMINATIONS: u32 = 4;
-const BETWEEN_EXAMINATIONS: Duration = Duration::from_secs(3);
-/// As for `netctl doctor`.
+const DOCTOR_ATTEMPTS: u32 = 4;
+const DOCTOR_RETRY_DELAY: Duration = Duration::from_secs(3);
+/// The same limit as `netctl doctor` has.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Waits until a node is ready and, if it is a manager, votes.
-pub(crate) async fn ready(client: &Client, id: NodeId, timeout: Duration) -> Result<MemberView, ApiError> {
+pub(crate) async fn wait_until_ready(client: &Client, id: NodeId, timeout: Duration) -> Result<MemberView, ApiError> {
     let deadline = Instant::now() + timeout;
     loop {
-        let lag = match client.get::<Vec<MemberView>>("/v1/cluster/members").await {
+        let obstacle = match client.get::<Vec<MemberView>>("/v1/cluster/members").await {
             Ok(members) => match members.into_iter().find(|member| member.id == id) {
                 None => "the cluster does not list it".into(),
-                Some(m) if m.health != NodeHealth::Ready => format!("{} does not answer", m.hostname),
-                Some(m) if m.role == Role::Manager && m.vote != Some(Vote::Voter) => {
-                    format!("{} does not vote", m.hostname)
+                Some(member) if member.health != NodeHealth::Ready => format!("{} does not answer", member.hostname),
+                Some(member) if member.role == Role::Manager && member.vote != Some(Vote::Voter) => {
+                    format!("{} does not vote", member.hostname)
                 }
                 Some(member) => return Ok(member),
             },
             Err(e) if e.retryable => e.message,
             Err(e) => return Err(e),
         };
+
         if Instant::now() >= deadline {
-            let message = format!("node {id} has joined, but after {} s {lag}", timeout.as_secs());
+            let message = format!("node {id} has joined, but after {} s {obstacle}", timeout.as_secs());
             return Err(ApiError::new(Code::NotConverged, message, "netctl cluster members"));
         }
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
-/// A node without a resolver, as in a closed network, still serves the cluster.
+/// Whether a finding makes the command fail. The check `names` never does: a node without an upstream resolver, as in
+/// a closed network, still serves the cluster.
 pub(crate) fn is_failure(finding: &Finding) -> bool {
     finding.verdict == DoctorVerdict::Failed && finding.check != "names"
 }
 
-/// The doctor's complaints about these nodes, the ports between them, and the manager's own runner.
-pub(crate) async fn complaints(client: &Client, nodes: &[NodeId]) -> Result<Vec<Finding>, ApiError> {
-    for _ in 1..EXAMINATIONS {
-        match examine(client, nodes).await {
+/// Returns the problems of these nodes, of the ports between them, and of the manager's own runner.
+///
+/// Repeats the checks while one fails, up to [`DOCTOR_ATTEMPTS`] times.
+pub(crate) async fn doctor_findings(client: &Client, nodes: &[NodeId]) -> Result<Vec<Finding>, ApiError> {
+    for _ in 1..DOCTOR_ATTEMPTS {
+        match run_doctor(client, nodes).await {
             Ok(findings) if !findings.iter().any(is_failure) => return Ok(findings),
-            _ => sleep(BETWEEN_EXAMINATIONS).await,
+            _ => sleep(DOCTOR_RETRY_DELAY).await,
         }
     }
-    examine(client, nodes).await
+    run_doctor(client, nodes).await
 }
 
-async fn examine(client: &Client, nodes: &[NodeId]) -> Result<Vec<Finding>, ApiError> {
+async fn run_doctor(client: &Client, nodes: &[NodeId]) -> Result<Vec<Finding>, ApiError> {
     let ids = Vec::from_iter(nodes.iter().map(NodeId::to_string)).join(",");
     let client = client.clone().with_timeout(REPORT_TIMEOUT);
     let DoctorReport { mut findings } = client.get(&format!("/v1/doctor?nodes={ids}")).await?;

@@ -1,6 +1,8 @@
-//! Tokens, and the host names under which the page is served.
+//! Decides who may read the overview, and under which host names the page is served.
 //!
-//! The page sends its key in a header. A cookie would also reach every other port of the same host.
+//! A browser signs in with a *token*, and gets the *key* that it sends with each later request. The token is either
+//! in a one-time link that `netctl ui` prints, or in a file. The key travels in a header, because a cookie would also
+//! reach every other port of the same host.
 
 use std::{fs::File, io::Read, net::IpAddr, os::unix::fs::PermissionsExt, path::Path};
 
@@ -13,19 +15,23 @@ use ring::{
 };
 
 /// Nothing slows down guessing, so a token must be long.
-const MIN_TOKEN: usize = 24;
-const MAX_TOKEN: usize = 512;
+const MIN_TOKEN_LENGTH: usize = 24;
+const MAX_TOKEN_LENGTH: usize = 512;
+/// The mode bits that let all users read or write a file.
+const OTHERS_READ_WRITE: u32 = 0o006;
 
+/// The credentials and host names that the server accepts.
 pub struct Access {
-    /// Opens the overview.
+    /// The bearer credential for `GET /overview`.
     key: String,
-    /// Can be exchanged for the key once. `None` with a token file, whose token is the key.
+    /// The token that can be exchanged for the key once. `None` with a token file, whose token is the key itself.
     one_time: Option<watch::Sender<String>>,
+    /// The names that are accepted in `Host`, besides `localhost` and IP addresses.
     hosts: Vec<String>,
 }
 
 impl Access {
-    /// The receiver has the valid one-time token, which changes at each use.
+    /// Grants access by one-time tokens. The receiver always has the valid token, which changes at each use.
     pub fn one_time(hosts: Vec<String>) -> Result<(Access, watch::Receiver<String>), ApiError> {
         let (sender, tokens) = watch::channel(random_token()?);
         let access = Access {
@@ -36,23 +42,25 @@ impl Access {
         Ok((access, tokens))
     }
 
-    /// Refuses a short token, and a file that all users can read or write.
+    /// Grants access by the token in a file. Refuses a short token, and a file that all users can read or write.
     pub fn from_file(path: &Path, hosts: Vec<String>) -> Result<Access, ApiError> {
         let name = path.display();
         let refuse =
             |why: String, hint: &str| ApiError::new(Code::Invalid, format!("the token file {name} {why}"), hint);
-        let create = format!("create one with: (umask 077; head -c 24 /dev/urandom | base64 > {name})");
-        let (text, mode) = read(path).map_err(|e| refuse(format!("cannot be read: {e}"), &create))?;
+        let create_hint = format!("create one with: (umask 077; head -c 24 /dev/urandom | base64 > {name})");
+
+        let (text, mode) = read_token_file(path).map_err(|e| refuse(format!("cannot be read: {e}"), &create_hint))?;
         let key = text.trim().to_owned();
-        if !(MIN_TOKEN..=MAX_TOKEN).contains(&key.len()) || !key.bytes().all(|b| b.is_ascii_graphic()) {
+        if !(MIN_TOKEN_LENGTH..=MAX_TOKEN_LENGTH).contains(&key.len()) || !key.bytes().all(|b| b.is_ascii_graphic()) {
             return Err(refuse(
-                format!("must hold one word of {MIN_TOKEN} to {MAX_TOKEN} ASCII characters"),
-                &create,
+                format!("must hold one word of {MIN_TOKEN_LENGTH} to {MAX_TOKEN_LENGTH} ASCII characters"),
+                &create_hint,
             ));
         }
-        if mode & 0o006 != 0 {
+        if mode & OTHERS_READ_WRITE != 0 {
             return Err(refuse("is open to all users".to_owned(), &format!("chmod 600 {name}")));
         }
+
         Ok(Access {
             key,
             one_time: None,
@@ -65,9 +73,10 @@ impl Access {
         let Some(one_time) = &self.one_time else {
             return Ok(self.is_key(token).then_some(&self.key));
         };
+
         let next = random_token()?;
         let accepted = one_time.send_if_modified(|valid| {
-            let accepted = same(valid, token);
+            let accepted = secrets_equal(valid, token);
             if accepted {
                 *valid = next;
             }
@@ -77,7 +86,7 @@ impl Access {
     }
 
     pub(crate) fn is_key(&self, key: &str) -> bool {
-        same(&self.key, key)
+        secrets_equal(&self.key, key)
     }
 
     /// Tells a user without a valid token where to get one.
@@ -88,7 +97,10 @@ impl Access {
         }
     }
 
-    /// Checks a `Host` header against DNS rebinding, which needs a name. Any port passes, since SSH may forward it.
+    /// Whether the page is served under this `Host` header.
+    ///
+    /// This guards against DNS rebinding. That attack needs a name, so any IP address passes. Any port passes too,
+    /// since SSH may forward it.
     pub(crate) fn serves(&self, header: &str) -> bool {
         header.parse::<Authority>().is_ok_and(|authority| {
             let host = authority.host();
@@ -98,16 +110,17 @@ impl Access {
     }
 }
 
-/// The start of a file, and its mode.
-fn read(path: &Path) -> std::io::Result<(String, u32)> {
-    let (file, mut text) = (File::open(path)?, String::new());
+/// Returns the start of a file, and its mode.
+fn read_token_file(path: &Path) -> std::io::Result<(String, u32)> {
+    let file = File::open(path)?;
     let mode = file.metadata()?.permissions().mode();
-    file.take(2 * MAX_TOKEN as u64).read_to_string(&mut text)?;
+    let mut text = String::new();
+    file.take(2 * MAX_TOKEN_LENGTH as u64).read_to_string(&mut text)?;
     Ok((text, mode))
 }
 
 /// Compares digests, so that the time taken reveals nothing about the secret.
-fn same(a: &str, b: &str) -> bool {
+fn secrets_equal(a: &str, b: &str) -> bool {
     digest(&SHA256, a.as_bytes()).as_ref() == digest(&SHA256, b.as_bytes()).as_ref()
 }
 

@@ -1,4 +1,6 @@
-//! Reads netd's socket, and remembers what rates and trends need.
+//! Builds an [`Overview`] from several requests to netd's socket.
+//!
+//! netd reports traffic as counters, so the [`Monitor`] keeps the previous reading to compute rates.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -9,57 +11,60 @@ use model::{
 };
 use netd_client::{Client, Target};
 
-use crate::overview::{Address, Overview, Service, Talk, Traffic};
+use crate::overview::{Address, Overview, PolicyGraph, Service, Traffic};
 
-/// Readings in a service's history. `page/marks.js` has the same number.
-const HISTORY: usize = 30;
+/// The number of readings in a service's history. `page/marks.js` has the same number.
+const HISTORY_LENGTH: usize = 30;
 /// With more services that lack backends, one list of all tasks replaces a request for each.
 const MAX_TASK_LISTS: usize = 8;
 /// Longer than netd waits for a leader.
-const TIMEOUT: Duration = Duration::from_secs(15);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 /// Tasks only add detail, so they may not delay an overview for long.
 const TASKS_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Needs the role `read`.
+/// Reads a cluster repeatedly. It needs the role `read` on netd's socket.
 #[derive(Debug)]
 pub struct Monitor {
     client: Client,
-    before: Option<Flows>,
+    previous_flows: Option<Flows>,
+    /// Each service's recent connection rates, oldest first.
     history: BTreeMap<Name, Vec<f32>>,
 }
 
 impl Monitor {
     pub fn new(target: Target) -> Monitor {
         Monitor {
-            client: Client::to(target).with_timeout(TIMEOUT),
-            before: None,
+            client: Client::to(target).with_timeout(REQUEST_TIMEOUT),
+            previous_flows: None,
             history: BTreeMap::new(),
         }
     }
 
-    /// The cluster now, with the rates since the last call. Fails only if netd gives no status of a cluster.
+    /// Reads the cluster, with the rates since the last call. Fails only if netd gives no status of a cluster.
     pub async fn read(&mut self) -> Result<Overview, ApiError> {
-        let before = self.before.take();
+        let previous_flows = self.previous_flows.take();
         let (state, flows, policy) = tokio::join!(self.state(), self.flows(), self.client.get("/v1/policy"));
         let (status, tasks) = state?;
+
         let traffic = match &flows {
-            Ok(now) => Traffic::between(before.as_ref(), now, &status.nodes),
+            Ok(now) => Traffic::between(previous_flows.as_ref(), now, &status.nodes),
             Err(e) => Traffic::unknown(&e.message),
         };
-        self.before = flows.ok();
+        self.previous_flows = flows.ok();
+
         let mut overview = Overview::new(&status, &tasks, &traffic);
-        // The rest of the page is of use without them.
+        // Failures of the remaining requests are ignored, since the page is useful without these sections.
         let addresses: Vec<AddressView> = self.client.get("/v1/addresses").await.unwrap_or_default();
         overview.addresses = addresses.iter().map(Address::new).collect();
-        if status.converged.is_some()
-            && status
-                .services
-                .iter()
-                .any(|view| !view.service.spec.fields.https.is_empty())
-        {
+        let has_leader = status.converged.is_some();
+        let uses_https = status
+            .services
+            .iter()
+            .any(|view| !view.service.spec.fields.https.is_empty());
+        if has_leader && uses_https {
             overview.https = self.client.get("/v1/https").await.unwrap_or_default();
         }
-        overview.policy = policy.ok().as_ref().and_then(Talk::new);
+        overview.policy = policy.ok().as_ref().and_then(PolicyGraph::new);
         self.add_history(&mut overview);
         Ok(overview)
     }
@@ -81,37 +86,43 @@ impl Monitor {
                 "netctl cluster init",
             ));
         }
+
         let tasks = match status.converged {
-            Some(_) => self.tasks_of_short(&status.services).await,
+            Some(_) => self.tasks_of_degraded_services(&status.services).await,
             // Only the leader knows tasks.
             None => Vec::new(),
         };
         Ok((status, tasks))
     }
 
-    /// The tasks of services that lack backends. If a request fails, the service's own problem gives the first reason.
-    async fn tasks_of_short(&self, services: &[ServiceView]) -> Vec<TaskView> {
-        let short = services
+    /// Fetches the tasks of the services that lack backends. Skips a failed request: the service's own problem still
+    /// gives the first reason.
+    async fn tasks_of_degraded_services(&self, services: &[ServiceView]) -> Vec<TaskView> {
+        let degraded = services
             .iter()
-            .filter(|s| s.wanted > 0 && Service::wanted_backends(s) > s.ready as usize);
-        let mut paths: Vec<String> = short.map(|s| format!("/v1/services/{}/tasks", s.name)).collect();
+            .filter(|view| view.wanted > 0 && Service::wanted_backends(view) > view.ready as usize);
+        let mut paths: Vec<String> = degraded
+            .map(|view| format!("/v1/services/{}/tasks", view.name))
+            .collect();
         if paths.len() > MAX_TASK_LISTS {
             paths = vec!["/v1/tasks".to_owned()];
         }
+
         let client = self.client.clone().with_timeout(TASKS_TIMEOUT);
         let requests: Vec<_> = paths.iter().map(|path| client.get::<Vec<TaskView>>(path)).collect();
         join_all(requests).await.into_iter().flatten().flatten().collect()
     }
 
-    /// A reading without rates starts every history anew.
+    /// Appends each service's connection rate, rounded to a tenth, to its history. A reading without rates clears them.
     fn add_history(&mut self, overview: &mut Overview) {
-        let mut former = std::mem::take(&mut self.history);
+        let mut previous = std::mem::take(&mut self.history);
         if !overview.measured {
             return;
         }
+
         for service in &mut overview.services {
-            service.history = former.remove(&service.name).unwrap_or_default();
-            if service.history.len() == HISTORY {
+            service.history = previous.remove(&service.name).unwrap_or_default();
+            if service.history.len() == HISTORY_LENGTH {
                 service.history.remove(0);
             }
             service

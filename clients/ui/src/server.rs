@@ -1,4 +1,7 @@
-//! The web server: the page's files, `POST /session` and `GET /overview`.
+//! The web server of `netctl ui`.
+//!
+//! It serves the page's static files to anyone. `POST /session` exchanges a token for the key, which `GET /overview`
+//! requires: see [`Access`].
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
@@ -28,19 +31,18 @@ use crate::{access::Access, assets::ASSETS, feed::Feed};
 
 /// Further connections wait in the kernel's queue.
 const MAX_CONNECTIONS: usize = 256;
-/// Largest head of a request, bytes.
-const MAX_HEAD: usize = 64 << 10;
+const MAX_HEAD_BYTES: usize = 64 << 10;
 /// Limit for a request's head, also on an idle connection.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
 /// A connection takes requests for this long, and has as long again for its last answer.
-const LIFETIME: Duration = Duration::from_secs(60);
+const CONNECTION_LIFETIME: Duration = Duration::from_secs(60);
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
 /// Trusted Types make the browser refuse every assignment of a string as HTML.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
+const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
     base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'";
-const HEADERS: [(&str, &str); 5] = [
-    ("content-security-policy", POLICY),
+const SECURITY_HEADERS: [(&str, &str); 5] = [
+    ("content-security-policy", CONTENT_SECURITY_POLICY),
     ("cross-origin-resource-policy", "same-origin"),
     ("x-content-type-options", "nosniff"),
     ("referrer-policy", "no-referrer"),
@@ -52,7 +54,7 @@ struct Site {
     feed: Feed,
 }
 
-/// Serves the page of the netd at `target`, also while that is away.
+/// Serves the page for the netd at `target`. It keeps serving while that netd is down.
 pub async fn serve(listener: TcpListener, target: Target, access: Access) -> Infallible {
     let site = Arc::new(Site {
         access,
@@ -60,17 +62,17 @@ pub async fn serve(listener: TcpListener, target: Target, access: Access) -> Inf
     });
     tokio::select! {
         never = site.feed.run(target) => never,
-        never = accept(listener, router(site.clone())) => never,
+        never = accept_connections(listener, router(site.clone())) => never,
     }
 }
 
-async fn accept(listener: TcpListener, router: Router) -> Infallible {
+async fn accept_connections(listener: TcpListener, router: Router) -> Infallible {
     let mut connections = JoinSet::new();
     loop {
         tokio::select! {
             Some(_) = connections.join_next() => {}
             accepted = listener.accept(), if connections.len() < MAX_CONNECTIONS => match accepted {
-                Ok((stream, _)) => drop(connections.spawn(connection(stream, router.clone()))),
+                Ok((stream, _)) => drop(connections.spawn(serve_connection(stream, router.clone()))),
                 // The client has gone, or descriptors are short until another connection ends.
                 Err(_) => sleep(ACCEPT_RETRY).await,
             },
@@ -78,56 +80,60 @@ async fn accept(listener: TcpListener, router: Router) -> Infallible {
     }
 }
 
-async fn connection(stream: TcpStream, router: Router) {
-    let served = http1::Builder::new()
+async fn serve_connection(stream: TcpStream, router: Router) {
+    let connection = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(HEAD_TIMEOUT)
-        .max_buf_size(MAX_HEAD)
+        .max_buf_size(MAX_HEAD_BYTES)
         .serve_connection(TokioIo::new(stream), TowerToHyperService::new(router));
-    let mut served = std::pin::pin!(served);
-    if timeout(LIFETIME, served.as_mut()).await.is_err() {
-        served.as_mut().graceful_shutdown();
-        let _ = timeout(LIFETIME, served).await;
+
+    let mut connection = std::pin::pin!(connection);
+    if timeout(CONNECTION_LIFETIME, connection.as_mut()).await.is_err() {
+        connection.as_mut().graceful_shutdown();
+        let _ = timeout(CONNECTION_LIFETIME, connection).await;
     }
 }
 
 fn router(site: Arc<Site>) -> Router {
     let mut router = Router::new()
-        .route("/session", post(session))
-        .route("/overview", get(overview));
-    for &(path, kind, content) in ASSETS {
-        router = router.route(path, get(([(header::CONTENT_TYPE, kind)], content)));
+        .route("/session", post(post_session))
+        .route("/overview", get(get_overview));
+    for &(path, content_type, content) in ASSETS {
+        router = router.route(path, get(([(header::CONTENT_TYPE, content_type)], content)));
     }
     router
         .layer(middleware::from_fn_with_state(site.clone(), guard))
         .with_state(site)
 }
 
+/// Refuses requests for unknown host names, and adds [`SECURITY_HEADERS`] to every response.
 async fn guard(State(site): State<Arc<Site>>, request: Request, next: Next) -> Response {
-    let mut response = if site.access.serves(text(request.headers(), "host")) {
+    let mut response = if site.access.serves(header_text(request.headers(), "host")) {
         next.run(request).await
     } else {
         let why = "The page is not served under this name. Use its IP address, or start netctl ui with --host NAME.\n";
         (StatusCode::MISDIRECTED_REQUEST, why).into_response()
     };
-    for (name, value) in HEADERS {
+    for (name, value) in SECURITY_HEADERS {
         response.headers_mut().insert(name, HeaderValue::from_static(value));
     }
     response
 }
 
-async fn session(State(site): State<Arc<Site>>, headers: HeaderMap) -> Response {
-    match site.access.sign_in(bearer(&headers)) {
+async fn post_session(State(site): State<Arc<Site>>, headers: HeaderMap) -> Response {
+    match site.access.sign_in(bearer_token(&headers)) {
         Ok(Some(key)) => Json(json!({ "key": key })).into_response(),
         Ok(None) => unauthorized(&site.access),
         Err(e) => (StatusCode::INTERNAL_SERVER_ERROR, Json(e)).into_response(),
     }
 }
 
-async fn overview(State(site): State<Arc<Site>>, RawQuery(query): RawQuery, headers: HeaderMap) -> Response {
-    if !site.access.is_key(bearer(&headers)) {
+/// Returns a recent overview, or with `?next` waits for a new one.
+async fn get_overview(State(site): State<Arc<Site>>, RawQuery(query): RawQuery, headers: HeaderMap) -> Response {
+    if !site.access.is_key(bearer_token(&headers)) {
         return unauthorized(&site.access);
     }
+
     let json = match query.as_deref() {
         Some("next") => site.feed.next().await,
         _ => site.feed.current().await,
@@ -148,13 +154,13 @@ fn unauthorized(access: &Access) -> Response {
         .into_response()
 }
 
-fn bearer(headers: &HeaderMap) -> &str {
-    text(headers, "authorization")
+fn bearer_token(headers: &HeaderMap) -> &str {
+    header_text(headers, "authorization")
         .strip_prefix("Bearer ")
         .unwrap_or_default()
 }
 
-fn text<'a>(headers: &'a HeaderMap, name: &str) -> &'a str {
+fn header_text<'a>(headers: &'a HeaderMap, name: &str) -> &'a str {
     headers
         .get(name)
         .and_then(|value| value.to_str().ok())

@@ -1,4 +1,5 @@
-//! The object of `GET /swarm`, and its `Spec` as netd's settings.
+//! Renders the cluster for `GET /swarm`, and converts the `Spec` of `docker swarm init` and `docker swarm update`
+//! to netd's cluster settings.
 
 use std::collections::BTreeMap;
 
@@ -14,11 +15,13 @@ const ANNOTATION: &str = "docker.spec";
 const NANOS_PER_MS: u64 = 1_000_000;
 const MIN_CERT_EXPIRY_MS: u64 = 3_600_000;
 /// The default of `--dispatcher-heartbeat`. netd also takes about so long to confirm a death.
-const USUAL_HEARTBEAT_MS: u64 = 5000;
+const DEFAULT_HEARTBEAT_MS: u64 = 5000;
 /// The limit of netd's own `dispatcher-heartbeat`.
 const MAX_HEARTBEAT_MS: u64 = 60_000;
+/// The task history limit that stands in for Swarm's "keep every task".
+const UNLIMITED_HISTORY: i64 = 100;
 
-/// Absent fields and zeros keep their values.
+/// The cluster's `Spec` in a request. An absent field or a zero leaves the current setting unchanged.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct Spec {
@@ -76,13 +79,23 @@ struct ExternalCa {
     ca_cert: String,
 }
 
+impl ExternalCa {
+    /// Formats this CA as one entry of the setting `external-ca`.
+    fn to_setting(&self) -> String {
+        match &*self.ca_cert {
+            "" => format!("url={}", self.url),
+            cert => format!("url={},cacert={cert}", self.url),
+        }
+    }
+}
+
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 struct EncryptionConfig {
     auto_lock_managers: Option<bool>,
 }
 
-/// The fields that netd has no setting for.
+/// The fields that netd has no setting for. They are stored so that clients read back what they wrote.
 #[derive(Default, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 struct ClusterAnnotation {
@@ -94,6 +107,7 @@ struct ClusterAnnotation {
 }
 
 impl ClusterAnnotation {
+    /// Reads the cluster's annotation, or returns Swarm's defaults if it is missing or damaged.
     fn of(view: &ClusterView) -> ClusterAnnotation {
         let annotation = view
             .annotations
@@ -107,34 +121,39 @@ impl ClusterAnnotation {
     }
 }
 
-fn given(number: u64) -> Option<u64> {
+fn non_zero(number: u64) -> Option<u64> {
     (number > 0).then_some(number)
 }
 
+/// Returns the setting `node-grace` that gives the same delay as this heartbeat does in Swarm.
+///
 /// Swarm moves a node's tasks after three missed heartbeats, and its users lengthen the heartbeat to delay that.
 fn grace_ms(heartbeat_ms: u64) -> u64 {
-    3 * heartbeat_ms.max(USUAL_HEARTBEAT_MS) - USUAL_HEARTBEAT_MS
+    3 * heartbeat_ms.max(DEFAULT_HEARTBEAT_MS) - DEFAULT_HEARTBEAT_MS
 }
 
-/// The heartbeat that a client has set.
+/// Returns the heartbeat that a client has set. One above netd's limit is recovered by inverting [`grace_ms`].
 fn heartbeat_ms(view: &ClusterView) -> u64 {
     match view.settings.dispatcher_heartbeat_ms {
-        MAX_HEARTBEAT_MS => MAX_HEARTBEAT_MS.max((view.settings.node_grace_ms + USUAL_HEARTBEAT_MS) / 3),
+        MAX_HEARTBEAT_MS => MAX_HEARTBEAT_MS.max((view.settings.node_grace_ms + DEFAULT_HEARTBEAT_MS) / 3),
         shorter => shorter,
     }
 }
 
 impl Spec {
-    /// `view` is the cluster, if it exists already.
+    /// Refuses the values that Swarm refuses. `view` is `None` if the cluster is about to be created.
     pub fn check(&self, view: Option<&ClusterView>) -> Result<()> {
         if !matches!(&*self.name, "" | "default") {
             return Err(Error::invalid(r#"swarm spec must be named "default""#));
         }
+
         // netctl can set a shorter time, which clients then send back.
         let expiry_ms = self.ca.node_cert_expiry.div_ceil(NANOS_PER_MS);
-        if (1..MIN_CERT_EXPIRY_MS).contains(&expiry_ms) && view.is_none_or(|v| v.settings.cert_expiry_ms != expiry_ms) {
+        let is_new_expiry = view.is_none_or(|view| view.settings.cert_expiry_ms != expiry_ms);
+        if is_new_expiry && (1..MIN_CERT_EXPIRY_MS).contains(&expiry_ms) {
             return Err(Error::invalid_argument("minimum certificate expiry time is: 1h0m0s"));
         }
+
         if !self.ca.signing_key.is_empty() && self.ca.signing_cert.is_empty() {
             return Err(Error::invalid_argument(
                 "if a signing CA key is provided, the signing CA cert must also be provided",
@@ -143,80 +162,93 @@ impl Spec {
         Ok(())
     }
 
-    /// netd's settings, as `netctl cluster update` takes them.
+    /// Converts the fields that are set to netd's settings, in the form that `netctl cluster update` takes.
     pub fn settings(&self) -> BTreeMap<String, String> {
-        let count = |number| given(number).map(|number| number.to_string());
-        let time = |nanos| given(nanos).map(|nanos| format!("{}ms", nanos / NANOS_PER_MS));
-        // In Swarm a negative limit keeps every task, and 0 none that has ended.
-        let history = |limit: i64| if limit < 0 { 100 } else { limit.max(1) }.to_string();
-        let signer = |ca: &ExternalCa| match &*ca.ca_cert {
-            "" => format!("url={}", ca.url),
-            cert => format!("url={},cacert={cert}", ca.url),
-        };
-        let signers = |all: &[ExternalCa]| all.iter().map(signer).collect::<Vec<_>>().join(";");
-        let heartbeat = given(self.dispatcher.heartbeat_period).map(|nanos| nanos / NANOS_PER_MS);
-        let settings = [
-            (
-                "task-history-limit",
-                self.orchestration.task_history_retention_limit.map(history),
-            ),
-            ("snapshot-interval", count(self.raft.snapshot_interval)),
-            ("log-retention", count(self.raft.log_entries_for_slow_followers)),
-            (
-                "dispatcher-heartbeat",
-                heartbeat.map(|ms| format!("{}ms", ms.min(MAX_HEARTBEAT_MS))),
-            ),
-            ("node-grace", heartbeat.map(|ms| format!("{}ms", grace_ms(ms)))),
-            ("cert-expiry", time(self.ca.node_cert_expiry)),
-            ("external-ca", self.ca.external_cas.as_deref().map(signers)),
-            (
-                "autolock",
-                self.encryption_config.auto_lock_managers.map(|on| on.to_string()),
-            ),
-        ];
+        let mut settings = BTreeMap::new();
+        if let Some(limit) = self.orchestration.task_history_retention_limit {
+            // In Swarm a negative limit keeps every task, and 0 keeps none that has ended.
+            let limit = if limit < 0 { UNLIMITED_HISTORY } else { limit.max(1) };
+            settings.insert("task-history-limit".into(), limit.to_string());
+        }
+        if let Some(entries) = non_zero(self.raft.snapshot_interval) {
+            settings.insert("snapshot-interval".into(), entries.to_string());
+        }
+        if let Some(entries) = non_zero(self.raft.log_entries_for_slow_followers) {
+            settings.insert("log-retention".into(), entries.to_string());
+        }
+
+        if let Some(nanos) = non_zero(self.dispatcher.heartbeat_period) {
+            let ms = nanos / NANOS_PER_MS;
+            settings.insert("dispatcher-heartbeat".into(), format!("{}ms", ms.min(MAX_HEARTBEAT_MS)));
+            settings.insert("node-grace".into(), format!("{}ms", grace_ms(ms)));
+        }
+
+        if let Some(nanos) = non_zero(self.ca.node_cert_expiry) {
+            settings.insert("cert-expiry".into(), format!("{}ms", nanos / NANOS_PER_MS));
+        }
+        if let Some(signers) = &self.ca.external_cas {
+            let entries: Vec<_> = signers.iter().map(ExternalCa::to_setting).collect();
+            settings.insert("external-ca".into(), entries.join(";"));
+        }
+        if let Some(autolock) = self.encryption_config.auto_lock_managers {
+            settings.insert("autolock".into(), autolock.to_string());
+        }
         settings
-            .into_iter()
-            .filter_map(|(key, value)| Some((key.to_owned(), value?)))
-            .collect()
     }
 
+    /// Builds the request that applies this specification to the cluster in `view`.
     pub fn update(&self, view: &ClusterView) -> ClusterUpdate {
         let old = ClusterAnnotation::of(view);
         let new = ClusterAnnotation {
             labels: self.labels.as_ref().unwrap_or(&old.labels).clone(),
             keep_old_snapshots: self.raft.keep_old_snapshots.unwrap_or(old.keep_old_snapshots),
-            election_tick: given(self.raft.election_tick).unwrap_or(old.election_tick),
-            heartbeat_tick: given(self.raft.heartbeat_tick).unwrap_or(old.heartbeat_tick),
-            force_rotate: given(self.ca.force_rotate).unwrap_or(old.force_rotate),
+            election_tick: non_zero(self.raft.election_tick).unwrap_or(old.election_tick),
+            heartbeat_tick: non_zero(self.raft.heartbeat_tick).unwrap_or(old.heartbeat_tick),
+            force_rotate: non_zero(self.ca.force_rotate).unwrap_or(old.force_rotate),
         };
         let annotation = (new != old).then(|| (ANNOTATION.to_owned(), Some(json!(new).to_string())));
+
         let mut set = self.settings();
         // Clients send the whole specification back, which must not undo a grace from netctl.
         if grace_ms(self.dispatcher.heartbeat_period / NANOS_PER_MS) == grace_ms(heartbeat_ms(view)) {
             set.remove("node-grace");
         }
+
         ClusterUpdate {
             set,
             annotations: annotation.into_iter().collect(),
         }
     }
 
+    /// Returns the CA rotation that a new signing certificate or a changed `ForceRotate` counter asks for, if any.
     pub fn rotation(&self, view: &ClusterView) -> Option<CaRotate> {
-        let ca_cert = Some(self.ca.signing_cert.clone()).filter(|cert| !["", view.root.trim()].contains(&cert.trim()));
-        let forced = given(self.ca.force_rotate).is_some_and(|count| count != ClusterAnnotation::of(view).force_rotate);
-        let ca_key = Some(self.ca.signing_key.clone()).filter(|key| !key.is_empty() && ca_cert.is_some());
-        (forced || ca_cert.is_some()).then_some(CaRotate { ca_cert, ca_key })
+        let cert = self.ca.signing_cert.trim();
+        if !cert.is_empty() && cert != view.root.trim() {
+            return Some(CaRotate {
+                ca_cert: Some(self.ca.signing_cert.clone()),
+                ca_key: Some(self.ca.signing_key.clone()).filter(|key| !key.is_empty()),
+            });
+        }
+
+        let counter = non_zero(self.ca.force_rotate)?;
+        if counter == ClusterAnnotation::of(view).force_rotate {
+            return None;
+        }
+        Some(CaRotate {
+            ca_cert: None,
+            ca_key: None,
+        })
     }
 }
 
-/// Without `JoinTokens`, as in `GET /info`.
+/// Renders the cluster without `JoinTokens`, as it appears in `GET /info`.
 pub fn to_docker(view: &ClusterView) -> Value {
     json!({
         "ID": view.meta.id,
         "Version": {"Index": view.meta.version},
         "CreatedAt": time::format(view.meta.created_ms),
         "UpdatedAt": time::format(view.meta.updated_ms),
-        "Spec": spec(view),
+        "Spec": render_spec(view),
         "TLSInfo": tls_info(view),
         "RootRotationInProgress": view.ca_rotating,
         "DefaultAddrPool": address_pools(view),
@@ -230,18 +262,20 @@ fn address_pools(view: &ClusterView) -> Vec<&str> {
     setting.flat_map(|setting| setting.value.split(',')).collect()
 }
 
-/// Scripts find a token by Swarm's prefix. netd skips any text before its own.
-pub fn join_token(netds: &str) -> String {
-    format!("SWMTKN-1-{netds}")
+/// Adds Swarm's prefix to netd's join token, because scripts search for it. netd skips any text before its own.
+pub fn join_token(token: &str) -> String {
+    format!("SWMTKN-1-{token}")
 }
 
-/// As [`join_token`].
-pub fn unlock_key(netds: &str) -> String {
-    format!("SWMKEY-1-{netds}")
+/// Adds Swarm's prefix to netd's unlock key, for the same reason as [`join_token`].
+pub fn unlock_key(key: &str) -> String {
+    format!("SWMKEY-1-{key}")
 }
 
-fn spec(view: &ClusterView) -> Value {
-    let (settings, annotation) = (&view.settings, ClusterAnnotation::of(view));
+fn render_spec(view: &ClusterView) -> Value {
+    let settings = &view.settings;
+    let annotation = ClusterAnnotation::of(view);
+
     let mut ca = json!({"NodeCertExpiry": settings.cert_expiry_ms * NANOS_PER_MS});
     if annotation.force_rotate > 0 {
         ca["ForceRotate"] = json!(annotation.force_rotate);
@@ -249,9 +283,10 @@ fn spec(view: &ClusterView) -> Value {
     if !settings.external_ca.is_empty() {
         let signers = settings.external_ca.iter();
         ca["ExternalCAs"] = signers
-            .map(|s| json!({"Protocol": "cfssl", "URL": s.url, "CACert": s.ca.as_deref().unwrap_or_default()}))
+            .map(|signer| json!({"Protocol": "cfssl", "URL": signer.url, "CACert": signer.ca.as_deref().unwrap_or_default()}))
             .collect();
     }
+
     json!({
         "Name": "default",
         "Labels": annotation.labels,
@@ -271,6 +306,7 @@ fn spec(view: &ClusterView) -> Value {
     })
 }
 
+/// Renders `TLSInfo`. The issuer's fields are left out if the root certificate does not parse.
 pub fn tls_info(view: &ClusterView) -> Value {
     let mut info = json!({"TrustRoot": view.root});
     if let Ok((_, pem)) = x509_parser::pem::parse_x509_pem(view.root.as_bytes())

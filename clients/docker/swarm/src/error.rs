@@ -1,4 +1,6 @@
-//! Errors with Docker's statuses, and with its texts where clients match them.
+//! The error type of Docker's API, and its conversions from and to netd's [`ApiError`].
+//!
+//! Docker's clients recognise some errors by their text, so those texts repeat dockerd's word for word.
 
 use std::fmt::Display;
 
@@ -6,13 +8,14 @@ use model::{ApiError, Code};
 
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
+/// An error as dockerd would report it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct Error {
     /// HTTP status.
     pub status: u16,
     pub message: String,
-    /// netd's own refusal, which netctl prefers.
+    /// The error from netd that this one translates. netctl shows it instead of `message`.
     pub cause: Option<Box<ApiError>>,
     pub(crate) kind: Kind,
 }
@@ -63,7 +66,7 @@ impl Error {
         Error::new(404, format!("{kind} {reference} not found"))
     }
 
-    /// dockerd passes on the gRPC errors of Swarm's managers in this form.
+    /// Formats an error the way dockerd passes on the gRPC errors of Swarm's managers.
     fn rpc(status: u16, code: &str, text: impl Display) -> Error {
         let description = text.to_string();
         Error::new(status, format!("rpc error: code = {code} desc = {text}")).with_kind(Kind::Rpc { description })
@@ -89,22 +92,26 @@ impl Error {
         Error::rpc(500, "Unknown", text)
     }
 
+    /// The object has changed since the version that the update is based on.
     pub fn out_of_sequence() -> Error {
         Error::unknown("update out of sequence")
     }
 
+    /// This node belongs to no cluster.
     pub fn no_swarm() -> Error {
         let text = "This node is not a swarm manager. Use \"docker swarm init\" or \"docker swarm join\" to connect \
             this node to swarm and try again.";
         Error::new(503, text).with_kind(Kind::NoSwarm)
     }
 
+    /// This node is a worker, and the request needs a manager.
     pub fn worker() -> Error {
         let text = "This node is not a swarm manager. Worker nodes can't be used to view or modify cluster state. \
             Please run this command on a manager node or promote the current node to a manager.";
         Error::new(503, text).with_kind(Kind::Worker)
     }
 
+    /// This manager waits for its unlock key.
     pub fn locked() -> Error {
         let text = "Swarm is encrypted and needs to be unlocked before it can be used. Please use \
             \"docker swarm unlock\" to unlock it.";

@@ -1,4 +1,6 @@
-//! Swarm's secrets and configs.
+//! Reads, creates, updates and removes Swarm's secrets and configs.
+//!
+//! netd calls both *files*, and tells them apart by [`FileKind`]. As in Swarm, only a file's labels can change.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +14,7 @@ use serde_json::{Value, json};
 
 use crate::{Error, Outcome, Result, json, removal, time};
 
-/// Begins the names of the secrets that hold registry credentials.
+/// The name prefix of the secrets that hold registry credentials.
 pub(crate) const HIDDEN_PREFIX: &str = "netd.registry-auth.";
 
 #[derive(Default, Deserialize)]
@@ -36,7 +38,7 @@ pub fn is_hidden(name: &str) -> bool {
     name.starts_with(HIDDEN_PREFIX)
 }
 
-/// The answer of `GET /secrets/ID`, or with `data` of `GET /configs/ID`.
+/// Renders the response of `GET /secrets/ID`, or, with `data`, that of `GET /configs/ID`.
 pub fn to_docker(file: &FileInfo, data: Option<&Payload>) -> Value {
     let mut answer = json!({
         "ID": file.meta.id,
@@ -54,7 +56,7 @@ pub fn to_docker(file: &FileInfo, data: Option<&Payload>) -> Value {
     answer
 }
 
-fn check(kind: FileKind, spec: &Spec) -> Result<()> {
+fn check_spec(kind: FileKind, spec: &Spec) -> Result<()> {
     let refusal = if spec.name.parse::<FileName>().is_err() {
         "invalid name, only 64 [a-zA-Z0-9-_.] characters allowed, and the start and end character must be [a-zA-Z0-9]"
             .into()
@@ -78,14 +80,14 @@ fn check(kind: FileKind, spec: &Spec) -> Result<()> {
     Err(Error::invalid_argument(refusal))
 }
 
-fn path(kind: FileKind, name: &str) -> String {
+fn api_path(kind: FileKind, name: &str) -> String {
     format!("/v1/{kind}s/{name}")
 }
 
-/// Includes the data of a config.
+/// Fetches a file, with its data if it is a config. Hidden secrets and invalid names count as not found.
 pub async fn read(netd: &Client, kind: FileKind, name: &str) -> Result<FileView> {
     if name.parse::<FileName>().is_ok() && !is_hidden(name) {
-        match netd.get(&path(kind, name)).await {
+        match netd.get(&api_path(kind, name)).await {
             Err(e) if e.code == Code::NotFound => {}
             result => return Ok(result?),
         }
@@ -93,9 +95,11 @@ pub async fn read(netd: &Client, kind: FileKind, name: &str) -> Result<FileView>
     Err(Error::not_found(kind.noun(), name))
 }
 
+/// Creates a file from the body of `POST /secrets/create` or `POST /configs/create`.
 pub async fn create(netd: &Client, kind: FileKind, body: &Value) -> Result<Outcome> {
     let spec: Spec = json::from_value(body)?;
-    check(kind, &spec)?;
+    check_spec(kind, &spec)?;
+
     let Spec { name, labels, data, .. } = spec;
     let file = FileSpec {
         data,
@@ -105,12 +109,13 @@ pub async fn create(netd: &Client, kind: FileKind, body: &Value) -> Result<Outco
     };
     let answer = match netd
         .with_header("if-none-match", "*")
-        .put(&path(kind, &name), &file)
+        .put(&api_path(kind, &name), &file)
         .await
     {
         Err(e) if e.reason == "exists" => return Err(Error::already_exists(format!("{kind} {name} already exists"))),
         result => result?,
     };
+
     let id = read(netd, kind, &name).await?.meta.id;
     Ok(Outcome {
         created: true,
@@ -123,6 +128,8 @@ pub async fn update(netd: &Client, kind: FileKind, name: &str, body: &Value, ver
     let spec: Spec = json::from_value(body)?;
     let stored = read(netd, kind, name).await?;
     check_unchanged(netd, kind, &stored, &spec).await?;
+
+    // The patch removes every stored label, except those that the body sets again.
     let removed = stored.labels.into_keys().map(|key| (key, None));
     let labels = removed
         .chain(spec.labels.into_iter().map(|(key, value)| (key, Some(value))))
@@ -131,13 +138,17 @@ pub async fn update(netd: &Client, kind: FileKind, name: &str, body: &Value, ver
         labels,
         ..FilePatch::default()
     };
+
     let netd = netd.with_header("if-match", &version.unwrap_or(stored.meta.version).to_string());
-    let answer = netd.patch(&path(kind, name), &patch).await?;
+    let answer = netd.patch(&api_path(kind, name), &patch).await?;
     Ok(Outcome::new(stored.meta.id, name, &answer))
 }
 
+/// Refuses a `spec` with another name or other data than `stored`. Empty data means "unchanged".
 async fn check_unchanged(netd: &Client, kind: FileKind, stored: &FileView, spec: &Spec) -> Result<()> {
-    if spec.name != stored.name || !(spec.data.0.is_empty() || has_data(netd, kind, stored, spec.data.clone()).await?) {
+    let is_unchanged =
+        spec.name == stored.name && (spec.data.0.is_empty() || has_data(netd, kind, stored, spec.data.clone()).await?);
+    if !is_unchanged {
         let name = &stored.name;
         return Err(Error::invalid_argument(format!(
             "only updates to Labels are allowed: the {kind} {name} cannot change. For new content, give it a new name, \
@@ -147,18 +158,22 @@ async fn check_unchanged(netd: &Client, kind: FileKind, stored: &FileView, spec:
     Ok(())
 }
 
-/// netd never returns a secret, but accepts the identical one again.
+/// Returns whether the stored file contains exactly `data`.
+///
+/// netd never returns a secret's data. It does accept a repeated creation if the secret is identical, so that
+/// serves as the comparison.
 async fn has_data(netd: &Client, kind: FileKind, stored: &FileView, data: Payload) -> Result<bool> {
-    if let Some(known) = &stored.data {
-        return Ok(*known == data);
+    if let Some(stored_data) = &stored.data {
+        return Ok(*stored_data == data);
     }
+
     let file = FileSpec {
         data,
         labels: stored.labels.clone(),
         template: stored.template,
         annotations: stored.annotations.clone(),
     };
-    match netd.put::<ChangeAnswer>(&path(kind, &stored.name), &file).await {
+    match netd.put::<ChangeAnswer>(&api_path(kind, &stored.name), &file).await {
         Err(e) if e.reason == "exists" => Ok(false),
         result => Ok(result.map(|_| true)?),
     }
@@ -173,16 +188,17 @@ pub async fn apply(netd: &Client, kind: FileKind, body: &Value) -> Result<Outcom
     }
 }
 
-/// Makes the checks of [`apply`], and no change.
+/// Runs the checks of [`apply`] without changing anything.
 pub async fn dry_run(netd: &Client, kind: FileKind, body: &Value) -> Result<()> {
     let spec: Spec = json::from_value(body)?;
-    check(kind, &spec)?;
+    check_spec(kind, &spec)?;
     match read(netd, kind, &spec.name).await {
         Err(e) if e.status == 404 => Ok(()),
         stored => check_unchanged(netd, kind, &stored?, &spec).await,
     }
 }
 
+/// Removes the file `name`, provided that it still has this `id` and that no service uses it.
 pub async fn remove(netd: &Client, kind: FileKind, name: &str, id: &str) -> Result<Outcome> {
     let stored = read(netd, kind, name).await?;
     if !stored.services.is_empty() {
@@ -196,6 +212,7 @@ pub async fn remove(netd: &Client, kind: FileKind, name: &str, id: &str) -> Resu
             "{kind} '{name}' is in use by the following {noun}: {users}"
         )));
     }
-    let answer = removal::delete(netd, kind.noun(), id, &path(kind, name), "").await?;
+
+    let answer = removal::delete(netd, kind.noun(), id, &api_path(kind, name), "").await?;
     Ok(Outcome::new(stored.meta.id, name, &answer))
 }

@@ -1,4 +1,6 @@
-//! The parameter `filters` of lists and events.
+//! Parses and evaluates the query parameter `filters` of Docker's lists and events.
+//!
+//! The parameter is JSON, such as `{"name": ["web", "db"]}`. An object must match one value of every key.
 
 use std::collections::BTreeMap;
 
@@ -20,34 +22,44 @@ enum Values {
 }
 
 impl Filters {
+    /// Parses the parameter, and refuses any key that is not in `allowed`.
     pub fn parse(text: &str, allowed: &[&str]) -> Result<Filters> {
         if matches!(text, "" | "null") {
             return Ok(Filters::default());
         }
-        let given: BTreeMap<String, Values> =
+        let entries: BTreeMap<String, Values> =
             serde_json::from_str(text).map_err(|_| Error::invalid("invalid filter"))?;
-        let entries = given.into_iter().map(|(key, values)| match values {
-            _ if !allowed.contains(&key.as_str()) => Err(Error::invalid(format!("invalid filter '{key}'"))),
-            Values::Set(set) => Ok((key, set.into_keys().collect())),
-            Values::List(list) => Ok((key, list.unwrap_or_default())),
-        });
-        entries.collect::<Result<_>>().map(Filters)
+
+        let mut filters = BTreeMap::new();
+        for (key, values) in entries {
+            if !allowed.contains(&key.as_str()) {
+                return Err(Error::invalid(format!("invalid filter '{key}'")));
+            }
+            let values = match values {
+                Values::Set(set) => set.into_keys().collect(),
+                Values::List(list) => list.unwrap_or_default(),
+            };
+            filters.insert(key, values);
+        }
+        Ok(Filters(filters))
     }
 
     pub fn values(&self, key: &str) -> &[String] {
         self.0.get(key).map_or(&[], Vec::as_slice)
     }
 
+    /// Whether `matches` accepts one of the values of `key`, or the key has none.
     pub fn any(&self, key: &str, matches: impl FnMut(&str) -> bool) -> bool {
         let values = self.values(key);
         values.is_empty() || values.iter().map(String::as_str).any(matches)
     }
 
+    /// Whether `value` passes the filter `key` by equality.
     pub fn exact(&self, key: &str, value: &str) -> bool {
         self.any(key, |wanted| wanted == value)
     }
 
-    /// Ignores case, as Swarm's index of names does.
+    /// Whether `value` passes the filter `key` by prefix. Ignores case, as Swarm's index of names does.
     pub fn prefix(&self, key: &str, value: &str) -> bool {
         self.any(key, |wanted| {
             value
@@ -56,10 +68,10 @@ impl Filters {
         })
     }
 
-    /// Unlike other values, every `KEY` and `KEY=VALUE` must match.
+    /// Whether `labels` pass the filter `key`. Unlike in other filters, every `KEY` and `KEY=VALUE` must match.
     pub fn labels(&self, key: &str, labels: &BTreeMap<String, String>) -> bool {
         self.values(key).iter().all(|wanted| match wanted.split_once('=') {
-            Some((label, value)) => labels.get(label).is_some_and(|has| has == value),
+            Some((label, value)) => labels.get(label).is_some_and(|actual| actual == value),
             None => labels.contains_key(wanted),
         })
     }

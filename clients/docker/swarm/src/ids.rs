@@ -1,4 +1,4 @@
-//! How clients refer to objects and their versions.
+//! Resolves the references that Docker's clients use for objects, and makes ids in Swarm's format.
 
 use ring::{
     digest::{SHA256, digest},
@@ -7,14 +7,27 @@ use ring::{
 
 use crate::{Error, Result};
 
+/// Swarm's ids are 25 digits in base 36.
+const ID_LENGTH: usize = 25;
+const ID_RADIX: u32 = 36;
+
 /// Finds an object among `(id, name, object)` by its id, else by its name, else by a prefix of its id.
+///
+/// A name in the exact case wins over one in another case. Several equally good matches are an error. `kind` is
+/// the noun for error messages.
 pub fn lookup<T>(
     kind: &str,
     reference: &str,
     items: impl IntoIterator<Item = (impl AsRef<str>, impl AsRef<str>, T)>,
 ) -> Result<T> {
-    let (mut named, mut other_case, mut prefixed) = (Vec::new(), Vec::new(), Vec::new());
-    for (id, name, item) in items.into_iter().filter(|_| !reference.is_empty()) {
+    if reference.is_empty() {
+        return Err(Error::not_found(kind, reference));
+    }
+
+    let mut named = Vec::new();
+    let mut other_case = Vec::new();
+    let mut prefixed = Vec::new();
+    for (id, name, item) in items {
         match (id.as_ref(), name.as_ref()) {
             (id, _) if id == reference => return Ok(item),
             (_, name) if name == reference => named.push(item),
@@ -23,24 +36,26 @@ pub fn lookup<T>(
             _ => {}
         }
     }
+
     let best = [named, other_case, prefixed]
         .into_iter()
         .find(|found| !found.is_empty());
     let mut found = best.unwrap_or_default();
     match found.len() {
         0 | 1 => found.pop().ok_or_else(|| Error::not_found(kind, reference)),
-        n => Err(Error::invalid(format!(
-            "{kind} {reference} is ambiguous ({n} matches found)"
+        count => Err(Error::invalid(format!(
+            "{kind} {reference} is ambiguous ({count} matches found)"
         ))),
     }
 }
 
-/// An id in Swarm's form that every node computes alike.
+/// Hashes `parts` to an id in Swarm's format, so that every node computes the same id without storing it.
 pub fn derived_id(parts: &[&str]) -> String {
     let hash = digest(&SHA256, parts.join("\0").as_bytes());
-    let digits = hash.as_ref().iter().take(25);
-    digits
-        .filter_map(|byte| char::from_digit(u32::from(byte % 36), 36))
+    hash.as_ref()
+        .iter()
+        .take(ID_LENGTH)
+        .filter_map(|byte| char::from_digit(u32::from(*byte) % ID_RADIX, ID_RADIX))
         .collect()
 }
 
@@ -49,7 +64,7 @@ pub(crate) fn random_id() -> Result<String> {
     Ok(derived_id(&[&u128::from_le_bytes(random.expose()).to_string()]))
 }
 
-/// Reads the parameter `version` of an update.
+/// Parses the query parameter `version` of an update. The error repeats dockerd's text.
 pub fn parse_version(kind: &str, text: &str) -> Result<u64> {
     text.parse().map_err(|_| {
         Error::invalid(format!(

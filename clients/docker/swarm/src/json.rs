@@ -16,33 +16,30 @@ use serde_json::Value;
 
 use crate::{Error, Result};
 
-/// An empty body counts as null.
+/// Deserializes a request body. An empty body counts as null.
 pub fn from_slice<T: DeserializeOwned>(body: &[u8]) -> Result<T> {
     match body.trim_ascii() {
         [] => from_value(&Value::Null),
-        text => from_value(&serde_json::from_slice(text).map_err(invalid)?),
+        text => from_value(&serde_json::from_slice(text).map_err(invalid_json)?),
     }
 }
 
 pub fn from_value<T: DeserializeOwned>(value: &Value) -> Result<T> {
-    T::deserialize(Lenient { key: "", value }).map_err(invalid)
+    T::deserialize(Lenient { key: "", value }).map_err(invalid_json)
 }
 
-/// A field of an object, or null.
+/// Returns the field `name` of an object, or null. Prefers the exact spelling, and otherwise ignores case.
 pub fn field<'v>(object: &'v Value, name: &str) -> &'v Value {
-    let other_case = || {
-        Some(
-            object
-                .as_object()?
-                .iter()
-                .find(|(key, _)| key.eq_ignore_ascii_case(name))?
-                .1,
-        )
-    };
-    object.get(name).or_else(other_case).unwrap_or(&Value::Null)
+    if let Some(value) = object.get(name) {
+        return value;
+    }
+    object
+        .as_object()
+        .and_then(|fields| fields.iter().find(|(key, _)| key.eq_ignore_ascii_case(name)))
+        .map_or(&Value::Null, |(_, value)| value)
 }
 
-/// The field at the end of a path of keys.
+/// Follows a path of keys through nested objects, ignoring case.
 pub fn field_mut<'a>(value: &'a mut Value, path: &[&str]) -> Option<&'a mut Value> {
     path.iter().try_fold(value, |value, wanted| {
         let mut fields = value.as_object_mut()?.iter_mut();
@@ -55,10 +52,11 @@ pub fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
-fn invalid(error: serde_json::Error) -> Error {
+fn invalid_json(error: serde_json::Error) -> Error {
     Error::invalid(format!("invalid JSON: {error}"))
 }
 
+/// A deserializer over a JSON value that applies Go's rules at every level.
 #[derive(Clone, Copy)]
 struct Lenient<'v> {
     /// The nearest key above the value, for errors.
@@ -110,16 +108,20 @@ impl<'v> Deserializer<'v> for Lenient<'v> {
         if !self.value.is_object() && !self.value.is_null() {
             return Err(Self::Error::custom(format!("{name} must be an object")));
         }
+
         let mut known = BTreeMap::new();
         for (key, value) in self.value.as_object().into_iter().flatten() {
-            // Go takes the last of two spellings. The unusual one is what a client has added to an answer.
-            if let Some(field) = fields.iter().find(|field| field.eq_ignore_ascii_case(key))
-                && !value.is_null()
-                && (field != key || !known.contains_key(field))
-            {
+            let Some(field) = fields.iter().find(|field| field.eq_ignore_ascii_case(key)) else {
+                continue;
+            };
+            // Go takes the last of two spellings. A client that edits a response appends its own, so the unusual
+            // spelling wins here.
+            let is_overridden = field == key && known.contains_key(field);
+            if !value.is_null() && !is_overridden {
                 known.insert(*field, value);
             }
         }
+
         visit_entries(known.into_iter(), visitor)
     }
 

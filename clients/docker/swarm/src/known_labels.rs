@@ -5,7 +5,7 @@
 /// The kind of object that has a label.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Labelled {
-    /// Also its containers.
+    /// A service or its containers.
     Service,
     Network,
     Node,
@@ -60,7 +60,7 @@ const UNLISTED: &[&str] = &[
     "netd.pushed-from",
     "netd.stack.pre-start",
 ];
-/// The beginnings of labels whose end is a value.
+/// The prefixes of labels whose key ends in a variable part, such as a mount's target.
 const FAMILIES: &[&str] = &["netd.import.", "netd.tmpfs-owner."];
 
 impl Labelled {
@@ -80,7 +80,7 @@ impl Labelled {
         }
     }
 
-    /// A warning for each of `keys` that is meant for netd, but unknown to it.
+    /// Returns a warning for each of `keys` that is meant for netd, but unknown on this kind of object.
     pub fn warnings<'a>(self, keys: impl IntoIterator<Item = &'a String>) -> Vec<String> {
         keys.into_iter().filter_map(|key| self.warning(key)).collect()
     }
@@ -104,7 +104,7 @@ impl Labelled {
             ));
         }
 
-        // The distance costs the product of the lengths, and a key has no limit of its own.
+        // The edit distance costs the product of the two lengths, and a key may be arbitrarily long.
         let typed: String = lower_case.chars().take(80).collect();
         let nearest = self
             .known()

@@ -1,4 +1,6 @@
-//! Swarm's nodes.
+//! Renders, filters and updates nodes for the `/nodes` routes of Docker's API.
+//!
+//! What Swarm reports about a node's Docker engine comes from an [`EngineDescription`] in the node's annotations.
 
 use std::collections::BTreeMap;
 
@@ -11,22 +13,26 @@ use serde_json::{Value, json};
 
 use crate::{Error, Filters, Result, lookup, time};
 
+/// The filter keys that `GET /nodes` accepts.
 pub const FILTERS: &[&str] = &["id", "name", "role", "membership", "label", "node.label"];
 /// The annotation that holds `Spec.Name`.
-const NAME: &str = "docker.name";
+const NAME_ANNOTATION: &str = "docker.name";
+const NANO_CPUS_PER_MILLI: u64 = 1_000_000;
 
 pub fn id(node: &NodeInfo) -> String {
     node.meta.id.clone()
 }
 
-pub fn find<'a>(nodes: impl IntoIterator<Item = &'a NodeInfo>, term: &str) -> Result<&'a NodeInfo> {
+/// Finds a node by its id, its hostname, or a prefix of its id.
+pub fn find<'a>(nodes: impl IntoIterator<Item = &'a NodeInfo>, reference: &str) -> Result<&'a NodeInfo> {
     lookup(
         "node",
-        term,
+        reference,
         nodes.into_iter().map(|node| (&node.meta.id, &node.hostname, node)),
     )
 }
 
+/// Returns the node's `Status.State`.
 pub fn state(node: &NodeInfo) -> &'static str {
     match node.health {
         NodeHealth::Ready => "ready",
@@ -35,26 +41,31 @@ pub fn state(node: &NodeInfo) -> &'static str {
     }
 }
 
-/// `None` for a worker.
+/// Returns a manager's `ManagerStatus.Reachability`, or `None` for a worker.
 pub fn reachability(node: &NodeInfo) -> Option<&'static str> {
-    (node.role == Role::Manager).then_some(match node.health {
+    if node.role != Role::Manager {
+        return None;
+    }
+    Some(match node.health {
         NodeHealth::Ready => "reachable",
         NodeHealth::DaemonDown | NodeHealth::Down => "unreachable",
         NodeHealth::Unknown => "unknown",
     })
 }
 
+/// Returns the node's `Status.Addr`, which is empty if no address is known.
 pub fn address(node: &NodeInfo) -> String {
     let reported = || node.machine.address.map(|address| address.to_string());
     node.addr.clone().or_else(reported).unwrap_or_default()
 }
 
+/// Refuses unknown values of the filters `role` and `membership`.
 pub fn check_filters(filters: &Filters) -> Result<()> {
     for (key, known) in [("role", ["manager", "worker"]), ("membership", ["accepted", "pending"])] {
         if let Some(bad) = filters
             .values(key)
             .iter()
-            .find(|v| !known.contains(&&*v.to_lowercase()))
+            .find(|value| !known.contains(&&*value.to_lowercase()))
         {
             return Err(Error::invalid(format!("Invalid {key} filter: '{bad}'")));
         }
@@ -62,6 +73,7 @@ pub fn check_filters(filters: &Filters) -> Result<()> {
     Ok(())
 }
 
+/// Whether the node passes all filters. As in Swarm, `label` refers to the engine's labels.
 pub fn matches(node: &NodeInfo, filters: &Filters) -> bool {
     filters.prefix("id", &node.meta.id)
         && filters.prefix("name", &node.hostname)
@@ -74,8 +86,8 @@ pub fn matches(node: &NodeInfo, filters: &Filters) -> bool {
         )
 }
 
-/// A node without Docker shows netd's version.
-fn engine(node: &NodeInfo) -> Value {
+/// Renders `Description.Engine`. A node without Docker shows netd's version.
+fn render_engine(node: &NodeInfo) -> Value {
     let mut engine = EngineDescription::of(&node.annotations).unwrap_or_default();
     if engine.version.is_empty() {
         engine.version = format!("netd-{}", node.version.as_deref().unwrap_or("unknown"));
@@ -83,6 +95,7 @@ fn engine(node: &NodeInfo) -> Value {
     for (kind, name) in [("Network", "overlay"), ("Volume", "local")] {
         engine.plugins.entry(kind.into()).or_default().insert(name.into());
     }
+
     let plugins = engine
         .plugins
         .iter()
@@ -95,24 +108,21 @@ fn engine(node: &NodeInfo) -> Value {
 }
 
 fn generic_resources(node: &NodeInfo) -> Vec<Value> {
-    let mut all = Vec::new();
+    let mut resources = Vec::new();
     for (kind, resource) in EngineDescription::of(&node.annotations).unwrap_or_default().resources {
         if resource.names.is_empty() {
-            all.push(json!({"DiscreteResourceSpec": {"Kind": kind, "Value": resource.count}}));
+            resources.push(json!({"DiscreteResourceSpec": {"Kind": kind, "Value": resource.count}}));
         }
-        all.extend(
-            resource
-                .names
-                .iter()
-                .map(|name| json!({"NamedResourceSpec": {"Kind": kind, "Value": name}})),
-        );
+        for name in &resource.names {
+            resources.push(json!({"NamedResourceSpec": {"Kind": kind, "Value": name}}));
+        }
     }
-    all
+    resources
 }
 
-/// `tls` is the cluster's `TLSInfo`.
+/// Renders a node for `GET /nodes`. `tls` is the cluster's `TLSInfo`.
 pub fn to_docker(node: &NodeInfo, tls: &Value) -> Value {
-    let (meta, machine) = (&node.meta, &node.machine);
+    let NodeInfo { meta, machine, .. } = node;
     let mut object = json!({
         "ID": meta.id,
         "Version": {"Index": meta.version},
@@ -123,21 +133,23 @@ pub fn to_docker(node: &NodeInfo, tls: &Value) -> Value {
             "Hostname": node.hostname,
             "Platform": {"Architecture": machine.arch, "OS": machine.os},
             "Resources": {
-                "NanoCPUs": machine.capacity.cpu_milli.saturating_mul(1_000_000),
+                "NanoCPUs": machine.capacity.cpu_milli.saturating_mul(NANO_CPUS_PER_MILLI),
                 "MemoryBytes": machine.capacity.memory,
             },
-            "Engine": engine(node),
+            "Engine": render_engine(node),
             "TLSInfo": tls,
         },
         "Status": {"State": state(node), "Addr": address(node)},
     });
+
     let resources = generic_resources(node);
     if !resources.is_empty() {
         object["Description"]["Resources"]["GenericResources"] = resources.into();
     }
-    if let Some(name) = node.annotations.get(NAME) {
+    if let Some(name) = node.annotations.get(NAME_ANNOTATION) {
         object["Spec"]["Name"] = json!(name);
     }
+
     match node.health {
         NodeHealth::DaemonDown => object["Status"]["Message"] = json!("netd is silent; its tasks keep their traffic"),
         NodeHealth::Down => object["Status"]["Message"] = json!("heartbeat failure"),
@@ -162,10 +174,12 @@ struct Spec {
     availability: String,
 }
 
-/// The change and the role that give `node` a new `Spec`.
+/// Converts the body of a node's update to the change of its settings, and the role that it should have.
 pub fn from_docker(node: &NodeInfo, spec: &Value) -> Result<(NodeChange, Role)> {
     let spec: Spec = crate::json::from_value(spec)?;
     let role = parse_role(&spec.role)?;
+
+    // The change removes every current label, except those that the body sets again.
     let removed = node.labels.keys().map(|key| (key.clone(), None));
     let set = spec.labels.into_iter().map(|(key, value)| (key, Some(value)));
     let mut change = NodeChange {
@@ -173,9 +187,10 @@ pub fn from_docker(node: &NodeInfo, spec: &Value) -> Result<(NodeChange, Role)> 
         labels: removed.chain(set).collect(),
         ..NodeChange::default()
     };
+
     let name = Some(spec.name).filter(|name| !name.is_empty());
-    if name.as_ref() != node.annotations.get(NAME) {
-        change.annotations.insert(NAME.to_owned(), name);
+    if name.as_ref() != node.annotations.get(NAME_ANNOTATION) {
+        change.annotations.insert(NAME_ANNOTATION.to_owned(), name);
     }
     Ok((change, role))
 }

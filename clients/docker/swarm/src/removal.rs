@@ -4,14 +4,17 @@ use model::{ApiError, Code, Meta, api::ChangeAnswer};
 use netd_client::Client;
 
 /// An update between the read and the removal costs one attempt.
-const ATTEMPTS: u32 = 3;
+const MAX_ATTEMPTS: u32 = 3;
 
 #[derive(serde::Deserialize)]
 struct Object {
     meta: Meta,
 }
 
-/// Spares a newer object of the same name. `query` is empty or begins with `?`.
+/// Deletes the object at `path`, provided that it has this `id`.
+///
+/// The deletion is conditional on the version that was just read, so a newer object of the same name is never
+/// removed by mistake. `kind` is the noun for errors. `query` is empty or begins with `?`.
 pub(crate) async fn delete(
     netd: &Client,
     kind: &str,
@@ -25,9 +28,10 @@ pub(crate) async fn delete(
         if meta.id != id {
             return Err(ApiError::new(Code::NotFound, format!("{kind} {id} not found"), ""));
         }
+
         let netd = netd.with_header("if-match", &meta.version.to_string());
         match netd.delete(&format!("{path}{query}")).await {
-            Err(e) if e.reason == "changed" && attempt < ATTEMPTS => attempt += 1,
+            Err(e) if e.reason == "changed" && attempt < MAX_ATTEMPTS => attempt += 1,
             result => return result,
         }
     }

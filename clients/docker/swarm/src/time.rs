@@ -1,4 +1,4 @@
-//! Times in RFC 3339, always in UTC.
+//! Formats and parses the timestamps of Docker's API. Output is always RFC 3339 in UTC.
 
 use time::{Duration, OffsetDateTime, format_description::well_known::Rfc3339};
 
@@ -10,7 +10,7 @@ pub fn format(unix_ms: u64) -> String {
     format_nanos(unix_ms.saturating_mul(1_000_000))
 }
 
-/// Always writes nine decimals, so that the texts sort like the times.
+/// Formats a Unix time with all nine decimals, so that the texts sort like the times.
 pub fn format_nanos(unix_ns: u64) -> String {
     let at = OffsetDateTime::UNIX_EPOCH + Duration::seconds((unix_ns / SECOND_NS).cast_signed());
     let (hour, minute, second) = at.to_hms();
@@ -23,14 +23,18 @@ pub fn format_nanos(unix_ns: u64) -> String {
 
 /// Reads RFC 3339 or `SECONDS[.FRACTION]` as Unix time in ns. Times before 1970 give 0.
 pub fn parse(text: &str) -> Result<u64> {
-    let unix = || {
-        let (seconds, fraction) = text.split_once('.').unwrap_or((text, ""));
-        let nanos: u32 = format!("{fraction:0<9.9}").parse().ok()?;
-        Some(i128::from(seconds.parse::<i64>().ok()?) * i128::from(SECOND_NS) + i128::from(nanos))
-    };
-    let nanos = unix().or_else(|| Some(OffsetDateTime::parse(text, &Rfc3339).ok()?.unix_timestamp_nanos()));
+    let nanos =
+        parse_unix_seconds(text).or_else(|| Some(OffsetDateTime::parse(text, &Rfc3339).ok()?.unix_timestamp_nanos()));
     let nanos = nanos.ok_or_else(|| Error::invalid(format!("invalid time {text:?}: use Unix seconds or RFC 3339")))?;
     Ok(u64::try_from(nanos.max(0)).unwrap_or(u64::MAX))
+}
+
+fn parse_unix_seconds(text: &str) -> Option<i128> {
+    let (seconds, fraction) = text.split_once('.').unwrap_or((text, ""));
+    let seconds: i64 = seconds.parse().ok()?;
+    // Pad or cut the fraction to nine digits.
+    let nanos: u32 = format!("{fraction:0<9.9}").parse().ok()?;
+    Some(i128::from(seconds) * i128::from(SECOND_NS) + i128::from(nanos))
 }
 
 #[cfg(test)]

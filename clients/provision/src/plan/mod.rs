@@ -1,4 +1,7 @@
-//! Decides the steps for each host, without input or output.
+//! Decides the steps that make each host a node, from the observed state and without any I/O.
+//!
+//! A host that cannot be added is *blocked*. The `Err(String)` of the functions here is the reason, followed by a hint;
+//! it is only shown to the user.
 
 mod ports;
 mod source;
@@ -15,14 +18,15 @@ pub(crate) use self::source::OwnFiles;
 pub use self::step::Step;
 use crate::{
     cluster::{Cluster, Node},
-    host::{Docker, Host},
+    host::{Docker, Host, Status},
     options::Options,
     release::Release,
 };
 
-/// RHEL 9 has the features of 5.15 under this number.
+/// netd needs the features of Linux 5.15, but RHEL 9 has them in a kernel that is numbered 5.14.
 const OLDEST_KERNEL: Release = Release(5, 14, 0);
 
+/// The plans of all hosts. Its `Display` is what the user sees before anything changes.
 #[derive(Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Plan {
     pub hosts: Vec<HostPlan>,
@@ -50,61 +54,67 @@ pub(crate) struct Planner<'a> {
 }
 
 impl Planner<'_> {
-    /// The plan has the hosts in the given order.
+    /// Plans each host, and keeps their order.
     pub(crate) fn plan(&self, hosts: &[Observed]) -> Plan {
         let mut plan = Plan::default();
         for (index, (name, host)) in hosts.iter().enumerate() {
             let host = host.as_ref().map_err(String::clone);
-            let planned = host.and_then(|host| match self.membership(host)? {
-                Some(node) => Ok(self.for_member(host, node)),
-                None => self.for_newcomer(host, &hosts[..index]),
+            let planned = host.and_then(|host| match self.find_member(host)? {
+                Some(node) => Ok(self.plan_member(host, node)),
+                None => self.plan_new_node(host, &hosts[..index]),
             });
-            let mut planned = planned.unwrap_or_else(|why| HostPlan {
-                blocked: Some(why),
+            let mut planned = planned.unwrap_or_else(|reason| HostPlan {
+                blocked: Some(reason),
                 ..HostPlan::default()
             });
             planned.host.clone_from(name);
             plan.hosts.push(planned);
         }
-        for given in &self.options.packages {
+
+        for package in &self.options.packages {
             let mut steps = plan.hosts.iter().flat_map(|host| &host.steps);
-            if !steps.any(|step| matches!(step, Step::Install { package: Some(used), .. } if used == given)) {
-                plan.notes.push(format!("no host gets {}", given.path.display()));
+            if !steps.any(|step| matches!(step, Step::Install { package: Some(used), .. } if used == package)) {
+                plan.notes.push(format!("no host gets {}", package.path.display()));
             }
         }
         plan
     }
 
-    fn membership(&self, host: &Host) -> Result<Option<&Node>, String> {
-        let Some((id, cluster)) = host.status.as_ref().and_then(|s| Some((s.me?, &s.cluster))) else {
-            // Starting that netd would bring back the tasks of an unknown cluster.
-            return match host.has_identity && host.status.is_none() {
-                true => Err("/var/lib/netd belongs to a cluster, and netd does not answer; \
-                     hint: start or unlock netd there, or delete that folder to give the membership up"
-                    .into()),
-                false => Ok(None),
-            };
+    /// Returns the host's node in this cluster, or `None` if it is in no cluster. Any other state blocks the host.
+    fn find_member(&self, host: &Host) -> Result<Option<&Node>, String> {
+        // Starting such a netd would bring back the tasks of an unknown cluster.
+        if host.has_identity && host.status.is_none() {
+            return Err("/var/lib/netd belongs to a cluster, and netd does not answer; \
+                        hint: start or unlock netd there, or delete that folder to give the membership up"
+                .into());
+        }
+        let Some(Status { me: Some(id), cluster }) = &host.status else {
+            return Ok(None);
         };
+
         if *cluster != self.cluster.id {
             return Err(format!(
                 "it is in another cluster, {cluster}; hint: run `netctl cluster leave` there"
             ));
         }
-        let node = self.cluster.nodes.iter().find(|node| node.id == id);
+
+        let node = self.cluster.nodes.iter().find(|node| node.id == *id);
         node.map(Some)
             .ok_or_else(|| format!("it was removed as node {id}; hint: run `netctl cluster leave --force` there"))
     }
 
-    fn for_member(&self, host: &Host, node: &Node) -> HostPlan {
+    fn plan_member(&self, host: &Host, node: &Node) -> HostPlan {
         let mut plan = HostPlan {
             node: Some(node.id),
             ..HostPlan::default()
         };
-        plan.steps
-            .extend(missing_docker_setup(host).filter(|_| !self.options.no_docker));
+        if !self.options.no_docker {
+            plan.steps.extend(missing_docker_setup(host));
+        }
         if self.options.manager && node.role != Role::Manager {
             plan.steps.push(Step::Promote(node.id));
         }
+
         plan.notes.extend(self.other_release_note(host));
         let flags = self.options.join_flags().join(" ");
         if !flags.is_empty() {
@@ -114,14 +124,16 @@ impl Planner<'_> {
         plan
     }
 
-    fn for_newcomer(&self, host: &Host, earlier: &[Observed]) -> Result<HostPlan, String> {
-        let (cluster, options) = (self.cluster, self.options);
+    /// Plans a host that is in no cluster. `earlier` are the hosts before it on the command line.
+    fn plan_new_node(&self, host: &Host, earlier: &[Observed]) -> Result<HostPlan, String> {
+        let Planner { cluster, options, .. } = *self;
         check_system(host)?;
         self.check_name(&host.name, earlier)?;
         // An installed netd may have other ports in its settings, and checks them when it joins.
         if host.netd.is_none() {
             ports::check_free(host, cluster, options)?;
         }
+
         let mut plan = HostPlan::default();
         let bin = self.provide_netd(host, &mut plan)?;
         match host.docker {
@@ -134,21 +146,24 @@ impl Planner<'_> {
             Docker::Absent => plan
                 .notes
                 .push("Docker does not run there, so its tasks must be processes".into()),
-            // A setup that failed leaves its link too. The step tries the runtime.
+            // A failed setup also looks like `SetUp`, so the step always runs. It tests the runtime.
             Docker::Plain | Docker::SetUp => plan.steps.push(Step::SetUpDocker { bin: bin.clone() }),
         }
+
         plan.steps.push(Step::Join {
             bin,
             manager: options.manager,
             flags: [options.join_flags(), ports::inherited_flags(cluster, options)].concat(),
         });
-        plan.notes
-            .extend(host.is_in_swarm.then(|| "it stays in its swarm too".into()));
+
+        if host.is_in_swarm {
+            plan.notes.push("it stays in its swarm too".into());
+        }
         plan.notes.extend(ports::firewall_note(host, cluster, options));
         Ok(plan)
     }
 
-    /// Adds the steps after which netd runs, and returns the folder of the programs.
+    /// Adds the steps that get netd running on the host, and returns the directory of its programs.
     fn provide_netd(&self, host: &Host, plan: &mut HostPlan) -> Result<String, String> {
         let release = self.cluster.release;
         if let Some(netd) = host.netd.as_ref().filter(|netd| netd.release >= Some(release)) {
@@ -163,21 +178,23 @@ impl Planner<'_> {
             plan.notes.extend(self.other_release_note(host));
             return Ok(netd.bin.clone());
         }
+
         let (package, prefix) = source::choose(host, release, &self.options.packages, self.own_files)?;
         let bin = format!("{prefix}/bin");
         plan.steps.extend([Step::Install { package, prefix }, Step::Start]);
-        let old = host.netd.as_ref().and_then(|netd| netd.release);
-        plan.notes
-            .extend(old.map(|old| format!("this replaces its netd {old}")));
+        if let Some(old) = host.netd.as_ref().and_then(|netd| netd.release) {
+            plan.notes.push(format!("this replaces its netd {old}"));
+        }
         Ok(bin)
     }
 
     fn other_release_note(&self, host: &Host) -> Option<String> {
-        let (theirs, ours) = (host.netd.as_ref()?.release?, self.cluster.release);
+        let theirs = host.netd.as_ref()?.release?;
+        let ours = self.cluster.release;
         (theirs != ours).then(|| format!("it keeps netd {theirs}, while the manager runs {ours}"))
     }
 
-    /// Commands, constraints and volumes find a node by its name.
+    /// Refuses a hostname that is already taken, because commands, constraints and volumes find a node by its name.
     fn check_name(&self, name: &str, earlier: &[Observed]) -> Result<(), String> {
         let rename = "rename the host with hostnamectl";
         if let Some(Node { id, .. }) = self.cluster.nodes.iter().find(|node| node.name == name) {
@@ -197,7 +214,7 @@ impl Planner<'_> {
     }
 }
 
-/// The step for a member whose Docker lacks netd's runtime.
+/// Returns the step that sets up Docker, if the host has netd, and a Docker without netd's runtime.
 pub(crate) fn missing_docker_setup(host: &Host) -> Option<Step> {
     let bin = host.netd.as_ref()?.bin.clone();
     (host.docker == Docker::Plain).then_some(Step::SetUpDocker { bin })
@@ -205,10 +222,11 @@ pub(crate) fn missing_docker_setup(host: &Host) -> Option<Step> {
 
 fn check_system(host: &Host) -> Result<(), String> {
     let Host { system, kernel, .. } = host;
-    match system != "Linux" || Release::parse(kernel).is_some_and(|kernel| kernel < OLDEST_KERNEL) {
-        true => Err(format!("it runs {system} {kernel}; hint: use Linux 5.15 or newer")),
-        false => Ok(()),
+    let is_too_old = Release::parse(kernel).is_some_and(|kernel| kernel < OLDEST_KERNEL);
+    if system != "Linux" || is_too_old {
+        return Err(format!("it runs {system} {kernel}; hint: use Linux 5.15 or newer"));
     }
+    Ok(())
 }
 
 impl fmt::Display for Plan {
@@ -216,7 +234,7 @@ impl fmt::Display for Plan {
         for host in &self.hosts {
             writeln!(f, "Plan for {}:", host.host)?;
             match &host.blocked {
-                Some(why) => writeln!(f, "  blocked: {why}")?,
+                Some(reason) => writeln!(f, "  blocked: {reason}")?,
                 None if host.steps.is_empty() => writeln!(f, "  nothing to do")?,
                 None => host.steps.iter().try_for_each(|step| writeln!(f, "  {step}"))?,
             }

@@ -1,4 +1,6 @@
-//! The ports of a new node. It takes the manager's, which are not the defaults in a cluster beside a swarm.
+//! Works out which ports a new node listens on, and checks that they are free.
+//!
+//! A new node uses the same ports as the manager. They differ from the defaults if the cluster runs beside a swarm.
 
 use model::Proto;
 
@@ -8,6 +10,15 @@ use crate::{
     options::Options,
 };
 
+/// A port that the new node listens on.
+struct NeededPort {
+    number: u16,
+    proto: Proto,
+    /// The flag or command that chooses another port, for hints.
+    alternative: &'static str,
+}
+
+/// Returns the join flags that copy the manager's non-default ports, unless the user has chosen others.
 pub(super) fn inherited_flags(cluster: &Cluster, options: &Options) -> Vec<String> {
     let mut flags = Vec::new();
     if options.listen_addr.is_none() && cluster.manager.port() != DEFAULT_MANAGER_PORT {
@@ -19,56 +30,72 @@ pub(super) fn inherited_flags(cluster: &Cluster, options: &Options) -> Vec<Strin
     flags
 }
 
-/// Each port that the node listens on, with the way to choose another.
-fn needed(cluster: &Cluster, options: &Options) -> Vec<(u16, Proto, &'static str)> {
-    let gossip = options.gossip_port.unwrap_or(cluster.gossip_port);
-    let listen = options.listen_addr.as_ref().map_or(cluster.manager.port(), |address| {
-        let port = address.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
-        port.unwrap_or(DEFAULT_MANAGER_PORT)
+fn needed_ports(cluster: &Cluster, options: &Options) -> Vec<NeededPort> {
+    let mut ports = Vec::new();
+    for proto in [Proto::Tcp, Proto::Udp] {
+        ports.push(NeededPort {
+            number: options.gossip_port.unwrap_or(cluster.gossip_port),
+            proto,
+            alternative: "--gossip-port 17946",
+        });
+    }
+    ports.push(NeededPort {
+        number: cluster.data_path_port,
+        proto: Proto::Udp,
+        alternative: "`netctl cluster update data-path-port=14789`",
     });
-    let mut ports = vec![
-        (gossip, Proto::Tcp, "--gossip-port 17946"),
-        (gossip, Proto::Udp, "--gossip-port 17946"),
-        (
-            cluster.data_path_port,
-            Proto::Udp,
-            "`netctl cluster update data-path-port=14789`",
-        ),
-    ];
-    ports.extend(
-        options
-            .manager
-            .then_some((listen, Proto::Tcp, "--listen-addr 0.0.0.0:12377")),
-    );
+    if options.manager {
+        ports.push(NeededPort {
+            number: manager_port(cluster, options),
+            proto: Proto::Tcp,
+            alternative: "--listen-addr 0.0.0.0:12377",
+        });
+    }
     ports
 }
 
-fn listed(ports: &[(u16, Proto, &str)]) -> String {
-    Vec::from_iter(ports.iter().map(|(port, proto, _)| format!("{port}/{proto}"))).join(", ")
+fn manager_port(cluster: &Cluster, options: &Options) -> u16 {
+    let Some(address) = &options.listen_addr else {
+        return cluster.manager.port();
+    };
+    address
+        .rsplit_once(':')
+        .and_then(|(_, port)| port.parse().ok())
+        .unwrap_or(DEFAULT_MANAGER_PORT)
 }
 
+fn format_ports(ports: &[NeededPort]) -> String {
+    Vec::from_iter(ports.iter().map(|port| format!("{}/{}", port.number, port.proto))).join(", ")
+}
+
+/// Fails with a message for the user if a needed port is in use on the host.
 pub(super) fn check_free(host: &Host, cluster: &Cluster, options: &Options) -> Result<(), String> {
-    let mut held = needed(cluster, options);
-    held.retain(|(port, proto, _)| host.held_ports.contains(&(*port, *proto)));
-    if held.is_empty() {
+    let mut conflicts = needed_ports(cluster, options);
+    conflicts.retain(|port| host.held_ports.contains(&(port.number, port.proto)));
+    if conflicts.is_empty() {
         return Ok(());
     }
-    let mut others = Vec::from_iter(held.iter().map(|(.., other)| *other));
-    others.dedup();
+
+    let mut alternatives = Vec::from_iter(conflicts.iter().map(|port| port.alternative));
+    alternatives.dedup();
     let (holder, remedy) = match host.is_in_swarm {
         true => ("Docker's swarm", "leave the swarm"),
         false => ("another program", "stop it"),
     };
     Err(format!(
         "{holder} holds {}; hint: {remedy}, or use {}",
-        listed(&held),
-        others.join(" and ")
+        format_ports(&conflicts),
+        alternatives.join(" and ")
     ))
 }
 
+/// Returns a reminder to open the ports, if the host has a firewall. A node behind NAT needs no open ports.
 pub(super) fn firewall_note(host: &Host, cluster: &Cluster, options: &Options) -> Option<String> {
-    let firewall = host.firewall.as_ref().filter(|_| !options.behind_nat)?;
-    let ports = listed(&needed(cluster, options));
+    if options.behind_nat {
+        return None;
+    }
+    let firewall = host.firewall.as_ref()?;
+    let ports = format_ports(&needed_ports(cluster, options));
     Some(format!(
         "{firewall} is on, and must accept {ports} from the other nodes"
     ))

@@ -1,4 +1,4 @@
-//! Chooses the files that a host installs, and their place.
+//! Chooses what to install on a host, a package from `--package` or this host's own files, and under which prefix.
 
 use std::path::PathBuf;
 
@@ -7,6 +7,8 @@ use crate::{
     package::{ARCHITECTURES, Format, Package},
     release::Release,
 };
+
+const NO_TAR: &str = "it lacks tar or gzip; hint: install both there";
 
 /// The installation of which this program is a part.
 #[derive(Debug)]
@@ -17,7 +19,8 @@ pub(crate) struct OwnFiles {
 }
 
 impl OwnFiles {
-    fn unfitness(&self, arch: &str, release: Release) -> Option<String> {
+    /// Explains why these files cannot provide `release` on `arch`. Returns `None` if they can.
+    fn reason_unusable(&self, arch: &str, release: Release) -> Option<String> {
         if self.arch != arch {
             Some(format!("it is {arch}, and this host's programs are {}", self.arch))
         } else if self.release != Some(release) {
@@ -28,7 +31,9 @@ impl OwnFiles {
     }
 }
 
-/// Returns the package, or `None` for the own files, and the prefix. An installed netd keeps its format and place.
+/// Returns the package to install, or `None` for this host's own files, and the prefix.
+///
+/// An older installation is replaced in the same format and place. The error is the reason why the host is blocked.
 pub(super) fn choose(
     host: &Host,
     release: Release,
@@ -46,34 +51,51 @@ pub(super) fn choose(
             "it has no systemd; hint: install and start netd {release} there yourself"
         ));
     }
+
     let (formats, prefix) = match &host.netd {
         None => (host.formats.clone(), host.free_prefix.as_str()),
         Some(old) => {
-            let by_hand = || {
-                format!(
+            let Some(format) = old.format else {
+                return Err(format!(
                     "an older netd was put into {} by hand; hint: upgrade it to {release}",
                     old.bin
-                )
+                ));
             };
-            (vec![old.format.ok_or_else(by_hand)?], old.bin.trim_end_matches("/bin"))
+            (vec![format], old.bin.trim_end_matches("/bin"))
         }
     };
-    let best = formats
+    let preferred_format = formats.iter().min().ok_or(NO_TAR)?;
+    let hint = format!("hint: use --package {}", preferred_format.file_name(release, arch));
+
+    // Prefer a package of the right release, and among those the best format.
+    let best_package = packages
         .iter()
-        .min()
-        .ok_or("it lacks tar or gzip; hint: install both there")?;
-    let refusal = |why: String| Err(format!("{why}; hint: use --package {}", best.file_name(release, arch)));
-    let fitting = packages
-        .iter()
-        .filter(|p| p.arch == arch && formats.contains(&p.format));
-    match fitting.min_by_key(|p| (p.release != release, p.format)) {
-        Some(p) if p.release != release => refusal(format!("the package is {}, and the manager {release}", p.release)),
-        Some(p) if p.format == Format::Tarball => Ok((Some(p.clone()), prefix.into())),
-        Some(p) => Ok((Some(p.clone()), "/usr".into())),
-        None if formats.contains(&Format::Tarball) => {
-            own.unfitness(arch, release).map_or(Ok((None, prefix.into())), refusal)
+        .filter(|package| package.arch == arch && formats.contains(&package.format))
+        .min_by_key(|package| (package.release != release, package.format));
+    if let Some(package) = best_package {
+        if package.release != release {
+            return Err(format!(
+                "the package is {}, and the manager {release}; {hint}",
+                package.release
+            ));
         }
-        None if host.netd.is_some() => refusal("its package netd is older or half installed".into()),
-        None => Err("it lacks tar or gzip; hint: install both there".into()),
+        let prefix = if package.format == Format::Tarball {
+            prefix
+        } else {
+            "/usr"
+        };
+        return Ok((Some(package.clone()), prefix.into()));
+    }
+
+    // This host's own files are sent as a tarball.
+    if formats.contains(&Format::Tarball) {
+        match own.reason_unusable(arch, release) {
+            Some(reason) => Err(format!("{reason}; {hint}")),
+            None => Ok((None, prefix.into())),
+        }
+    } else if host.netd.is_some() {
+        Err(format!("its package netd is older or half installed; {hint}"))
+    } else {
+        Err(NO_TAR.into())
     }
 }

@@ -1,4 +1,4 @@
-//! One change to a host.
+//! The steps of a host's plan. The planner produces them, the user reads their `Display`, and `apply` executes them.
 
 use std::fmt;
 
@@ -7,23 +7,22 @@ use serde::{Serialize, Serializer};
 
 use crate::{cluster::role_word, package::Package};
 
-/// `bin` is the folder of the host's programs.
+/// One change to a host. `bin` is the directory of netd's programs there.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
-    /// Without a package, installs this host's own files.
-    Install {
-        package: Option<Package>,
-        prefix: String,
-    },
+    /// Installs `package` under `prefix`, or the local host's own files if it is `None`.
+    Install { package: Option<Package>, prefix: String },
+    /// Enables and starts the units of netd and netd-run.
     Start,
-    SetUpDocker {
-        bin: String,
-    },
+    /// Runs `netd-run setup-docker`, which adds netd's runtime to Docker.
+    SetUpDocker { bin: String },
+    /// Runs `netctl cluster join` with these additional `flags`.
     Join {
         bin: String,
         manager: bool,
         flags: Vec<String>,
     },
+    /// Makes an existing worker a manager.
     Promote(NodeId),
 }
 

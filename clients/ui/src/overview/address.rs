@@ -1,4 +1,4 @@
-//! A floating address in the overview.
+//! The overview's entry for a floating address: an IP address that moves to another node if its holder fails.
 
 use std::net::IpAddr;
 
@@ -8,8 +8,9 @@ use serde::Serialize;
 #[derive(Debug, Clone, Serialize)]
 pub struct Address {
     pub address: IpAddr,
-    /// Host name.
+    /// The hostname of the node that has the address, if any has it.
     pub holder: Option<String>,
+    /// The number of nodes that stand by to take the address over.
     pub standbys: usize,
 }
 

@@ -1,4 +1,7 @@
-//! The backends of a service, and why one is out.
+//! Lists the backends of a service for the overview, each with the reason why it gets no traffic, if so.
+//!
+//! Two sources are combined: the service's endpoints, of which a task has one on each network, and the status of its
+//! tasks, which also covers those that have no endpoint yet.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -45,6 +48,7 @@ impl Backend {
         }
     }
 
+    /// Adds one of the backend's endpoints. The backend takes the state of its worst endpoint.
     fn add_endpoint(&mut self, endpoint: &BackendView) {
         self.addresses.extend(endpoint.v4.map(IpAddr::from));
         self.addresses.extend(endpoint.v6.map(IpAddr::from));
@@ -57,16 +61,18 @@ impl Backend {
             (_, why) => (BackendState::Waiting, why.unwrap_or(v0_4::STARTING).to_owned()),
         };
         if state > self.state {
-            (self.state, self.why) = (state, Some(why));
+            self.state = state;
+            self.why = Some(why);
         }
     }
 
-    /// Takes the runner's report where it says more than the endpoint.
+    /// Refines the state from the task's status, if the backend has no endpoint or is waiting.
     fn add_task(&mut self, task: &TaskView) {
         let attached = !self.addresses.is_empty();
         if attached && self.state != BackendState::Waiting {
             return;
         }
+
         let (state, word) = match task.state {
             state if state.is_failure() => (BackendState::Failed, "failed"),
             _ if task.health == Some(false) => (BackendState::Failed, "unhealthy"),
@@ -97,20 +103,25 @@ pub(super) fn list(view: &ServiceView, tasks: &[TaskView], shares: &[Share]) -> 
     for (key, share) in shares {
         *rates.entry((key.backend_node, key.backend.as_ref())).or_default() += share;
     }
-    let mut units = BTreeMap::new();
+
+    let mut by_task = BTreeMap::new();
     for endpoint in &view.backends {
-        let backend = units.entry(endpoint.unit(&view.name)).or_insert_with_key(Backend::new);
+        let backend = by_task
+            .entry(endpoint.unit(&view.name))
+            .or_insert_with_key(Backend::new);
         backend.add_endpoint(endpoint);
         if let Some(rates) = rates.get(&(Some(endpoint.node), Some(&endpoint.endpoint))) {
             backend.rates += rates;
         }
     }
-    let wanted = |task: &&TaskView| task.desired && task.service == view.name && task.state != TaskState::Complete;
-    for task in tasks.iter().filter(wanted) {
-        let unit = units.entry((task.node, task.id.clone()));
-        unit.or_insert_with_key(Backend::new).add_task(task);
+
+    let desired_tasks = tasks.iter().filter(|task| task.desired && task.service == view.name);
+    for task in desired_tasks.filter(|task| task.state != TaskState::Complete) {
+        let entry = by_task.entry((task.node, task.id.clone()));
+        entry.or_insert_with_key(Backend::new).add_task(task);
     }
-    let mut backends: Vec<Backend> = units.into_values().collect();
+
+    let mut backends: Vec<Backend> = by_task.into_values().collect();
     backends.sort_by_cached_key(|backend| {
         (
             backend.name.slot().map_or(u32::MAX, |(_, slot)| slot),

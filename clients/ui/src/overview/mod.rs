@@ -1,11 +1,14 @@
-//! All that a browser can learn. Fields are copied one by one, so that no environment, label or annotation gets in.
+//! The data that the page and `netctl top` show.
+//!
+//! An [`Overview`] is all that a browser can learn. Its fields are copied one by one from netd's responses, so that no
+//! environment variable, label or annotation leaks into it.
 
 mod address;
 mod backend;
 mod network;
 mod node;
+mod policy_graph;
 mod service;
-mod talk;
 mod traffic;
 
 #[cfg(test)]
@@ -19,11 +22,11 @@ use model::{
 };
 use serde::Serialize;
 
-pub use self::talk::Talk;
 pub use address::Address;
 pub use backend::{Backend, BackendState};
 pub use network::Network;
 pub use node::Node;
+pub use policy_graph::PolicyGraph;
 pub use service::{Ingress, Service, Vip};
 pub use traffic::Rates;
 pub(crate) use traffic::Traffic;
@@ -52,23 +55,24 @@ pub struct Overview {
     pub addresses: Vec<Address>,
     pub https: Vec<model::api::HttpsView>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub policy: Option<Talk>,
+    pub policy: Option<PolicyGraph>,
     pub networks: Vec<Network>,
     pub services: Vec<Service>,
 }
 
 impl Overview {
+    /// Builds the overview, except for `addresses`, `https` and `policy`, which the caller fills in.
+    ///
     /// `tasks` need cover only the services that lack backends.
     pub(crate) fn new(status: &Status, tasks: &[TaskView], traffic: &Traffic) -> Overview {
         let nodes: Vec<Node> = status.nodes.iter().map(|view| Node::new(view, status)).collect();
-        let agrees = |node: &&Node| node.health == NodeHealth::Ready && !node.behind && node.problems.is_empty();
-        let me = status.nodes.iter().find(|node| node.me);
-        let service = |view| Service::new(view, tasks, traffic);
-        let subnets = |view: &NetworkView| view.network.subnets().map(|subnet| subnet.to_string()).collect();
+        let own_node = status.nodes.iter().find(|node| node.me);
+        let agreeing = nodes.iter().filter(|node| is_in_sync(node)).count();
+
         Overview {
             cluster: status.cluster.clone(),
-            seen_from: me.map(|node| node.hostname.clone()).unwrap_or_default(),
-            agreeing: status.converged.map(|_| nodes.iter().filter(agrees).count()),
+            seen_from: own_node.map(|node| node.hostname.clone()).unwrap_or_default(),
+            agreeing: status.converged.is_some().then_some(agreeing),
             measured: traffic.measured,
             sampling: traffic.sampling,
             gaps: traffic.gaps.clone(),
@@ -77,14 +81,26 @@ impl Overview {
             subnets: status
                 .networks
                 .iter()
-                .map(|view| (view.name.clone(), subnets(view)))
+                .map(|view| (view.name.clone(), format_subnets(view)))
                 .collect(),
             nodes,
             addresses: Vec::new(),
             https: Vec::new(),
             policy: None,
             networks: status.networks.iter().filter_map(Network::new).collect(),
-            services: status.services.iter().map(service).collect(),
+            services: status
+                .services
+                .iter()
+                .map(|view| Service::new(view, tasks, traffic))
+                .collect(),
         }
     }
+}
+
+fn is_in_sync(node: &Node) -> bool {
+    node.health == NodeHealth::Ready && !node.behind && node.problems.is_empty()
+}
+
+fn format_subnets(view: &NetworkView) -> Vec<String> {
+    view.network.subnets().map(|subnet| subnet.to_string()).collect()
 }

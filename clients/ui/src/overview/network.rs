@@ -1,4 +1,4 @@
-//! How full a network is.
+//! The overview's entry for a network, which shows how many of its addresses are in use.
 
 use model::{Name, api::NetworkView};
 use serde::Serialize;

@@ -1,4 +1,4 @@
-//! A node in the overview.
+//! The overview's entry for a node: its role, its health and its problems.
 
 use model::{
     NodeId,
@@ -19,9 +19,9 @@ pub struct Node {
     pub address: Option<String>,
     pub datapath: Option<Datapath>,
     pub version: Option<String>,
-    /// Whether it has reported an older revision than the newest.
+    /// Whether it has yet to apply the newest revision of the cluster's state.
     pub behind: bool,
-    /// The encrypted tunnel to it from the node that serves the page.
+    /// Describes the encrypted tunnel to it from the node that serves the page.
     pub encryption: Option<String>,
     pub problems: Vec<String>,
 }
@@ -33,6 +33,7 @@ impl Node {
             id: view.id,
             name: view.hostname.clone(),
             role: view.role,
+            // `converged` is `None` if no leader answers.
             leader: view.leader && status.converged.is_some(),
             health: view.health,
             availability: view.availability,

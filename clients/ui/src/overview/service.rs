@@ -1,4 +1,4 @@
-//! A service in the overview.
+//! The overview's entry for a service: its addresses, its backends, its traffic, and a summary of its problems.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,7 +18,7 @@ use super::{
     traffic::{Rates, Share, Traffic, sum},
 };
 
-/// Most entries in [`Service::ingress`], so that an overview does not grow with services times nodes.
+/// The limit for [`Service::ingress`], so that an overview does not grow with services times nodes.
 const MAX_INGRESS: usize = 6;
 
 #[derive(Debug, Clone, Serialize)]
@@ -28,12 +28,13 @@ pub struct Service {
     pub vips: Vec<Vip>,
     /// Published ports, as `--publish` takes them.
     pub ports: Vec<String>,
+    /// The load-balancing algorithm.
     pub lb: &'static str,
     pub prefer: Vec<Locality>,
     /// Backends that get new connections; for a job, completed tasks.
     pub ready: usize,
     pub wanted: usize,
-    /// A word for a job or for an open rollout.
+    /// `job`, or the state of an unfinished rollout, such as `updating`.
     pub activity: Option<&'static str>,
     pub problem: Option<String>,
     pub rates: Rates,
@@ -59,7 +60,8 @@ pub struct Ingress {
 
 impl Service {
     pub(super) fn new(view: &ServiceView, tasks: &[TaskView], traffic: &Traffic) -> Service {
-        let (service, shares) = (&view.service, traffic.of(Some(&view.name)));
+        let service = &view.service;
+        let shares = traffic.of(Some(&view.name));
         let backends = backend::list(view, tasks, shares);
         let (ready, wanted) = match service.spec.job {
             Some(_) => (view.complete as usize, view.wanted as usize),
@@ -70,6 +72,7 @@ impl Service {
             v4: vip.v4,
             v6: vip.v6,
         });
+
         Service {
             name: view.name.clone(),
             networks: service.spec.networks.clone(),
@@ -80,15 +83,15 @@ impl Service {
             ready,
             wanted,
             activity: activity(view),
-            problem: problem(view, &backends),
+            problem: describe_problem(view, &backends),
             rates: sum(shares),
             history: Vec::new(),
-            ingress: ingress(shares),
+            ingress: ingress_by_node(shares),
             backends,
         }
     }
 
-    /// Tasks that should still run, and endpoints that were attached manually.
+    /// Counts the tasks that should still run, and the endpoints that were attached manually.
     pub(crate) fn wanted_backends(view: &ServiceView) -> usize {
         let manual = view.backends.iter().filter(|backend| backend.slot.is_none());
         view.wanted.saturating_sub(view.complete + view.failed) as usize + manual.count()
@@ -108,64 +111,84 @@ fn activity(view: &ServiceView) -> Option<&'static str> {
     })
 }
 
-fn problem(view: &ServiceView, backends: &[Backend]) -> Option<String> {
-    let paused = || {
-        let rollout = view.service.rollout.as_ref()?;
-        (rollout.is_open() && !rollout.is_moving() && !rollout.message.is_empty()).then(|| rollout.message.clone())
-    };
-    // A dead node cannot withdraw its endpoints. Once the service is complete again, only the node has a problem.
-    let is_complete = view.ready as usize >= Service::wanted_backends(view);
-    let replaced = view
-        .backends
-        .iter()
-        .filter(|e| is_complete && backend::is_on_dead_node(e));
-    let dead_nodes: BTreeSet<NodeId> = replaced.map(|e| e.node).collect();
-    let out = |state| {
-        let mut all = backends
-            .iter()
-            .filter(|backend| backend.state == state && !dead_nodes.contains(&backend.node));
-        let first = all.next()?;
-        let text = format!("{} is out: {}", first.name, first.why.as_ref()?);
-        Some(and_more_in_parens(text, all.count()))
-    };
-    let missing = || {
-        let short = view.service.spec.job.is_none() && backends.len() < Service::wanted_backends(view);
-        short.then(|| format!("tasks are missing; try: netctl service ps {}", view.name))
-    };
-    let of_tasks = out(BackendState::Failed)
-        .or_else(|| view.failing.clone())
-        .or_else(|| view.silence())
-        .or_else(|| out(BackendState::Waiting));
-    let all: Vec<String> = [view.trouble(), paused(), of_tasks].into_iter().flatten().collect();
-    if all.is_empty() {
-        missing()
-    } else {
-        Some(all.join("; "))
+/// Summarises in one line what is wrong with a service, if anything.
+fn describe_problem(view: &ServiceView, backends: &[Backend]) -> Option<String> {
+    let problems = [view.trouble(), pause_reason(view), backend_problem(view, backends)];
+    let problems: Vec<String> = problems.into_iter().flatten().collect();
+    if !problems.is_empty() {
+        return Some(problems.join("; "));
     }
+
+    let lacks_tasks = view.service.spec.job.is_none() && backends.len() < Service::wanted_backends(view);
+    lacks_tasks.then(|| format!("tasks are missing; try: netctl service ps {}", view.name))
 }
 
-fn ingress(shares: &[Share]) -> Vec<Ingress> {
+fn pause_reason(view: &ServiceView) -> Option<String> {
+    let rollout = view.service.rollout.as_ref()?;
+    let is_paused = rollout.is_open() && !rollout.is_moving();
+    if !is_paused || rollout.message.is_empty() {
+        return None;
+    }
+    Some(rollout.message.clone())
+}
+
+/// Returns the most serious problem among the service's backends.
+fn backend_problem(view: &ServiceView, backends: &[Backend]) -> Option<String> {
+    // A dead node cannot withdraw its endpoints. Once the service is complete again, only the node has a problem.
+    let mut ignored_nodes = BTreeSet::new();
+    if view.ready as usize >= Service::wanted_backends(view) {
+        let on_dead_nodes = view
+            .backends
+            .iter()
+            .filter(|endpoint| backend::is_on_dead_node(endpoint));
+        ignored_nodes.extend(on_dead_nodes.map(|endpoint| endpoint.node));
+    }
+
+    describe_backends(backends, BackendState::Failed, &ignored_nodes)
+        .or_else(|| view.failing.clone())
+        .or_else(|| view.silence())
+        .or_else(|| describe_backends(backends, BackendState::Waiting, &ignored_nodes))
+}
+
+/// Names the first backend in `state` with its reason, and counts the others.
+fn describe_backends(backends: &[Backend], state: BackendState, ignored_nodes: &BTreeSet<NodeId>) -> Option<String> {
+    let mut matching = backends
+        .iter()
+        .filter(|backend| backend.state == state && !ignored_nodes.contains(&backend.node));
+    let first = matching.next()?;
+    let text = format!("{} is out: {}", first.name, first.why.as_ref()?);
+    Some(and_more_in_parens(text, matching.count()))
+}
+
+/// Sums the traffic by the node at which it enters. Beyond [`MAX_INGRESS`], the least busy nodes share the last entry.
+fn ingress_by_node(shares: &[Share]) -> Vec<Ingress> {
     let mut by_node = BTreeMap::<NodeId, Rates>::new();
     for (node, rates) in shares.iter().filter_map(|(key, rates)| Some((key.ingress?, rates))) {
         *by_node.entry(node).or_default() += rates;
     }
-    let mut named: Vec<(NodeId, Rates)> = by_node.into_iter().collect();
-    let others = (named.len() > MAX_INGRESS).then(|| {
-        named.sort_by(|(_, a), (_, b)| {
+
+    let mut by_node: Vec<(NodeId, Rates)> = by_node.into_iter().collect();
+    let mut others = None;
+    if by_node.len() > MAX_INGRESS {
+        by_node.sort_by(|(_, a), (_, b)| {
             let by_bytes = (b.bytes_in + b.bytes_out).total_cmp(&(a.bytes_in + a.bytes_out));
             b.connections.total_cmp(&a.connections).then(by_bytes)
         });
-        let others = named.split_off(MAX_INGRESS - 1);
-        Ingress {
-            nodes: others.iter().map(|(node, _)| *node).collect(),
-            rates: sum(&others),
-        }
-    });
+        let least_busy = by_node.split_off(MAX_INGRESS - 1);
+        others = Some(Ingress {
+            nodes: least_busy.iter().map(|(node, _)| *node).collect(),
+            rates: sum(&least_busy),
+        });
+    }
+
     // An order by rate would swap lines at each reading.
-    named.sort_by_key(|(node, _)| *node);
-    let single = |(node, rates)| Ingress {
-        nodes: vec![node],
-        rates,
-    };
-    named.into_iter().map(single).chain(others).collect()
+    by_node.sort_by_key(|(node, _)| *node);
+    by_node
+        .into_iter()
+        .map(|(node, rates)| Ingress {
+            nodes: vec![node],
+            rates,
+        })
+        .chain(others)
+        .collect()
 }

@@ -89,7 +89,8 @@ impl Locations {
             }
         }
         let is_read = method == "GET";
-        // The client may mean a container on a silent node. Some nodes never answer, so a name serves for other changes.
+        // The client may mean a container on a silent node. Some nodes never answer, so a name serves for other
+        // changes.
         let needs_all_nodes = method == "DELETE" || (!is_read && by_name.is_empty());
         let mut found = if by_name.is_empty() { by_prefix } else { by_name };
         if found.len() > 1 {

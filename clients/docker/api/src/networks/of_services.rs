@@ -10,7 +10,8 @@ use serde_json::Value;
 use super::lookup;
 use crate::{api::Api, overlay_twins};
 
-/// Replaces dockerd's ids of `host` and `bridge`, which tools take from the list of networks. Refuses its other networks.
+/// Replaces dockerd's ids of `host` and `bridge`, which tools take from the list of networks. Refuses its other
+/// networks.
 pub(crate) async fn resolve_local(api: &Api, service: &mut Value) -> Result<()> {
     let cluster = api.mirror.last();
     for path in [&["TaskTemplate", "Networks"][..], &["Networks"]] {

@@ -1,4 +1,7 @@
-//! The fields of Docker's network that netd keeps in an annotation.
+//! Stores the fields of a Docker network that netd's own network lacks.
+//!
+//! They are kept as JSON in an annotation, a string that netd stores with the network. `request` writes it, and
+//! responses are rendered from it. A network that netctl has created has no such annotation.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +16,7 @@ use serde_json::{Value, json};
 use crate::json::is_default;
 
 const ANNOTATION: &str = "docker.network";
-/// The name as typed, if it has capitals or is that of the ingress network.
+/// The annotation with the name as the user typed it. It is set if the name has capitals, and for the ingress network.
 pub(super) const TYPED_NAME: &str = "docker.name";
 /// netd's name of the network that appears as `ingress`.
 pub(super) const DEFAULT: &str = "default";
@@ -41,6 +44,7 @@ pub(super) struct Ipam {
     pub(super) config: Vec<Pool>,
 }
 
+/// One entry of `IPAM.Config`: a subnet and its reserved addresses.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub(super) struct Pool {
@@ -54,6 +58,7 @@ pub(super) struct Pool {
 }
 
 impl NetworkAnnotation {
+    /// Parses the annotation. Returns `None` if it is missing or damaged.
     pub(super) fn read(annotations: &Annotations) -> Option<NetworkAnnotation> {
         serde_json::from_str(annotations.get(ANNOTATION)?).ok()
     }
@@ -68,7 +73,7 @@ pub fn is_attachable(info: &NetworkInfo) -> bool {
     NetworkAnnotation::read(&info.annotations).map_or(info.name.as_str() != DEFAULT, |annotation| annotation.attachable)
 }
 
-/// `None` for an overlay.
+/// Returns what each node needs to create this network in its own dockerd, or `None` for an overlay.
 pub fn docker_network(info: &NetworkInfo) -> Option<DockerNetwork> {
     Some(DockerNetwork {
         request: NetworkAnnotation::read(&info.annotations)?.local?.to_string(),
@@ -77,6 +82,7 @@ pub fn docker_network(info: &NetworkInfo) -> Option<DockerNetwork> {
     })
 }
 
+/// Returns the name of the network's driver.
 pub fn driver(info: &NetworkInfo) -> String {
     let local = NetworkAnnotation::read(&info.annotations).and_then(|annotation| annotation.local);
     local.unwrap_or_default()["Driver"]
@@ -85,19 +91,22 @@ pub fn driver(info: &NetworkInfo) -> String {
         .to_owned()
 }
 
-/// Swarm ignores the option's value.
+/// Whether this is an overlay with `--opt encrypted`. As in Swarm, the option's value does not matter.
 pub fn has_encrypted_option(annotations: &Annotations) -> bool {
     NetworkAnnotation::read(annotations)
         .is_some_and(|annotation| annotation.local.is_none() && annotation.options.contains_key("encrypted"))
 }
 
-/// The warning for a network that netd 0.2 stored with that option. Its tasks run without encryption too.
+/// Returns a warning if the network has `--opt encrypted`, but its traffic is not encrypted.
+///
+/// That happens to a network that netd 0.2 has stored: its tasks run even without encryption.
 pub fn unmet_protection(name: &Name, annotations: &Annotations, encryption: Option<&EncryptionView>) -> Option<String> {
-    let is_met = encryption.is_some_and(|view| view.phase == EncryptionPhase::On || view.networks.contains(name));
-    (!is_met && has_encrypted_option(annotations)).then(|| {
-        format!(
-            "network {name} has the option encrypted, but the cluster does not encrypt; \
+    let is_encrypted = encryption.is_some_and(|view| view.phase == EncryptionPhase::On || view.networks.contains(name));
+    if is_encrypted || !has_encrypted_option(annotations) {
+        return None;
+    }
+    Some(format!(
+        "network {name} has the option encrypted, but the cluster does not encrypt; \
              try: netctl cluster update encryption=on"
-        )
-    })
+    ))
 }

@@ -1,4 +1,7 @@
-//! `--ip-range`, `--gateway` and `--aux-address`, and the labels that stand for them in stack files.
+//! Restricts which addresses of a new network netd may assign.
+//!
+//! The restrictions come from `--ip-range`, `--gateway` and `--aux-address`, or from the `netd.*` labels that
+//! stand for these flags in stack files.
 
 use ipnet::Ipv6Net;
 use model::NetworkSpec;
@@ -6,7 +9,7 @@ use model::NetworkSpec;
 use super::annotation::Pool;
 use crate::Result;
 
-/// Returns warnings.
+/// Fills `spec.ipam` from `pools` and from the network's labels. Returns a warning for each ignored range.
 pub(super) fn limit_addresses(spec: &mut NetworkSpec, pools: &[Pool]) -> Result<Vec<String>> {
     let mut warnings = Vec::new();
     for pool in pools.iter().filter(|pool| !pool.subnet.is_empty()) {
@@ -17,15 +20,18 @@ pub(super) fn limit_addresses(spec: &mut NetworkSpec, pools: &[Pool]) -> Result<
             Err(_) => spec.ipam.add_ranges(&pool.range)?,
         }
         spec.ipam.add_gateways(&pool.gateway)?;
-        let named = pool.auxiliary_addresses.iter();
-        spec.ipam
-            .aux_addresses
-            .extend(named.filter_map(|(name, address)| Some((address.parse().ok()?, name.clone()))));
+        for (name, address) in &pool.auxiliary_addresses {
+            if let Ok(address) = address.parse() {
+                spec.ipam.aux_addresses.insert(address, name.clone());
+            }
+        }
     }
+
     let label = |key: &str| spec.labels.get(key).map_or("", String::as_str);
     spec.ipam.add_ranges(label("netd.ip-range"))?;
     spec.ipam.add_gateways(label("netd.gateway"))?;
     spec.ipam.add_aux_addresses(label("netd.aux-address"))?;
+
     // Docker ignores host bits in a range.
     spec.ipam.ip_ranges = spec.ipam.ip_ranges.iter().map(|range| range.trunc()).collect();
     Ok(warnings)

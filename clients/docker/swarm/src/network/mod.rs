@@ -1,4 +1,10 @@
-//! Networks of the scope `swarm`. One with another driver than overlay is an overlay of netd too, for names and ports.
+//! Translates Docker's networks of the scope `swarm`.
+//!
+//! `request` converts the body of a creation, `answer` renders responses, `target` resolves names and ids, and
+//! `operations` calls netd.
+//!
+//! A network with another driver than overlay, such as macvlan, is created in each node's dockerd. netd backs it
+//! with an overlay as well, which provides service names and published ports.
 //!
 //! netd's network `default` appears as `ingress`. The predefined `host` and `bridge` have ids, but no network of netd.
 

@@ -1,4 +1,7 @@
-//! The body of `POST /networks/create` as netd's specification.
+//! Checks the body of `POST /networks/create`, and converts it to netd's [`NetworkSpec`].
+//!
+//! The body is parsed twice: [`Request`] takes the fields that netd's network has too, and [`NetworkAnnotation`]
+//! those that are stored for Docker's clients.
 
 use std::{collections::BTreeMap, net::IpAddr, str::FromStr};
 
@@ -10,6 +13,7 @@ use serde_json::{Value, json};
 use super::annotation::{DEFAULT, MTU_OPTION, NetworkAnnotation, Pool, TYPED_NAME, VNI_OPTION, has_encrypted_option};
 use crate::{Error, Result, json};
 
+/// A network to create, with warnings for the user.
 #[derive(Debug, Clone)]
 pub struct Creation {
     pub name: Name,
@@ -41,17 +45,20 @@ struct ConfigFrom {
     network: String,
 }
 
-/// Also reads an item of Swarm's `GET /networks`.
+/// Converts the body of a creation. For imports, it also accepts an item of Swarm's `GET /networks`.
 pub fn from_docker(body: &Value) -> Result<Creation> {
-    let (request, mut annotation): (Request, NetworkAnnotation) = (json::from_value(body)?, json::from_value(body)?);
+    let request: Request = json::from_value(body)?;
+    let mut annotation: NetworkAnnotation = json::from_value(body)?;
     let name = parse_name(&request)?;
+    // Only `with_local_driver` may set this field, never the client.
     annotation.local = None;
     if request.scope == "swarm" && request.driver != "overlay" {
         return with_local_driver(name, request, annotation);
     }
-    check(&request, &annotation)?;
+
+    check_overlay(&request, &annotation)?;
     if !request.id.is_empty() {
-        // That swarm still uses its VNI.
+        // The network is imported from a swarm that still uses this VNI.
         annotation.options.remove(VNI_OPTION);
     }
     // Swarm takes a VNI for each subnet. Here they share the first.
@@ -61,11 +68,14 @@ pub fn from_docker(body: &Value) -> Result<Creation> {
     {
         list.truncate(comma);
     }
+
     let mut spec = NetworkSpec {
         ipv6: request.ipv6,
         internal: request.internal,
-        mtu: number(&annotation, MTU_OPTION)?.filter(|mtu| *mtu > 0),
-        vni: number::<u32>(&annotation, VNI_OPTION)?.map(Vni::try_from).transpose()?,
+        mtu: parse_numeric_option(&annotation, MTU_OPTION)?.filter(|mtu| *mtu > 0),
+        vni: parse_numeric_option::<u32>(&annotation, VNI_OPTION)?
+            .map(Vni::try_from)
+            .transpose()?,
         labels: request.labels,
         annotations: annotation.annotations(),
         ..NetworkSpec::default()
@@ -73,6 +83,7 @@ pub fn from_docker(body: &Value) -> Result<Creation> {
     if request.name != name.as_str() {
         spec.annotations.insert(TYPED_NAME.into(), request.name);
     }
+
     let mut warnings = crate::Labelled::Network.warnings(spec.labels.keys());
     spec.encrypted = has_encrypted_option(&spec.annotations);
     if spec.encrypted {
@@ -81,6 +92,7 @@ pub fn from_docker(body: &Value) -> Result<Creation> {
              which needs WireGuard and its port (7947/udp by default) on every node"
         ));
     }
+
     for pool in annotation.ipam.config.iter().filter(|pool| !pool.subnet.is_empty()) {
         add_subnet(&mut spec, pool)?;
     }
@@ -88,32 +100,21 @@ pub fn from_docker(body: &Value) -> Result<Creation> {
     Ok(Creation { name, spec, warnings })
 }
 
-/// Such a network has the same addresses on each node, or those of the node's configuration network.
+/// Converts a network whose driver is local to each node, such as bridge or macvlan.
+///
+/// It has the same addresses on each node, unless `--config-from` takes them from a network of the node.
 fn with_local_driver(name: Name, request: Request, mut annotation: NetworkAnnotation) -> Result<Creation> {
     let driver = if request.driver.is_empty() {
         "bridge"
     } else {
         &request.driver
     };
-    let has_own_configuration = request.ipv6
-        || !annotation.options.is_empty()
-        || !annotation.ipam.config.is_empty()
-        || !matches!(annotation.ipam.driver.as_str(), "" | "default");
-    let refusal = if request.ingress {
-        "Ingress network can only be global scope network".to_owned()
-    } else if matches!(driver, "host" | "null" | "netd") {
-        format!("a network of the cluster cannot have the driver {driver}; use overlay")
-    } else if has_own_configuration && !request.config_from.network.is_empty() {
-        "user specified configurations are not supported if the network depends on a configuration network".to_owned()
-    } else {
-        String::new()
-    };
-    if !refusal.is_empty() {
-        return Err(Error::new(403, refusal));
-    }
+    check_local_driver(driver, &request, &annotation)?;
+    // The pools are only checked here: they belong to dockerd's network, not to netd's overlay.
     for pool in annotation.ipam.config.iter().filter(|pool| !pool.subnet.is_empty()) {
         add_subnet(&mut NetworkSpec::default(), pool)?;
     }
+
     let local = json!({
         "Name": request.name,
         "Driver": driver,
@@ -126,6 +127,7 @@ fn with_local_driver(name: Name, request: Request, mut annotation: NetworkAnnota
     });
     let docker_network = Some(local.to_string());
     annotation.local = Some(local);
+
     let mut spec = NetworkSpec {
         internal: request.internal,
         docker_network,
@@ -143,10 +145,33 @@ fn with_local_driver(name: Name, request: Request, mut annotation: NetworkAnnota
     })
 }
 
-pub(super) fn exists(name: &str) -> Error {
+fn check_local_driver(driver: &str, request: &Request, annotation: &NetworkAnnotation) -> Result<()> {
+    if request.ingress {
+        return Err(Error::new(403, "Ingress network can only be global scope network"));
+    }
+    if matches!(driver, "host" | "null" | "netd") {
+        let message = format!("a network of the cluster cannot have the driver {driver}; use overlay");
+        return Err(Error::new(403, message));
+    }
+
+    let has_own_configuration = request.ipv6
+        || !annotation.options.is_empty()
+        || !annotation.ipam.config.is_empty()
+        || !matches!(annotation.ipam.driver.as_str(), "" | "default");
+    if has_own_configuration && !request.config_from.network.is_empty() {
+        return Err(Error::new(
+            403,
+            "user specified configurations are not supported if the network depends on a configuration network",
+        ));
+    }
+    Ok(())
+}
+
+pub(super) fn name_conflict(name: &str) -> Error {
     Error::new(409, format!("network with name {name} already exists"))
 }
 
+/// Returns the network's name in netd. An ingress network is always `default` there, whatever the user calls it.
 fn parse_name(request: &Request) -> Result<Name> {
     let name = &request.name;
     match name.trim().to_ascii_lowercase().as_str() {
@@ -159,16 +184,19 @@ fn parse_name(request: &Request) -> Result<Name> {
             403,
             format!("{name} is a pre-defined network and cannot be created"),
         )),
-        _ if request.ingress => Ok(name.parse::<Name>().and(DEFAULT.parse())?),
+        _ if request.ingress => {
+            name.parse::<Name>()?;
+            Ok(DEFAULT.parse()?)
+        }
         _ => Ok(name.parse()?),
     }
 }
 
-fn check(request: &Request, annotation: &NetworkAnnotation) -> Result<()> {
+fn check_overlay(request: &Request, annotation: &NetworkAnnotation) -> Result<()> {
     if request.ingress && annotation.attachable {
         return Err(Error::invalid_argument("ingress network cannot be attachable"));
     }
-    let lacking = if !matches!(request.driver.as_str(), "" | "overlay") {
+    let unsupported = if !matches!(request.driver.as_str(), "" | "overlay") {
         format!(
             "the driver {0} without the scope swarm; try: docker network create -d {0} --scope swarm, and declare it as external",
             request.driver
@@ -183,18 +211,24 @@ fn check(request: &Request, annotation: &NetworkAnnotation) -> Result<()> {
         return Ok(());
     };
     Err(Error::invalid_argument(format!(
-        "network {}: a network of the cluster cannot have {lacking}",
+        "network {}: a network of the cluster cannot have {unsupported}",
         request.name
     )))
 }
 
-fn number<T: FromStr>(annotation: &NetworkAnnotation, option: &str) -> Result<Option<T>> {
-    let bad = |text| Error::invalid_argument(format!("option {option}={text} is not one number in its range"));
-    let text = annotation.options.get(option);
-    text.map(|text| text.parse().map_err(|_| bad(text))).transpose()
+fn parse_numeric_option<T: FromStr>(annotation: &NetworkAnnotation, option: &str) -> Result<Option<T>> {
+    let Some(text) = annotation.options.get(option) else {
+        return Ok(None);
+    };
+    text.parse()
+        .map(Some)
+        .map_err(|_| Error::invalid_argument(format!("option {option}={text} is not one number in its range")))
 }
 
-/// Checks the unused addresses too: one malformed address makes clients reject the whole list of networks.
+/// Checks a pool, and adds its subnet to `spec`.
+///
+/// Addresses that netd does not use are checked too: one malformed address makes clients reject the whole list of
+/// networks.
 fn add_subnet(spec: &mut NetworkSpec, pool: &Pool) -> Result<()> {
     let invalid = |what: String| Error::invalid(format!("invalid network config:\ninvalid {what}"));
     let Ok(subnet) = pool.subnet.parse::<IpNet>() else {
@@ -203,12 +237,14 @@ fn add_subnet(spec: &mut NetworkSpec, pool: &Pool) -> Result<()> {
     if !pool.range.is_empty() && !pool.range.parse::<IpNet>().is_ok_and(|range| subnet.contains(&range)) {
         return Err(invalid(format!("ip-range {}: no part of {subnet}", pool.range)));
     }
+
     let gateway = Some(&pool.gateway).filter(|gateway| !gateway.is_empty());
     for address in pool.auxiliary_addresses.values().chain(gateway) {
         if !address.parse::<IpAddr>().is_ok_and(|address| subnet.contains(&address)) {
             return Err(invalid(format!("address {address}: not in {subnet}")));
         }
     }
+
     spec.add_subnet(subnet);
     Ok(())
 }

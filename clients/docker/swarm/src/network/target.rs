@@ -1,14 +1,15 @@
-//! Ids and names by which clients refer to networks.
+//! Resolves the ids and names by which Docker's clients refer to networks.
 
 use model::api::NetworkInfo;
 
 use super::annotation::{DEFAULT, TYPED_NAME};
 use crate::{Result, lookup};
 
+// Swarm's predefined networks have no object in netd, so they get fixed ids in Swarm's format.
 pub const HOST_ID: &str = "x0host0000000000000000000";
 pub const BRIDGE_ID: &str = "x0bridge00000000000000000";
 
-/// A network of the scope `swarm`.
+/// A network of the scope `swarm` that a reference can name.
 #[derive(Debug, Clone, Copy)]
 pub enum Target<'a> {
     Overlay(&'a NetworkInfo),
@@ -22,6 +23,7 @@ impl<'a> Target<'a> {
         self.id_and_name().0.to_owned()
     }
 
+    /// Returns netd's network, or `None` for a predefined one.
     pub fn info(&self) -> Option<&'a NetworkInfo> {
         match *self {
             Target::Overlay(info) | Target::Ingress(info) => Some(info),
@@ -39,21 +41,26 @@ impl<'a> Target<'a> {
 }
 
 /// Finds a network by its id, Docker's name for it, or a prefix of its id.
-pub fn find<'a>(networks: impl IntoIterator<Item = &'a NetworkInfo>, term: &str) -> Result<Target<'a>> {
-    let predefined = [Target::Host, Target::Bridge];
-    if let Some(target) = predefined
-        .iter()
-        .find(|t| <[&str; 2]>::from(t.id_and_name()).contains(&term))
-    {
-        return Ok(*target);
+pub fn find<'a>(networks: impl IntoIterator<Item = &'a NetworkInfo>, reference: &str) -> Result<Target<'a>> {
+    for target in [Target::Host, Target::Bridge] {
+        let (id, name) = target.id_and_name();
+        if reference == id || reference == name {
+            return Ok(target);
+        }
     }
-    let targets = networks.into_iter().map(|info| match is_ingress(info) {
-        true => (&info.meta.id, name(info), Target::Ingress(info)),
-        false => (&info.meta.id, name(info), Target::Overlay(info)),
+
+    let targets = networks.into_iter().map(|info| {
+        let target = if is_ingress(info) {
+            Target::Ingress(info)
+        } else {
+            Target::Overlay(info)
+        };
+        (&info.meta.id, name(info), target)
     });
-    lookup("network", term, targets)
+    lookup("network", reference, targets)
 }
 
+/// Whether this is netd's network `default`, which Docker's clients see as the ingress network.
 pub fn is_ingress(info: &NetworkInfo) -> bool {
     info.name.as_str() == DEFAULT
 }
@@ -62,7 +69,7 @@ pub fn id(info: &NetworkInfo) -> String {
     info.meta.id.clone()
 }
 
-/// The name that Docker's clients see.
+/// Returns the name that Docker's clients see: the one that the user typed at the creation, if it was recorded.
 pub fn name(info: &NetworkInfo) -> &str {
     match info.annotations.get(TYPED_NAME) {
         typed if is_ingress(info) => typed.map_or("ingress", String::as_str),

@@ -1,31 +1,50 @@
-//! Refuses what Swarm refuses, in its words, and what netd cannot run. netd checks the rest.
+//! Validates a service's specification while it is still in Swarm's form.
+//!
+//! What Swarm refuses is refused with Swarm's message. Features that netd cannot run are refused too. The daemon
+//! makes its own checks later, on the converted specification.
 
 use std::collections::BTreeSet;
 
 use model::Name;
 
-use super::wire::{ContainerSpec, EndpointSpec, Resources, Spec};
+use super::{
+    placement::MIN_CPU_LIMIT,
+    wire::{ContainerSpec, EndpointSpec, Resources, Spec},
+};
 use crate::{Error, Result, file, network::HOST_ID};
 
-pub(super) fn name(text: &str) -> Result<Name> {
-    let plain = |c: char| c.is_ascii_alphanumeric();
-    let valid = text.starts_with(plain) && text.ends_with(plain) && text.chars().all(|c| plain(c) || "-_".contains(c));
+// Swarm's limits.
+const MAX_NAME_LENGTH: usize = 63;
+const MIN_DIGEST_LENGTH: usize = 32;
+const MIN_HEALTH_DURATION_NS: i64 = 1_000_000;
+const MIN_NANO_CPUS: u64 = 1_000_000;
+const MIN_MEMORY_BYTES: u64 = 4 << 20;
+
+/// Checks a service's name by Swarm's rules, and returns its name in netd.
+pub(super) fn parse_name(text: &str) -> Result<Name> {
+    let valid = is_word(text, "-_") && !text.starts_with(['-', '_']) && !text.ends_with(['-', '_']);
     require(valid, "name must be valid as a DNS name component")?;
-    require(text.len() <= 63, "name must be 63 characters or fewer")?;
+    require(text.len() <= MAX_NAME_LENGTH, "name must be 63 characters or fewer")?;
     Ok(text.parse()?)
 }
 
-pub(super) fn spec(spec: &Spec) -> Result<()> {
+/// Checks a normalized specification, and returns its first error.
+pub(super) fn check_spec(spec: &Spec) -> Result<()> {
     let task = &spec.task_template;
     require(
         task.runtime == "container",
         &format!("netd has no runtime {:?}; use \"container\"", task.runtime),
     )?;
-    mode(spec)?;
-    container(&task.container_spec)?;
-    durations(spec)?;
-    task.resources.iter().try_for_each(resources)?;
-    spec.endpoint_spec.iter().try_for_each(endpoint)?;
+    check_mode(spec)?;
+    check_container(&task.container_spec)?;
+    check_durations(spec)?;
+    if let Some(resources) = &task.resources {
+        check_resources(resources)?;
+    }
+    if let Some(endpoint) = &spec.endpoint_spec {
+        check_endpoint(endpoint)?;
+    }
+
     let on_host = task.networks.iter().any(|network| network.target == HOST_ID);
     require(
         !on_host || (task.networks.len() == 1 && !spec.endpoint_spec.iter().any(has_ingress)),
@@ -33,24 +52,26 @@ pub(super) fn spec(spec: &Spec) -> Result<()> {
     )
 }
 
-fn require(holds: bool, refusal: &str) -> Result<()> {
-    if holds {
+fn require(condition: bool, refusal: &str) -> Result<()> {
+    if condition {
         Ok(())
     } else {
         Err(Error::invalid_argument(refusal))
     }
 }
 
-fn mode(spec: &Spec) -> Result<()> {
+fn check_mode(spec: &Spec) -> Result<()> {
     let mode = &spec.mode;
-    let jobs = mode.replicated_job.iter().len() + mode.global_job.iter().len();
-    if jobs + mode.replicated.iter().len() + mode.global.iter().len() > 1 {
+    let job_modes = usize::from(mode.replicated_job.is_some()) + usize::from(mode.global_job.is_some());
+    let other_modes = usize::from(mode.replicated.is_some()) + usize::from(mode.global.is_some());
+    if job_modes + other_modes > 1 {
         return Err(Error::invalid("must specify only one service mode"));
     }
     require(
-        jobs == 0 || spec.update_config.is_none(),
+        job_modes == 0 || spec.update_config.is_none(),
         "Jobs may not have an update config",
     )?;
+
     let mut configs = spec.update_config.iter().chain(&spec.rollback_config);
     require(
         configs.all(|config| (0.0..=1.0).contains(&config.max_failure_ratio)),
@@ -58,11 +79,11 @@ fn mode(spec: &Spec) -> Result<()> {
     )
 }
 
-fn container(container: &ContainerSpec) -> Result<()> {
+fn check_container(container: &ContainerSpec) -> Result<()> {
     let ContainerSpec { image, isolation, .. } = container;
     require(!image.is_empty(), "ContainerSpec: image reference must be provided")?;
     require(
-        is_reference(image),
+        is_image_reference(image),
         &format!("ContainerSpec: {image:?} is not a valid repository/tag"),
     )?;
     require(
@@ -75,15 +96,21 @@ fn container(container: &ContainerSpec) -> Result<()> {
     Ok(())
 }
 
-/// `[REGISTRY/]PATH[:TAG][@ALGORITHM:HEX]`
-fn is_reference(image: &str) -> bool {
-    let is_word = |text: &str, also: &str| {
-        !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || also.contains(c))
-    };
-    let is_digest = |text: &str| {
-        text.split_once(':')
-            .is_some_and(|(_, hex)| hex.len() >= 32 && is_word(hex, ""))
-    };
+/// Whether `text` is not empty, and has only ASCII letters, digits and characters of `punctuation`.
+fn is_word(text: &str, punctuation: &str) -> bool {
+    !text.is_empty()
+        && text
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || punctuation.contains(c))
+}
+
+fn is_digest(text: &str) -> bool {
+    text.split_once(':')
+        .is_some_and(|(_, hex)| hex.len() >= MIN_DIGEST_LENGTH && is_word(hex, ""))
+}
+
+/// Whether `image` has the form `[REGISTRY/]PATH[:TAG][@ALGORITHM:HEX]`.
+fn is_image_reference(image: &str) -> bool {
     let tagged = match image.split_once('@') {
         Some((tagged, digest)) if is_digest(digest) => tagged,
         _ => image,
@@ -96,24 +123,25 @@ fn is_reference(image: &str) -> bool {
     is_word(tag, "._-") && path.split('/').all(|part| is_word(part, "._-")) && !path.contains(char::is_uppercase)
 }
 
-fn durations(spec: &Spec) -> Result<()> {
+fn check_durations(spec: &Spec) -> Result<()> {
     let task = &spec.task_template;
-    let mut all = Vec::new();
+    let mut durations = Vec::new();
     if let Some(restart) = &task.restart_policy {
-        all.extend(restart.delay.map(|ns| ("restart-delay", ns)));
-        all.extend(restart.window.map(|ns| ("restart-window", ns)));
+        durations.extend(restart.delay.map(|ns| ("restart-delay", ns)));
+        durations.extend(restart.window.map(|ns| ("restart-window", ns)));
     }
     for config in spec.update_config.iter().chain(&spec.rollback_config) {
-        all.extend([("update-delay", config.delay), ("update-monitor", config.monitor)]);
+        durations.extend([("update-delay", config.delay), ("update-monitor", config.monitor)]);
     }
-    all.extend(
+    durations.extend(
         task.container_spec
             .stop_grace_period
             .map(|ns| ("stop-grace-period", ns)),
     );
-    for (flag, ns) in all {
+    for (flag, ns) in durations {
         require(ns >= 0, &format!("TaskSpec: {flag} cannot be negative"))?;
     }
+
     let health = task.container_spec.healthcheck.clone().unwrap_or_default();
     for (field, ns) in [
         ("Interval", health.interval),
@@ -122,29 +150,33 @@ fn durations(spec: &Spec) -> Result<()> {
         ("StartInterval", health.start_interval),
     ] {
         require(
-            ns == 0 || ns >= 1_000_000,
+            ns == 0 || ns >= MIN_HEALTH_DURATION_NS,
             &format!("ContainerSpec: {field} in HealthConfig cannot be less than 1ms"),
         )?;
     }
     Ok(())
 }
 
-fn resources(resources: &Resources) -> Result<()> {
+/// Checks limits and reservations. An amount of 0 means that none is set.
+fn check_resources(resources: &Resources) -> Result<()> {
     for amounts in resources.limits.iter().chain(&resources.reservations) {
-        let (cpus, memory) = (amounts.nano_cpus as f64 / 1e9, amounts.memory_bytes);
+        let cpus = amounts.nano_cpus as f64 / 1e9;
+        let memory = amounts.memory_bytes;
         require(
-            !(1..1_000_000).contains(&amounts.nano_cpus),
+            !(1..MIN_NANO_CPUS).contains(&amounts.nano_cpus),
             &format!("invalid cpu value {cpus}: Must be at least 0.001"),
         )?;
         require(
-            !(1..4 << 20).contains(&memory),
+            !(1..MIN_MEMORY_BYTES).contains(&memory),
             &format!("invalid memory value {memory}: Must be at least 4MiB"),
         )?;
         require(
-            amounts
-                .generic_resources
-                .iter()
-                .all(|r| r.discrete_resource_spec.as_ref().is_some_and(|spec| spec.value >= 0)),
+            amounts.generic_resources.iter().all(|resource| {
+                resource
+                    .discrete_resource_spec
+                    .as_ref()
+                    .is_some_and(|spec| spec.value >= 0)
+            }),
             "a generic resource needs a DiscreteResourceSpec with a value of 0 or more; write --generic-resource gpu=1",
         )?;
     }
@@ -155,43 +187,38 @@ fn has_ingress(endpoint: &EndpointSpec) -> bool {
     endpoint.ports.iter().any(|port| port.publish_mode == "ingress")
 }
 
-fn endpoint(endpoint: &EndpointSpec) -> Result<()> {
+fn check_endpoint(endpoint: &EndpointSpec) -> Result<()> {
     require(
         endpoint.mode != "dnsrr" || !has_ingress(endpoint),
         "EndpointSpec: port published with ingress mode can't be used with dnsrr mode",
     )?;
-    let mut seen = BTreeSet::new();
+
+    let mut published = BTreeSet::new();
     let mut numbered = endpoint.ports.iter().filter(|port| port.published_port != 0);
     require(
-        numbered.all(|port| seen.insert((port.published_port, &port.protocol))),
+        numbered.all(|port| published.insert((port.published_port, &port.protocol))),
         "EndpointSpec: duplicate published ports provided",
     )
 }
 
-/// Names the settings that netd keeps but does not follow.
+/// Returns a warning for each setting that netd stores, but does not follow exactly.
 pub(super) fn warnings(spec: &Spec) -> Vec<String> {
-    let task = &spec.task_template;
+    let resources = spec.task_template.resources.as_ref();
+    let mut warnings = Vec::new();
+
+    let limits = resources.and_then(|resources| resources.limits.as_ref());
+    if limits.is_some_and(|limits| (1..MIN_CPU_LIMIT).contains(&limits.nano_cpus)) {
+        warnings.push("the tasks get a CPU limit of 0.01, the smallest that the kernel enforces");
+    }
+
     let mut ports = spec.endpoint_spec.iter().flat_map(|endpoint| &endpoint.ports);
     let mut configs = spec.update_config.iter().chain(&spec.rollback_config);
-    let mut limits = task.resources.iter().flat_map(|resources| &resources.limits);
-    let all = [
-        (
-            limits.any(|limits| (1..super::placement::MIN_CPU_LIMIT).contains(&limits.nano_cpus)),
-            "the tasks get a CPU limit of 0.01, the smallest that the kernel enforces",
-        ),
-        (
-            ports.any(|port| port.publish_mode == "host") && configs.any(|config| config.order == "start-first"),
-            "only one task on a node can hold a port in host mode, so without a free node tasks are replaced stop-first",
-        ),
-        (
-            task.resources
-                .iter()
-                .any(|r| r.swap_bytes.or(r.memory_swappiness).is_some()),
-            "netd ignores SwapBytes and MemorySwappiness",
-        ),
-    ];
-    all.into_iter()
-        .filter(|(applies, _)| *applies)
-        .map(|(_, text)| text.to_owned())
-        .collect()
+    if ports.any(|port| port.publish_mode == "host") && configs.any(|config| config.order == "start-first") {
+        warnings.push("only one task on a node can hold a port in host mode, so without a free node tasks are replaced stop-first");
+    }
+
+    if resources.is_some_and(|resources| resources.swap_bytes.is_some() || resources.memory_swappiness.is_some()) {
+        warnings.push("netd ignores SwapBytes and MemorySwappiness");
+    }
+    warnings.into_iter().map(str::to_owned).collect()
 }

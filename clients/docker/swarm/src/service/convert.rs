@@ -1,6 +1,9 @@
-//! The part of a specification that both Swarm and netd can express. Networks go by netd's names.
+//! Converts the part of a service's specification that both Swarm and netd can express.
+//!
+//! [`to_netd`] and [`to_swarm`] are pure, and each drops what the other side lacks; `spec_annotation` and `merge`
+//! make up for that. On both sides, overlay networks are referred to by their names in netd, not by ids.
 
-use std::num::NonZeroU32;
+use std::{collections::BTreeSet, num::NonZeroU32};
 
 use model::{
     BadValue, Name, PortRange, PortSpec, PublishMode, ServiceSpec,
@@ -9,13 +12,13 @@ use model::{
 
 use super::{
     container,
-    labels::label,
+    labels::find_label,
     options,
     placement::{self, Node},
     policies,
     wire::{
         self, Attachment, Driver, EndpointSpec, Global, Port, Replicated, ReplicatedJob, Spec, TaskTemplate, from_word,
-        given, to_word,
+        non_default, to_word,
     },
 };
 use crate::{
@@ -28,6 +31,7 @@ pub(super) fn is_implicit(network: &Name) -> bool {
     network.as_str() == "default"
 }
 
+/// Converts a normalized and checked specification. `nodes` are needed to translate placement constraints.
 pub(super) fn to_netd(swarm: Spec, nodes: &[Node]) -> Result<ServiceSpec> {
     let task = swarm.task_template;
     let generic_resources = placement::generic_resources(task.resources.as_ref());
@@ -36,6 +40,7 @@ pub(super) fn to_netd(swarm: Spec, nodes: &[Node]) -> Result<ServiceSpec> {
         task.resources.unwrap_or_default(),
         nodes,
     )?;
+
     let mut spec = ServiceSpec {
         labels: swarm.labels,
         restart: policies::restart_to_netd(task.restart_policy)?,
@@ -48,33 +53,37 @@ pub(super) fn to_netd(swarm: Spec, nodes: &[Node]) -> Result<ServiceSpec> {
         ..container::to_netd(task.container_spec)?
     };
     spec.fields.generic_resources = generic_resources;
+
     let log = task.log_driver.unwrap_or_default();
-    spec.run_mut().log_driver = given(log.name);
+    spec.run_mut().log_driver = non_default(log.name);
     spec.run_mut().log_options = log.options;
+
     set_mode(&mut spec, swarm.mode);
     set_addresses(&mut spec);
     for attachment in task.networks {
-        attach(&mut spec, attachment)?;
+        add_attachment(&mut spec, attachment)?;
     }
     if let Some(endpoint) = &swarm.endpoint_spec {
         set_endpoint(&mut spec, endpoint)?;
     }
-    policies::allow_newer(&mut spec);
+
+    policies::enable_swarm_policies(&mut spec);
     Ok(spec)
 }
 
 type SetAddresses = fn(&mut ServiceFields, &str) -> Result<(), BadValue>;
 
-/// Docker's client sends no `ipv4_address`, so these labels stand in.
+/// The labels that give a service fixed addresses. They exist because Docker's client sends no `ipv4_address`.
 const ADDRESS_LABELS: [(&str, SetAddresses); 2] = [
     ("netd.vip", ServiceFields::set_vips),
     ("netd.ip", ServiceFields::set_ips),
 ];
 
-/// Skips a wrong value, which a stored service may have. [`check_address_labels`] refuses a new one.
+/// Applies [`ADDRESS_LABELS`]. Skips an invalid value, which a stored service may have; [`check_address_labels`]
+/// refuses a new one.
 fn set_addresses(spec: &mut ServiceSpec) {
     for (key, set) in ADDRESS_LABELS {
-        let (_, text) = label(spec, &[key]).unwrap_or_default();
+        let (_, text) = find_label(spec, &[key]).unwrap_or_default();
         let mut fields = spec.fields.clone();
         if set(&mut fields, &text).is_ok() {
             spec.fields = fields;
@@ -82,11 +91,11 @@ fn set_addresses(spec: &mut ServiceSpec) {
     }
 }
 
-/// Refuses a wrong value, unless `stored` has the same.
+/// Refuses an invalid value in [`ADDRESS_LABELS`], unless the stored specification already has that value.
 pub(super) fn check_address_labels(spec: &ServiceSpec, stored: Option<&ServiceSpec>) -> Result<()> {
     for (key, set) in ADDRESS_LABELS {
-        let wanted = label(spec, &[key]);
-        if wanted != stored.and_then(|stored| label(stored, &[key])) {
+        let wanted = find_label(spec, &[key]);
+        if wanted != stored.and_then(|stored| find_label(stored, &[key])) {
             let (_, text) = wanted.unwrap_or_default();
             set(&mut ServiceFields::default(), &text)?;
         }
@@ -108,10 +117,10 @@ fn set_mode(spec: &mut ServiceSpec, mode: wire::Mode) {
     }
 }
 
-fn attach(spec: &mut ServiceSpec, attachment: Attachment) -> Result<()> {
+fn add_attachment(spec: &mut ServiceSpec, attachment: Attachment) -> Result<()> {
     match attachment.target.as_str() {
         HOST_ID => spec.run_mut().host_network = true,
-        // `Options` has it.
+        // The module `options` stores this attachment.
         BRIDGE_ID => {}
         name => {
             let name: Name = name.parse()?;
@@ -124,7 +133,7 @@ fn attach(spec: &mut ServiceSpec, attachment: Attachment) -> Result<()> {
     Ok(())
 }
 
-/// Prefers the field that all releases know.
+/// Adds an alias to `aliases`, which all releases know, or to `literal_aliases` if it does not fit there.
 fn add_alias(spec: &mut ServiceSpec, network: &Name, alias: &str) -> Result<()> {
     let mut plain = spec.aliases.get(network).cloned().unwrap_or_default();
     if plain.add(alias).is_ok() {
@@ -140,23 +149,25 @@ fn add_alias(spec: &mut ServiceSpec, network: &Name, alias: &str) -> Result<()> 
 
 fn set_endpoint(spec: &mut ServiceSpec, endpoint: &EndpointSpec) -> Result<()> {
     spec.endpoint_mode = from_word(&endpoint.mode, "invalid resolution mode")?;
-    let mut seen = std::collections::BTreeSet::new();
+
+    let mut distinct_ports = BTreeSet::new();
     let mut ports = Vec::new();
     for port in &endpoint.ports {
         let port = PortSpec {
             mode: from_word(&port.publish_mode, "invalid PublishMode")?,
             ..PortSpec::new(port.published_port, port.target_port, port.protocol.parse()?)
         };
-        if !spec.run().host_network && seen.insert(port) {
+        if !spec.run().host_network && distinct_ports.insert(port) {
             ports.push(port);
         }
     }
-    // Docker's client sends each port of a range by itself.
+
+    // Docker's client sends each port of a range by itself. `PortList` joins them again.
     PortList::from(ports).store(spec);
     Ok(())
 }
 
-/// Leaves out the ranges of ports: see [`add_ranges`].
+/// Converts back to Swarm's form. Port ranges are left out; [`add_ranges`] adds them.
 pub(super) fn to_swarm(name: &str, spec: &ServiceSpec) -> Spec {
     let (placement, resources) = placement::to_swarm(spec);
     let run = spec.run();
@@ -168,29 +179,33 @@ pub(super) fn to_swarm(name: &str, spec: &ServiceSpec) -> Spec {
             resources: Some(resources),
             restart_policy: policies::restart_to_swarm(&spec.restart),
             placement: Some(placement),
-            networks: attachments(spec),
-            log_driver: given(Driver {
+            networks: attachments_to_swarm(spec),
+            log_driver: non_default(Driver {
                 name: run.log_driver.clone().unwrap_or_default(),
                 options: run.log_options.clone(),
             }),
             force_update: 0,
             runtime: "container".into(),
         },
-        mode: mode(spec),
-        update_config: policies::update_to_swarm(&spec.update).filter(|_| spec.job.is_none()),
+        mode: mode_to_swarm(spec),
+        update_config: match spec.job {
+            Some(_) => None,
+            None => policies::update_to_swarm(&spec.update),
+        },
         rollback_config: policies::update_to_swarm(&spec.rollback),
         networks: Vec::new(),
         endpoint_spec: Some(EndpointSpec {
             mode: to_word(spec.endpoint_mode),
-            ports: ports(&spec.publish),
+            ports: ports_to_swarm(&spec.publish),
         }),
     };
-    options::show(&spec.fields, &mut swarm);
+    options::add_to_swarm(&spec.fields, &mut swarm);
     swarm
 }
 
-fn mode(spec: &ServiceSpec) -> wire::Mode {
-    let (mut mode, replicas) = (wire::Mode::default(), Some(spec.replicas));
+fn mode_to_swarm(spec: &ServiceSpec) -> wire::Mode {
+    let replicas = Some(spec.replicas);
+    let mut mode = wire::Mode::default();
     match (spec.mode, spec.job) {
         (Mode::Replicated, None) => mode.replicated = Some(Replicated { replicas }),
         (Mode::Global, None) => mode.global = Some(Global {}),
@@ -206,43 +221,52 @@ fn mode(spec: &ServiceSpec) -> wire::Mode {
     mode
 }
 
-fn attachments(spec: &ServiceSpec) -> Vec<Attachment> {
-    let attachment = |target: &str, aliases: &[String]| Attachment {
-        target: target.to_owned(),
-        aliases: aliases.to_vec(),
-        ..Attachment::default()
-    };
-    let named = spec.networks.iter().filter(|name| !is_implicit(name));
-    let named = named.map(|name| {
-        let mut attachment = attachment(name.as_str(), spec.aliases.get(name).map_or(&[], |all| all.names()));
-        let literal = spec.fields.literal_aliases.get(name).into_iter().flatten();
-        attachment.aliases.extend(literal.cloned());
-        attachment
-    });
-    named
-        .chain(spec.run().host_network.then(|| attachment(HOST_ID, &[])))
-        .collect()
+fn attachments_to_swarm(spec: &ServiceSpec) -> Vec<Attachment> {
+    let mut attachments = Vec::new();
+    for network in spec.networks.iter().filter(|network| !is_implicit(network)) {
+        let plain = spec
+            .aliases
+            .get(network)
+            .into_iter()
+            .flat_map(|aliases| aliases.names());
+        let literal = spec.fields.literal_aliases.get(network).into_iter().flatten();
+        attachments.push(Attachment {
+            target: network.as_str().to_owned(),
+            aliases: plain.chain(literal).cloned().collect(),
+            ..Attachment::default()
+        });
+    }
+
+    if spec.run().host_network {
+        attachments.push(Attachment {
+            target: HOST_ID.to_owned(),
+            ..Attachment::default()
+        });
+    }
+    attachments
 }
 
-/// Lists each port of the ranges behind the single ones.
+/// Appends each port of `ranges` to the published ports, since Swarm has no ranges.
 pub(super) fn add_ranges(swarm: &mut Spec, ranges: &[PortRange]) {
     if ranges.is_empty() {
         return;
     }
-    let all = &mut swarm.endpoint_spec.get_or_insert_default().ports;
+
+    let ports = &mut swarm.endpoint_spec.get_or_insert_default().ports;
     // A single port may have the same number on another address.
-    let single: std::collections::BTreeSet<_> = all
+    let single: BTreeSet<_> = ports
         .iter()
         .map(|port| (port.published_port, port.protocol.clone()))
         .collect();
-    let expanded = ports(&Vec::from_iter(ranges.iter().flat_map(PortRange::ports)));
-    all.extend(
+    let expanded = ports_to_swarm(&Vec::from_iter(ranges.iter().flat_map(PortRange::ports)));
+    ports.extend(
         expanded
             .into_iter()
             .filter(|port| !single.contains(&(port.published_port, port.protocol.clone()))),
     );
 }
 
+/// Removes the published ports that `ranges` cover.
 pub(super) fn remove_ranges(swarm: &mut Spec, ranges: &[PortRange]) {
     let in_range = |port: &Port| {
         port.protocol
@@ -254,25 +278,35 @@ pub(super) fn remove_ranges(swarm: &mut Spec, ranges: &[PortRange]) {
     }
 }
 
-/// Lists a port once, even if netd publishes it on several addresses.
-fn ports(publish: &[PortSpec]) -> Vec<Port> {
-    let mut seen = std::collections::BTreeSet::new();
-    let distinct = publish.iter().filter(|port| seen.insert(port_identity(port)));
-    let port = |port: &PortSpec| Port {
-        name: String::new(),
-        protocol: port.proto.to_string(),
-        target_port: port.target,
-        published_port: port.published,
-        publish_mode: to_word(port.mode),
-    };
-    distinct.map(port).collect()
+/// Converts published ports. Lists each once, even if netd publishes it on several addresses.
+fn ports_to_swarm(publish: &[PortSpec]) -> Vec<Port> {
+    let mut listed = BTreeSet::new();
+    publish
+        .iter()
+        .filter(|port| listed.insert(port_identity(port)))
+        .map(|port| Port {
+            name: String::new(),
+            protocol: port.proto.to_string(),
+            target_port: port.target,
+            published_port: port.published,
+            publish_mode: to_word(port.mode),
+        })
+        .collect()
 }
 
 /// The fields by which Swarm tells the ports of a service apart.
-pub(super) fn port_identity(port: &PortSpec) -> (u16, model::Proto, Option<(u16, PublishMode)>) {
-    (
-        port.published,
-        port.proto,
-        port.is_auto().then_some((port.target, port.mode)),
-    )
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct PortIdentity {
+    published: u16,
+    proto: model::Proto,
+    /// The target and mode of a port whose published number is chosen automatically.
+    automatic: Option<(u16, PublishMode)>,
+}
+
+pub(super) fn port_identity(port: &PortSpec) -> PortIdentity {
+    PortIdentity {
+        published: port.published,
+        proto: port.proto,
+        automatic: port.is_auto().then_some((port.target, port.mode)),
+    }
 }

@@ -1,4 +1,7 @@
-//! Registry credentials. Each service keeps its own in secrets that Docker's clients do not see.
+//! Stores the registry logins that clients send with `--with-registry-auth`.
+//!
+//! Each service keeps its logins in secrets of its own, which Docker's clients do not see. `operations` calls
+//! [`store`] before it writes a service, and [`release`] afterwards.
 
 use base64::{Engine, prelude::BASE64_URL_SAFE_NO_PAD};
 use model::{
@@ -19,7 +22,7 @@ use crate::{
 };
 
 /// The label of such a secret that names its service.
-const OWNER: &str = "netd.registry-auth";
+const OWNER_LABEL: &str = "netd.registry-auth";
 
 /// The content of `X-Registry-Auth`.
 #[derive(Default, PartialEq, Serialize, Deserialize)]
@@ -33,7 +36,7 @@ struct Login {
     serveraddress: String,
 }
 
-/// The secrets that a service pulls with, now or after a rollback.
+/// Returns the names of the secrets that a service pulls with: currently, during its rollout, or after a rollback.
 pub fn credentials_of(service: &Service) -> impl Iterator<Item = &String> {
     let pending = service
         .rollout
@@ -44,25 +47,30 @@ pub fn credentials_of(service: &Service) -> impl Iterator<Item = &String> {
     specs.filter_map(|spec| spec.run().registry_secret.as_ref())
 }
 
-/// `None` for an empty login, which clients send when they have none.
-fn decode(header: &str, image: &str) -> Result<Option<Payload>> {
+/// Decodes `X-Registry-Auth` to a secret's data. Returns `None` for the empty login that anonymous clients send.
+fn decode_login(header: &str, image: &str) -> Result<Option<Payload>> {
+    // Accept both alphabets of base64, with or without padding.
     let text = header.trim_end_matches('=').replace('+', "-").replace('/', "_");
-    // The decoders' errors quote their input.
+    // The decoders' errors are dropped, because they would quote the password.
     let login = BASE64_URL_SAFE_NO_PAD
         .decode(text)
         .ok()
         .and_then(|bytes| json::from_slice(&bytes).ok());
     let mut login: Login = login.ok_or_else(|| Error::invalid("invalid X-Registry-Auth header: not JSON in base64"))?;
+
     login.serveraddress.clear();
     if is_default(&login) {
         return Ok(None);
     }
-    // Nodes then withhold the login if the image moves to another registry.
+
+    // With the registry recorded, nodes withhold the login if the image moves to another registry.
     login.serveraddress = image::registry(image).to_owned();
     Ok(Some(Payload(json!(login).to_string().into())))
 }
 
-/// Returns the name of the secret with this login: `current` if that is equal, else a new one.
+/// Stores the login in `header`, and returns the name of its secret, or `None` for an empty login.
+///
+/// The secret `current` is reused if it has the same content.
 pub(super) async fn store(
     netd: &Client,
     service: &Name,
@@ -70,21 +78,24 @@ pub(super) async fn store(
     image: &str,
     current: Option<String>,
 ) -> Result<Option<String>> {
-    let Some(data) = decode(header, image)? else {
+    let Some(data) = decode_login(header, image)? else {
         return Ok(None);
     };
     let secret = FileSpec {
         data,
-        labels: [(OWNER.into(), service.to_string())].into(),
+        labels: [(OWNER_LABEL.into(), service.to_string())].into(),
         ..FileSpec::default()
     };
+
+    // netd accepts the repeated creation of a secret only if it is identical.
     if let Some(name) = current {
         match netd.put::<ChangeAnswer>(&format!("/v1/secrets/{name}"), &secret).await {
             Err(e) if e.reason == "exists" => {}
             result => return Ok(result.map(|_| Some(name))?),
         }
     }
-    // A hash in the name would help to guess the password.
+
+    // The name is random, because a hash of the content would help to guess the password.
     let name = format!("{HIDDEN_PREFIX}{}", random_id()?);
     netd.put::<ChangeAnswer>(&format!("/v1/secrets/{name}"), &secret)
         .await?;
@@ -105,10 +116,11 @@ pub(super) async fn release(netd: &Client, service: &Name, mut candidates: Vec<S
 
 async fn remove_unused(netd: &Client, service: &Name, mut candidates: Vec<String>) -> Result<()> {
     match netd.get::<ServiceInfo>(&format!("/v1/services/{service}")).await {
-        Ok(now) => candidates.retain(|name| credentials_of(&now.service).all(|used| used != name)),
+        Ok(current) => candidates.retain(|name| credentials_of(&current.service).all(|used| used != name)),
         Err(e) if e.code == Code::NotFound => {}
         Err(e) => return Err(e.into()),
     }
+
     for name in candidates {
         netd.delete::<ChangeAnswer>(&format!("/v1/secrets/{name}")).await?;
     }

@@ -1,4 +1,7 @@
-//! Swarm's defaults: those that it stores, and those that it shows only on request.
+//! Applies Swarm's defaults to a service's specification.
+//!
+//! Swarm stores some defaults with the service ([`normalize`]). It shows the others only to a client that asks for
+//! them ([`insert_defaults`]).
 
 use serde_json::{Value, json};
 
@@ -31,40 +34,44 @@ pub(super) fn update_config() -> UpdateConfig {
 /// Turns a request into the form that Swarm stores.
 pub(super) fn normalize(spec: &mut Spec) {
     let task = &mut spec.task_template;
-    // Their place before API 1.25.
+    // Before API 1.25, the networks were a field of the service instead of its task template.
     let networks = std::mem::take(&mut spec.networks);
     if task.networks.is_empty() {
         task.networks = networks;
     }
-    word(&mut task.runtime, "container");
-    word(&mut task.container_spec.isolation, "default");
+
+    normalize_keyword(&mut task.runtime, "container");
+    normalize_keyword(&mut task.container_spec.isolation, "default");
     for mount in &mut task.container_spec.mounts {
-        word(&mut mount.kind, "bind");
+        normalize_keyword(&mut mount.kind, "bind");
     }
     if let Some(restart) = &mut task.restart_policy {
-        word(&mut restart.condition, "any");
+        normalize_keyword(&mut restart.condition, "any");
     }
+
     for config in spec.update_config.iter_mut().chain(&mut spec.rollback_config) {
-        word(&mut config.failure_action, "pause");
-        word(&mut config.order, "stop-first");
+        normalize_keyword(&mut config.failure_action, "pause");
+        normalize_keyword(&mut config.order, "stop-first");
     }
     if let Some(endpoint) = &mut spec.endpoint_spec {
-        word(&mut endpoint.mode, "vip");
+        normalize_keyword(&mut endpoint.mode, "vip");
         for port in &mut endpoint.ports {
-            word(&mut port.protocol, "tcp");
-            word(&mut port.publish_mode, "ingress");
+            normalize_keyword(&mut port.protocol, "tcp");
+            normalize_keyword(&mut port.publish_mode, "ingress");
         }
     }
+
     if is_default(&spec.mode) || spec.mode.replicated.is_some() {
         spec.mode.replicated.get_or_insert_default().replicas.get_or_insert(1);
     }
     if let Some(job) = &mut spec.mode.replicated_job {
-        job.total_completions
-            .get_or_insert(*job.max_concurrent.get_or_insert(1));
+        let max_concurrent = *job.max_concurrent.get_or_insert(1);
+        job.total_completions.get_or_insert(max_concurrent);
     }
 }
 
-fn word(word: &mut String, default: &str) {
+/// Lower-cases a keyword, and replaces an empty one with `default`.
+fn normalize_keyword(word: &mut String, default: &str) {
     word.make_ascii_lowercase();
     if word.is_empty() {
         word.push_str(default);
@@ -80,15 +87,15 @@ pub fn insert_defaults(service: &mut Value) {
         "Placement": {},
     });
     let spec = json!({"TaskTemplate": task, "UpdateConfig": update_config(), "RollbackConfig": update_config()});
-    fill(&mut service["Spec"], spec);
+    fill_missing(&mut service["Spec"], spec);
 }
 
-fn fill(target: &mut Value, defaults: Value) {
-    match defaults {
-        _ if target.is_null() => *target = defaults,
-        Value::Object(fields) => fields
-            .into_iter()
-            .for_each(|(key, value)| fill(&mut target[key], value)),
-        _ => {}
+fn fill_missing(target: &mut Value, defaults: Value) {
+    if target.is_null() {
+        *target = defaults;
+    } else if let Value::Object(fields) = defaults {
+        for (key, value) in fields {
+            fill_missing(&mut target[key], value);
+        }
     }
 }

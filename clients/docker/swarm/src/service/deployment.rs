@@ -1,7 +1,9 @@
-//! Notes on a stack's service which similar services it replaces, and which may share its files.
+//! Records on a stack's service which other services it replaces, and which may share its data.
 //!
-//! A node holds back a second copy of a program. If a rename also changes the environment, the node recognises the copy
-//! only by the fact that the other service has left the stack's file. Only the deploying client knows that fact.
+//! Renaming a service in a stack file leaves the old service running. A node therefore holds back a task that looks
+//! like a second copy of a program on the same data (see docs/design/data-guard.md). If the rename also changes the
+//! environment, the only sign of a copy is that the old service has left the stack file. Only the deploying client
+//! knows that, so it records the [`Relation`] in the new service's annotations.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,7 +31,7 @@ impl Deployment {
     /// Updates the relations in `spec`, the next specification of the service `name`.
     pub(super) fn annotate(&self, name: &Name, spec: &mut ServiceSpec, stored: Option<&ServiceSpec>) {
         let mut replaces = Relation::Replaces.read(spec);
-        // Correcting the list would run a job again.
+        // Jobs are skipped: a later correction of the list would run the job again.
         if spec.job.is_none() {
             for (other, other_spec) in &self.not_in_file {
                 // Two services that were similar before have been deployed beside each other on purpose.
@@ -56,7 +58,8 @@ impl Deployment {
 }
 
 /// Whether `spec` is similar to the service `other`, or runs its program on what could be one of its kept volumes.
-/// Those are in no specification, so only their names tell.
+///
+/// Kept volumes appear in no specification, so they are recognised by their names.
 pub fn may_be_copy_of(spec: &ServiceSpec, other: &Name, other_spec: &ServiceSpec) -> bool {
     let mounts_kept_volume = written_mounts(spec.run()).any(|mount| may_be_kept_for(other, &mount.source));
     are_similar(spec, other_spec)

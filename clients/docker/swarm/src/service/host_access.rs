@@ -1,13 +1,16 @@
-//! Labels for devices and privileges, which Swarm's API has no fields for.
+//! Sets a service's [`HostAccess`] (devices, GPUs, privileges, the host's namespaces) from its `netd.*` labels.
+//!
+//! Swarm's API has no fields for these settings, so labels are the only way for Docker's clients to ask for them.
 
 use model::{ServiceSpec, spec::HostAccess};
 
-use super::labels::{joined_service, label, unquoted};
+use super::labels::{find_label, joined_service, unquoted};
 use crate::{Error, Result};
 
+/// Parses a label's value into its field. An empty value restores the default.
 type Setter = fn(&mut HostAccess, &str) -> Result<(), String>;
 
-/// Each is spelt like the key of a Compose file, or like the flag.
+/// The spellings of each label, and its setter. The spellings follow the key of a Compose file and the flag.
 const LABELS: [(&[&str], Setter); 7] = [
     (&["netd.devices", "netd.device"], HostAccess::set_devices),
     (&["netd.gpus"], HostAccess::set_gpus),
@@ -18,11 +21,13 @@ const LABELS: [(&[&str], Setter); 7] = [
     (&["netd.runtime"], HostAccess::set_runtime),
 ];
 
-/// Acts only on labels that are new, changed or removed, so that a later change by netctl lasts.
-pub(super) fn follow_labels(spec: &mut ServiceSpec, stored: Option<&ServiceSpec>) -> Result<()> {
+/// Applies the labels that are new, changed or removed compared with `stored`.
+///
+/// Unchanged labels are skipped, so that a redeployment does not undo a change that netctl made to the field.
+pub(super) fn apply_labels(spec: &mut ServiceSpec, stored: Option<&ServiceSpec>) -> Result<()> {
     for (keys, set) in LABELS {
-        let wanted = label(spec, keys);
-        if wanted != stored.and_then(|stored| label(stored, keys)) {
+        let wanted = find_label(spec, keys);
+        if wanted != stored.and_then(|stored| find_label(stored, keys)) {
             let (key, text) = wanted.unwrap_or_default();
             set(&mut spec.fields.host_access, unquoted(text.trim()))
                 .map_err(|why| Error::invalid_argument(format!("label {key}: {why}")))?;
@@ -31,9 +36,9 @@ pub(super) fn follow_labels(spec: &mut ServiceSpec, stored: Option<&ServiceSpec>
     Ok(())
 }
 
-/// Another service's namespace is no part of the host.
+/// Maps `service:NAME` to the default: joining another service's namespace gives no access to the host.
 fn unless_joined(text: &str) -> &str {
-    joined_service(text).map_or(text, |_| "")
+    if joined_service(text).is_some() { "" } else { text }
 }
 
 #[cfg(test)]
@@ -50,7 +55,7 @@ mod tests {
             "host_access": {"runtime": "crun"},
         }))
         .unwrap();
-        follow_labels(&mut spec, None).unwrap();
+        apply_labels(&mut spec, None).unwrap();
         assert_eq!(
             json!(spec.fields.host_access),
             json!({"devices": ["/dev/fuse", "a.b/c=d"], "privileged": true, "ipc": "host", "shm_size": 1024, "runtime": "crun"})
@@ -58,13 +63,13 @@ mod tests {
         spec.fields.host_access.shm_size = 7;
         let stored = spec.clone();
         spec.labels.clear();
-        follow_labels(&mut spec, Some(&stored)).unwrap();
+        apply_labels(&mut spec, Some(&stored)).unwrap();
         assert_eq!(
             json!(spec.fields.host_access),
             json!({"ipc": "none", "shm_size": 7, "runtime": "crun"})
         );
         spec.labels.insert("netd.pid".into(), "container:db".into());
-        let refusal = follow_labels(&mut spec, None).unwrap_err();
+        let refusal = apply_labels(&mut spec, None).unwrap_err();
         assert!(
             refusal.message.contains("label netd.pid: a task cannot join"),
             "{refusal:?}"

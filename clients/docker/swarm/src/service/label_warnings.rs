@@ -26,7 +26,7 @@ pub fn label_warnings(spec: &ServiceSpec) -> Vec<String> {
         model::https::check_labels(spec).err().map(|e| e.message),
         convert::check_address_labels(spec, None).err().map(|e| e.message),
         port_addresses::check_label(spec).err().map(|e| e.message),
-        field_labels::follow_labels(&mut spec.clone(), None)
+        field_labels::apply_labels(&mut spec.clone(), None)
             .err()
             .map(|e| e.message),
     ];
@@ -53,7 +53,7 @@ mod tests {
             spec: stored.clone(),
             ..Default::default()
         };
-        request::specification(&name, &request::read_with_network_names(&body)?, Some(&stored), &[])
+        request::build_spec(&name, &request::parse_with_network_names(&body)?, Some(&stored), &[])
     }
 
     #[test]

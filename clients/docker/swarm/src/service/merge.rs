@@ -1,4 +1,7 @@
-//! Applies a client's edit to netd's specification, and leaves alone whatever the client cannot see.
+//! Applies an update from a Docker client to a stored service by a three-way merge.
+//!
+//! The client sends a whole specification, but Swarm's form cannot express all of netd's settings. Replacing the
+//! stored specification would lose those, so only the client's differences are applied.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,15 +11,21 @@ use serde_json::{Value, json};
 use super::convert::{is_implicit, port_identity};
 use crate::{Error, Result};
 
-/// Changes `stored` where `wanted` differs from `shown`, which is `stored` after a trip through Swarm's form.
+/// Returns `stored` with the changes that lead from `shown` to `wanted`.
+///
+/// `shown` is the base of the merge: `stored`, converted to Swarm's form and back.
 pub(super) fn merge(stored: &ServiceSpec, shown: &ServiceSpec, wanted: &ServiceSpec) -> Result<ServiceSpec> {
     let mut merged = json!(stored);
-    edit(&mut merged, &json!(shown), &json!(wanted));
+    apply_difference(&mut merged, &json!(shown), &json!(wanted));
     let mut spec: ServiceSpec =
         model::keeping_unknown_keys(|| serde_json::from_value(merged)).map_err(Error::invalid_argument)?;
+
     if wanted.run().no_healthcheck {
         spec.health = None;
     }
+
+    // A changed list was replaced as a whole. Restore the parts that the client could not see: the ports' addresses,
+    // the implicit network, and some security options.
     if PortList::of(shown) != PortList::of(wanted) {
         on_same_addresses(&PortList::of(wanted), &PortList::of(stored)).store(&mut spec);
     }
@@ -25,14 +34,15 @@ pub(super) fn merge(stored: &ServiceSpec, shown: &ServiceSpec, wanted: &ServiceS
             .extend(stored.networks.iter().find(|name| is_implicit(name)).cloned());
     }
     if shown.run().security_options != wanted.run().security_options {
-        let unseen = stored
+        let hidden = stored
             .run()
             .security_options
             .iter()
             .filter(|option| !shown.run().security_options.contains(option));
-        // First, since Docker takes the last option of a kind.
-        spec.run_mut().security_options.splice(..0, unseen.cloned());
+        // They go first, since Docker takes the last option of a kind.
+        spec.run_mut().security_options.splice(..0, hidden.cloned());
     }
+
     spec.aliases.retain(|network, _| spec.networks.contains(network));
     spec.fields
         .literal_aliases
@@ -40,12 +50,13 @@ pub(super) fn merge(stored: &ServiceSpec, shown: &ServiceSpec, wanted: &ServiceS
     Ok(spec)
 }
 
-fn edit(target: &mut Value, shown: &Value, wanted: &Value) {
+/// Changes `target` wherever `wanted` differs from `shown`. Merges objects by key, and replaces any other value.
+fn apply_difference(target: &mut Value, shown: &Value, wanted: &Value) {
     match (target, shown, wanted) {
         _ if shown == wanted => {}
         (Value::Object(fields), Value::Object(before), Value::Object(after)) => {
             for key in BTreeSet::from_iter(before.keys().chain(after.keys())) {
-                edit(fields.entry(key).or_insert(Value::Null), &shown[key], &wanted[key]);
+                apply_difference(fields.entry(key).or_insert(Value::Null), &shown[key], &wanted[key]);
             }
             fields.retain(|_, value| !value.is_null());
         }
@@ -53,12 +64,14 @@ fn edit(target: &mut Value, shown: &Value, wanted: &Value) {
     }
 }
 
-/// A port that netctl has bound to some addresses must not open on all.
+/// Binds the `wanted` ports to their stored addresses. A port that netctl has restricted must not open on all
+/// addresses.
 fn on_same_addresses(wanted: &PortList, stored: &PortList) -> PortList {
     let mut bound: BTreeMap<_, Vec<PublishAddress>> = BTreeMap::new();
     for old in stored.expanded() {
         bound.entry(port_identity(&old)).or_default().push(old.on);
     }
+
     let mut ports = Vec::new();
     for port in wanted.expanded() {
         match bound.get(&port_identity(&port)) {

@@ -1,4 +1,7 @@
-//! Swarm's services.
+//! Translates Swarm's services to netd's, and back.
+//!
+//! A write enters at `operations`, which calls netd. `request` parses the body into the types of `wire`, validates
+//! it with `check`, translates it with `convert`, and applies the `netd.*` labels. `render` builds responses.
 //!
 //! Neither specification can express all of the other. `spec_annotation` keeps the part that only Swarm has, and
 //! `merge` the part that only netd has.

@@ -1,4 +1,7 @@
-//! Creates, changes and removes services in netd from Swarm's JSON.
+//! Creates, updates, rolls back and removes services through netd's socket, from request bodies in Swarm's JSON.
+//!
+//! netd-docker-api and `netctl stack deploy` call these functions. In this module `swarm` is the specification that
+//! the client sent, `spec` is its translation, and `stored` is the existing service, or `None` at a creation.
 
 use std::sync::Arc;
 
@@ -27,8 +30,9 @@ use crate::{
 
 /// Holds the version that an update was based on. netd ignores an identical specification, whereas Swarm's clients
 /// expect a new version, no old `UpdateStatus`, and another run of a job.
-const BASED_ON: &str = "docker.based-on";
+const BASED_ON_ANNOTATION: &str = "docker.based-on";
 
+/// The parameters of a creation or an update that are not in its body.
 #[derive(Clone, Default)]
 pub struct Options {
     /// The header `X-Registry-Auth`. Without it, an update keeps the credentials.
@@ -45,73 +49,75 @@ pub struct Options {
     pub deployment: Option<Arc<Deployment>>,
 }
 
+/// Creates a service. One without a name gets a random name.
 pub async fn create(netd: &Client, body: &Value, options: &Options) -> Result<Outcome> {
-    let mut swarm = request::read(body)?;
+    let mut swarm = request::parse_body(body)?;
     if swarm.name.is_empty() {
         swarm.name = format!("service_{:.8}", random_id()?);
     }
-    write(netd, &check::name(&swarm.name)?, swarm, None, options).await
+    write_service(netd, &check::parse_name(&swarm.name)?, swarm, None, options).await
 }
 
-/// An update by a client of Docker's API. Unlike [`apply`], it keeps the addresses of a stack's ports.
+/// Updates a service for a client of Docker's API. Unlike [`apply`], it keeps the addresses of a stack's ports.
 pub async fn update(netd: &Client, name: &str, body: &Value, options: &Options) -> Result<Outcome> {
-    let mut swarm = request::read(body)?;
-    let stored = read(netd, name, options.version).await?;
+    let mut swarm = request::parse_body(body)?;
+    let stored = fetch_service(netd, name, options.version).await?;
     if swarm.name.is_empty() {
         swarm.name = render::name(&stored.name, &stored.service.spec);
     }
-    let kept = match request::is_edited_copy(body) {
-        true => None,
-        false => port_addresses::keep_in_stack(&mut swarm, &stored.service.spec),
+
+    let kept_label_warning = if request::is_edited_copy(body) {
+        None
+    } else {
+        port_addresses::keep_in_stack(&mut swarm, &stored.service.spec)
     };
-    let mut outcome = write(netd, &stored.name, swarm, Some(&stored), options).await?;
-    outcome.warnings.extend(kept);
+    let mut outcome = write_service(netd, &stored.name, swarm, Some(&stored), options).await?;
+    outcome.warnings.extend(kept_label_warning);
     Ok(outcome)
 }
 
 /// Creates the service, or updates it if it exists.
 pub async fn apply(netd: &Client, body: &Value, options: &Options) -> Result<Outcome> {
-    match read(
-        netd,
-        json::field(body, "Name").as_str().unwrap_or_default(),
-        options.version,
-    )
-    .await
-    {
-        Ok(stored) => write(netd, &stored.name, request::read(body)?, Some(&stored), options).await,
+    let name = json::field(body, "Name").as_str().unwrap_or_default();
+    match fetch_service(netd, name, options.version).await {
+        Ok(stored) => write_service(netd, &stored.name, request::parse_body(body)?, Some(&stored), options).await,
         Err(e) if e.status == 404 => create(netd, body, options).await,
         Err(e) => Err(e),
     }
 }
 
-/// The specification that [`apply`] would send. Its networks must be given by name, and need not exist yet.
+/// Returns the specification that [`apply`] would send. Its networks must be given by name, and need not exist yet.
 pub async fn dry_run(netd: &Client, body: &Value) -> Result<(Name, ServiceSpec)> {
-    let swarm = request::read_with_network_names(body)?;
-    let name = check::name(&swarm.name)?;
-    let stored = match read(netd, name.as_str(), None).await {
+    let swarm = request::parse_with_network_names(body)?;
+    let name = check::parse_name(&swarm.name)?;
+    let stored = match fetch_service(netd, name.as_str(), None).await {
         Err(e) if e.status == 404 => None,
         stored => Some(stored?),
     };
-    let (spec, _) = specification(netd, &name, &swarm, stored.as_ref(), false).await?;
+    let (spec, _) = build_spec(netd, &name, &swarm, stored.as_ref(), false).await?;
     Ok((name, spec))
 }
 
+/// Returns a service to its previous specification.
 pub async fn rollback(netd: &Client, name: &str, version: Option<u64>) -> Result<Outcome> {
-    let ServiceInfo { name, service, meta } = read(netd, name, version).await?;
+    let ServiceInfo { name, service, meta } = fetch_service(netd, name, version).await?;
     if service.previous.is_none() {
         return Err(Error::failed_precondition(format!(
             "service {} does not have a previous spec",
             meta.id
         )));
     }
+
     let netd = netd.with_header("if-match", &meta.version.to_string());
     let answer = netd.post(&format!("/v1/services/{name}/rollback"), &()).await?;
     Ok(Outcome::new(meta.id, name, &answer))
 }
 
+/// Removes a service and its registry credentials.
 pub async fn remove(netd: &Client, info: &ServiceInfo) -> Result<Outcome> {
-    let ServiceInfo { name, service, meta } = read(netd, info.name.as_str(), None).await?;
+    let ServiceInfo { name, service, meta } = fetch_service(netd, info.name.as_str(), None).await?;
     let answer = removal::delete(netd, "service", &info.meta.id, &format!("/v1/services/{name}"), "").await?;
+
     let secrets = credentials_of(&service).cloned().collect();
     let warnings = Vec::from_iter(credentials::release(netd, &name, secrets).await);
     Ok(Outcome {
@@ -120,7 +126,8 @@ pub async fn remove(netd: &Client, info: &ServiceInfo) -> Result<Outcome> {
     })
 }
 
-async fn read(netd: &Client, name: &str, version: Option<u64>) -> Result<ServiceInfo> {
+/// Fetches a service that Docker's clients may see. Fails if `version` is given and is not the current one.
+async fn fetch_service(netd: &Client, name: &str, version: Option<u64>) -> Result<ServiceInfo> {
     let missing = || Error::not_found("service", name);
     let name: Name = name.parse().map_err(|_| missing())?;
     match netd.get::<ServiceInfo>(&format!("/v1/services/{name}")).await {
@@ -131,7 +138,8 @@ async fn read(netd: &Client, name: &str, version: Option<u64>) -> Result<Service
     }
 }
 
-async fn write(
+/// Translates `swarm`, and stores it as a new service or as the next specification of `stored`.
+async fn write_service(
     netd: &Client,
     name: &Name,
     mut swarm: Spec,
@@ -140,42 +148,37 @@ async fn write(
 ) -> Result<Outcome> {
     let networks = network::list(netd).await?;
     request::resolve_networks(&mut swarm, &networks)?;
-    let (mut spec, mut warnings) = specification(netd, name, &swarm, stored, options.lenient).await?;
+    let (mut spec, mut warnings) = build_spec(netd, name, &swarm, stored, options.lenient).await?;
     if let Some(deployment) = &options.deployment {
         deployment.annotate(name, &mut spec, stored.map(|stored| &stored.service.spec));
     }
-    let of_networks = networks::prepare(netd, &spec, &networks).await?;
-    // A cluster in an older format infers it.
+    let network_warnings = networks::prepare(netd, &spec, &networks).await?;
+
+    // A cluster in an older format cannot store this field, and infers its value.
     if stored.is_none() && cluster_format(netd).await? >= Release(0, 4) {
         spec.fields.behaviour = Some(model::spec::Behaviour::Swarm);
     }
-    let run = spec.run_mut();
-    if let Some(header) = options.registry_auth.as_deref().filter(|header| !header.is_empty()) {
-        let image = &swarm.task_template.container_spec.image;
-        run.registry_secret = credentials::store(netd, name, header, image, run.registry_secret.take()).await?;
-    } else if options.auth_from_previous {
-        let previous = stored.and_then(|stored| stored.service.previous.as_ref());
-        let previous = previous.ok_or_else(|| Error::new(500, "service does not have a previous spec"))?;
-        run.registry_secret.clone_from(&previous.run().registry_secret);
+
+    let image = &swarm.task_template.container_spec.image;
+    set_registry_secret(netd, name, image, &mut spec, stored, options).await?;
+    let mut secrets = Vec::from_iter(spec.run().registry_secret.clone());
+    if let Some(stored) = stored {
+        secrets.extend(credentials_of(&stored.service).cloned());
     }
-    let mut secrets = Vec::from_iter(run.registry_secret.clone());
-    secrets.extend(
-        stored
-            .iter()
-            .flat_map(|stored| credentials_of(&stored.service))
-            .cloned(),
-    );
+
+    // Unused credentials are released after a failure too, so that a refused request leaves no secret behind.
     let result = send_with_any_mounts(netd, name, spec, stored, options, &mut warnings).await;
     warnings.extend(check::warnings(&swarm));
-    warnings.extend(of_networks);
+    warnings.extend(network_warnings);
     warnings.extend(credentials::release(netd, name, secrets).await);
+
     let answer = match result {
         Ok(answer) => answer,
-        Err(refusal) => return Err(reword(netd, &swarm.name, refusal).await),
+        Err(refusal) => return Err(translate_refusal(netd, &swarm.name, refusal).await),
     };
     let id = match stored {
         Some(stored) => stored.meta.id.clone(),
-        None => read(netd, name.as_str(), None).await?.meta.id,
+        None => fetch_service(netd, name.as_str(), None).await?.meta.id,
     };
     Ok(Outcome {
         created: stored.is_none(),
@@ -184,7 +187,28 @@ async fn write(
     })
 }
 
-/// The newest release whose stored fields the cluster accepts.
+/// Makes `spec` pull with the request's login, or with that of the previous specification, if `options` say so.
+async fn set_registry_secret(
+    netd: &Client,
+    name: &Name,
+    image: &str,
+    spec: &mut ServiceSpec,
+    stored: Option<&ServiceInfo>,
+    options: &Options,
+) -> Result<()> {
+    let run = spec.run_mut();
+    if let Some(header) = options.registry_auth.as_deref().filter(|header| !header.is_empty()) {
+        run.registry_secret = credentials::store(netd, name, header, image, run.registry_secret.take()).await?;
+    } else if options.auth_from_previous {
+        let previous = stored
+            .and_then(|stored| stored.service.previous.as_ref())
+            .ok_or_else(|| Error::new(500, "service does not have a previous spec"))?;
+        run.registry_secret.clone_from(&previous.run().registry_secret);
+    }
+    Ok(())
+}
+
+/// Returns the newest release whose stored fields the cluster accepts.
 async fn cluster_format(netd: &Client) -> Result<Release, ApiError> {
     match netd.get::<model::api::UpgradeView>("/v1/cluster/upgrade").await {
         Ok(view) => Ok(Release::read(&view.format).unwrap_or(format::UNNAMED)),
@@ -193,26 +217,32 @@ async fn cluster_format(netd: &Client) -> Result<Release, ApiError> {
     }
 }
 
-/// Returns its warnings too. Reads the nodes only for a service that depends on them.
-async fn specification(
+/// Whether the service has limits, reservations or placement rules, whose translation needs the list of nodes.
+fn depends_on_nodes(swarm: &Spec) -> bool {
+    let task = &swarm.task_template;
+    let mut amounts = task
+        .resources
+        .iter()
+        .flat_map(|resources| resources.limits.iter().chain(&resources.reservations));
+    !amounts.all(is_default) || !task.placement.iter().all(is_default)
+}
+
+/// Translates `swarm`, and returns the result with its warnings. Unless `lenient`, a serious warning is an error.
+async fn build_spec(
     netd: &Client,
     name: &Name,
     swarm: &Spec,
     stored: Option<&ServiceInfo>,
     lenient: bool,
 ) -> Result<(ServiceSpec, Vec<String>)> {
-    let (task, stored) = (&swarm.task_template, stored.map(|stored| &stored.service));
-    let plain = task
-        .resources
-        .iter()
-        .flat_map(|r| r.limits.iter().chain(&r.reservations))
-        .all(is_default)
-        && task.placement.iter().all(is_default);
-    let nodes = match plain {
-        true => Vec::new(),
-        false => netd.list("/v1/nodes").await?.items,
+    let stored = stored.map(|stored| &stored.service);
+    let nodes = if depends_on_nodes(swarm) {
+        netd.list("/v1/nodes").await?.items
+    } else {
+        Vec::new()
     };
-    let mut spec = request::specification(name, swarm, stored, &nodes)?;
+
+    let mut spec = request::build_spec(name, swarm, stored, &nodes)?;
     let Doubts { serious, mut warnings } = doubts::find(swarm, &spec, stored, &nodes);
     if let Some(stored) = stored
         && spec.fields != stored.spec.fields
@@ -220,13 +250,14 @@ async fn specification(
         let format = cluster_format(netd).await?;
         warnings.extend(field_labels::postpone_unchanged(&mut spec, &stored.spec, format));
     }
+
     match serious.first() {
         Some(refusal) if !lenient => Err(Error::invalid_argument(refusal)),
         _ => Ok((spec, [serious, warnings].concat())),
     }
 }
 
-/// If `options.lenient`, turns netd's refusal of a mount into a warning.
+/// Sends `spec`. If netd refuses a mount and `options.lenient` is set, retries without that check, and adds a warning.
 async fn send_with_any_mounts(
     netd: &Client,
     name: &Name,
@@ -235,11 +266,12 @@ async fn send_with_any_mounts(
     options: &Options,
     warnings: &mut Vec<String>,
 ) -> Result<ChangeAnswer, ApiError> {
-    let refusal = match send(netd, name, spec.clone(), stored, options, "").await {
+    let refusal = match send_spec(netd, name, spec.clone(), stored, options, "").await {
         Err(e) if e.code == Code::Invalid && options.lenient && !spec.run().mounts.is_empty() => e,
         result => return result,
     };
-    let answer = send(netd, name, spec, stored, options, "&check_mounts=false").await?;
+
+    let answer = send_spec(netd, name, spec, stored, options, "&check_mounts=false").await?;
     warnings.push(format!(
         "tasks are rejected until this changes: {}; {}",
         refusal.message, refusal.hint
@@ -247,7 +279,7 @@ async fn send_with_any_mounts(
     Ok(answer)
 }
 
-async fn send(
+async fn send_spec(
     netd: &Client,
     name: &Name,
     mut spec: ServiceSpec,
@@ -260,8 +292,10 @@ async fn send(
         let netd = netd.with_header("if-none-match", "*");
         return netd.put(&format!("/v1/services/{name}?{query}"), &spec).await;
     };
+
     if options.version.is_some() || spec.job.is_some() {
-        spec.annotations.insert(BASED_ON.into(), service.changed.to_string());
+        spec.annotations
+            .insert(BASED_ON_ANNOTATION.into(), service.changed.to_string());
     }
     netd.post(
         &format!("/v1/services/{name}/update?{query}"),
@@ -271,8 +305,8 @@ async fn send(
 }
 
 /// Gives netd's refusal the status and text of Swarm's.
-async fn reword(netd: &Client, name: &str, refusal: ApiError) -> Error {
-    let swarms = match (refusal.reason.as_str(), &refusal.about) {
+async fn translate_refusal(netd: &Client, name: &str, refusal: ApiError) -> Error {
+    let translated = match (refusal.reason.as_str(), &refusal.about) {
         ("exists", _) => Some(Error::already_exists(format!(
             "name conflicts with an existing object: service {name} already exists"
         ))),
@@ -281,7 +315,7 @@ async fn reword(netd: &Client, name: &str, refusal: ApiError) -> Error {
         _ if refusal.code == Code::NotFound => Some(Error::invalid_argument(&refusal.message)),
         _ => None,
     };
-    match swarms {
+    match translated {
         Some(error) => Error {
             cause: Some(Box::new(refusal)),
             ..error
@@ -290,14 +324,22 @@ async fn reword(netd: &Client, name: &str, refusal: ApiError) -> Error {
     }
 }
 
+/// Builds Swarm's error for the port `key`, which another service publishes. Returns `None` if none is found.
 async fn port_conflict(netd: &Client, name: &str, key: &str) -> Option<Error> {
     let services = netd.list::<ServiceInfo>("/v1/services").await.ok()?.items;
     let mut others = services
         .iter()
         .filter(|other| !other.name.as_str().eq_ignore_ascii_case(name));
     let wanted: model::PortSpec = key.parse().ok()?;
-    let is_it = |held: &model::PortRange| held.on == wanted.on && held.has(wanted.proto, wanted.published);
-    let (holder, port) = others.find_map(|other| Some((other, other.service.published().places().find(is_it)?)))?;
+    let (holder, port) = others.find_map(|other| {
+        let port = other
+            .service
+            .published()
+            .places()
+            .find(|range| range.on == wanted.on && range.has(wanted.proto, wanted.published))?;
+        Some((other, port))
+    })?;
+
     let kind = match port.mode {
         PublishMode::Ingress => "an ingress",
         PublishMode::Host => "a host-published",

@@ -1,4 +1,7 @@
-//! Options of binds and networks, and the network `bridge`.
+//! Converts the options of bind mounts and network attachments, and the attachment to the network `bridge`.
+//!
+//! Services from release 0.2 lack these fields, and setting them replaces a service's tasks. They are therefore
+//! converted apart from the rest, so that `request` can decide when to store them.
 
 use std::collections::BTreeMap;
 
@@ -7,34 +10,46 @@ use model::{
     spec::{BindOptions, DriverOptions, ServiceFields, Submounts},
 };
 
-use super::wire::{self, Attachment, Spec, given};
+use super::wire::{self, Attachment, Spec, non_default};
 use crate::network::{BRIDGE_ID, HOST_ID};
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Options {
+    /// By the mount's target.
     binds: BTreeMap<String, BindOptions>,
     networks: BTreeMap<Name, DriverOptions>,
+    /// `Some` if the service is attached to Docker's default bridge.
     bridge: Option<DriverOptions>,
 }
 
 impl Options {
+    /// Extracts the options that differ from their defaults.
     pub(super) fn of(swarm: &Spec) -> Options {
-        let mounts = swarm.task_template.container_spec.mounts.iter();
-        let mut all = Options {
-            binds: mounts.filter_map(|m| Some((m.target.clone(), of_bind(m)?))).collect(),
-            ..Options::default()
-        };
-        for attachment in &swarm.task_template.networks {
-            let options = DriverOptions(attachment.driver_opts.clone());
-            match attachment.target.as_str() {
-                HOST_ID => {}
-                BRIDGE_ID => all.bridge = Some(options),
-                name => all.networks.extend(name.parse::<Name>().ok().zip(given(options))),
+        let mut options = Options::default();
+        for mount in &swarm.task_template.container_spec.mounts {
+            if let Some(bind) = bind_options(mount) {
+                options.binds.insert(mount.target.clone(), bind);
             }
         }
-        all
+
+        for attachment in &swarm.task_template.networks {
+            let driver_options = DriverOptions(attachment.driver_opts.clone());
+            match attachment.target.as_str() {
+                HOST_ID => {}
+                BRIDGE_ID => options.bridge = Some(driver_options),
+                name => {
+                    if let Ok(name) = name.parse()
+                        && !driver_options.0.is_empty()
+                    {
+                        options.networks.insert(name, driver_options);
+                    }
+                }
+            }
+        }
+        options
     }
 
+    /// Whether `fields` hold exactly these options.
     pub(super) fn are_in(&self, fields: &ServiceFields) -> bool {
         self.binds == fields.bind_options
             && self.networks == fields.network_options
@@ -48,18 +63,28 @@ impl Options {
     }
 }
 
-fn of_bind(mount: &wire::Mount) -> Option<BindOptions> {
-    let bind = mount.bind_options.as_ref().filter(|_| mount.kind == "bind")?;
-    let forced = bind.read_only_force_recursive.then_some(Submounts::ReadOnly);
-    let writable = (bind.read_only_non_recursive && mount.read_only).then_some(Submounts::Writable);
-    given(BindOptions {
+/// Returns `None` if the mount is no bind, or has only default options.
+fn bind_options(mount: &wire::Mount) -> Option<BindOptions> {
+    if mount.kind != "bind" {
+        return None;
+    }
+
+    let bind = mount.bind_options.as_ref()?;
+    let submounts = if bind.read_only_force_recursive {
+        Some(Submounts::ReadOnly)
+    } else if bind.read_only_non_recursive && mount.read_only {
+        Some(Submounts::Writable)
+    } else {
+        None
+    };
+    non_default(BindOptions {
         create_source: bind.create_mountpoint,
-        submounts: forced.or(writable),
+        submounts,
     })
 }
 
 /// Adds the stored options to a converted specification.
-pub(super) fn show(fields: &ServiceFields, swarm: &mut Spec) {
+pub(super) fn add_to_swarm(fields: &ServiceFields, swarm: &mut Spec) {
     let task = &mut swarm.task_template;
     for mount in &mut task.container_spec.mounts {
         if let Some(options) = fields.bind_options.get(&mount.target) {
@@ -69,16 +94,19 @@ pub(super) fn show(fields: &ServiceFields, swarm: &mut Spec) {
             bind.read_only_force_recursive = options.submounts == Some(Submounts::ReadOnly);
         }
     }
+
     for attachment in &mut task.networks {
         let name = attachment.target.parse::<Name>().ok();
         if let Some(options) = name.and_then(|name| fields.network_options.get(&name)) {
             attachment.driver_opts.clone_from(&options.0);
         }
     }
-    task.networks
-        .extend(fields.default_bridge.clone().map(|options| Attachment {
+
+    if let Some(options) = fields.default_bridge.clone() {
+        task.networks.push(Attachment {
             target: BRIDGE_ID.into(),
             driver_opts: options.0,
             ..Attachment::default()
-        }));
+        });
+    }
 }

@@ -1,4 +1,7 @@
-//! `Placement` and `Resources` in both directions.
+//! Converts a service's `Placement` and `Resources` between Swarm's form and netd's, and finds rules that no node
+//! can meet.
+//!
+//! The translation of a constraint depends on the current nodes: see [`Constraint::to_netd`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,16 +12,18 @@ use model::{
 };
 
 use super::wire::{
-    Amounts, DiscreteResource, GenericResource, Placement, Platform, Preference, Resources, Spread, given, to_word,
+    Amounts, DiscreteResource, GenericResource, Placement, Platform, Preference, Resources, Spread, non_default,
+    to_word,
 };
 use crate::{Error, Result};
 
 const NANO_PER_MILLI: u64 = 1_000_000;
 /// The kernel's smallest quota, in billionths of a CPU. Swarm accepts a tenth of it.
 pub(super) const MIN_CPU_LIMIT: u64 = 10 * NANO_PER_MILLI;
-const LABELS: &str = "node.labels.";
+const NODE_LABELS: &str = "node.labels.";
 const ENGINE_LABELS: &str = "engine.labels.";
 const OTHER_KEYS: &str = "node.id node.hostname node.role node.ip node.address node.platform.os node.platform.arch";
+const ROLES: [&str; 2] = ["manager", "worker"];
 
 /// The part of `GET /v1/nodes` that placement depends on.
 #[derive(serde::Deserialize)]
@@ -39,11 +44,12 @@ impl Node {
             "node.role" => to_word(self.role),
             "node.platform.os" => self.machine.os.clone(),
             "node.platform.arch" => self.machine.arch.clone(),
-            _ => self.labels.get(key.strip_prefix(LABELS)?)?.clone(),
+            _ => self.labels.get(key.strip_prefix(NODE_LABELS)?)?.clone(),
         })
     }
 }
 
+/// A parsed constraint, such as `node.labels.zone == west`.
 struct Constraint<'a> {
     key: String,
     operator: &'static str,
@@ -51,6 +57,7 @@ struct Constraint<'a> {
 }
 
 impl<'a> Constraint<'a> {
+    /// Splits `text` at its first operator.
     fn parse(text: &'a str) -> Result<Self> {
         let splits = ["==", "!="]
             .into_iter()
@@ -59,46 +66,44 @@ impl<'a> Constraint<'a> {
         let (operator, (key, value)) =
             first.ok_or_else(|| Error::unknown("constraint expected one operator from ==, !="))?;
         Ok(Constraint {
-            key: fold_key(key),
+            key: normalize_key(key),
             operator,
             value: value.trim(),
         })
     }
 
-    /// The node's value, if it equals the constraint's without case.
-    fn spelling(&self, node: &Node) -> Option<String> {
+    /// Returns the node's value for the key, if it equals the constraint's value when case is ignored.
+    fn matching_value(&self, node: &Node) -> Option<String> {
         node.attribute(&self.key)
-            .filter(|has| has.eq_ignore_ascii_case(self.value))
+            .filter(|actual| actual.eq_ignore_ascii_case(self.value))
     }
 
     fn holds(&self, node: &Node) -> bool {
-        self.spelling(node).is_some() == (self.operator == "==")
+        self.matching_value(node).is_some() == (self.operator == "==")
     }
 
-    /// Swarm compares without case. Stored services have this as a regular expression, and an update must match them.
+    /// Formats the constraint for netd.
+    ///
+    /// Swarm ignores case. Where a node spells the value in another case, stored services express that as a regular
+    /// expression, and an update must produce the same text.
     fn to_netd(&self, nodes: &[Node]) -> String {
         let Constraint { key, operator, value } = self;
-        // No node meets it, with either operator.
-        if !is_known(key) {
+        // No node meets a constraint on an unknown key, whichever operator it has.
+        if !is_known_key(key) {
             return format!("node.id==<unknown key {key}>");
         }
-        let is_word = value.chars().all(|c| c.is_ascii_alphanumeric() || c == '-');
-        let is_role = ["manager", "worker", ""]
+
+        let mut matching = nodes
             .iter()
-            .any(|role| role.eq_ignore_ascii_case(value));
-        if key == "node.role" && is_word && !is_role {
-            return format!("{key}{operator}/^{}$/", value.to_ascii_lowercase());
-        }
-        let mut named = nodes.iter().filter_map(|node| Some((node.id, self.spelling(node)?)));
+            .filter_map(|node| Some((node.id, self.matching_value(node)?)));
         let value = if key == "node.id" {
-            named.next().map_or_else(|| (*value).to_owned(), |(id, _)| id.plain())
+            matching
+                .next()
+                .map_or_else(|| (*value).to_owned(), |(id, _)| id.plain())
         } else if key == "node.role" {
-            value.to_ascii_lowercase()
-        } else if named.any(|(_, spelling)| spelling != *value) {
-            let escaped = value
-                .chars()
-                .flat_map(|c| r"\.+*?()|[]{}^$".contains(c).then_some('\\').into_iter().chain([c]));
-            format!("/(?i)^{}$/", String::from_iter(escaped))
+            role_to_netd(value)
+        } else if matching.any(|(_, spelling)| spelling != *value) {
+            format!("/(?i)^{}$/", escape_regex(value))
         } else {
             (*value).to_owned()
         };
@@ -106,83 +111,112 @@ impl<'a> Constraint<'a> {
     }
 }
 
+/// Lower-cases a role. A word that is no role, which Swarm accepts, becomes a pattern that no node's role matches.
+fn role_to_netd(value: &str) -> String {
+    let role = value.to_ascii_lowercase();
+    let is_word = !role.is_empty() && role.chars().all(|c| c.is_ascii_alphanumeric() || c == '-');
+    if is_word && !ROLES.contains(&role.as_str()) {
+        format!("/^{role}$/")
+    } else {
+        role
+    }
+}
+
+fn escape_regex(text: &str) -> String {
+    let mut escaped = String::new();
+    for c in text.chars() {
+        if r"\.+*?()|[]{}^$".contains(c) {
+            escaped.push('\\');
+        }
+        escaped.push(c);
+    }
+    escaped
+}
+
 /// Writes netd's constraints as [`to_netd`] does, for a comparison.
-pub(super) fn respell(constraints: &[String]) -> Result<Vec<String>> {
+pub(super) fn normalize_constraints(constraints: &[String]) -> Result<Vec<String>> {
     constraints
         .iter()
         .map(|text| Ok(Constraint::parse(text)?.to_netd(&[])))
         .collect()
 }
 
-/// Case matters only in the name of a label.
-fn fold_key(key: &str) -> String {
-    let of_label = [LABELS, ENGINE_LABELS].into_iter().find_map(|prefix| {
-        let (start, label) = key.trim().split_at_checked(prefix.len())?;
-        start.eq_ignore_ascii_case(prefix).then(|| format!("{prefix}{label}"))
-    });
-    of_label.unwrap_or_else(|| key.trim().to_ascii_lowercase())
+/// Trims and lower-cases a key, except for the name of a label, in which case matters.
+fn normalize_key(key: &str) -> String {
+    let key = key.trim();
+    for prefix in [NODE_LABELS, ENGINE_LABELS] {
+        if let Some((start, label)) = key.split_at_checked(prefix.len())
+            && start.eq_ignore_ascii_case(prefix)
+        {
+            return format!("{prefix}{label}");
+        }
+    }
+    key.to_ascii_lowercase()
 }
 
-/// Takes a folded key.
-fn is_known(key: &str) -> bool {
-    let label = key.strip_prefix(LABELS).or(key.strip_prefix(ENGINE_LABELS));
+/// Whether a normalized key names an attribute that a node can have.
+fn is_known_key(key: &str) -> bool {
+    let label = key.strip_prefix(NODE_LABELS).or(key.strip_prefix(ENGINE_LABELS));
     label.is_some_and(|label| !label.is_empty()) || OTHER_KEYS.split(' ').any(|known| known == key)
 }
 
 /// Describes the constraints and preferences that Swarm accepts although they name nothing.
 pub(super) fn unknown_keys(placement: &Placement) -> Vec<String> {
-    let hint = format!("use {LABELS}NAME, {ENGINE_LABELS}NAME or one of: {OTHER_KEYS}");
-    let mut found = Vec::new();
-    for Constraint { key, value, .. } in placement
-        .constraints
-        .iter()
-        .filter_map(|text| Constraint::parse(text).ok())
-    {
-        if !is_known(&key) {
-            found.push(format!(
+    let hint = format!("use {NODE_LABELS}NAME, {ENGINE_LABELS}NAME or one of: {OTHER_KEYS}");
+    let mut messages = Vec::new();
+    for text in &placement.constraints {
+        let Ok(Constraint { key, value, .. }) = Constraint::parse(text) else {
+            continue;
+        };
+        if !is_known_key(&key) {
+            messages.push(format!(
                 "the constraint's key {key:?} is nothing that a node has, so no task starts; {hint}"
             ));
         } else if key == "node.role"
             && value.chars().all(char::is_alphanumeric)
-            && !["manager", "worker"].contains(&&*value.to_lowercase())
+            && !ROLES.contains(&value.to_lowercase().as_str())
         {
-            found.push(format!(
+            messages.push(format!(
                 "the constraint's value {value:?} is not a role; use manager or worker"
             ));
         }
     }
+
     let keys = placement
         .preferences
         .iter()
-        .map(|p| fold_key(&p.spread.spread_descriptor));
-    found.extend(
-        keys.filter(|key| !is_known(key))
+        .map(|preference| normalize_key(&preference.spread.spread_descriptor));
+    messages.extend(
+        keys.filter(|key| !is_known_key(key))
             .map(|key| format!("the preference {key:?} is nothing that a node has, so it has no effect; {hint}")),
     );
-    found
+    messages
 }
 
 pub(super) fn platforms(placement: &Placement) -> BTreeSet<String> {
-    let all = placement.platforms.iter();
-    all.filter_map(|platform| image::platform(&platform.os, &platform.architecture))
+    placement
+        .platforms
+        .iter()
+        .filter_map(|platform| image::platform(&platform.os, &platform.architecture))
         .collect()
 }
 
-/// The reserved amounts by kind, without those of 0.
+/// Sums the reserved generic resources, such as GPUs, by kind. Leaves out amounts of 0.
 pub(super) fn generic_resources(resources: Option<&Resources>) -> BTreeMap<String, u64> {
     let reserved = resources
         .into_iter()
-        .flat_map(|r| &r.reservations)
+        .flat_map(|resources| &resources.reservations)
         .flat_map(|amounts| &amounts.generic_resources);
-    let mut all = BTreeMap::<String, u64>::new();
+
+    let mut totals = BTreeMap::<String, u64>::new();
     for spec in reserved
         .flat_map(|resource| &resource.discrete_resource_spec)
         .filter(|spec| spec.value > 0)
     {
-        let sum = all.entry(spec.kind.clone()).or_default();
+        let sum = totals.entry(spec.kind.clone()).or_default();
         *sum = sum.saturating_add(spec.value.cast_unsigned());
     }
-    all
+    totals
 }
 
 pub(super) fn to_netd(placement: Placement, resources: Resources, nodes: &[Node]) -> Result<(PlacementSpec, Limits)> {
@@ -190,19 +224,18 @@ pub(super) fn to_netd(placement: Placement, resources: Resources, nodes: &[Node]
         .constraints
         .iter()
         .map(|text| Ok(Constraint::parse(text)?.to_netd(nodes)));
-    let (limits, reserve) = (
-        resources.limits.unwrap_or_default(),
-        resources.reservations.unwrap_or_default(),
-    );
+    let limits = resources.limits.unwrap_or_default();
+    let reserve = resources.reservations.unwrap_or_default();
+
     let placement = PlacementSpec {
         constraints: constraints.collect::<Result<_>>()?,
         spread: placement
             .preferences
             .iter()
-            .map(|p| fold_key(&p.spread.spread_descriptor))
-            .filter(|key| is_known(key))
+            .map(|preference| normalize_key(&preference.spread.spread_descriptor))
+            .filter(|key| is_known_key(key))
             .collect(),
-        max_per_node: given(placement.max_replicas),
+        max_per_node: non_default(placement.max_replicas),
         reserve: spec::Resources {
             cpu_milli: reserve.nano_cpus / NANO_PER_MILLI,
             memory: reserve.memory_bytes,
@@ -210,7 +243,7 @@ pub(super) fn to_netd(placement: Placement, resources: Resources, nodes: &[Node]
         ..PlacementSpec::default()
     };
     let limits = Limits {
-        cpu_milli: given(limits.nano_cpus).map_or(0, |nanos| nanos.max(MIN_CPU_LIMIT) / NANO_PER_MILLI),
+        cpu_milli: non_default(limits.nano_cpus).map_or(0, |nanos| nanos.max(MIN_CPU_LIMIT) / NANO_PER_MILLI),
         memory: limits.memory_bytes,
         pids: limits.pids.max(0).cast_unsigned(),
     };
@@ -229,29 +262,31 @@ pub(super) fn to_swarm(spec: &ServiceSpec) -> (Placement, Resources) {
                 value: count.cast_signed(),
             }),
         });
-    let platforms = spec.fields.platforms.iter().filter_map(|text| text.split_once('/'));
-    let platforms = platforms.map(|(os, architecture)| Platform {
-        os: os.into(),
-        architecture: architecture.into(),
-    });
-    let amounts = |cpu_milli: u64, memory_bytes, pids: u64, generic_resources| {
-        given(Amounts {
-            nano_cpus: cpu_milli.saturating_mul(NANO_PER_MILLI),
-            memory_bytes,
-            pids: pids.cast_signed(),
-            generic_resources,
-        })
-    };
     let resources = Resources {
-        limits: amounts(limits.cpu_milli, limits.memory, limits.pids, Vec::new()),
-        reservations: amounts(
-            placement.reserve.cpu_milli,
-            placement.reserve.memory,
-            0,
-            generic.collect(),
-        ),
+        limits: non_default(Amounts {
+            nano_cpus: limits.cpu_milli.saturating_mul(NANO_PER_MILLI),
+            memory_bytes: limits.memory,
+            pids: limits.pids.cast_signed(),
+            generic_resources: Vec::new(),
+        }),
+        reservations: non_default(Amounts {
+            nano_cpus: placement.reserve.cpu_milli.saturating_mul(NANO_PER_MILLI),
+            memory_bytes: placement.reserve.memory,
+            pids: 0,
+            generic_resources: generic.collect(),
+        }),
         ..Resources::default()
     };
+
+    let platforms = spec
+        .fields
+        .platforms
+        .iter()
+        .filter_map(|text| text.split_once('/'))
+        .map(|(os, architecture)| Platform {
+            os: os.into(),
+            architecture: architecture.into(),
+        });
     let preference = |spread_descriptor| Preference {
         spread: Spread { spread_descriptor },
     };
@@ -264,7 +299,9 @@ pub(super) fn to_swarm(spec: &ServiceSpec) -> (Placement, Resources) {
     (placement, resources)
 }
 
-/// Describes a reservation above all that any eligible node has. Without an eligible node, the service waits for one.
+/// Returns a message if the reservation exceeds the capacity of every node that meets the constraints.
+///
+/// Returns `None` if no node meets them, since the service then waits for such a node.
 pub(super) fn excess_reservation(
     reserve: spec::Resources,
     placement: Option<&Placement>,
@@ -275,18 +312,29 @@ pub(super) fn excess_reservation(
     let eligible = nodes
         .iter()
         .filter(|node| constraints.iter().all(|constraint| constraint.holds(node)));
+
     let wanted = Limits {
         cpu_milli: reserve.cpu_milli,
         memory: reserve.memory,
         pids: 0,
     };
-    let largest = eligible.clone().max_by_key(|node| node.machine.capacity.memory);
-    let node = largest.filter(|_| eligible.clone().all(|node| wanted.exceed(node.machine.capacity)))?;
-    let text = |r: spec::Resources| format!("{} CPUs and {} MiB", r.cpu_milli as f64 / 1000.0, r.memory >> 20);
+    if !eligible.clone().all(|node| wanted.exceed(node.machine.capacity)) {
+        return None;
+    }
+
+    let largest = eligible.max_by_key(|node| node.machine.capacity.memory)?;
     Some(format!(
         "no eligible node can reserve {}: the largest, {}, has {}; lower the reservation",
-        text(reserve),
-        node.hostname,
-        text(node.machine.capacity)
+        format_resources(reserve),
+        largest.hostname,
+        format_resources(largest.machine.capacity)
     ))
+}
+
+fn format_resources(resources: spec::Resources) -> String {
+    format!(
+        "{} CPUs and {} MiB",
+        resources.cpu_milli as f64 / 1000.0,
+        resources.memory >> 20
+    )
 }

@@ -1,4 +1,8 @@
-//! The policies of restarts, updates and health checks, in both directions.
+//! Converts a service's restart policy, update policy and health check between Swarm's form and netd's.
+//!
+//! An absent policy means Swarm's default, and a policy that equals this default is rendered as absent.
+
+use std::collections::BTreeSet;
 
 use model::{
     PublishMode, ServiceSpec,
@@ -7,34 +11,37 @@ use model::{
 
 use super::{
     defaults::{self, MONITOR_NS, RESTART_DELAY_NS},
-    wire::{Healthcheck, RestartPolicy, TaskTemplate, UpdateConfig, from_word, given, to_ms, to_ns, to_word},
+    wire::{Healthcheck, RestartPolicy, TaskTemplate, UpdateConfig, from_word, non_default, to_ms, to_ns, to_word},
 };
 use crate::{Error, Result};
 
 // netd's limits. Swarm has none, and its users write large numbers to say "never".
 const MAX_ATTEMPTS: u32 = 1000;
-const MAX_MS: u64 = 24 * 3600 * 1000;
+const MAX_DURATION_MS: u64 = 24 * 3600 * 1000;
 
 pub(super) fn restart_to_netd(policy: Option<RestartPolicy>) -> Result<Restart> {
     let policy = policy.unwrap_or_else(defaults::restart_policy);
     Ok(Restart {
         condition: from_word(&policy.condition, "invalid RestartCondition")?,
         delay_ms: to_ms(policy.delay.unwrap_or(RESTART_DELAY_NS)),
-        max_attempts: given(u32::try_from(policy.max_attempts).unwrap_or(u32::MAX)),
+        max_attempts: non_default(u32::try_from(policy.max_attempts).unwrap_or(u32::MAX)),
         window_ms: policy.window.map_or(0, to_ms),
     })
 }
 
-/// netd accepts some of Swarm's policies only beside a named field. No other service gets one.
-pub(super) fn allow_newer(spec: &mut ServiceSpec) {
-    if spec.restart != cut(&spec.restart) {
+/// Sets the extra fields without which netd refuses two policies that Swarm allows: a restart policy beyond netd's
+/// limits, and start-first updates with a port in host mode. Other services do not get these fields.
+pub(super) fn enable_swarm_policies(spec: &mut ServiceSpec) {
+    if spec.restart != clamp_restart(&spec.restart) {
         spec.fields.restart_scope = Some(RestartScope::Slot);
     }
-    match spec.mode {
-        _ if !starts_first_with_host_port(spec) => {}
-        Mode::Replicated => spec.fields.move_order = Some(spec.update.order),
-        // No node is ever free.
-        Mode::Global => stop_first(spec),
+
+    if starts_first_with_host_port(spec) {
+        match spec.mode {
+            Mode::Replicated => spec.fields.move_order = Some(spec.update.order),
+            // A global service holds the port on every node, so no new task could start first.
+            Mode::Global => stop_first(spec),
+        }
     }
 }
 
@@ -44,32 +51,48 @@ fn starts_first_with_host_port(spec: &ServiceSpec) -> bool {
 }
 
 fn stop_first(spec: &mut ServiceSpec) {
-    (spec.update.order, spec.rollback.order) = (Order::StopFirst, Order::StopFirst);
+    spec.update.order = Order::StopFirst;
+    spec.rollback.order = Order::StopFirst;
     spec.fields.move_order = None;
 }
 
-/// The policy within the limits that hold without `restart_scope`.
-fn cut(restart: &Restart) -> Restart {
+/// Reduces a policy to the limits that apply without `restart_scope`.
+fn clamp_restart(restart: &Restart) -> Restart {
     Restart {
         condition: restart.condition,
-        delay_ms: restart.delay_ms.min(MAX_MS),
-        max_attempts: restart.max_attempts.filter(|n| *n <= MAX_ATTEMPTS),
-        window_ms: restart.window_ms.min(MAX_MS),
+        delay_ms: restart.delay_ms.min(MAX_DURATION_MS),
+        max_attempts: restart.max_attempts.filter(|attempts| *attempts <= MAX_ATTEMPTS),
+        window_ms: restart.window_ms.min(MAX_DURATION_MS),
     }
 }
 
 /// Whether Swarm replaces the tasks for a change that netd would apply to the running ones.
 pub(super) fn need_new_tasks(before: &TaskTemplate, after: &TaskTemplate) -> bool {
-    let parts = |task: &TaskTemplate| {
-        let aliases = task.networks.iter().flat_map(|network| network.aliases.clone());
-        (
-            task.force_update,
-            restart_to_netd(task.restart_policy.clone()).ok(),
-            task.container_spec.healthcheck.clone().unwrap_or_default(),
-            aliases.collect::<std::collections::BTreeSet<_>>(),
-        )
-    };
-    parts(before) != parts(after)
+    ReplacingSettings::of(before) != ReplacingSettings::of(after)
+}
+
+/// The settings that [`need_new_tasks`] compares.
+#[derive(PartialEq)]
+struct ReplacingSettings {
+    force_update: u64,
+    restart: Option<Restart>,
+    healthcheck: Healthcheck,
+    aliases: BTreeSet<String>,
+}
+
+impl ReplacingSettings {
+    fn of(task: &TaskTemplate) -> Self {
+        Self {
+            force_update: task.force_update,
+            restart: restart_to_netd(task.restart_policy.clone()).ok(),
+            healthcheck: task.container_spec.healthcheck.clone().unwrap_or_default(),
+            aliases: task
+                .networks
+                .iter()
+                .flat_map(|network| network.aliases.clone())
+                .collect(),
+        }
+    }
 }
 
 pub(super) fn restart_to_swarm(restart: &Restart) -> Option<RestartPolicy> {
@@ -77,7 +100,7 @@ pub(super) fn restart_to_swarm(restart: &Restart) -> Option<RestartPolicy> {
         condition: to_word(restart.condition),
         delay: Some(to_ns(restart.delay_ms)),
         max_attempts: restart.max_attempts.map_or(0, u64::from),
-        window: given(to_ns(restart.window_ms)),
+        window: non_default(to_ns(restart.window_ms)),
     };
     (policy != defaults::restart_policy()).then_some(policy)
 }
@@ -92,7 +115,7 @@ pub(super) fn update_to_netd(config: Option<UpdateConfig>) -> Result<RollingUpda
         failure_action: from_word(&config.failure_action, "unrecognized update failure action")?,
         ..RollingUpdate::default()
     };
-    update.watch_for(to_ms(given(config.monitor).unwrap_or(MONITOR_NS)));
+    update.watch_for(to_ms(non_default(config.monitor).unwrap_or(MONITOR_NS)));
     Ok(update)
 }
 
@@ -114,7 +137,7 @@ pub(super) fn health_to_netd(check: Healthcheck, spec: &mut ServiceSpec) -> Resu
     Ok(())
 }
 
-/// The settings that the node completes with the image's.
+/// Converts a health check. The node later fills the unset fields from the image's `HEALTHCHECK`.
 pub(super) fn docker_health(check: &Healthcheck) -> Result<DockerHealth> {
     let mut words = check.test.iter().cloned();
     let command = match words.next().as_deref() {
@@ -130,6 +153,7 @@ pub(super) fn docker_health(check: &Healthcheck) -> Result<DockerHealth> {
     if command.is_empty() && !check.test.is_empty() {
         return Err(Error::invalid_argument("the health check has no command after CMD"));
     }
+
     Ok(DockerHealth {
         command,
         interval_ms: to_ms(check.interval),
@@ -140,7 +164,7 @@ pub(super) fn docker_health(check: &Healthcheck) -> Result<DockerHealth> {
     })
 }
 
-/// Swarm has no form for netd's HTTP and TCP probes.
+/// Converts the health check back. Returns `None` for netd's HTTP and TCP probes, which Swarm cannot express.
 pub(super) fn health_to_swarm(spec: &ServiceSpec) -> Option<Healthcheck> {
     let Some(health) = &spec.health else {
         let disabled = Healthcheck {
@@ -152,6 +176,7 @@ pub(super) fn health_to_swarm(spec: &ServiceSpec) -> Option<Healthcheck> {
     let Probe::Command(words) = &health.probe else {
         return None;
     };
+
     Some(Healthcheck {
         test: match words.as_slice() {
             [shell, flag, line] if shell == "/bin/sh" && flag == "-c" => vec!["CMD-SHELL".into(), line.clone()],

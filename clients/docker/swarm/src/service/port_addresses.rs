@@ -1,4 +1,7 @@
-//! The label that keeps published ports on one address. Swarm's specification has no field for that.
+//! Implements the label `netd.publish.address`, which binds published ports to certain addresses of the nodes.
+//!
+//! Swarm publishes every port on all addresses, and has no field to change that. Users rely on the label to keep
+//! ports private, so this module refuses or warns wherever a mistake would open a port.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,52 +13,81 @@ use model::{PortSpec, Proto, PublishAddress, ServiceSpec, spec::PortList};
 use super::wire::Spec;
 use crate::{Error, Result};
 
-/// `127.0.0.1:5432, [2001:db8::1]:53/udp`. An address alone applies to all other ports.
+/// Its value is a list such as `127.0.0.1:5432, [2001:db8::1]:53/udp`. An address alone applies to all other ports.
 const LABEL: &str = "netd.publish.address";
 const STACK_LABEL: &str = "com.docker.stack.namespace";
 /// Bounds what the label expands to: every port of three protocols on two addresses.
-const MAX_PORTS: usize = 6 << 16;
+const MAX_PORTS: usize = 65_536 * 3 * 2;
 
-/// The published number and the protocol, and the target of an automatic port.
-type Identity = (u16, Proto, Option<u16>);
-
-fn identity(port: &PortSpec) -> Identity {
-    (port.published, port.proto, port.is_auto().then_some(port.target))
+/// Identifies a published port regardless of its address.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Identity {
+    published: u16,
+    proto: Proto,
+    /// The target of a port whose published number is chosen automatically.
+    auto_target: Option<u16>,
 }
 
+fn identity(port: &PortSpec) -> Identity {
+    Identity {
+        published: port.published,
+        proto: port.proto,
+        auto_target: port.is_auto().then_some(port.target),
+    }
+}
+
+/// The parsed label.
 #[derive(Default)]
 struct Addresses {
     by_port: BTreeMap<Identity, BTreeSet<PublishAddress>>,
+    /// The addresses of the ports that are not in `by_port`.
     others: BTreeSet<PublishAddress>,
 }
 
 impl Addresses {
     fn read(spec: &ServiceSpec) -> Result<Addresses> {
-        let mut out = Addresses::default();
+        let mut addresses = Addresses::default();
         let mut count = 0;
         let label = spec.labels.get(LABEL).map_or("", String::as_str);
         for entry in entries(label) {
             if let Some(ip) = lone_address(entry) {
-                out.others.insert(PublishAddress::address(ip).map_err(refusal)?);
+                addresses
+                    .others
+                    .insert(PublishAddress::address(ip).map_err(label_error)?);
                 count += PortList::of(spec).expanded().count();
             } else {
-                for port in entry.parse::<PortList>().map_err(refusal)?.expanded() {
+                for port in entry.parse::<PortList>().map_err(label_error)?.expanded() {
                     if port.on == PublishAddress::All {
-                        return Err(refusal(format!("{entry} has no address; write 127.0.0.1:{entry}")));
+                        return Err(label_error(format!("{entry} has no address; write 127.0.0.1:{entry}")));
                     }
-                    out.by_port.entry(identity(&port)).or_default().insert(port.on);
+                    addresses.by_port.entry(identity(&port)).or_default().insert(port.on);
                     count += 1;
                 }
             }
             if count > MAX_PORTS {
-                return Err(refusal(format!(
+                return Err(label_error(format!(
                     "it names more than {MAX_PORTS} ports; use fewer addresses"
                 )));
             }
         }
-        Ok(out)
+        Ok(addresses)
     }
 
+    /// Refuses an entry for a port that is not in `ports`. With a mistyped number, the real port would stay open.
+    fn check_published(&self, ports: &PortList) -> Result<()> {
+        let published: BTreeSet<Identity> = ports.expanded().map(|port| identity(&port)).collect();
+        let Some(missing) = self.by_port.keys().find(|port| !published.contains(port)) else {
+            return Ok(());
+        };
+
+        let target = missing.auto_target.unwrap_or(missing.published);
+        let port = PortSpec::new(missing.published, target, missing.proto);
+        Err(label_error(format!(
+            "the service does not publish {port}; correct the label, or publish that port"
+        )))
+    }
+
+    /// Returns the addresses for `port`. The set is empty if the label does not cover it.
     fn of(&self, port: &PortSpec) -> &BTreeSet<PublishAddress> {
         self.by_port.get(&identity(port)).unwrap_or(&self.others)
     }
@@ -70,7 +102,7 @@ fn lone_address(entry: &str) -> Option<IpAddr> {
     entry.trim_matches(['[', ']']).parse().ok()
 }
 
-fn refusal(why: impl std::fmt::Display) -> Error {
+fn label_error(why: impl std::fmt::Display) -> Error {
     Error::invalid_argument(format!("the label {LABEL}: {why}"))
 }
 
@@ -86,30 +118,25 @@ pub(super) fn apply(spec: &mut ServiceSpec, stored: Option<&ServiceSpec>) -> Res
     if label.or(old_label).is_none() || spec.run().host_network {
         return Ok(());
     }
+
     let list = PortList::of(spec);
     let wanted = match Addresses::read(spec) {
         // A stored label with a wrong value has never had an effect, and must not block other changes.
         Err(_) if label == old_label && stored.is_some_and(|stored| check_label(stored).is_err()) => return Ok(()),
         wanted => wanted?,
     };
-    // With a mistyped number, the real port would be open to everybody.
     if label != old_label || stored.is_none_or(|stored| PortList::of(stored) != list) {
-        let published: BTreeSet<Identity> = list.expanded().map(|port| identity(&port)).collect();
-        if let Some((number, proto, target)) = wanted.by_port.keys().find(|port| !published.contains(port)) {
-            let port = PortSpec::new(*number, target.unwrap_or(*number), *proto);
-            return Err(refusal(format!(
-                "the service does not publish {port}; correct the label, or publish that port"
-            )));
-        }
+        wanted.check_published(&list)?;
     }
-    let before = stored
+
+    let old_addresses = stored
         .and_then(|stored| Addresses::read(stored).ok())
         .unwrap_or_default();
     let mut ports = Vec::new();
     for port in list.expanded() {
         if !wanted.of(&port).is_empty() {
             ports.extend(wanted.of(&port).iter().map(|on| PortSpec { on: *on, ..port }));
-        } else if before.of(&port).contains(&port.on) {
+        } else if old_addresses.of(&port).contains(&port.on) {
             ports.push(PortSpec {
                 on: PublishAddress::All,
                 ..port
@@ -118,20 +145,43 @@ pub(super) fn apply(spec: &mut ServiceSpec, stored: Option<&ServiceSpec>) -> Res
             ports.push(port);
         }
     }
-    let mut seen = BTreeSet::new();
-    ports.retain(|port| seen.insert(*port));
+
+    let mut distinct = BTreeSet::new();
+    ports.retain(|port| distinct.insert(*port));
     PortList::from(ports).store(spec);
     Ok(())
 }
 
-/// Gives a stack's service its label back, for the ports that remain. Returns a warning if it did.
+/// Restores the label in an update of a stack's service, for the ports that remain. Returns a warning if it did.
 ///
 /// `docker stack deploy` sends neither the file's addresses nor the label that `netctl stack deploy` has made of them.
 pub(super) fn keep_in_stack(swarm: &mut Spec, stored: &ServiceSpec) -> Option<String> {
     if swarm.labels.contains_key(LABEL) || !swarm.labels.contains_key(STACK_LABEL) {
         return None;
     }
-    let (old_label, before) = (stored.labels.get(LABEL)?, Addresses::read(stored).ok()?);
+    let old_label = stored.labels.get(LABEL)?;
+    let old_addresses = Addresses::read(stored).ok()?;
+
+    let bound = carry_over_addresses(swarm, stored, &old_addresses);
+    let bound_ports = BTreeSet::from_iter(bound.iter().map(identity));
+    let label = if bound_ports.iter().eq(old_addresses.by_port.keys()) {
+        old_label.clone()
+    } else {
+        let others = entries(old_label).filter(|entry| lone_address(entry).is_some());
+        Vec::from_iter(others.map(str::to_owned).chain(PortList::from(bound).texts())).join(",")
+    };
+    // A label without entries is not worth restoring.
+    entries(&label).next()?;
+
+    let warning = format!(
+        "the service keeps the label {LABEL}={label}, which guards only the ports that it covers; to open those, set that label to \"\""
+    );
+    swarm.labels.insert(LABEL.into(), label);
+    Some(warning)
+}
+
+/// Returns the ports of `swarm` that the old label named, each bound to its old addresses.
+fn carry_over_addresses(swarm: &Spec, stored: &ServiceSpec, old_addresses: &Addresses) -> Vec<PortSpec> {
     let old_ports = PortList::of(stored);
     let known: BTreeSet<Identity> = old_ports.expanded().map(|port| identity(&port)).collect();
     let ports = swarm.endpoint_spec.iter().flat_map(|endpoint| &endpoint.ports);
@@ -140,49 +190,38 @@ pub(super) fn keep_in_stack(swarm: &mut Spec, stored: &ServiceSpec) -> Option<St
         PortSpec::new(port.published_port, port.target_port, proto)
     }));
     let remaining: BTreeSet<Identity> = ports.iter().map(identity).collect();
+
     // A port whose published number changes is recognised by its target.
     let by_target: BTreeMap<_, _> = old_ports
         .expanded()
         .filter(|port| !remaining.contains(&identity(port)))
-        .filter_map(|port| Some(((port.target, port.proto), before.by_port.get(&identity(&port))?)))
+        .filter_map(|port| Some(((port.target, port.proto), old_addresses.by_port.get(&identity(&port))?)))
         .collect();
+
     let mut bound = Vec::new();
     for port in ports {
         let addresses = match known.contains(&identity(&port)) {
-            true => before.by_port.get(&identity(&port)),
+            true => old_addresses.by_port.get(&identity(&port)),
             false => by_target.get(&(port.target, port.proto)).copied(),
         };
         bound.extend(addresses.into_iter().flatten().map(|on| PortSpec { on: *on, ..port }));
     }
-    let label = if BTreeSet::from_iter(bound.iter().map(identity))
-        .iter()
-        .eq(before.by_port.keys())
-    {
-        old_label.clone()
-    } else {
-        let others = entries(old_label).filter(|entry| lone_address(entry).is_some());
-        Vec::from_iter(others.map(str::to_owned).chain(PortList::from(bound).texts())).join(",")
-    };
-    entries(&label).next()?;
-    let warning = format!(
-        "the service keeps the label {LABEL}={label}, which guards only the ports that it covers; to open those, set that label to \"\""
-    );
-    swarm.labels.insert(LABEL.into(), label);
-    Some(warning)
+    bound
 }
 
-/// A warning if a port has left the label.
-pub(super) fn opened(stored: &ServiceSpec, spec: &ServiceSpec) -> Option<String> {
-    let before = Addresses::read(stored).ok()?;
+/// Returns a warning if a port that the stored label covered is open on all addresses in `spec`.
+pub(super) fn opened_port_warning(stored: &ServiceSpec, spec: &ServiceSpec) -> Option<String> {
+    let old_addresses = Addresses::read(stored).ok()?;
     let port = PortList::of(spec)
         .expanded()
-        .find(|port| port.on == PublishAddress::All && !before.of(port).is_empty())?;
+        .find(|port| port.on == PublishAddress::All && !old_addresses.of(port).is_empty())?;
     Some(format!(
         "the port {port} is now open on all addresses; to undo that, set the label {LABEL}={}",
         stored.labels.get(LABEL)?
     ))
 }
 
+/// Returns a warning if the label is set on the containers instead of the service.
 pub(super) fn misplaced_label(spec: &ServiceSpec) -> Option<String> {
     let is_misplaced = spec.run().container_labels.contains_key(LABEL);
     is_misplaced.then(|| format!("the label {LABEL} has no effect on a container; move it to deploy.labels"))

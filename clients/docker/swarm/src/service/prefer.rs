@@ -1,4 +1,6 @@
-//! The service's label `netd.prefer`: `--prefer` for Docker's clients and stack files.
+//! Implements the label `netd.prefer`, which makes a service's traffic prefer nearby backends.
+//!
+//! It is the equivalent of netctl's `--prefer` for Docker's clients and stack files.
 
 use model::{ServiceSpec, spec::Locality};
 
@@ -6,13 +8,16 @@ use crate::{Error, Result};
 
 const LABEL: &str = "netd.prefer";
 
-/// Acts only if the label is new, changed or removed, so that a later change by netctl lasts.
-pub(super) fn follow_label(spec: &mut ServiceSpec, stored: Option<&ServiceSpec>) -> Result<()> {
+/// Applies the label if it is new, changed or removed compared with `stored`.
+///
+/// An unchanged label is skipped, so that a redeployment does not undo a change that netctl made to the field.
+pub(super) fn apply_label(spec: &mut ServiceSpec, stored: Option<&ServiceSpec>) -> Result<()> {
     let label = spec.labels.get(LABEL);
     if label == stored.and_then(|stored| stored.labels.get(LABEL)) {
         return Ok(());
     }
-    // In a list of labels, a stack file's quotes become part of the value.
+
+    // In a stack file, `- key="value"` makes the quotes part of the value.
     spec.fields.prefer = match label.map(|text| text.trim().trim_matches(['"', '\''])) {
         None | Some("") => Vec::new(),
         Some(text) => Locality::parse_list(text).map_err(|e| Error::invalid_argument(format!("label {LABEL}: {e}")))?,
@@ -20,6 +25,7 @@ pub(super) fn follow_label(spec: &mut ServiceSpec, stored: Option<&ServiceSpec>)
     Ok(())
 }
 
+/// Returns a warning if the label is set only on the containers, where it is not read.
 pub(super) fn misplaced_label(spec: &ServiceSpec) -> Option<String> {
     let misplaced = spec.run().container_labels.contains_key(LABEL) && !spec.labels.contains_key(LABEL);
     misplaced
@@ -46,10 +52,10 @@ mod tests {
             (Some("node"), None, "none"),
         ] {
             let mut spec = with(new);
-            follow_label(&mut spec, Some(&with(old))).unwrap();
+            apply_label(&mut spec, Some(&with(old))).unwrap();
             assert_eq!(spec.fields.prefer, Locality::parse_list(expected).unwrap());
         }
-        let refusal = follow_label(&mut with(Some("zone")), None).unwrap_err();
+        let refusal = apply_label(&mut with(Some("zone")), None).unwrap_err();
         assert!(refusal.message.contains("label:NAME"), "{refusal:?}");
     }
 }

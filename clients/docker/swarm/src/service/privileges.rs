@@ -1,19 +1,19 @@
-//! `Privileges` as the security options of a container, and back.
+//! Converts Swarm's `Privileges` (SELinux, seccomp and AppArmor) to security options, and back.
+//!
+//! netd stores them as strings in the syntax of `docker run --security-opt`, such as `seccomp=unconfined`.
 
 use model::{api::Payload, spec::RunSpec};
 
-use super::wire::{Privileges, Profile, given};
+use super::wire::{Privileges, Profile, non_default};
 use crate::{Error, Result};
 
+/// Returns the security options for `privileges`. The caller handles `NoNewPrivileges`, which has its own field.
 pub(super) fn to_netd(privileges: Privileges) -> Result<Vec<String>> {
-    if privileges
-        .credential_spec
-        .iter()
-        .flatten()
-        .any(|(_, value)| !value.is_empty())
-    {
+    let credential_spec = privileges.credential_spec.unwrap_or_default();
+    if credential_spec.values().any(|value| !value.is_empty()) {
         return Err(Error::invalid_argument("a credential spec needs Windows; leave it out"));
     }
+
     let mut options = Vec::new();
     let selinux = privileges.selinux.unwrap_or_default();
     if selinux.disable {
@@ -25,12 +25,13 @@ pub(super) fn to_netd(privileges: Privileges) -> Result<Vec<String>> {
             ("type", selinux.kind),
             ("level", selinux.level),
         ];
-        options.extend(
-            parts
-                .into_iter()
-                .filter_map(|(part, value)| Some(format!("label={part}:{}", given(value)?))),
-        );
+        for (part, value) in parts {
+            if !value.is_empty() {
+                options.push(format!("label={part}:{value}"));
+            }
+        }
     }
+
     for (module, profile) in [("seccomp", privileges.seccomp), ("apparmor", privileges.app_armor)] {
         let Profile { mode, profile } = profile.unwrap_or_default();
         match (module, mode.as_str()) {
@@ -43,6 +44,7 @@ pub(super) fn to_netd(privileges: Privileges) -> Result<Vec<String>> {
     Ok(options)
 }
 
+/// Converts back, and skips the options that Swarm cannot express. Returns `None` if only defaults remain.
 pub(super) fn to_swarm(run: &RunSpec) -> Option<Privileges> {
     let mut privileges = Privileges {
         no_new_privileges: run.no_new_privileges,
@@ -54,6 +56,7 @@ pub(super) fn to_swarm(run: &RunSpec) -> Option<Privileges> {
             profile: Payload(text.into()),
         })
     };
+
     for option in run.security_options.iter().filter_map(|option| option.split_once('=')) {
         match option {
             ("seccomp", "unconfined") => privileges.seccomp = profile("unconfined", ""),
@@ -72,5 +75,5 @@ pub(super) fn to_swarm(run: &RunSpec) -> Option<Privileges> {
             _ => {}
         }
     }
-    given(privileges)
+    non_default(privileges)
 }

@@ -1,4 +1,7 @@
-//! A service as Docker's clients read it.
+//! Renders a service as the JSON that Docker's clients read.
+//!
+//! netd's specification refers to networks, secrets and configs by name, and Swarm's by id. The caller supplies the
+//! ids through [`Ids`].
 
 use model::{
     Name, ServiceSpec,
@@ -15,12 +18,13 @@ use super::{
 };
 use crate::{network, time};
 
-/// Finds ids by netd's names. Where there is none, answers have the name instead.
+/// Looks up the id of an object by its name in netd. If there is none, the response shows the name instead.
 pub trait Ids {
     fn network(&self, name: &str) -> Option<String>;
     fn file(&self, kind: FileKind, name: &str) -> Option<String>;
 }
 
+/// Knows no ids, so that all references stay names.
 impl Ids for () {
     fn network(&self, _: &str) -> Option<String> {
         None
@@ -31,17 +35,17 @@ impl Ids for () {
     }
 }
 
-/// Docker's clients crash on a service without an image.
+/// Whether Docker's clients may see this service. They crash on a service without an image.
 pub fn is_visible(spec: &ServiceSpec) -> bool {
     spec.run().image.is_some()
 }
 
-/// The name with its capitals, which netd folds.
+/// Returns the service's name as the user typed it. netd's own names are in lower case.
 pub fn name(name: &Name, spec: &ServiceSpec) -> String {
     spec_annotation::spelling(name.as_str(), spec).unwrap_or_else(|| name.to_string())
 }
 
-/// The word of the filter `mode`.
+/// Returns the service's mode as the filter `mode` spells it.
 pub fn mode(spec: &ServiceSpec) -> &'static str {
     match (spec.mode, spec.job) {
         (Mode::Replicated, None) => "replicated",
@@ -51,11 +55,12 @@ pub fn mode(spec: &ServiceSpec) -> &'static str {
     }
 }
 
+/// Renders the `Spec` of a service.
 pub fn spec(name: &Name, spec: &ServiceSpec, ids: &impl Ids) -> Value {
     with_ids(spec_annotation::restore(name.as_str(), spec), ids)
 }
 
-/// The `Spec` of a task.
+/// Renders the `Spec` of a task.
 pub fn task_template(spec: &ServiceSpec, ids: &impl Ids) -> Value {
     with_ids(spec_annotation::restore_without_ranges("", spec), ids)["TaskTemplate"].take()
 }
@@ -66,26 +71,26 @@ fn with_ids(mut swarm: Spec, ids: &impl Ids) -> Value {
             attachment.target = id;
         }
     }
+
     let mut spec = json!(swarm);
     let container = &mut spec["TaskTemplate"]["ContainerSpec"];
-    for (kind, list, name, id) in [
-        (FileKind::Secret, "Secrets", "SecretName", "SecretID"),
-        (FileKind::Config, "Configs", "ConfigName", "ConfigID"),
-    ] {
-        for reference in container
-            .get_mut(list)
-            .and_then(Value::as_array_mut)
-            .into_iter()
-            .flatten()
-        {
-            let name = reference[name].as_str().unwrap_or_default();
-            reference[id] = ids.file(kind, name).unwrap_or_else(|| name.to_owned()).into();
-        }
-    }
+    add_file_ids(container, FileKind::Secret, "Secret", ids);
+    add_file_ids(container, FileKind::Config, "Config", ids);
     spec
 }
 
-/// The answer of `GET /services/ID`.
+/// Sets `SecretID` in each item of `Secrets`, or the same for configs. `noun` is the start of these keys.
+fn add_file_ids(container: &mut Value, kind: FileKind, noun: &str, ids: &impl Ids) {
+    let Some(Value::Array(references)) = container.get_mut(format!("{noun}s")) else {
+        return;
+    };
+    for reference in references {
+        let name = reference[format!("{noun}Name")].as_str().unwrap_or_default();
+        reference[format!("{noun}ID")] = ids.file(kind, name).unwrap_or_else(|| name.to_owned()).into();
+    }
+}
+
+/// Renders the response of `GET /services/ID`.
 pub fn to_docker<'n>(info: &ServiceInfo, ids: &impl Ids, networks: impl Fn(&Name) -> Option<&'n NetworkInfo>) -> Value {
     let ServiceInfo { name, service, meta } = info;
     let swarm = spec_annotation::restore(name.as_str(), &service.spec);
@@ -94,9 +99,10 @@ pub fn to_docker<'n>(info: &ServiceInfo, ids: &impl Ids, networks: impl Fn(&Name
         "Version": {"Index": meta.version},
         "CreatedAt": time::format(meta.created_ms),
         "UpdatedAt": time::format(meta.updated_ms),
-        "Endpoint": endpoint(service, &swarm, networks),
+        "Endpoint": render_endpoint(service, &swarm, networks),
     });
     answer["Spec"] = with_ids(swarm, ids);
+
     if let Some(previous) = service.previous.as_deref().filter(|previous| is_visible(previous)) {
         answer["PreviousSpec"] = spec(name, previous, ids);
     }
@@ -109,12 +115,14 @@ pub fn to_docker<'n>(info: &ServiceInfo, ids: &impl Ids, networks: impl Fn(&Name
     answer
 }
 
-fn endpoint<'n>(service: &Service, swarm: &Spec, networks: impl Fn(&Name) -> Option<&'n NetworkInfo>) -> Value {
-    let implied = || EndpointSpec {
+/// Renders `Endpoint`: the service's published ports and virtual IPs.
+fn render_endpoint<'n>(service: &Service, swarm: &Spec, networks: impl Fn(&Name) -> Option<&'n NetworkInfo>) -> Value {
+    let spec = swarm.endpoint_spec.clone().unwrap_or_else(|| EndpointSpec {
         mode: to_word(service.spec.endpoint_mode),
         ports: Vec::new(),
-    };
-    let spec = swarm.endpoint_spec.clone().unwrap_or_else(implied);
+    });
+
+    // The implicit network appears as `ingress`, which in Swarm only services with ingress ports are on.
     let has_ingress = spec.ports.iter().any(|port| port.publish_mode == "ingress");
     let shown = service
         .spec
@@ -127,11 +135,17 @@ fn endpoint<'n>(service: &Service, swarm: &Spec, networks: impl Fn(&Name) -> Opt
         Some(json!({"NetworkID": network::id(network), "Addr": address}))
     });
     let vips: Vec<_> = vips.collect();
-    let ports: Vec<_> = spec.ports.iter().map(|port| json!(allocated(service, port))).collect();
+    let ports: Vec<_> = spec
+        .ports
+        .iter()
+        .map(|port| json!(with_allocated_number(service, port)))
+        .collect();
+
     // Swarm leaves an unused endpoint empty. Terraform needs the mode here if the specification lacks it.
     if vips.is_empty() && ports.is_empty() && swarm.endpoint_spec.is_some() {
         return json!({"Spec": {}});
     }
+
     let mut endpoint = json!({"Spec": spec});
     for (key, list) in [("Ports", ports), ("VirtualIPs", vips)] {
         if !list.is_empty() {
@@ -141,23 +155,29 @@ fn endpoint<'n>(service: &Service, swarm: &Spec, networks: impl Fn(&Name) -> Opt
     endpoint
 }
 
-/// Fills in the number that netd has chosen.
-fn allocated(service: &Service, port: &Port) -> Port {
-    let mut chosen = service
+/// Fills in the published number, if the client left its choice to netd.
+fn with_allocated_number(service: &Service, port: &Port) -> Port {
+    if port.published_port != 0 {
+        return port.clone();
+    }
+
+    let mut automatic = service
         .ports
         .values()
-        .filter(|p| p.auto && port.published_port == 0)
-        .map(|p| p.spec);
-    let chosen = chosen.find(|p| {
-        p.target == port.target_port && p.proto.to_string() == port.protocol && to_word(p.mode) == port.publish_mode
+        .filter(|stored| stored.auto)
+        .map(|stored| stored.spec);
+    let allocated = automatic.find(|spec| {
+        spec.target == port.target_port
+            && spec.proto.to_string() == port.protocol
+            && to_word(spec.mode) == port.publish_mode
     });
     Port {
-        published_port: chosen.map_or(port.published_port, |p| p.published),
+        published_port: allocated.map_or(0, |spec| spec.published),
         ..port.clone()
     }
 }
 
-/// `UpdateStatus.State`
+/// Returns `UpdateStatus.State`, or `None` if the service has no rollout.
 pub fn update_state(service: &Service) -> Option<&'static str> {
     Some(state_and_message(service.rollout.as_ref()?.state).0)
 }
@@ -178,13 +198,14 @@ fn update_status(ServiceInfo { service, meta, .. }: &ServiceInfo) -> Option<Valu
     let (state, message) = state_and_message(rollout.state);
     let message = match (rollout.message.as_str(), rollout.state) {
         ("", _) => message.to_owned(),
-        (why, RolloutState::RollbackStarted) => format!("update rolled back: {why}"),
-        (why, _) => format!("{message}: {why}"),
+        (reason, RolloutState::RollbackStarted) => format!("update rolled back: {reason}"),
+        (reason, _) => format!("{message}: {reason}"),
     };
-    let at = |ms: Option<u64>| time::format(ms.unwrap_or(meta.updated_ms));
-    let mut status = json!({"State": state, "Message": message, "StartedAt": at(meta.rollout_started_ms)});
+
+    let format_time = |ms: Option<u64>| time::format(ms.unwrap_or(meta.updated_ms));
+    let mut status = json!({"State": state, "Message": message, "StartedAt": format_time(meta.rollout_started_ms)});
     if !rollout.is_open() {
-        status["CompletedAt"] = at(meta.rollout_ended_ms).into();
+        status["CompletedAt"] = format_time(meta.rollout_ended_ms).into();
     }
     Some(status)
 }

@@ -1,4 +1,9 @@
-//! From the body of a create or update to netd's specification.
+//! Turns the body of a service's creation or update into netd's specification, without any I/O.
+//!
+//! [`build_spec`] runs the steps in order. In this module `swarm` is the specification that the client sent, `spec` is
+//! its translation, and `stored` is the existing service, or `None` at a creation.
+
+use std::collections::BTreeSet;
 
 use model::{Name, ServiceSpec, api::NetworkInfo, intent::Service};
 use serde_json::Value;
@@ -18,9 +23,9 @@ use crate::{
 
 /// Checks and converts a service without a cluster, and returns its warnings too. Networks must be given by name.
 pub fn translate(body: &Value) -> Result<(Name, ServiceSpec, Vec<String>)> {
-    let swarm = read_with_network_names(body)?;
-    let name = check::name(&swarm.name)?;
-    let spec = specification(&name, &swarm, None, &[])?;
+    let swarm = parse_with_network_names(body)?;
+    let name = check::parse_name(&swarm.name)?;
+    let spec = build_spec(&name, &swarm, None, &[])?;
     let doubts = doubts::find(&swarm, &spec, None, &[]);
     Ok((
         name,
@@ -29,9 +34,9 @@ pub fn translate(body: &Value) -> Result<(Name, ServiceSpec, Vec<String>)> {
     ))
 }
 
-/// Takes each network but `host` and `bridge` for the name of an overlay, which need not exist.
-pub(super) fn read_with_network_names(body: &Value) -> Result<Spec> {
-    let mut swarm = read(body)?;
+/// Parses a body whose networks are given by name. All but `host` and `bridge` count as overlays, and need not exist.
+pub(super) fn parse_with_network_names(body: &Value) -> Result<Spec> {
+    let mut swarm = parse_body(body)?;
     for attachment in &mut swarm.task_template.networks {
         if let Ok(predefined) = network::find([], &attachment.target) {
             attachment.target = predefined.id();
@@ -40,7 +45,8 @@ pub(super) fn read_with_network_names(body: &Value) -> Result<Spec> {
     Ok(swarm)
 }
 
-pub(super) fn read(body: &Value) -> Result<Spec> {
+/// Parses a body, and fills in the defaults that Swarm stores.
+pub(super) fn parse_body(body: &Value) -> Result<Spec> {
     let mut swarm = json::from_value(body)?;
     defaults::normalize(&mut swarm);
     Ok(swarm)
@@ -67,40 +73,25 @@ pub(super) fn resolve_networks(swarm: &mut Spec, networks: &[NetworkInfo]) -> Re
     Ok(())
 }
 
-/// The specification of a new service, or the next one of `stored`.
-pub(super) fn specification(
-    name: &Name,
-    swarm: &Spec,
-    stored: Option<&Service>,
-    nodes: &[Node],
-) -> Result<ServiceSpec> {
+/// Builds the specification of a new service, or the next one of `stored`.
+pub(super) fn build_spec(name: &Name, swarm: &Spec, stored: Option<&Service>, nodes: &[Node]) -> Result<ServiceSpec> {
+    let stored_spec = stored.map(|stored| &stored.spec);
     let swarm = &with_known_words(swarm.clone());
-    check::spec(swarm)?;
+    check::check_spec(swarm)?;
+
     let mut spec = convert::to_netd(swarm.clone(), nodes)?;
-    convert::check_address_labels(&spec, stored.map(|stored| &stored.spec))?;
+    convert::check_address_labels(&spec, stored_spec)?;
     if let Some(stored) = stored {
-        if !swarm.name.eq_ignore_ascii_case(name.as_str()) {
-            return Err(Error::unimplemented("renaming services is not supported"));
-        }
-        if (spec.mode, spec.job.is_some()) != (stored.spec.mode, stored.spec.job.is_some()) {
-            return Err(Error::unimplemented("service mode change is not allowed"));
-        }
-        let shown = spec_annotation::restore(name.as_str(), &stored.spec);
-        let forced = policies::need_new_tasks(&shown.task_template, &swarm.task_template);
-        let mut shown = convert::to_netd(shown, nodes)?;
-        // Constraints depend on the nodes, which may have changed since.
-        shown.placement.constraints = placement::respell(&stored.spec.placement.constraints)?;
-        spec = merge(&stored.spec, &shown, &spec)?;
-        if forced {
-            spec.env.insert(ServiceSpec::RESTART.into(), stored.changed.to_string());
-        }
+        spec = merge_update(name, swarm, &spec, stored, nodes)?;
     }
-    port_addresses::apply(&mut spec, stored.map(|stored| &stored.spec))?;
-    host_access::follow_labels(&mut spec, stored.map(|stored| &stored.spec))?;
-    field_labels::follow_labels(&mut spec, stored.map(|stored| &stored.spec))?;
+
+    port_addresses::apply(&mut spec, stored_spec)?;
+    host_access::apply_labels(&mut spec, stored_spec)?;
+    field_labels::apply_labels(&mut spec, stored_spec)?;
     set_newer_fields(&mut spec, swarm, stored);
-    prefer::follow_label(&mut spec, stored.map(|stored| &stored.spec))?;
-    // Only at the creation: the name may be part of a volume's.
+    prefer::apply_label(&mut spec, stored_spec)?;
+
+    // The spelling is fixed at the creation, because it may become part of a volume's name.
     if stored.is_none() && swarm.name != name.as_str() {
         spec.annotations
             .insert(ServiceSpec::SPELLING.into(), swarm.name.clone());
@@ -108,6 +99,34 @@ pub(super) fn specification(
     let health = swarm.task_template.container_spec.healthcheck.clone();
     policies::docker_health(&health.unwrap_or_default())?.store(&mut spec);
     spec_annotation::store(name.as_str(), &mut spec, swarm);
+    Ok(spec)
+}
+
+/// Merges `wanted`, the conversion of `swarm`, into the stored specification. Refuses a new name or mode.
+fn merge_update(
+    name: &Name,
+    swarm: &Spec,
+    wanted: &ServiceSpec,
+    stored: &Service,
+    nodes: &[Node],
+) -> Result<ServiceSpec> {
+    if !swarm.name.eq_ignore_ascii_case(name.as_str()) {
+        return Err(Error::unimplemented("renaming services is not supported"));
+    }
+    if wanted.mode != stored.spec.mode || wanted.job.is_some() != stored.spec.job.is_some() {
+        return Err(Error::unimplemented("service mode change is not allowed"));
+    }
+
+    let shown = spec_annotation::restore(name.as_str(), &stored.spec);
+    let needs_new_tasks = policies::need_new_tasks(&shown.task_template, &swarm.task_template);
+    let mut shown = convert::to_netd(shown, nodes)?;
+    // The translation of constraints depends on the nodes, which may have changed since the service was stored.
+    shown.placement.constraints = placement::normalize_constraints(&stored.spec.placement.constraints)?;
+
+    let mut spec = merge(&stored.spec, &shown, wanted)?;
+    if needs_new_tasks {
+        spec.env.insert(ServiceSpec::RESTART.into(), stored.changed.to_string());
+    }
     Ok(spec)
 }
 
@@ -122,24 +141,33 @@ fn with_known_words(mut swarm: Spec) -> Spec {
 fn set_newer_fields(spec: &mut ServiceSpec, swarm: &Spec, stored: Option<&Service>) {
     let task = &swarm.task_template;
     spec.fields.platforms = task.placement.as_ref().map(placement::platforms).unwrap_or_default();
-    let unset = |swarm: &Spec| container::unset_variables(&swarm.task_template.container_spec.env);
-    // A service from release 0.2 must not lose its tasks to these fields when it is only scaled.
-    let keeps_tasks = |old: &ServiceSpec| {
-        let before = spec_annotation::restore_without_ranges("", old);
-        !old.replaces(spec) && unset(&before) == unset(swarm) && Options::of(&before) == Options::of(swarm)
-    };
-    if !stored.is_some_and(|stored| keeps_tasks(&stored.spec)) {
-        spec.fields.unset_env = unset(swarm);
+
+    // Setting these fields replaces the tasks, which must not happen when a service from release 0.2 is only scaled.
+    if !stored.is_some_and(|stored| keeps_tasks(&stored.spec, spec, swarm)) {
+        spec.fields.unset_env = unset_variables(swarm);
         Options::of(swarm).store(&mut spec.fields);
     }
-    let rules = |spec: &ServiceSpec| {
-        (
-            spec.placement.constraints.clone(),
-            spec.limits.cpu_milli,
-            spec.limits.memory,
-        )
-    };
-    if stored.is_none_or(|stored| rules(&stored.spec) != rules(spec)) {
-        spec.fields.swarm_placement = !json::is_default(&rules(spec));
+
+    if stored.is_none_or(|stored| changes_constraints_or_limits(&stored.spec, spec)) {
+        let has_limits = spec.limits.cpu_milli != 0 || spec.limits.memory != 0;
+        spec.fields.swarm_placement = has_limits || !spec.placement.constraints.is_empty();
     }
+}
+
+/// Whether the client has changed nothing that requires new tasks.
+fn keeps_tasks(old: &ServiceSpec, new: &ServiceSpec, swarm: &Spec) -> bool {
+    let old_swarm = spec_annotation::restore_without_ranges("", old);
+    !old.replaces(new)
+        && unset_variables(&old_swarm) == unset_variables(swarm)
+        && Options::of(&old_swarm) == Options::of(swarm)
+}
+
+fn unset_variables(swarm: &Spec) -> BTreeSet<String> {
+    container::unset_variables(&swarm.task_template.container_spec.env)
+}
+
+fn changes_constraints_or_limits(old: &ServiceSpec, new: &ServiceSpec) -> bool {
+    old.placement.constraints != new.placement.constraints
+        || old.limits.cpu_milli != new.limits.cpu_milli
+        || old.limits.memory != new.limits.memory
 }

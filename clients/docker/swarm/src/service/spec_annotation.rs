@@ -1,7 +1,11 @@
 //! Keeps the part of Swarm's specification that netd's lacks: unused fields, spelling, order, explicit defaults.
 //!
-//! The annotation is a tree with the specification's keys. A leaf is `[FINGERPRINT, VALUE]`. The value replaces the one
-//! converted from netd's fields, but only while that has the fingerprint. So a change by netctl wins.
+//! Clients expect to read back exactly what they sent. So the difference between the request and its round trip
+//! through `convert` is stored in an annotation of the service.
+//!
+//! The annotation is a JSON tree with the specification's keys. A leaf is `[FINGERPRINT, VALUE]`: the client's value,
+//! and a hash of the converted value that it replaces. If netctl changes the field later, the hash no longer matches,
+//! and clients see netctl's value.
 
 use std::collections::BTreeSet;
 
@@ -13,44 +17,49 @@ use super::{convert, wire::Spec};
 use crate::derived_id;
 
 const ANNOTATION: &str = "docker.spec";
+// The positions within a leaf.
+const FINGERPRINT: usize = 0;
+const VALUE: usize = 1;
 
 /// Annotates `spec`, so that [`restore`] returns `swarm`.
 pub(super) fn store(name: &str, spec: &mut ServiceSpec, swarm: &Spec) {
-    // Their order alone could outgrow the annotation.
+    // The ports of ranges are left out. Recording their order alone could exceed the size limit of an annotation.
     let mut swarm = swarm.clone();
     convert::remove_ranges(&mut swarm, &spec.fields.port_ranges);
+
     match difference(&json!(convert::to_swarm(name, spec)), &json!(swarm)) {
         Some(tree) => spec.annotations.insert(ANNOTATION.into(), tree.to_string()),
         None => spec.annotations.remove(ANNOTATION),
     };
 }
 
-/// Ignores a damaged annotation, which any client of netd could write.
+/// Returns the specification as the client sent it. Ignores a damaged annotation, which any client of netd could write.
 pub(super) fn restore(name: &str, spec: &ServiceSpec) -> Spec {
     let mut swarm = restore_without_ranges(name, spec);
     convert::add_ranges(&mut swarm, &spec.fields.port_ranges);
     swarm
 }
 
+/// Like [`restore`], but does not expand port ranges.
 pub(super) fn restore_without_ranges(name: &str, spec: &ServiceSpec) -> Spec {
     let converted = convert::to_swarm(name, spec);
-    let restored = tree(spec).and_then(|tree| {
+    let restored = read_tree(spec).and_then(|tree| {
         let mut swarm = json!(converted);
-        apply(&mut swarm, tree);
+        apply_tree(&mut swarm, tree);
         Spec::deserialize(swarm).ok()
     });
     restored.unwrap_or(converted)
 }
 
-/// The name as it was typed, if it has capitals.
+/// Returns the service's name as it was typed, if it has capitals.
 pub(super) fn spelling(name: &str, spec: &ServiceSpec) -> Option<String> {
-    tree(spec)?["Name"][1]
+    read_tree(spec)?["Name"][VALUE]
         .as_str()
         .filter(|typed| typed.eq_ignore_ascii_case(name))
         .map(str::to_owned)
 }
 
-fn tree(spec: &ServiceSpec) -> Option<Value> {
+fn read_tree(spec: &ServiceSpec) -> Option<Value> {
     serde_json::from_str(spec.annotations.get(ANNOTATION)?).ok()
 }
 
@@ -61,11 +70,12 @@ fn fingerprint(value: &Value) -> String {
     }
 }
 
+/// Returns the tree that turns `converted` into `wanted`, or `None` if they are equal.
 fn difference(converted: &Value, wanted: &Value) -> Option<Value> {
     match (converted, wanted) {
         _ if converted == wanted => None,
-        (Value::Object(one), Value::Object(other)) => {
-            let keys: BTreeSet<_> = one.keys().chain(other.keys()).collect();
+        (Value::Object(converted_fields), Value::Object(wanted_fields)) => {
+            let keys: BTreeSet<_> = converted_fields.keys().chain(wanted_fields.keys()).collect();
             let branch = |key: &String| Some((key.clone(), difference(&converted[key], &wanted[key])?));
             Some(Map::from_iter(keys.into_iter().filter_map(branch)).into())
         }
@@ -73,15 +83,15 @@ fn difference(converted: &Value, wanted: &Value) -> Option<Value> {
     }
 }
 
-fn apply(target: &mut Value, tree: Value) {
+fn apply_tree(target: &mut Value, tree: Value) {
     match (target, tree) {
         (Value::Object(fields), Value::Object(branches)) => {
             for (key, branch) in branches {
-                apply(fields.entry(key).or_insert(Value::Null), branch);
+                apply_tree(fields.entry(key).or_insert(Value::Null), branch);
             }
             fields.retain(|_, value| !value.is_null());
         }
-        (target, leaf) if leaf[0] == fingerprint(target) => target.clone_from(&leaf[1]),
+        (target, leaf) if leaf[FINGERPRINT] == fingerprint(target) => target.clone_from(&leaf[VALUE]),
         _ => {}
     }
 }

@@ -136,9 +136,9 @@ fn write(body: &Value, stored: Option<&ServiceSpec>) -> Result<ServiceSpec> {
         spec,
         ..Service::default()
     });
-    request::specification(
+    request::build_spec(
         &web(),
-        &request::read(body)?,
+        &request::parse_body(body)?,
         stored.as_ref(),
         &[Node::deserialize(node).unwrap()],
     )
@@ -356,7 +356,12 @@ fn with_range(label: &str, stored: Option<&ServiceSpec>) -> Result<ServiceSpec> 
         spec: spec.clone(),
         ..Service::default()
     });
-    request::specification(&"web".parse().unwrap(), &request::read(&body)?, stored.as_ref(), &[])
+    request::build_spec(
+        &"web".parse().unwrap(),
+        &request::parse_body(&body)?,
+        stored.as_ref(),
+        &[],
+    )
 }
 
 #[test]

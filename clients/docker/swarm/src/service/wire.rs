@@ -1,4 +1,6 @@
-//! Swarm's `ServiceSpec`. Durations are in ns.
+//! The JSON types of Swarm's `ServiceSpec`, and helpers to convert their values.
+//!
+//! The reference of Docker's Engine API describes the fields. All durations are in nanoseconds.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +12,11 @@ use crate::{Error, Result, json::is_default};
 
 type Labels = BTreeMap<String, String>;
 
-/// Declares JSON objects. Answers omit empty fields, except those after `always`.
+/// Declares a serde struct for each JSON object.
+///
+/// A field's key is its name in PascalCase, unless a literal follows the name, as in `tty "TTY": bool`. Every field is
+/// optional when read. When written, empty fields are omitted like Go's `omitempty`, except those in the
+/// `always` block.
 macro_rules! objects {
     ($($name:ident { $($field:ident $($key:literal)?: $type:ty),* $(,)? }
         $(always { $($kept:ident $($kept_key:literal)?: $kept_type:ty),* })?;)*) => {$(
@@ -31,6 +37,7 @@ objects! {
         networks: Vec<Attachment>,
         endpoint_spec: Option<EndpointSpec>,
     } always { labels: Labels, task_template: TaskTemplate, mode: Mode };
+
     TaskTemplate {
         resources: Option<Resources>,
         restart_policy: Option<RestartPolicy>,
@@ -39,6 +46,7 @@ objects! {
         log_driver: Option<Driver>,
         runtime: String,
     } always { container_spec: ContainerSpec, force_update: u64 };
+
     ContainerSpec {
         image: String,
         labels: Labels,
@@ -69,6 +77,7 @@ objects! {
         ulimits: Vec<Ulimit>,
         oom_score_adj: i32,
     };
+
     Privileges {
         credential_spec: Option<Labels>,
         selinux "SELinuxContext": Option<SelinuxContext>,
@@ -77,6 +86,7 @@ objects! {
     } always { no_new_privileges: bool };
     SelinuxContext {} always { disable: bool, user: String, role: String, kind "Type": String, level: String };
     Profile { mode: String, profile: Payload };
+
     Mount {
         kind "Type": String,
         source: String,
@@ -97,6 +107,7 @@ objects! {
     VolumeOptions { no_copy: bool, labels: Labels, subpath: String, driver_config: Option<Driver> };
     TmpfsOptions { size_bytes: u64, mode: u32, options: Vec<Vec<String>> };
     Driver { name: String, options: Labels };
+
     Healthcheck {
         test: Vec<String>,
         interval: i64,
@@ -106,10 +117,12 @@ objects! {
         retries: u32,
     };
     DnsConfig { nameservers: Vec<String>, search: Vec<String>, options: Vec<String> };
+
     SecretReference { file: Option<FileTarget>, secret_name: String };
     ConfigReference { file: Option<FileTarget>, config_name: String };
     FileTarget {} always { name: String, uid "UID": String, gid "GID": String, mode: u32 };
     Ulimit {} always { name: String, hard: i64, soft: i64 };
+
     Resources {
         limits: Option<Amounts>,
         reservations: Option<Amounts>,
@@ -119,12 +132,15 @@ objects! {
     Amounts { nano_cpus "NanoCPUs": u64, memory_bytes: u64, pids: i64, generic_resources: Vec<GenericResource> };
     GenericResource { discrete_resource_spec: Option<DiscreteResource> };
     DiscreteResource { kind: String, value: i64 };
+
     RestartPolicy { condition: String, delay: Option<i64>, window: Option<i64> } always { max_attempts: u64 };
     Placement { constraints: Vec<String>, preferences: Vec<Preference>, max_replicas: u32, platforms: Vec<Platform> };
     Preference {} always { spread: Spread };
     Spread {} always { spread_descriptor: String };
     Platform { architecture: String, os "OS": String };
+
     Attachment { target: String, aliases: Vec<String>, driver_opts: Labels };
+
     Mode {
         replicated: Option<Replicated>,
         global: Option<Global>,
@@ -134,22 +150,24 @@ objects! {
     Replicated { replicas: Option<u32> };
     Global {};
     ReplicatedJob { max_concurrent: Option<u32>, total_completions: Option<u32> };
+
     UpdateConfig {
         delay: i64,
         failure_action: String,
         monitor: i64,
         order: String,
     } always { parallelism: u32, max_failure_ratio: f64 };
+
     EndpointSpec { mode: String, ports: Vec<Port> };
     Port { name: String, protocol: String, target_port: u16, published_port: u16, publish_mode: String };
 }
 
-/// `None` for an empty value, which Go's clients cannot tell from an absent one.
-pub(super) fn given<T: Default + PartialEq>(value: T) -> Option<T> {
+/// Maps an empty value to `None`, since Go's clients cannot tell it from an absent one.
+pub(super) fn non_default<T: Default + PartialEq>(value: T) -> Option<T> {
     (!is_default(&value)).then_some(value)
 }
 
-/// Rounds up, so that a short time does not become none.
+/// Converts to milliseconds. Rounds up, so that a short duration does not become 0, which means "unset".
 pub(super) fn to_ms(ns: i64) -> u64 {
     ns.max(0).cast_unsigned().div_ceil(1_000_000)
 }
@@ -158,11 +176,12 @@ pub(super) fn to_ns(ms: u64) -> i64 {
     i64::try_from(ms.saturating_mul(1_000_000)).unwrap_or(i64::MAX)
 }
 
-/// Reads one of netd's enums, whose words are Swarm's. `refusal` precedes an unknown word.
+/// Parses one of netd's enums whose serde names equal Swarm's keywords. `refusal` starts the error's message.
 pub(super) fn from_word<T: DeserializeOwned>(word: &str, refusal: &str) -> Result<T> {
     T::deserialize(Value::from(word)).map_err(|_| Error::invalid(format!("{refusal}: {word:?}")))
 }
 
+/// Returns the keyword of such an enum: the inverse of [`from_word`].
 pub(super) fn to_word(value: impl Serialize) -> String {
     json!(value).as_str().unwrap_or_default().to_owned()
 }

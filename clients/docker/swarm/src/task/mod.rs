@@ -1,4 +1,13 @@
-//! Swarm's tasks, derived from netd's slots and their runs.
+//! Derives Swarm's tasks from netd's state, which has no object for a task.
+//!
+//! A service has numbered *slots*, one for each replica. Each start of a slot's container is a *run*, and a node
+//! reports the recent runs of each slot as a [`TaskHistory`], newest first. The tasks of a service are:
+//!
+//! - one for each reported run;
+//! - one for each slot that has ended for good ([`JobInfo`]), but that no node reports any longer;
+//! - a pending one for each replica that has no node yet.
+//!
+//! `query` selects tasks, `status` maps their states, `json` renders them, and `removed` covers removed services.
 
 mod json;
 mod query;
@@ -24,12 +33,12 @@ pub use query::FILTERS;
 pub use removed::RemovedService;
 pub use status::Task;
 
-/// Most listed tasks of a service that wait for a node.
+/// The maximum number of pending tasks that are listed for a service.
 const MAX_PENDING: usize = 10_000;
-/// Most listed slots of a job that have ended.
+/// The maximum number of ended slots that are listed for a job.
 const MAX_ENDED: usize = 100_000;
 
-/// The objects of netd's watches, by their keys.
+/// The state from which tasks are derived. Each map has the keys of netd's watch for that kind of object.
 #[derive(Debug, Clone, Copy)]
 pub struct Tasks<'a> {
     pub services: &'a Map<String, ServiceInfo>,
@@ -42,12 +51,15 @@ pub struct Tasks<'a> {
 }
 
 impl<'a> Tasks<'a> {
-    /// A service's `ServiceStatus`. It costs only that service's tasks.
+    /// Renders a service's `ServiceStatus`, in time proportional to that service's tasks.
     pub fn service_status(self, info: &'a ServiceInfo) -> Value {
         let spec = &info.service.spec;
-        let running = self.reported(info).filter(|task| task.state() == "running").count();
+        let running = self
+            .reported_tasks(info)
+            .filter(|task| task.state() == "running")
+            .count();
         let desired = match spec.mode {
-            Mode::Global => json!(self.reported(info).filter(|task| task.current).count()),
+            Mode::Global => json!(self.reported_tasks(info).filter(|task| task.current).count()),
             Mode::Replicated => json!(
                 spec.job
                     .and_then(|job| job.max_concurrent)
@@ -58,7 +70,7 @@ impl<'a> Tasks<'a> {
         json!({"RunningTasks": running, "DesiredTasks": desired, "CompletedTasks": completed})
     }
 
-    /// The nodes that a service's tasks refer to, known or not.
+    /// Returns the nodes that a service's tasks refer to, including unknown ones.
     pub fn nodes_of(self, info: &ServiceInfo) -> BTreeSet<NodeId> {
         let ended = self.job(info).into_iter().flat_map(|job| job.ran_on.keys().copied());
         self.histories_of(info)
@@ -67,22 +79,22 @@ impl<'a> Tasks<'a> {
             .collect()
     }
 
-    /// The tasks that Swarm would list: it forgets the slots that scaling has removed.
-    fn listed(self, info: &'a ServiceInfo) -> Vec<Task<'a>> {
-        let (mut tasks, spec) = (self.all(info), &info.service.spec);
+    /// Returns the tasks that Swarm would list. Swarm forgets the slots that scaling has removed.
+    fn listed_tasks(self, info: &'a ServiceInfo) -> Vec<Task<'a>> {
+        let spec = &info.service.spec;
+        let mut tasks = self.all_tasks(info);
         if spec.mode == Mode::Replicated && spec.job.is_none() {
             let slots: BTreeSet<u32> = tasks.iter().filter(|task| task.current).map(|task| task.slot).collect();
-            let ended = |slot| {
-                self.job(info)
-                    .is_some_and(|ends| ends.completed.contains(slot) || ends.failed.contains(slot))
-            };
-            tasks.retain(|task| slots.contains(&task.listed_slot()) || ended(task.listed_slot()));
+            let job = self.job(info);
+            tasks.retain(|task| slots.contains(&task.listed_slot()) || has_ended(job, task.listed_slot()));
             self.limit_history(info, &mut tasks);
         }
         tasks
     }
 
-    /// Each node keeps the whole limit for a slot. Swarm counts all nodes together.
+    /// Drops each slot's oldest ended tasks beyond the history limit.
+    ///
+    /// Each node applies the limit to its own runs of a slot, whereas Swarm counts all nodes together.
     fn limit_history(self, info: &'a ServiceInfo, tasks: &mut Vec<Task<'a>>) {
         let Some(limit) = self
             .histories_of(info)
@@ -92,8 +104,9 @@ impl<'a> Tasks<'a> {
         else {
             return;
         };
-        let begun = |task: &Task<'a>| task.run().map(|run| run.created_ms);
-        tasks.sort_by_key(|task| (task.listed_slot(), !task.current, Reverse(begun(task))));
+
+        let created_ms = |task: &Task<'a>| task.run().map(|run| run.created_ms);
+        tasks.sort_by_key(|task| (task.listed_slot(), !task.current, Reverse(created_ms(task))));
         let mut counts = BTreeMap::<u32, u32>::new();
         tasks.retain(|task| {
             let count = counts.entry(task.listed_slot()).or_default();
@@ -102,13 +115,14 @@ impl<'a> Tasks<'a> {
         });
     }
 
-    fn all(self, info: &'a ServiceInfo) -> Vec<Task<'a>> {
-        let mut tasks: Vec<_> = self.reported(info).collect();
+    fn all_tasks(self, info: &'a ServiceInfo) -> Vec<Task<'a>> {
+        let mut tasks: Vec<_> = self.reported_tasks(info).collect();
         tasks.extend(self.unreported_ends(info, &tasks));
-        tasks.extend(self.pending(info, &tasks));
+        tasks.extend(self.pending_tasks(info, &tasks));
         tasks
     }
 
+    /// Returns a service's histories, which are adjacent in the map because their keys start with its name.
     fn histories_of(self, info: &ServiceInfo) -> impl Iterator<Item = &'a TaskHistory> + use<'a> {
         let prefix = format!("{}.", info.name);
         let histories = self.histories.after(Some(prefix.clone()));
@@ -116,23 +130,25 @@ impl<'a> Tasks<'a> {
         histories.map(|(_, history)| history)
     }
 
-    fn reported(self, info: &'a ServiceInfo) -> impl Iterator<Item = Task<'a>> {
+    fn reported_tasks(self, info: &'a ServiceInfo) -> impl Iterator<Item = Task<'a>> {
         self.histories_of(info)
             .flat_map(move |history| self.runs(info, history))
     }
 
+    /// Returns a task for each run, or none if the node is unknown or the history is of an older service of this name.
     fn runs(self, info: &'a ServiceInfo, history: &'a TaskHistory) -> impl Iterator<Item = Task<'a>> {
         let node = self.node(history.node);
-        let known = node.is_some() && history.service_id == info.meta.id;
-        // As in netd's balancing, a service keeps its doubted tasks while it has no others.
+        let is_known = node.is_some() && history.service_id == info.meta.id;
+        let runs = if is_known { &history.runs[..] } else { &[] };
+        // As in netd's balancing, a service keeps the tasks on a dead node while it has no others.
         let lost = self.is_down(history.node) && info.service.spec.job.is_none() && self.runs_on_live_node(info);
-        let runs = history.runs.iter().filter(move |_| known).enumerate();
-        runs.map(move |(at, status)| Task {
+
+        runs.iter().enumerate().map(move |(index, status)| Task {
             service: info,
             slot: history.slot,
             node,
             status: history.with_reason(status),
-            current: history.desired && at == 0 && failed_for(info, status).is_none(),
+            current: history.desired && index == 0 && replaced_slot(info, status).is_none(),
             lost,
             left_behind: None,
         })
@@ -144,24 +160,28 @@ impl<'a> Tasks<'a> {
 
     fn runs_on_live_node(self, info: &ServiceInfo) -> bool {
         self.histories_of(info).any(|history| {
-            let runs = history.runs.first().is_some_and(|run| run.state == TaskState::Running);
-            history.desired && runs && !self.is_down(history.node)
+            let is_running = history.runs.first().is_some_and(|run| run.state == TaskState::Running);
+            history.desired && is_running && !self.is_down(history.node)
         })
     }
 
-    /// The log knows all ends of a job; nodes report only their newest.
+    /// Returns tasks for the ended slots that `reported` lacks. The managers know them all; nodes report only
+    /// the newest.
     fn unreported_ends(self, info: &'a ServiceInfo, reported: &[Task<'a>]) -> Vec<Task<'a>> {
         let Some(job) = self.job(info) else {
             return Vec::new();
         };
-        // A lasting service keeps its ends when only the rules for running tasks change.
-        let lasting = info.service.spec.job.is_none();
-        let known = reported
+
+        // A service that is no job keeps its ended slots when only the rules for running tasks change, so its reports
+        // count in any generation.
+        let is_job = info.service.spec.job.is_some();
+        let known: BTreeSet<u32> = reported
             .iter()
-            .filter(|task| lasting || task.generation() == job.generation);
-        let known = known
-            .filter(|task| task.current || task.status.state == TaskState::Complete || job.failed.contains(task.slot));
-        let known: BTreeSet<u32> = known.map(|task| task.slot).collect();
+            .filter(|task| !is_job || task.generation() == job.generation)
+            .filter(|task| task.current || task.status.state == TaskState::Complete || job.failed.contains(task.slot))
+            .map(|task| task.slot)
+            .collect();
+
         let ended = job.completed.iter().chain(job.failed.iter()).take(MAX_ENDED);
         ended
             .filter(|slot| !known.contains(slot))
@@ -169,6 +189,7 @@ impl<'a> Tasks<'a> {
             .collect()
     }
 
+    /// Builds the task of an ended slot from the managers' record alone.
     fn job_end(self, info: &'a ServiceInfo, job: &JobInfo, slot: u32) -> Task<'a> {
         let ran_on = job.ran_on.iter().find(|(_, slots)| slots.contains(slot));
         let state = if job.failed.contains(slot) {
@@ -187,33 +208,42 @@ impl<'a> Tasks<'a> {
         }
     }
 
-    /// The lowest free slots stand for the tasks without a node.
-    fn pending(self, info: &'a ServiceInfo, known: &[Task<'a>]) -> Vec<Task<'a>> {
-        let (spec, job) = (&info.service.spec, self.job(info));
+    /// Returns a task for each replica that waits for a node. They get the lowest free slot numbers.
+    fn pending_tasks(self, info: &'a ServiceInfo, known: &[Task<'a>]) -> Vec<Task<'a>> {
+        let spec = &info.service.spec;
         if spec.mode == Mode::Global {
             return Vec::new();
         }
-        let ended = |slot: u32| job.is_some_and(|job| job.completed.contains(slot) || job.failed.contains(slot));
-        let placed = known.iter().filter(|task| task.current && !ended(task.slot));
-        let placed: BTreeSet<u32> = placed.map(|task| task.slot).collect();
-        let left = spec
+
+        let job = self.job(info);
+        let placed: BTreeSet<u32> = known
+            .iter()
+            .filter(|task| task.current && !has_ended(job, task.slot))
+            .map(|task| task.slot)
+            .collect();
+
+        let unfinished = spec
             .replicas
             .saturating_sub(job.map_or(0, |job| job.completed.len() + job.failed.len()));
-        let wanted = left.min(spec.job.and_then(|job| job.max_concurrent).map_or(u32::MAX, u32::from));
+        let wanted = unfinished.min(spec.job.and_then(|job| job.max_concurrent).map_or(u32::MAX, u32::from));
         let missing = (wanted as usize).saturating_sub(placed.len()).min(MAX_PENDING);
-        let free = (1..=spec.replicas).filter(|slot| !placed.contains(slot) && !ended(*slot));
-        let task = |slot| Task {
-            service: info,
-            slot,
-            node: None,
-            status: Cow::Owned(TaskStatus::of(TaskState::New)),
-            current: true,
-            lost: false,
-            left_behind: None,
-        };
-        free.take(missing).map(task).collect()
+
+        let free_slots = (1..=spec.replicas).filter(|slot| !placed.contains(slot) && !has_ended(job, *slot));
+        free_slots
+            .take(missing)
+            .map(|slot| Task {
+                service: info,
+                slot,
+                node: None,
+                status: Cow::Owned(TaskStatus::of(TaskState::New)),
+                current: true,
+                lost: false,
+                left_behind: None,
+            })
+            .collect()
     }
 
+    /// Returns the record of the service's ended slots, unless it is from another generation.
     fn job(self, info: &ServiceInfo) -> Option<&'a JobInfo> {
         self.jobs
             .get(info.name.as_str())
@@ -225,8 +255,14 @@ impl<'a> Tasks<'a> {
     }
 }
 
-/// The slot that a failed additional task of a start-first update stood in for. Swarm lists the failure there.
-fn failed_for(info: &ServiceInfo, status: &TaskStatus) -> Option<u32> {
-    let counts = status.state.is_failure() && info.service.spec.mode == Mode::Replicated;
-    status.run.as_ref()?.stands_for.filter(|_| counts)
+fn has_ended(job: Option<&JobInfo>, slot: u32) -> bool {
+    job.is_some_and(|job| job.completed.contains(slot) || job.failed.contains(slot))
+}
+
+/// For a failed extra task of a start-first update, returns the slot that it was to replace. Swarm lists it there.
+fn replaced_slot(info: &ServiceInfo, status: &TaskStatus) -> Option<u32> {
+    if !status.state.is_failure() || info.service.spec.mode != Mode::Replicated {
+        return None;
+    }
+    status.run.as_ref()?.stands_for
 }

@@ -1,4 +1,7 @@
-//! The identity and state of one task, in Swarm's terms.
+//! Maps one task's identity and state from netd's terms to Swarm's.
+//!
+//! A *slot* is one replica of a service, and a *run* is one start of its container. The *generation* numbers the
+//! specifications that a service's tasks have had.
 
 use std::borrow::Cow;
 
@@ -10,19 +13,19 @@ use model::{
 
 use crate::derived_id;
 
-/// A run of a slot, or a slot that has none.
+/// A task as Swarm sees it: one run of a slot, or a slot that has no run.
 #[derive(Debug, Clone)]
 pub struct Task<'a> {
     pub service: &'a ServiceInfo,
-    /// As netd counts it.
+    /// The slot's number in netd, which can differ from the one that clients see.
     pub slot: u32,
     pub node: Option<&'a NodeInfo>,
     pub status: Cow<'a, TaskStatus>,
-    /// Whether it fills its slot now.
+    /// Whether this is the slot's present task, and not part of its history.
     pub(super) current: bool,
     /// Its node is down, and other tasks can take its traffic. Proxies must drop it before its slot has moved.
     pub(super) lost: bool,
-    /// Names the data that it goes on without.
+    /// A notice about data on another node that this task runs without.
     pub(super) left_behind: Option<&'a str>,
 }
 
@@ -32,16 +35,20 @@ impl<'a> Task<'a> {
             .map_or_else(|| self.provisional_id().into(), |run| run.id.as_str().into())
     }
 
-    /// Makes the task's status tell of the data that it has left behind, if one of `notices` is about it.
+    /// Adds the notice about data that this task has left behind, if `notices` has one for it.
     pub fn add_notice(&mut self, notices: &'a [LeftBehind]) {
-        let node = self.node.filter(|_| self.current).map(|node| node.id);
+        let node = if self.current {
+            self.node.map(|node| node.id)
+        } else {
+            None
+        };
         self.left_behind = notices
             .iter()
             .find(|notice| notice.service == self.service.name && notice.slot == self.slot && Some(notice.node) == node)
             .map(|notice| notice.message.as_str());
     }
 
-    /// The id until a runner has chosen one.
+    /// Returns the id that the task has until its node starts a run, which gets its own id.
     pub(super) fn provisional_id(&self) -> String {
         derived_id(&[
             &self.service.meta.id,
@@ -50,27 +57,34 @@ impl<'a> Task<'a> {
         ])
     }
 
-    /// Its slot, except for a failed additional task of a start-first update.
+    /// Returns the slot under which the task is listed: its own, except for a failed extra task of a
+    /// start-first update.
     pub(super) fn listed_slot(&self) -> u32 {
-        super::failed_for(self.service, &self.status).unwrap_or(self.slot)
+        super::replaced_slot(self.service, &self.status).unwrap_or(self.slot)
     }
 
     pub fn run(&self) -> Option<&TaskRun> {
         self.status.run.as_deref()
     }
 
+    /// Returns `SERVICE.SLOT.ID`, or `SERVICE.NODE.ID` for a task without a slot number in Swarm.
     pub(super) fn name(&self) -> String {
-        let place = match TaskIds::swarm_slot(self.spec(), self.listed_slot()) {
+        let slot_or_node = match TaskIds::swarm_slot(self.spec(), self.listed_slot()) {
             0 => self.node_id().to_owned(),
             slot => slot.to_string(),
         };
-        format!("{}.{place}.{}", self.spec().spelling(&self.service.name), self.id())
+        format!(
+            "{}.{slot_or_node}.{}",
+            self.spec().spelling(&self.service.name),
+            self.id()
+        )
     }
 
     pub fn node_id(&self) -> &'a str {
         self.node.map_or("", |node| &node.meta.id)
     }
 
+    /// Returns the generation that the node has reported, or else the one that the slot should run.
     pub(super) fn generation(&self) -> u64 {
         match self.status.generation {
             0 => self.service.service.template(self.slot).1,
@@ -78,24 +92,34 @@ impl<'a> Task<'a> {
         }
     }
 
-    /// The previous specification stands for those that netd no longer has.
+    /// Returns the specification of the task's generation. The previous one stands in for those that netd has dropped.
     pub fn spec(&self) -> &'a ServiceSpec {
-        let (service, generation) = (&self.service.service, self.generation());
-        let mut pending = service.rollout.iter().flat_map(|r| &r.pending);
-        let older = pending.find(|p| p.generation == generation).map(|p| &*p.spec);
-        let older = older
+        let service = &self.service.service;
+        let generation = self.generation();
+        if generation == service.generation {
+            return &service.spec;
+        }
+
+        service
+            .rollout
+            .iter()
+            .flat_map(|rollout| &rollout.pending)
+            .find(|pending| pending.generation == generation)
+            .map(|pending| &*pending.spec)
             .or(service.previous.as_deref())
-            .filter(|spec| spec.run().image.is_some());
-        older
-            .filter(|_| generation != service.generation)
+            .filter(|spec| spec.run().image.is_some())
             .unwrap_or(&service.spec)
     }
 
-    /// A client would take the extra tasks of a start-first update for progress.
+    /// Whether the task runs the newest specification. The extra tasks of a start-first update never count, because a
+    /// client would take them for progress.
     pub(super) fn is_up_to_date(&self) -> bool {
         let service = &self.service.service;
-        let extra = service.rollout.as_ref().is_some_and(|r| r.surge.contains(self.slot));
-        self.generation() == service.generation && !extra
+        let is_extra = service
+            .rollout
+            .as_ref()
+            .is_some_and(|rollout| rollout.surge.contains(self.slot));
+        self.generation() == service.generation && !is_extra
     }
 
     pub(super) fn exit_code(&self) -> Option<i32> {
@@ -106,6 +130,7 @@ impl<'a> Task<'a> {
         self.run().is_some_and(|run| run.stopping)
     }
 
+    /// Returns `Status.State`.
     pub(super) fn state(&self) -> &'static str {
         let healthy = || self.status.health.unwrap_or(self.spec().health.is_none());
         // In Swarm a task that has come up stays "running" to its end, even if it is unhealthy or paused.
@@ -130,6 +155,7 @@ impl<'a> Task<'a> {
         }
     }
 
+    /// Returns `DesiredState`.
     pub(super) fn desired_state(&self) -> &'static str {
         let wanted = self.current && !self.lost && !self.status.state.is_end() && !self.is_stopping();
         match self.service.service.spec.job {

@@ -41,7 +41,7 @@ fn a_job_lists_the_ends_that_no_node_reports_and_its_waiting_slots() {
             jobs: &jobs,
         };
         tasks
-            .listed(info)
+            .listed_tasks(info)
             .iter()
             .map(|task| (task.slot, task.state()))
             .collect()
