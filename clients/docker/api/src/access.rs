@@ -1,4 +1,6 @@
-//! The groups that may open the sockets, and the user behind a connection.
+//! Restricts who may open this program's sockets, and identifies the [`Caller`] behind a connection.
+//!
+//! Access depends only on a socket's group and mode. The caller's identity is passed on to netd for its audit log.
 
 use std::{
     fs::{self, Permissions},
@@ -18,7 +20,7 @@ use tokio::net::{UnixListener, UnixStream};
 
 use crate::{api::Api, listen};
 
-/// Reads a group's name or gid.
+/// Parses a group's name or gid from the command line.
 pub(crate) fn parse_group(text: &str) -> Result<u32, String> {
     text.parse().or_else(|_| match Group::from_name(text) {
         Ok(Some(group)) => Ok(group.gid.as_raw()),
@@ -40,7 +42,7 @@ pub(crate) fn listen(path: &Path, group: Option<u32>) -> anyhow::Result<UnixList
 /// The sender of a request, in the form of netd's streams and of its audit log.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Caller {
-    /// `None` for this node.
+    /// The node on which the caller runs, or `None` for this node.
     node: Option<NodeId>,
     uid: Option<u32>,
     user: Option<String>,
@@ -53,9 +55,10 @@ pub(crate) struct Caller {
 }
 
 impl Caller {
-    /// The header in which netd takes [`Caller::to_json`].
+    /// The header that tells netd on whose behalf a request is made. Its value is [`Caller::to_json`].
     pub(crate) const HEADER: &str = "netd-for";
 
+    /// Identifies the local process at the other end of `stream`, which was accepted on the socket named `via`.
     pub(crate) fn of(stream: &UnixStream, via: &str) -> io::Result<Caller> {
         let peer = stream.peer_cred()?;
         Ok(Caller {
@@ -68,7 +71,7 @@ impl Caller {
         })
     }
 
-    /// The id links the lines of one request in the audit logs of several nodes.
+    /// Assigns a fresh request id, which links the lines of one request in the audit logs of several nodes.
     pub(crate) fn with_new_request_id(mut self) -> Caller {
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let now = unix_nanos();
@@ -80,7 +83,7 @@ impl Caller {
         json!(self).to_string()
     }
 
-    /// A copy of `api` that names a caller of this node in its requests to netd.
+    /// Returns the copy of `api` for this caller's request. Its requests to netd name the caller, if that is local.
     pub(crate) fn api(&self, api: &Api) -> Api {
         let mut api = api.clone();
         api.client_pid = self.pid;

@@ -1,4 +1,4 @@
-//! The state that handlers share.
+//! The state that all request handlers share: the clients of netd and dockerd, the cluster's mirror, and caches.
 
 use std::{path::Path, sync::Arc, time::Instant};
 
@@ -23,6 +23,7 @@ use crate::{
     task_lists::TaskLists,
 };
 
+/// Each request gets a clone. Clones share the mirror and the caches.
 #[derive(Clone)]
 pub(crate) struct Api {
     pub(crate) netd: Client,
@@ -31,8 +32,11 @@ pub(crate) struct Api {
     pub(crate) events: EventLog,
     pub(crate) services: RenderedServices,
     pub(crate) tasks: TaskLists,
+    /// The last list of overlay networks, with the filters and the state that produced it.
     pub(crate) overlays: LastAnswer<(Filters, Arc<Cluster>), Bytes>,
+    /// The cluster's `TLSInfo`, with the time of its reading.
     pub(crate) tls_info: LastAnswer<Instant, Value>,
+    /// netd's notices about tasks that run without their data, with the time of their reading.
     pub(crate) left_behind: LastAnswer<Instant, Arc<[LeftBehind]>>,
     pub(crate) removed: RemovedServices,
     pub(crate) configs: ConfigContents,
@@ -46,16 +50,18 @@ pub(crate) struct Api {
 }
 
 impl Api {
-    /// Neither daemon needs to run yet.
+    /// Creates the state, and starts the background tasks that maintain it. Neither daemon needs to run yet.
     pub(crate) fn start(netd: Client, dockerd: Dockerd, socket: Arc<Path>, health: HealthFiles) -> Api {
         let events = EventLog::default();
         let departed = DepartedNodes::default();
-        let (log, gone) = (events.clone(), departed.clone());
+        let event_log = events.clone();
+        let departed_nodes = departed.clone();
         let mirror = Mirror::start(netd.clone(), move |before, after| {
-            log.record(before, after);
-            gone.record(before, after);
+            event_log.record(before, after);
+            departed_nodes.record(before, after);
         });
         tokio::spawn(orphaned_credentials::sweep(netd.clone(), mirror.clone()));
+
         Api {
             netd,
             dockerd,

@@ -1,4 +1,6 @@
-//! Sends a line for each change to netd's audit log.
+//! Records each request that changes something in netd's audit log.
+//!
+//! A background task delivers the lines, and retries while netd is down. A request never fails because of the log.
 
 use std::{pin::pin, time::Duration};
 
@@ -16,16 +18,16 @@ use crate::{
     http::{Request, Response, escape},
 };
 
-/// Lines that wait for netd. Further ones are only in this program's log.
-const QUEUE: usize = 4096;
-/// An answer waits so long for its line.
+/// The number of lines that may wait for netd. Further ones appear only in this program's own log.
+const QUEUE_CAPACITY: usize = 4096;
+/// How long a response is held back until netd has confirmed its line.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(100);
 /// A change that takes longer gets a first line without a status.
 const SLOW_CHANGE: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The parameters that a line keeps. Others can hold build arguments, URLs with passwords or a service's environment.
-const PARAMETERS: [&str; 9] = [
+const LOGGED_PARAMETERS: [&str; 9] = [
     "name",
     "container",
     "fromImage",
@@ -37,6 +39,7 @@ const PARAMETERS: [&str; 9] = [
     "path",
 ];
 
+/// A line, and the channel that confirms its delivery.
 type QueuedLine = (Value, oneshot::Sender<()>);
 
 #[derive(Clone)]
@@ -44,13 +47,13 @@ pub(crate) struct AuditLog(mpsc::Sender<QueuedLine>);
 
 impl AuditLog {
     pub(crate) fn start(netd: Client) -> AuditLog {
-        let (queue, lines) = mpsc::channel(QUEUE);
+        let (queue, lines) = mpsc::channel(QUEUE_CAPACITY);
         tokio::spawn(deliver(netd, lines));
         AuditLog(queue)
     }
 
     /// Runs `handler`, and records the request if it is a change.
-    pub(crate) async fn around<F>(
+    pub(crate) async fn run_and_record<F>(
         &self,
         caller: &Caller,
         request: Request,
@@ -62,22 +65,26 @@ impl AuditLog {
         if !is_change(&request) {
             return handler(request).await;
         }
-        let mut line = line_of(caller, &request);
-        // This program may end before the change does.
+
+        let mut line = build_line(caller, &request);
+        // Logged first, because this program may be killed before the change ends.
         tracing::info!("a change begins: {line}");
+
         let mut change = pin!(handler(request));
         let response = match timeout(SLOW_CHANGE, &mut change).await {
             Ok(response) => response,
             Err(_) => tokio::join!(change, self.write(&line)).0,
         };
+
         line["status"] = json!(response.status);
         self.write(&line).await;
         response
     }
 
     async fn write(&self, line: &Value) {
-        let (done, written) = oneshot::channel();
-        let _ = self.0.try_send((line.clone(), done));
+        let (confirm, written) = oneshot::channel();
+        // A full queue drops the sender, which leads to the warning below.
+        let _ = self.0.try_send((line.clone(), confirm));
         if !matches!(timeout(WRITE_TIMEOUT, written).await, Ok(Ok(()))) {
             tracing::warn!("netd has not confirmed this line of the audit log: {line}");
         }
@@ -85,7 +92,7 @@ impl AuditLog {
 }
 
 async fn deliver(netd: Client, mut lines: mpsc::Receiver<QueuedLine>) {
-    while let Some((line, done)) = lines.recv().await {
+    while let Some((line, confirm)) = lines.recv().await {
         let result = loop {
             match netd.post::<Done>("/v1/audit", &line).await {
                 Err(e) if matches!(e.code, Code::Unreachable | Code::Unavailable) => sleep(RETRY_DELAY).await,
@@ -93,7 +100,8 @@ async fn deliver(netd: Client, mut lines: mpsc::Receiver<QueuedLine>) {
             }
         };
         match result {
-            Ok(Done {}) => done.send(()).unwrap_or_default(),
+            // The request may have stopped waiting.
+            Ok(Done {}) => _ = confirm.send(()),
             Err(e) => tracing::error!("netd refused a line of the audit log: {}", e.message),
         }
     }
@@ -110,7 +118,7 @@ fn is_change(request: &Request) -> bool {
     }
 }
 
-fn line_of(caller: &Caller, request: &Request) -> Value {
+fn build_line(caller: &Caller, request: &Request) -> Value {
     let now = unix_nanos();
     let mut line = json!(caller);
     line["time"] = json!(netd_swarm::time::format_nanos(now));
@@ -119,9 +127,12 @@ fn line_of(caller: &Caller, request: &Request) -> Value {
     line
 }
 
+/// Returns the request's path with only the [`LOGGED_PARAMETERS`] of its query.
 fn redacted_target(request: &Request) -> String {
     let mut target = format!("/{}", request.segments().join("/"));
-    let kept = PARAMETERS.iter().filter_map(|key| Some((key, request.query.get(key)?)));
+    let kept = LOGGED_PARAMETERS
+        .iter()
+        .filter_map(|key| Some((key, request.query.get(key)?)));
     for (index, (key, value)) in kept.enumerate() {
         target.extend([if index == 0 { "?" } else { "&" }, key, "=", &escape(value)]);
     }

@@ -1,4 +1,6 @@
-//! The contents of configs, which netd's watch leaves out. They never change, so each is fetched once.
+//! Caches the contents of configs, which Docker's responses include but netd's watch leaves out.
+//!
+//! A config's content never changes, so each is fetched once.
 
 use std::{
     collections::BTreeMap,
@@ -20,18 +22,24 @@ type Key = (String, String);
 pub(crate) struct ConfigContents(Arc<Mutex<BTreeMap<Key, Arc<Payload>>>>);
 
 impl ConfigContents {
+    /// Returns the content of `config`. Fails with 404 if it has been removed, or replaced by one of the same name.
     pub(crate) async fn get(&self, netd: &Client, mirror: &Mirror, config: &FileInfo) -> Result<Arc<Payload>> {
-        let known = || self.0.lock().ignore_poison();
         let key = (config.name.clone(), config.meta.id.clone());
-        if let Some(data) = known().get(&key) {
+        if let Some(data) = self.0.lock().ignore_poison().get(&key) {
             return Ok(data.clone());
         }
+
         let view = file::read(netd, FileKind::Config, &config.name).await?;
-        let data = view.data.filter(|_| view.meta.id == config.meta.id);
-        let data = Arc::new(data.ok_or_else(|| Error::not_found("config", &config.name))?);
-        let (cluster, mut known) = (mirror.last(), known());
-        known.retain(|(name, id), _| cluster.configs.get(name).is_some_and(|config| config.meta.id == *id));
-        known.insert(key, data.clone());
+        let data = match view.data {
+            Some(data) if view.meta.id == config.meta.id => Arc::new(data),
+            _ => return Err(Error::not_found("config", &config.name)),
+        };
+
+        // Each insertion also evicts the configs that no longer exist.
+        let cluster = mirror.last();
+        let mut cache = self.0.lock().ignore_poison();
+        cache.retain(|(name, id), _| cluster.configs.get(name).is_some_and(|config| config.meta.id == *id));
+        cache.insert(key, data.clone());
         Ok(data)
     }
 }

@@ -1,4 +1,6 @@
-//! Calls to the local dockerd.
+//! The client of the local dockerd. It forwards the requests that netd does not handle, and makes this program's own.
+//!
+//! Each request uses a new connection. A dockerd that does not answer gives the status 502, 503 or 504.
 
 use std::{
     ops::RangeInclusive,
@@ -20,7 +22,7 @@ use crate::{
 
 /// Limit for this program's own calls. Clients set their own.
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
-/// An upgrade changes dockerd's versions, and need not fail any call.
+/// How long dockerd's API versions are cached. An upgrade can change them without any call failing.
 const VERSIONS_MAX_AGE: Duration = Duration::from_secs(10);
 
 #[derive(Clone)]
@@ -30,12 +32,13 @@ pub(crate) struct Dockerd {
     versions: Arc<Mutex<KnownVersions>>,
 }
 
+/// The range of API versions that dockerd serves.
 type Versions = RangeInclusive<Version>;
 
 #[derive(Default)]
 struct KnownVersions {
     last: Option<Versions>,
-    asked: Option<Instant>,
+    refreshed_at: Option<Instant>,
 }
 
 impl Dockerd {
@@ -72,11 +75,13 @@ impl Dockerd {
         self.call(Request::new("DELETE", target)).await
     }
 
-    /// Never waits: an old value is renewed in the background. `None` until dockerd answers, also after a failure.
+    /// Returns the cached versions without waiting, and refreshes an old value in the background.
+    ///
+    /// Returns `None` until dockerd has answered, and again after a failed connection.
     pub(crate) fn known_versions(&self) -> Option<Versions> {
         let mut known = self.versions.lock().ignore_poison();
-        if known.asked.is_none_or(|at| at.elapsed() > VERSIONS_MAX_AGE) {
-            known.asked = Some(Instant::now());
+        if known.refreshed_at.is_none_or(|at| at.elapsed() > VERSIONS_MAX_AGE) {
+            known.refreshed_at = Some(Instant::now());
             let dockerd = self.clone();
             tokio::spawn(async move { dockerd.read_versions().await });
         }
@@ -84,38 +89,42 @@ impl Dockerd {
     }
 
     async fn read_versions(&self) -> Result<Versions> {
-        let told = self.get("/version").await?;
-        let version = |key: &str, default| told[key].as_str().and_then(Version::parse).unwrap_or(default);
+        let reported = self.get("/version").await?;
+        let version = |key: &str, default| reported[key].as_str().and_then(Version::parse).unwrap_or(default);
         let versions = version("MinAPIVersion", Version::OLDEST)..=version("ApiVersion", Version::NEWEST);
-        self.remember(Some(versions.clone()));
+        self.set_versions(Some(versions.clone()));
         Ok(versions)
     }
 
-    fn remember(&self, versions: Option<Versions>) {
+    fn set_versions(&self, versions: Option<Versions>) {
         self.versions.lock().ignore_poison().last = versions;
     }
 
     async fn call(&self, request: Request) -> Result<Value> {
-        within(CALL_TIMEOUT, async { self.send(request).await?.into_json().await }).await
+        with_timeout(CALL_TIMEOUT, async { self.send(request).await?.into_json().await }).await
     }
 
     async fn send(&self, request: Request) -> Answer {
         let socket = self.socket.display();
-        // A connection would start it again through docker.socket.
-        let connected = match self.activation.was_stopped() {
-            true => Err(std::io::Error::other("it was stopped")),
-            false => UnixStream::connect(&self.socket).await,
+        // If somebody has stopped dockerd, a connection would start it again through docker.socket.
+        let connected = if self.activation.was_stopped() {
+            Err(std::io::Error::other("it was stopped"))
+        } else {
+            UnixStream::connect(&self.socket).await
         };
         let stream = connected.map_err(|e| {
-            self.remember(None);
+            self.set_versions(None);
             failure(503, format!("cannot reach dockerd on {socket}: {e}"))
         })?;
+
         let response = http::exchange(stream, request).await.map_err(|e| {
             failure(
                 502,
                 format!("no answer from dockerd on {socket}: {e}; the request may have taken effect"),
             )
         })?;
+
+        // A response with another version shows that dockerd has been replaced, so the cache is wrong.
         let newest = response.headers.get("Api-Version").and_then(Version::parse);
         let mut known = self.versions.lock().ignore_poison();
         known
@@ -126,9 +135,10 @@ impl Dockerd {
 }
 
 /// Limits the time of a call to dockerd.
-pub(crate) async fn within<T>(limit: Duration, call: impl Future<Output = Result<T>>) -> Result<T> {
-    let slow = |_| failure(504, format!("no answer from dockerd within {} s", limit.as_secs()));
-    timeout(limit, call).await.map_err(slow)?
+pub(crate) async fn with_timeout<T>(limit: Duration, call: impl Future<Output = Result<T>>) -> Result<T> {
+    timeout(limit, call)
+        .await
+        .map_err(|_| failure(504, format!("no answer from dockerd within {} s", limit.as_secs())))?
 }
 
 fn failure(status: u16, message: String) -> Error {

@@ -1,4 +1,7 @@
-//! Swarm's events, made from the differences between versions of the mirror, and the health events of tasks.
+//! The log of the events that dockerd cannot report. `GET /events` merges it with dockerd's own.
+//!
+//! Swarm's events are derived from the differences between consecutive versions of the cluster's mirror. The health
+//! and network events of tasks' containers are appended by other modules.
 
 use std::collections::BTreeMap;
 
@@ -14,8 +17,8 @@ use serde_json::{Value, json};
 
 use crate::mirror::{Cluster, Kind};
 
-/// Events that are kept for `since` and for slow clients.
-const HISTORY: usize = 4096;
+/// The number of events that are kept for the parameter `since` and for slow clients.
+const HISTORY_LENGTH: usize = 4096;
 pub(crate) const NANOS_PER_SECOND: u64 = 1_000_000_000;
 
 #[derive(Clone)]
@@ -25,7 +28,7 @@ pub(crate) struct Event {
     pub(crate) action: &'static str,
     pub(crate) id: String,
     pub(crate) attributes: BTreeMap<String, String>,
-    /// Since 1970. It rises with every event.
+    /// Unix time. It strictly increases within the log.
     pub(crate) nanos: u64,
 }
 
@@ -40,7 +43,9 @@ impl Event {
             "timeNano": self.nanos,
         });
         if self.kind == "container" {
-            (event["status"], event["id"]) = (json!(self.action), json!(self.id));
+            // The legacy fields, for clients before API 1.52.
+            event["status"] = json!(self.action);
+            event["id"] = json!(self.id);
             event["from"] = json!(self.attributes.get("image"));
         }
         event
@@ -66,12 +71,12 @@ pub(crate) struct Cursor {
 }
 
 impl Cursor {
-    /// `None` if the client was so slow that the log has dropped its next event.
+    /// Waits for the next event. Returns `None` if the client was so slow that the log has dropped it.
     pub(crate) async fn next(&mut self) -> Option<Event> {
         let next = self.next;
         let history = self
             .history
-            .wait_for(|h| h.dropped + h.events.len() > next)
+            .wait_for(|history| history.dropped + history.events.len() > next)
             .await
             .ok()?;
         self.next += 1;
@@ -80,7 +85,7 @@ impl Cursor {
 }
 
 impl EventLog {
-    /// The past events that are `wanted`, and the place of the next one.
+    /// Returns the past events that are `wanted`, and a cursor for all later events.
     pub(crate) fn open(&self, wanted: impl Fn(&Event) -> bool) -> (Vec<Event>, Cursor) {
         let history = self.0.borrow();
         let cursor = Cursor {
@@ -93,27 +98,30 @@ impl EventLog {
         )
     }
 
-    /// As in Swarm, only managers have these events. A first snapshot makes none.
+    /// Appends the events for one change of the mirror.
+    ///
+    /// As in Swarm, only managers have these events. The first snapshot of a kind causes none.
     pub(crate) fn record(&self, before: &Cluster, after: &Cluster) {
-        let followed = |kind| before.is_manager() && before.has(kind) && after.has(kind);
-        if followed(Kind::Nodes) {
-            self.compare("node", &before.nodes, &after.nodes, of_node);
+        let is_followed = |kind| before.is_manager() && before.has(kind) && after.has(kind);
+        if is_followed(Kind::Nodes) {
+            self.record_changes("node", &before.nodes, &after.nodes, node_actor);
         }
-        if followed(Kind::Services) {
-            self.compare("service", &before.services, &after.services, of_service);
+        if is_followed(Kind::Services) {
+            self.record_changes("service", &before.services, &after.services, service_actor);
         }
-        if followed(Kind::Networks) {
-            self.compare("network", &before.networks, &after.networks, of_network);
+        if is_followed(Kind::Networks) {
+            self.record_changes("network", &before.networks, &after.networks, network_actor);
         }
-        if followed(Kind::Secrets) {
-            self.compare("secret", &before.secrets, &after.secrets, of_file);
+        if is_followed(Kind::Secrets) {
+            self.record_changes("secret", &before.secrets, &after.secrets, file_actor);
         }
-        if followed(Kind::Configs) {
-            self.compare("config", &before.configs, &after.configs, of_file);
+        if is_followed(Kind::Configs) {
+            self.record_changes("config", &before.configs, &after.configs, file_actor);
         }
     }
 
-    fn compare<T: Clone + PartialEq>(
+    /// Appends an event for each changed object. `describe` returns `None` for objects that clients must not see.
+    fn record_changes<T: Clone + PartialEq>(
         &self,
         kind: &'static str,
         before: &Map<String, T>,
@@ -123,16 +131,28 @@ impl EventLog {
         for (_, old, new) in before.diff(after) {
             match (old.and_then(describe), new.and_then(describe)) {
                 (old, new) if old == new => {}
-                (Some(old), Some(new)) if old.id == new.id => self.push(kind, "update", &new, new.changes_from(&old)),
+                (Some(old), Some(new)) if old.id == new.id => {
+                    self.append_swarm_event(kind, "update", &new, new.changes_from(&old))
+                }
                 (old, new) => {
-                    old.inspect(|old| self.push(kind, "remove", old, BTreeMap::new()));
-                    new.inspect(|new| self.push(kind, "create", new, BTreeMap::new()));
+                    if let Some(old) = old {
+                        self.append_swarm_event(kind, "remove", &old, BTreeMap::new());
+                    }
+                    if let Some(new) = new {
+                        self.append_swarm_event(kind, "create", &new, BTreeMap::new());
+                    }
                 }
             }
         }
     }
 
-    fn push(&self, kind: &'static str, action: &'static str, actor: &Actor, mut attributes: BTreeMap<String, String>) {
+    fn append_swarm_event(
+        &self,
+        kind: &'static str,
+        action: &'static str,
+        actor: &Actor,
+        mut attributes: BTreeMap<String, String>,
+    ) {
         attributes.insert("name".to_owned(), actor.name.clone());
         self.append(Event {
             scope: "swarm",
@@ -144,13 +164,14 @@ impl EventLog {
         });
     }
 
-    /// Takes dockerd's description of the container.
-    pub(crate) fn record_of_container(&self, action: &'static str, container: &Value) {
+    /// Appends an event about a container. `container` is dockerd's inspection of it.
+    pub(crate) fn record_container_event(&self, action: &'static str, container: &Value) {
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
         let labels = container["Config"]["Labels"].as_object().into_iter().flatten();
         let mut attributes: BTreeMap<_, _> = labels.map(|(key, value)| (key.clone(), text(value))).collect();
         attributes.insert("image".into(), text(&container["Config"]["Image"]));
         attributes.insert("name".into(), text(&container["Name"]).replace('/', ""));
+
         self.append(Event {
             scope: "local",
             kind: "container",
@@ -166,7 +187,7 @@ impl EventLog {
             let last = history.events.values().next_back();
             event.nanos = event.nanos.max(last.map_or(0, |last| last.nanos + 1));
 
-            if history.events.len() == HISTORY {
+            if history.events.len() == HISTORY_LENGTH {
                 history.events.remove(&history.dropped);
                 history.dropped += 1;
             }
@@ -181,7 +202,7 @@ struct Actor {
     id: String,
     version: u64,
     name: String,
-    /// An object. A change of a field is reported as `FIELD.old` and `FIELD.new`.
+    /// A JSON object. A change of one of its fields is reported as `FIELD.old` and `FIELD.new`.
     fields: Value,
 }
 
@@ -196,17 +217,26 @@ impl Actor {
     }
 
     fn changes_from(&self, before: &Actor) -> BTreeMap<String, String> {
-        let fields = self.fields.as_object().into_iter().flatten();
-        let changed = fields.filter(|(key, new)| !new.is_null() && before.fields[*key] != **new);
-        changed
-            .flat_map(|(key, new)| [(format!("{key}.old"), &before.fields[key]), (format!("{key}.new"), new)])
-            .filter(|(_, value)| !value.is_null())
-            .map(|(key, value)| (key, value.as_str().map_or_else(|| value.to_string(), str::to_owned)))
-            .collect()
+        let mut changes = BTreeMap::new();
+        for (key, new) in self.fields.as_object().into_iter().flatten() {
+            let old = &before.fields[key];
+            if new.is_null() || new == old {
+                continue;
+            }
+            if !old.is_null() {
+                changes.insert(format!("{key}.old"), attribute_text(old));
+            }
+            changes.insert(format!("{key}.new"), attribute_text(new));
+        }
+        changes
     }
 }
 
-fn of_node(info: &NodeInfo) -> Option<Actor> {
+fn attribute_text(value: &Value) -> String {
+    value.as_str().map_or_else(|| value.to_string(), str::to_owned)
+}
+
+fn node_actor(info: &NodeInfo) -> Option<Actor> {
     let fields = json!({
         "availability": info.availability,
         "desiredrole": info.role,
@@ -218,7 +248,7 @@ fn of_node(info: &NodeInfo) -> Option<Actor> {
     Some(Actor::new(&info.meta, &info.hostname, fields))
 }
 
-fn of_service(info: &ServiceInfo) -> Option<Actor> {
+fn service_actor(info: &ServiceInfo) -> Option<Actor> {
     let spec = &info.service.spec;
     let fields = json!({
         "image": spec.run.as_ref()?.image.as_ref()?,
@@ -232,10 +262,13 @@ fn of_service(info: &ServiceInfo) -> Option<Actor> {
     ))
 }
 
-fn of_network(info: &NetworkInfo) -> Option<Actor> {
+fn network_actor(info: &NetworkInfo) -> Option<Actor> {
     Some(Actor::new(&info.meta, netd_swarm::network::name(info), json!({})))
 }
 
-fn of_file(info: &FileInfo) -> Option<Actor> {
-    (!netd_swarm::file::is_hidden(&info.name)).then(|| Actor::new(&info.meta, &info.name, json!({})))
+fn file_actor(info: &FileInfo) -> Option<Actor> {
+    if netd_swarm::file::is_hidden(&info.name) {
+        return None;
+    }
+    Some(Actor::new(&info.meta, &info.name, json!({})))
 }

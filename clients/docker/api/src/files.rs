@@ -1,4 +1,6 @@
-//! `/secrets` and `/configs`
+//! The handlers of `/secrets` and `/configs`. netd calls both *files*, and tells them apart by [`FileKind`].
+//!
+//! Reads come from the in-memory mirror of the cluster, and writes go to netd. All routes need a manager.
 
 use model::api::{FileInfo, FileKind};
 use netd_swarm::{Filters, Result, file, lookup, parse_version};
@@ -10,7 +12,8 @@ use crate::{
     mirror::{Cluster, Kind},
 };
 
-fn visible(cluster: &Cluster, kind: FileKind) -> impl Iterator<Item = &FileInfo> {
+/// Iterates over the files, except the secrets that hold registry credentials.
+fn visible_files(cluster: &Cluster, kind: FileKind) -> impl Iterator<Item = &FileInfo> {
     cluster.files(kind).values().filter(|info| !file::is_hidden(&info.name))
 }
 
@@ -19,7 +22,7 @@ async fn find(api: &Api, kind: FileKind, reference: &str) -> Result<FileInfo> {
     lookup(
         kind.noun(),
         reference,
-        visible(&cluster, kind).map(|info| (&info.meta.id, &info.name, info)),
+        visible_files(&cluster, kind).map(|info| (&info.meta.id, &info.name, info)),
     )
     .cloned()
 }
@@ -32,6 +35,7 @@ async fn render(api: &Api, kind: FileKind, info: &FileInfo) -> Result<Value> {
     Ok(file::to_docker(info, data.as_deref()))
 }
 
+/// Waits until the mirror has caught up, so that the client's next read shows its own change.
 async fn sync(api: &Api, kind: FileKind) {
     let kind = match kind {
         FileKind::Secret => Kind::Secrets,
@@ -50,11 +54,14 @@ fn matches(filters: &Filters, info: &FileInfo) -> bool {
 pub(crate) async fn list(api: &Api, kind: FileKind, request: Request) -> Answer {
     let cluster = api.mirror.manager().await?;
     let filters = Filters::parse(request.query.text("filters"), &["id", "label", "name", "names"])?;
-    let wanted: Vec<_> = visible(&cluster, kind).filter(|info| matches(&filters, info)).collect();
+    let wanted: Vec<_> = visible_files(&cluster, kind)
+        .filter(|info| matches(&filters, info))
+        .collect();
+
     let mut answer = Vec::new();
     for info in wanted {
         match render(api, kind, info).await {
-            // It has just been removed.
+            // The config was removed before its content could be fetched.
             Err(e) if e.status == 404 => {}
             rendered => answer.push(rendered?),
         }

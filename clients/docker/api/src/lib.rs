@@ -1,6 +1,15 @@
-//! netd-docker-api: Docker's Engine API. netd answers Swarm's part, and the local dockerd the rest.
+//! netd-docker-api serves Docker's Engine API with netd in Swarm's place, so that Docker's tools keep working.
 //!
-//! The program knows the sockets of these two daemons and stores nothing.
+//! It translates Swarm's routes to requests to netd, and forwards all others to the local dockerd. It knows only the
+//! sockets of these two daemons, and stores nothing on disk.
+//!
+//! - `sockets` accepts a request, `access` identifies its caller, `audit` logs it, and `routes` chooses its handler.
+//! - `swarm`, `membership`, `nodes`, `services`, `tasks`, `logs`, `files`, `networks`, `events` and `system` are the
+//!   handlers. The package `netd-swarm` translates their JSON.
+//! - `mirror` keeps the cluster's objects in memory, and serves most reads.
+//! - `overlay_twins` represents the cluster's networks in dockerd, and `task_containers` adds what only netd knows to
+//!   dockerd's descriptions of containers.
+//! - `all_nodes` serves a second socket, which reaches the containers of every node.
 
 mod access;
 mod all_nodes;
@@ -84,18 +93,22 @@ pub fn main() -> anyhow::Result<()> {
 
 #[tokio::main(worker_threads = 2)]
 async fn run(cli: Cli) -> anyhow::Result<()> {
-    let (_, most) = getrlimit(Resource::RLIMIT_NOFILE)?;
-    setrlimit(Resource::RLIMIT_NOFILE, most, most)?;
+    // Each of the thousands of allowed connections takes up to three descriptors.
+    let (_, hard_limit) = getrlimit(Resource::RLIMIT_NOFILE)?;
+    setrlimit(Resource::RLIMIT_NOFILE, hard_limit, hard_limit)?;
+
     let for_this_node = access::listen(&cli.listen, cli.group)?;
     let for_all_nodes = access::listen(&cli.listen_all, cli.all_group)?;
     let from_nodes = access::listen(&all_nodes::stream_socket(&cli.socket), None)?;
-    for own in [&cli.listen, &cli.listen_all] {
+    // If dockerd's path were a link to one of these sockets, forwarded requests would loop.
+    for own_socket in [&cli.listen, &cli.listen_all] {
         ensure!(
-            cli.docker_socket.canonicalize().ok() != Some(own.canonicalize()?),
+            cli.docker_socket.canonicalize().ok() != Some(own_socket.canonicalize()?),
             "{} is this program's own socket; try: --docker-socket with dockerd's",
             cli.docker_socket.display()
         );
     }
+
     let api = Api::start(
         Client::new(&cli.socket),
         Dockerd::new(&cli.docker_socket),
@@ -106,6 +119,7 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
     tokio::spawn(events::record_task_networks(api.clone()));
     tokio::spawn(overlay_twins::keep_swept(api.dockerd.clone(), api.mirror.clone()));
     tracing::info!("ready on {}", cli.listen.display());
+
     let local = Server {
         audit: AuditLog::start(api.netd.clone()),
         api,

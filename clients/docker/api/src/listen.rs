@@ -14,37 +14,46 @@ use std::{
 use anyhow::Context;
 use nix::sys::stat::{Mode, umask};
 
-/// systemd keeps these open over restarts, so they stay valid in the containers that mount them.
+/// The sockets that systemd has passed in. It keeps them open over restarts, so they stay valid in the containers
+/// that mount them.
 static INHERITED: LazyLock<Vec<UnixListener>> = LazyLock::new(|| {
     let mut passed = listenfd::ListenFd::from_env();
     (0..passed.len())
-        .filter_map(|n| passed.take_unix_listener(n).ok()?)
+        .filter_map(|index| passed.take_unix_listener(index).ok()?)
         .collect()
 });
 
-/// A new socket is open to its owner only.
+/// Returns the inherited listener for `path`, or else binds a new socket that is open to its owner only.
 pub(crate) fn open(path: &Path) -> anyhow::Result<tokio::net::UnixListener> {
-    let has_path = |listener: &&UnixListener| listener.local_addr().is_ok_and(|at| at.as_pathname() == Some(path));
-    let listener = INHERITED
-        .iter()
-        .find(has_path)
-        .map_or_else(|| bind(path), UnixListener::try_clone);
+    let inherited = INHERITED.iter().find(|listener| {
+        listener
+            .local_addr()
+            .is_ok_and(|address| address.as_pathname() == Some(path))
+    });
+    let listener = match inherited {
+        Some(listener) => listener.try_clone(),
+        None => bind(path),
+    };
     let listener = listener.with_context(|| format!("cannot listen on {}", path.display()))?;
     listener.set_nonblocking(true)?;
     Ok(tokio::net::UnixListener::from_std(listener)?)
 }
 
 fn bind(path: &Path) -> io::Result<UnixListener> {
-    if let Some(folder) = path.parent() {
-        DirBuilder::new().recursive(true).mode(0o755).create(folder)?;
+    if let Some(directory) = path.parent() {
+        DirBuilder::new().recursive(true).mode(0o755).create(directory)?;
     }
-    if fs::metadata(path).is_ok_and(|m| m.file_type().is_socket()) && UnixStream::connect(path).is_err() {
+
+    // Remove the socket of an earlier run, but not one on which a process still listens.
+    if fs::metadata(path).is_ok_and(|metadata| metadata.file_type().is_socket()) && UnixStream::connect(path).is_err() {
         fs::remove_file(path)?;
     }
-    // dockerd makes an empty folder if a container that binds the socket starts first.
+    // dockerd creates an empty directory here if a container that mounts the socket starts first.
     let _ = fs::remove_dir(path);
-    let before = umask(Mode::from_bits_truncate(0o177));
+
+    // With the umask, the socket has the mode 0600 from its first moment.
+    let old_umask = umask(Mode::from_bits_truncate(0o177));
     let listener = UnixListener::bind(path);
-    umask(before);
+    umask(old_umask);
     listener
 }

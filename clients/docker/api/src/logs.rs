@@ -1,4 +1,8 @@
-//! The logs of services and tasks, read from netd a piece at a time as the client takes them.
+//! Serves `GET /services/ID/logs` and `GET /tasks/ID/logs`.
+//!
+//! netd keeps one log for each *slot* (replica) on a node, which all *runs* of that slot share. Docker's clients see
+//! each run as a task of its own, so each line is attributed to a run by its time. The [`Reader`] fetches lines in
+//! batches, only as fast as the client takes them.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -23,18 +27,21 @@ use crate::{
 };
 
 /// Pause between two reads of a followed log.
-const POLL: Duration = Duration::from_millis(200);
-/// Requests for the tails of former tasks that are in flight at once.
-const TAILS_AT_ONCE: usize = 8;
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The number of requests for the tails of former runs that are in flight at once.
+const MAX_CONCURRENT_TAILS: usize = 8;
 const NANOS_PER_MS: u64 = 1_000_000;
-/// The first byte of a frame. The client ends with the text of an `ERROR`.
+/// From API 1.42 on, a log has a content type.
+const FIRST_MINOR_WITH_CONTENT_TYPE: u32 = 42;
+
+// The first byte of a frame. At an `ERROR` frame, the client stops and shows its text.
 const STDOUT: u8 = 1;
 const STDERR: u8 = 2;
 const ERROR: u8 = 3;
 
-pub(crate) async fn of_service(api: &Api, request: Request, term: &str) -> Answer {
+pub(crate) async fn of_service(api: &Api, request: Request, reference: &str) -> Answer {
     let cluster = api.mirror.manager().await?;
-    let info = cluster.docker_tasks().service(term)?;
+    let info = cluster.docker_tasks().service(reference)?;
     let mut reader = Reader::new(api, &request, info)?;
     let settings = api.netd.get::<ClusterView>("/v1/cluster").await?.settings;
     reader.history_limit = settings.task_history_limit;
@@ -42,9 +49,10 @@ pub(crate) async fn of_service(api: &Api, request: Request, term: &str) -> Answe
     reader.respond(request.minor()).await
 }
 
-pub(crate) async fn of_task(api: &Api, request: Request, term: &str) -> Answer {
+pub(crate) async fn of_task(api: &Api, request: Request, reference: &str) -> Answer {
     let cluster = api.mirror.manager().await?;
-    let task = cluster.docker_tasks().find(term)?;
+    let task = cluster.docker_tasks().find(reference)?;
+
     let mut reader = Reader::new(api, &request, task.service)?;
     reader.path = format!("/v1/tasks/{}.{}/logs", task.service.name, task.slot);
     reader.format.tty = task.spec().run().tty;
@@ -52,11 +60,12 @@ pub(crate) async fn of_task(api: &Api, request: Request, term: &str) -> Answer {
     reader.next.since_ms = reader.next.since_ms.max(task.run().map(|run| run.created_ms));
     if task.status.state.is_end() {
         reader.next.follow = false;
-        reader.own_tail = reader.next.tail.take();
+        reader.local_tail = reader.next.tail.take();
     }
     reader.respond(request.minor()).await
 }
 
+/// The client's choice of streams and prefixes.
 struct Format {
     stdout: bool,
     stderr: bool,
@@ -66,63 +75,89 @@ struct Format {
 }
 
 impl Format {
+    /// Encodes a line as a frame. Returns `None` if the client has not asked for its stream.
     fn line(&self, task: &Task<'_>, line: &LogLine) -> Option<Vec<u8>> {
-        let (wanted, stream) = if line.stderr {
-            (self.stderr, STDERR)
-        } else {
-            (self.stdout, STDOUT)
-        };
-        let nanos = line.at_ms.unwrap_or(0).saturating_mul(NANOS_PER_MS);
-        let time = self.timestamps.then(|| time::format_nanos(nanos) + " ");
-        let details = self.details.then(|| {
-            let (node, service, id) = (task.node_id(), task.service.meta.id.as_str(), task.id());
-            let own = task.run().into_iter().flat_map(|run| &run.log_attributes);
-            let mut all: BTreeMap<&str, &str> = own.map(|(key, value)| (key.as_str(), value.as_str())).collect();
-            all.insert("com.docker.swarm.node.id", node);
-            all.insert("com.docker.swarm.service.id", service);
-            all.insert("com.docker.swarm.task.id", &id);
-            let escape = |text: &str| String::from_iter(form_urlencoded::byte_serialize(text.as_bytes()));
-            let pairs = all
-                .iter()
-                .map(|(key, value)| format!("{}={}", escape(key), escape(value)));
-            Vec::from_iter(pairs).join(",") + " "
-        });
-        let end = if self.tty { "\r\n" } else { "\n" };
-        let text = format!(
-            "{}{}{}{end}",
-            time.unwrap_or_default(),
-            details.unwrap_or_default(),
-            line.line
-        );
-        wanted.then(|| self.frame(stream, &text))
+        let is_wanted = if line.stderr { self.stderr } else { self.stdout };
+        if !is_wanted {
+            return None;
+        }
+
+        let mut text = String::new();
+        if self.timestamps {
+            text.push_str(&time::format(line.at_ms.unwrap_or(0)));
+            text.push(' ');
+        }
+        if self.details {
+            text.push_str(&format_details(task));
+            text.push(' ');
+        }
+        text.push_str(&line.line);
+        text.push_str(if self.tty { "\r\n" } else { "\n" });
+
+        Some(self.frame(if line.stderr { STDERR } else { STDOUT }, &text))
     }
 
+    /// Prepends the header of Docker's multiplexed stream. The log of a task with a terminal has no headers.
     fn frame(&self, stream: u8, text: &str) -> Vec<u8> {
+        if self.tty {
+            return text.into();
+        }
         let length = u32::try_from(text.len()).unwrap_or(u32::MAX).to_be_bytes();
-        let head = [stream, 0, 0, 0].into_iter().chain(length).filter(|_| !self.tty);
-        head.chain(text.bytes()).collect()
+        [&[stream, 0, 0, 0], &length, text.as_bytes()].concat()
     }
 
-    fn error(&self, why: &str) -> Vec<u8> {
-        self.frame(ERROR, &format!("the log is incomplete: {why}\n"))
+    fn error(&self, reason: &str) -> Vec<u8> {
+        self.frame(ERROR, &format!("the log is incomplete: {reason}\n"))
     }
 }
 
+/// Formats a task's log attributes and ids as `KEY=VALUE,...`.
+fn format_details(task: &Task<'_>) -> String {
+    let task_id = task.id();
+    let mut attributes = BTreeMap::new();
+    for (key, value) in task.run().into_iter().flat_map(|run| &run.log_attributes) {
+        attributes.insert(key.as_str(), value.as_str());
+    }
+    attributes.insert("com.docker.swarm.node.id", task.node_id());
+    attributes.insert("com.docker.swarm.service.id", &task.service.meta.id);
+    attributes.insert("com.docker.swarm.task.id", &task_id);
+
+    let pairs = attributes
+        .iter()
+        .map(|(key, value)| format!("{}={}", url_encode(key), url_encode(value)));
+    Vec::from_iter(pairs).join(",")
+}
+
+fn url_encode(text: &str) -> String {
+    form_urlencoded::byte_serialize(text.as_bytes()).collect()
+}
+
+/// A request for the last lines of a run that another run has followed.
+struct TailRequest {
+    run_id: String,
+    path: String,
+    body: LogsRequest,
+}
+
+/// The state of one client's log stream.
 struct Reader {
     api: Api,
     path: String,
     service: Name,
     service_id: String,
-    /// Only the lines of this run.
+    /// If set, only the lines of the run with this id are shown.
     run: Option<String>,
     format: Format,
+    /// The next request to netd, which holds the position in the logs.
     next: LogsRequest,
-    /// The last lines of an ended run need not be the last of its log, so netd cannot select them.
-    own_tail: Option<u64>,
-    /// The slot's tail does not count for the runs that precede another, which have their own. By their ids.
-    former: BTreeSet<String>,
+    /// A `tail` that is applied here. netd cannot apply it to an ended run, whose lines need not be the last of
+    /// the log.
+    local_tail: Option<u64>,
+    /// The ids of the runs whose tails were fetched separately. Their lines are skipped in the slot's log.
+    former_runs: BTreeSet<String>,
     /// A slot with this many runs has forgotten older ones, and their lines with them.
     history_limit: u64,
+    /// Frames that have yet to be sent to the client.
     frames: VecDeque<Vec<u8>>,
     /// Whether netd has further lines already.
     more: bool,
@@ -141,6 +176,7 @@ impl Reader {
         if !format.stdout && !format.stderr {
             return Err(Error::invalid("Bad parameters: you must choose at least one stream"));
         }
+
         let since = query.get("since").filter(|text| !text.is_empty()).map(time::parse);
         let next = LogsRequest {
             tail: parse_tail(query.text("tail"))?,
@@ -148,6 +184,7 @@ impl Reader {
             follow: query.flag("follow"),
             ..LogsRequest::default()
         };
+
         Ok(Reader {
             api: api.clone(),
             path: format!("/v1/services/{}/logs", info.name),
@@ -156,86 +193,124 @@ impl Reader {
             run: None,
             format,
             next,
-            own_tail: None,
-            former: BTreeSet::new(),
+            local_tail: None,
+            former_runs: BTreeSet::new(),
             history_limit: u64::MAX,
             frames: VecDeque::new(),
             more: true,
         })
     }
 
-    /// `tail` counts for each task, but all runs of a slot on a node share one log.
+    /// Queues the tail of each run that is not the newest of its slot.
+    ///
+    /// In Swarm `tail` applies to each task, whereas netd applies it to a slot's whole log.
     async fn read_former_tails(&mut self, cluster: &Cluster, info: &ServiceInfo) {
-        let Some(tail) = self.next.tail.filter(|tail| *tail > 0) else {
-            return;
-        };
-        let mut asks = Vec::new();
-        for history in cluster.tasks.values().filter(|h| h.service_id == info.meta.id) {
-            let runs: Vec<_> = history.runs.iter().filter_map(|status| status.run.as_deref()).collect();
-            for (next, run) in runs.iter().zip(runs.iter().skip(1)) {
-                let ask = LogsRequest {
-                    tail: Some(tail),
-                    since_ms: self.next.since_ms.max(Some(run.created_ms)),
-                    tail_before_ms: Some(next.created_ms + 1),
-                    ..LogsRequest::default()
-                };
-                asks.push((run.id.clone(), format!("/v1/tasks/{}/logs", history.id), ask));
-            }
-        }
         let netd = self.api.netd.clone();
-        let answers = stream::iter(asks).map(move |(run, path, ask)| {
+        let responses = stream::iter(self.former_tail_requests(cluster, info)).map(move |request| {
             let netd = netd.clone();
-            async move { (run, netd.post::<Logs>(&path, &ask).await) }
+            async move { (request.run_id, netd.post::<Logs>(&request.path, &request.body).await) }
         });
-        let answers: Vec<_> = answers.buffered(TAILS_AT_ONCE).collect().await;
+        let responses: Vec<_> = responses.buffered(MAX_CONCURRENT_TAILS).collect().await;
+
         let mut frames = Vec::new();
-        // If a request fails, the slot's tail stands for that run.
-        for (run, logs) in answers.into_iter().filter_map(|(run, logs)| Some((run, logs.ok()?))) {
+        for (run_id, response) in responses {
+            // If a request fails, the run shows whatever the slot's tail has of it.
+            let Ok(logs) = response else {
+                continue;
+            };
             for line in &logs.lines {
-                let task = cluster
-                    .docker_tasks()
-                    .writer(info, line)
-                    .filter(|task| task.id() == run);
-                frames.extend(task.and_then(|task| Some((line.at_ms, self.format.line(&task, line)?))));
+                if let Some(task) = cluster.docker_tasks().writer(info, line)
+                    && task.id() == run_id
+                    && let Some(frame) = self.format.line(&task, line)
+                {
+                    frames.push((line.at_ms, frame));
+                }
             }
-            self.former.insert(run);
+            self.former_runs.insert(run_id);
         }
+
         frames.sort_by_key(|(at_ms, _)| *at_ms);
         self.frames.extend(frames.into_iter().map(|(_, frame)| frame));
     }
 
-    fn shows(&self, cluster: &Cluster, task: &Task<'_>, line: &LogLine) -> bool {
-        let is_older = task.run().zip(line.at_ms).is_some_and(|(run, at)| at <= run.created_ms);
-        let is_full = || {
-            let history = cluster.tasks.get(&format!("{}{}", line.task, line.node));
-            history.is_some_and(|history| history.runs.len() as u64 >= self.history_limit)
+    fn former_tail_requests(&self, cluster: &Cluster, info: &ServiceInfo) -> Vec<TailRequest> {
+        let Some(tail @ 1..) = self.next.tail else {
+            return Vec::new();
         };
+
+        let mut requests = Vec::new();
+        for history in cluster
+            .tasks
+            .values()
+            .filter(|history| history.service_id == info.meta.id)
+        {
+            // The runs are listed newest first.
+            let runs: Vec<_> = history.runs.iter().filter_map(|status| status.run.as_deref()).collect();
+            for (successor, run) in runs.iter().zip(runs.iter().skip(1)) {
+                requests.push(TailRequest {
+                    run_id: run.id.clone(),
+                    path: format!("/v1/tasks/{}/logs", history.id),
+                    body: LogsRequest {
+                        tail: Some(tail),
+                        since_ms: self.next.since_ms.max(Some(run.created_ms)),
+                        tail_before_ms: Some(successor.created_ms + 1),
+                        ..LogsRequest::default()
+                    },
+                });
+            }
+        }
+        requests
+    }
+
+    fn should_show(&self, cluster: &Cluster, task: &Task<'_>, line: &LogLine) -> bool {
         let id = task.id();
-        self.run.as_ref().is_none_or(|run| *run == id) && !self.former.contains(&*id) && !(is_older && is_full())
+        let is_selected = self.run.as_ref().is_none_or(|run| *run == id);
+        is_selected && !self.former_runs.contains(&*id) && !self.is_from_forgotten_run(cluster, task, line)
+    }
+
+    /// Whether the line was written by a run that the history limit has dropped.
+    fn is_from_forgotten_run(&self, cluster: &Cluster, task: &Task<'_>, line: &LogLine) -> bool {
+        let predates_task = task
+            .run()
+            .zip(line.at_ms)
+            .is_some_and(|(run, at_ms)| at_ms <= run.created_ms);
+        if !predates_task {
+            return false;
+        }
+        let history = cluster.tasks.get(&format!("{}{}", line.task, line.node));
+        history.is_some_and(|history| history.runs.len() as u64 >= self.history_limit)
     }
 
     async fn respond(mut self, minor: u32) -> Answer {
-        let content_type = match self.format.tty {
-            _ if minor < 42 => "",
-            true => "application/vnd.docker.raw-stream",
-            false => "application/vnd.docker.multiplexed-stream",
+        let content_type = if minor < FIRST_MINOR_WITH_CONTENT_TYPE {
+            ""
+        } else if self.format.tty {
+            "application/vnd.docker.raw-stream"
+        } else {
+            "application/vnd.docker.multiplexed-stream"
         };
-        self.read().await?;
+
+        // The first batch is fetched here, while a failure can still become the response's status.
+        self.fetch_lines().await?;
         let chunks = stream::unfold(self, Reader::next_chunk).map(io::Result::Ok);
         Ok(Response::stream(content_type, chunks))
     }
 
     async fn next_chunk(mut self) -> Option<(Bytes, Reader)> {
-        while self.frames.is_empty() || (self.more && self.own_tail.is_some()) {
-            match (std::mem::take(&mut self.more), self.next.follow) {
-                (true, _) => {}
-                (false, true) => sleep(POLL).await,
-                (false, false) => return None,
+        // A local tail is only known at the end of the log.
+        while self.frames.is_empty() || (self.more && self.local_tail.is_some()) {
+            let has_more = std::mem::take(&mut self.more);
+            if !has_more {
+                if !self.next.follow {
+                    return None;
+                }
+                sleep(POLL_INTERVAL).await;
             }
-            match self.read().await {
+
+            match self.fetch_lines().await {
                 Ok(()) => {}
                 Err(error) if error.status == 404 => return None,
-                // The position outlasts a restart of netd and an election.
+                // The position stays valid over a restart of netd or an election, so the next poll can go on.
                 Err(error) if self.next.follow && error.cause.as_ref().is_some_and(|cause| cause.retryable) => {}
                 Err(error) => {
                     self.frames.push_back(self.format.error(&error.message));
@@ -247,8 +322,9 @@ impl Reader {
         Some((chunk.into(), self))
     }
 
-    async fn read(&mut self) -> Result<()> {
-        let asked_ms = unix_ms();
+    /// Fetches one batch of lines, queues their frames, and advances the position.
+    async fn fetch_lines(&mut self) -> Result<()> {
+        let requested_ms = unix_ms();
         let mut logs: Logs = self.api.netd.post(&self.path, &self.next).await?;
         // The run that wrote a line may be newer than the mirror.
         let kinds: &[Kind] = if logs.lines.is_empty() { &[] } else { &[Kind::Tasks] };
@@ -258,32 +334,42 @@ impl Reader {
             .get(self.service.as_str())
             .filter(|info| info.meta.id == self.service_id);
         let info = info.ok_or_else(|| Error::not_found("service", &self.service_id))?;
+
         logs.lines.sort_by_key(|line| line.at_ms);
         for line in &logs.lines {
-            let task = cluster.docker_tasks().writer(info, line);
-            let task = task.filter(|task| self.shows(&cluster, task, line));
-            self.frames.extend(task.and_then(|task| self.format.line(&task, line)));
-            if self.own_tail.is_some_and(|tail| self.frames.len() as u64 > tail) {
+            if let Some(task) = cluster.docker_tasks().writer(info, line)
+                && self.should_show(&cluster, &task, line)
+            {
+                self.frames.extend(self.format.line(&task, line));
+            }
+            if self.local_tail.is_some_and(|tail| self.frames.len() as u64 > tail) {
                 self.frames.pop_front();
             }
         }
+
         // A task that has not started has no log.
         logs.ignore_tasks_without_log();
         if self.next.tail.is_some() && !logs.problems.is_empty() {
             // A silent node would send its whole log when it returns.
-            self.next.since_ms = self.next.since_ms.max(Some(asked_ms));
+            self.next.since_ms = self.next.since_ms.max(Some(requested_ms));
         }
-        // Tasks that start later show all their lines.
-        self.next.tail.take_if(|_| !logs.more);
-        (self.next.after, self.more) = (logs.after, logs.more);
-        if !(self.more || self.next.follow || logs.problems.is_empty()) {
+
+        if !logs.more {
+            // Tasks that start later show all their lines.
+            self.next.tail = None;
+        }
+        self.next.after = logs.after;
+        self.more = logs.more;
+
+        let is_last_batch = !self.more && !self.next.follow;
+        if is_last_batch && !logs.problems.is_empty() {
             self.frames.push_back(self.format.error(&logs.problems.join("; ")));
         }
         Ok(())
     }
 }
 
-/// A negative number means all lines too.
+/// Parses the parameter `tail`. `None` means all lines, which a negative number also asks for.
 fn parse_tail(text: &str) -> Result<Option<u64>> {
     match (text, text.parse::<i64>()) {
         ("" | "all", _) => Ok(None),

@@ -1,4 +1,4 @@
-//! `/swarm/init`, `join`, `leave` and `unlock`: this node's place in a cluster.
+//! The handlers that change this node's membership: `/swarm/init`, `/swarm/join`, `/swarm/leave` and `/swarm/unlock`.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -24,14 +24,16 @@ use crate::{
 /// A join may try several managers, and a leave clears the kernel.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Longest wait for the mirror to show a new membership.
-const SHOW_TIMEOUT: Duration = Duration::from_secs(20);
+const MIRROR_TIMEOUT: Duration = Duration::from_secs(20);
 /// Clients send this unless the user names an address. netd's configuration then applies.
 const DEFAULT_LISTEN: &str = "0.0.0.0:2377";
+/// Swarm's default prefix length for the subnets of an address pool.
+const DEFAULT_SUBNET_SIZE: u32 = 24;
 
 /// The body of an init or a join.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-struct Entry {
+struct MembershipRequest {
     listen_addr: String,
     advertise_addr: String,
     data_path_addr: String,
@@ -46,19 +48,20 @@ struct Entry {
     spec: Spec,
 }
 
-fn given(text: &str) -> Option<String> {
+fn non_empty(text: &str) -> Option<String> {
     (!text.is_empty()).then(|| text.to_owned())
 }
 
-impl Entry {
+impl MembershipRequest {
     fn listen_addr(&self) -> Option<String> {
-        given(&self.listen_addr).filter(|addr| addr != DEFAULT_LISTEN)
+        non_empty(&self.listen_addr).filter(|addr| addr != DEFAULT_LISTEN)
     }
 
     fn availability(&self) -> Result<Availability> {
-        given(&self.availability).map_or(Ok(Availability::Active), |text| node::parse_availability(&text))
+        non_empty(&self.availability).map_or(Ok(Availability::Active), |text| node::parse_availability(&text))
     }
 
+    /// Returns netd's settings for a new cluster.
     fn settings(&self) -> Result<BTreeMap<String, String>> {
         self.spec.check(None)?;
         let mut settings = self.spec.settings();
@@ -72,7 +75,11 @@ impl Entry {
         // The docker command always sends a size, which Swarm heeds only with a pool.
         if !self.default_addr_pool.is_empty() {
             set("default-addr-pool", self.default_addr_pool.join(","));
-            let size = if self.subnet_size == 0 { 24 } else { self.subnet_size };
+            let size = if self.subnet_size == 0 {
+                DEFAULT_SUBNET_SIZE
+            } else {
+                self.subnet_size
+            };
             set("default-addr-pool-mask-length", size.to_string());
         }
         Ok(settings)
@@ -80,80 +87,100 @@ impl Entry {
 }
 
 pub(crate) async fn init(api: &Api, mut request: Request) -> Answer {
-    let entry: Entry = from_slice(&request.bytes().await?)?;
-    match is_in_cluster(api).await? {
-        false => create(api, &entry).await?,
-        true if entry.force_new_cluster => recover(api, &entry).await?,
-        true => return Err(already_in_cluster()),
+    let body: MembershipRequest = from_slice(&request.bytes().await?)?;
+    if !is_in_cluster(api).await? {
+        create_cluster(api, &body).await?;
+    } else if body.force_new_cluster {
+        recover(api, &body).await?;
+    } else {
+        return Err(already_in_cluster());
     }
+
     await_role(api, Role::Manager).await;
     let cluster = api.mirror.manager().await?;
     Ok(Response::ok(&cluster.me().map(node::id)))
 }
 
-/// Swarm's users also give a manager another address in this way.
-async fn recover(api: &Api, entry: &Entry) -> Result<()> {
+/// Handles `--force-new-cluster`: makes this node the only manager. Swarm's users also change a manager's address so.
+async fn recover(api: &Api, body: &MembershipRequest) -> Result<()> {
     let cluster = api.mirror.member().await?;
     if !cluster.is_manager() {
         return Err(Error::worker());
     }
+
     if cluster.managers().count() > 1 {
-        let _: IgnoredAny = patient(api).post("/v1/cluster/recover", &json!({})).await?;
+        let _: IgnoredAny = netd_with_long_timeout(api)
+            .post("/v1/cluster/recover", &json!({}))
+            .await?;
     }
-    if let Some(advertise_addr) = given(&entry.advertise_addr) {
-        let moved = ClusterAdvertise {
+    if let Some(advertise_addr) = non_empty(&body.advertise_addr) {
+        let advertise = ClusterAdvertise {
             advertise_addr,
-            listen_addr: entry.listen_addr(),
-            data_path_addr: given(&entry.data_path_addr),
+            listen_addr: body.listen_addr(),
+            data_path_addr: non_empty(&body.data_path_addr),
             manager: None,
         };
-        let _: IgnoredAny = patient(api).post("/v1/cluster/advertise", &moved).await?;
+        let _: IgnoredAny = netd_with_long_timeout(api)
+            .post("/v1/cluster/advertise", &advertise)
+            .await?;
     }
     Ok(())
 }
 
-async fn create(api: &Api, entry: &Entry) -> Result<()> {
-    let availability = entry.availability()?;
-    let mut settings = entry.settings()?;
+async fn create_cluster(api: &Api, body: &MembershipRequest) -> Result<()> {
+    let availability = body.availability()?;
+    let mut settings = body.settings()?;
     // Swarm's workers have no say in the cluster.
     settings.insert(model::api::worker_access::KEY.to_owned(), "read".to_owned());
+
     let init = ClusterInit {
-        advertise_addr: given(&entry.advertise_addr),
-        listen_addr: entry.listen_addr(),
-        data_path_addr: given(&entry.data_path_addr),
+        advertise_addr: non_empty(&body.advertise_addr),
+        listen_addr: body.listen_addr(),
+        data_path_addr: non_empty(&body.data_path_addr),
         settings,
         ..ClusterInit::default()
     };
-    let made: ClusterInitAnswer = patient(api).post("/v1/cluster/init", &init).await.map_err(refusal)?;
+    let created: ClusterInitAnswer = netd_with_long_timeout(api)
+        .post("/v1/cluster/init", &init)
+        .await
+        .map_err(translate_error)?;
+
     if availability != Availability::Active {
-        let path = format!("/v1/nodes/@{}", made.node.0);
+        let path = format!("/v1/nodes/@{}", created.node.0);
         let _: IgnoredAny = api.netd.post(&path, &json!({"availability": availability})).await?;
     }
+
+    // The settings were part of the init. Only the annotation and a CA rotation remain.
     let view = swarm::view(api).await?;
-    let mut rest = entry.spec.update(&view);
-    rest.set.clear();
-    swarm::apply(api, &view, rest, entry.spec.rotation(&view)).await
+    let mut update = body.spec.update(&view);
+    update.set.clear();
+    swarm::apply(api, &view, update, body.spec.rotation(&view)).await
 }
 
 pub(crate) async fn join(api: &Api, mut request: Request) -> Answer {
-    let entry: Entry = from_slice(&request.bytes().await?)?;
+    let body: MembershipRequest = from_slice(&request.bytes().await?)?;
     if is_in_cluster(api).await? {
         return Err(already_in_cluster());
     }
+
+    // Try each manager until one answers. If none does, report the last error.
     let mut error = Error::invalid("at least 1 RemoteAddr is required to join");
-    for addr in &entry.remote_addrs {
+    for addr in &body.remote_addrs {
         let join = ClusterJoin {
-            token: entry.join_token.clone(),
+            token: body.join_token.clone(),
             addr: addr.clone(),
-            advertise_addr: given(&entry.advertise_addr),
-            listen_addr: entry.listen_addr(),
-            data_path_addr: given(&entry.data_path_addr),
-            availability: entry.availability()?,
+            advertise_addr: non_empty(&body.advertise_addr),
+            listen_addr: body.listen_addr(),
+            data_path_addr: non_empty(&body.data_path_addr),
+            availability: body.availability()?,
             discover: None,
             gossip_port: None,
             announce: None,
         };
-        match patient(api).post::<ClusterJoined>("/v1/cluster/join", &join).await {
+        match netd_with_long_timeout(api)
+            .post::<ClusterJoined>("/v1/cluster/join", &join)
+            .await
+        {
             Ok(joined) => {
                 await_role(api, joined.member.role).await;
                 // Docker's answer has no room for a warning.
@@ -166,7 +193,7 @@ pub(crate) async fn join(api: &Api, mut request: Request) -> Answer {
                 return Ok(Response::empty(200));
             }
             Err(e) if e.code == Code::Unavailable => error = e.into(),
-            Err(e) => return Err(refusal(e)),
+            Err(e) => return Err(translate_error(e)),
         }
     }
     Err(error)
@@ -180,16 +207,23 @@ pub(crate) async fn leave(api: &Api, request: Request) -> Answer {
     if !force {
         refuse_manager(&*api.mirror.member().await?)?;
     }
-    let _: IgnoredAny = patient(api).post("/v1/cluster/leave", &ClusterLeave { force }).await?;
+
+    let _: IgnoredAny = netd_with_long_timeout(api)
+        .post("/v1/cluster/leave", &ClusterLeave { force })
+        .await?;
     api.mirror.sync(&[Kind::Nodes]).await;
     Ok(Response::empty(200))
 }
 
+/// Fails with Swarm's message if this node is a manager, which may only leave with `--force`.
 fn refuse_manager(cluster: &Cluster) -> Result<()> {
+    if !cluster.is_manager() {
+        return Ok(());
+    }
+
     let effect = match cluster.managers().count() {
-        _ if !cluster.is_manager() => return Ok(()),
         1 => "Removing the last manager erases all current state of the swarm.".to_owned(),
-        all => format!("Removing this node leaves {} managers out of {all}.", all - 1),
+        count => format!("Removing this node leaves {} managers out of {count}.", count - 1),
     };
     let text = format!(
         "You are attempting to leave the swarm on a node that is participating as a manager. {effect} \
@@ -207,7 +241,8 @@ pub(crate) async fn unlock(api: &Api, mut request: Request) -> Answer {
     if !is_in_cluster(api).await? {
         return Err(Error::no_swarm());
     }
-    let unlocked = patient(api)
+
+    let unlocked = netd_with_long_timeout(api)
         .post::<IgnoredAny>("/v1/cluster/unlock", &ClusterUnlock { key })
         .await;
     unlocked.map_err(|e| match e.code {
@@ -219,7 +254,7 @@ pub(crate) async fn unlock(api: &Api, mut request: Request) -> Answer {
     Ok(Response::empty(200))
 }
 
-fn patient(api: &Api) -> Client {
+fn netd_with_long_timeout(api: &Api) -> Client {
     api.netd.clone().with_timeout(CHANGE_TIMEOUT)
 }
 
@@ -231,16 +266,20 @@ async fn is_in_cluster(api: &Api) -> Result<bool> {
     }
 }
 
-/// The client reads its role and its address right after the answer.
+/// Waits until the mirror shows the new membership. The client reads its role and address right after the response.
 async fn await_role(api: &Api, role: Role) {
     api.mirror.sync(&[Kind::Nodes]).await;
-    let shown =
-        |c: &Cluster| c.is_member() && (role == Role::Worker || c.me().is_some_and(|me| me.manager_addr.is_some()));
-    // The change is made, even if it shows later.
-    let _ = timeout(SHOW_TIMEOUT, api.mirror.changes().wait_for(|c| shown(c))).await;
+    // A timeout is no error: the change has been made, even if it shows later.
+    let mut changes = api.mirror.changes();
+    let _ = timeout(MIRROR_TIMEOUT, changes.wait_for(|cluster| shows_role(cluster, role))).await;
 }
 
-fn refusal(e: ApiError) -> Error {
+fn shows_role(cluster: &Cluster, role: Role) -> bool {
+    let has_manager_address = cluster.me().is_some_and(|node| node.manager_addr.is_some());
+    cluster.is_member() && (role == Role::Worker || has_manager_address)
+}
+
+fn translate_error(e: ApiError) -> Error {
     match e.code {
         // The docker command adds its advice to these words.
         Code::Ambiguous => Error::invalid(format!("could not choose an IP address to advertise: {e}")),

@@ -1,8 +1,11 @@
-//! Twins: the local networks of netd-docker-driver through which plain containers join an overlay.
+//! Manages *twins*: the networks in the local dockerd that stand for the cluster's networks.
 //!
-//! A network with a local driver, such as macvlan, has twins of that driver, which netd-run creates too.
+//! dockerd can attach a container only to a network of its own. So when a plain container joins an overlay, a twin with
+//! the driver of netd-docker-driver is created on demand. A cluster network with a local driver, such as macvlan, has
+//! twins of that driver instead, which netd-run creates too.
 //!
-//! A twin has its overlay's name, so only ids differ between dockerd's answers and the client's.
+//! Clients never see a twin. It has its overlay's name, so only the ids in dockerd's responses must be replaced. In
+//! this module, `local` is dockerd's description of one of its networks.
 
 use std::time::Duration;
 
@@ -18,24 +21,25 @@ use crate::{
 };
 
 const DRIVER: &str = "netd";
-/// Holds the overlay's id.
+/// The label of a twin that holds its overlay's id.
 pub(crate) const LABEL: &str = DockerNetwork::LABEL;
 /// Marks a twin that accepts `--ip`. Those of release 0.2 do not.
-const TAKES_FIXED: &str = "netd.fixed-addresses";
+const FIXED_ADDRESSES_LABEL: &str = "netd.fixed-addresses";
 /// Pause after a removal that failed.
-const RETRY: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// Docker 20.10 lets concurrent requests create two networks of one name.
-static CHANGING: Mutex<()> = Mutex::const_new(());
+/// Serializes the changes of twins. Docker 20.10 lets concurrent requests create two networks of one name.
+static CHANGE_LOCK: Mutex<()> = Mutex::const_new(());
 
-/// The overlay that Docker's clients know by exactly this name.
+/// Finds the overlay that Docker's clients know by exactly this name.
 pub(crate) fn overlay_named<'a>(cluster: &'a Cluster, name: &str) -> Option<&'a NetworkInfo> {
+    // The ingress network is `default` in netd, whatever clients call it.
     let keys = [&name.to_ascii_lowercase(), "default"];
     let mut candidates = keys.into_iter().filter_map(|key| cluster.networks.get(key));
     candidates.find(|info| network::name(info) == name)
 }
 
-/// The overlay of which dockerd's network is the twin. A user may have made the twin by hand, without the label.
+/// Finds the overlay of which `local` is the twin. A user may have made the twin by hand, without the label.
 pub(crate) fn overlay_of<'a>(cluster: &'a Cluster, local: &Value) -> Option<&'a NetworkInfo> {
     overlay_named(cluster, local["Name"].as_str()?).filter(|info| is_twin(local, info))
 }
@@ -47,35 +51,38 @@ fn is_twin(local: &Value, info: &NetworkInfo) -> bool {
     }
 }
 
-/// The id of the cluster's network that dockerd's was made for.
+/// Returns the id of the cluster's network that `local` was made for.
 pub(crate) fn owner(local: &Value) -> Option<&str> {
     DockerNetwork::owner(local)
 }
 
-/// Hides twins, and the networks of a swarm that dockerd is still in.
+/// Whether clients must not see `local`: it is a twin, or belongs to a swarm that dockerd is still in.
 pub(crate) fn is_hidden(cluster: &Cluster, local: &Value) -> bool {
     owner(local).is_some() || local["Scope"] == "swarm" || overlay_of(cluster, local).is_some()
 }
 
-/// dockerd's networks that may be twins.
+/// Lists dockerd's networks that may be twins.
 pub(crate) async fn list(dockerd: &Dockerd) -> Result<Vec<Value>> {
-    let mut all: Vec<Value> = serde_json::from_value(dockerd.get("/networks").await?).unwrap_or_default();
-    all.retain(|local| local["Driver"] == DRIVER || owner(local).is_some());
-    Ok(all)
+    let mut networks: Vec<Value> = serde_json::from_value(dockerd.get("/networks").await?).unwrap_or_default();
+    networks.retain(|local| local["Driver"] == DRIVER || owner(local).is_some());
+    Ok(networks)
 }
 
+/// Creates the twin of `info` unless it exists. Replaces the twin of an earlier overlay of the same name.
 pub(crate) async fn ensure(dockerd: &Dockerd, info: &NetworkInfo) -> Result<()> {
     let name = network::name(info);
-    let _alone = CHANGING.lock().await;
+    let _guard = CHANGE_LOCK.lock().await;
     match list(dockerd).await?.iter().find(|local| local["Name"] == name) {
         Some(local) if is_twin(local, info) => return Ok(()),
         Some(stale) if owner(stale).is_some() => remove(dockerd, stale).await?,
         _ => {}
     }
+
     if let Some(local) = network::docker_network(info) {
         let refused = |e| Error::new(500, format!("Could not attach to network {name}: {e}"));
         return create_local(dockerd, &local).await.map_err(refused);
     }
+
     let twin = json!({
         "Name": name,
         "CheckDuplicate": true,
@@ -84,7 +91,7 @@ pub(crate) async fn ensure(dockerd: &Dockerd, info: &NetworkInfo) -> Result<()> 
         "IPAM": {"Driver": DRIVER, "Options": {"network": info.name}, "Config": [{"Subnet": "0.0.0.0/0"}]},
         "EnableIPv6": info.network.subnet6.is_some(),
         "Internal": info.network.internal,
-        "Labels": {LABEL: info.meta.id, TAKES_FIXED: ""},
+        "Labels": {LABEL: info.meta.id, FIXED_ADDRESSES_LABEL: ""},
     });
     dockerd.post("/networks/create", &twin).await.map(drop).map_err(|e| {
         let hint = match e.status {
@@ -98,12 +105,13 @@ pub(crate) async fn ensure(dockerd: &Dockerd, info: &NetworkInfo) -> Result<()> 
 
 /// Replaces a twin of release 0.2. Its containers refer to it by id, so it must have none.
 pub(crate) async fn allow_fixed_addresses(dockerd: &Dockerd, info: &NetworkInfo) -> Result<()> {
-    let alone = CHANGING.lock().await;
+    let guard = CHANGE_LOCK.lock().await;
     let twins = list(dockerd).await?;
-    let is_old = |twin: &&Value| owner(twin) == Some(&info.meta.id) && twin["Labels"][TAKES_FIXED].is_null();
+    let is_old = |twin: &&Value| owner(twin) == Some(&info.meta.id) && twin["Labels"][FIXED_ADDRESSES_LABEL].is_null();
     let Some(old) = twins.iter().find(is_old) else {
         return Ok(());
     };
+
     let name = network::name(info);
     let filters = escape(&json!({"network": [name]}).to_string());
     let users = dockerd
@@ -115,11 +123,15 @@ pub(crate) async fn allow_fixed_addresses(dockerd: &Dockerd, info: &NetworkInfo)
              try: docker network disconnect {name} {user}"
         )));
     }
+
     remove(dockerd, old).await?;
-    drop(alone);
+    drop(guard);
     ensure(dockerd, info).await
 }
 
+/// Creates the twin of a network with a local driver.
+///
+/// With `--config-from`, this may first need a temporary network: see [`DockerNetwork::probe`].
 async fn create_local(dockerd: &Dockerd, local: &DockerNetwork) -> Result<()> {
     let mut config = match local.config_from() {
         Some(name) => Some(dockerd.get(&format!("/networks/{}", escape(&name))).await?),
@@ -127,12 +139,13 @@ async fn create_local(dockerd: &Dockerd, local: &DockerNetwork) -> Result<()> {
     };
     if let Some((name, body)) = config.as_ref().and_then(|config| local.probe(config)) {
         match dockerd.post("/networks/create", &body).await {
-            // After 409, an interrupted try has left the probe.
+            // A conflict means that an interrupted attempt has left the probe behind, which serves as well.
             Err(e) if e.status != 409 => return Err(e),
             _ => config = Some(dockerd.get(&format!("/networks/{name}")).await?),
         }
         dockerd.delete(&format!("/networks/{name}")).await?;
     }
+
     dockerd
         .post("/networks/create", &local.body(config.as_ref()))
         .await
@@ -147,36 +160,41 @@ async fn remove(dockerd: &Dockerd, twin: &Value) -> Result<()> {
     }
 }
 
-/// Removes the twins and probes whose overlay is gone.
+/// Removes the twins and probes whose overlay is gone. Tries all of them, and returns the first error.
 pub(crate) async fn sweep(dockerd: &Dockerd, mirror: &Mirror) -> Result<()> {
-    let _alone = CHANGING.lock().await;
+    let _guard = CHANGE_LOCK.lock().await;
     let twins = list(dockerd).await?;
     let cluster = match mirror.member().await {
         Ok(cluster) => cluster,
         Err(e) if e.is_no_swarm() => mirror.last(),
         Err(e) => return Err(e),
     };
-    let mut swept = Ok(());
+
+    let mut result = Ok(());
     for twin in &twins {
         if owner(twin).is_some_and(|id| cluster.networks.values().all(|info| info.meta.id != id)) {
-            swept = swept.and(remove(dockerd, twin).await);
+            result = result.and(remove(dockerd, twin).await);
         }
     }
-    swept
+    result
 }
 
 /// Sweeps at the start, and after each change of the cluster's networks.
 pub(crate) async fn keep_swept(dockerd: Dockerd, mirror: Mirror) {
-    let (mut changes, mut reported) = (mirror.changes(), None);
+    let mut changes = mirror.changes();
+    let mut reported = None;
     loop {
-        let seen = changes.borrow_and_update().networks.clone();
+        let swept_networks = changes.borrow_and_update().networks.clone();
         let failure = sweep(&dockerd, &mirror).await.err().map(|e| e.message);
-        if let Some(failure) = failure.as_ref().filter(|_| failure != reported) {
+        if failure != reported
+            && let Some(failure) = &failure
+        {
             tracing::info!("twins of removed networks stay for now: {failure}");
         }
         reported = failure;
-        let pause = if reported.is_some() { RETRY } else { Duration::MAX };
-        let changed = changes.wait_for(|cluster| cluster.networks.diff(&seen).next().is_some());
+
+        let pause = if reported.is_some() { RETRY_DELAY } else { Duration::MAX };
+        let changed = changes.wait_for(|cluster| cluster.networks.diff(&swept_networks).next().is_some());
         if matches!(timeout(pause, changed).await, Ok(Err(_))) {
             return;
         }
@@ -185,16 +203,16 @@ pub(crate) async fn keep_swept(dockerd: Dockerd, mirror: Mirror) {
 
 /// Adds the names of overlays to a filter of events by their ids, which dockerd does not know.
 pub(crate) fn widen_event_filter(cluster: &Cluster, filters: &Filters, query: &mut Query) {
-    let terms = filters.values("network").iter().map(String::as_str);
-    let overlays = terms
+    let references = filters.values("network").iter().map(String::as_str);
+    let overlays = references
         .clone()
-        .filter_map(|term| network::find(cluster.networks.values(), term).ok()?.info());
-    let wanted: Vec<&str> = overlays.map(network::name).chain(terms).collect();
-    let given: Map<String, Value> = serde_json::from_str(query.text("filters")).unwrap_or_default();
+        .filter_map(|reference| network::find(cluster.networks.values(), reference).ok()?.info());
+    let wanted: Vec<&str> = overlays.map(network::name).chain(references).collect();
+    let raw_filters: Map<String, Value> = serde_json::from_str(query.text("filters")).unwrap_or_default();
     if !wanted.is_empty() {
-        let mut all: Value = given.keys().map(|key| (key, filters.values(key))).collect();
-        all["network"] = wanted.into();
-        query.set("filters", all);
+        let mut widened: Value = raw_filters.keys().map(|key| (key, filters.values(key))).collect();
+        widened["network"] = wanted.into();
+        query.set("filters", widened);
     }
 }
 
@@ -207,6 +225,7 @@ pub(crate) fn rewrite_event(cluster: &Cluster, event: &mut Value) -> bool {
     if attributes["name"].as_str().and_then(DockerNetwork::probed_by).is_some() {
         return false;
     }
+
     let named = attributes["name"]
         .as_str()
         .and_then(|name| overlay_named(cluster, name));
@@ -215,6 +234,7 @@ pub(crate) fn rewrite_event(cluster: &Cluster, event: &mut Value) -> bool {
         // A twin is destroyed after its overlay, and the event has no labels.
         return attributes["type"] != DRIVER || event["Action"] != "destroy";
     };
+
     event["Actor"]["ID"] = network::id(info).into();
     event["Actor"]["Attributes"]["type"] = network::driver(info).into();
     !matches!(event["Action"].as_str(), Some("create" | "destroy"))

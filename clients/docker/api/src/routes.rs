@@ -1,4 +1,4 @@
-//! Chooses the handler of a request.
+//! The route table of Docker's API. A request without a route of its own is forwarded to the local dockerd.
 
 use model::api::FileKind::{Config, Secret};
 use netd_swarm::Error;
@@ -10,6 +10,7 @@ use crate::{
     logs, membership, networks, nodes, older_engine, services, swarm, system, tasks,
 };
 
+/// Handles one request. Errors become responses in dockerd's format.
 pub(crate) async fn answer(api: &Api, request: Request) -> Response {
     let oldest = older_engine::oldest_accepted(&request);
     let mut response = match refuse_version(&request) {
@@ -21,7 +22,8 @@ pub(crate) async fn answer(api: &Api, request: Request) -> Response {
 }
 
 async fn route(api: &Api, request: Request) -> Answer {
-    let (method, segments) = (request.method.clone(), request.segments());
+    let method = request.method.clone();
+    let segments = request.segments();
     let segments: Vec<&str> = segments.iter().map(String::as_str).collect();
     match (method.as_str(), segments.as_slice()) {
         ("GET" | "HEAD", ["_ping"]) => system::ping(api).await,
@@ -87,20 +89,20 @@ async fn route(api: &Api, request: Request) -> Answer {
     }
 }
 
+/// Returns the error response for a malformed or unsupported API version, or `None` if the request may go on.
 fn refuse_version(request: &Request) -> Option<Response> {
-    // dockerd takes any digits and dots for a version, and would serve its own swarm below them.
+    // A valid version has already been taken out of the path. Any other must not be forwarded: dockerd takes any digits
+    // and dots for a version, and would serve its own swarm below them.
     if let Some(text) = request.segments().first().and_then(|first| first.strip_prefix('v'))
         && text.chars().all(|c| c.is_ascii_digit() || c == '.')
     {
-        return Some(
-            Error::invalid(format!(
-                "invalid API version {text:?}; use one like {}",
-                Version::NEWEST
-            ))
-            .into(),
-        );
+        let text = format!("invalid API version {text:?}; use one like {}", Version::NEWEST);
+        return Some(Error::invalid(text).into());
     }
-    let (version, oldest, newest) = (request.version?, Version::OLDEST, Version::NEWEST);
+
+    let version = request.version?;
+    let oldest = Version::OLDEST;
+    let newest = Version::NEWEST;
     if version < oldest {
         // These clients read no errors in JSON.
         let text = format!(
@@ -109,6 +111,9 @@ fn refuse_version(request: &Request) -> Option<Response> {
         );
         return Some(Response::bytes(400, "text/plain; charset=utf-8", text));
     }
-    let text = || format!("client version {version} is too new. Maximum supported API version is {newest}");
-    (version > newest).then(|| Error::invalid(text()).into())
+    if version > newest {
+        let text = format!("client version {version} is too new. Maximum supported API version is {newest}");
+        return Some(Error::invalid(text).into());
+    }
+    None
 }

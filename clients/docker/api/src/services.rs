@@ -1,4 +1,6 @@
-//! `/services`
+//! The handlers of `/services`.
+//!
+//! Reads come from the in-memory mirror of the cluster. Writes go to netd through [`netd_swarm::service`].
 
 use model::api::ServiceInfo;
 use netd_swarm::{
@@ -16,10 +18,10 @@ use crate::{
     stack_deployments,
 };
 
-/// From this version of the API on, clients pin images themselves.
-const CLIENTS_PIN: u32 = 30;
+/// From API 1.30 on, clients pin an image's digest themselves.
+const FIRST_MINOR_WITH_CLIENT_PINNING: u32 = 30;
 
-fn visible(cluster: &Cluster) -> impl Iterator<Item = &ServiceInfo> {
+fn visible_services(cluster: &Cluster) -> impl Iterator<Item = &ServiceInfo> {
     cluster
         .services
         .values()
@@ -45,11 +47,17 @@ pub(crate) async fn list(api: &Api, request: Request) -> Answer {
         &["id", "label", "mode", "name", "runtime"],
     )?;
     api.deployments.note_listing(api.client_pid, &filters);
+
+    // The array is assembled as text, so that the cached JSON of each service need not be parsed again.
     let mut body = String::from("[");
     api.services.with(&api.mirror, |cluster, texts| {
-        for info in visible(cluster).filter(|info| matches(&filters, info)) {
-            body.extend([if body.len() > 1 { "," } else { "" }, texts.of(info)]);
+        for info in visible_services(cluster).filter(|info| matches(&filters, info)) {
+            if body != "[" {
+                body.push(',');
+            }
+            body.push_str(texts.get_or_render(info));
             if request.query.flag("status") {
+                // Reopen the object to append a field.
                 body.pop();
                 let status = cluster.docker_tasks().service_status(info).to_string();
                 body.extend([",\"ServiceStatus\":", &status, "}"]);
@@ -66,26 +74,28 @@ pub(crate) async fn inspect(api: &Api, request: Request, reference: &str) -> Ans
         service::insert_defaults(&mut answer);
         return Ok(Response::ok(&answer));
     }
+
     api.services.with(&api.mirror, |cluster, texts| {
-        let text = texts.of(find(cluster, reference)?);
+        let text = texts.get_or_render(find(cluster, reference)?);
         Ok(Response::bytes(200, "application/json", format!("{text}\n")))
     })
 }
 
-fn options(request: &Request) -> Options {
+fn default_options(request: &Request) -> Options {
     Options {
         registry_auth: request.headers.get("x-registry-auth").map(str::to_owned),
-        resolve_image: request.minor() < CLIENTS_PIN,
+        resolve_image: request.minor() < FIRST_MINOR_WITH_CLIENT_PINNING,
         lenient: true,
         ..Options::default()
     }
 }
 
-/// Null without any, as in Docker's answers.
+/// Returns the value of `Warnings`, which in Docker's responses is null instead of empty.
 fn warnings(outcome: &Outcome) -> Option<&[String]> {
     (!outcome.warnings.is_empty()).then_some(&outcome.warnings)
 }
 
+/// Waits until the mirror has caught up, so that the client's next read shows its own change.
 async fn sync(api: &Api) {
     api.mirror.sync(&[Kind::Services, Kind::Tasks]).await;
 }
@@ -95,9 +105,10 @@ pub(crate) async fn create(api: &Api, mut request: Request) -> Answer {
     let mut body = request.json().await?;
     let options = Options {
         deployment: api.deployments.of_request(api.client_pid, &cluster, &body),
-        ..options(&request)
+        ..default_options(&request)
     };
     resolve_local(api, &mut body).await?;
+
     let outcome = service::create(&api.netd, &body, &options).await?;
     sync(api).await;
     Ok(Response::json(
@@ -115,13 +126,15 @@ pub(crate) async fn update(api: &Api, mut request: Request, reference: &str) -> 
             "previous-spec" => true,
             other => return Err(Error::invalid(format!("unsupported registryAuthFrom value {other}"))),
         },
-        ..options(&request)
+        ..default_options(&request)
     };
+
     let cluster = api.mirror.manager().await?;
     let updated = &find(&cluster, reference)?.name;
     let name = updated.as_str();
     options.deployment = api.deployments.of_request(api.client_pid, &cluster, &body);
     resolve_local(api, &mut body).await?;
+
     let mut outcome = match request.query.text("rollback") {
         "" | "none" => service::update(&api.netd, name, &body, &options).await,
         "previous" => service::rollback(&api.netd, name, options.version).await,
@@ -131,7 +144,8 @@ pub(crate) async fn update(api: &Api, mut request: Request, reference: &str) -> 
         let failures = stack_deployments::confirm_in_file(&api.netd, &cluster, deployment, updated).await;
         outcome.warnings.extend(failures);
     }
-    // A client that was out of sequence reads again, too.
+
+    // Catch up after a failure too: a client whose update was out of sequence reads the service again.
     sync(api).await;
     Ok(Response::ok(&json!({"Warnings": warnings(&outcome?)})))
 }

@@ -1,30 +1,33 @@
-//! Gives a new container that binds Docker's socket the socket through which it is created.
+//! Redirects a new container's mount of Docker's socket to the socket through which the container is created.
+//!
+//! A tool in that container then sees netd's cluster, instead of the plain dockerd.
 
 use std::path::{Path, PathBuf};
 
 use netd_swarm::json::{field, field_mut};
 use serde_json::Value;
 
-/// Rewrites the body of `POST /containers/create`.
+/// Rewrites the body of `POST /containers/create`, in both of Docker's notations for a bind mount.
 pub(crate) fn redirect(body: &mut Value, socket: &Path) {
-    let (socket, shared) = (socket.to_string_lossy(), shared_targets(field(body, "HostConfig")));
-    // Below a shared mount, the bind would cover the host's own file.
-    let applies = |source: &str, target: &str| {
-        resolved(source) == Path::new("/run/docker.sock")
-            && !shared.iter().any(|parent| resolved(target).starts_with(parent))
-    };
+    let socket = socket.to_string_lossy();
+    let shared = shared_targets(field(body, "HostConfig"));
+
+    // An item of `Binds` is `SOURCE:TARGET[:OPTIONS]`.
     if let Some(Value::Array(binds)) = field_mut(body, &["HostConfig", "Binds"]) {
         for bind in binds {
-            if let Some((source, rest)) = text(bind).split_once(':')
-                && applies(source, rest.split_once(':').map_or(rest, |(target, _)| target))
-            {
+            let Some((source, rest)) = text(bind).split_once(':') else {
+                continue;
+            };
+            let target = rest.split_once(':').map_or(rest, |(target, _)| target);
+            if should_redirect(source, target, &shared) {
                 *bind = format!("{socket}:{rest}").into();
             }
         }
     }
+
     if let Some(Value::Array(mounts)) = field_mut(body, &["HostConfig", "Mounts"]) {
         for mount in mounts.iter_mut().filter(|mount| field(mount, "Type") == "bind") {
-            if applies(text(field(mount, "Source")), text(field(mount, "Target")))
+            if should_redirect(text(field(mount, "Source")), text(field(mount, "Target")), &shared)
                 && let Some(source) = field_mut(mount, &["Source"])
             {
                 *source = socket.as_ref().into();
@@ -33,19 +36,36 @@ pub(crate) fn redirect(body: &mut Value, socket: &Path) {
     }
 }
 
-/// The targets of the mounts that propagate to the host.
-fn shared_targets(config: &Value) -> Vec<PathBuf> {
-    let list = |key| field(config, key).as_array().into_iter().flatten();
-    let binds = list("Binds").filter_map(|bind| text(bind).split_once(':')?.1.split_once(':'));
-    let mounts = list("Mounts").map(|mount| {
-        let propagation = field(field(mount, "BindOptions"), "Propagation");
-        (text(field(mount, "Target")), text(propagation))
-    });
-    let shared = binds.chain(mounts).filter(|(_, options)| options.contains("shared"));
-    shared.map(|(target, _)| resolved(target)).collect()
+fn should_redirect(source: &str, target: &str, shared_targets: &[PathBuf]) -> bool {
+    // Below a shared mount, the bind would propagate back and cover the host's own file.
+    let is_below_shared = shared_targets
+        .iter()
+        .any(|parent| resolve_var_run(target).starts_with(parent));
+    resolve_var_run(source) == Path::new("/run/docker.sock") && !is_below_shared
 }
 
-fn resolved(path: &str) -> PathBuf {
+/// Returns the targets of the mounts that propagate to the host.
+fn shared_targets(config: &Value) -> Vec<PathBuf> {
+    let mut targets = Vec::new();
+    for bind in field(config, "Binds").as_array().into_iter().flatten() {
+        if let Some((_source, rest)) = text(bind).split_once(':')
+            && let Some((target, options)) = rest.split_once(':')
+            && options.contains("shared")
+        {
+            targets.push(resolve_var_run(target));
+        }
+    }
+    for mount in field(config, "Mounts").as_array().into_iter().flatten() {
+        let propagation = field(field(mount, "BindOptions"), "Propagation");
+        if text(propagation).contains("shared") {
+            targets.push(resolve_var_run(text(field(mount, "Target"))));
+        }
+    }
+    targets
+}
+
+/// Replaces a leading `/var/run` with `/run`, to which it is a link.
+fn resolve_var_run(path: &str) -> PathBuf {
     let path = Path::new(path);
     let below_run = path.strip_prefix("/var/run");
     below_run.map_or_else(|_| path.to_owned(), |rest| Path::new("/run").join(rest))

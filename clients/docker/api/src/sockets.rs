@@ -1,4 +1,7 @@
-//! Serves the three sockets: this node's, the one for all nodes, and the one that other nodes reach through netd.
+//! Accepts connections on this program's three sockets, and passes each request through the audit log to its handler.
+//!
+//! Local clients use `docker.sock`, or `docker-all.sock` for the containers of all nodes. On the third socket, netd
+//! delivers the *streams* (byte connections) that other nodes open to reach this node's containers.
 
 use std::{io, time::Duration};
 
@@ -17,8 +20,8 @@ use crate::{
     routes,
 };
 
-/// Longest first line of a stream, bytes.
-const MAX_CALLER: u64 = 32 << 10;
+/// The limit for the first line of a stream, in which netd describes the caller.
+const MAX_CALLER_BYTES: u64 = 32 << 10;
 const ACCEPT_PAUSE: Duration = Duration::from_millis(200);
 
 #[derive(Clone)]
@@ -30,12 +33,14 @@ pub(crate) struct Server {
 }
 
 impl Server {
-    /// `name` stands for the socket in the audit log.
+    /// Serves local clients forever. `name` stands for the socket in the audit log.
     pub(crate) async fn serve_clients(&self, listener: UnixListener, name: &str) {
         http::serve(listener, |stream| {
-            let (server, caller) = (self.clone(), Caller::of(stream, name).ok());
+            let server = self.clone();
+            let caller = Caller::of(stream, name).ok();
             move |request| {
-                let (server, caller) = (server.clone(), caller.clone());
+                let server = server.clone();
+                let caller = caller.clone();
                 async move {
                     let caller = caller.ok_or_else(|| Error::new(500, "cannot read the caller's credentials"))?;
                     server.answer(&caller.with_new_request_id(), request).await
@@ -45,7 +50,7 @@ impl Server {
         .await;
     }
 
-    /// netd has checked the callers, and bounds the number of their streams.
+    /// Serves other nodes' streams forever. netd has authenticated the callers, and bounds the number of their streams.
     pub(crate) async fn serve_nodes(&self, listener: UnixListener) {
         loop {
             match listener.accept().await {
@@ -59,19 +64,19 @@ impl Server {
     }
 
     async fn serve_stream(self, stream: UnixStream) -> io::Result<()> {
-        let (mut stream, mut line) = (BufReader::new(stream), String::new());
-        (&mut stream).take(MAX_CALLER).read_line(&mut line).await?;
+        let mut stream = BufReader::new(stream);
+        let mut line = String::new();
+        (&mut stream).take(MAX_CALLER_BYTES).read_line(&mut line).await?;
         let caller: Caller = serde_json::from_str(&line)?;
         tunnel::serve(stream, |request| self.answer_node(&caller, request)).await
     }
 
-    /// Swarm's routes would act with this node's rights, and so pass by `worker-access`.
+    /// Handles another node's request, if it concerns containers.
+    ///
+    /// Swarm's routes are refused. They would act with this node's rights, and so bypass the setting `worker-access`.
     async fn answer_node(&self, caller: &Caller, request: Request) -> Answer {
-        if !request
-            .segments()
-            .first()
-            .is_some_and(|first| first == "containers" || first == "exec")
-        {
+        let segments = request.segments();
+        if !matches!(segments.first().map(String::as_str), Some("containers" | "exec")) {
             return Err(Error::new(403, "other nodes may only ask for /containers and /exec"));
         }
         self.answer(caller, request).await
@@ -85,6 +90,6 @@ impl Server {
                 None => routes::answer(&api, request).await,
             }
         };
-        Ok(self.audit.around(caller, request, handler).await)
+        Ok(self.audit.run_and_record(caller, request, handler).await)
     }
 }

@@ -34,6 +34,7 @@ struct Key {
     stack: String,
 }
 
+/// One deployment, and the services that it has created or updated so far.
 struct Progress {
     key: Key,
     written: BTreeSet<Name>,
@@ -56,12 +57,12 @@ impl StackDeployments {
             stack: stack.to_owned(),
         };
 
-        let mut all = self.lock();
-        all.retain(|progress| progress.key != key);
-        if all.len() == MAX_DEPLOYMENTS {
-            all.pop_front();
+        let mut deployments = self.lock();
+        deployments.retain(|progress| progress.key != key);
+        if deployments.len() == MAX_DEPLOYMENTS {
+            deployments.pop_front();
         }
-        all.push_back(Progress {
+        deployments.push_back(Progress {
             key,
             written: BTreeSet::new(),
         });
@@ -98,8 +99,8 @@ impl StackDeployments {
 
     /// Adds `service` to a deployment, and returns all of its services so far. `None`: no deployment has begun.
     fn note_write(&self, key: &Key, service: &Name) -> Option<BTreeSet<Name>> {
-        let mut all = self.lock();
-        let progress = all.iter_mut().find(|progress| progress.key == *key)?;
+        let mut deployments = self.lock();
+        let progress = deployments.iter_mut().find(|progress| progress.key == *key)?;
         progress.written.insert(service.clone());
         Some(progress.written.clone())
     }
@@ -109,7 +110,8 @@ impl StackDeployments {
     }
 }
 
-/// Corrects the services that were written before `updated`, and took it for gone. Returns a warning for each failure.
+/// Withdraws the claim to replace `updated` from the services that this deployment wrote earlier. Returns a warning
+/// for each failure.
 ///
 /// The client has finished with those services, so a new version of them fails none of its requests.
 pub(crate) async fn confirm_in_file(

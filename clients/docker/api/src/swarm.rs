@@ -1,4 +1,4 @@
-//! `/swarm`: the cluster's settings, tokens and keys.
+//! The handlers of `/swarm`, `/swarm/update` and `/swarm/unlockkey`: the cluster's settings, tokens and keys.
 
 use std::time::{Duration, Instant};
 
@@ -19,11 +19,11 @@ use crate::{
     http::{Answer, Request, Response},
 };
 
-/// Longest wait for a rotation of the CA to end, or to show.
+/// The longest wait for a rotation of the CA to end, or to become visible.
 const ROTATION_TIMEOUT: Duration = Duration::from_secs(60);
-const ROTATION_POLL: Duration = Duration::from_millis(100);
+const ROTATION_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A manager answers this from its memory.
+/// Fetches the cluster's settings. This is cheap, since a manager answers from its memory.
 pub(crate) async fn view(api: &Api) -> Result<ClusterView> {
     Ok(api.netd.get("/v1/cluster").await?)
 }
@@ -38,16 +38,20 @@ pub(crate) async fn inspect(api: &Api) -> Answer {
     Ok(Response::ok(&swarm))
 }
 
+/// Applies a new `Spec`, and then rotates the tokens and the unlock key that the query names.
 pub(crate) async fn update(api: &Api, mut request: Request) -> Answer {
     api.mirror.manager().await?;
     let spec: Spec = from_slice(&request.bytes().await?)?;
     let version = parse_version("swarm", request.query.text("version"))?;
+
     let before = view(api).await?;
     spec.check(Some(&before))?;
     if version != before.meta.version {
         return Err(Error::out_of_sequence());
     }
+
     apply(api, &before, spec.update(&before), spec.rotation(&before)).await?;
+
     for (flag, role) in [
         ("rotateWorkerToken", Role::Worker),
         ("rotateManagerToken", Role::Manager),
@@ -62,7 +66,7 @@ pub(crate) async fn update(api: &Api, mut request: Request) -> Answer {
     Ok(Response::empty(200))
 }
 
-/// Fails if the settings have changed since `before`.
+/// Applies `update`, and then starts `rotation`. Fails if the settings have changed since `before`.
 pub(crate) async fn apply(
     api: &Api,
     before: &ClusterView,
@@ -75,33 +79,35 @@ pub(crate) async fn apply(
             .with_header("If-Match", &format!("\"{}\"", before.meta.version));
         let _: ChangeAnswer = netd.post("/v1/cluster/update", &update).await?;
     }
+
     if let Some(rotation) = rotation {
-        // Swarm takes a rotation during another, and netd does not.
-        let old = poll(api, |view| !view.ca_rotating).await?;
+        // Swarm accepts a rotation during another one. netd does not, so wait for its end.
+        let old = poll_view(api, |view| !view.ca_rotating).await?;
         let _: CustodyView = api.netd.post("/v1/cluster/ca/rotate", &rotation).await?;
-        // The client would take the old root, with no rotation in progress, for the result.
-        poll(api, |view| view.ca_rotating || view.root != old.root).await?;
+        // Wait until the rotation shows. Otherwise the client would take the old root for the result.
+        poll_view(api, |view| view.ca_rotating || view.root != old.root).await?;
     }
     Ok(())
 }
 
 /// Returns the first view that is `wanted`, or the last one at the timeout.
-async fn poll(api: &Api, wanted: impl Fn(&ClusterView) -> bool) -> Result<ClusterView> {
+async fn poll_view(api: &Api, wanted: impl Fn(&ClusterView) -> bool) -> Result<ClusterView> {
     let start = Instant::now();
     loop {
         let view = view(api).await?;
         if wanted(&view) || start.elapsed() > ROTATION_TIMEOUT {
             return Ok(view);
         }
-        tokio::time::sleep(ROTATION_POLL).await;
+        tokio::time::sleep(ROTATION_POLL_INTERVAL).await;
     }
 }
 
 pub(crate) async fn unlock_key(api: &Api) -> Answer {
     api.mirror.manager().await?;
-    let key = match view(api).await?.settings.autolock {
-        true => cluster::unlock_key(&api.netd.get::<UnlockKeyAnswer>("/v1/cluster/unlock-key").await?.key),
-        false => String::new(),
+    let key = if view(api).await?.settings.autolock {
+        cluster::unlock_key(&api.netd.get::<UnlockKeyAnswer>("/v1/cluster/unlock-key").await?.key)
+    } else {
+        String::new()
     };
     Ok(Response::ok(&json!({"UnlockKey": key})))
 }

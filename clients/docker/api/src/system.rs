@@ -1,4 +1,6 @@
-//! `/_ping`, `/version` and `/info`. They answer without dockerd too, since clients begin Swarm's commands with them.
+//! The handlers of `/_ping`, `/version` and `/info`, which combine dockerd's responses with netd's state.
+//!
+//! They also work while dockerd is down, because clients call them at the start of Swarm's commands.
 
 use std::time::Duration;
 
@@ -9,13 +11,13 @@ use tokio::time::timeout;
 
 use crate::{
     api::Api,
-    dockerd::within,
+    dockerd::with_timeout,
     http::{Answer, Request, Response, Version},
     swarm,
 };
 
 const RELEASE: &str = env!("CARGO_PKG_VERSION");
-/// Every command begins with a ping, and systemd keeps the socket of a starting dockerd open but silent.
+/// Short, because every command begins with a ping, and the socket of a starting dockerd is open but silent.
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
 const INFO_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -30,22 +32,25 @@ pub(crate) fn add_headers(api: &Api, oldest: Version, response: &mut Response) {
     }
 }
 
-/// A version above dockerd's would let clients ask for features that it ignores.
-fn offered_version(api: &Api, of_dockerd: Option<&str>) -> Version {
-    let known = || api.dockerd.known_versions().map(|versions| *versions.end());
-    let version = of_dockerd.and_then(Version::parse).or_else(known);
+/// Returns the API version to advertise. One above dockerd's would let clients ask for features that it ignores.
+fn offered_version(api: &Api, dockerd_version: Option<&str>) -> Version {
+    let version = dockerd_version
+        .and_then(Version::parse)
+        .or_else(|| api.dockerd.known_versions().map(|versions| *versions.end()));
     version.map_or(Version::NEWEST, |version| version.min(Version::NEWEST))
 }
 
 pub(crate) async fn ping(api: &Api) -> Answer {
-    let (below, member) = tokio::join!(
-        within(PING_TIMEOUT, api.dockerd.forward(Request::new("HEAD", "/_ping"))),
+    let (dockerd_ping, member) = tokio::join!(
+        with_timeout(PING_TIMEOUT, api.dockerd.forward(Request::new("HEAD", "/_ping"))),
         timeout(PING_TIMEOUT, api.mirror.member()),
     );
+
     let mut response = Response::bytes(200, "text/plain; charset=utf-8", "OK");
-    if let Ok(below) = below {
-        response.headers = below.headers;
+    if let Ok(dockerd_ping) = dockerd_ping {
+        response.headers = dockerd_ping.headers;
     }
+
     let state = match member {
         Ok(Ok(cluster)) if cluster.is_manager() => "active/manager",
         Ok(Ok(_)) => "active/worker",
@@ -56,6 +61,7 @@ pub(crate) async fn ping(api: &Api) -> Answer {
     Ok(response)
 }
 
+/// Maps the reason why the cluster cannot be read to Swarm's `LocalNodeState`.
 fn node_state(error: &Error) -> &'static str {
     match error.cause.as_ref().map(|cause| cause.code) {
         Some(Code::NoCluster) => "inactive",
@@ -65,14 +71,11 @@ fn node_state(error: &Error) -> &'static str {
     }
 }
 
-/// dockerd's object, or `substitute` if dockerd does not answer. Its refusals pass.
+/// Forwards a request for a JSON object, and calls `substitute` if dockerd does not answer. Its refusals are returned.
 async fn ask_dockerd(api: &Api, request: Request, substitute: impl FnOnce(Error) -> Value) -> Result<Value> {
-    match within(INFO_TIMEOUT, async {
-        api.dockerd.forward(request).await?.into_json().await
-    })
-    .await
-    {
-        Ok(told) if !told.is_object() => Err(Error::new(502, "dockerd's answer is no JSON object")),
+    let call = async { api.dockerd.forward(request).await?.into_json().await };
+    match with_timeout(INFO_TIMEOUT, call).await {
+        Ok(json) if !json.is_object() => Err(Error::new(502, "dockerd's answer is no JSON object")),
         Err(error) if error.status >= 502 => Ok(substitute(error)),
         answer => answer,
     }
@@ -81,6 +84,7 @@ async fn ask_dockerd(api: &Api, request: Request, substitute: impl FnOnce(Error)
 pub(crate) async fn version(api: &Api, request: Request) -> Answer {
     let substitute = |_| json!({"Version": format!("netd-{RELEASE}"), "Os": "linux", "Components": []});
     let mut version = ask_dockerd(api, request, substitute).await?;
+
     version["ApiVersion"] = json!(offered_version(api, version["ApiVersion"].as_str()).to_string());
     version["MinAPIVersion"] = json!(Version::OLDEST.to_string());
     if let Some(Value::Array(components)) = version.get_mut("Components") {
@@ -95,6 +99,7 @@ pub(crate) async fn info(api: &Api, request: Request) -> Answer {
         ask_dockerd(api, request, |e| info_without_dockerd(api, &e)),
         swarm_info(api)
     );
+
     let mut info = info?;
     info["Swarm"] = swarm.unwrap_or_else(|error| {
         let state = node_state(&error);
@@ -123,12 +128,13 @@ fn info_without_dockerd(api: &Api, error: &Error) -> Value {
     })
 }
 
+/// Renders the field `Swarm` of `/info` for a member of a cluster.
 async fn swarm_info(api: &Api) -> Result<Value> {
     let cluster = api.mirror.member().await?;
     let me = cluster.me().ok_or_else(Error::no_swarm)?;
     let managers: Vec<Value> = cluster
         .managers()
-        .map(|m| json!({"NodeID": m.meta.id, "Addr": m.manager_addr.as_deref().unwrap_or_default()}))
+        .map(|manager| json!({"NodeID": manager.meta.id, "Addr": manager.manager_addr.as_deref().unwrap_or_default()}))
         .collect();
     let mut info = json!({
         "NodeID": me.meta.id,
@@ -138,6 +144,7 @@ async fn swarm_info(api: &Api) -> Result<Value> {
         "Error": "",
         "RemoteManagers": managers,
     });
+
     if cluster.is_manager() {
         info["Nodes"] = json!(cluster.nodes.len());
         info["Managers"] = json!(managers.len());

@@ -1,4 +1,6 @@
-//! The last list of each service's tasks, kept until it changes. Traefik asks for all of them at each poll.
+//! Caches the last rendered list of each service's tasks until it changes.
+//!
+//! Traefik asks for the tasks of every service at each poll, with one request for each service.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,7 +14,7 @@ use netd_util::IgnorePoison;
 
 use crate::{
     mirror::{Cluster, Mirror},
-    rendered_services::{changed, outdated_services},
+    rendered_services::{changed_keys, outdated_services},
 };
 
 #[derive(Clone, Default)]
@@ -20,7 +22,7 @@ pub(crate) struct TaskLists(Arc<Mutex<Lists>>);
 
 #[derive(Default)]
 struct Lists {
-    /// The version that the lists belong to.
+    /// The snapshot of the cluster that the lists were rendered from.
     cluster: Arc<Cluster>,
     by_service: BTreeMap<String, List>,
 }
@@ -33,7 +35,7 @@ struct List {
 }
 
 impl TaskLists {
-    /// `filters` must name `service` alone, and no node.
+    /// Returns the JSON of the service's tasks that pass `filters`, which must name `service` alone, and no node.
     pub(crate) fn get(&self, mirror: &Mirror, service: &str, filters: &Filters) -> Result<Bytes> {
         let mut lists = self.0.lock().ignore_poison();
         lists.advance(mirror.last());
@@ -45,18 +47,14 @@ impl Lists {
     fn get(&mut self, service: &str, filters: &Filters) -> Result<Bytes> {
         let tasks = self.cluster.docker_tasks();
         let info = tasks.service(service)?;
-        if let Some(list) = self
-            .by_service
-            .get(info.name.as_str())
-            .filter(|list| list.filters == *filters)
+        if let Some(list) = self.by_service.get(info.name.as_str())
+            && list.filters == *filters
         {
             return Ok(list.json.clone());
         }
-        let json = Bytes::copy_from_slice(
-            tasks
-                .to_docker_list(&tasks.select(filters)?, &[], &*self.cluster)
-                .as_bytes(),
-        );
+
+        let text = tasks.to_docker_list(&tasks.select(filters)?, &[], &*self.cluster);
+        let json = Bytes::copy_from_slice(text.as_bytes());
         let list = List {
             filters: filters.clone(),
             json: json.clone(),
@@ -66,25 +64,29 @@ impl Lists {
         Ok(json)
     }
 
+    /// Moves the cache to a newer snapshot, and evicts the lists that the changes affect.
     fn advance(&mut self, now: Arc<Cluster>) {
         let before = std::mem::replace(&mut self.cluster, now.clone());
         if Arc::ptr_eq(&before, &now) {
             return;
         }
-        let of_tasks = changed(&before.tasks, &now.tasks).filter_map(|key| key.split('.').next());
-        for name in of_tasks
-            .chain(changed(&before.jobs, &now.jobs))
+
+        // The key of a task starts with its service's name and a dot.
+        let with_changed_tasks = changed_keys(&before.tasks, &now.tasks).filter_map(|key| key.split('.').next());
+        for name in with_changed_tasks
+            .chain(changed_keys(&before.jobs, &now.jobs))
             .chain(outdated_services(&before, &now))
         {
             self.by_service.remove(name);
         }
-        let nodes: BTreeSet<NodeId> = before
+
+        let changed_nodes: BTreeSet<NodeId> = before
             .nodes
             .diff(&now.nodes)
-            .filter_map(|(_, was, is)| Some(is.or(was)?.id))
+            .filter_map(|(_, old, new)| Some(new.or(old)?.id))
             .collect();
-        if !nodes.is_empty() {
-            self.by_service.retain(|_, list| list.nodes.is_disjoint(&nodes));
+        if !changed_nodes.is_empty() {
+            self.by_service.retain(|_, list| list.nodes.is_disjoint(&changed_nodes));
         }
     }
 }

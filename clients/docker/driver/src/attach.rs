@@ -1,4 +1,4 @@
-//! Attaches a container's namespace before its first instruction.
+//! Has netd attach a container's network namespace (its *sandbox*) before the container's command starts.
 //!
 //! Docker 28 calls `Join` when the namespace exists. Docker 20.10 calls it earlier, and makes no call afterwards. There
 //! the driver waits for the namespace, and holds the container until netd has attached it.
@@ -17,36 +17,38 @@ use serde_json::json;
 use tokio::time::sleep;
 
 use crate::{
-    driver::{Driver, describe, interrupted, patiently},
+    driver::{Driver, describe_error, missing_record, with_retries},
     sandbox::Sandbox,
     store::{Endpoint, Stage, age},
 };
 
 /// Poll interval for the namespace. Docker runs a dozen programs between mounting it and starting the container.
-const POLL: Duration = Duration::from_millis(2);
-/// A start that takes longer has probably failed, and is polled once a second.
+const FAST_POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// A start that takes longer has probably failed, and is polled at [`SLOW_POLL_INTERVAL`].
 const SLOW_START: Duration = Duration::from_secs(120);
+const SLOW_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Handles `Join`. Attaches the endpoint `id` at once if the namespace exists, and otherwise in the background.
 pub(crate) async fn begin(driver: &Arc<Driver>, id: String, sandbox: PathBuf) -> Result<(), ApiError> {
-    driver
-        .store
-        .update(&id, |e| (e.stage, e.sandbox) = (Stage::Joining, sandbox))?;
-    let endpoint = joining(driver, &id).ok_or_else(|| interrupted(&format!("endpoint {id}")))?;
+    driver.store.update(&id, |endpoint| {
+        endpoint.stage = Stage::Joining;
+        endpoint.sandbox = sandbox;
+    })?;
+    let endpoint = joining_endpoint(driver, &id).ok_or_else(|| missing_record(&format!("endpoint {id}")))?;
+
     if Sandbox::find(&endpoint.sandbox).is_none() {
         driver.sync_docker.notify_one();
         tokio::spawn(attach_at_start(driver.clone(), id));
         return Ok(());
     }
-    let attached = patiently(|| attach(driver, &id, &endpoint)).await;
-    finish(
-        driver,
-        &id,
-        if attached.is_ok() {
-            Stage::Joined
-        } else {
-            Stage::Deleted
-        },
-    )?;
+
+    let attached = with_retries(|| attach(driver, &id, &endpoint)).await;
+    let stage = if attached.is_ok() {
+        Stage::Joined
+    } else {
+        Stage::Deleted
+    };
+    finish(driver, &id, stage)?;
     attached.map(drop)
 }
 
@@ -57,47 +59,59 @@ pub(crate) fn resume(driver: &Arc<Driver>) {
     }
 }
 
+/// Waits for the namespace, and attaches it while the container is held. `netd_sync` retries a failed attachment.
 async fn attach_at_start(driver: Arc<Driver>, id: String) {
     let (endpoint, sandbox) = loop {
-        let Some(endpoint) = joining(&driver, &id) else { return };
+        let Some(endpoint) = joining_endpoint(&driver, &id) else {
+            return;
+        };
         match Sandbox::find(&endpoint.sandbox) {
             Some(sandbox) => break (endpoint, sandbox),
-            None if age(endpoint.since) < SLOW_START => sleep(POLL).await,
-            None => sleep(Duration::from_secs(1)).await,
+            None if age(endpoint.since) < SLOW_START => sleep(FAST_POLL_INTERVAL).await,
+            None => sleep(SLOW_POLL_INTERVAL).await,
         }
     };
+
     sandbox.hold().await;
-    let attached = patiently(|| attach(&driver, &id, &endpoint)).await;
+    let attached = with_retries(|| attach(&driver, &id, &endpoint)).await;
+
     // No await from here on, or two networks of one container could each leave the release to the other.
-    if !others_join(&driver, &id, &endpoint.sandbox) {
+    if !is_other_endpoint_joining(&driver, &id, &endpoint.sandbox) {
         sandbox.release();
     }
     if let Err(e) = finish(&driver, &id, Stage::Joined).and(attached) {
         tracing::warn!(
             "endpoint {id} was not ready when its container started: {}",
-            describe(&e)
+            describe_error(&e)
         );
     }
 }
 
-fn joining(driver: &Driver, id: &str) -> Option<Endpoint> {
-    driver.store.endpoint(id).filter(|e| e.stage == Stage::Joining)
-}
-
-fn others_join(driver: &Driver, id: &str, sandbox: &Path) -> bool {
-    let joins = |e: &Endpoint| e.stage == Stage::Joining && e.sandbox == sandbox;
+fn joining_endpoint(driver: &Driver, id: &str) -> Option<Endpoint> {
     driver
         .store
-        .read(|state| state.endpoints.iter().any(|(other, e)| other != id && joins(e)))
+        .endpoint(id)
+        .filter(|endpoint| endpoint.stage == Stage::Joining)
 }
 
+fn is_other_endpoint_joining(driver: &Driver, id: &str, sandbox: &Path) -> bool {
+    driver.store.read(|state| {
+        state
+            .endpoints
+            .iter()
+            .any(|(other_id, other)| other_id != id && other.stage == Stage::Joining && other.sandbox == sandbox)
+    })
+}
+
+/// Records the result of a join, and wakes both background loops.
 fn finish(driver: &Driver, id: &str, stage: Stage) -> Result<(), ApiError> {
-    let saved = driver.store.update(id, |e| e.stage = stage);
+    let saved = driver.store.update(id, |endpoint| endpoint.stage = stage);
     driver.sync_docker.notify_one();
     driver.sync_netd.notify_one();
     saved
 }
 
+/// Creates the endpoint in netd, which adds the interface to the namespace.
 pub(crate) async fn attach(driver: &Driver, id: &str, endpoint: &Endpoint) -> Result<EndpointView, ApiError> {
     let body = json!({
         "network": endpoint.network,

@@ -1,4 +1,7 @@
-//! Reads from Docker's API what no call tells the driver: names of containers, and removals that it has missed.
+//! The background loop that updates the driver's records from Docker's API.
+//!
+//! It learns what dockerd's calls to the driver do not tell: the names of containers, which become DNS aliases, and
+//! the removals that the driver has missed. `netd_sync` then applies the records to netd.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,12 +15,12 @@ use netd_client::Client;
 use serde::{Deserialize, de::DeserializeOwned};
 
 use crate::{
-    driver::{Driver, describe},
+    driver::{Driver, describe_error},
     store::{Endpoint, Stage, endpoint_id},
 };
 
 /// Docker answers about a container only once it has started. One that hangs must not delay the others for long.
-const TIMEOUT: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -59,38 +62,52 @@ struct Attachment {
 
 pub(crate) async fn run(driver: &Driver, socket: PathBuf) {
     let activation = SocketActivation::new(&socket, "dockerd");
-    let docker = Client::new(socket).with_timeout(TIMEOUT);
+    let docker = Client::new(socket).with_timeout(REQUEST_TIMEOUT);
     // A request would start a stopped dockerd through docker.socket.
-    let unless_stopped = async || match activation.is_asleep() {
-        true => BTreeSet::new(),
-        false => pass(driver, &docker).await,
+    let unless_stopped = async || {
+        if activation.is_asleep() {
+            BTreeSet::new()
+        } else {
+            sync_all(driver, &docker).await
+        }
     };
     driver.repeat(&driver.sync_docker, unless_stopped).await;
 }
 
-async fn pass(driver: &Driver, docker: &Client) -> BTreeSet<String> {
-    // Docker stores an endpoint before `Join`. So its answers, which are newer than this copy, list all that exist.
+/// Compares every joined endpoint with Docker, and returns a message for each problem.
+async fn sync_all(driver: &Driver, docker: &Client) -> BTreeSet<String> {
+    // Docker stores an endpoint before it calls `Join`, and is asked after this copy is taken. So an endpoint that its
+    // response lacks has really been removed.
     let mut by_network: BTreeMap<String, Vec<(String, Endpoint)>> = BTreeMap::new();
-    for (id, e) in driver.store.read(|state| state.endpoints.clone()) {
-        if matches!(e.stage, Stage::Joining | Stage::Joined) {
-            by_network.entry(e.docker_network.clone()).or_default().push((id, e));
+    for (id, endpoint) in driver.store.read(|state| state.endpoints.clone()) {
+        if matches!(endpoint.stage, Stage::Joining | Stage::Joined) {
+            by_network
+                .entry(endpoint.docker_network.clone())
+                .or_default()
+                .push((id, endpoint));
         }
     }
+
     let mut problems = Vec::new();
     for (network, endpoints) in by_network {
         match get::<Network>(docker, &format!("/networks/{network}")).await {
             Ok(network) => {
                 for (id, endpoint) in endpoints {
-                    problems.extend(sync(driver, docker, network.as_ref(), &id, &endpoint).await.err());
+                    problems.extend(
+                        sync_endpoint(driver, docker, network.as_ref(), &id, &endpoint)
+                            .await
+                            .err(),
+                    );
                 }
             }
             Err(e) => problems.push(e),
         }
     }
-    problems.iter().map(describe).collect()
+    problems.iter().map(describe_error).collect()
 }
 
-async fn sync(
+/// Updates the record of one endpoint. `network` is `None` if Docker does not know the endpoint's network.
+async fn sync_endpoint(
     driver: &Driver,
     docker: &Client,
     network: Option<&Network>,
@@ -99,6 +116,7 @@ async fn sync(
 ) -> Result<(), ApiError> {
     let mut members = network.into_iter().flat_map(|network| &network.containers);
     match members.find(|(_, member)| endpoint_id(&member.endpoint) == id) {
+        // This engine has never confirmed the endpoint, so it may be the wrong engine. Delete nothing.
         None if network.is_none() && endpoint.container.is_none() => {
             let message = format!(
                 "Docker on {} does not know the network of endpoint {id}",
@@ -110,15 +128,17 @@ async fn sync(
                 "name the right engine with --docker-socket",
             ));
         }
-        None => driver.store.update(id, |e| e.stage = Stage::Deleted)?,
+        None => driver.store.update(id, |record| record.stage = Stage::Deleted)?,
+        // The container is new, or has been renamed.
         Some((container, member))
             if endpoint.stage == Stage::Joined && endpoint.container.as_ref() != Some(&member.name) =>
         {
             let container = get(docker, &format!("/containers/{container}/json")).await?;
-            if let Some(aliases) = container.and_then(|container| aliases(container, member)) {
-                driver
-                    .store
-                    .update(id, |e| (e.container, e.aliases) = (Some(member.name.clone()), aliases))?;
+            if let Some(aliases) = container.and_then(|container| collect_aliases(container, member)) {
+                driver.store.update(id, |record| {
+                    record.container = Some(member.name.clone());
+                    record.aliases = aliases;
+                })?;
             }
         }
         Some(_) => return Ok(()),
@@ -127,10 +147,11 @@ async fn sync(
     Ok(())
 }
 
-fn aliases(container: Container, member: &Member) -> Option<Aliases> {
+fn collect_aliases(container: Container, member: &Member) -> Option<Aliases> {
     let mut attachments = container.network_settings.networks.into_values();
-    let attachment = attachments.find(|a| a.endpoint == member.endpoint)?;
+    let attachment = attachments.find(|attachment| attachment.endpoint == member.endpoint)?;
     let further = attachment.aliases.iter().chain(&attachment.dns_names).flatten();
+
     let mut aliases = Aliases::default();
     for name in [&member.name].into_iter().chain(further) {
         if let Err(e) = aliases.add(name) {
@@ -140,7 +161,10 @@ fn aliases(container: Container, member: &Member) -> Option<Aliases> {
     Some(aliases)
 }
 
-/// netd's client speaks plain HTTP and JSON, which is all that this needs. Only its errors would name the wrong daemon.
+/// Fetches an object from Docker, or `None` if it does not exist.
+///
+/// netd's client serves for this, since it speaks plain HTTP and JSON. Its errors are reworded, because they would
+/// name the wrong daemon.
 async fn get<T: DeserializeOwned>(docker: &Client, path: &str) -> Result<Option<T>, ApiError> {
     match docker.get(path).await {
         Ok(answer) => Ok(Some(answer)),

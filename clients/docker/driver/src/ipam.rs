@@ -1,4 +1,7 @@
-//! The IPAM driver. A pool's id is `NETWORK/SUBNET`, so pools need no records.
+//! Implements the calls of Docker's IPAM driver, which hands out pools and addresses.
+//!
+//! A *pool* is a subnet of one of netd's networks. Its id is `NETWORK/SUBNET`, so pools need no records. An address
+//! is reserved in netd, and kept as an [`Offer`] until Docker creates the endpoint for it.
 
 use std::{
     collections::BTreeMap,
@@ -15,18 +18,18 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::{
-    driver::{Driver, interrupted, invalid, patiently},
+    driver::{Driver, invalid, missing_record, with_retries},
     store::{Offer, Stage, age},
 };
 
 pub(crate) const ADDRESS_SPACE: &str = "netd";
-pub(crate) const CREATE: &str = "docker network create -d netd --ipam-driver netd --ipam-opt network=NAME NAME";
-pub(crate) const RESERVE_IN_NETD: &str =
-    "leave out --gateway and --aux-address, and give them to netctl network create";
+pub(crate) const CREATE_HINT: &str = "docker network create -d netd --ipam-driver netd --ipam-opt network=NAME NAME";
+pub(crate) const RESERVE_HINT: &str = "leave out --gateway and --aux-address, and give them to netctl network create";
 /// The pool that stands for all IPv4 subnets of a network. dockerd allows `--ip` only if a pool was named.
 const ANY_POOL: &str = "0.0.0.0/0";
 /// How long an offer keeps the next one waiting. Docker takes it up within milliseconds, unless dockerd dies.
-const OFFER_TURN: Duration = Duration::from_secs(3);
+const OFFER_TIMEOUT: Duration = Duration::from_secs(3);
+const OFFER_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -48,28 +51,29 @@ pub(crate) struct AddressRequest {
 }
 
 pub(crate) async fn networks(driver: &Driver) -> Result<Vec<NetworkView>, ApiError> {
-    patiently(|| driver.netd.get("/v1/networks")).await
+    with_retries(|| driver.netd.get("/v1/networks")).await
 }
 
 /// Finds the network by its name, else by its subnet: compose drops the options of an IPAM driver.
 async fn requested_network(driver: &Driver, request: &PoolRequest) -> Result<NetworkView, ApiError> {
-    let mut all = networks(driver).await?.into_iter();
+    let mut views = networks(driver).await?.into_iter();
     if let Some(name) = request.options.as_ref().and_then(|options| options.get("network")) {
         let name: Name = name.parse()?;
-        let absent = || {
+        return views.find(|view| view.name == name).ok_or_else(|| {
             invalid(
                 format!("netd has no network {name}"),
                 format!("netctl network create {name}"),
             )
-        };
-        return all.find(|view| view.name == name).ok_or_else(absent);
+        });
     }
+
     let Ok(subnet) = request.pool.parse::<IpNet>() else {
         let family = if request.v6 { "IPv6" } else { "IPv4" };
-        let hint = format!("{CREATE}\nor in compose the {family} subnet from netctl network ls as ipam.config");
+        let hint = format!("{CREATE_HINT}\nor in compose the {family} subnet from netctl network ls as ipam.config");
         return Err(invalid("neither --ipam-opt nor --subnet names netd's network", hint));
     };
-    all.find(|view| view.network.subnets().any(|own| own == subnet))
+    views
+        .find(|view| view.network.subnets().any(|candidate| candidate == subnet))
         .ok_or_else(|| {
             invalid(
                 format!("no network of netd has the subnet {subnet}"),
@@ -78,6 +82,7 @@ async fn requested_network(driver: &Driver, request: &PoolRequest) -> Result<Net
         })
 }
 
+/// Handles `RequestPool`, which dockerd calls for each address family when a network is created.
 pub(crate) async fn request_pool(driver: &Driver, request: PoolRequest) -> Result<Value, ApiError> {
     let view = requested_network(driver, &request).await?;
     let name = &view.name;
@@ -91,25 +96,34 @@ pub(crate) async fn request_pool(driver: &Driver, request: PoolRequest) -> Resul
             ));
         }
     };
-    let asked = request.pool.parse::<IpNet>().ok();
-    let subnet = view.network.subnets().find(|own| Some(*own) == asked).unwrap_or(first);
+
+    let requested = request.pool.parse::<IpNet>().ok();
+    let subnet = view
+        .network
+        .subnets()
+        .find(|candidate| Some(*candidate) == requested)
+        .unwrap_or(first);
     let is_named = !request.pool.is_empty() && request.pool != ANY_POOL;
-    if !request.sub_pool.is_empty() || is_named && asked != Some(subnet) {
+    if !request.sub_pool.is_empty() || (is_named && requested != Some(subnet)) {
         return Err(invalid(
             format!("netd's network {name} has the subnet {subnet}, and its own ranges"),
             "leave out --subnet and --ip-range",
         ));
     }
-    // The host routes the subnet or parts of it. Docker would ask for another one for ever, unless the user chose it.
-    let pool = match request.v6 || is_named {
-        true => subnet.to_string(),
-        false => ANY_POOL.to_owned(),
+
+    // The host has routes into the subnet. Docker takes that for a conflict, and would keep asking for another pool,
+    // unless the user has chosen this one.
+    let pool = if request.v6 || is_named {
+        subnet.to_string()
+    } else {
+        ANY_POOL.to_owned()
     };
     // Without a gateway, Docker would request an address for one.
     let data = json!({"com.docker.network.gateway": IpNet::from(subnet.network())});
     Ok(json!({"PoolID": format!("{name}/{subnet}"), "Pool": pool, "Data": data}))
 }
 
+/// Handles `RequestAddress`. dockerd asks for a container's IPv4 address first, and then for its IPv6 address.
 pub(crate) async fn request_address(driver: &Driver, request: AddressRequest) -> Result<Value, ApiError> {
     if request.options["RequestAddressType"] == "com.docker.network.gateway" {
         return Err(invalid(
@@ -117,29 +131,19 @@ pub(crate) async fn request_address(driver: &Driver, request: AddressRequest) ->
                 "the gateway {} belongs to netd's network, not to Docker's",
                 request.address
             ),
-            RESERVE_IN_NETD,
+            RESERVE_HINT,
         ));
     }
-    let asked: Option<IpAddr> = request.address.parse().ok();
-    let unknown = || invalid(format!("{:?} is no pool of netd", request.pool_id), CREATE);
+
+    let requested: Option<IpAddr> = request.address.parse().ok();
+    let unknown = || invalid(format!("{:?} is no pool of netd", request.pool_id), CREATE_HINT);
     let (network, subnet) = request.pool_id.split_once('/').ok_or_else(unknown)?;
-    let (network, subnet): (Name, IpNet) = (network.parse()?, subnet.parse().map_err(|_| unknown())?);
+    let network: Name = network.parse()?;
+    let subnet: IpNet = subnet.parse().map_err(|_| unknown())?;
+
     let address = match subnet {
-        IpNet::V4(_) => Some(IpAddr::V4(offer(driver, &network, asked).await?.v4)),
-        IpNet::V6(_) => {
-            let offer = last_offer(driver, &network).ok_or_else(|| interrupted("the container's IPv4 address"))?;
-            let paired = offer.reservation.v6.map(IpAddr::V6);
-            if let Some((asked, paired)) = asked.zip(paired).filter(|(asked, paired)| asked != paired) {
-                return Err(invalid(
-                    format!(
-                        "cannot assign {asked}: netd pairs the container's address {} with {paired}",
-                        offer.reservation.v4
-                    ),
-                    "give --ip with the same host number as --ip6, or --ip alone",
-                ));
-            }
-            paired
-        }
+        IpNet::V4(_) => Some(IpAddr::V4(make_offer(driver, &network, requested).await?.v4)),
+        IpNet::V6(_) => paired_ipv6(driver, &network, requested)?,
     };
     let address = match address {
         Some(address) => with_prefix(driver, &network, subnet, address).await?,
@@ -154,35 +158,60 @@ pub(crate) async fn request_address(driver: &Driver, request: AddressRequest) ->
     }
 }
 
-/// Docker's network cannot grow, so each of its pools gives addresses of all subnets. Returns `None` if `pool` is none
-/// of them.
+/// Returns the IPv6 address of the network's open offer. Refuses a request for any other.
+fn paired_ipv6(driver: &Driver, network: &Name, requested: Option<IpAddr>) -> Result<Option<IpAddr>, ApiError> {
+    let offer = last_offer(driver, network).ok_or_else(|| missing_record("the container's IPv4 address"))?;
+    let paired = offer.reservation.v6.map(IpAddr::V6);
+    if let Some(requested) = requested
+        && let Some(paired) = paired
+        && requested != paired
+    {
+        return Err(invalid(
+            format!(
+                "cannot assign {requested}: netd pairs the container's address {} with {paired}",
+                offer.reservation.v4
+            ),
+            "give --ip with the same host number as --ip6, or --ip alone",
+        ));
+    }
+    Ok(paired)
+}
+
+/// Adds the prefix length to `address`. Returns `None` if `pool` is no longer a subnet of the network.
+///
+/// netd's network can gain subnets and Docker's cannot, so one pool hands out addresses of all subnets.
 async fn with_prefix(driver: &Driver, name: &Name, pool: IpNet, address: IpAddr) -> Result<Option<IpNet>, ApiError> {
     if pool.contains(&address) {
         return Ok(IpNet::new(address, pool.prefix_len()).ok());
     }
+
     let path = format!("/v1/networks/{name}");
-    let view: NetworkView = patiently(|| driver.netd.get(&path)).await?;
-    let has_pool = view.network.subnets().any(|own| own == pool);
+    let view: NetworkView = with_retries(|| driver.netd.get(&path)).await?;
+    let has_pool = view.network.subnets().any(|candidate| candidate == pool);
     Ok(has_pool.then(|| view.network.with_prefix(address)))
 }
 
 /// Reserves both addresses of an endpoint. Nothing links Docker's request for IPv6 to that for IPv4, so a network has
 /// one open offer at a time.
-async fn offer(driver: &Driver, network: &Name, asked: Option<IpAddr>) -> Result<Reservation, ApiError> {
+async fn make_offer(driver: &Driver, network: &Name, requested: Option<IpAddr>) -> Result<Reservation, ApiError> {
     let path = format!("/v1/networks/{network}/reservations");
-    let body = json!({"address": asked});
-    let reservation: Reservation = patiently(|| driver.netd.post(&path, &body)).await?;
-    let _turn = driver.offering.lock().await;
-    if let Some(asked) = asked {
-        check_asked(driver, asked)?;
+    let body = json!({"address": requested});
+    let reservation: Reservation = with_retries(|| driver.netd.post(&path, &body)).await?;
+
+    let _guard = driver.offering.lock().await;
+    if let Some(requested) = requested {
+        refuse_if_starting(driver, requested)?;
     }
-    while last_offer(driver, network).is_some_and(|o| o.reservation.v6.is_some() && age(o.since) < OFFER_TURN) {
-        tokio::time::sleep(Duration::from_millis(5)).await;
+    while last_offer(driver, network)
+        .is_some_and(|offer| offer.reservation.v6.is_some() && age(offer.since) < OFFER_TIMEOUT)
+    {
+        tokio::time::sleep(OFFER_POLL_INTERVAL).await;
     }
+
     driver.store.change(|state| {
         state
             .offers
-            .retain(|o| age(o.since) < Duration::from_millis(o.reservation.expires_in_ms));
+            .retain(|offer| age(offer.since) < Duration::from_millis(offer.reservation.expires_in_ms));
         state.offers.push(Offer {
             network: network.clone(),
             reservation: reservation.clone(),
@@ -192,22 +221,24 @@ async fn offer(driver: &Driver, network: &Name, asked: Option<IpAddr>) -> Result
     Ok(reservation)
 }
 
+/// Refuses an address that a starting container on this node already has.
+///
 /// netd renews a reservation for whoever asks, so it cannot tell a repeated start from a second container.
-fn check_asked(driver: &Driver, asked: IpAddr) -> Result<(), ApiError> {
+fn refuse_if_starting(driver: &Driver, requested: IpAddr) -> Result<(), ApiError> {
     let is_starting = driver.store.read(|state| {
-        let mut starting = state
+        let has_endpoint = state
             .endpoints
             .values()
-            .filter(|e| matches!(e.stage, Stage::Created | Stage::Joining));
-        starting.any(|e| asked == e.address)
-            || state
-                .offers
-                .iter()
-                .any(|o| asked == o.reservation.v4 && age(o.since) < OFFER_TURN)
+            .any(|endpoint| matches!(endpoint.stage, Stage::Created | Stage::Joining) && requested == endpoint.address);
+        let has_offer = state
+            .offers
+            .iter()
+            .any(|offer| requested == offer.reservation.v4 && age(offer.since) < OFFER_TIMEOUT);
+        has_endpoint || has_offer
     });
     if is_starting {
         return Err(invalid(
-            format!("{asked} belongs to a container that is starting on this node"),
+            format!("{requested} belongs to a container that is starting on this node"),
             "choose another address",
         ));
     }
@@ -217,16 +248,21 @@ fn check_asked(driver: &Driver, asked: IpAddr) -> Result<(), ApiError> {
 fn last_offer(driver: &Driver, network: &Name) -> Option<Offer> {
     driver
         .store
-        .read(|state| state.offers.iter().rfind(|o| o.network == *network).cloned())
+        .read(|state| state.offers.iter().rfind(|offer| offer.network == *network).cloned())
 }
 
+/// Removes all offers of this IPv4 address, and returns the newest.
 pub(crate) fn take_offer(driver: &Driver, address: IpAddr) -> Result<Option<Offer>, ApiError> {
-    driver
-        .store
-        .change(|state| state.offers.extract_if(.., |o| address == o.reservation.v4).last())
+    driver.store.change(|state| {
+        state
+            .offers
+            .extract_if(.., |offer| address == offer.reservation.v4)
+            .last()
+    })
 }
 
-/// netd frees an address with its endpoint, or when the reservation expires.
+/// Handles `ReleaseAddress` by dropping the offer. netd frees an address with its endpoint, or when the reservation
+/// expires.
 pub(crate) fn release_address(driver: &Driver, request: AddressRequest) -> Result<Value, ApiError> {
     if let Ok(address) = request.address.parse() {
         take_offer(driver, address)?;

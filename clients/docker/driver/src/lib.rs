@@ -1,7 +1,13 @@
-//! netd-docker-driver: Docker's remote network and IPAM driver, as a client of netd's socket.
+//! netd-docker-driver connects plain Docker containers to netd's networks. It is a remote network and IPAM driver for
+//! dockerd, and a client of netd's socket.
 //!
-//! Docker gets addresses but no device. netd attaches the container's namespace like any other, and so also repairs it.
-//! No answer to dockerd waits for Docker's API, which is closed while dockerd starts containers at boot.
+//! The driver gives Docker addresses, but no device. netd attaches the container's namespace like any other, and so
+//! also repairs it.
+//!
+//! `plugin` dispatches dockerd's calls to `ipam` and `network`, which keep their records in `store`. `attach` and
+//! `sandbox` connect a starting container. The loops `docker_sync` and `netd_sync` reconcile the records with both
+//! daemons. Only the former uses Docker's API: no call may wait for it, because it is closed while dockerd starts
+//! containers at boot.
 
 mod attach;
 mod docker_sync;
@@ -52,11 +58,13 @@ pub async fn main() -> anyhow::Result<()> {
     let cli = Cli::parse();
     netd_startup::log::init();
     netd_startup::panic::exit_on_panic(&[]);
+
     // Only root may connect: a caller can attach any namespace.
     umask(Mode::S_IRWXG | Mode::S_IRWXO);
     let driver = Arc::new(Driver::new(Client::new(cli.socket), Store::open(&cli.state_dir)?));
     let listener = listen(&cli.listen).with_context(|| format!("cannot listen on {}", cli.listen.display()))?;
     tracing::info!("ready on {}", cli.listen.display());
+
     attach::resume(&driver);
     tokio::select! {
         served = axum::serve(listener, plugin::router(driver.clone())) => served.context("cannot serve dockerd"),
@@ -68,10 +76,11 @@ pub async fn main() -> anyhow::Result<()> {
 fn listen(path: &Path) -> io::Result<UnixListener> {
     use std::os::unix::{fs::FileTypeExt, net::UnixStream};
 
-    if let Some(folder) = path.parent() {
-        fs::create_dir_all(folder)?;
+    if let Some(directory) = path.parent() {
+        fs::create_dir_all(directory)?;
     }
-    if fs::metadata(path).is_ok_and(|m| m.file_type().is_socket()) && UnixStream::connect(path).is_err() {
+    // Remove the socket of an earlier run, but not one on which a process still listens.
+    if fs::metadata(path).is_ok_and(|metadata| metadata.file_type().is_socket()) && UnixStream::connect(path).is_err() {
         fs::remove_file(path)?;
     }
     UnixListener::bind(path)

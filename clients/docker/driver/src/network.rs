@@ -1,4 +1,7 @@
-//! The network driver. A network of Docker only refers to one of netd, so creating and deleting it change nothing.
+//! Implements the calls of Docker's network driver.
+//!
+//! A network in Docker only refers to one of netd, so creating and deleting it change nothing. An endpoint is first
+//! only recorded; it is created in netd when its container joins.
 
 use std::{path::PathBuf, sync::Arc, time::SystemTime};
 
@@ -16,8 +19,8 @@ use serde_json::{Value, json};
 
 use crate::{
     attach,
-    driver::{Driver, describe, interrupted, invalid, patiently},
-    ipam::{self, ADDRESS_SPACE, CREATE},
+    driver::{Driver, describe_error, invalid, missing_record, with_retries},
+    ipam::{self, ADDRESS_SPACE, CREATE_HINT},
     store::{Endpoint, Stage, endpoint_id},
 };
 
@@ -74,21 +77,23 @@ pub(crate) struct DeleteEndpoint {
     id: String,
 }
 
+/// Handles `CreateNetwork`, by refusing the settings that netd's network would not honour.
 pub(crate) async fn create(driver: &Driver, request: CreateNetwork) -> Result<Value, ApiError> {
-    let Some(pool) = request
-        .pools
-        .iter()
-        .flatten()
-        .find(|pool| pool.address_space == ADDRESS_SPACE)
-    else {
-        return Err(invalid("the network needs IPv4 addresses from netd", CREATE));
+    let mut pools = request.pools.iter().flatten();
+    let Some(pool) = pools.find(|pool| pool.address_space == ADDRESS_SPACE) else {
+        return Err(invalid("the network needs IPv4 addresses from netd", CREATE_HINT));
     };
-    if pool.aux_addresses.as_object().is_some_and(|all| !all.is_empty()) {
+    if pool
+        .aux_addresses
+        .as_object()
+        .is_some_and(|addresses| !addresses.is_empty())
+    {
         return Err(invalid(
             "other nodes would not know this --aux-address",
-            ipam::RESERVE_IN_NETD,
+            ipam::RESERVE_HINT,
         ));
     }
+
     let options = request.options["com.docker.network.generic"].as_object();
     if let Some(option) = options.and_then(|options| options.keys().next()) {
         return Err(invalid(
@@ -96,12 +101,14 @@ pub(crate) async fn create(driver: &Driver, request: CreateNetwork) -> Result<Va
             "netctl network create --help",
         ));
     }
+
     if request.options["com.docker.network.internal"] == true {
-        let mut open = ipam::networks(driver)
-            .await?
-            .into_iter()
-            .filter(|view| !view.network.internal);
-        if let Some(view) = open.find(|view| pool.gateway.is_some_and(|g| view.network.subnet_of(g.addr()).is_some())) {
+        // The request does not name netd's network, so it is recognised by the pool's gateway.
+        let networks = ipam::networks(driver).await?;
+        let mut not_internal = networks.iter().filter(|view| !view.network.internal);
+        if let Some(gateway) = pool.gateway
+            && let Some(view) = not_internal.find(|view| view.network.subnet_of(gateway.addr()).is_some())
+        {
             let message = format!("netd's network {} is not internal", view.name);
             return Err(invalid(message, "netctl network create other --internal"));
         }
@@ -109,6 +116,7 @@ pub(crate) async fn create(driver: &Driver, request: CreateNetwork) -> Result<Va
     Ok(json!({}))
 }
 
+/// Handles `CreateEndpoint`, by turning the IPAM driver's offer of the address into the record of an endpoint.
 pub(crate) async fn create_endpoint(driver: &Driver, request: CreateEndpoint) -> Result<Value, ApiError> {
     let address = request.interface.address.addr();
     let v6 = request
@@ -119,12 +127,14 @@ pub(crate) async fn create_endpoint(driver: &Driver, request: CreateEndpoint) ->
         .map(|net| net.addr());
     let offer = ipam::take_offer(driver, address.into())?
         .filter(|offer| v6.is_none() || v6 == offer.reservation.v6)
-        .ok_or_else(|| interrupted(&format!("the address {address}")))?;
+        .ok_or_else(|| missing_record(&format!("the address {address}")))?;
+
     check_options(&request)?;
     let service: Option<Name> = request.options["netd.service"].as_str().map(str::parse).transpose()?;
     if let Some(service) = &service {
         check_service(driver, service, &offer.network).await?;
     }
+
     let endpoint = Endpoint {
         stage: Stage::Created,
         since: SystemTime::now(),
@@ -149,6 +159,7 @@ fn check_options(request: &CreateEndpoint) -> Result<(), ApiError> {
             "leave out --mac-address: --ip gives a constant MAC, and a macvlan or bridge network takes any",
         ));
     }
+
     let mut keys = request
         .options
         .as_object()
@@ -160,11 +171,13 @@ fn check_options(request: &CreateEndpoint) -> Result<(), ApiError> {
     }
 }
 
+/// Checks that a container on `network` may become a backend of the service `name`.
+///
 /// netd checks this too, but on Docker 20.10 only after the last call that can fail.
 async fn check_service(driver: &Driver, name: &Name, network: &Name) -> Result<(), ApiError> {
     let path = format!("/v1/services/{name}");
-    let view: ServiceView = patiently(|| driver.netd.get(&path)).await?;
-    if view.service.spec.attachable && view.service.networks().any(|n| n == network) {
+    let view: ServiceView = with_retries(|| driver.netd.get(&path)).await?;
+    if view.service.spec.attachable && view.service.networks().any(|name| name == network) {
         return check_access(driver, name).await;
     }
     Err(invalid(
@@ -173,13 +186,15 @@ async fn check_service(driver: &Driver, name: &Name, network: &Name) -> Result<(
     ))
 }
 
+/// Fails if this node is a confined worker, which may not add backends.
 async fn check_access(driver: &Driver, service: &Name) -> Result<(), ApiError> {
-    let nodes: Vec<NodeView> = patiently(|| driver.netd.get("/v1/nodes")).await?;
+    let nodes: Vec<NodeView> = with_retries(|| driver.netd.get("/v1/nodes")).await?;
     let Some(me) = nodes.iter().find(|node| node.me) else {
         return Ok(());
     };
+
     let path = format!("/v1/nodes/@{}/access", me.id.0);
-    let access: NodeAccess = patiently(|| driver.netd.get(&path)).await?;
+    let access: NodeAccess = with_retries(|| driver.netd.get(&path)).await?;
     if access.confined {
         return Err(confined(
             &me.hostname,
@@ -189,20 +204,22 @@ async fn check_access(driver: &Driver, service: &Name) -> Result<(), ApiError> {
     Ok(())
 }
 
+/// Handles `Join`, by attaching the container's namespace.
 pub(crate) async fn join(driver: &Arc<Driver>, request: Join) -> Result<Value, ApiError> {
     attach::begin(driver, endpoint_id(&request.id), request.sandbox_key).await?;
+
     // Docker publishes ports on a bridge. Its gateway service adds `docker_gwbridge` to a container without one.
     let publishes = request.options["com.docker.network.portmap"][0].is_object();
     // Without `SrcName` Docker moves no device. Its live-restore finds ours by address, and expects this prefix.
     Ok(json!({"InterfaceName": {"SrcName": "", "DstPrefix": "netd"}, "DisableGatewayService": !publishes}))
 }
 
-/// Succeeds while netd is away: the removal is then repeated.
+/// Handles `DeleteEndpoint`. It succeeds even while netd is down, since `netd_sync` repeats the removal.
 pub(crate) async fn delete_endpoint(driver: &Driver, request: DeleteEndpoint) -> Result<Value, ApiError> {
     let id = endpoint_id(&request.id);
-    let saved = driver.store.update(&id, |e| e.stage = Stage::Deleted);
+    let saved = driver.store.update(&id, |endpoint| endpoint.stage = Stage::Deleted);
     if let Err(e) = attach::detach(driver, &id).await {
-        tracing::info!("endpoint {id} will be removed later: {}", describe(&e));
+        tracing::info!("endpoint {id} will be removed later: {}", describe_error(&e));
     }
     driver.sync_netd.notify_one();
     saved.map(|()| json!({}))

@@ -1,4 +1,6 @@
-//! Docker's plugin protocol: one HTTP POST for each call, with JSON but without a content type.
+//! Serves Docker's plugin protocol, and dispatches its calls to the IPAM driver and the network driver.
+//!
+//! Each call is an HTTP POST to a path such as `/NetworkDriver.Join`, with a JSON body but without a content type.
 
 use std::sync::Arc;
 
@@ -14,7 +16,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use crate::{
-    driver::{Driver, describe, invalid},
+    driver::{Driver, describe_error, invalid},
     ipam::{self, ADDRESS_SPACE},
     network,
 };
@@ -25,18 +27,19 @@ pub(crate) fn router(driver: Arc<Driver>) -> Router {
 
 async fn serve(State(driver): State<Arc<Driver>>, Path(call): Path<String>, body: Bytes) -> (StatusCode, Json<Value>) {
     // A task of its own, so that a call runs to its end even if dockerd dies.
-    let answered = tokio::spawn(async move { answer(&driver, &call, &body).await });
-    let (status, why) = match answered.await {
+    let task = tokio::spawn(async move { dispatch(&driver, &call, &body).await });
+    let (status, message) = match task.await {
         Ok(Ok(Some(answer))) => return (StatusCode::OK, Json(answer)),
         Ok(Ok(None)) => (StatusCode::NOT_FOUND, "netd-docker-driver lacks this call".to_owned()),
-        Ok(Err(e)) => (StatusCode::INTERNAL_SERVER_ERROR, describe(&e)),
+        Ok(Err(e)) => (StatusCode::INTERNAL_SERVER_ERROR, describe_error(&e)),
         Err(e) => (StatusCode::INTERNAL_SERVER_ERROR, e.to_string()),
     };
     // Network drivers and IPAM drivers use different keys.
-    (status, Json(json!({"Err": why, "Error": why})))
+    (status, Json(json!({"Err": message, "Error": message})))
 }
 
-async fn answer(driver: &Arc<Driver>, call: &str, body: &[u8]) -> Result<Option<Value>, ApiError> {
+/// Runs a call and returns its response, or `None` if the call is unknown.
+async fn dispatch(driver: &Arc<Driver>, call: &str, body: &[u8]) -> Result<Option<Value>, ApiError> {
     Ok(Some(match call {
         "Plugin.Activate" => json!({"Implements": ["NetworkDriver", "IpamDriver"]}),
         "IpamDriver.GetDefaultAddressSpaces" => {
@@ -50,6 +53,7 @@ async fn answer(driver: &Arc<Driver>, call: &str, body: &[u8]) -> Result<Option<
         "NetworkDriver.CreateEndpoint" => network::create_endpoint(driver, parse(body)?).await?,
         "NetworkDriver.Join" => network::join(driver, parse(body)?).await?,
         "NetworkDriver.DeleteEndpoint" => network::delete_endpoint(driver, parse(body)?).await?,
+        // These calls need no action.
         "IpamDriver.GetCapabilities"
         | "IpamDriver.ReleasePool"
         | "NetworkDriver.DeleteNetwork"

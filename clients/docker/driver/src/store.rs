@@ -1,4 +1,6 @@
-//! The driver's records. dockerd repeats no call, so each is saved before its answer.
+//! Keeps the driver's records of addresses and endpoints in a JSON file, so that they survive its restart.
+//!
+//! dockerd does not replay its calls to a restarted driver, so each change is saved before the call is answered.
 
 use std::{
     collections::BTreeMap,
@@ -15,17 +17,19 @@ use model::{ApiError, Code, Name, api::Reservation, row::Aliases};
 use netd_util::IgnorePoison;
 use serde::{Deserialize, Serialize};
 
-/// Begins the ids of the driver's endpoints in netd.
-pub(crate) const PREFIX: &str = "docker-";
+/// The prefix of the ids that the driver's endpoints have in netd.
+pub(crate) const ENDPOINT_ID_PREFIX: &str = "docker-";
+const SHORT_ID_LENGTH: usize = 12;
 
-/// netd's id for an endpoint of Docker.
-pub(crate) fn endpoint_id(of_docker: &str) -> String {
-    PREFIX
+/// Returns netd's id for an endpoint of Docker.
+pub(crate) fn endpoint_id(docker_id: &str) -> String {
+    ENDPOINT_ID_PREFIX
         .chars()
-        .chain(of_docker.chars().filter(char::is_ascii_hexdigit).take(12))
+        .chain(docker_id.chars().filter(char::is_ascii_hexdigit).take(SHORT_ID_LENGTH))
         .collect()
 }
 
+/// Returns the distance between `since` and now, so that records still expire after the clock has jumped back.
 pub(crate) fn age(since: SystemTime) -> Duration {
     since.elapsed().unwrap_or_else(|e| e.duration())
 }
@@ -46,6 +50,7 @@ pub(crate) struct Offer {
     pub(crate) since: SystemTime,
 }
 
+/// The attachment of one container to one network.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Endpoint {
     pub(crate) stage: Stage,
@@ -54,6 +59,7 @@ pub(crate) struct Endpoint {
     /// Docker's id of the network.
     pub(crate) docker_network: String,
     pub(crate) address: Ipv4Addr,
+    /// The service of which the container is a backend.
     pub(crate) service: Option<Name>,
     /// Path of the container's namespace; empty before `Join`.
     pub(crate) sandbox: PathBuf,
@@ -65,6 +71,7 @@ pub(crate) struct Endpoint {
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Stage {
+    /// dockerd has called `CreateEndpoint`, but not yet `Join`.
     Created,
     /// The first attempt to attach is under way. The namespace may not exist yet.
     Joining,
@@ -81,13 +88,15 @@ pub(crate) struct Store {
 }
 
 impl Store {
-    pub(crate) fn open(folder: &Path) -> anyhow::Result<Store> {
-        let lock = fs::create_dir_all(folder)
-            .and_then(|()| File::create(folder.join("lock")))
-            .with_context(|| format!("cannot write to {}; hint: run as root", folder.display()))?;
+    /// Loads the records, and locks the directory against a second driver.
+    pub(crate) fn open(directory: &Path) -> anyhow::Result<Store> {
+        let lock = fs::create_dir_all(directory)
+            .and_then(|()| File::create(directory.join("lock")))
+            .with_context(|| format!("cannot write to {}; hint: run as root", directory.display()))?;
         lock.try_lock()
-            .with_context(|| format!("another netd-docker-driver uses {}", folder.display()))?;
-        let file = folder.join("state.json");
+            .with_context(|| format!("another netd-docker-driver uses {}", directory.display()))?;
+
+        let file = directory.join("state.json");
         let state = match fs::read(&file) {
             Err(e) if e.kind() == io::ErrorKind::NotFound => State::default(),
             read => read
@@ -101,15 +110,16 @@ impl Store {
         })
     }
 
-    pub(crate) fn read<T>(&self, look: impl FnOnce(&State) -> T) -> T {
-        look(&self.state.lock().ignore_poison())
+    pub(crate) fn read<T>(&self, reader: impl FnOnce(&State) -> T) -> T {
+        reader(&self.state.lock().ignore_poison())
     }
 
     pub(crate) fn endpoint(&self, id: &str) -> Option<Endpoint> {
         self.read(|state| state.endpoints.get(id).cloned())
     }
 
-    /// The change stays in memory even if the write fails, so that removals work on a full disk.
+    /// Changes the records and saves them. The change stays in memory even if the write fails, so that removals
+    /// work on a full disk.
     pub(crate) fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> Result<T, ApiError> {
         let mut state = self.state.lock().ignore_poison();
         let result = change(&mut state);
@@ -126,7 +136,11 @@ impl Store {
     /// Changes an endpoint unless it is deleted.
     pub(crate) fn update(&self, id: &str, change: impl FnOnce(&mut Endpoint)) -> Result<(), ApiError> {
         self.change(|state| {
-            if let Some(endpoint) = state.endpoints.get_mut(id).filter(|e| e.stage != Stage::Deleted) {
+            if let Some(endpoint) = state
+                .endpoints
+                .get_mut(id)
+                .filter(|endpoint| endpoint.stage != Stage::Deleted)
+            {
                 change(endpoint);
             }
         })

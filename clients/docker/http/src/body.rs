@@ -1,4 +1,4 @@
-//! The body of a request or a response.
+//! The body of a request or a response: bytes in memory, a stream of pieces, or a hijacked connection.
 
 use std::{io, sync::Mutex};
 
@@ -12,18 +12,21 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use crate::head::{Headers, too_large};
 
-/// Size of a connection's read buffer, and so of the largest piece, bytes.
-pub(crate) const BUFFER: usize = 32 << 10;
-/// Longest line of [`Body::lines`], bytes.
-const MAX_LINE: usize = 4 << 20;
+/// The size of a connection's read buffer, and so of the largest piece.
+pub(crate) const BUFFER_BYTES: usize = 32 << 10;
+/// The limit for a line of [`Body::lines`].
+const MAX_LINE_BYTES: usize = 4 << 20;
 
+/// A bidirectional byte stream.
 pub trait Io: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Io for T {}
 
 type Pieces = BoxStream<'static, io::Result<Bytes>>;
 
-/// The mutexes only make it `Sync`, so that handlers can lend a request across an await.
+/// A message body.
+///
+/// The mutexes are never locked. They only make the type `Sync`, so that handlers can lend a request across an await.
 pub enum Body {
     Full(Bytes),
     Stream {
@@ -34,7 +37,7 @@ pub enum Body {
     Raw(Mutex<Box<dyn Io>>),
 }
 
-pub(crate) fn unlocked<T>(mutex: Mutex<T>) -> T {
+pub(crate) fn unwrap_mutex<T>(mutex: Mutex<T>) -> T {
     mutex.into_inner().ignore_poison()
 }
 
@@ -53,61 +56,61 @@ impl Body {
     pub fn into_stream(self) -> Pieces {
         match self {
             Body::Full(bytes) => stream::iter([Ok(bytes)]).boxed(),
-            Body::Stream { pieces, .. } => unlocked(pieces),
-            Body::Raw(connection) => Box::pin(stream::try_unfold(unlocked(connection), |mut connection| async move {
-                let mut piece = BytesMut::with_capacity(BUFFER);
-                let count = connection.read_buf(&mut piece).await?;
-                Ok((count > 0).then(|| (piece.freeze(), connection)))
-            })),
+            Body::Stream { pieces, .. } => unwrap_mutex(pieces),
+            Body::Raw(connection) => Box::pin(stream::try_unfold(
+                unwrap_mutex(connection),
+                |mut connection| async move {
+                    let mut piece = BytesMut::with_capacity(BUFFER_BYTES);
+                    let count = connection.read_buf(&mut piece).await?;
+                    Ok((count > 0).then(|| (piece.freeze(), connection)))
+                },
+            )),
         }
     }
 
-    /// Each line keeps its line feed.
+    /// Splits the body into lines, each with its line feed. The last line may lack one.
     pub fn lines(self) -> Pieces {
         let start = (self.into_stream().fuse(), BytesMut::new());
         Box::pin(stream::try_unfold(start, |(mut pieces, mut rest)| async move {
-            let length = loop {
-                match rest.iter().position(|byte| *byte == b'\n') {
-                    Some(end) => break end + 1,
-                    None if rest.len() > MAX_LINE => return Err(too_large(MAX_LINE)),
-                    None => match pieces.try_next().await? {
-                        Some(piece) => rest.extend_from_slice(&piece),
-                        None => break rest.len(),
-                    },
-                }
-            };
-            Ok((length > 0).then(|| (rest.split_to(length).freeze(), (pieces, rest))))
+            let line = next_line(&mut pieces, &mut rest).await?;
+            Ok(line.map(|line| (line, (pieces, rest))))
         }))
     }
 
+    /// Reads the whole body into memory. Fails if it has more than `limit` bytes.
     pub async fn collect(self, limit: usize) -> io::Result<Bytes> {
-        let (mut pieces, mut all) = (self.into_stream(), BytesMut::new());
+        let mut pieces = self.into_stream();
+        let mut collected = BytesMut::new();
         while let Some(piece) = pieces.try_next().await? {
-            if all.len() + piece.len() > limit {
+            if collected.len() + piece.len() > limit {
                 return Err(too_large(limit));
             }
-            all.extend_from_slice(&piece);
+            collected.extend_from_slice(&piece);
         }
-        Ok(all.freeze())
+        Ok(collected.freeze())
     }
 
     /// Replaces the framing in `headers` by this body's. Returns whether it is chunked.
-    pub(crate) fn announce(&self, headers: &mut Headers, may_chunk: bool) -> bool {
+    pub(crate) fn set_framing_headers(&self, headers: &mut Headers, may_chunk: bool) -> bool {
         headers.remove("Content-Length");
         headers.remove("Transfer-Encoding");
         match self {
             Body::Full(bytes) => headers.set("Content-Length", bytes.len()),
-            Body::Stream { length: Some(n), .. } => headers.set("Content-Length", n),
+            Body::Stream {
+                length: Some(length), ..
+            } => headers.set("Content-Length", length),
             Body::Stream { .. } if may_chunk => headers.set("Transfer-Encoding", "chunked"),
             _ => {}
         }
         headers.get("Transfer-Encoding").is_some()
     }
 
-    /// A stream that fails gets no last chunk, so its reader sees that it was cut.
+    /// Writes the body, and flushes each piece. A stream that fails gets no last chunk, so its reader sees that
+    /// it was cut.
     pub(crate) async fn write(self, writer: &mut (impl AsyncWrite + Unpin), chunked: bool) -> io::Result<()> {
         let mut pieces = self.into_stream();
         while let Some(mut piece) = pieces.try_next().await? {
+            // An empty chunk would mark the end of the body.
             if chunked && !piece.is_empty() {
                 piece = [format!("{:x}\r\n", piece.len()).as_bytes(), &piece, b"\r\n"]
                     .concat()
@@ -120,5 +123,23 @@ impl Body {
             writer.write_all(b"0\r\n\r\n").await?;
         }
         writer.flush().await
+    }
+}
+
+/// Takes the next line out of `buffer`, which it refills from `pieces`. Returns `None` at the end of both.
+async fn next_line(pieces: &mut stream::Fuse<Pieces>, buffer: &mut BytesMut) -> io::Result<Option<Bytes>> {
+    loop {
+        if let Some(end) = buffer.iter().position(|byte| *byte == b'\n') {
+            return Ok(Some(buffer.split_to(end + 1).freeze()));
+        }
+        if buffer.len() > MAX_LINE_BYTES {
+            return Err(too_large(MAX_LINE_BYTES));
+        }
+
+        match pieces.try_next().await? {
+            Some(piece) => buffer.extend_from_slice(&piece),
+            None if buffer.is_empty() => return Ok(None),
+            None => return Ok(Some(buffer.split().freeze())),
+        }
     }
 }

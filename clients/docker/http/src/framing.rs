@@ -1,14 +1,14 @@
-//! Finds the end of a body (RFC 9112, 6 and 7).
+//! Reads a message body up to its end, by `Content-Length` or by chunked encoding (RFC 9112, sections 6 and 7).
 
 use std::io;
 
 use bytes::Bytes;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt};
 
-use crate::head::{Headers, MAX_HEADERS, is_empty, malformed, read_line};
+use crate::head::{Headers, MAX_HEADERS, is_blank_line, malformed, read_line};
 
-/// Longest line with a chunk's size or a trailer, bytes.
-const MAX_LINE: usize = 4096;
+/// The limit for a line with a chunk's size or a trailer.
+const MAX_LINE_BYTES: usize = 4096;
 
 /// A reader's place in a body. The numbers count the bytes that are left.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -19,16 +19,15 @@ pub(crate) enum Framing {
 }
 
 impl Framing {
-    /// `None` if the headers name no framing.
+    /// Returns the state at the start of the body, or `None` if the headers name no framing.
     pub(crate) fn of(headers: &Headers) -> io::Result<Option<Framing>> {
-        match (
-            &headers.all("Transfer-Encoding")[..],
-            &headers.all("Content-Length")[..],
-        ) {
+        let codings = headers.all("Transfer-Encoding");
+        let lengths = headers.all("Content-Length");
+        match (codings.as_slice(), lengths.as_slice()) {
             ([], []) => Ok(None),
             ([coding], _) if coding.eq_ignore_ascii_case("chunked") => Ok(Some(Framing::BeforeChunk)),
             ([], [length, others @ ..]) if others.iter().all(|other| other == length) => {
-                Ok(Some(Framing::Length(number(length, 10)?)))
+                Ok(Some(Framing::Length(parse_length(length, 10)?)))
             }
             ([], _) => Err(malformed("several values of Content-Length")),
             _ => Err(malformed("a Transfer-Encoding other than chunked")),
@@ -48,24 +47,29 @@ impl Framing {
             *self = match self {
                 Framing::Length(0) => return Ok(None),
                 Framing::BeforeChunk => begin_chunk(reader).await?,
-                Framing::InChunk(0) => match is_empty(&read_line(reader, MAX_LINE).await?) {
-                    true => Framing::BeforeChunk,
-                    false => return Err(malformed("a chunk is longer than its size")),
-                },
+                Framing::InChunk(0) => {
+                    if !is_blank_line(&read_line(reader, MAX_LINE_BYTES).await?) {
+                        return Err(malformed("a chunk is longer than its size"));
+                    }
+                    Framing::BeforeChunk
+                }
                 Framing::Length(left) | Framing::InChunk(left) => return read_piece(reader, left).await.map(Some),
             };
         }
     }
 }
 
+/// Reads the line with a chunk's size, and ignores its extensions.
 async fn begin_chunk(reader: &mut (impl AsyncBufRead + Unpin)) -> io::Result<Framing> {
-    let line = String::from_utf8(read_line(reader, MAX_LINE).await?).map_err(malformed)?;
-    let size = number(line.split(';').next().unwrap_or_default().trim_end(), 16)?;
+    let line = String::from_utf8(read_line(reader, MAX_LINE_BYTES).await?).map_err(malformed)?;
+    let size = parse_length(line.split(';').next().unwrap_or_default().trim_end(), 16)?;
     if size > 0 {
         return Ok(Framing::InChunk(size));
     }
+
+    // This is the last chunk. Discard the trailers after it.
     for _ in 0..MAX_HEADERS {
-        if is_empty(&read_line(reader, MAX_LINE).await?) {
+        if is_blank_line(&read_line(reader, MAX_LINE_BYTES).await?) {
             return Ok(Framing::Length(0));
         }
     }
@@ -77,6 +81,7 @@ async fn read_piece(reader: &mut (impl AsyncBufRead + Unpin), left: &mut u64) ->
     if buffered.is_empty() {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
+
     let count = buffered.len().min(usize::try_from(*left).unwrap_or(usize::MAX));
     let piece = Bytes::copy_from_slice(&buffered[..count]);
     reader.consume(count);
@@ -84,7 +89,10 @@ async fn read_piece(reader: &mut (impl AsyncBufRead + Unpin), left: &mut u64) ->
     Ok(piece)
 }
 
-fn number(text: &str, radix: u32) -> io::Result<u64> {
-    let number = u64::from_str_radix(text, radix).ok().filter(|_| !text.starts_with('+'));
-    number.ok_or_else(|| malformed(format!("{text:?} is no length")))
+fn parse_length(text: &str, radix: u32) -> io::Result<u64> {
+    match u64::from_str_radix(text, radix) {
+        // Rust accepts a sign, and HTTP does not.
+        Ok(length) if !text.starts_with('+') => Ok(length),
+        _ => Err(malformed(format!("{text:?} is no length"))),
+    }
 }

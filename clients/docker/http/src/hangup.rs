@@ -1,10 +1,13 @@
-//! Notices that a client is gone, without reading from it. A client that has only stopped writing is not gone.
+//! Detects that a client has closed its connection, without reading from it.
+//!
+//! The end of the input proves nothing: a client may stop writing and still wait for output. So this module waits
+//! until the socket is closed for writing.
 
 use std::{io, os::fd::AsFd, sync::Arc, time::Duration};
 
 use tokio::{io::Interest, net::UnixStream};
 
-/// The default has no client and never fires.
+/// Watches one client's connection. The default has no client, and never fires.
 #[derive(Clone, Default)]
 pub(crate) struct Hangup(Option<Arc<UnixStream>>);
 
@@ -15,11 +18,12 @@ impl Hangup {
         Ok(Hangup(Some(Arc::new(socket))))
     }
 
-    /// Runs `work` until the client has been gone for `grace`.
-    pub(crate) async fn limit<T>(&self, grace: Duration, work: impl Future<Output = T>) -> io::Result<T> {
+    /// Runs `work`, but cancels it with an error once the client has been gone for `grace`.
+    pub(crate) async fn cancel_after<T>(&self, grace: Duration, work: impl Future<Output = T>) -> io::Result<T> {
         let Some(socket) = &self.0 else {
             return Ok(work.await);
         };
+
         let gone = async {
             while let Ok(ready) = socket.ready(Interest::WRITABLE).await
                 && !ready.is_write_closed()

@@ -1,6 +1,11 @@
-//! HTTP/1.1 as dockerd speaks it.
+//! A server and a client for HTTP/1.1 as dockerd speaks it, for netd-docker-api.
 //!
-//! hyper does not fit: it ends request targets at 64 KiB, and cannot turn a connection raw after a status of 200.
+//! [`serve`] accepts Docker's clients, and [`exchange`] sends a request to dockerd. Both use the same [`Request`] and
+//! [`Response`], so a message can be forwarded without buffering its body. [`tunnel`] carries a connection between
+//! nodes.
+//!
+//! hyper does not fit. It limits request targets to 64 KiB, and cannot *hijack* a connection, which turns it into a
+//! raw byte stream, after a status of 200.
 
 mod body;
 mod client;

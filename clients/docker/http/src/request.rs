@@ -1,4 +1,4 @@
-//! A request, with the version of Docker's API taken out of its path.
+//! An HTTP request to Docker's API, with its [`Query`], and with the API [`Version`] taken out of its path.
 
 use std::{fmt, io, mem};
 
@@ -13,8 +13,8 @@ use crate::{
     head::{Headers, MAX_HEADERS, malformed},
 };
 
-/// Largest body that a handler reads into memory, bytes. Uploads to dockerd have no limit.
-const MAX_BODY: usize = 8 << 20;
+/// The limit for a body that a handler reads into memory. Uploads to dockerd have no limit.
+const MAX_BODY_BYTES: usize = 8 << 20;
 
 /// The version 1.N of Docker's API.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -25,9 +25,9 @@ impl Version {
     pub const NEWEST: Version = Version(55);
     /// From here on, a prune spares named volumes.
     pub const V1_42: Version = Version(42);
-    /// That of engine 25. From here on, the names of networks are always unique.
+    /// The version of Docker Engine 25. From here on, the names of networks are always unique.
     pub const V1_44: Version = Version(44);
-    /// That of engine 29.0. From here on, events lack `status`, `id` and `from`.
+    /// The version of Docker Engine 29.0. From here on, events lack `status`, `id` and `from`.
     pub const V1_52: Version = Version(52);
 
     pub fn parse(text: &str) -> Option<Version> {
@@ -44,7 +44,7 @@ impl fmt::Display for Version {
 
 pub struct Request {
     pub method: String,
-    /// As sent, without the version.
+    /// The path without the version, still percent-encoded.
     pub path: String,
     pub version: Option<Version>,
     pub query: Query,
@@ -55,6 +55,7 @@ pub struct Request {
 }
 
 impl Request {
+    /// Creates a request without a body. `target` is a path such as `/v1.44/info?x=1`, or an absolute `http://` URL.
     pub fn new(method: &str, target: &str) -> Request {
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
         let path = match path.strip_prefix("http://") {
@@ -65,6 +66,7 @@ impl Request {
             let (version, path) = rest.split_at(rest.find('/')?);
             Some((Version::parse(version)?, path))
         });
+
         Request {
             method: method.to_owned(),
             path: versioned.map_or(path, |(_, path)| path).to_owned(),
@@ -84,6 +86,7 @@ impl Request {
         let (true, Some(method), Some(target)) = (complete, parsed.method, parsed.path) else {
             return Err(malformed("no request line"));
         };
+
         let mut request = Request::new(method, target);
         if !request.path.starts_with('/') {
             return Err(malformed("the path does not begin with /"));
@@ -95,9 +98,9 @@ impl Request {
 
     pub(crate) fn first_line(&self) -> String {
         let version = self.version.map(|version| format!("/v{version}")).unwrap_or_default();
-        let joint = if self.query.raw.is_empty() { "" } else { "?" };
+        let separator = if self.query.raw.is_empty() { "" } else { "?" };
         format!(
-            "{} {version}{}{joint}{} HTTP/1.1",
+            "{} {version}{}{separator}{} HTTP/1.1",
             self.method, self.path, self.query.raw
         )
     }
@@ -120,35 +123,39 @@ impl Request {
         }
     }
 
-    /// Decodes before it splits, as dockerd's router does.
+    /// Returns the path's non-empty segments. Decodes before it splits, as dockerd's router does.
     pub fn segments(&self) -> Vec<String> {
         let path = percent_decode_str(&self.path).decode_utf8_lossy();
-        path.split('/').filter(|s| !s.is_empty()).map(str::to_owned).collect()
+        path.split('/')
+            .filter(|segment| !segment.is_empty())
+            .map(str::to_owned)
+            .collect()
     }
 
+    /// Returns N of the API version 1.N. A request without a version counts as the newest.
     pub fn minor(&self) -> u32 {
         self.version.unwrap_or(Version::NEWEST).0
     }
 
     /// Reads the whole body. The request can still be forwarded.
     pub async fn bytes(&mut self) -> Result<Bytes> {
-        let bytes = mem::take(&mut self.body).collect(MAX_BODY).await;
+        let bytes = mem::take(&mut self.body).collect(MAX_BODY_BYTES).await;
         let bytes = bytes.map_err(|e| Error::invalid(format!("cannot read the request's body: {e}")))?;
         self.body = Body::Full(bytes.clone());
         Ok(bytes)
     }
 
-    /// An empty body is null.
+    /// Reads the body as JSON. An empty body is null.
     pub async fn json(&mut self) -> Result<Value> {
-        let kind = self
+        let content_type = self
             .headers
             .get("content-type")
             .unwrap_or("application/json")
             .to_ascii_lowercase();
         match self.bytes().await?.trim_ascii() {
             [] => Ok(Value::Null),
-            _ if !kind.starts_with("application/json") => Err(Error::invalid(format!(
-                "unsupported Content-Type header ({kind}): must be 'application/json'"
+            _ if !content_type.starts_with("application/json") => Err(Error::invalid(format!(
+                "unsupported Content-Type header ({content_type}): must be 'application/json'"
             ))),
             text => serde_json::from_slice(text).map_err(|e| Error::invalid(format!("invalid JSON: {e}"))),
         }
@@ -157,7 +164,7 @@ impl Request {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Query {
-    /// dockerd gets these bytes, which need not decode to UTF-8.
+    /// The query as it was sent. It is forwarded in this form, because it need not decode to UTF-8.
     raw: String,
     pairs: Vec<(String, String)>,
 }
@@ -171,13 +178,18 @@ impl Query {
     }
 
     pub fn get(&self, key: &str) -> Option<&str> {
-        self.pairs.iter().find(|(has, _)| has == key).map(|(_, value)| &**value)
+        self.pairs
+            .iter()
+            .find(|(name, _)| name == key)
+            .map(|(_, value)| &**value)
     }
 
+    /// Returns the first value of `key`, or the empty string.
     pub fn text(&self, key: &str) -> &str {
         self.get(key).unwrap_or_default()
     }
 
+    /// Reads a boolean as dockerd does: every value is true, except a few words.
     pub fn flag(&self, key: &str) -> bool {
         !matches!(
             &*self.text(key).trim().to_lowercase(),
@@ -187,13 +199,13 @@ impl Query {
 
     pub fn set(&mut self, key: &str, value: impl ToString) {
         self.remove(key);
-        let joint = if self.raw.is_empty() { "" } else { "&" };
-        *self = Query::parse(&format!("{}{joint}{key}={}", self.raw, escape(&value.to_string())));
+        let separator = if self.raw.is_empty() { "" } else { "&" };
+        *self = Query::parse(&format!("{}{separator}{key}={}", self.raw, escape(&value.to_string())));
     }
 
     pub fn remove(&mut self, key: &str) {
-        let other = |pair: &&str| form_urlencoded::parse(pair.as_bytes()).any(|(has, _)| has != key);
-        *self = Query::parse(&self.raw.split('&').filter(other).collect::<Vec<_>>().join("&"));
+        let has_other_key = |pair: &&str| form_urlencoded::parse(pair.as_bytes()).any(|(name, _)| name != key);
+        *self = Query::parse(&self.raw.split('&').filter(has_other_key).collect::<Vec<_>>().join("&"));
     }
 }
 

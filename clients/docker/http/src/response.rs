@@ -1,4 +1,4 @@
-//! A response, from a handler or from dockerd.
+//! An HTTP response, which a handler has built or dockerd has sent.
 
 use std::io;
 
@@ -13,9 +13,10 @@ use crate::{
     head::{Headers, MAX_HEADERS, malformed},
 };
 
-/// Largest answer of dockerd that is read into memory, bytes.
-const MAX_JSON: usize = 64 << 20;
+/// The limit for a response of dockerd that is read into memory.
+const MAX_JSON_BYTES: usize = 64 << 20;
 
+/// The result of a handler. An error is sent in dockerd's format, `{"message": ...}`.
 pub type Answer = Result<Response>;
 
 pub struct Response {
@@ -53,20 +54,23 @@ impl Response {
         Response::json(200, value)
     }
 
-    /// The head and each piece are sent at once. The stream is dropped when the client goes.
+    /// Creates a streamed response. The head and each piece are sent without delay. The stream is dropped when
+    /// the client hangs up.
     pub fn stream(content_type: &str, pieces: impl Stream<Item = io::Result<Bytes>> + Send + 'static) -> Response {
         Response::new(200, content_type, Body::stream(None, pieces))
     }
 
-    /// A refusal becomes an error with its status and message. An empty body is null.
+    /// Reads the body as JSON; an empty one is null. A status of 400 or above becomes an error with dockerd's message.
     pub async fn into_json(self) -> Result<Value> {
-        let bytes = self.body.collect(MAX_JSON).await;
+        let bytes = self.body.collect(MAX_JSON_BYTES).await;
         let bytes = bytes.map_err(|e| Error::new(502, format!("cannot read dockerd's answer: {e}")))?;
         let value = serde_json::from_slice::<Value>(if bytes.is_empty() { b"null" } else { &bytes });
         if self.status < 400 {
             return value.map_err(|e| Error::new(502, format!("dockerd's answer is no JSON: {e}")));
         }
-        let (value, text) = (value.unwrap_or_default(), String::from_utf8_lossy(&bytes));
+
+        let value = value.unwrap_or_default();
+        let text = String::from_utf8_lossy(&bytes);
         Err(Error::new(
             self.status,
             value["message"].as_str().unwrap_or(text.trim()),
@@ -88,6 +92,7 @@ impl Response {
     pub(crate) fn encode_head(&self) -> Vec<u8> {
         let known = hyper::StatusCode::from_u16(self.status).ok();
         let reason = match self.status {
+            // dockerd uses this phrase for a hijacked connection.
             101 if self.headers.has_word("Upgrade", "tcp") => "UPGRADED",
             _ => known.and_then(|status| status.canonical_reason()).unwrap_or_default(),
         };

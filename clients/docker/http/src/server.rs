@@ -1,4 +1,7 @@
-//! Accepts connections and serves their requests, one after the other.
+//! The HTTP server. Each connection gets a task, which serves its requests one after the other.
+//!
+//! A handler can *hijack* its connection by returning a raw body, as `docker attach` and `docker exec` need. The
+//! server then copies bytes in both directions.
 
 use std::{
     io::{self, Write},
@@ -20,7 +23,7 @@ use tokio::{
 };
 
 use crate::{
-    body::{BUFFER, Body, Io, unlocked},
+    body::{BUFFER_BYTES, Body, Io, unwrap_mutex},
     framing::Framing,
     hangup::Hangup,
     head,
@@ -28,11 +31,11 @@ use crate::{
     response::{Answer, Response},
 };
 
-/// For each listener. A connection takes up to three descriptors.
+/// The limit for each listener. A connection takes up to three descriptors.
 const MAX_CONNECTIONS: usize = 2048;
-/// From the first byte of a head to its last. Idle connections and bodies have no limit, as in dockerd.
+/// The limit from the first byte of a head to its last. Idle connections and bodies have none, as in dockerd.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
-/// Time for a container to take the input that its client left behind.
+/// How long a container may take to read the remaining input of a client that has hung up.
 pub(crate) const LINGER: Duration = Duration::from_secs(30);
 /// Pause after `accept` has failed, as it does without free descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(200);
@@ -47,37 +50,41 @@ where
 {
     let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     loop {
-        match (listener.accept().await, permits.clone().try_acquire_owned()) {
-            (Ok((stream, _)), Ok(permit)) => {
-                let handler = accept(&stream);
-                tokio::spawn(async move {
-                    if let Err(e) = serve_connection(stream, handler).await {
-                        tracing::debug!("a connection ended: {e}");
-                    }
-                    drop(permit);
-                });
-            }
-            (Ok((stream, _)), Err(_)) => turn_away(stream),
-            (Err(e), _) => {
+        let stream = match listener.accept().await {
+            Ok((stream, _)) => stream,
+            Err(e) => {
                 tracing::warn!("cannot accept a connection: {e}");
                 sleep(ACCEPT_PAUSE).await;
+                continue;
             }
-        }
+        };
+        let Ok(permit) = permits.clone().try_acquire_owned() else {
+            refuse_connection(stream);
+            continue;
+        };
+
+        let handler = accept(&stream);
+        tokio::spawn(async move {
+            if let Err(e) = serve_connection(stream, handler).await {
+                tracing::debug!("a connection ended: {e}");
+            }
+            drop(permit);
+        });
     }
 }
 
-fn turn_away(stream: UnixStream) {
+fn refuse_connection(stream: UnixStream) {
     let text = format!(
         "HTTP/1.1 503 Service Unavailable\r\nConnection: close\r\n\r\n\
          netd-docker-api has {MAX_CONNECTIONS} connections on this socket; try: close some\n"
     );
-    // The buffer of a new socket has room for it.
+    // This write cannot block, since the buffer of a new socket has room for it.
     let _ = stream
         .into_std()
         .and_then(|mut stream| stream.write_all(text.as_bytes()));
 }
 
-/// The fate of a connection after a response.
+/// What happens to a connection after a response.
 enum Next {
     KeepAlive,
     Close,
@@ -90,26 +97,34 @@ where
 {
     let hangup = Hangup::of(&stream)?;
     let (reader, mut writer) = stream.into_split();
-    let mut reader = BufReader::with_capacity(BUFFER, reader);
+    let mut reader = BufReader::with_capacity(BUFFER_BYTES, reader);
+
     while !reader.fill_buf().await?.is_empty() {
         let (mut request, framing) = match timeout(HEAD_TIMEOUT, read_request(&mut reader)).await? {
             Ok(read) => read,
-            Err(e) => return refuse(&mut writer, e).await,
+            Err(e) => return refuse_request(&mut writer, e).await,
         };
         if request.headers.has_word("Expect", "100-continue") {
             request.headers.remove("Expect");
             writer.write_all(b"HTTP/1.1 100 Continue\r\n\r\n").await?;
         }
+
+        // The body is read while the handler runs, and reaches it through a channel.
         let (pieces, mut received) = mpsc::channel(1);
         request.body = Body::stream(framing.length(), stream::poll_fn(move |cx| received.poll_recv(cx)));
         request.hangup = hangup.clone();
-        match tokio::join!(
-            receive(&mut reader, framing, pieces),
-            answer(&mut writer, request, &handler)
-        ) {
-            (false, _) | (_, Next::Close) => break,
-            (true, Next::KeepAlive) => {}
-            (true, Next::Hijack(upstream)) => return splice(reader, writer, upstream, &hangup).await,
+        let (body_is_complete, next) = tokio::join!(
+            receive_body(&mut reader, framing, pieces),
+            handle_request(&mut writer, request, &handler)
+        );
+        if !body_is_complete {
+            break;
+        }
+
+        match next {
+            Next::KeepAlive => {}
+            Next::Close => break,
+            Next::Hijack(upstream) => return splice(reader, writer, upstream, &hangup).await,
         }
     }
     Ok(())
@@ -121,7 +136,7 @@ async fn read_request(reader: &mut Reader) -> io::Result<(Request, Framing)> {
     Ok((request, framing))
 }
 
-async fn refuse(writer: &mut OwnedWriteHalf, cause: io::Error) -> io::Result<()> {
+async fn refuse_request(writer: &mut OwnedWriteHalf, cause: io::Error) -> io::Result<()> {
     let error = match cause.kind() {
         io::ErrorKind::FileTooLarge => Error::new(431, "the request's URL and headers exceed 1 MiB"),
         io::ErrorKind::InvalidData => Error::invalid(format!("malformed HTTP request: {cause}")),
@@ -129,11 +144,11 @@ async fn refuse(writer: &mut OwnedWriteHalf, cause: io::Error) -> io::Result<()>
     };
     let mut response = Response::from(error);
     response.headers.set("Connection", "close");
-    respond(writer, response, "GET", false).await.map(drop)
+    write_response(writer, response, "GET", false).await.map(drop)
 }
 
 /// Passes a body to its handler, and discards the part that the handler leaves. Returns whether it was complete.
-async fn receive(reader: &mut Reader, mut framing: Framing, pieces: mpsc::Sender<io::Result<Bytes>>) -> bool {
+async fn receive_body(reader: &mut Reader, mut framing: Framing, pieces: mpsc::Sender<io::Result<Bytes>>) -> bool {
     while let Some(piece) = framing.next(reader).await.transpose() {
         let failed = piece.is_err();
         let _ = pieces.send(piece).await;
@@ -144,28 +159,34 @@ async fn receive(reader: &mut Reader, mut framing: Framing, pieces: mpsc::Sender
     true
 }
 
-async fn answer<F>(writer: &mut OwnedWriteHalf, request: Request, handler: &impl Fn(Request) -> F) -> Next
+/// Runs the handler and writes its response. A read is cancelled if the client hangs up.
+async fn handle_request<F>(writer: &mut OwnedWriteHalf, request: Request, handler: &impl Fn(Request) -> F) -> Next
 where
     F: Future<Output = Answer>,
 {
-    let (method, hangup, http_1_0) = (request.method.clone(), request.hangup.clone(), request.http_1_0);
-    let last = http_1_0 || request.headers.has_word("Connection", "close");
+    let method = request.method.clone();
+    let hangup = request.hangup.clone();
+    let http_1_0 = request.http_1_0;
+    let is_last_request = http_1_0 || request.headers.has_word("Connection", "close");
+
     let answered = async {
-        // The future holds the state of every route, which an idle connection should not pay for.
+        // Boxed, because the future holds the state of every route, which an idle connection should not pay for.
         let handling = Box::pin(handler(request));
         let answer = match &*method {
-            "GET" | "HEAD" => hangup.limit(Duration::ZERO, handling).await?,
+            "GET" | "HEAD" => hangup.cancel_after(Duration::ZERO, handling).await?,
             // A change in several steps must not stop halfway.
             _ => handling.await,
         };
+
         let mut response = answer.unwrap_or_else(Response::from);
-        if last && response.status != 101 {
+        if is_last_request && response.status != 101 {
             response.headers.set("Connection", "close");
         }
         hangup
-            .limit(Duration::ZERO, respond(writer, response, &method, !http_1_0))
+            .cancel_after(Duration::ZERO, write_response(writer, response, &method, !http_1_0))
             .await?
     };
+
     let next = answered.await.unwrap_or(Next::Close);
     if matches!(next, Next::Close) {
         // A client that is still uploading learns that no more will come.
@@ -174,23 +195,25 @@ where
     next
 }
 
-async fn respond(
+async fn write_response(
     writer: &mut OwnedWriteHalf,
     mut response: Response,
     method: &str,
     may_chunk: bool,
 ) -> io::Result<Next> {
     let has_body = response.has_body(method);
-    let chunked = has_body && response.body.announce(&mut response.headers, may_chunk);
+    let chunked = has_body && response.body.set_framing_headers(&mut response.headers, may_chunk);
     writer.write_all(&response.encode_head()).await?;
     match response.body {
-        Body::Raw(upstream) => return Ok(Next::Hijack(unlocked(upstream))),
+        Body::Raw(upstream) => return Ok(Next::Hijack(unwrap_mutex(upstream))),
         body if has_body => body.write(writer, chunked).await?,
         _ => {}
     }
-    Ok(match response.headers.has_word("Connection", "close") {
-        true => Next::Close,
-        false => Next::KeepAlive,
+
+    Ok(if response.headers.has_word("Connection", "close") {
+        Next::Close
+    } else {
+        Next::KeepAlive
     })
 }
 
@@ -198,12 +221,16 @@ async fn respond(
 async fn splice(reader: Reader, writer: OwnedWriteHalf, upstream: impl Io, hangup: &Hangup) -> io::Result<()> {
     let (output, input) = tokio::io::split(upstream);
     let (sent, received) = tokio::join!(
-        hangup.limit(LINGER, copy(reader, input)),
-        hangup.limit(Duration::ZERO, copy(BufReader::with_capacity(BUFFER, output), writer)),
+        hangup.cancel_after(LINGER, copy(reader, input)),
+        hangup.cancel_after(
+            Duration::ZERO,
+            copy(BufReader::with_capacity(BUFFER_BYTES, output), writer)
+        ),
     );
     sent?.and(received?)
 }
 
+/// Copies to the end of `from`, and then shuts `to` down, also after an error.
 pub(crate) async fn copy(mut from: impl AsyncBufRead + Unpin, mut to: impl AsyncWrite + Unpin) -> io::Result<()> {
     let copied = tokio::io::copy_buf(&mut from, &mut to).await;
     copied.and(to.shutdown().await)

@@ -78,9 +78,10 @@ pub(super) fn check_free(host: &Host, cluster: &Cluster, options: &Options) -> R
 
     let mut alternatives = Vec::from_iter(conflicts.iter().map(|port| port.alternative));
     alternatives.dedup();
-    let (holder, remedy) = match host.is_in_swarm {
-        true => ("Docker's swarm", "leave the swarm"),
-        false => ("another program", "stop it"),
+    let (holder, remedy) = if host.is_in_swarm {
+        ("Docker's swarm", "leave the swarm")
+    } else {
+        ("another program", "stop it")
     };
     Err(format!(
         "{holder} holds {}; hint: {remedy}, or use {}",

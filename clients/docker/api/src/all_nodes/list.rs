@@ -1,4 +1,6 @@
-//! `GET /containers/json`, merged from all nodes.
+//! Serves `GET /containers/json` by merging the lists of all nodes.
+//!
+//! A node that gives no list does not fail the request. It is named in a header, and shown as a [`placeholder`] row.
 
 use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 
@@ -13,24 +15,24 @@ use super::{
 };
 use crate::http::{Answer, Query, Request, Response};
 
-/// For `size=1`, an engine walks each container's files.
+/// The timeout with `size=1`, for which an engine walks each container's files.
 const SIZE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Names the nodes whose containers the list lacks.
 const MISSING_HEADER: &str = "Netd-Missing-Nodes";
 
 pub(super) async fn list(engines: &Engines<'_>, locations: &Locations, mut request: Request) -> Answer {
-    let named = take_node_filter(&mut request.query)?;
-    let nodes = select(engines, &named)?;
-    let (asked, patience) = (
-        nodes.len(),
-        if request.query.flag("size") {
-            SIZE_TIMEOUT
-        } else {
-            ASK_TIMEOUT
-        },
-    );
-    let (mut rows, mut missing) = (Vec::new(), Vec::new());
-    let mut answers = engines.ask(nodes, &request, patience);
+    let node_filter = take_node_filter(&mut request.query)?;
+    let nodes = select_nodes(engines, &node_filter)?;
+    let node_count = nodes.len();
+    let timeout = if request.query.flag("size") {
+        SIZE_TIMEOUT
+    } else {
+        ASK_TIMEOUT
+    };
+
+    let mut rows = Vec::new();
+    let mut missing = Vec::new();
+    let mut answers = engines.ask_each(nodes, &request, timeout);
     while let Some((node, answer)) = answers.next().await {
         match answer {
             Ok(Value::Array(containers)) => {
@@ -41,23 +43,32 @@ pub(super) async fn list(engines: &Engines<'_>, locations: &Locations, mut reque
                 }
             }
             Ok(_) => missing.push((node, format!("node {}: its answer is no list", node.name))),
-            Err(e) if e.status == 400 || !named.is_empty() || missing.len() + 1 == asked => return Err(e),
-            Err(e) => missing.push((node, e.message)),
+            Err(e) => {
+                // A partial list is of no use if the request is invalid, or if the client asked for this node.
+                let all_failed = missing.len() + 1 == node_count;
+                if e.status == 400 || !node_filter.is_empty() || all_failed {
+                    return Err(e);
+                }
+                missing.push((node, e.message));
+            }
         }
     }
     Ok(merge(rows, missing, &request.query))
 }
 
+/// Builds the response, newest container first. `missing` has the nodes without a list, each with the reason.
 fn merge(mut rows: Vec<Value>, mut missing: Vec<(&Node, String)>, query: &Query) -> Response {
     qualify_clashing_names(&mut rows);
     rows.sort_by_cached_key(|row| (Reverse(row["Created"].as_i64()), row["Labels"][NODE_LABEL].to_string()));
     missing.sort_by_key(|(node, _)| node.remote);
+
     // Scripts act on each row of a narrowed list, so it gets no placeholders.
     if let Ok(limit @ 1..) = query.text("limit").parse::<usize>() {
         rows.truncate(limit);
     } else if query.get("filters").is_none() {
-        rows.extend(missing.iter().map(|(node, why)| placeholder::row(node, why)));
+        rows.extend(missing.iter().map(|(node, reason)| placeholder::row(node, reason)));
     }
+
     let mut response = Response::ok(&rows);
     if !missing.is_empty() {
         let names: Vec<&str> = missing.iter().map(|(node, _)| node.name.as_str()).collect();
@@ -66,7 +77,8 @@ fn merge(mut rows: Vec<Value>, mut missing: Vec<(&Node, String)>, query: &Query)
     response
 }
 
-fn select<'a>(engines: &'a Engines<'_>, names: &[String]) -> Result<Vec<&'a Node>> {
+/// Returns the nodes with these names, or all nodes if there are no names.
+fn select_nodes<'a>(engines: &'a Engines<'_>, names: &[String]) -> Result<Vec<&'a Node>> {
     let named = names
         .iter()
         .map(|name| Ok(engines.find(name)?.remote))
@@ -80,11 +92,13 @@ fn select<'a>(engines: &'a Engines<'_>, names: &[String]) -> Result<Vec<&'a Node
 
 /// Removes `node=X` and `label=netd.node=X`, which no engine knows, and returns each X.
 fn take_node_filter(query: &mut Query) -> Result<Vec<String>> {
-    // The engines judge the other keys.
-    let given: Map<String, Value> = serde_json::from_str(query.text("filters")).unwrap_or_default();
-    let keys: Vec<&str> = given.keys().map(String::as_str).collect();
+    // Any key is allowed here, since the engines validate the others.
+    let raw_filters: Map<String, Value> = serde_json::from_str(query.text("filters")).unwrap_or_default();
+    let keys: Vec<&str> = raw_filters.keys().map(String::as_str).collect();
     let filters = Filters::parse(query.text("filters"), &keys)?;
-    let (mut nodes, mut rest) = (Vec::new(), Value::Null);
+
+    let mut nodes = Vec::new();
+    let mut rest = Value::Null;
     for key in keys {
         for value in filters.values(key) {
             match (key, value.split_once('=')) {
@@ -95,6 +109,7 @@ fn take_node_filter(query: &mut Query) -> Result<Vec<String>> {
             }
         }
     }
+
     match rest {
         Value::Null => query.remove("filters"),
         rest => query.set("filters", rest),
@@ -102,7 +117,7 @@ fn take_node_filter(query: &mut Query) -> Result<Vec<String>> {
     Ok(nodes)
 }
 
-/// A name that several nodes have becomes `/NODE/NAME`.
+/// Rewrites each container name that occurs on several nodes to `/NODE/NAME`.
 fn qualify_clashing_names(rows: &mut [Value]) {
     let mut counts = BTreeMap::<String, usize>::new();
     for name in rows
@@ -113,6 +128,7 @@ fn qualify_clashing_names(rows: &mut [Value]) {
     {
         *counts.entry(name.to_owned()).or_default() += 1;
     }
+
     for row in rows {
         let prefix = format!("/{}", row["Labels"][NODE_LABEL].as_str().unwrap_or_default());
         for name in row.get_mut("Names").and_then(Value::as_array_mut).into_iter().flatten() {

@@ -1,4 +1,6 @@
-//! Finds the node of a container or of an exec instance.
+//! Finds the node that has a container or an exec instance.
+//!
+//! There is no cluster-wide index of containers. Unless the id is cached, every engine is asked to inspect the object.
 
 use std::{collections::BTreeMap, sync::Mutex};
 
@@ -11,45 +13,56 @@ use serde_json::Value;
 use super::engines::{ASK_TIMEOUT, Engines, Node};
 use crate::http::{Request, escape};
 
-/// A full cache starts anew.
-const CAPACITY: usize = 1 << 16;
-const FULL_ID: usize = 64;
+/// The cache is cleared when it has this many entries.
+const CACHE_CAPACITY: usize = 1 << 16;
+const FULL_ID_LENGTH: usize = 64;
 /// The length that `docker ps` prints. Such a prefix counts as unique in the cluster.
-const SHORT_ID: usize = 12;
+const SHORT_ID_LENGTH: usize = 12;
 
 /// A node, and the name or id by which its engine knows the object.
 type Location<'a> = (&'a Node, String);
 
-/// A cache of [`Node::remote`] by id. A container never moves.
+/// A cache from an object's id to its [`Node::remote`]. Entries never go stale, since a container never moves.
 #[derive(Default)]
 pub(super) struct Locations(Mutex<BTreeMap<String, Option<NodeId>>>);
 
 impl Locations {
-    /// An id stays with this node or the first that had it, so that another cannot draw its requests by listing it.
+    /// Records that `node` has `object`.
+    ///
+    /// Only the local node can take over an id that is already cached. Otherwise a node could attract the requests for
+    /// another node's container by listing its id.
     pub(super) fn remember(&self, object: &Value, node: &Node) {
-        let mut known = self.0.lock().ignore_poison();
-        if known.len() >= CAPACITY {
-            known.clear();
+        let mut cache = self.0.lock().ignore_poison();
+        if cache.len() >= CACHE_CAPACITY {
+            cache.clear();
         }
-        if id_of(object).len() == FULL_ID {
-            let home = known.entry(id_of(object).to_owned()).or_insert(node.remote);
-            *home = node.remote.and(*home);
+
+        let id = id_of(object);
+        if id.len() == FULL_ID_LENGTH && (node.remote.is_none() || !cache.contains_key(id)) {
+            cache.insert(id.to_owned(), node.remote);
         }
     }
 
-    fn recall<'a>(&self, nodes: &'a [Node], name: &str) -> Option<Location<'a>> {
-        let mut known = self.0.lock().ignore_poison();
-        let (id, home) = known
+    fn find_cached<'a>(&self, nodes: &'a [Node], name: &str) -> Option<Location<'a>> {
+        let mut cache = self.0.lock().ignore_poison();
+        let (id, owner) = cache
             .range(name.to_owned()..)
             .next()
-            .filter(|(id, _)| is_certain(id, name))?;
-        let (id, node) = (id.clone(), nodes.iter().find(|node| node.remote == *home));
-        if node.is_none() {
-            known.remove(&id);
-        }
-        Some((node?, id))
+            .filter(|(id, _)| is_unique_prefix(id, name))?;
+        let id = id.clone();
+
+        let Some(node) = nodes.iter().find(|node| node.remote == *owner) else {
+            // The node has left the cluster.
+            cache.remove(&id);
+            return None;
+        };
+        Some((node, id))
     }
 
+    /// Locates the object `name`, which is an id, a prefix of an id, a name, or `NODE/NAME`.
+    ///
+    /// `kind` is `containers` or `exec`. `method` is that of the client's request: a change needs more certainty than a
+    /// read if some nodes do not answer.
     pub(super) async fn locate<'a>(
         &self,
         engines: &'a Engines<'_>,
@@ -60,43 +73,73 @@ impl Locations {
         if let Some((node, name)) = name.split_once('/') {
             return Ok((engines.find(node)?, name.to_owned()));
         }
-        if let Some(location) = self.recall(&engines.nodes, name) {
+        if let Some(location) = self.find_cached(&engines.nodes, name) {
             return Ok(location);
         }
+
         let inspect = Request::new("GET", &format!("/{kind}/{}/json", escape(name)));
-        let (mut by_name, mut by_prefix, mut failures) = (Vec::new(), Vec::new(), Vec::new());
-        // An id of this node needs no other node.
-        let (here, others): (Vec<&Node>, _) = engines.nodes.iter().partition(|node| node.remote.is_none());
-        let mut answers = engines
-            .ask(here, &inspect, ASK_TIMEOUT)
-            .chain(engines.ask(others, &inspect, ASK_TIMEOUT));
+        let mut matches = Matches::default();
+        // The local engine is asked first: if it has this id, no other node is contacted.
+        let (local, others): (Vec<&Node>, _) = engines.nodes.iter().partition(|node| node.remote.is_none());
+        let mut answers =
+            engines
+                .ask_each(local, &inspect, ASK_TIMEOUT)
+                .chain(engines.ask_each(others, &inspect, ASK_TIMEOUT));
+
         while let Some((node, answer)) = answers.next().await {
             match answer {
                 Ok(object) => {
                     self.remember(&object, node);
                     let location = (node, id_of(&object).to_owned());
-                    if is_certain(&location.1, name) {
+                    if is_unique_prefix(id_of(&object), name) {
                         return Ok(location);
                     }
-                    match object["Name"] == format!("/{name}") {
-                        true => by_name.push(location),
-                        false => by_prefix.push(location),
+                    if object["Name"] == format!("/{name}") {
+                        matches.by_name.push(location);
+                    } else {
+                        matches.by_prefix.push(location);
                     }
                 }
                 Err(e) if e.status == 404 => {}
                 Err(e) if e.status == 400 => return Err(e),
-                Err(e) => failures.push(e.message),
+                Err(e) => matches.failures.push(e.message),
             }
         }
+        matches.choose(kind, name, method)
+    }
+}
+
+/// The results of asking every node for an object.
+#[derive(Default)]
+struct Matches<'a> {
+    by_name: Vec<Location<'a>>,
+    /// Matches of an id prefix that is too short to count as unique.
+    by_prefix: Vec<Location<'a>>,
+    /// The errors of the nodes that could not be searched.
+    failures: Vec<String>,
+}
+
+impl<'a> Matches<'a> {
+    /// Returns the only match. A match by name wins over one by prefix.
+    fn choose(self, kind: &str, name: &str, method: &str) -> Result<Location<'a>> {
+        let Matches {
+            by_name,
+            by_prefix,
+            failures,
+        } = self;
         let is_read = method == "GET";
-        // The client may mean a container on a silent node. Some nodes never answer, so a name serves for other
-        // changes.
+        // The client may mean a container on a node that did not answer. A removal, or a change by a short prefix,
+        // must rule that out. Other changes trust an exact name, because some nodes never answer.
         let needs_all_nodes = method == "DELETE" || (!is_read && by_name.is_empty());
+
         let mut found = if by_name.is_empty() { by_prefix } else { by_name };
         if found.len() > 1 {
             return Err(ambiguous(name, &found));
         }
-        if let Some((node, _)) = found.first().filter(|_| needs_all_nodes && !failures.is_empty()) {
+        if needs_all_nodes
+            && !failures.is_empty()
+            && let Some((node, _)) = found.first()
+        {
             let unsure = not_found(kind, name, &failures, is_read);
             return Err(Error::new(503, format!("{unsure}; try: {}/{name}", node.name)));
         }
@@ -122,8 +165,8 @@ fn not_found(kind: &str, name: &str, failures: &[String], is_read: bool) -> Erro
     }
 }
 
-fn is_certain(id: &str, name: &str) -> bool {
-    name.len() >= SHORT_ID && id.starts_with(name)
+fn is_unique_prefix(id: &str, name: &str) -> bool {
+    name.len() >= SHORT_ID_LENGTH && id.starts_with(name)
 }
 
 fn id_of(object: &Value) -> &str {

@@ -1,4 +1,6 @@
-//! The events `connect` and `disconnect` of tasks' containers. dockerd has none, since netd attaches them.
+//! Generates the network events `connect` and `disconnect` for the containers of tasks.
+//!
+//! dockerd reports none, because netd attaches these containers to their overlays without it.
 
 use std::{collections::BTreeMap, pin::pin};
 
@@ -21,42 +23,46 @@ use crate::{
 /// Ids of networks by name.
 type Overlays = BTreeMap<String, String>;
 
-/// Derives them from dockerd's events `start` and `die`.
+/// Follows dockerd's events `start` and `die` forever, and appends the matching network events to the event log.
 pub(crate) async fn record_task_networks(api: Api) {
     let filters = json!({"type": ["container"], "event": ["start", "die"], "label": [TASK_LABEL]});
     let request = Request::new("GET", &format!("/events?filters={}", escape(&filters.to_string())));
     let mut events = pin!(local::follow(api.dockerd.clone(), request, unix_nanos()));
-    // An endpoint may be gone before the event `die` arrives.
+
+    // Each container's overlays are remembered, because its endpoints may be gone before the event `die` arrives.
     let mut connected: BTreeMap<String, Overlays> = BTreeMap::new();
     while let Some(event) = events.next().await {
         let container = event["Actor"]["ID"].as_str().unwrap_or_default();
         let task = event["Actor"]["Attributes"][TASK_LABEL].as_str().unwrap_or_default();
-        let (action, overlays) = if event["Action"] == "start" {
-            let overlays = overlays_of(&*api.mirror.sync(&[Kind::Networks, Kind::Endpoints]).await, task);
+        if event["Action"] == "start" {
+            let cluster = api.mirror.sync(&[Kind::Networks, Kind::Endpoints]).await;
+            let overlays = overlays_of(&cluster, task);
             connected.insert(container.to_owned(), overlays.clone());
-            ("connect", overlays)
+            append_events(&api, "connect", container, overlays);
         } else {
-            let known = connected.remove(container);
-            (
-                "disconnect",
-                known.unwrap_or_else(|| overlays_of(&api.mirror.last(), task)),
-            )
-        };
-        for (name, id) in overlays {
-            let attributes = [("container", container), ("name", &name), ("type", "overlay")];
-            api.events.append(Event {
-                scope: "local",
-                kind: "network",
-                action,
-                id,
-                attributes: attributes.map(|(key, value)| (key.to_owned(), value.to_owned())).into(),
-                nanos: unix_nanos(),
-            });
+            let overlays = connected
+                .remove(container)
+                .unwrap_or_else(|| overlays_of(&api.mirror.last(), task));
+            append_events(&api, "disconnect", container, overlays);
         }
     }
 }
 
-/// dockerd itself reports the host's network, and those with a local driver.
+fn append_events(api: &Api, action: &'static str, container: &str, overlays: Overlays) {
+    for (name, id) in overlays {
+        let attributes = [("container", container), ("name", &name), ("type", "overlay")];
+        api.events.append(Event {
+            scope: "local",
+            kind: "network",
+            action,
+            id,
+            attributes: attributes.map(|(key, value)| (key.to_owned(), value.to_owned())).into(),
+            nanos: unix_nanos(),
+        });
+    }
+}
+
+/// Returns a task's overlays. Leaves out the host's network and those with a local driver, which dockerd reports.
 fn overlays_of(cluster: &Cluster, task: &str) -> Overlays {
     let service = task
         .rsplit_once('.')
@@ -64,14 +70,14 @@ fn overlays_of(cluster: &Cluster, task: &str) -> Overlays {
     if service.is_some_and(|info| info.service.spec.run().host_network) {
         return Overlays::new();
     }
-    let overlay = |(name, _): (String, _)| {
-        let info = overlay_twins::overlay_named(cluster, &name)?;
-        network::docker_network(info)
-            .is_none()
-            .then(|| (name, network::id(info)))
-    };
-    endpoints::of_task(cluster, task)
-        .into_iter()
-        .filter_map(overlay)
-        .collect()
+
+    let mut overlays = Overlays::new();
+    for (name, _) in endpoints::of_task(cluster, task) {
+        if let Some(info) = overlay_twins::overlay_named(cluster, &name)
+            && network::docker_network(info).is_none()
+        {
+            overlays.insert(name, network::id(info));
+        }
+    }
+    overlays
 }

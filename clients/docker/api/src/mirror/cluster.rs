@@ -1,4 +1,4 @@
-//! One version of the mirror.
+//! [`Cluster`], a snapshot of the cluster's objects, together with the state of the watches that deliver them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,6 +8,7 @@ use model::{
     intent::Role,
 };
 
+/// A kind of object. Each has its own watch of netd.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Kind {
     Nodes,
@@ -22,10 +23,12 @@ pub(crate) enum Kind {
 
 impl Kind {
     pub(super) const COUNT: usize = Kind::Configs as usize + 1;
+    /// The kinds that every node follows.
     pub(super) const ON_MEMBERS: [Kind; 4] = [Kind::Nodes, Kind::Services, Kind::Networks, Kind::Endpoints];
-    /// A watch of tasks on every worker would load the leader.
+    /// The kinds that only managers follow. A watch of tasks on every worker would load the leader.
     pub(super) const ON_MANAGERS: [Kind; 4] = [Kind::Tasks, Kind::Jobs, Kind::Secrets, Kind::Configs];
 
+    /// Returns the last segment of the watch's path.
     pub(super) fn name(self) -> String {
         match self {
             Kind::Tasks => "task-history".into(),
@@ -34,7 +37,7 @@ impl Kind {
     }
 }
 
-/// The maps have the keys of netd's watches. A clone shares them.
+/// One version of the mirror. The maps have the keys of netd's watches, and are persistent, so a clone is cheap.
 #[derive(Clone, Default)]
 pub(crate) struct Cluster {
     pub(crate) nodes: Map<String, NodeInfo>,
@@ -47,11 +50,12 @@ pub(crate) struct Cluster {
     pub(crate) configs: Map<String, FileInfo>,
     /// Keys of `services` by id.
     pub(super) service_names: Map<String, String>,
-    /// The same for `nodes`.
+    /// Keys of `nodes` by id.
     pub(super) node_keys: Map<String, String>,
     /// The number of endpoints of each node on each network, unless it is 0.
     pub(crate) presence: Map<(Vni, NodeId), u32>,
     pub(super) me: Option<NodeId>,
+    /// The kinds of which a whole snapshot has arrived.
     pub(super) loaded: BTreeSet<Kind>,
     /// The watches that are down. Their maps keep the last objects.
     pub(super) failures: BTreeMap<Kind, ApiError>,
@@ -69,31 +73,37 @@ impl Cluster {
         }
     }
 
+    /// Brings `node_keys`, `presence` and `service_names` up to date with the changes since `before`.
     pub(super) fn update_indices(&mut self, before: &Cluster) {
-        for (key, was, is) in before.nodes.diff(&self.nodes) {
-            if let Some(was) = was {
-                self.node_keys.remove(&was.meta.id);
+        for (key, old, new) in before.nodes.diff(&self.nodes) {
+            if let Some(old) = old {
+                self.node_keys.remove(&old.meta.id);
             }
-            self.node_keys.extend(is.map(|is| (is.meta.id.clone(), key.clone())));
-        }
-        for (_, was, is) in before.endpoints.diff(&self.endpoints) {
-            let [was, is] = [was, is].map(|endpoint| endpoint.map(|e| (e.vni, e.at.node)));
-            if let Some(was) = was
-                && let Some(count @ 2..) = self.presence.remove(&was)
-            {
-                self.presence.insert(was, count - 1);
-            }
-            if let Some(is) = is {
-                *self.presence.or_default(is) += 1;
+            if let Some(new) = new {
+                self.node_keys.insert(new.meta.id.clone(), key.clone());
             }
         }
 
-        for (name, was, is) in before.services.diff(&self.services) {
-            if let Some(was) = was {
-                self.service_names.remove(&was.meta.id);
+        for (_, old, new) in before.endpoints.diff(&self.endpoints) {
+            if let Some(old) = old {
+                let key = (old.vni, old.at.node);
+                if let Some(count) = self.presence.remove(&key)
+                    && count > 1
+                {
+                    self.presence.insert(key, count - 1);
+                }
             }
-            if let Some(is) = is {
-                self.service_names.insert(is.meta.id.clone(), name.clone());
+            if let Some(new) = new {
+                *self.presence.or_default((new.vni, new.at.node)) += 1;
+            }
+        }
+
+        for (name, old, new) in before.services.diff(&self.services) {
+            if let Some(old) = old {
+                self.service_names.remove(&old.meta.id);
+            }
+            if let Some(new) = new {
+                self.service_names.insert(new.meta.id.clone(), name.clone());
             }
         }
     }
@@ -109,10 +119,11 @@ impl Cluster {
 
     /// Whether the networks and their peers are unchanged.
     pub(crate) fn has_same_overlays(&self, other: &Cluster) -> bool {
+        // A changed count does not matter, as long as the node stays on the network.
         let mut presence = self.presence.diff(&other.presence);
         self.networks == other.networks
             && self.nodes == other.nodes
-            && presence.all(|(_, a, b)| a.is_some() && b.is_some())
+            && presence.all(|(_, old, new)| old.is_some() && new.is_some())
     }
 
     pub(crate) fn files(&self, kind: FileKind) -> &Map<String, FileInfo> {
@@ -122,6 +133,7 @@ impl Cluster {
         }
     }
 
+    /// Returns this node, if it is in a cluster.
     pub(crate) fn me(&self) -> Option<&NodeInfo> {
         self.node(self.me?)
     }
@@ -144,21 +156,25 @@ impl Cluster {
         self.loaded.contains(&kind)
     }
 
-    /// `None` if the networks have arrived, or netd is in no cluster.
+    /// Returns the error that keeps the networks unknown. `None` if they have arrived, or netd is in no cluster.
     pub(crate) fn why_networks_unknown(&self) -> Option<ApiError> {
-        let failure = (!self.has(Kind::Networks)).then(|| self.failure());
-        failure.filter(|failure| failure.code != Code::NoCluster)
+        if self.has(Kind::Networks) {
+            return None;
+        }
+        let failure = self.failure();
+        (failure.code != Code::NoCluster).then_some(failure)
     }
 
     pub(super) fn is_current(&self, kind: Kind) -> bool {
         self.has(kind) && !self.failures.contains_key(&kind)
     }
 
-    /// The watch of nodes decides on the others.
+    /// Whether the watch of `kind` should be open. That depends on this node's role, which the watch of nodes delivers.
     pub(super) fn follows(&self, kind: Kind) -> bool {
         kind == Kind::Nodes || (self.is_current(Kind::Nodes) && (self.is_manager() || Kind::ON_MEMBERS.contains(&kind)))
     }
 
+    /// Records that a watch is down. Drops all objects if the node has left its cluster.
     pub(super) fn fail(&mut self, kind: Kind, error: ApiError) {
         if kind == Kind::Nodes && error.code == Code::NoCluster {
             *self = Cluster::default();
@@ -166,14 +182,15 @@ impl Cluster {
         self.failures.insert(kind, error);
     }
 
+    /// Returns the error for a request that this version cannot serve.
     pub(super) fn failure(&self) -> ApiError {
-        let loading = || {
-            ApiError::new(
+        match self.failures.values().next() {
+            Some(error) => error.clone(),
+            None => ApiError::new(
                 Code::Unavailable,
                 "netd has not sent the cluster's state",
                 "netctl status",
-            )
-        };
-        self.failures.values().next().cloned().unwrap_or_else(loading)
+            ),
+        }
     }
 }

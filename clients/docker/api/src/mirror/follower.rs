@@ -21,11 +21,13 @@ use tokio::time::{sleep, timeout};
 use super::cluster::{Cluster, Kind};
 
 /// Pause after a watch has failed, unless a request needs it sooner.
-const RETRY: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 type Observer = dyn Fn(&Cluster, &Cluster) + Send + Sync;
+/// Selects the map of a [`Cluster`] that a follower fills.
 type Field<T> = fn(&mut Cluster) -> &mut Map<String, T>;
 
+/// The state that the mirror and its followers share.
 pub(super) struct Shared {
     pub(super) netd: Client,
     pub(super) cluster: watch::Sender<Arc<Cluster>>,
@@ -36,26 +38,35 @@ pub(super) struct Shared {
 }
 
 impl Shared {
+    /// Publishes a new version of the cluster, after showing it to the observer.
     fn change(&self, edit: impl FnOnce(&mut Cluster)) {
         // The observer writes to a channel of its own, so it cannot run within an update of this one.
         netd_sync::without_reentry("the mirror", || {
             let _changing = self.changing.lock().ignore_poison();
             let before = self.cluster.borrow();
-            let mut now = Cluster::clone(&before);
-            edit(&mut now);
-            now.update_indices(&before);
+            let mut after = Cluster::clone(&before);
+            edit(&mut after);
+            after.update_indices(&before);
 
-            (self.observer)(&before, &now);
-            self.cluster.send_replace(Arc::new(now));
+            (self.observer)(&before, &after);
+            self.cluster.send_replace(Arc::new(after));
         });
     }
 
+    /// Waits until [`Cluster::follows`] has the value `follows` for this kind.
     async fn until_follows(&self, kind: Kind, follows: bool) {
-        let _ = self.cluster.subscribe().wait_for(|c| c.follows(kind) == follows).await;
+        let _ = self
+            .cluster
+            .subscribe()
+            .wait_for(|cluster| cluster.follows(kind) == follows)
+            .await;
     }
 }
 
-/// Counts the requests to catch up. One reopened watch serves all that came before it.
+/// The requests to catch up with one watch.
+///
+/// Each request draws a rising number, its *ticket*. The follower notes the newest ticket before it opens its watch,
+/// so one reopened watch serves all the requests that came before it.
 #[derive(Default)]
 pub(super) struct Syncs {
     requested: watch::Sender<u64>,
@@ -65,6 +76,7 @@ pub(super) struct Syncs {
 }
 
 impl Syncs {
+    /// Asks the follower to catch up, and waits for that for at most `limit`.
     pub(super) async fn request(&self, limit: Duration) {
         self.requested.send_modify(|count| *count += 1);
         let ticket = *self.requested.borrow();
@@ -77,22 +89,25 @@ impl Syncs {
         }
     }
 
+    /// Whether a request has timed out and is still not served.
     pub(super) fn is_behind(&self) -> bool {
         *self.served.borrow() < *self.abandoned.borrow()
     }
 
+    /// Marks the requests up to `ticket` as served, and waits for a newer one.
     async fn serve_and_await_next(&self, ticket: u64) {
         self.served.send_replace(ticket);
         let _ = self.requested.subscribe().wait_for(|count| *count > ticket).await;
     }
 }
 
+/// The task that follows the watch of one kind.
 pub(super) struct Follower<T> {
     shared: Arc<Shared>,
     kind: Kind,
     field: Field<T>,
     objects: Map<String, T>,
-    /// `None` until a snapshot is complete.
+    /// Where to resume the watch. `None` until a snapshot is complete.
     position: Option<String>,
 }
 
@@ -109,41 +124,53 @@ impl<T: Clone + DeserializeOwned + Send + Sync + 'static> Follower<T> {
     }
 
     async fn run(mut self) {
-        let (shared, kind) = (self.shared.clone(), self.kind);
+        let shared = self.shared.clone();
+        let kind = self.kind;
         let syncs = &shared.syncs[kind as usize];
         loop {
             let ticket = *syncs.requested.borrow();
             tokio::select! {
                 biased;
-                () = shared.until_follows(kind, false) => {
-                    self.suspend();
-                    tokio::select! {
-                        () = syncs.serve_and_await_next(ticket) => {}
-                        () = shared.until_follows(kind, true) => {}
-                    }
-                }
-                followed = self.follow(syncs, ticket) => if let Err(error) = followed {
-                    // A lost position, or a stream that ends with the membership, says nothing of netd's state now.
-                    if self.position.take().is_some() {
-                        continue;
-                    }
-                    self.fail(error);
-                    tokio::select! {
-                        () = syncs.serve_and_await_next(ticket) => {}
-                        () = sleep(RETRY) => {}
-                    }
+                () = shared.until_follows(kind, false) => self.idle(syncs, ticket).await,
+                result = self.follow(syncs, ticket) => if let Err(error) = result {
+                    self.handle_failure(error, syncs, ticket).await;
                 }
             }
         }
     }
 
-    /// Returns when a request newer than `ticket` waits.
+    /// Suspends the follower until its kind is needed again, or a new request arrives.
+    async fn idle(&mut self, syncs: &Syncs, ticket: u64) {
+        self.suspend();
+        tokio::select! {
+            () = syncs.serve_and_await_next(ticket) => {}
+            () = self.shared.until_follows(self.kind, true) => {}
+        }
+    }
+
+    /// Handles the end of a watch, and returns when it should be opened again.
+    async fn handle_failure(&mut self, error: ApiError, syncs: &Syncs, ticket: u64) {
+        // A lost position, or a stream that ends with the membership, says nothing about netd's present state.
+        // Retry at once from the start, and report only the failure of that attempt.
+        if self.position.take().is_some() {
+            return;
+        }
+
+        self.fail(error);
+        tokio::select! {
+            () = syncs.serve_and_await_next(ticket) => {}
+            () = sleep(RETRY_DELAY) => {}
+        }
+    }
+
+    /// Opens the watch and applies its lines. Returns `Ok` when a request newer than `ticket` needs it reopened.
     async fn follow(&mut self, syncs: &Syncs, ticket: u64) -> Result<(), ApiError> {
         let path = format!("/v1/watch/{}", self.kind.name());
         let mut watch = self.shared.netd.watch(&path, WatchLine::<T>::resume);
         if let Some(position) = &self.position {
             watch = watch.resume_from(position);
         }
+
         let mut synced = false;
         loop {
             let event = tokio::select! {
@@ -152,7 +179,9 @@ impl<T: Clone + DeserializeOwned + Send + Sync + 'static> Follower<T> {
                 event = watch.next() => event,
             };
             match event {
-                WatchEvent::Up if self.kind == Kind::Nodes && self.position.is_none() => self.identify().await?,
+                WatchEvent::Up if self.kind == Kind::Nodes && self.position.is_none() => {
+                    self.identify_own_node().await?
+                }
                 WatchEvent::Up => {}
                 WatchEvent::Down(error) => return Err(error),
                 WatchEvent::Item(line) => {
@@ -163,7 +192,7 @@ impl<T: Clone + DeserializeOwned + Send + Sync + 'static> Follower<T> {
         }
     }
 
-    async fn identify(&self) -> Result<(), ApiError> {
+    async fn identify_own_node(&self) -> Result<(), ApiError> {
         let nodes: Vec<NodeView> = self.shared.netd.get("/v1/nodes").await?;
         let me = nodes.iter().find(|node| node.me).ok_or_else(|| {
             ApiError::new(
@@ -184,6 +213,8 @@ impl<T: Clone + DeserializeOwned + Send + Sync + 'static> Follower<T> {
             (LineKind::Synced, ..) if self.position != line.position => {}
             _ => return,
         }
+
+        // Without a position the snapshot is incomplete, and must not be published.
         self.position = line.position;
         if self.position.is_some() {
             self.publish();
@@ -198,6 +229,7 @@ impl<T: Clone + DeserializeOwned + Send + Sync + 'static> Follower<T> {
         });
     }
 
+    /// Logs and publishes a failure, unless it repeats the last one.
     fn fail(&self, error: ApiError) {
         let cluster = self.shared.cluster.borrow().clone();
         if cluster
@@ -210,7 +242,8 @@ impl<T: Clone + DeserializeOwned + Send + Sync + 'static> Follower<T> {
         }
     }
 
-    /// Keeps the objects while netd is away, and drops them after the node has left or was demoted.
+    /// Stops following. The mirror keeps the objects while netd is down, but not after the node has left or was
+    /// demoted.
     fn suspend(&mut self) {
         self.position = None;
         self.objects.clear();

@@ -1,4 +1,7 @@
-//! The cluster's objects in memory, kept up to date by netd's watches.
+//! Keeps the cluster's objects in memory, so that the frequent reads of Docker's clients cost netd nothing.
+//!
+//! One `follower` for each [`Kind`] copies a watch of netd into the mirror, and handlers read immutable [`Cluster`]
+//! snapshots. The mirror may lag behind, so a handler calls [`Mirror::sync`] after each write.
 
 mod cluster;
 mod follower;
@@ -15,12 +18,20 @@ use follower::{Follower, Shared};
 
 /// Longest wait for netd's watches.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
+/// The kinds that clients change directly.
+const WRITABLE_KINDS: [Kind; 5] = [
+    Kind::Nodes,
+    Kind::Services,
+    Kind::Networks,
+    Kind::Secrets,
+    Kind::Configs,
+];
 
 #[derive(Clone)]
 pub(crate) struct Mirror(Arc<Shared>);
 
 impl Mirror {
-    /// Calls `observer` with the versions before and after every change.
+    /// Starts the followers. `observer` is called with the versions before and after every change.
     pub(crate) fn start(netd: Client, observer: impl Fn(&Cluster, &Cluster) + Send + Sync + 'static) -> Mirror {
         let shared = Arc::new(Shared {
             netd,
@@ -29,6 +40,7 @@ impl Mirror {
             syncs: Default::default(),
             observer: Box::new(observer),
         });
+
         Follower::start(&shared, Kind::Nodes, |cluster| &mut cluster.nodes);
         Follower::start(&shared, Kind::Services, |cluster| &mut cluster.services);
         Follower::start(&shared, Kind::Networks, |cluster| &mut cluster.networks);
@@ -40,7 +52,7 @@ impl Mirror {
         Mirror(shared)
     }
 
-    /// Empty in no cluster. While netd is away, it has the last objects.
+    /// Returns the newest snapshot. It is empty outside a cluster, and keeps the last known objects while netd is down.
     pub(crate) fn last(&self) -> Arc<Cluster> {
         self.0.cluster.borrow().clone()
     }
@@ -49,47 +61,49 @@ impl Mirror {
         self.0.cluster.subscribe()
     }
 
-    /// Asks netd again before it fails, since the node may just have joined.
+    /// Returns an up-to-date snapshot, or fails if this node is in no cluster or netd is down.
+    ///
+    /// It asks netd again before it fails, since the node may just have joined.
     pub(crate) async fn member(&self) -> Result<Arc<Cluster>> {
         let mut cluster = self.last();
         if !cluster.is_member() && self.sync(&[Kind::Nodes]).await.follows(Kind::Services) {
             cluster = self.sync(&Kind::ON_MEMBERS).await;
         }
-        match cluster.is_member() {
-            true => Ok(cluster),
-            false => Err(self.last().failure().into()),
+        if cluster.is_member() {
+            Ok(cluster)
+        } else {
+            Err(self.last().failure().into())
         }
     }
 
+    /// Like [`Self::member`], but fails on a worker, and includes the kinds that only managers follow.
+    ///
     /// Without a leader, the tasks are the last known ones.
     pub(crate) async fn manager(&self) -> Result<Arc<Cluster>> {
-        let complete = |cluster: &Cluster| Kind::ON_MANAGERS.iter().all(|kind| cluster.has(*kind));
         let mut cluster = self.member().await?;
         if !cluster.is_manager() && !self.sync(&[Kind::Nodes]).await.is_manager() {
             return Err(Error::worker());
         }
+
         // A client must not read the state from before its own change.
-        if self.is_behind(&[
-            Kind::Nodes,
-            Kind::Services,
-            Kind::Networks,
-            Kind::Secrets,
-            Kind::Configs,
-        ]) {
+        if self.is_behind(&WRITABLE_KINDS) {
             return Err(Error::new(
                 503,
                 "netd has not sent the latest changes; try: netctl status",
             ));
         }
-        if !complete(&cluster) {
+
+        if !has_manager_kinds(&cluster) {
             cluster = self.sync(&Kind::ON_MANAGERS).await;
         }
-        match complete(&cluster) {
-            true => Ok(cluster),
-            false => Err(cluster.failure().into()),
+        if has_manager_kinds(&cluster) {
+            Ok(cluster)
+        } else {
+            Err(cluster.failure().into())
         }
     }
 
+    /// Whether the tasks may be outdated, because their watch is down or behind, or there is no leader.
     pub(crate) fn has_stale_tasks(&self) -> bool {
         let cluster = self.last();
         (cluster.has(Kind::Tasks) && !cluster.is_current(Kind::Tasks))
@@ -113,4 +127,8 @@ impl Mirror {
         }
         self.last()
     }
+}
+
+fn has_manager_kinds(cluster: &Cluster) -> bool {
+    Kind::ON_MANAGERS.iter().all(|kind| cluster.has(*kind))
 }

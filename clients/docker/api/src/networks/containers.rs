@@ -1,4 +1,7 @@
-//! Overlays in dockerd's answers about containers: the addresses of tasks, and the cluster's ids in place of twins'.
+//! Lists and inspects containers, and adds the cluster's overlay networks to dockerd's responses.
+//!
+//! dockerd does not know the networks of a task's container, since netd attaches it. A plain container is on a
+//! *twin*, dockerd's local stand-in for an overlay, whose id must be replaced by the overlay's.
 
 use std::slice;
 
@@ -16,35 +19,38 @@ use crate::{
     task_label::running_task,
 };
 
-const NETWORKS: &str = "/NetworkSettings/Networks";
+const NETWORKS_POINTER: &str = "/NetworkSettings/Networks";
 
 pub(crate) async fn inspect(api: &Api, request: Request) -> Answer {
     let mut container = api.dockerd.forward(request).await?.into_json().await?;
-    complete(api, slice::from_mut(&mut container)).await?;
+    add_overlays(api, slice::from_mut(&mut container)).await?;
     task_containers::complete_inspected(api, &mut container);
     Ok(Response::ok(&container))
 }
 
 pub(crate) async fn list(api: &Api, mut request: Request) -> Answer {
-    let wanted = take_network_filter(&mut request)?;
+    let network_filter = take_network_filter(&mut request)?;
     let limit = request.query.text("limit").parse().ok().filter(|limit| *limit > 0);
-    let own = OwnFilter::take(api, &mut request).await?;
-    let filtered = !wanted.values("network").is_empty() || !own.is_empty();
+    let own_filters = OwnFilter::take(api, &mut request).await?;
+    let filtered = !network_filter.values("network").is_empty() || !own_filters.is_empty();
     if filtered && limit.is_some() {
+        // The limit must apply after the filters. In dockerd, a limit also includes stopped containers.
         request.query.remove("limit");
         request.query.set("all", "1");
     }
+
     let mut containers = fetch(api, request).await?;
     task_containers::complete_listed(api, &mut containers).await;
     if filtered {
-        containers.retain(|container| own.iter().all(|filter| filter.passes(api, container)));
-        containers.retain(|container| wanted.any("network", |term| is_on(container, term)));
+        containers.retain(|container| own_filters.iter().all(|filter| filter.passes(api, container)));
+        containers.retain(|container| network_filter.any("network", |reference| is_on_network(container, reference)));
         containers.truncate(limit.unwrap_or(usize::MAX));
     }
     Ok(Response::ok(&containers))
 }
 
-/// dockerd cannot apply this filter: it knows neither the networks of tasks nor the ids of overlays.
+/// Removes the filter `network` from the request, and returns it. dockerd cannot apply it: it knows neither the
+/// networks of tasks nor the ids of overlays.
 fn take_network_filter(request: &mut Request) -> Result<Filters> {
     let mut filters: Map<String, Value> = serde_json::from_str(request.query.text("filters")).unwrap_or_default();
     let Some(wanted) = filters.remove("network") else {
@@ -54,14 +60,19 @@ fn take_network_filter(request: &mut Request) -> Result<Filters> {
     Filters::parse(&json!({"network": wanted}).to_string(), &["network"])
 }
 
-fn is_on(container: &Value, term: &str) -> bool {
-    networks(container)
-        .any(|(name, settings)| name == term || settings["NetworkID"].as_str().is_some_and(|id| id.starts_with(term)))
+fn is_on_network(container: &Value, reference: &str) -> bool {
+    networks(container).any(|(name, settings)| {
+        name == reference
+            || settings["NetworkID"]
+                .as_str()
+                .is_some_and(|id| id.starts_with(reference))
+    })
 }
 
+/// Iterates over a container's networks, as their names and its settings on them.
 pub(super) fn networks(container: &Value) -> impl Iterator<Item = (&String, &Value)> {
     container
-        .pointer(NETWORKS)
+        .pointer(NETWORKS_POINTER)
         .and_then(Value::as_object)
         .into_iter()
         .flatten()
@@ -75,31 +86,35 @@ pub(super) fn names_overlay(cluster: &Cluster, container: &Value) -> bool {
 async fn fetch(api: &Api, request: Request) -> Result<Vec<Value>> {
     let answer = api.dockerd.forward(request).await?.into_json().await?;
     let mut containers: Vec<Value> = serde_json::from_value(answer).unwrap_or_default();
-    complete(api, &mut containers).await?;
+    add_overlays(api, &mut containers).await?;
     Ok(containers)
 }
 
-/// Takes items of a list as well as the answer to an inspection.
-async fn complete(api: &Api, containers: &mut [Value]) -> Result<()> {
+/// Adds the overlays to containers, which may be items of a list or the result of an inspection.
+async fn add_overlays(api: &Api, containers: &mut [Value]) -> Result<()> {
+    // A task that has just started may be newer than the mirror.
     let mut cluster = api.mirror.last();
-    let unknown = |task| endpoints::of_task(&cluster, task).is_empty();
-    if containers.iter().filter_map(running_task).any(unknown) {
+    let lacks_endpoints = |task| endpoints::of_task(&cluster, task).is_empty();
+    if containers.iter().filter_map(running_task).any(lacks_endpoints) {
         cluster = api.mirror.sync(&[Kind::Networks, Kind::Endpoints]).await;
     }
-    let twins = match containers.iter().any(|container| names_overlay(&cluster, container)) {
-        true => overlay_twins::list(&api.dockerd).await?,
-        false => Vec::new(),
+
+    let twins = if containers.iter().any(|container| names_overlay(&cluster, container)) {
+        overlay_twins::list(&api.dockerd).await?
+    } else {
+        Vec::new()
     };
+
     for container in containers {
-        let of_task = running_task(container).map(|task| endpoints::of_task(&cluster, task));
-        let Some(Value::Object(networks)) = container.pointer_mut(NETWORKS) else {
+        let task_networks = running_task(container).map(|task| endpoints::of_task(&cluster, task));
+        let Some(Value::Object(networks)) = container.pointer_mut(NETWORKS_POINTER) else {
             continue;
         };
-        networks
-            .values_mut()
-            .for_each(|entry| show_overlay(&cluster, &twins, entry));
+        for settings in networks.values_mut() {
+            replace_twin_id(&cluster, &twins, settings);
+        }
         // dockerd's entry for a network with a local driver wins.
-        for (name, settings) in of_task.into_iter().flatten() {
+        for (name, settings) in task_networks.into_iter().flatten() {
             networks.remove("none");
             networks.entry(name).or_insert(settings);
         }
@@ -107,7 +122,7 @@ async fn complete(api: &Api, containers: &mut [Value]) -> Result<()> {
     Ok(())
 }
 
-fn show_overlay(cluster: &Cluster, twins: &[Value], settings: &mut Value) {
+fn replace_twin_id(cluster: &Cluster, twins: &[Value], settings: &mut Value) {
     let twin = twins.iter().find(|twin| twin["Id"] == settings["NetworkID"]);
     if let Some(info) = twin.and_then(|twin| overlay_twins::overlay_of(cluster, twin)) {
         settings["NetworkID"] = network::id(info).into();
@@ -117,23 +132,31 @@ fn show_overlay(cluster: &Cluster, twins: &[Value], settings: &mut Value) {
     }
 }
 
-/// `Containers` of an overlay: those that run on this node.
+/// Renders an overlay's `Containers`: those of its containers that run on this node.
 pub(super) async fn members(api: &Api, info: &NetworkInfo) -> Result<Map<String, Value>> {
     let containers = fetch(api, Request::new("GET", "/containers/json")).await?;
-    let member = |container: &Value| {
-        let (_, settings) = networks(container).find(|(_, settings)| settings["NetworkID"] == info.meta.id)?;
-        let address = |address: &str, length: &str| match settings[address].as_str() {
-            None | Some("") => String::new(),
-            Some(address) => format!("{address}/{}", settings[length]),
-        };
-        let member = json!({
-            "Name": container["Names"][0].as_str()?.trim_start_matches('/'),
-            "EndpointID": settings["EndpointID"],
-            "MacAddress": settings["MacAddress"],
-            "IPv4Address": address("IPAddress", "IPPrefixLen"),
-            "IPv6Address": address("GlobalIPv6Address", "GlobalIPv6PrefixLen"),
-        });
-        Some((container["Id"].as_str()?.to_owned(), member))
-    };
-    Ok(containers.iter().filter_map(member).collect())
+    Ok(containers
+        .iter()
+        .filter_map(|container| render_member(container, info))
+        .collect())
+}
+
+/// Returns the container's id and its entry, or `None` if it is not on the overlay.
+fn render_member(container: &Value, info: &NetworkInfo) -> Option<(String, Value)> {
+    let (_, settings) = networks(container).find(|(_, settings)| settings["NetworkID"] == info.meta.id)?;
+    let member = json!({
+        "Name": container["Names"][0].as_str()?.trim_start_matches('/'),
+        "EndpointID": settings["EndpointID"],
+        "MacAddress": settings["MacAddress"],
+        "IPv4Address": format_cidr(&settings["IPAddress"], &settings["IPPrefixLen"]),
+        "IPv6Address": format_cidr(&settings["GlobalIPv6Address"], &settings["GlobalIPv6PrefixLen"]),
+    });
+    Some((container["Id"].as_str()?.to_owned(), member))
+}
+
+fn format_cidr(address: &Value, prefix_length: &Value) -> String {
+    match address.as_str() {
+        None | Some("") => String::new(),
+        Some(address) => format!("{address}/{prefix_length}"),
+    }
 }

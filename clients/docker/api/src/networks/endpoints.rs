@@ -1,4 +1,6 @@
-//! The cluster's endpoints and services as Docker shows them on a network.
+//! Renders netd's endpoints for Docker's descriptions of networks and containers.
+//!
+//! An *endpoint* is the attachment of one task or container to one network. It names that network by its VNI.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +13,7 @@ use serde_json::{Map, Value, json};
 
 use crate::mirror::Cluster;
 
-/// The networks that a service or an endpoint uses, and `ingress`.
+/// Returns the networks that a service or an endpoint uses. The ingress network always counts as used.
 pub(super) fn networks_in_use(cluster: &Cluster) -> BTreeSet<Vni> {
     let names = cluster.services.values().flat_map(|info| info.service.networks());
     let used = names.filter_map(|name| cluster.networks.get(name.as_str()));
@@ -20,102 +22,116 @@ pub(super) fn networks_in_use(cluster: &Cluster) -> BTreeSet<Vni> {
     used.map(|info| info.network.vni).chain(endpoints).collect()
 }
 
-/// `NetworkSettings.Networks` for a task of this node.
+/// Renders `NetworkSettings.Networks` for a task of this node.
 pub(crate) fn of_task(cluster: &Cluster, task: &str) -> Map<String, Value> {
     let Some(me) = cluster.me().map(|me| me.id) else {
         return Map::new();
     };
+
     // The keys are `TASK@NODE`, and `TASK.NETWORK@NODE` for further networks.
     let prefix = format!("{task}.");
-    let further = cluster.endpoints.after(Some(prefix.clone()));
-    let further = further.take_while(|(key, _)| key.starts_with(&prefix));
-    let all = further
-        .map(|(_, e)| e)
-        .chain(cluster.endpoints.get(&format!("{task}{me}")));
-    let entry = |endpoint: &EndpointInfo| {
-        let info = cluster.networks.values().find(|n| n.network.vni == endpoint.vni)?;
-        Some((network::name(info).to_owned(), settings(info, endpoint)))
-    };
-    all.filter(|e| e.at.node == me).filter_map(entry).collect()
+    let further = cluster
+        .endpoints
+        .after(Some(prefix.clone()))
+        .take_while(|(key, _)| key.starts_with(&prefix))
+        .map(|(_, endpoint)| endpoint);
+    let first = cluster.endpoints.get(&format!("{task}{me}"));
+
+    let mut networks = Map::new();
+    for endpoint in further.chain(first).filter(|endpoint| endpoint.at.node == me) {
+        if let Some(info) = cluster.networks.values().find(|info| info.network.vni == endpoint.vni) {
+            networks.insert(network::name(info).to_owned(), render_settings(info, endpoint));
+        }
+    }
+    networks
 }
 
-fn settings(info: &NetworkInfo, endpoint: &EndpointInfo) -> Value {
+fn render_settings(info: &NetworkInfo, endpoint: &EndpointInfo) -> Value {
     json!({
-        "IPAMConfig": {"IPv4Address": text(endpoint.v4)},
+        "IPAMConfig": {"IPv4Address": text_or_empty(endpoint.v4)},
         "Links": null,
         "Aliases": null,
         "DriverOpts": null,
         "DNSNames": null,
         "GwPriority": 0,
-        "MacAddress": text(endpoint.v4.map(mac)),
+        "MacAddress": text_or_empty(endpoint.v4.map(mac)),
         "NetworkID": info.meta.id,
         "EndpointID": id(endpoint),
         "Gateway": "",
-        "IPAddress": text(endpoint.v4),
+        "IPAddress": text_or_empty(endpoint.v4),
         "IPPrefixLen": endpoint.v4.map_or(0, |address| info.network.with_prefix(address).prefix_len()),
         "IPv6Gateway": "",
-        "GlobalIPv6Address": text(endpoint.v6),
+        "GlobalIPv6Address": text_or_empty(endpoint.v6),
         "GlobalIPv6PrefixLen": info.network.subnet6.map_or(0, |subnet| subnet.prefix_len()),
     })
 }
 
-/// netd derives an endpoint's MAC from its address, and its watch omits it.
+/// Derives an endpoint's MAC from its address in the same way as netd, whose watch omits it.
 fn mac(address: std::net::Ipv4Addr) -> Mac {
     let [a, b, c, d] = address.octets();
     Mac([0x02, 0x6e, a, b, c, d])
 }
 
 fn id(endpoint: &EndpointInfo) -> String {
-    derived_id(&[endpoint.at.id.as_str(), &text(endpoint.v4)])
+    derived_id(&[endpoint.at.id.as_str(), &text_or_empty(endpoint.v4)])
 }
 
-fn text(value: Option<impl ToString>) -> String {
+fn text_or_empty(value: Option<impl ToString>) -> String {
     value.map(|value| value.to_string()).unwrap_or_default()
 }
 
-/// Returns a function that describes an overlay with its `Peers`: the nodes that have an endpoint on it.
-pub(super) fn with_peers(cluster: &Cluster) -> impl Fn(&NetworkInfo) -> Value {
-    move |info| {
-        let nodes = cluster.nodes.values();
-        let peers: Vec<Value> = nodes
-            .filter(|node| cluster.presence.contains_key(&(info.network.vni, node.id)) || network::is_ingress(info))
-            .filter_map(|node| Some(json!({"Name": node.hostname, "IP": node.addr.as_ref()?})))
-            .collect();
-        let mut answer = network::to_docker(info);
-        if !peers.is_empty() {
-            answer["Peers"] = peers.into();
-        }
-        answer
+/// Renders an overlay with its `Peers`: the nodes that have an endpoint on it.
+pub(super) fn render_with_peers(cluster: &Cluster, info: &NetworkInfo) -> Value {
+    let peers: Vec<Value> = cluster
+        .nodes
+        .values()
+        .filter(|node| cluster.presence.contains_key(&(info.network.vni, node.id)) || network::is_ingress(info))
+        .filter_map(|node| Some(json!({"Name": node.hostname, "IP": node.addr.as_ref()?})))
+        .collect();
+
+    let mut answer = network::to_docker(info);
+    if !peers.is_empty() {
+        answer["Peers"] = peers.into();
     }
+    answer
 }
 
-/// `Services` of a verbose answer. Endpoints without a service stand under the empty name.
+/// Renders `Services` for `docker network inspect --verbose`. Endpoints without a service appear under the empty name.
 pub(super) fn services(cluster: &Cluster, info: &NetworkInfo) -> Map<String, Value> {
     let mut tasks: BTreeMap<String, Vec<Value>> = BTreeMap::new();
-    for endpoint in cluster.endpoints.values().filter(|e| e.vni == info.network.vni) {
-        let own = endpoint.at.id.as_str();
+    for endpoint in cluster
+        .endpoints
+        .values()
+        .filter(|endpoint| endpoint.vni == info.network.vni)
+    {
+        let endpoint_id = endpoint.at.id.as_str();
         let alias = endpoint.extras.aliases.names().first().map(String::as_str);
         let host = cluster.node(endpoint.at.node).and_then(|node| node.addr.as_ref());
-        tasks.entry(text(endpoint.service.as_ref())).or_default().push(json!({
-            "Name": alias.or(own.strip_suffix(&format!(".{}", info.name))).unwrap_or(own),
-            "EndpointID": id(endpoint),
-            "EndpointIP": text(endpoint.v4),
-            "Info": {"Host IP": text(host)},
-        }));
+        tasks
+            .entry(text_or_empty(endpoint.service.as_ref()))
+            .or_default()
+            .push(json!({
+                "Name": alias.or(endpoint_id.strip_suffix(&format!(".{}", info.name))).unwrap_or(endpoint_id),
+                "EndpointID": id(endpoint),
+                "EndpointIP": text_or_empty(endpoint.v4),
+                "Info": {"Host IP": text_or_empty(host)},
+            }));
     }
-    let entry = |(name, tasks): (String, Vec<Value>)| {
+
+    let mut services = Map::new();
+    for (name, tasks) in tasks {
         let service = cluster.services.get(&name).map(|info| &info.service);
         let ports = service.map(model::intent::Service::published).unwrap_or_default();
         let ports = ports
             .expanded()
             .map(|port| format!("Target: {}, Publish: {}", port.target, port.published));
         let entry = json!({
-            "VIP": text(service.and_then(|service| service.vips.get(&info.name)).map(|vip| vip.v4)),
+            "VIP": text_or_empty(service.and_then(|service| service.vips.get(&info.name)).map(|vip| vip.v4)),
             "Ports": Vec::from_iter(ports),
             "LocalLBIndex": service.map_or(0, |service| service.index),
             "Tasks": tasks,
         });
-        (name, entry)
-    };
-    tasks.into_iter().map(entry).collect()
+        services.insert(name, entry);
+    }
+    services
 }

@@ -1,4 +1,8 @@
-//! Requests by which plain containers join and leave an overlay. dockerd gets them with the twin's name.
+//! Handles the requests by which containers join and leave an overlay: create, start, connect and disconnect.
+//!
+//! A plain container joins through a *twin*, dockerd's local stand-in for the overlay (see [`overlay_twins`]). These
+//! handlers create the twin, and forward the request with the twin's name. A task's container is connected through
+//! netd instead.
 
 use std::mem;
 
@@ -21,12 +25,14 @@ use crate::{
     overlay_twins, socket_mounts,
 };
 
+/// The labels of network policy, which take effect only on services.
+const POLICY_LABELS: [&str; 4] = ["netd.policy.in", "netd.policy.out", "netd.allow.from", "netd.allow.to"];
+
 pub(crate) async fn create_container(api: &Api, mut request: Request) -> Answer {
     let mut body = request.json().await?;
     let labels = field(&body, "Labels").as_object();
-    if let Some(key) = ["netd.policy.in", "netd.policy.out", "netd.allow.from", "netd.allow.to"]
-        .into_iter()
-        .find(|key| labels.is_some_and(|labels| labels.contains_key(*key)))
+    if let Some(labels) = labels
+        && let Some(key) = POLICY_LABELS.into_iter().find(|key| labels.contains_key(*key))
     {
         return Err(Error::new(
             400,
@@ -36,41 +42,48 @@ pub(crate) async fn create_container(api: &Api, mut request: Request) -> Answer 
         ));
     }
     socket_mounts::redirect(&mut body, &api.socket);
+
     if let Some(Value::String(mode)) = field_mut(&mut body, &["HostConfig", "NetworkMode"])
-        && let Some(info) = prepare(api, mode).await?
+        && let Some(info) = prepare_overlay(api, mode).await?
     {
-        refuse_tasks_twin(&info)?;
+        refuse_unattachable_local(&info)?;
         *mode = network::name(&info).to_owned();
     }
+
     if let Some(Value::Object(endpoints)) = field_mut(&mut body, &["NetworkingConfig", "EndpointsConfig"]) {
-        for (mut term, mut settings) in mem::take(endpoints) {
-            if let Some(info) = prepare(api, &term).await? {
-                refuse_tasks_twin(&info)?;
-                term = network::name(&info).to_owned();
+        for (mut reference, mut settings) in mem::take(endpoints) {
+            if let Some(info) = prepare_overlay(api, &reference).await? {
+                refuse_unattachable_local(&info)?;
+                reference = network::name(&info).to_owned();
                 forget_assigned(&mut settings);
                 fixed_address::prepare(api, &info, &mut settings).await?;
             }
-            endpoints.insert(term, settings);
+            endpoints.insert(reference, settings);
         }
     }
     api.dockerd.forward(request.with_json(&body)).await
 }
 
-/// The container may be older than its overlay, so its twins may be missing.
+/// Starts a container. Creates its twins first, which are missing if the container is older than an overlay.
 pub(crate) async fn start_container(api: &Api, request: Request, container: &str) -> Answer {
     let container = api
         .dockerd
         .get(&format!("/containers/{}/json", escape(container)))
         .await?;
     let names: Vec<&String> = containers::networks(&container).map(|(name, _)| name).collect();
-    let mut closed = None;
+    let mut unattachable = None;
     for name in names {
-        closed = closed.or(prepare(api, name).await?.filter(|info| !network::is_attachable(info)));
+        if let Some(info) = prepare_overlay(api, name).await?
+            && !network::is_attachable(&info)
+        {
+            unattachable.get_or_insert(info);
+        }
     }
-    // dockerd must see the start fail: `docker run --rm` waits until it has removed the container.
+
+    // The request is forwarded even if it must fail: `docker run --rm` waits until dockerd has removed the container.
     let mut answer = api.dockerd.forward(request).await?;
     if answer.status == 404 && api.mirror.last().is_member() {
-        if let Some(info) = closed {
+        if let Some(info) = unattachable {
             return Err(not_attachable(&info));
         }
         // The container exists, so a network is missing. Swarm has this status for it.
@@ -79,26 +92,28 @@ pub(crate) async fn start_container(api: &Api, request: Request, container: &str
     Ok(answer)
 }
 
-pub(crate) async fn connect(api: &Api, mut request: Request, term: &str) -> Answer {
+pub(crate) async fn connect(api: &Api, mut request: Request, reference: &str) -> Answer {
     let mut body = request.json().await?;
     if let Some(task) = TaskContainer::named_in(api, &body).await {
-        match overlay(api, term).await? {
-            // As in Swarm, a task may also join a closed network that its node is on.
+        match find_overlay(api, reference).await? {
+            // As in Swarm, a task may join an unattachable network that its node is already on.
             Some(info) if !network::is_attachable(&info) && !is_in_use_here(api, &info) => {
                 return Err(not_attachable(&info));
             }
             Some(info) if network::docker_network(&info).is_none() => {
                 return task.connect(api, &info, field(&body, "EndpointConfig")).await;
             }
-            _ => task.require_sandbox(term)?,
+            _ => task.require_sandbox(reference)?,
         }
     }
-    let Some(info) = prepare(api, term).await? else {
+
+    let Some(info) = prepare_overlay(api, reference).await? else {
         return api.dockerd.forward(request).await;
     };
     if !network::is_attachable(&info) {
         return Err(not_attachable(&info));
     }
+
     if let Some(settings) = field_mut(&mut body, &["EndpointConfig"]) {
         forget_assigned(settings);
         fixed_address::prepare(api, &info, settings).await?;
@@ -107,9 +122,9 @@ pub(crate) async fn connect(api: &Api, mut request: Request, term: &str) -> Answ
     api.dockerd.forward(request.with_json(&body)).await
 }
 
-pub(crate) async fn disconnect(api: &Api, mut request: Request, term: &str) -> Answer {
+pub(crate) async fn disconnect(api: &Api, mut request: Request, reference: &str) -> Answer {
     let body = request.json().await?;
-    if let Some(info) = overlay(api, term).await? {
+    if let Some(info) = find_overlay(api, reference).await? {
         if network::docker_network(&info).is_none()
             && let Some(task) = TaskContainer::named_in(api, &body).await
         {
@@ -127,35 +142,36 @@ fn is_in_use_here(api: &Api, info: &NetworkInfo) -> bool {
         && cluster
             .endpoints
             .values()
-            .any(|e| e.vni == info.network.vni && Some(e.at.node) == me)
+            .any(|endpoint| endpoint.vni == info.network.vni && Some(endpoint.at.node) == me)
 }
 
-/// For a container, a network of dockerd wins over an overlay of the same name.
-async fn overlay(api: &Api, term: &str) -> Result<Option<NetworkInfo>> {
-    if matches!(term, "" | "default" | "bridge" | "host" | "none") || term.starts_with("container:") {
+/// Finds the overlay that a container's request means. A network of dockerd wins over an overlay of the same name.
+async fn find_overlay(api: &Api, reference: &str) -> Result<Option<NetworkInfo>> {
+    if matches!(reference, "" | "default" | "bridge" | "host" | "none") || reference.starts_with("container:") {
         return Ok(None);
     }
     let cluster = lookup::cluster(api).await;
-    Ok(match lookup::find(api, &cluster, term).await? {
+    Ok(match lookup::find(api, &cluster, reference).await? {
         Found::Overlay(info) => Some(info.clone()),
         Found::Local | Found::Both => None,
     })
 }
 
 /// Finds the overlay, and gives it a twin if it is attachable.
-async fn prepare(api: &Api, term: &str) -> Result<Option<NetworkInfo>> {
-    let found = overlay(api, term).await?;
+async fn prepare_overlay(api: &Api, reference: &str) -> Result<Option<NetworkInfo>> {
+    let found = find_overlay(api, reference).await?;
     if let Some(info) = found.as_ref().filter(|info| network::is_attachable(info)) {
         overlay_twins::ensure(&api.dockerd, info).await?;
     }
     Ok(found)
 }
 
-/// Tasks have twins of the networks with a local driver, so the container's start would succeed.
-fn refuse_tasks_twin(info: &NetworkInfo) -> Result<()> {
-    match network::is_attachable(info) || network::docker_network(info).is_none() {
-        true => Ok(()),
-        false => Err(not_attachable(info)),
+/// Refuses an unattachable network with a local driver. Its twin may exist for tasks, so the start would not fail.
+fn refuse_unattachable_local(info: &NetworkInfo) -> Result<()> {
+    if network::is_attachable(info) || network::docker_network(info).is_none() {
+        Ok(())
+    } else {
+        Err(not_attachable(info))
     }
 }
 
@@ -165,14 +181,21 @@ fn not_attachable(info: &NetworkInfo) -> Error {
     Error::new(500, format!("Could not attach to network {name}: {cause}"))
 }
 
+/// Clears the values that were assigned to an earlier container.
+///
 /// Tools that recreate a container send back what they inspected. dockerd does not know the overlay's id, and another
 /// container may have the old addresses by now.
 fn forget_assigned(settings: &mut Value) {
     if field(settings, "NetworkID").as_str().is_none_or(str::is_empty) {
         return;
     }
-    let assigned = (!fixed_address::is_marked(settings)).then_some("IPAMConfig");
-    for key in ["NetworkID", "MacAddress"].into_iter().chain(assigned) {
+
+    let assigned: &[&str] = if fixed_address::is_marked(settings) {
+        &["NetworkID", "MacAddress"]
+    } else {
+        &["NetworkID", "MacAddress", "IPAMConfig"]
+    };
+    for key in assigned {
         if let Some(value) = field_mut(settings, &[key]) {
             *value = Value::Null;
         }

@@ -1,4 +1,4 @@
-//! Networks of the local dockerd in the specification of a service.
+//! Handles references to the local dockerd's networks in the body of a service's creation or update.
 
 use netd_swarm::{
     Error, Result,
@@ -10,26 +10,30 @@ use serde_json::Value;
 use super::lookup;
 use crate::{api::Api, overlay_twins};
 
-/// Replaces dockerd's ids of `host` and `bridge`, which tools take from the list of networks. Refuses its other
-/// networks.
+/// Replaces dockerd's ids of `host` and `bridge` with these names, and refuses dockerd's other networks.
+///
+/// Tools take such ids from the list of networks, but they mean nothing on other nodes.
 pub(crate) async fn resolve_local(api: &Api, service: &mut Value) -> Result<()> {
     let cluster = api.mirror.last();
+    // Clients before API 1.25 use the second place.
     for path in [&["TaskTemplate", "Networks"][..], &["Networks"]] {
         let Some(Value::Array(attachments)) = field_mut(service, path) else {
             continue;
         };
         for attachment in attachments {
-            let term = field(attachment, "Target").as_str().unwrap_or_default();
-            if network::find(cluster.networks.values(), term).is_ok() {
+            let reference = field(attachment, "Target").as_str().unwrap_or_default();
+            if network::find(cluster.networks.values(), reference).is_ok() {
                 continue;
             }
-            let local = lookup::local(api, term).await;
+
+            let local = lookup::inspect_local(api, reference).await;
             let local = local
                 .filter(|local| !overlay_twins::is_hidden(&cluster, local))
                 .unwrap_or_default();
             match (local["Name"].as_str(), field_mut(attachment, &["Target"])) {
                 (Some(name @ ("host" | "bridge")), Some(target)) => *target = name.into(),
                 (Some(name), _) => return Err(not_for_services(name)),
+                // The translation of the service reports an unknown network.
                 (None, _) => {}
             }
         }

@@ -1,4 +1,6 @@
-//! `GET /networks` and `GET /networks/NAME`
+//! Serves `GET /networks` and `GET /networks/NAME` from the cluster's overlays and the local dockerd's networks.
+
+use std::sync::Arc;
 
 use model::api::NetworkInfo;
 use netd_swarm::{Error, Filters, Result, network};
@@ -11,7 +13,7 @@ use super::{
 };
 use crate::{
     api::Api,
-    dockerd::within,
+    dockerd::with_timeout,
     http::{Answer, Request, Response},
     mirror::Cluster,
     overlay_twins,
@@ -23,30 +25,19 @@ pub(crate) async fn list(api: &Api, request: Request) -> Answer {
     let filters = Filters::parse(request.query.text("filters"), FILTERS)?;
     let cluster = lookup::cluster(api).await;
     let only_overlays = filters.values("scope") == ["swarm"] || filters.values("driver") == ["overlay"];
-    if let Some(outage) = cluster.why_networks_unknown().filter(|_| only_overlays) {
+    if only_overlays && let Some(outage) = cluster.why_networks_unknown() {
         return Err(outage.into());
     }
-    // Traefik asks this at each poll.
     if filters.values("scope") == ["swarm"] && filters.values("dangling").is_empty() {
-        let json = match api
-            .overlays
-            .get(|(asked, then)| *asked == filters && then.has_same_overlays(&cluster))
-        {
-            Some(json) => json,
-            None => format!("{}\n", Value::from(overlays(&cluster, &filters)?)).into(),
-        };
-        return Ok(Response::bytes(
-            200,
-            "application/json",
-            api.overlays.set((filters, cluster), json),
-        ));
+        return list_overlays_cached(api, cluster, filters);
     }
-    let mut all = overlays(&cluster, &filters)?;
+
+    let mut networks = render_overlays(&cluster, &filters)?;
     if filters.exact("scope", "local") || filters.exact("scope", "global") {
-        match within(DOCKERD_TIMEOUT, api.dockerd.forward(request)).await {
+        match with_timeout(DOCKERD_TIMEOUT, api.dockerd.forward(request)).await {
             Ok(answer) => {
                 let local: Vec<Value> = serde_json::from_value(answer.into_json().await?).unwrap_or_default();
-                all.extend(
+                networks.extend(
                     local
                         .into_iter()
                         .filter(|local| !overlay_twins::is_hidden(&cluster, local)),
@@ -57,10 +48,24 @@ pub(crate) async fn list(api: &Api, request: Request) -> Answer {
             Err(e) => return Err(e),
         }
     }
-    Ok(Response::ok(&all))
+    Ok(Response::ok(&networks))
 }
 
-fn overlays(cluster: &Cluster, filters: &Filters) -> Result<Vec<Value>> {
+/// Lists only the overlays, and reuses the last response if nothing has changed. Traefik asks for this at each poll.
+fn list_overlays_cached(api: &Api, cluster: Arc<Cluster>, filters: Filters) -> Answer {
+    let cached = api
+        .overlays
+        .get(|(old_filters, old_cluster)| *old_filters == filters && old_cluster.has_same_overlays(&cluster));
+    let json = match cached {
+        Some(json) => json,
+        None => format!("{}\n", Value::from(render_overlays(&cluster, &filters)?)).into(),
+    };
+
+    let json = api.overlays.set((filters, cluster), json);
+    Ok(Response::bytes(200, "application/json", json))
+}
+
+fn render_overlays(cluster: &Cluster, filters: &Filters) -> Result<Vec<Value>> {
     let dangling = match filters.values("dangling").join(",").as_str() {
         "" => None,
         "true" | "1" => Some(true),
@@ -70,58 +75,67 @@ fn overlays(cluster: &Cluster, filters: &Filters) -> Result<Vec<Value>> {
     if !(filters.exact("scope", "swarm") && filters.exact("type", "custom")) {
         return Ok(Vec::new());
     }
-    let used = dangling
-        .map(|_| endpoints::networks_in_use(cluster))
-        .unwrap_or_default();
-    let (name, id) = (matcher(filters.values("name")), matcher(filters.values("id")));
-    let all = cluster.networks.values();
-    Ok(all
-        .filter(|info| name(network::name(info)) && id(&info.meta.id) && filters.labels("label", &info.labels))
-        .filter(|info| filters.exact("driver", &network::driver(info)))
-        .filter(|info| dangling != Some(used.contains(&info.network.vni)))
-        .map(endpoints::with_peers(cluster))
+
+    let matches_name = matcher(filters.values("name"));
+    let matches_id = matcher(filters.values("id"));
+    let mut overlays: Vec<_> = cluster
+        .networks
+        .values()
+        .filter(|info| matches_name(network::name(info)) && matches_id(&info.meta.id))
+        .filter(|info| filters.labels("label", &info.labels) && filters.exact("driver", &network::driver(info)))
+        .collect();
+    if let Some(wants_unused) = dangling {
+        let used = endpoints::networks_in_use(cluster);
+        overlays.retain(|info| used.contains(&info.network.vni) != wants_unused);
+    }
+
+    Ok(overlays
+        .into_iter()
+        .map(|info| endpoints::render_with_peers(cluster, info))
         .collect())
 }
 
-/// dockerd reads these filters as regular expressions, and skips malformed ones.
+/// Builds the test for the filter `name` or `id`. dockerd reads them as regular expressions, and skips malformed ones.
 fn matcher(patterns: &[String]) -> impl Fn(&str) -> bool {
     let compiled: Vec<Regex> = patterns.iter().filter_map(|pattern| Regex::new(pattern).ok()).collect();
     move |text| patterns.is_empty() || compiled.iter().any(|pattern| pattern.is_match(text))
 }
 
-pub(crate) async fn inspect(api: &Api, request: Request, term: &str) -> Answer {
+pub(crate) async fn inspect(api: &Api, request: Request, reference: &str) -> Answer {
     let cluster = lookup::cluster(api).await;
-    let answer = inspect_in(api, &cluster, request, term).await;
+    let answer = inspect_in(api, &cluster, request, reference).await;
     answer.map_err(|e| lookup::unless_outage(&cluster, e))
 }
 
-async fn inspect_in(api: &Api, cluster: &Cluster, request: Request, term: &str) -> Answer {
+async fn inspect_in(api: &Api, cluster: &Cluster, request: Request, reference: &str) -> Answer {
     let scope = request.query.text("scope");
-    let overlay = if scope == "swarm" || [network::HOST_ID, network::BRIDGE_ID].contains(&term) {
-        let target = network::find(cluster.networks.values(), term)?;
+    let overlay = if scope == "swarm" || [network::HOST_ID, network::BRIDGE_ID].contains(&reference) {
+        let target = network::find(cluster.networks.values(), reference)?;
         if target.info().is_none() {
             return Ok(Response::ok(&target.to_docker()));
         }
         target.info()
     } else if scope.is_empty() {
-        lookup::overlay(api, cluster, term).await?
+        lookup::find_overlay(api, cluster, reference).await?
     } else {
         None
     };
     if let Some(info) = overlay {
         let verbose = request.query.flag("verbose");
-        return Ok(Response::ok(&details(api, cluster, info, verbose).await));
+        return Ok(Response::ok(&render_details(api, cluster, info, verbose).await));
     }
+
     let local = api.dockerd.forward(request).await?.into_json().await?;
-    match overlay_twins::is_hidden(cluster, &local) {
-        true => Err(Error::not_found("network", term)),
-        false => Ok(Response::ok(&local)),
+    if overlay_twins::is_hidden(cluster, &local) {
+        Err(Error::not_found("network", reference))
+    } else {
+        Ok(Response::ok(&local))
     }
 }
 
-async fn details(api: &Api, cluster: &Cluster, info: &NetworkInfo, verbose: bool) -> Value {
-    let mut answer = endpoints::with_peers(cluster)(info);
-    let members = within(DOCKERD_TIMEOUT, containers::members(api, info)).await;
+async fn render_details(api: &Api, cluster: &Cluster, info: &NetworkInfo, verbose: bool) -> Value {
+    let mut answer = endpoints::render_with_peers(cluster, info);
+    let members = with_timeout(DOCKERD_TIMEOUT, containers::members(api, info)).await;
     answer["Containers"] = members.unwrap_or_default().into();
     if verbose {
         answer["Services"] = endpoints::services(cluster, info).into();

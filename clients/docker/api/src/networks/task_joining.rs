@@ -1,4 +1,7 @@
-//! Connects a task's running container to a further overlay, through an endpoint that ends with the container.
+//! Implements `docker network connect` and `disconnect` for the running container of a task.
+//!
+//! netd manages such a container's overlays, not dockerd. So the connection is an extra endpoint in netd, which ends
+//! with the container.
 
 use model::{
     api::{EndpointView, NetworkInfo},
@@ -15,12 +18,14 @@ use crate::{
 };
 
 pub(super) struct TaskContainer {
+    /// The id of the task's first endpoint. Those on further networks have the id `TASK.NETWORK`.
     task: String,
+    /// dockerd's description of the container.
     inspected: Value,
 }
 
 impl TaskContainer {
-    /// `None` leaves the request to dockerd.
+    /// Looks up the `Container` of a request's body. Returns `None` unless it is a running task.
     pub(super) async fn named_in(api: &Api, body: &Value) -> Option<TaskContainer> {
         let name = escape(field(body, "Container").as_str()?);
         let inspected = api.dockerd.get(&format!("/containers/{name}/json")).await.ok()?;
@@ -28,7 +33,8 @@ impl TaskContainer {
         Some(TaskContainer { task, inspected })
     }
 
-    /// dockerd adds interfaces only to a container that has started on one of its networks.
+    /// Fails unless dockerd can connect the container to `network`. It adds interfaces only to a container that has
+    /// started on one of its own networks.
     pub(super) fn require_sandbox(&self, network: &str) -> Result<()> {
         if self.has_sandbox() {
             return Ok(());
@@ -50,22 +56,24 @@ impl TaskContainer {
             );
             return Err(Error::new(403, text));
         }
+
         let path = format!("/v1/endpoints/{}.{}", self.task, info.name);
         let pid = &self.inspected["State"]["Pid"];
         let body = json!({"network": info.name, "pid": pid, "ephemeral": true, "docker": self.has_sandbox()});
         api.netd.put::<Value>(&path, &body).await?;
-        if let Err(e) = api
-            .netd
-            .put::<Value>(&format!("{path}/aliases"), &json!({"aliases": aliases}))
-            .await
-        {
+
+        let aliases = json!({"aliases": aliases});
+        if let Err(e) = api.netd.put::<Value>(&format!("{path}/aliases"), &aliases).await {
+            // Leave no half-made connection behind.
             api.netd.delete::<Value>(&path).await?;
             return Err(e.into());
         }
+
         api.mirror.sync(&[Kind::Endpoints]).await;
         Ok(Response::empty(200))
     }
 
+    /// Undoes [`Self::connect`]. Refuses a network that the task has from its service.
     pub(super) async fn disconnect(&self, api: &Api, info: &NetworkInfo) -> Answer {
         let network = network::name(info);
         let Some(endpoint) = self.endpoint_on(api, info).await? else {
@@ -81,6 +89,7 @@ impl TaskContainer {
                 self.service()
             )));
         }
+
         api.netd
             .delete::<Value>(&format!("/v1/endpoints/{}", endpoint.id))
             .await?;
@@ -99,6 +108,7 @@ impl TaskContainer {
         Ok(None)
     }
 
+    /// Collects the container's DNS names: its name, short id and hostname, and the aliases in `settings`.
     fn aliases(&self, settings: &Value) -> Result<Aliases> {
         let mut aliases = Aliases::default();
         for name in [
@@ -145,6 +155,7 @@ fn refuse_unsupported(settings: &Value) -> Result<()> {
     }
 }
 
+/// Whether a value differs from Go's zero value, which clients send for unused fields.
 fn is_set(value: &Value) -> bool {
     match value {
         Value::Object(fields) => fields.values().any(is_set),

@@ -1,4 +1,4 @@
-//! `GET /containers/NAME/stats`, with the traffic of netd's interfaces, which dockerd does not count.
+//! Serves `GET /containers/NAME/stats`, and adds the traffic of netd's interfaces, which dockerd does not count.
 
 use std::fs;
 
@@ -30,27 +30,35 @@ pub(crate) async fn stats(api: &Api, request: Request, name: &str) -> Answer {
     if answer.status != 200 {
         return Ok(answer);
     }
-    let (api, name) = (api.clone(), escape(name));
+
+    let api = api.clone();
+    let name = escape(name);
     let samples = answer.body.lines().and_then(move |line| {
-        let (api, name) = (api.clone(), name.clone());
+        let api = api.clone();
+        let name = name.clone();
         async move { Ok(with_traffic(&api, &name, &line).await.unwrap_or(line)) }
     });
     Ok(Response::stream("application/json", samples))
 }
 
-/// Inspects the container for each sample, since it may restart or join an overlay during the stream.
+/// Adds netd's interfaces to one sample. Returns `None` if the sample should pass unchanged.
+///
+/// The container is inspected for each sample, since it may restart or join an overlay during the stream.
 async fn with_traffic(api: &Api, name: &str, line: &[u8]) -> Option<Bytes> {
     let mut sample: Value = serde_json::from_slice(line).ok()?;
     // A sample of `one-shot` has no id.
     let path = format!("/containers/{}/json", sample["id"].as_str().unwrap_or(name));
     let container = api.dockerd.get(&path).await.ok()?;
+
+    // netd's interfaces are recognised by their prefix, or by the name that the service has chosen for them.
     let cluster = api.mirror.last();
     let labels = &container["Config"]["Labels"];
     let is_task = labels[TASK_LABEL].is_string();
     let prefix = match container["HostConfig"]["NetworkMode"].as_str()? {
         "none" if is_task => "eth",
         "host" => return None,
-        _ => (is_task || names_overlay(&cluster, &container)).then_some("netd")?,
+        _ if is_task || names_overlay(&cluster, &container) => "netd",
+        _ => return None,
     };
     let service = labels["netd.service"]
         .as_str()
@@ -58,20 +66,25 @@ async fn with_traffic(api: &Api, name: &str, line: &[u8]) -> Option<Bytes> {
     let options = service
         .iter()
         .flat_map(|info| info.service.spec.fields.network_options.values());
-    let chosen: Vec<&str> = options.filter_map(|options| options.interface()).collect();
+    let custom_names: Vec<&str> = options.filter_map(|options| options.interface()).collect();
+
     let table = fs::read_to_string(format!("/proc/{}/net/dev", container["State"]["Pid"].as_u64()?)).ok()?;
-    for (name, counters) in table.lines().filter_map(interface) {
-        if name.starts_with(prefix) || chosen.contains(&name) {
+    for (name, counters) in table.lines().filter_map(parse_interface_line) {
+        if name.starts_with(prefix) || custom_names.contains(&name) {
             sample["networks"][name] = counters.into();
         }
     }
     Some(format!("{sample}\n").into())
 }
 
-fn interface(line: &str) -> Option<(&str, Map<String, Value>)> {
+fn parse_interface_line(line: &str) -> Option<(&str, Map<String, Value>)> {
     let (name, numbers) = line.split_once(':')?;
     let numbers: Vec<&str> = numbers.split_whitespace().collect();
-    let counter =
-        |(key, column): (&str, usize)| Some((key.to_owned(), numbers.get(column)?.parse::<u64>().ok()?.into()));
-    Some((name.trim(), COLUMNS.into_iter().map(counter).collect::<Option<_>>()?))
+
+    let mut counters = Map::new();
+    for (key, column) in COLUMNS {
+        let count: u64 = numbers.get(column)?.parse().ok()?;
+        counters.insert(key.to_owned(), count.into());
+    }
+    Some((name.trim(), counters))
 }

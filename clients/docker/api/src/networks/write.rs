@@ -1,4 +1,6 @@
-//! Creates, removes and prunes networks.
+//! Creates, removes and prunes networks, in netd or in the local dockerd, depending on their scope.
+//!
+//! A *twin* is dockerd's stand-in for one of the cluster's networks: see [`overlay_twins`].
 
 use std::collections::BTreeMap;
 
@@ -10,22 +12,26 @@ use serde_json::{Value, json};
 use super::{endpoints, lookup};
 use crate::{
     api::Api,
-    dockerd::within,
+    dockerd::with_timeout,
     http::{Answer, Request, Response, escape},
     mirror::Kind,
     overlay_twins,
 };
 
+const NANOS_PER_MS: u64 = 1_000_000;
+
 pub(crate) async fn create(api: &Api, mut request: Request) -> Answer {
     let body = request.json().await?;
     let name = field(&body, "Name").as_str().unwrap_or_default();
-    let exists = || Error::new(409, format!("network with name {name} already exists"));
+    let name_conflict = || Error::new(409, format!("network with name {name} already exists"));
     let cluster = lookup::cluster(api).await;
+    // Only a hand-made twin, which has the driver `netd`, may share an overlay's name.
     if overlay_twins::overlay_named(&cluster, name).is_some() && field(&body, "Driver") != "netd" {
-        return Err(exists());
+        return Err(name_conflict());
     }
-    let of_cluster = field(&body, "Driver") == "overlay" || field(&body, "Scope") == "swarm";
-    if !of_cluster {
+
+    let is_cluster_wide = field(&body, "Driver") == "overlay" || field(&body, "Scope") == "swarm";
+    if !is_cluster_wide {
         return api.dockerd.forward(request).await;
     }
     if field(&body, "ConfigOnly") == true {
@@ -34,15 +40,14 @@ pub(crate) async fn create(api: &Api, mut request: Request) -> Answer {
         local.retain(|key, _| !key.eq_ignore_ascii_case("Driver"));
         return api.dockerd.forward(request.with_json(&local.into())).await;
     }
+
     api.mirror.manager().await.map_err(forbidden_outside_managers)?;
-    let local = lookup::local(api, name).await.unwrap_or_default();
-    if local["Name"] == name
-        && local["Scope"] == "local"
-        && local["Driver"] != "netd"
-        && overlay_twins::owner(&local).is_none()
-    {
-        return Err(exists());
+    let local = lookup::inspect_local(api, name).await.unwrap_or_default();
+    let may_be_twin = local["Driver"] == "netd" || overlay_twins::owner(&local).is_some();
+    if local["Name"] == name && local["Scope"] == "local" && !may_be_twin {
+        return Err(name_conflict());
     }
+
     check_driver(api, &body).await?;
     let created = network::create(&api.netd, &body).await?;
     api.mirror.sync(&[Kind::Networks]).await;
@@ -56,15 +61,17 @@ async fn check_driver(api: &Api, body: &Value) -> Result<()> {
     if matches!(driver, "" | "overlay") {
         return Ok(());
     }
-    let Ok(info) = within(lookup::DOCKERD_TIMEOUT, api.dockerd.get("/info")).await else {
+    let Ok(info) = with_timeout(lookup::DOCKERD_TIMEOUT, api.dockerd.get("/info")).await else {
         return Ok(());
     };
+
     let mut drivers = info["Plugins"]["Network"].as_array().into_iter().flatten();
     if !drivers.any(|known| known == driver || *known == format!("{driver}:latest")) {
         return Err(Error::new(404, format!("plugin {driver:?} not found")));
     }
+
     let config = field(field(body, "ConfigFrom"), "Network").as_str().unwrap_or_default();
-    if !config.is_empty() && lookup::local(api, config).await.unwrap_or_default()["ConfigOnly"] != true {
+    if !config.is_empty() && lookup::inspect_local(api, config).await.unwrap_or_default()["ConfigOnly"] != true {
         return Err(Error::new(
             404,
             format!("configuration network {config:?} does not exist"),
@@ -85,58 +92,77 @@ fn forbidden_outside_managers(error: Error) -> Error {
     }
 }
 
-pub(crate) async fn remove(api: &Api, request: Request, term: &str) -> Answer {
+pub(crate) async fn remove(api: &Api, request: Request, reference: &str) -> Answer {
     let cluster = lookup::cluster(api).await;
-    let Some(info) = lookup::overlay(api, &cluster, term).await? else {
-        let local = api.dockerd.get(&format!("/networks/{}", escape(term))).await;
-        if local.map_err(|e| lookup::unless_outage(&cluster, e))?["Scope"] == "swarm" {
-            return Err(lookup::unless_outage(&cluster, Error::not_found("network", term)));
+    let Some(info) = lookup::find_overlay(api, &cluster, reference).await? else {
+        let local = api.dockerd.get(&format!("/networks/{}", escape(reference))).await;
+        let local = local.map_err(|e| lookup::unless_outage(&cluster, e))?;
+        // The networks of a swarm that dockerd is still in stay out of reach.
+        if local["Scope"] == "swarm" {
+            return Err(lookup::unless_outage(&cluster, Error::not_found("network", reference)));
         }
         return api.dockerd.forward(request).await;
     };
+
     api.mirror.manager().await?;
     network::remove(&api.netd, info).await?;
     after_removal(api).await;
     Ok(Response::empty(204))
 }
 
-/// Frees the name in dockerd before the answer. `overlay_twins::keep_swept` repeats a sweep that fails.
+/// Removes the twins, so that the name is free in dockerd by the time of the response. `overlay_twins::keep_swept`
+/// repeats a sweep that fails.
 async fn after_removal(api: &Api) {
     api.mirror.sync(&[Kind::Networks]).await;
-    let _ = within(lookup::DOCKERD_TIMEOUT, overlay_twins::sweep(&api.dockerd, &api.mirror)).await;
+    let _ = with_timeout(lookup::DOCKERD_TIMEOUT, overlay_twins::sweep(&api.dockerd, &api.mirror)).await;
 }
 
 pub(crate) async fn prune(api: &Api, request: Request) -> Answer {
     let filters = Filters::parse(request.query.text("filters"), &["label", "label!", "until"])?;
-    let until = until_ms(&filters)?;
-    let mut deleted = match list_local(api, json!({"scope": ["swarm"]})).await?.is_empty() {
-        true => prune_local(api, request, &filters).await?,
-        false => prune_singly(api, &filters, until).await?,
+    let until = parse_until_ms(&filters)?;
+
+    let dockerd_is_in_swarm = !list_local(api, json!({"scope": ["swarm"]})).await?.is_empty();
+    let mut deleted = if dockerd_is_in_swarm {
+        prune_local_one_by_one(api, &filters, until).await?
+    } else {
+        prune_local(api, request, &filters).await?
     };
     if api.mirror.manager().await.is_ok() {
-        let cluster = api
-            .mirror
-            .sync(&[Kind::Networks, Kind::Services, Kind::Endpoints])
-            .await;
-        let used = endpoints::networks_in_use(&cluster);
-        let unused = |info: &&NetworkInfo| !used.contains(&info.network.vni) && info.meta.created_ms <= until;
-        let unused: Vec<_> = cluster.networks.values().filter(unused).collect();
-        for info in unused {
-            if is_spared(&filters, &info.labels) {
-                continue;
-            }
-            match network::remove(&api.netd, info).await {
-                Ok(()) => deleted.push(network::name(info).into()),
-                // Another client has begun to use it, or has removed it.
-                Err(e) if matches!(e.status, 400 | 404) => {}
-                Err(e) => return Err(e),
-            }
-        }
-        after_removal(api).await;
+        deleted.extend(prune_overlays(api, &filters, until).await?);
     }
     Ok(Response::ok(&json!({"NetworksDeleted": deleted})))
 }
 
+/// Removes the cluster's unused networks, and returns their names.
+async fn prune_overlays(api: &Api, filters: &Filters, until_ms: u64) -> Result<Vec<Value>> {
+    let cluster = api
+        .mirror
+        .sync(&[Kind::Networks, Kind::Services, Kind::Endpoints])
+        .await;
+    let used = endpoints::networks_in_use(&cluster);
+    let unused: Vec<&NetworkInfo> = cluster
+        .networks
+        .values()
+        .filter(|info| !used.contains(&info.network.vni))
+        .collect();
+
+    let mut deleted = Vec::new();
+    for info in unused {
+        if info.meta.created_ms > until_ms || is_spared(filters, &info.labels) {
+            continue;
+        }
+        match network::remove(&api.netd, info).await {
+            Ok(()) => deleted.push(network::name(info).into()),
+            // Another client has begun to use it, or has removed it.
+            Err(e) if matches!(e.status, 400 | 404) => {}
+            Err(e) => return Err(e),
+        }
+    }
+    after_removal(api).await;
+    Ok(deleted)
+}
+
+/// Whether the filter `label` or `label!` excludes a network from the prune.
 fn is_spared(filters: &Filters, labels: &BTreeMap<String, String>) -> bool {
     !filters.labels("label", labels) || (!filters.values("label!").is_empty() && filters.labels("label!", labels))
 }
@@ -146,20 +172,19 @@ async fn list_local(api: &Api, filters: Value) -> Result<Vec<Value>> {
     Ok(serde_json::from_value(api.dockerd.get(&target).await?).unwrap_or_default())
 }
 
-/// dockerd's own prune would take the overlays of its swarm too.
-async fn prune_singly(api: &Api, filters: &Filters, until_ms: u64) -> Result<Vec<Value>> {
-    let (cluster, mut deleted) = (api.mirror.last(), Vec::new());
+/// Prunes dockerd's networks by separate removals, because its own prune would take the overlays of its swarm too.
+async fn prune_local_one_by_one(api: &Api, filters: &Filters, until_ms: u64) -> Result<Vec<Value>> {
+    let cluster = api.mirror.last();
+    let mut deleted = Vec::new();
     for local in list_local(api, json!({"type": ["custom"]})).await? {
         let text = |key: &str| local[key].as_str().unwrap_or_default();
         let labels = serde_json::from_value(local["Labels"].clone()).unwrap_or_default();
-        let is_old = time::parse(text("Created")).is_ok_and(|nanos| nanos / 1_000_000 <= until_ms);
-        if !is_old
-            || local["ConfigOnly"] == true
-            || overlay_twins::is_hidden(&cluster, &local)
-            || is_spared(filters, &labels)
-        {
+        let is_old = time::parse(text("Created")).is_ok_and(|nanos| nanos / NANOS_PER_MS <= until_ms);
+        let is_exempt = local["ConfigOnly"] == true || overlay_twins::is_hidden(&cluster, &local);
+        if !is_old || is_exempt || is_spared(filters, &labels) {
             continue;
         }
+
         match api.dockerd.delete(&format!("/networks/{}", text("Id"))).await {
             Ok(_) => deleted.push(text("Name").into()),
             // It is in use, or gone.
@@ -170,19 +195,20 @@ async fn prune_singly(api: &Api, filters: &Filters, until_ms: u64) -> Result<Vec
     Ok(deleted)
 }
 
-/// Spares twins if it can, since stopped containers refer to them by id.
+/// Forwards the prune to dockerd. Spares twins if it can, since stopped containers refer to them by id.
 async fn prune_local(api: &Api, mut request: Request, filters: &Filters) -> Result<Vec<Value>> {
     // dockerd spares only the networks that match every `label!`, so a second one would void the client's.
     if filters.values("label!").is_empty() {
-        let mut all = json!({"label!": [overlay_twins::LABEL]});
+        let mut forwarded = json!({"label!": [overlay_twins::LABEL]});
         for key in ["label", "until"]
             .into_iter()
             .filter(|key| !filters.values(key).is_empty())
         {
-            all[key] = filters.values(key).into();
+            forwarded[key] = filters.values(key).into();
         }
-        request.query.set("filters", all);
+        request.query.set("filters", forwarded);
     }
+
     let answer = api.dockerd.forward(request).await?.into_json().await?;
     let cluster = api.mirror.last();
     let mut names = answer["NetworksDeleted"].as_array().cloned().unwrap_or_default();
@@ -190,15 +216,18 @@ async fn prune_local(api: &Api, mut request: Request, filters: &Filters) -> Resu
     Ok(names)
 }
 
-/// The filter `until` holds a time, a date, or an age such as `24h`.
-fn until_ms(filters: &Filters) -> Result<u64> {
+/// Parses the filter `until` to a Unix time. It holds a time, a date, or an age such as `24h`.
+fn parse_until_ms(filters: &Filters) -> Result<u64> {
     let [text, ..] = filters.values("until") else {
         return Ok(u64::MAX);
     };
-    let completed = ["", "Z", "T00:00:00Z"].map(|rest| time::parse(&format!("{text}{rest}")));
-    if let Some(nanos) = completed.into_iter().flatten().next() {
-        return Ok(nanos / 1_000_000);
+    // Complete a time without a zone, or a date, to RFC 3339.
+    for suffix in ["", "Z", "T00:00:00Z"] {
+        if let Ok(nanos) = time::parse(&format!("{text}{suffix}")) {
+            return Ok(nanos / NANOS_PER_MS);
+        }
     }
+
     let age = parse_time(text).ok_or_else(|| Error::invalid(format!("invalid filter 'until={text}'")))?;
     Ok(unix_ms().saturating_sub(age))
 }

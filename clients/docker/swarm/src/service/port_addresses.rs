@@ -200,9 +200,10 @@ fn carry_over_addresses(swarm: &Spec, stored: &ServiceSpec, old_addresses: &Addr
 
     let mut bound = Vec::new();
     for port in ports {
-        let addresses = match known.contains(&identity(&port)) {
-            true => old_addresses.by_port.get(&identity(&port)),
-            false => by_target.get(&(port.target, port.proto)).copied(),
+        let addresses = if known.contains(&identity(&port)) {
+            old_addresses.by_port.get(&identity(&port))
+        } else {
+            by_target.get(&(port.target, port.proto)).copied()
         };
         bound.extend(addresses.into_iter().flatten().map(|on| PortSpec { on: *on, ..port }));
     }
