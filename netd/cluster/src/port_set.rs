@@ -1,8 +1,8 @@
-//! A set of port numbers whose cost follows its ranges, not its ports.
+//! A set of port numbers, stored as ranges so that a published range of thousands of ports costs as little as one.
 
 use std::ops::RangeInclusive;
 
-/// Ascending ranges with gaps between them.
+/// A set of ports. Its ranges are sorted and not empty, and neither overlap nor touch.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PortSet(Vec<RangeInclusive<u16>>);
 
@@ -15,12 +15,15 @@ impl PortSet {
         self.0.is_empty()
     }
 
+    /// The number of ports in the set.
     pub fn len(&self) -> usize {
         self.ranges().map(|range| range.len()).sum()
     }
 
+    /// Returns the ports that lie within `bounds`.
     pub fn within(&self, bounds: &RangeInclusive<u16>) -> PortSet {
         let below = self.0.partition_point(|range| range.end() < bounds.start());
+        // Ranges above the bounds become empty, and `collect` drops them.
         let clipped = self
             .0
             .iter()
@@ -33,11 +36,13 @@ impl PortSet {
         self.ranges().chain(other.ranges()).collect()
     }
 
+    /// Returns the ports that are not in `other`.
     pub fn difference(&self, other: &PortSet) -> PortSet {
         self.complement().union(other).complement()
     }
 
     fn complement(&self) -> PortSet {
+        // Each gap runs from after one range to before the next. There is none below 0 or above `u16::MAX`.
         let starts = [Some(0)]
             .into_iter()
             .chain(self.ranges().map(|range| range.end().checked_add(1)));
@@ -56,6 +61,8 @@ impl FromIterator<RangeInclusive<u16>> for PortSet {
     fn from_iter<I: IntoIterator<Item = RangeInclusive<u16>>>(ranges: I) -> PortSet {
         let mut ranges = Vec::from_iter(ranges.into_iter().filter(|range| !range.is_empty()));
         ranges.sort_by_key(|range| *range.start());
+
+        // Merge each range into its predecessor if they touch or overlap.
         ranges.dedup_by(|next, range| {
             let touches = *next.start() <= range.end().saturating_add(1);
             if touches {

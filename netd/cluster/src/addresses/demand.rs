@@ -1,4 +1,7 @@
-//! The addresses that a service's specification asks for.
+//! Derives and validates the addresses that a service's specification asks for.
+//!
+//! A service may choose its VIP (`--vip`), list addresses for its tasks (`--ip ADDRESS`), or let each slot keep the
+//! address that it first got (`--ip keep`). Within a network, an address is named by its offset.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -11,10 +14,10 @@ use model::{
 
 use super::space::AddressSpace;
 
-/// Most fixed addresses of a service.
-const MAX_FIXED: usize = 1024;
-/// With IPVS, a VIP's offset is part of its mark (`VIP_MARKS` in `mesh`).
-const VIP_OFFSETS: u32 = 1 << 23;
+/// The maximum number of task addresses, and of VIPs, that a service may list.
+const MAX_FIXED_ADDRESSES: usize = 1024;
+/// A VIP's offset must be below this, because with IPVS it is part of a firewall mark (`VIP_MARKS` in `mesh`).
+const VIP_OFFSET_LIMIT: u32 = 1 << 23;
 
 /// An address that must be free before a command can succeed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -26,22 +29,27 @@ pub enum Need {
 /// How a slot gets its address on one network.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SlotRule {
+    /// Any address of the slot's node.
     Dynamic,
+    /// An address that netd chooses once, and that follows the slot to other nodes.
     Keep,
     /// One of these offsets.
     Listed(Vec<u32>),
 }
 
 impl SlotRule {
-    /// `None` unless the slot may run on this node and this network.
+    /// Returns the rule for a slot, or `None` unless the slot may run on this node and this network.
     pub fn on(intent: &Intent, space: &AddressSpace<'_>, node: NodeId, service: &Name, slot: u32) -> Option<SlotRule> {
-        let known = intent.services.get(service)?;
-        let runs = intent.holds(service, node, slot) && known.networks().any(|name| name == space.name);
-        runs.then(|| SlotRule::of(space, known.template(slot).0))
+        let stored = intent.services.get(service)?;
+        if !intent.holds(service, node, slot) || !stored.networks().any(|name| name == space.name) {
+            return None;
+        }
+        let (spec, _generation) = stored.template(slot);
+        Some(SlotRule::of(space, spec))
     }
 
     fn of(space: &AddressSpace<'_>, spec: &ServiceSpec) -> SlotRule {
-        let listed = offsets(space, &spec.fields.fixed_ips);
+        let listed = unique_offsets(space, &spec.fields.fixed_ips);
         if !listed.is_empty() {
             SlotRule::Listed(listed)
         } else if spec.fields.keep_ips && spec.networks.contains(space.name) {
@@ -65,20 +73,23 @@ impl SlotRule {
 #[derive(Debug, Default)]
 pub(crate) struct Demand {
     pub vip: Option<Need>,
+    /// The offsets that the service lists for its tasks.
     pub listed: BTreeSet<u32>,
+    /// Whether some slots follow [`SlotRule::Keep`].
     pub keep: bool,
 }
 
 impl Demand {
-    /// Covers the tasks that `rollout` has not replaced yet.
+    /// Computes the demand of `spec`, and of the older tasks that `rollout` has not replaced yet.
     pub(crate) fn of(space: &AddressSpace<'_>, spec: &ServiceSpec, rollout: Option<&Rollout>) -> Demand {
         let mut demand = Demand::default();
         let pending = rollout.into_iter().flat_map(|rollout| &rollout.pending);
         let templates = pending.map(|pending| &*pending.spec).chain([spec]);
+
         for template in templates.filter(|template| template.networks.contains(space.name)) {
             if spec.endpoint_mode == EndpointMode::Vip {
                 demand.vip = Some(
-                    offsets(space, &spec.fields.fixed_vips)
+                    unique_offsets(space, &spec.fields.fixed_vips)
                         .pop()
                         .map_or(Need::Any, Need::At),
                 );
@@ -92,13 +103,15 @@ impl Demand {
         demand
     }
 
+    /// Whether the demand names or pins addresses, which only a network with a ledger can record.
     pub(crate) fn needs_ledger(&self) -> bool {
         self.keep || !self.listed.is_empty() || matches!(self.vip, Some(Need::At(_)))
     }
 }
 
-/// Keeps the order. An IPv4 address and its IPv6 counterpart give one offset.
-fn offsets<'a>(space: &AddressSpace<'_>, addresses: impl IntoIterator<Item = &'a IpAddr>) -> Vec<u32> {
+/// Converts those `addresses` that lie in the network to offsets, in the same order. An IPv4 address and its IPv6
+/// counterpart give one offset.
+fn unique_offsets<'a>(space: &AddressSpace<'_>, addresses: impl IntoIterator<Item = &'a IpAddr>) -> Vec<u32> {
     let mut seen = BTreeSet::new();
     let all = addresses
         .into_iter()
@@ -118,8 +131,12 @@ pub(crate) fn check_service(intent: &Intent, name: &Name, spec: &ServiceSpec) ->
     } else if fields.fixed_vips.is_empty() {
         return Ok(());
     }
-    if fields.fixed_ips.len().max(fields.fixed_vips.len()) > MAX_FIXED {
-        return refuse(format!("{name} lists more than {MAX_FIXED} addresses"), "--ip keep");
+
+    if fields.fixed_ips.len().max(fields.fixed_vips.len()) > MAX_FIXED_ADDRESSES {
+        return refuse(
+            format!("{name} lists more than {MAX_FIXED_ADDRESSES} addresses"),
+            "--ip keep",
+        );
     }
     if !fields.fixed_vips.is_empty() && spec.endpoint_mode == EndpointMode::Dnsrr {
         return refuse(
@@ -127,6 +144,7 @@ pub(crate) fn check_service(intent: &Intent, name: &Name, spec: &ServiceSpec) ->
             "--vip auto, or --endpoint-mode vip",
         );
     }
+
     let networks = spec
         .networks
         .iter()
@@ -134,25 +152,29 @@ pub(crate) fn check_service(intent: &Intent, name: &Name, spec: &ServiceSpec) ->
     let spaces: Vec<_> = networks
         .map(|(name, network)| AddressSpace::new(intent, name, network))
         .collect();
+
     let mut seen = BTreeSet::new();
     for address in fields.fixed_vips.iter().chain(&fields.fixed_ips) {
         let Some(space) = spaces.iter().find(|space| space.contains(*address)) else {
-            return outside(intent, name, &spaces, *address);
+            return refuse_outside_networks(intent, name, &spaces, *address);
         };
         space.fixed_offset(*address)?;
         if !seen.insert(address) {
             return refuse(format!("{name} lists {address} twice"), "give each address once");
         }
     }
+
     spaces.iter().try_for_each(|space| check_counts(space, name, spec))
 }
 
+/// Checks that the service's tasks can have fixed addresses.
 fn check_tasks(name: &Name, spec: &ServiceSpec) -> Result<(), ApiError> {
     if spec.mode == Mode::Global || !spec.has_tasks() || spec.run().host_network {
         let message =
             format!("only replicated tasks outside the host's network have fixed addresses, and {name} has none");
         return refuse(message, "use --vip for the service's own address, or --ip auto");
     }
+
     for (flag, order) in [
         ("--update-order", spec.update.order),
         ("--rollback-order", spec.rollback.order),
@@ -166,7 +188,12 @@ fn check_tasks(name: &Name, spec: &ServiceSpec) -> Result<(), ApiError> {
     Ok(())
 }
 
-fn outside(intent: &Intent, name: &Name, spaces: &[AddressSpace<'_>], address: IpAddr) -> Result<(), ApiError> {
+fn refuse_outside_networks(
+    intent: &Intent,
+    name: &Name,
+    spaces: &[AddressSpace<'_>],
+    address: IpAddr,
+) -> Result<(), ApiError> {
     let node = intent.nodes.values().find(|node| node.machine.address == Some(address));
     let of_node = node.map_or(String::new(), |node| {
         format!("the address of the node {}, and ", node.hostname)
@@ -181,21 +208,23 @@ fn outside(intent: &Intent, name: &Name, spaces: &[AddressSpace<'_>], address: I
     )
 }
 
+/// Checks that the service has at most one VIP on this network, in range, and enough addresses for its replicas.
 fn check_counts(space: &AddressSpace<'_>, name: &Name, spec: &ServiceSpec) -> Result<(), ApiError> {
-    let vips = offsets(space, &spec.fields.fixed_vips);
+    let vips = unique_offsets(space, &spec.fields.fixed_vips);
     if vips.len() > 1 {
         return refuse(
             format!("{name} has {} VIPs on the network {space}", vips.len()),
             "give one for each network; its IPv6 address follows from the IPv4 one",
         );
     }
-    if vips.iter().any(|offset| *offset >= VIP_OFFSETS) {
-        let end = space.network.v4(VIP_OFFSETS);
+    if vips.iter().any(|offset| *offset >= VIP_OFFSET_LIMIT) {
+        let end = space.network.v4(VIP_OFFSET_LIMIT);
         return refuse(
             format!("VIPs of the network {space} must lie below {end}"),
             "choose a lower address",
         );
     }
+
     let count = match SlotRule::of(space, spec) {
         SlotRule::Dynamic => return Ok(()),
         SlotRule::Keep => space.capacity(),

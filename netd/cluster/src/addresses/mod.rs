@@ -1,7 +1,13 @@
-//! Single addresses beside blocks: VIPs anywhere, borrowed addresses, and fixed ones (docs/design/addresses.md).
+//! Allocation of single addresses: VIPs, fixed addresses, and those that nodes borrow (docs/design/addresses.md).
 //!
-//! `allocator` changes a network's ledger for the log. `pressure` tells the leader how to make room, and `local` tells
-//! a node what to use and what to return.
+//! A network begins with a range for VIPs, and with *blocks* of addresses that each node manages by itself. When
+//! these run out, or a user asks for a specific address, the network gets a *ledger*. It records the owner of each
+//! single address, which is named by its *offset* in the network.
+//!
+//! - `space` says which offsets a network may give out, and `demand` which ones a service asks for.
+//! - `change` defines the commands in the log, and `allocator` applies them.
+//! - `pressure` tells the leader how to make room, and `local` tells a node what to use and what to return.
+//! - `usage` and `refusals` build the figures and the errors that users see.
 
 mod allocator;
 mod change;

@@ -1,4 +1,9 @@
 //! The leader's steps to free an address that a command needs.
+//!
+//! A network can lack a free address although few are in use: the others are in quarantine, in blocks that nodes
+//! hold, or with dead nodes. Before the leader proposes such a command, it carries out [`next_step`] until that says
+//! to proceed. To *recall* a block is to ask its node to *split* it: the node keeps only the addresses in use.
+//! See "Making room" in docs/design/addresses.md.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,7 +26,7 @@ use crate::{
 };
 
 /// Blocks recalled in one step. Their nodes then need a manager for each new endpoint, so the others keep theirs.
-const RECALLED_AT_ONCE: usize = 4;
+const MAX_RECALLS_PER_STEP: usize = 4;
 
 /// What the leader knows beside the log.
 #[derive(Debug)]
@@ -31,14 +36,16 @@ pub struct Observed<'a> {
     pub applied: BTreeMap<NodeId, u64>,
 }
 
+/// What the leader should do next.
 #[derive(Debug)]
 pub enum Step {
     /// Nothing more can be freed, or nothing need be. The log accepts or refuses the command.
     Proceed,
+    /// Commit this change, then ask again.
     Propose(AddressChange),
     /// Nodes are about to free an address.
     Wait,
-    /// An endpoint has the address, according to its row.
+    /// Refuse the command: gossip shows that an endpoint has the address.
     Held(ApiError),
 }
 
@@ -49,22 +56,28 @@ struct Pressure<'a> {
     staying: BTreeMap<u32, EndpointFact<'a>>,
 }
 
+/// Chooses the most urgent step towards meeting all `needs`.
 pub(crate) fn next_step(allocator: &Allocator<'_>, needs: &[Need], observed: &Observed<'_>) -> Step {
     let has_free = allocator.free().next().is_some();
     if needs.iter().all(|need| *need == Need::Any && has_free) {
         return Step::Proceed;
     }
+
     let network = allocator.space.network;
-    let stays = |e: &EndpointFact<'_>| {
-        let task = e.row.service.as_ref().zip(e.row.slot);
-        e.row.vni == network.vni && task.is_none_or(|(service, slot)| allocator.intent.holds(service, e.node, slot))
+    let stays = |endpoint: &EndpointFact<'_>| {
+        let task = endpoint.row.service.as_ref().zip(endpoint.row.slot);
+        endpoint.row.vni == network.vni
+            && task.is_none_or(|(service, slot)| allocator.intent.holds(service, endpoint.node, slot))
     };
     let staying = view::endpoints(allocator.intent, observed.facts).filter(stays);
     let pressure = Pressure {
         allocator,
         observed,
-        staying: staying.filter_map(|e| Some((network.offset(e.row.v4?)?, e))).collect(),
+        staying: staying
+            .filter_map(|endpoint| Some((network.offset(endpoint.row.v4?)?, endpoint)))
+            .collect(),
     };
+
     let steps = needs.iter().map(|need| match need {
         Need::Any if has_free => Step::Proceed,
         Need::Any => pressure.free_any(),
@@ -80,55 +93,82 @@ pub(crate) fn next_step(allocator: &Allocator<'_>, needs: &[Need], observed: &Ob
 }
 
 impl Pressure<'_> {
+    /// Chooses the least disruptive step that frees some address.
     fn free_any(&self) -> Step {
-        let Allocator {
-            ledger, blocks, space, ..
-        } = self.allocator;
-        let applied = self.observed.applied.values().min().copied().unwrap_or(0);
-        let quarantined = ledger.grants.values().filter(|grant| grant.is_quarantined());
-        match quarantined.map(|grant| grant.since).min() {
-            Some(since) if since <= applied => return Step::Propose(AddressChange::EndQuarantine(applied)),
-            Some(_) => return Step::Wait,
-            None => {}
-        }
-        let of_living = blocks.iter().filter(|(_, node)| self.lives(**node));
-        let (recalled, mut roomy): (Vec<u32>, Vec<u32>) = of_living
-            .map(|(block, _)| *block)
-            .partition(|block| ledger.recalled.contains_key(block));
-        if !recalled.is_empty() {
-            return Step::Wait;
-        }
-        let room = |block: u32| {
-            space
-                .dynamic_in(block)
-                .filter(|offset| !self.staying.contains_key(offset))
-                .count()
-        };
-        roomy.retain(|block| room(*block) > 0);
-        roomy.sort_by_cached_key(|block| room(*block));
-        if !roomy.is_empty() {
-            return Step::Propose(AddressChange::Recall(
-                roomy.into_iter().rev().take(RECALLED_AT_ONCE).collect(),
-            ));
-        }
-        if let Some((block, node)) = blocks.iter().find(|(_, node)| self.is_dead(**node)) {
-            return self.split(*block, *node);
-        }
-        let mut step = Step::Proceed;
-        for (offset, grant) in ledger
+        self.end_quarantines()
+            .or_else(|| self.recall_emptiest_blocks())
+            .or_else(|| self.split_block_of_dead_node())
+            .unwrap_or_else(|| self.collect_leaving_addresses())
+    }
+
+    /// Ends the quarantines whose start every living node has applied, or waits for that. `None` if there are none.
+    fn end_quarantines(&self) -> Option<Step> {
+        let quarantined = self
+            .allocator
+            .ledger
             .grants
+            .values()
+            .filter(|grant| grant.is_quarantined());
+        let oldest = quarantined.map(|grant| grant.since).min()?;
+        let applied = self.observed.applied.values().min().copied().unwrap_or(0);
+        if oldest <= applied {
+            Some(Step::Propose(AddressChange::EndQuarantine(applied)))
+        } else {
+            Some(Step::Wait)
+        }
+    }
+
+    /// Recalls blocks from living nodes, or waits for an earlier recall. `None` if no block has an idle address.
+    fn recall_emptiest_blocks(&self) -> Option<Step> {
+        let Allocator { ledger, blocks, .. } = self.allocator;
+        let mut candidates: Vec<u32> = blocks
             .iter()
-            .filter(|(offset, grant)| self.is_leaving(**offset, grant))
-        {
+            .filter(|(_, node)| self.is_alive(**node))
+            .map(|(block, _)| *block)
+            .collect();
+        if candidates.iter().any(|block| ledger.recalled.contains_key(block)) {
+            return Some(Step::Wait);
+        }
+
+        candidates.retain(|block| self.count_idle_addresses(*block) > 0);
+        if candidates.is_empty() {
+            return None;
+        }
+        candidates.sort_by_cached_key(|block| self.count_idle_addresses(*block));
+        let emptiest = candidates.into_iter().rev().take(MAX_RECALLS_PER_STEP).collect();
+        Some(Step::Propose(AddressChange::Recall(emptiest)))
+    }
+
+    fn count_idle_addresses(&self, block: u32) -> usize {
+        self.allocator
+            .space
+            .dynamic_in(block)
+            .filter(|offset| !self.staying.contains_key(offset))
+            .count()
+    }
+
+    fn split_block_of_dead_node(&self) -> Option<Step> {
+        let (block, node) = self.allocator.blocks.iter().find(|(_, node)| self.is_dead(**node))?;
+        Some(self.split_block(*block, *node))
+    }
+
+    /// Reclaims an address that a dead node should have returned, or else waits for a living node to return one.
+    fn collect_leaving_addresses(&self) -> Step {
+        let mut step = Step::Proceed;
+        for (offset, grant) in &self.allocator.ledger.grants {
+            if !self.is_leaving(*offset, grant) {
+                continue;
+            }
             match grant.node {
-                Some(node) if self.is_dead(node) => return reclaim(node, *offset, grant),
-                Some(node) if self.lives(node) => step = Step::Wait,
+                Some(node) if self.is_dead(node) => return reclaim_address(node, *offset, grant),
+                Some(node) if self.is_alive(node) => step = Step::Wait,
                 _ => {}
             }
         }
         step
     }
 
+    /// Chooses the step that frees this specific address.
     fn free_at(&self, offset: u32) -> Step {
         let Allocator {
             ledger,
@@ -137,40 +177,41 @@ impl Pressure<'_> {
             intent,
             ..
         } = self.allocator;
-        if let Some(e) = self
-            .staying
-            .get(&offset)
-            .filter(|e| e.row.slot.is_none() && !self.is_dead(e.node))
+        if let Some(endpoint) = self.staying.get(&offset)
+            && endpoint.row.slot.is_none()
+            && !self.is_dead(endpoint.node)
         {
-            let name = e
-                .row
-                .extras
-                .aliases
-                .names()
-                .first()
-                .map_or(String::new(), |name| format!(" ({name})"));
-            let holder = format!("the endpoint {}{name} on {}", e.id, refusals::hostname(intent, e.node));
+            let aliases = endpoint.row.extras.aliases.names();
+            let name = aliases.first().map_or(String::new(), |name| format!(" ({name})"));
+            let holder = format!(
+                "the endpoint {}{name} on {}",
+                endpoint.id,
+                refusals::hostname(intent, endpoint.node)
+            );
             return Step::Held(refusals::held(space, offset, &holder));
         }
+
         if let Some(node) = blocks.get(&(offset / BLOCK)) {
-            return self.split(offset / BLOCK, *node);
+            return self.split_block(offset / BLOCK, *node);
         }
+
         let borrowed = ledger
             .grants
             .get(&offset)
             .filter(|grant| !matches!(grant.owner, Owner::Fixed(..)));
         match borrowed.and_then(|grant| Some((grant, grant.node?))) {
-            Some((grant, node)) if self.is_dead(node) => reclaim(node, offset, grant),
-            Some((grant, node)) if self.lives(node) && self.is_leaving(offset, grant) => Step::Wait,
+            Some((grant, node)) if self.is_dead(node) => reclaim_address(node, offset, grant),
+            Some((grant, node)) if self.is_alive(node) && self.is_leaving(offset, grant) => Step::Wait,
             _ => Step::Proceed,
         }
     }
 
-    fn split(&self, block: u32, node: NodeId) -> Step {
+    /// Recalls a block, then waits for its node to split it. The leader splits it in the name of a dead node.
+    fn split_block(&self, block: u32, node: NodeId) -> Step {
         match self.allocator.ledger.recalled.get(&block) {
             None => Step::Propose(AddressChange::Recall(BTreeSet::from([block]))),
             Some(&recalled) if self.is_dead(node) => {
-                // Its tasks have moved. Its other endpoints may come back with it.
+                // The node's tasks have moved. Its other endpoints may come back with it, so they keep their addresses.
                 let in_use = self
                     .staying
                     .range(offsets_of(block))
@@ -185,7 +226,7 @@ impl Pressure<'_> {
                     },
                 ))
             }
-            Some(_) if self.lives(node) => Step::Wait,
+            Some(_) if self.is_alive(node) => Step::Wait,
             Some(_) => Step::Proceed,
         }
     }
@@ -199,17 +240,18 @@ impl Pressure<'_> {
         }
     }
 
-    fn lives(&self, node: NodeId) -> bool {
+    fn is_alive(&self, node: NodeId) -> bool {
         self.observed.applied.contains_key(&node)
     }
 
-    /// The log also marks a node as down that only lacks its runner or its daemon.
+    /// Whether a node is down and forwards no traffic. The log alone cannot tell: it also marks a node as down that
+    /// only lacks its runner or its daemon. A node can be neither alive nor dead.
     fn is_dead(&self, node: NodeId) -> bool {
         self.allocator.is_down(node) && !view::forwards(self.observed.facts, node)
     }
 }
 
-fn reclaim(node: NodeId, offset: u32, grant: &Grant) -> Step {
+fn reclaim_address(node: NodeId, offset: u32, grant: &Grant) -> Step {
     Step::Propose(AddressChange::Reclaim(
         node,
         AddressRequest::Return([(offset, grant.since)].into()),

@@ -1,14 +1,17 @@
-//! Words for an address that cannot be given.
+//! Builds the errors that users see when an address cannot be allocated.
+//!
+//! Callers name an address by its offset in the network. The messages show its IPv4 form, and say who holds it.
 
 use model::{ApiError, Code, Intent, Name, NodeId, Vni, ledger::Owner};
 
 use super::space::AddressSpace;
 
-/// The way out of a full network.
+/// The command that adds a subnet to a full network, for use as a hint.
 pub fn grow_hint(network: &Name) -> String {
     format!("netctl network update {network} --subnet-add CIDR")
 }
 
+/// The node's hostname, or its id if the node is unknown.
 pub(super) fn hostname(intent: &Intent, node: NodeId) -> String {
     intent
         .nodes
@@ -16,7 +19,8 @@ pub(super) fn hostname(intent: &Intent, node: NodeId) -> String {
         .map_or_else(|| node.to_string(), |node| node.hostname.clone())
 }
 
-/// Such as `the task db.1 on n2`. `None` if the address is not granted singly.
+/// Describes who holds an address, such as `the task db.1 on n2`. Returns `None` if the network's ledger of single
+/// addresses names no holder.
 pub fn holder_in_words(intent: &Intent, vni: Vni, offset: u32) -> Option<String> {
     let grant = intent.grant(vni, offset)?;
     let owner = owner_in_words(&grant.owner)?;
@@ -26,6 +30,7 @@ pub fn holder_in_words(intent: &Intent, vni: Vni, offset: u32) -> Option<String>
     })
 }
 
+/// Describes an owner. Returns `None` for an address in quarantine, which belongs to nobody.
 pub(super) fn owner_in_words(owner: &Owner) -> Option<String> {
     Some(match owner {
         Owner::Vip(service) => format!("the service {service} as its VIP"),
@@ -36,6 +41,7 @@ pub(super) fn owner_in_words(owner: &Owner) -> Option<String> {
     })
 }
 
+/// The error for an address that belongs to `holder`.
 pub fn held(space: &AddressSpace<'_>, offset: u32, holder: &str) -> ApiError {
     let address = space.network.v4(offset);
     let message = format!("{address} in the network {} belongs to {holder}", space.name);
@@ -43,6 +49,7 @@ pub fn held(space: &AddressSpace<'_>, offset: u32, holder: &str) -> ApiError {
     error.because("in_use").about("address", address)
 }
 
+/// The error for an address in a block that `node` still holds.
 pub(super) fn in_block(intent: &Intent, space: &AddressSpace<'_>, offset: u32, node: NodeId) -> ApiError {
     let holder = format!("a block of {}, which has not given it up", hostname(intent, node));
     let mut error = held(space, offset, &holder);
@@ -50,6 +57,7 @@ pub(super) fn in_block(intent: &Intent, space: &AddressSpace<'_>, offset: u32, n
     error
 }
 
+/// The error for a network without a free address. The counts explain why it is full if few addresses are in use.
 pub(super) fn full(space: &AddressSpace<'_>, quarantined: usize, blocks: usize) -> ApiError {
     let mut message = format!(
         "the network {space} is full: all {} addresses are taken",
@@ -61,6 +69,7 @@ pub(super) fn full(space: &AddressSpace<'_>, quarantined: usize, blocks: usize) 
     if quarantined > 0 {
         message += &format!("; {quarantined} are in quarantine until all nodes have applied their removal");
     }
+
     let error = ApiError::new(Code::Conflict, message, grow_hint(space.name));
     error.because("exhausted").about("network", space.name)
 }

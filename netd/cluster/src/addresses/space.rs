@@ -1,4 +1,8 @@
 //! Decides which offsets of a network may be given out.
+//!
+//! An *offset* numbers an address across the subnets of its network, and stands for both its IPv4 and its IPv6 form.
+//! netd chooses only *dynamic* offsets by itself: those within the network's `--ip-range`s that are not reserved as a
+//! gateway or `--aux-address`. A user may also ask for a *fixed* address outside these ranges.
 
 use std::{collections::BTreeSet, net::IpAddr, ops::Range};
 
@@ -9,14 +13,14 @@ use model::{
     spec::Ipam,
 };
 
-/// A /29 has six addresses for hosts.
+/// The prefix length of the smallest IPv4 subnet. A /29 has six addresses for hosts.
 pub const LONGEST_PREFIX: u8 = 29;
-/// A longer prefix needs a ledger from the start.
+/// The longest prefix with pools of VIPs and blocks. A smaller network allocates single addresses from the start.
 pub const LONGEST_WITH_POOLS: u8 = 24;
-/// Most ranges, and most reserved addresses.
-const MAX_ENTRIES: usize = 1024;
+/// The maximum number of a network's ranges, and of its reserved addresses.
+const MAX_IPAM_ENTRIES: usize = 1024;
 
-/// A network with its limits.
+/// A network with its ranges and reserved addresses.
 #[derive(Debug)]
 pub struct AddressSpace<'a> {
     pub name: &'a Name,
@@ -36,17 +40,19 @@ impl<'a> AddressSpace<'a> {
     pub fn new(intent: &'a Intent, name: &'a Name, network: &'a Network) -> AddressSpace<'a> {
         let ipam = intent.fields.networks.get(name).map(|fields| &fields.ipam);
         let reserved = ipam.into_iter().flat_map(Ipam::reserved);
+
         let mut ranges = Vec::new();
         for subnet in subnets(network) {
-            let hosts = hosts(network, subnet);
-            let asked = ipam.into_iter().flat_map(|ipam| &ipam.ip_ranges);
-            let mut parts: Vec<Ipv4Net> = asked.copied().filter(|range| subnet.contains(range)).collect();
+            let hosts = host_offsets(network, subnet);
+            let configured = ipam.into_iter().flat_map(|ipam| &ipam.ip_ranges);
+            let mut parts: Vec<Ipv4Net> = configured.copied().filter(|range| subnet.contains(range)).collect();
             if parts.is_empty() {
                 parts.push(subnet);
             }
-            let parts = parts.into_iter().map(|part| offsets(network, part));
+            let parts = parts.into_iter().map(|part| offset_range(network, part));
             ranges.extend(parts.map(|part| part.start.max(hosts.start)..part.end.min(hosts.end)));
         }
+
         AddressSpace {
             name,
             network,
@@ -68,6 +74,7 @@ impl<'a> AddressSpace<'a> {
             .flat_map(|range| range.start / BLOCK..range.end.div_ceil(BLOCK))
     }
 
+    /// The dynamic offsets of one block.
     pub fn dynamic_in(&self, block: u32) -> impl Iterator<Item = u32> {
         offsets_of(block).filter(|offset| self.is_dynamic(*offset))
     }
@@ -97,8 +104,9 @@ impl<'a> AddressSpace<'a> {
         }
     }
 
+    /// Checks that a user may ask for this offset: it must be a host address, and not reserved.
     pub(super) fn check_fixed(&self, offset: u32) -> Result<(), ApiError> {
-        let what = if self.reserved.contains(&offset) {
+        let role = if self.reserved.contains(&offset) {
             let mut named = self.ipam.into_iter().flat_map(|ipam| &ipam.aux_addresses);
             match named.find(|(address, _)| self.network.offset_of(**address) == Some(offset)) {
                 Some((_, name)) => format!("the --aux-address {name}"),
@@ -109,18 +117,19 @@ impl<'a> AddressSpace<'a> {
         } else {
             "the first or the last address".to_owned()
         };
+
         let address = self.network.v4(offset);
-        Err(self.invalid(format!("{address} is {} of the network {self}", what.trim_end())))
+        Err(self.invalid(format!("{address} is {} of the network {self}", role.trim_end())))
     }
 
-    /// Checks the limits of a new network.
+    /// Validates the ranges and reserved addresses of a new network.
     pub(crate) fn check(&self) -> Result<(), ApiError> {
         let Some(ipam) = self.ipam else { return Ok(()) };
-        let refuse = |message: String, hint: &str| Err(ApiError::new(Code::Invalid, message, hint));
-        if ipam.ip_ranges.len().max(ipam.reserved().count()) > MAX_ENTRIES {
-            let message = format!("a network has at most {MAX_ENTRIES} ranges and as many reserved addresses");
+        if ipam.ip_ranges.len().max(ipam.reserved().count()) > MAX_IPAM_ENTRIES {
+            let message = format!("a network has at most {MAX_IPAM_ENTRIES} ranges and as many reserved addresses");
             return refuse(message, "leave the addresses outside one --ip-range");
         }
+
         for range in &ipam.ip_ranges {
             if range.trunc() != *range {
                 return refuse(
@@ -145,6 +154,7 @@ impl<'a> AddressSpace<'a> {
                 );
             }
         }
+
         match ipam.reserved().find(|address| !self.contains(*address)) {
             Some(address) => refuse(
                 format!("{address} is outside the network {self}"),
@@ -164,7 +174,7 @@ impl<'a> AddressSpace<'a> {
     }
 }
 
-/// `app (10.77.0.0/24)`
+/// Shows the name and the subnets: `app (10.77.0.0/24)`.
 impl std::fmt::Display for AddressSpace<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let all: Vec<String> = self.network.subnets().map(|subnet| subnet.to_string()).collect();
@@ -172,6 +182,11 @@ impl std::fmt::Display for AddressSpace<'_> {
     }
 }
 
+fn refuse(message: String, hint: &str) -> Result<(), ApiError> {
+    Err(ApiError::new(Code::Invalid, message, hint))
+}
+
+/// All offsets of a block.
 pub(super) fn offsets_of(block: u32) -> Range<u32> {
     let first = block.saturating_mul(BLOCK);
     first..first.saturating_add(BLOCK)
@@ -181,13 +196,13 @@ fn subnets(network: &Network) -> impl Iterator<Item = Ipv4Net> {
     network.subnet_offsets().map(|(_, subnet)| subnet)
 }
 
-fn offsets(network: &Network, part: Ipv4Net) -> Range<u32> {
+fn offset_range(network: &Network, part: Ipv4Net) -> Range<u32> {
     let ends = network.offset(part.network()).zip(network.offset(part.broadcast()));
     ends.map_or(0..0, |(first, last)| first..last.saturating_add(1))
 }
 
-/// Leaves out the subnet's own address and its broadcast address.
-fn hosts(network: &Network, subnet: Ipv4Net) -> Range<u32> {
-    let all = offsets(network, subnet);
+/// The offsets of a subnet, without its own address and its broadcast address.
+fn host_offsets(network: &Network, subnet: Ipv4Net) -> Range<u32> {
+    let all = offset_range(network, subnet);
     all.start + 1..all.end.saturating_sub(1)
 }

@@ -1,6 +1,8 @@
 //! Runs Go's text/template with Swarm's functions, within a budget of work and memory.
 //!
-//! The library bounds only its loops and its depth. So each function and each named template charges a budget here.
+//! Users write these templates in secrets, configs and the settings of services, and must not be able to stall a
+//! daemon with one. The library `gotmpl` bounds only its loops and its depth. So each function and each named template
+//! charges a [`Budget`] here.
 
 use std::{
     collections::BTreeMap,
@@ -24,11 +26,17 @@ use model::{
 const TEXT_FUNCTIONS: [&str; 7] = ["print", "printf", "println", "html", "js", "urlquery", "slice"];
 const COMPARISONS: [&str; 6] = ["eq", "ne", "lt", "le", "gt", "ge"];
 /// The cost of a call, in bytes.
-const CALL: usize = 128;
+const CALL_COST: usize = 128;
 /// The widest padding of a verb of `printf`, in bytes.
 const MAX_WIDTH: usize = 1 << 16;
-/// The library's parser recurses for each, without a limit of its own.
+/// The widest padding of a verb whose width has at most [`SHORT_WIDTH_DIGITS`] digits.
+const MAX_SHORT_WIDTH: usize = 1000;
+const SHORT_WIDTH_DIGITS: usize = 3;
+/// The size that is charged for a value other than a string or a map.
+const OTHER_VALUE_SIZE: usize = 32;
+/// The maximum number of `else if` and `else with`. The library's parser recurses for each, without a limit.
 const MAX_ELSE_IF: usize = 128;
+
 const UNBALANCED: &str = "an {{end}} is missing or left over";
 const TOO_COSTLY: &str = "the template takes too much work or memory";
 const UNREFERENCED: &str = "it reads a secret or config that the service does not have";
@@ -41,28 +49,29 @@ pub(super) struct Sources {
     pub(super) env: BTreeMap<String, String>,
 }
 
-/// It has no `Debug`, since it may quote a secret.
+/// Why a template failed. It has no `Debug`, since it may quote a secret.
 pub(crate) struct Failure(TemplateError);
 
 impl Failure {
-    pub(super) fn new(why: &str) -> Failure {
-        Failure(TemplateError::Exec(why.to_owned()))
+    pub(super) fn new(reason: &str) -> Failure {
+        Failure(TemplateError::Exec(reason.to_owned()))
     }
 
+    /// Converts to the error for the template `text` in a service's setting, which is not secret.
     pub(super) fn of_setting(self, text: &str) -> ApiError {
-        let why = match self.0 {
+        let reason = match self.0 {
             TemplateError::MissingKey { key } => format!("has the unknown field {key:.64}"),
             TemplateError::RangeIterLimit | TemplateError::Write => format!("fails: {TOO_COSTLY}"),
-            TemplateError::Exec(why) => format!("fails: {why:.200}"),
+            TemplateError::Exec(reason) => format!("fails: {reason:.200}"),
             other => format!("is invalid: {:.200}", other.to_string()),
         };
         let hint = r#"use fields such as {{.Node.Hostname}} or {{.Task.Slot}}; write {{"{{"}} for two braces"#;
-        ApiError::new(Code::Invalid, format!("the template {text:.80} {why}"), hint)
+        ApiError::new(Code::Invalid, format!("the template {text:.80} {reason}"), hint)
     }
 
-    /// Quotes nothing of the template or its values.
+    /// Converts to the error for a secret or config. It quotes nothing of the template or its values.
     pub(crate) fn of_file(self, kind: FileKind, name: &str) -> ApiError {
-        let why = match self.0 {
+        let reason = match self.0 {
             TemplateError::Parse { line, .. } | TemplateError::Lex { line, .. } => {
                 format!("line {line} has a syntax error")
             }
@@ -71,32 +80,32 @@ impl Failure {
             TemplateError::RangeIterLimit | TemplateError::RecursionLimit | TemplateError::Write => {
                 TOO_COSTLY.to_owned()
             }
-            TemplateError::Exec(why) if [TOO_COSTLY, UNBALANCED, UNREFERENCED].contains(&why.as_str()) => why,
+            TemplateError::Exec(reason) if [TOO_COSTLY, UNBALANCED, UNREFERENCED].contains(&reason.as_str()) => reason,
             _ => "a value has the wrong type, or is not UTF-8".to_owned(),
         };
         ApiError::new(
             Code::Invalid,
-            format!("the template of the {kind} {name} fails: {why}"),
+            format!("the template of the {kind} {name} fails: {reason}"),
             format!("create a corrected {kind}; give the service each file that it reads with --secret or --config"),
         )
     }
 }
 
 pub(crate) fn check_syntax(template: &[u8]) -> Result<(), Failure> {
-    checked(template).map(drop).map_err(Failure)
+    validate(template).map(drop).map_err(Failure)
 }
 
-/// The library accepts a missing `{{end}}`, and drops the text after one too many. So an appended action must come last.
-fn checked(template: &[u8]) -> gotmpl::Result<&str> {
+/// Checks the syntax, and returns the template as text.
+fn validate(template: &[u8]) -> gotmpl::Result<&str> {
     let text = utf8(template)?;
     let after_else = text.split("else").skip(1).map(str::trim_start);
-    if after_else
-        .filter(|rest| rest.starts_with("if") || rest.starts_with("with"))
-        .count()
-        > MAX_ELSE_IF
-    {
+    let chained = after_else.filter(|rest| rest.starts_with("if") || rest.starts_with("with"));
+    if chained.count() > MAX_ELSE_IF {
         return Err(TemplateError::Exec(TOO_COSTLY.into()));
     }
+
+    // The library accepts a missing `{{end}}`, and drops the text after one too many. Append an action: it ends up
+    // last at the top level only if the template is balanced.
     let (root, _) = Parser::new(&[text, " {{0}}"].concat(), "{{", "}}")?.parse()?;
     match root.nodes.last() {
         Some(Node::Action(last)) if last.pos.offset > text.len() => Ok(text),
@@ -104,39 +113,51 @@ fn checked(template: &[u8]) -> gotmpl::Result<&str> {
     }
 }
 
-/// The result has at most `limit` bytes, and the work is of the order of twice that. Settings have no `sources`.
+/// Renders a template with the fields in `data`.
+///
+/// The result has at most `limit` bytes, and the work is of the order of twice that. Without `sources`, as for
+/// settings, the functions `secret`, `config` and `env` are undefined.
 pub(super) fn run(
     template: &[u8],
     data: &Value,
     sources: Option<&Arc<Sources>>,
     limit: usize,
 ) -> Result<String, Failure> {
-    let run = || {
-        let (text, work) = (checked(template)?, limit.saturating_mul(2));
-        let budget = Budget::new(work);
-        // A turn of a loop, or a named template, runs at most the whole text.
-        let turns = work / text.len().max(1) + 1;
-        let template = with_functions(&budget, sources)
-            .missing_key(MissingKey::Error)
-            .max_range_iters(turns as u64)
-            .parse(text)?;
-        let mut out = Limited(String::new(), limit);
-        charge_named_templates(template, &budget, text.len())?.execute_fmt(&mut out, data)?;
-        Ok(out.0)
+    let text = validate(template).map_err(Failure)?;
+    let work = limit.saturating_mul(2);
+    let budget = Budget::new(work);
+
+    // An iteration of a loop, or a named template, runs at most the whole text.
+    let max_iterations = work / text.len().max(1) + 1;
+    let template = template_with_functions(&budget, sources)
+        .missing_key(MissingKey::Error)
+        .max_range_iters(max_iterations as u64)
+        .parse(text)
+        .map_err(Failure)?;
+    let template = charge_named_templates(template, &budget, text.len()).map_err(Failure)?;
+
+    let mut output = BoundedOutput {
+        text: String::new(),
+        remaining: limit,
     };
-    run().map_err(Failure)
+    template.execute_fmt(&mut output, data).map_err(Failure)?;
+    Ok(output.text)
 }
 
 fn utf8(bytes: &[u8]) -> gotmpl::Result<&str> {
     str::from_utf8(bytes).map_err(|_| TemplateError::Exec("the text is not UTF-8".into()))
 }
 
-struct Limited(String, usize);
+/// A writer that fails once it would exceed its limit.
+struct BoundedOutput {
+    text: String,
+    remaining: usize,
+}
 
-impl fmt::Write for Limited {
+impl fmt::Write for BoundedOutput {
     fn write_str(&mut self, text: &str) -> fmt::Result {
-        self.1 = self.1.checked_sub(text.len()).ok_or(fmt::Error)?;
-        self.0.push_str(text);
+        self.remaining = self.remaining.checked_sub(text.len()).ok_or(fmt::Error)?;
+        self.text.push_str(text);
         Ok(())
     }
 }
@@ -167,11 +188,14 @@ fn charge_named_templates(mut template: Template, budget: &Budget, cost: usize) 
     if names.is_empty() {
         return Ok(template);
     }
+
+    // Parse a call of `charge`, to get syntax nodes that can be put in front of each body.
     let budget = budget.clone();
-    let charge = move |_: &[Value]| budget.charge(cost + CALL).map(|()| string(""));
+    let charge = move |_: &[Value]| budget.charge(cost + CALL_COST).map(|()| string(""));
     let call = Template::new("").func("charge", charge.clone());
     let call = call.parse(r#"{{define "call"}}{{charge}}{{end}}"#)?;
     let call = call.lookup("call").map(|body| body.nodes.clone()).unwrap_or_default();
+
     for name in names {
         if let Some(mut body) = template.lookup(&name).cloned() {
             body.nodes.splice(..0, call.clone());
@@ -181,50 +205,58 @@ fn charge_named_templates(mut template: Template, budget: &Budget, cost: usize) 
     Ok(template.func("charge", charge))
 }
 
-fn with_functions(budget: &Budget, sources: Option<&Arc<Sources>>) -> Template {
-    let own = ["index", "join"];
-    let of_files = ["secret", "config", "env"].into_iter().filter(|_| sources.is_some());
+/// Creates an empty template whose functions charge `budget`.
+fn template_with_functions(budget: &Budget, sources: Option<&Arc<Sources>>) -> Template {
+    let mut names = [&TEXT_FUNCTIONS[..], &COMPARISONS, &["index", "join"]].concat();
+    if sources.is_some() {
+        names.extend(["secret", "config", "env"]);
+    }
+
     let mut template = Template::new("");
-    for name in TEXT_FUNCTIONS.into_iter().chain(COMPARISONS).chain(own).chain(of_files) {
-        let (budget, sources) = (budget.clone(), sources.cloned().unwrap_or_default());
+    for name in names {
+        let budget = budget.clone();
+        let sources = sources.cloned().unwrap_or_default();
         template = template.func(name, move |args: &[Value]| {
             budget.left_after(largest_result(name, args))?;
-            let result = call(name, args, &sources)?;
+            let result = call_function(name, args, &sources)?;
             let read = if name == "index" {
                 0
             } else {
-                args.iter().map(size).sum()
+                args.iter().map(value_size).sum()
             };
-            budget.charge(CALL + read.max(size(&result))).map(|()| result)
+            budget
+                .charge(CALL_COST + read.max(value_size(&result)))
+                .map(|()| result)
         });
     }
     template
 }
 
-fn size(value: &Value) -> usize {
+fn value_size(value: &Value) -> usize {
     match value {
         Value::String(text) => text.len() + 1,
-        Value::Map(map) => map.iter().map(|(key, value)| key.len() + size(value)).sum(),
-        _ => 32,
+        Value::Map(map) => map.iter().map(|(key, value)| key.len() + value_size(value)).sum(),
+        _ => OTHER_VALUE_SIZE,
     }
 }
 
 /// Bounds a call's memory beforehand, up to the small factor of escapes.
 fn largest_result(name: &str, args: &[Value]) -> usize {
-    let sum = args.iter().map(size).sum::<usize>();
+    let sum = args.iter().map(value_size).sum::<usize>();
     match (name, args) {
         ("index", _) => 0,
-        ("join", [separator, ..]) => sum.saturating_add(size(separator).saturating_mul(args.len())),
+        ("join", [separator, ..]) => sum.saturating_add(value_size(separator).saturating_mul(args.len())),
         ("printf", [Value::String(format), ..]) => {
-            let largest = args.iter().skip(1).map(size).max().unwrap_or(0);
+            let largest = args.iter().skip(1).map(value_size).max().unwrap_or(0);
             let verbs = format.split('%').skip(1).map(|rest| {
                 let flags = rest.split(|c: char| c.is_ascii_alphabetic()).next().unwrap_or_default();
                 let digits = flags.bytes().filter(u8::is_ascii_digit).count();
-                let width = if flags.contains('*') || digits > 3 {
+                let width = if flags.contains('*') || digits > SHORT_WIDTH_DIGITS {
                     MAX_WIDTH
                 } else {
-                    1000
+                    MAX_SHORT_WIDTH
                 };
+                // An explicit index, as in `%[1]s`, can print any argument once more.
                 width + if flags.contains('[') { largest } else { 0 }
             });
             verbs.fold(sum, usize::saturating_add)
@@ -233,13 +265,15 @@ fn largest_result(name: &str, args: &[Value]) -> usize {
     }
 }
 
-fn call(name: &str, args: &[Value], sources: &Sources) -> gotmpl::Result<Value> {
-    let file = |files: &BTreeMap<String, Shared<FileSpec>>, target: &str| {
-        let file = files
-            .get(target)
-            .ok_or_else(|| TemplateError::Exec(UNREFERENCED.into()))?;
-        utf8(&file.data.0).map(string)
-    };
+fn read_file(files: &BTreeMap<String, Shared<FileSpec>>, target: &str) -> gotmpl::Result<Value> {
+    let file = files
+        .get(target)
+        .ok_or_else(|| TemplateError::Exec(UNREFERENCED.into()))?;
+    utf8(&file.data.0).map(string)
+}
+
+fn call_function(name: &str, args: &[Value], sources: &Sources) -> gotmpl::Result<Value> {
+    // `None` unless all arguments are strings.
     let texts: Option<Vec<&str>> = args.iter().map(text_of).collect();
     match (name, texts.as_deref(), args) {
         // The maps of Swarm hold strings, so a missing key gives an empty one.
@@ -248,8 +282,8 @@ fn call(name: &str, args: &[Value], sources: &Sources) -> gotmpl::Result<Value> 
         }
         ("index", _, [value, keys @ ..]) => keys.iter().try_fold(value.clone(), |value, key| value.index(key)),
         ("join", Some([separator, words @ ..]), _) => Ok(string(&words.join(separator))),
-        ("secret", Some([target]), _) => file(&sources.secrets, target),
-        ("config", Some([target]), _) => file(&sources.configs, target),
+        ("secret", Some([target]), _) => read_file(&sources.secrets, target),
+        ("config", Some([target]), _) => read_file(&sources.configs, target),
         ("env", Some([variable]), _) => Ok(string(sources.env.get(*variable).map_or("", String::as_str))),
         ("printf", _, [Value::String(format), ..]) => {
             call_library(name, &zero_padded(format, args)).map(|text| string(&text))
@@ -260,7 +294,7 @@ fn call(name: &str, args: &[Value], sources: &Sources) -> gotmpl::Result<Value> 
     }
 }
 
-/// The library offers its functions only to templates.
+/// Calls a built-in function of the library. It offers them only to templates, so this runs `{{name .a0 .a1 ...}}`.
 fn call_library(name: &str, args: &[Value]) -> gotmpl::Result<String> {
     let keys: Vec<String> = (0..args.len()).map(|at| format!("a{at}")).collect();
     let fields: String = keys.iter().flat_map(|key| [" .", key]).collect();
@@ -281,7 +315,10 @@ fn zero_padded(format: &str, args: &[Value]) -> Vec<Value> {
             break;
         }
         let width = flags.strip_prefix('0').and_then(|digits| digits.parse::<u16>().ok());
-        if let (Some(width), Some(text)) = (width.filter(|_| rest.starts_with(['s', 'v'])), text_of(arg)) {
+        if let Some(width) = width
+            && rest.starts_with(['s', 'v'])
+            && let Some(text) = text_of(arg)
+        {
             *arg = string(&format!("{text:0>width$}", width = usize::from(width)));
         }
     }

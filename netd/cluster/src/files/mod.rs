@@ -1,4 +1,8 @@
 //! Secrets and configs as managers hold them, and the files that a task gets from them.
+//!
+//! A file may be a template, which a manager expands for each task in [`Files::deliver`]. `template` handles plain
+//! substitutions, `go_template` the full language, and `task_context` supplies the values. A *run* is one start of a
+//! task's container; only the runner on the node knows its id.
 
 pub(crate) mod go_template;
 mod task_context;
@@ -22,15 +26,17 @@ pub use task_context::TaskContext;
 pub(crate) use task_context::{MAX_GROWTH, is_simple_setting};
 use template::Term;
 
-/// Most bytes in the files of one task. They travel in one message.
-const MAX_PER_TASK: usize = 8 << 20;
+/// The maximum total size of one task's files. They travel in one message.
+const MAX_BYTES_PER_TASK: usize = 8 << 20;
 const DEFAULT_MODE: u32 = 0o444;
 
+/// A secret or a config.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredFile {
     pub spec: Shared<FileSpec>,
-    /// Revisions.
+    /// The revision of the log that created it.
     pub created: u64,
+    /// The revision of its last change.
     pub changed: u64,
 }
 
@@ -67,7 +73,9 @@ impl Files {
         })
     }
 
-    /// The files of a task, if `intent` places it on `node`. Without the id of a `run`, templates name the slot.
+    /// Builds the files of a task. Fails unless `intent` places that generation of it on `node`.
+    ///
+    /// Without the id of a `run`, templates name the slot instead, and `per_run` says whether the id would matter.
     pub fn deliver(
         &self,
         intent: &Intent,
@@ -85,6 +93,7 @@ impl Files {
             node,
             run,
         };
+
         let mut files = self.of_task(&task, true)?;
         if run.is_none() && spec.run().image.is_some() && self.templates(spec).next().is_some() {
             let run = Some(TaskContext::SAMPLE_RUN);
@@ -102,35 +111,41 @@ impl Files {
         self.templates(spec).any(|file| !template::is_simple(&file.data.0))
     }
 
-    /// Without `run_go`, templates with more than substitutions give nothing.
+    /// Builds the files of a task. Unless `run_go` is set, templates with more than substitutions give empty files.
     pub(crate) fn of_task(&self, task: &TaskContext<'_>, run_go: bool) -> Result<TaskFiles, ApiError> {
-        let (mut files, mut room) = (Vec::new(), MAX_PER_TASK);
-        // Once for all terms: a long template may expand to nothing, so `room` would not bound the work.
+        let mut files = Vec::new();
+        let mut remaining_bytes = MAX_BYTES_PER_TASK;
+
+        // Expand the environment once for all terms. A long template may expand to nothing, so the limit on the
+        // result would not bound the work.
         let env: BTreeMap<_, _> = task
             .spec
             .env
             .iter()
             .map(|(name, text)| (name, task.fill(text)))
             .collect();
-        let value = |term| self.value(task, &env, term);
-        let mut for_go = None;
+        let mut go_inputs = None;
+
         for (kind, reference) in references(task.spec) {
             let name = &reference.source;
             let spec = &self.get(kind, name)?.spec;
-            let data = match spec.template {
-                true if !template::is_simple(&spec.data.0) => match run_go {
-                    true => {
-                        let (data, sources) = for_go.get_or_insert_with(|| self.for_go_templates(task));
-                        let text = go_template::run(&spec.data.0, data, Some(sources), room);
-                        text.map_err(|e| e.of_file(kind, name))?.into_bytes()
-                    }
-                    false => Vec::new(),
-                },
-                true => template::expand(&spec.data.0, room, value).map_err(|e| e.of(kind, name))?,
-                false => spec.data.0.clone(),
+            let content = &spec.data.0;
+            let data = if !spec.template {
+                content.clone()
+            } else if template::is_simple(content) {
+                template::expand(content, remaining_bytes, |term| self.term_value(task, &env, term))
+                    .map_err(|e| e.of(kind, name))?
+            } else if run_go {
+                let (fields, sources) = go_inputs.get_or_insert_with(|| self.go_template_inputs(task));
+                go_template::run(content, fields, Some(sources), remaining_bytes)
+                    .map_err(|e| e.of_file(kind, name))?
+                    .into_bytes()
+            } else {
+                Vec::new()
             };
-            room = room.checked_sub(data.len()).ok_or_else(|| {
-                let message = format!("with the {kind} {name} the files of a task exceed {MAX_PER_TASK} bytes");
+
+            remaining_bytes = remaining_bytes.checked_sub(data.len()).ok_or_else(|| {
+                let message = format!("with the {kind} {name} the files of a task exceed {MAX_BYTES_PER_TASK} bytes");
                 ApiError::new(Code::Invalid, message, "use fewer or smaller secrets and configs")
             })?;
             files.push(TaskFile {
@@ -141,6 +156,7 @@ impl Files {
                 data: Payload(data),
             });
         }
+
         Ok(TaskFiles {
             files,
             registry_auth: self.registry_auth(task.spec)?,
@@ -148,7 +164,8 @@ impl Files {
         })
     }
 
-    fn for_go_templates(&self, task: &TaskContext<'_>) -> (gotmpl::Value, Arc<Sources>) {
+    /// Collects the fields, and the files and variables, that a task's Go templates may read.
+    fn go_template_inputs(&self, task: &TaskContext<'_>) -> (gotmpl::Value, Arc<Sources>) {
         let slot_name = EndpointId::task(task.service, task.slot);
         let run = Some(task.run.unwrap_or(slot_name.as_str()));
         let task = TaskContext { run, ..*task };
@@ -161,16 +178,23 @@ impl Files {
                 .collect(),
             ..Sources::default()
         };
-        // Targets come last, so they win over names.
-        let by_name = references(task.spec).map(|(kind, r)| (kind, &r.source, &r.source));
-        let by_target =
-            references(task.spec).map(|(kind, r)| (kind, r.target.as_ref().unwrap_or(&r.source), &r.source));
-        for (kind, key, name) in by_name.chain(by_target) {
-            let files = match kind {
-                FileKind::Secret => &mut sources.secrets,
-                FileKind::Config => &mut sources.configs,
-            };
-            files.extend(self.of(kind).get(name).map(|file| (key.clone(), file.spec.clone())));
+
+        // A template may name a file by its source or by its target. Targets come last, so they win.
+        for by_target in [false, true] {
+            for (kind, reference) in references(task.spec) {
+                let key = if by_target {
+                    target_name(reference)
+                } else {
+                    &reference.source
+                };
+                let files = match kind {
+                    FileKind::Secret => &mut sources.secrets,
+                    FileKind::Config => &mut sources.configs,
+                };
+                if let Some(file) = self.of(kind).get(&reference.source) {
+                    files.insert(key.clone(), file.spec.clone());
+                }
+            }
         }
         (task.data(), Arc::new(sources))
     }
@@ -182,17 +206,11 @@ impl Files {
             .transpose()
     }
 
-    /// Returns `None` for a file that the task does not reference.
-    fn value(&self, task: &TaskContext<'_>, env: &BTreeMap<&String, String>, term: Term) -> Option<Vec<u8>> {
+    /// Evaluates one substitution. Returns `None` for a file that the task does not reference.
+    fn term_value(&self, task: &TaskContext<'_>, env: &BTreeMap<&String, String>, term: Term) -> Option<Vec<u8>> {
         let text = match term {
             Term::File(kind, name) => {
-                let own = || {
-                    references(task.spec)
-                        .filter(|(k, _)| *k == kind)
-                        .map(|(_, reference)| reference)
-                };
-                let by_target = own().find(|r| *r.target.as_ref().unwrap_or(&r.source) == name);
-                let reference = by_target.or_else(|| own().find(|r| r.source == name))?;
+                let reference = find_reference(task.spec, kind, &name)?;
                 return Some(self.of(kind).get(&reference.source)?.spec.data.0.clone());
             }
             Term::Text(text) => return Some(text.into_bytes()),
@@ -200,6 +218,7 @@ impl Files {
             Term::Env(name) => env.get(&name).cloned(),
             other => task.value(other),
         };
+
         // Without a run, the slot stands in its place.
         let id = EndpointId::task(task.service, task.slot);
         Some(
@@ -229,9 +248,24 @@ pub fn placed_task<'a>(
     })
 }
 
+fn target_name(reference: &FileReference) -> &String {
+    reference.target.as_ref().unwrap_or(&reference.source)
+}
+
+/// Finds a service's secret or config by its target, or else by its source.
+fn find_reference<'a>(spec: &'a ServiceSpec, kind: FileKind, name: &str) -> Option<&'a FileReference> {
+    let references = match kind {
+        FileKind::Secret => &spec.run().secrets,
+        FileKind::Config => &spec.run().configs,
+    };
+    let by_target = references.iter().find(|reference| target_name(reference) == name);
+    by_target.or_else(|| references.iter().find(|reference| reference.source == name))
+}
+
+/// Lists the secrets, then the configs, that a service mounts.
 pub(crate) fn references(spec: &ServiceSpec) -> impl Iterator<Item = (FileKind, &FileReference)> {
-    let secrets = spec.run().secrets.iter().map(|r| (FileKind::Secret, r));
-    secrets.chain(spec.run().configs.iter().map(|r| (FileKind::Config, r)))
+    let secrets = spec.run().secrets.iter().map(|reference| (FileKind::Secret, reference));
+    secrets.chain(spec.run().configs.iter().map(|reference| (FileKind::Config, reference)))
 }
 
 /// The specifications that may start tasks without a further request. An open update may still roll back.
@@ -239,8 +273,12 @@ fn live_specs(service: &Service) -> impl Iterator<Item = &ServiceSpec> {
     let updating = service
         .rollout
         .as_ref()
-        .is_some_and(|r| r.is_open() && !r.is_rollback());
-    let pending = service.rollout.iter().flat_map(|r| &r.pending).map(|p| &*p.spec);
+        .is_some_and(|rollout| rollout.is_open() && !rollout.is_rollback());
+    let pending = service
+        .rollout
+        .iter()
+        .flat_map(|rollout| &rollout.pending)
+        .map(|pending| &*pending.spec);
     pending
         .chain(service.previous.as_deref().filter(|_| updating))
         .chain([&service.spec])
@@ -252,8 +290,10 @@ pub fn users(intent: &Intent, kind: FileKind) -> BTreeMap<&str, BTreeSet<&Name>>
     for (name, service) in &intent.services {
         for spec in live_specs(service) {
             let registry = spec.run().registry_secret.iter().map(|name| (FileKind::Secret, name));
-            let used = references(spec).map(|(kind, r)| (kind, &r.source)).chain(registry);
-            for (_, file) in used.filter(|(k, _)| *k == kind) {
+            let used = references(spec)
+                .map(|(kind, reference)| (kind, &reference.source))
+                .chain(registry);
+            for (_, file) in used.filter(|(other_kind, _)| *other_kind == kind) {
                 users.entry(file.as_str()).or_default().insert(name);
             }
         }

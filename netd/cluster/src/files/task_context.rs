@@ -1,4 +1,8 @@
-//! The values of a task's templates. A container gets Swarm's; a process keeps those of release 0.1.
+//! Supplies the values of a task's templates, such as `{{.Task.Slot}}`, and expands its settings.
+//!
+//! A *setting* is a text in the service's specification that may be a template: a variable, the hostname, or part of
+//! a mount. A task with an image is a container, and gets the values that Swarm would give. Any other is a process,
+//! and keeps those of release 0.1. A *run* is one start of a container; its id is `.Task.ID`.
 
 use model::{
     ApiError, Intent, Name, NodeId, ServiceSpec,
@@ -12,7 +16,7 @@ use super::{
     template::{Term, expand, sample},
 };
 
-/// Most bytes that fields add to one setting, and labels to all: `MAX_ARG_STRLEN` of linux/binfmts.h.
+/// The most bytes that fields may add to one setting, and labels to all: `MAX_ARG_STRLEN` of linux/binfmts.h.
 pub(crate) const MAX_GROWTH: usize = 128 << 10;
 
 /// Differs from [`TaskContext::SAMPLE_RUN`] in every character.
@@ -20,8 +24,10 @@ const OTHER_RUN: &str = "z012345678901234567890123";
 
 /// Whether a setting has only the substitutions of release 0.2.
 pub(crate) fn is_simple_setting(spec: &ServiceSpec, text: &str) -> bool {
+    if !text.contains("{{") {
+        return true;
+    }
     match spec.run().image {
-        _ if !text.contains("{{") => true,
         Some(_) => sample(text).is_ok(),
         None => plain::check(text).is_ok(),
     }
@@ -40,16 +46,17 @@ pub struct TaskContext<'a> {
 }
 
 impl TaskContext<'_> {
-    /// An id without a repeated character.
+    /// A trial id of a run. No character repeats, so each one reveals its position.
     pub(crate) const SAMPLE_RUN: &'static str = "abcdefghijklmnopqrstuvwxy";
 
-    /// `None` for a process.
+    /// Returns the ids that Swarm would give the task, or `None` for a process.
     pub fn ids(&self) -> Option<TaskIds> {
         self.spec.run().image.as_ref()?;
         let node = self.intent.meta(&ObjectKey::Node(self.node)).id;
         Some(TaskIds {
             service: self.intent.meta(&ObjectKey::Service(self.service.clone())).id,
             slot: match TaskIds::swarm_slot(self.spec, self.slot) {
+                // A task without a Swarm slot is named after its node.
                 0 => node.clone(),
                 slot => slot.to_string(),
             },
@@ -65,60 +72,50 @@ impl TaskContext<'_> {
     /// The settings with more than substitutions.
     pub(crate) fn go_settings(&self) -> impl Iterator<Item = &String> {
         let spec = self.spec;
-        let mounts = spec.run().mounts.iter().filter(|_| spec.run().image.is_some());
-        let of_mounts = mounts.flat_map(|m| {
-            m.labels
+        let is_container = spec.run().image.is_some();
+        let mounts = if is_container { &spec.run().mounts[..] } else { &[] };
+        let of_mounts = mounts.iter().flat_map(|mount| {
+            mount
+                .labels
                 .values()
-                .chain(m.driver_options.values())
-                .chain([&m.source, &m.target])
+                .chain(mount.driver_options.values())
+                .chain([&mount.source, &mount.target])
         });
         let all = spec.env.values().chain(&spec.hostname).chain(of_mounts);
         all.filter(|text| !is_simple_setting(spec, text))
     }
 
-    /// Fails if a template of this task does, which may depend on its slot or node.
+    /// Checks that all Go templates in the settings expand. That may depend on the task's slot or node.
     pub fn check_settings(&self) -> Result<(), ApiError> {
         self.go_settings().try_for_each(|text| self.try_fill(text).map(drop))
     }
 
     pub(crate) fn try_fill(&self, text: &str) -> Result<String, ApiError> {
-        match is_simple_setting(self.spec, text) {
-            true => Ok(self.substitute(text)),
-            false => self.evaluate(text).map_err(|e| e.of_setting(text)),
+        if is_simple_setting(self.spec, text) {
+            Ok(self.substitute(text))
+        } else {
+            self.evaluate(text).map_err(|e| e.of_setting(text))
         }
     }
 
-    /// Only the runner knows the id of the run. Two trial ids show where its characters go.
+    /// Expands a Go template. If the id of the run is unknown, the result has placeholders for the runner to fill.
     fn evaluate(&self, text: &str) -> Result<String, Failure> {
-        let with = |run| {
-            let data = TaskContext { run, ..*self }.data();
-            go_template::run(text.as_bytes(), &data, None, text.len() + MAX_GROWTH)
-        };
         if self.run.is_some() || self.spec.run().image.is_none() {
-            return with(self.run);
+            return self.render_for_run(text, self.run);
         }
-        let (one, other) = (with(Some(Self::SAMPLE_RUN))?, with(Some(OTHER_RUN))?);
-        let depends = || Failure::new("a setting may insert .Task.ID or a part of it, but not change or test it");
-        if one.len() != other.len() {
-            return Err(depends());
-        }
-        let mut out = String::new();
-        for pair in one.chars().zip(other.chars()) {
-            if pair.0 == pair.1 {
-                out.push(pair.0);
-                continue;
-            }
-            let index = Self::SAMPLE_RUN
-                .chars()
-                .zip(OTHER_RUN.chars())
-                .position(|of_ids| of_ids == pair);
-            out += &TaskIds::run_character_placeholder(index.ok_or_else(depends)?);
-        }
-        let whole: String = (0..OTHER_RUN.len()).map(TaskIds::run_character_placeholder).collect();
-        Ok(out.replace(&whole, TaskIds::RUN_PLACEHOLDER))
+
+        let with_sample = self.render_for_run(text, Some(Self::SAMPLE_RUN))?;
+        let with_other = self.render_for_run(text, Some(OTHER_RUN))?;
+        insert_run_placeholders(&with_sample, &with_other)
+            .ok_or_else(|| Failure::new("a setting may insert .Task.ID or a part of it, but not change or test it"))
     }
 
-    /// The fields for Go's templates.
+    fn render_for_run(&self, text: &str, run: Option<&str>) -> Result<String, Failure> {
+        let data = TaskContext { run, ..*self }.data();
+        go_template::run(text.as_bytes(), &data, None, text.len() + MAX_GROWTH)
+    }
+
+    /// Builds the fields for Go's templates.
     pub(super) fn data(&self) -> gotmpl::Value {
         let field = |term| string(&self.value(term).unwrap_or_default());
         let labels = self
@@ -131,17 +128,20 @@ impl TaskContext<'_> {
             ("Name", string(self.name())),
             ("Labels", map(labels)),
         ];
+
         let platform = map([("OS", field(Term::Os)), ("Architecture", field(Term::Architecture))]);
         let node = [
             ("ID", field(Term::NodeId)),
             ("Hostname", string(self.plain().hostname)),
             ("Platform", platform),
         ];
+
         let task = [
             ("ID", field(Term::TaskId)),
             ("Name", field(Term::TaskName)),
             ("Slot", field(Term::TaskSlot)),
         ];
+
         let slot = gotmpl::Value::Int(self.slot.into());
         map([
             ("Service", map(service)),
@@ -155,10 +155,12 @@ impl TaskContext<'_> {
         self.spec.spelling(self.service)
     }
 
+    /// Expands a template that has only substitutions.
     fn substitute(&self, text: &str) -> String {
         if self.spec.run().image.is_none() {
             return plain::fill(text, &self.plain());
         }
+
         let value = |term| Some(self.value(term).unwrap_or_default().into_bytes());
         let filled = expand(text.as_bytes(), text.len() + MAX_GROWTH, value);
         filled.map_or_else(
@@ -167,6 +169,7 @@ impl TaskContext<'_> {
         )
     }
 
+    /// The task's expanded hostname, if the service sets one.
     pub fn hostname(&self) -> Option<String> {
         let text = self.spec.hostname.as_deref()?;
         Some(match self.spec.run().image {
@@ -175,6 +178,7 @@ impl TaskContext<'_> {
         })
     }
 
+    /// The values for the templates of release 0.1.
     fn plain(&self) -> Fill<'_> {
         Fill {
             service: self.service,
@@ -184,6 +188,7 @@ impl TaskContext<'_> {
         }
     }
 
+    /// Evaluates a term. Returns `None` for files and variables, and if the label or the node is missing.
     pub(super) fn value(&self, term: Term) -> Option<String> {
         let machine = self.intent.nodes.get(&self.node).map(|node| &node.machine);
         let run = self.run.unwrap_or(TaskIds::RUN_PLACEHOLDER);
@@ -210,4 +215,27 @@ impl TaskContext<'_> {
             (Term::TaskId | Term::TaskName, None) => format!("{}.{}", self.service, self.slot),
         })
     }
+}
+
+/// Compares a template's output for the two trial ids, and puts a placeholder wherever a character of the id went.
+///
+/// Returns `None` if the outputs differ in any other way.
+fn insert_run_placeholders(with_sample: &str, with_other: &str) -> Option<String> {
+    if with_sample.len() != with_other.len() {
+        return None;
+    }
+
+    let mut text = String::new();
+    for (sample, other) in with_sample.chars().zip(with_other.chars()) {
+        if sample == other {
+            text.push(sample);
+            continue;
+        }
+        let mut id_characters = TaskContext::SAMPLE_RUN.chars().zip(OTHER_RUN.chars());
+        let index = id_characters.position(|pair| pair == (sample, other))?;
+        text += &TaskIds::run_character_placeholder(index);
+    }
+
+    let whole_id: String = (0..OTHER_RUN.len()).map(TaskIds::run_character_placeholder).collect();
+    Some(text.replace(&whole_id, TaskIds::RUN_PLACEHOLDER))
 }

@@ -1,6 +1,8 @@
-//! Templates in secrets, configs and the settings of containers: the substitutions of Go's text/template, with Swarm's fields and functions.
+//! Expands simple templates in secrets, configs and the settings of containers.
 //!
-//! `apply` runs this code, so it must accept the same templates for ever. `go_template` runs all others.
+//! They use only the substitutions of Go's text/template, with Swarm's fields and functions: `{{.Task.Slot}}` or
+//! `{{secret "key"}}`. The state machine runs this code when it replays the log, so it must accept the same
+//! templates for ever. `go_template` runs all others.
 
 use model::{ApiError, BadValue, Code, api::FileKind};
 
@@ -22,22 +24,33 @@ pub(crate) enum Term {
     Architecture,
 }
 
-/// It quotes nothing of the template.
+/// Where and why a template failed. It quotes nothing of the template, which may be secret.
 #[derive(Debug)]
 pub(crate) struct TemplateError {
     line: usize,
-    /// Otherwise the syntax is wrong.
-    unreferenced: bool,
+    cause: Cause,
+}
+
+#[derive(Debug)]
+enum Cause {
+    Syntax,
+    UnreferencedFile,
 }
 
 impl TemplateError {
+    fn at(template: &[u8], position: usize, cause: Cause) -> Self {
+        let line = template[..position].split(|byte| *byte == b'\n').count();
+        Self { line, cause }
+    }
+
+    /// Converts to the error that the user sees for the secret or config `name`.
     pub(crate) fn of(self, kind: FileKind, name: &str) -> ApiError {
-        let (why, hint) = match self.unreferenced {
-            true => (
+        let (why, hint) = match self.cause {
+            Cause::UnreferencedFile => (
                 "reads a secret or config that the service does not have",
                 "give it to the service with --secret or --config",
             ),
-            false => (
+            Cause::Syntax => (
                 "is not a template that netd supports",
                 r#"use {{secret "NAME"}}, {{config "NAME"}}, {{env "NAME"}} or a field such as {{.Task.Slot}}"#,
             ),
@@ -51,32 +64,37 @@ impl TemplateError {
 }
 
 /// Replaces each term by its `value`. Stops early once the result is longer than `limit` bytes.
+///
+/// `value` returns `None` for a file that the template may not read.
 pub(crate) fn expand(
     template: &[u8],
     limit: usize,
     value: impl Fn(Term) -> Option<Vec<u8>>,
 ) -> Result<Vec<u8>, TemplateError> {
-    let error = |at: usize, unreferenced| TemplateError {
-        line: template[..at].split(|b| *b == b'\n').count(),
-        unreferenced,
-    };
-    let mut rest = str::from_utf8(template).map_err(|e| error(e.valid_up_to(), false))?;
+    let mut rest = str::from_utf8(template).map_err(|e| TemplateError::at(template, e.valid_up_to(), Cause::Syntax))?;
     let mut out = Vec::new();
     while out.len() <= limit
         && let Some((before, inside)) = rest.split_once("{{")
     {
-        let at = template.len() - inside.len();
+        let position = template.len() - inside.len();
+        let error = |cause| TemplateError::at(template, position, cause);
+
+        // As in Go, `{{-` trims the white space before the term, and `-}}` that after it.
         let (before, inside) = match inside.strip_prefix('-') {
             Some(inside) => (before.trim_ascii_end(), inside),
             None => (before, inside),
         };
-        let (term, after) = term(inside.trim_ascii_start()).ok_or_else(|| error(at, false))?;
+        let (term, after) = parse_term(inside.trim_ascii_start()).ok_or_else(|| error(Cause::Syntax))?;
         let after = after.trim_ascii_start();
         let trimmed = after.strip_prefix("-}}").map(str::trim_ascii_start);
-        rest = trimmed.or(after.strip_prefix("}}")).ok_or_else(|| error(at, false))?;
+        rest = trimmed
+            .or(after.strip_prefix("}}"))
+            .ok_or_else(|| error(Cause::Syntax))?;
+
         out.extend_from_slice(before.as_bytes());
-        out.extend(value(term).ok_or_else(|| error(at, true))?);
+        out.extend(value(term).ok_or_else(|| error(Cause::UnreferencedFile))?);
     }
+
     out.extend_from_slice(rest.as_bytes());
     Ok(out)
 }
@@ -100,27 +118,30 @@ pub(crate) fn sample(text: &str) -> Result<String, BadValue> {
 }
 
 /// Returns the term at the start of `text`, and the text after it.
-fn term(text: &str) -> Option<(Term, &str)> {
+fn parse_term(text: &str) -> Option<(Term, &str)> {
     if let Some(comment) = text.strip_prefix("/*") {
         return Some((Term::Text(String::new()), comment.split_once("*/")?.1));
     }
+
     let (word, rest) = text.split_at(text.find(|c: char| !c.is_alphanumeric() && !"._".contains(c))?);
-    let (function, rest): (fn(String) -> Term, _) = match word {
+    // A function takes one string argument. Without a word, that string is a literal.
+    let (make_term, rest): (fn(String) -> Term, _) = match word {
         "" => (Term::Text, rest),
         "secret" => (|name| Term::File(FileKind::Secret, name), rest),
         "config" => (|name| Term::File(FileKind::Config, name), rest),
         "env" => (Term::Env, rest),
         "index" => (Term::Label, rest.trim_ascii_start().strip_prefix(".Service.Labels")?),
-        _ => return Some((field(word)?, rest)),
+        _ => return Some((parse_field(word)?, rest)),
     };
-    let (argument, rest) = string(rest.trim_ascii_start())?;
-    Some((function(argument), rest))
+    let (argument, rest) = parse_string(rest.trim_ascii_start())?;
+    Some((make_term(argument), rest))
 }
 
-fn field(word: &str) -> Option<Term> {
+fn parse_field(word: &str) -> Option<Term> {
     if let Some(label) = word.strip_prefix(".Service.Labels.") {
         return Some(Term::Label(label.to_owned()));
     }
+
     Some(match word {
         ".Node.Platform.OS" => Term::Os,
         ".Node.Platform.Architecture" => Term::Architecture,
@@ -138,8 +159,8 @@ fn field(word: &str) -> Option<Term> {
     })
 }
 
-/// Reads a string in double quotes or backquotes.
-fn string(text: &str) -> Option<(String, &str)> {
+/// Reads a string in double quotes or backquotes, and returns it with the text after it.
+fn parse_string(text: &str) -> Option<(String, &str)> {
     if let Some(raw) = text.strip_prefix('`') {
         return raw.split_once('`').map(|(string, rest)| (string.to_owned(), rest));
     }

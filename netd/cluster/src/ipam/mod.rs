@@ -1,4 +1,8 @@
 //! Allocation of numbers and addresses. Each is unique while in use, and quarantined afterwards.
+//!
+//! The state machine takes VNIs, VIPs, address blocks and service indices from a [`Pool`]. `subnets` validates and
+//! picks the subnets of networks. Quarantines count in *log time*, the timestamps of the commands in the Raft log,
+//! so that every manager reaches the same result without a clock.
 
 mod pool;
 mod subnets;

@@ -1,12 +1,16 @@
+//! A pool of numbers, such as VNIs or the offsets of VIPs, which is part of the replicated state.
+//!
+//! A released number is quarantined, because lagging nodes may still use it for its former holder. All times are log
+//! time: the timestamps of the commands in the Raft log.
+
 use std::collections::{BTreeSet, VecDeque};
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 
 use crate::fault_injection::{self, Mutant};
 
-/// A recovery quarantines half of a pool number by number, if that half is at most this large (blocks and VIPs of a
-/// network).
-const SMALL: u32 = 1 << 16;
+/// The most numbers that [`Pool::begin_anew`] quarantines one by one. It covers the blocks and VIPs of a network.
+const MAX_QUARANTINED_ON_RECOVERY: u32 = 1 << 16;
 
 /// Allocates numbers from a range round-robin. A number is reused as late as possible, and never during its quarantine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -16,28 +20,33 @@ pub struct Pool {
     low: u32,
     /// The lowest number that is allocated automatically.
     first: u32,
+    /// The exclusive end of the range.
     end: u32,
+    /// Where the search for a free number starts.
     next: u32,
     used: BTreeSet<u32>,
-    /// Quarantined numbers, sorted by expiry: a pool's quarantines are equally long, and log time never goes back.
-    resting: VecDeque<(u64, u32)>,
-    /// The numbers of `resting`.
-    rests: BTreeSet<u32>,
+    /// The end of each quarantine with its number, sorted by that end: a pool's quarantines are equally long, and log
+    /// time never goes back.
+    #[serde(rename = "resting")]
+    expiries: VecDeque<(u64, u32)>,
+    /// The numbers of `expiries`.
+    #[serde(rename = "rests")]
+    quarantined: BTreeSet<u32>,
 }
 
 impl Serialize for Pool {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        Pool::serialize(self, to)
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        Pool::serialize(self, serializer)
     }
 }
 
 /// Validates the pool, because snapshots are untrusted input.
 impl<'de> Deserialize<'de> for Pool {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        let pool = Pool::deserialize(from)?;
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let pool = Pool::deserialize(deserializer)?;
         let in_order = pool.low <= pool.first && (pool.first..=pool.end).contains(&pool.next);
         let within = |n: &u32| (pool.low..pool.end).contains(n);
-        if !in_order || !pool.used.iter().chain(&pool.rests).all(within) {
+        if !in_order || !pool.used.iter().chain(&pool.quarantined).all(within) {
             return Err(D::Error::custom("a pool holds numbers outside its range"));
         }
         Ok(pool)
@@ -54,7 +63,7 @@ pub enum NumberError {
 }
 
 impl Pool {
-    /// The numbers `first..end`, none in use.
+    /// Creates a pool in which all numbers of `range` are free.
     pub fn new(range: std::ops::Range<u32>) -> Pool {
         Pool {
             low: range.start,
@@ -62,8 +71,8 @@ impl Pool {
             end: range.end,
             next: range.start,
             used: BTreeSet::new(),
-            resting: VecDeque::new(),
-            rests: BTreeSet::new(),
+            expiries: VecDeque::new(),
+            quarantined: BTreeSet::new(),
         }
     }
 
@@ -83,25 +92,25 @@ impl Pool {
         self.take_if(now_ms, |_| true)
     }
 
-    /// Like [`Pool::take`], limited to numbers that satisfy `good`.
-    pub fn take_if(&mut self, now_ms: u64, good: impl Fn(u32) -> bool) -> Option<u32> {
-        self.wake(now_ms);
-        let got = self
-            .free(self.next, self.end, &good)
-            .or_else(|| self.free(self.first, self.next, &good))?;
-        self.used.insert(got);
-        self.next = if got + 1 < self.end { got + 1 } else { self.first };
-        Some(got)
+    /// Like [`Pool::take`], limited to numbers that satisfy `accept`.
+    pub fn take_if(&mut self, now_ms: u64, accept: impl Fn(u32) -> bool) -> Option<u32> {
+        self.expire_quarantines(now_ms);
+        let number = self
+            .find_free(self.next, self.end, &accept)
+            .or_else(|| self.find_free(self.first, self.next, &accept))?;
+        self.used.insert(number);
+        self.next = if number + 1 < self.end { number + 1 } else { self.first };
+        Some(number)
     }
 
-    /// The lowest number in `from..to` that is unused, not quarantined and `good`.
-    fn free(&self, from: u32, to: u32, good: impl Fn(u32) -> bool) -> Option<u32> {
+    /// Finds the lowest number in `from..to` that is unused, not quarantined and accepted.
+    fn find_free(&self, from: u32, to: u32, accept: impl Fn(u32) -> bool) -> Option<u32> {
         if from >= to {
             return None;
         }
         let mut used = self.used.range(from..to).copied().peekable();
-        let mut rests = self.rests.range(from..to).copied().peekable();
-        (from..to).find(|n| used.next_if_eq(n).is_none() && rests.next_if_eq(n).is_none() && good(*n))
+        let mut quarantined = self.quarantined.range(from..to).copied().peekable();
+        (from..to).find(|n| used.next_if_eq(n).is_none() && quarantined.next_if_eq(n).is_none() && accept(*n))
     }
 
     /// Allocates this specific number.
@@ -112,8 +121,9 @@ impl Pool {
         if self.used.contains(&number) {
             return Err(NumberError::Used);
         }
-        self.wake(now_ms);
-        if let Some((until, _)) = self.resting.iter().find(|r| r.1 == number) {
+
+        self.expire_quarantines(now_ms);
+        if let Some((until, _)) = self.expiries.iter().find(|(_, other)| *other == number) {
             return Err(NumberError::Resting(until.saturating_sub(now_ms)));
         }
         self.used.insert(number);
@@ -121,9 +131,10 @@ impl Pool {
     }
 
     /// Allocates this number even during its quarantine, for the holder that the quarantine protects.
+    /// Returns `false` if it is in use or out of range.
     pub(crate) fn reclaim(&mut self, number: u32) -> bool {
-        if self.rests.remove(&number) {
-            self.resting.retain(|(_, resting)| *resting != number);
+        if self.quarantined.remove(&number) {
+            self.expiries.retain(|(_, other)| *other != number);
         }
         (self.low..self.end).contains(&number) && self.used.insert(number)
     }
@@ -135,17 +146,18 @@ impl Pool {
         }
     }
 
-    /// Releases a number and quarantines it for `rest_ms`.
-    pub fn release(&mut self, number: u32, now_ms: u64, rest_ms: u64) {
-        let rest_ms = match fault_injection::on(Mutant::NoQuarantine) {
-            true => 0,
-            false => rest_ms,
+    /// Releases a number and quarantines it for `quarantine_ms`.
+    pub fn release(&mut self, number: u32, now_ms: u64, quarantine_ms: u64) {
+        let quarantine_ms = if fault_injection::on(Mutant::NoQuarantine) {
+            0
+        } else {
+            quarantine_ms
         };
+
         if self.used.remove(&number) {
-            self.resting.push_back((now_ms.saturating_add(rest_ms), number));
-            self.rests.insert(number);
+            self.quarantine(number, now_ms.saturating_add(quarantine_ms));
         }
-        self.wake(now_ms);
+        self.expire_quarantines(now_ms);
     }
 
     /// Undoes [`Pool::take`] or [`Pool::claim`]. No one saw the number, so it needs no quarantine.
@@ -154,40 +166,51 @@ impl Pool {
     }
 
     /// Resumes from an outdated state, where the numbers from `next` on may be in use. Skips half of the range. A small
-    /// pool wraps around soon, so it also quarantines the skipped numbers for `rest_ms`.
-    pub fn begin_anew(&mut self, now_ms: u64, rest_ms: u64) {
-        self.wake(now_ms);
+    /// pool wraps around soon, so it also quarantines the skipped numbers for `quarantine_ms`.
+    pub fn begin_anew(&mut self, now_ms: u64, quarantine_ms: u64) {
+        self.expire_quarantines(now_ms);
+
         let half = self.size() / 2;
-        let ahead = |n: u32, by: u32| {
-            // Wrap around at the end of the range.
-            let left = self.end - n;
-            if by < left { n + by } else { self.first + (by - left) }
-        };
-        if half <= SMALL {
-            let near = (0..half).map(|by| ahead(self.next, by));
-            let near: Vec<u32> = near
-                .filter(|n| !self.used.contains(n) && !self.rests.contains(n))
-                .collect();
-            for n in near {
-                self.resting.push_back((now_ms.saturating_add(rest_ms), n));
-                self.rests.insert(n);
+        if half <= MAX_QUARANTINED_ON_RECOVERY {
+            for distance in 0..half {
+                let number = self.ahead_of_next(distance);
+                if !self.used.contains(&number) && !self.quarantined.contains(&number) {
+                    self.quarantine(number, now_ms.saturating_add(quarantine_ms));
+                }
             }
         }
-        self.next = ahead(self.next, half);
+        self.next = self.ahead_of_next(half);
     }
 
+    /// The number that lies `distance` after `next`, wrapping around at the end of the range.
+    fn ahead_of_next(&self, distance: u32) -> u32 {
+        let until_end = self.end - self.next;
+        if distance < until_end {
+            self.next + distance
+        } else {
+            self.first + (distance - until_end)
+        }
+    }
+
+    fn quarantine(&mut self, number: u32, until_ms: u64) {
+        self.expiries.push_back((until_ms, number));
+        self.quarantined.insert(number);
+    }
+
+    /// How many numbers are allocated.
     pub fn used(&self) -> usize {
         self.used.len()
     }
 
     /// How many numbers are free for certain. Some quarantines may have ended too.
     pub(crate) fn available(&self) -> u32 {
-        self.size().saturating_sub((self.used.len() + self.rests.len()) as u32)
+        self.size()
+            .saturating_sub((self.used.len() + self.quarantined.len()) as u32)
     }
 
     /// The quarantined numbers, each with the remaining ms.
     pub(crate) fn quarantined(&self, now_ms: u64) -> impl Iterator<Item = (u32, u64)> {
-        let lasting = self.resting.iter().filter(move |(until, _)| *until > now_ms);
+        let lasting = self.expiries.iter().filter(move |(until, _)| *until > now_ms);
         lasting.map(move |(until, number)| (*number, until - now_ms))
     }
 
@@ -196,11 +219,12 @@ impl Pool {
         self.end - self.first
     }
 
-    fn wake(&mut self, now_ms: u64) {
-        while self.resting.front().is_some_and(|r| r.0 <= now_ms) {
-            if let Some((_, n)) = self.resting.pop_front() {
-                self.rests.remove(&n);
-            }
+    fn expire_quarantines(&mut self, now_ms: u64) {
+        while let Some(&(until, number)) = self.expiries.front()
+            && until <= now_ms
+        {
+            self.expiries.pop_front();
+            self.quarantined.remove(&number);
         }
     }
 }

@@ -1,7 +1,10 @@
+//! Validates the subnets that users give to networks, and picks free ones from the cluster's address pools.
+
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
+/// Why a network cannot use a subnet.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SubnetError {
     /// Prefix too short or too long.
@@ -38,67 +41,75 @@ const RESERVED6: [(Ipv6Addr, u8); 4] = [
 ];
 
 /// Whether two subnets of one family share an address.
-fn overlap4(a: Ipv4Net, b: Ipv4Net) -> bool {
+fn overlaps_v4(a: Ipv4Net, b: Ipv4Net) -> bool {
     a.contains(&b) || b.contains(&a)
 }
 
-fn overlap6(a: Ipv6Net, b: Ipv6Net) -> bool {
+fn overlaps_v6(a: Ipv6Net, b: Ipv6Net) -> bool {
     a.contains(&b) || b.contains(&a)
 }
 
 /// Checks the form of an IPv4 subnet: prefix `min..=max`, no host bits, not reserved.
-pub fn check_v4(n: Ipv4Net, min: u8, max: u8) -> Result<(), SubnetError> {
-    if !(min..=max).contains(&n.prefix_len()) {
+pub fn check_v4(subnet: Ipv4Net, min: u8, max: u8) -> Result<(), SubnetError> {
+    if !(min..=max).contains(&subnet.prefix_len()) {
         return Err(SubnetError::Prefix { min, max });
     }
-    if n.trunc() != n {
-        return Err(SubnetError::HostBits(n.trunc().into()));
+    if subnet.trunc() != subnet {
+        return Err(SubnetError::HostBits(subnet.trunc().into()));
     }
-    for r in RESERVED4.map(|(a, p)| Ipv4Net::new_assert(a, p)) {
-        if overlap4(n, r) {
-            return Err(SubnetError::Reserved(r.into()));
+
+    for reserved in RESERVED4.map(|(address, prefix)| Ipv4Net::new_assert(address, prefix)) {
+        if overlaps_v4(subnet, reserved) {
+            return Err(SubnetError::Reserved(reserved.into()));
         }
     }
     Ok(())
 }
 
-/// Checks the form of an IPv6 subnet.
-pub fn check_v6(n: Ipv6Net, min: u8, max: u8) -> Result<(), SubnetError> {
-    if !(min..=max).contains(&n.prefix_len()) {
+/// Checks an IPv6 subnet like [`check_v4`].
+pub fn check_v6(subnet: Ipv6Net, min: u8, max: u8) -> Result<(), SubnetError> {
+    if !(min..=max).contains(&subnet.prefix_len()) {
         return Err(SubnetError::Prefix { min, max });
     }
-    if n.trunc() != n {
-        return Err(SubnetError::HostBits(n.trunc().into()));
+    if subnet.trunc() != subnet {
+        return Err(SubnetError::HostBits(subnet.trunc().into()));
     }
-    for r in RESERVED6.map(|(a, p)| Ipv6Net::new_assert(a, p)) {
-        if overlap6(n, r) {
-            return Err(SubnetError::Reserved(r.into()));
+
+    for reserved in RESERVED6.map(|(address, prefix)| Ipv6Net::new_assert(address, prefix)) {
+        if overlaps_v6(subnet, reserved) {
+            return Err(SubnetError::Reserved(reserved.into()));
         }
     }
     Ok(())
 }
 
 /// Picks the next subnet of length `mask` that overlaps none of `taken`, searching round-robin from index `from`. A
-/// pool smaller than that counts as one subnet. Also returns the next index.
+/// pool smaller than that counts as one subnet.
+///
+/// Returns the subnet and the index at which the next search should start, or `None` if the pool is exhausted.
 pub fn pick_v4(pool: Ipv4Net, mask: u8, from: u32, taken: &[Ipv4Net]) -> Option<(Ipv4Net, u32)> {
     let prefix = mask.clamp(pool.prefix_len(), 32);
-    let slices = 1u32.checked_shl(u32::from(prefix - pool.prefix_len()))?;
-    (0..slices).find_map(|i| {
-        let at = (from % slices + i) % slices;
-        let base = u32::from(pool.network()).checked_add(at.checked_shl(32 - u32::from(prefix))?)?;
+    let subnet_count = 1u32.checked_shl(u32::from(prefix - pool.prefix_len()))?;
+
+    (0..subnet_count).find_map(|i| {
+        let index = (from % subnet_count + i) % subnet_count;
+        let base = u32::from(pool.network()).checked_add(index.checked_shl(32 - u32::from(prefix))?)?;
         let net = Ipv4Net::new(base.into(), prefix).ok()?;
-        (!taken.iter().any(|t| overlap4(*t, net))).then_some((net, (at + 1) % slices))
+        let is_free = !taken.iter().any(|other| overlaps_v4(*other, net));
+        is_free.then_some((net, (index + 1) % subnet_count))
     })
 }
 
-/// The next free /64 of a ULA prefix (/48: 65,536 of them), as [`pick_v4`].
+/// Picks the next free /64 of a ULA prefix, like [`pick_v4`]. It considers at most the 2^16 subnets of a /48.
 pub fn pick_v6(ula: Ipv6Net, from: u32, taken: &[Ipv6Net]) -> Option<(Ipv6Net, u32)> {
     let bits = 64u8.checked_sub(ula.prefix_len())?.min(16);
-    let slices = 1u32 << bits;
-    (0..slices).find_map(|i| {
-        let at = (from % slices + i) % slices;
-        let base = u128::from(ula.network()) | (u128::from(at) << 64);
+    let subnet_count = 1u32 << bits;
+
+    (0..subnet_count).find_map(|i| {
+        let index = (from % subnet_count + i) % subnet_count;
+        let base = u128::from(ula.network()) | (u128::from(index) << 64);
         let net = Ipv6Net::new(base.into(), 64).ok()?;
-        (!taken.iter().any(|t| overlap6(*t, net))).then_some((net, (at + 1) % slices))
+        let is_free = !taken.iter().any(|other| overlaps_v6(*other, net));
+        is_free.then_some((net, (index + 1) % subnet_count))
     })
 }

@@ -1,5 +1,8 @@
 //! Parses and evaluates constraints and spread keys: `node.labels.zone==a`, `node.hostname!=db*`,
 //! `node.platform.arch==/x86.*/`.
+//!
+//! A constraint compares a [`NodeAttribute`] with a text, a glob, a regular expression or an IP prefix, and so
+//! limits the nodes that may run a service. A spread key is an attribute alone.
 
 use std::{borrow::Cow, net::IpAddr};
 
@@ -8,14 +11,14 @@ use model::{
     NodeId,
     api::EngineDescription,
     intent::{Node, Role},
-    spec::image::kernel_architecture as arch,
+    spec::image::kernel_architecture,
 };
 use regex_lite::{Regex, RegexBuilder};
 
 /// Maximum length of an expression, in bytes.
-const MAX_TEXT: usize = 512;
+const MAX_EXPRESSION_BYTES: usize = 512;
 /// Maximum size of a compiled regex, in bytes. Bounds the cost of a match.
-const MAX_REGEX: usize = 64 << 10;
+const MAX_REGEX_BYTES: usize = 64 << 10;
 
 /// Start of the key for a label of the node's Docker engine.
 pub const ENGINE_LABELS: &str = "engine.labels.";
@@ -27,7 +30,7 @@ pub struct BadExpr {
     pub hint: String,
 }
 
-fn bad(message: impl Into<String>, hint: impl Into<String>) -> BadExpr {
+fn bad_expr(message: impl Into<String>, hint: impl Into<String>) -> BadExpr {
     BadExpr {
         message: message.into(),
         hint: hint.into(),
@@ -60,6 +63,7 @@ impl NodeAttribute {
         if let Some(label) = text.strip_prefix(ENGINE_LABELS).filter(|label| !label.is_empty()) {
             return Ok(NodeAttribute::EngineLabel(label.to_owned()));
         }
+
         Ok(match text {
             "node.id" => NodeAttribute::Id,
             "node.hostname" => NodeAttribute::Hostname,
@@ -76,25 +80,29 @@ impl NodeAttribute {
 
     /// The node's value, or `None` if it is unset or not yet reported.
     pub fn of<'n>(&self, id: NodeId, node: &'n Node, engine: Option<&'n EngineDescription>) -> Option<Cow<'n, str>> {
-        let told = |s: &'n str| (!s.is_empty()).then_some(Cow::Borrowed(s));
         match self {
             NodeAttribute::Id => Some(id.plain().into()),
-            NodeAttribute::Hostname => told(&node.hostname),
+            NodeAttribute::Hostname => non_empty(&node.hostname),
             NodeAttribute::Role => Some(match node.role {
                 Role::Manager => "manager".into(),
                 Role::Worker => "worker".into(),
             }),
             NodeAttribute::Address => node.machine.address.map(|a| a.to_string().into()),
-            NodeAttribute::Os => told(&node.machine.os),
-            NodeAttribute::Arch => told(&node.machine.arch),
+            NodeAttribute::Os => non_empty(&node.machine.os),
+            NodeAttribute::Arch => non_empty(&node.machine.arch),
             NodeAttribute::Label(label) => node.labels.get(label).map(|v| v.as_str().into()),
             NodeAttribute::EngineLabel(label) => engine?.labels.get(label).map(|v| v.as_str().into()),
         }
     }
 }
 
+fn non_empty(text: &str) -> Option<Cow<'_, str>> {
+    (!text.is_empty()).then_some(Cow::Borrowed(text))
+}
+
+/// The error for a text that names no [`NodeAttribute`].
 pub(crate) fn unknown_key(text: &str) -> BadExpr {
-    bad(
+    bad_expr(
         format!("{text:?} is nothing that a node has"),
         "node.labels.NAME, engine.labels.NAME, node.hostname, node.id, node.role, node.address, node.platform.os or node.platform.arch",
     )
@@ -113,110 +121,139 @@ enum Value {
 #[derive(Debug, Clone)]
 pub struct Constraint {
     key: NodeAttribute,
+    /// `true` for `==`, `false` for `!=`.
     equal: bool,
     value: Value,
 }
 
 impl Constraint {
+    /// Parses `KEY==VALUE` or `KEY!=VALUE`. The first operator counts, so the value may contain more.
     pub fn parse(text: &str) -> Result<Constraint, BadExpr> {
         const EXAMPLES: &str = "node.labels.zone==a, node.hostname!=db*, node.platform.arch==/x86.*/";
-        if text.len() > MAX_TEXT {
-            return Err(bad(
-                format!("a constraint is longer than {MAX_TEXT} characters"),
+        if text.len() > MAX_EXPRESSION_BYTES {
+            return Err(bad_expr(
+                format!("a constraint is longer than {MAX_EXPRESSION_BYTES} characters"),
                 EXAMPLES,
             ));
         }
-        let at = [text.find("=="), text.find("!=")].into_iter().flatten().min();
-        let Some(at) = at else {
-            return Err(bad(format!("the constraint {text:?} has neither == nor !="), EXAMPLES));
+
+        let operator_at = [text.find("=="), text.find("!=")].into_iter().flatten().min();
+        let Some(operator_at) = operator_at else {
+            return Err(bad_expr(
+                format!("the constraint {text:?} has neither == nor !="),
+                EXAMPLES,
+            ));
         };
-        let (key, rest) = text.split_at(at);
+        let (key, rest) = text.split_at(operator_at);
         let (op, value) = rest.split_at(2);
+
         let key = NodeAttribute::parse(key.trim())?;
         let value = value.trim();
         if value.is_empty() {
-            return Err(bad(format!("the constraint {text:?} compares with nothing"), EXAMPLES));
+            return Err(bad_expr(
+                format!("the constraint {text:?} compares with nothing"),
+                EXAMPLES,
+            ));
         }
+
         Ok(Constraint {
             equal: op == "==",
-            value: value_of(&key, value)?,
+            value: parse_value(&key, value)?,
             key,
         })
     }
 
     /// Evaluates the constraint. A missing attribute equals no value. `any_case` does not apply to patterns.
     pub fn holds(&self, id: NodeId, node: &Node, engine: Option<&EngineDescription>, any_case: bool) -> bool {
-        let same = match &self.value {
-            Value::Net(net) => node.machine.address.is_some_and(|a| net.contains(&a)),
-            value => self.key.of(id, node, engine).is_some_and(|has| match value {
-                Value::Text(text) => {
-                    has == text.as_str()
-                        || (any_case && has.eq_ignore_ascii_case(text))
-                        || (self.key == NodeAttribute::Arch && arch(&has) == arch(text))
-                }
-                Value::Glob(pattern) => glob(pattern.as_bytes(), has.as_bytes()),
-                Value::Regex(regex) => regex.is_match(&has),
-                Value::Net(_) => false,
-            }),
+        let matches = match &self.value {
+            Value::Net(net) => node.machine.address.is_some_and(|address| net.contains(&address)),
+            _ => self
+                .key
+                .of(id, node, engine)
+                .is_some_and(|actual| self.matches_text(&actual, any_case)),
         };
-        same == self.equal
+        matches == self.equal
+    }
+
+    fn matches_text(&self, actual: &str, any_case: bool) -> bool {
+        match &self.value {
+            Value::Text(expected) => {
+                actual == expected
+                    || (any_case && actual.eq_ignore_ascii_case(expected))
+                    || (self.key == NodeAttribute::Arch && kernel_architecture(actual) == kernel_architecture(expected))
+            }
+            Value::Glob(pattern) => matches_glob(pattern.as_bytes(), actual.as_bytes()),
+            Value::Regex(regex) => regex.is_match(actual),
+            Value::Net(_) => false,
+        }
     }
 }
 
-fn value_of(key: &NodeAttribute, value: &str) -> Result<Value, BadExpr> {
+fn parse_value(key: &NodeAttribute, value: &str) -> Result<Value, BadExpr> {
     if let Some(pattern) = value.strip_prefix('/').and_then(|v| v.strip_suffix('/')) {
-        let regex = RegexBuilder::new(pattern).size_limit(MAX_REGEX).build();
+        let regex = RegexBuilder::new(pattern).size_limit(MAX_REGEX_BYTES).build();
         return regex
             .map(Value::Regex)
-            .map_err(|e| bad(format!("/{pattern}/ is no regular expression: {e}"), "/^db[0-9]+$/"));
+            .map_err(|e| bad_expr(format!("/{pattern}/ is no regular expression: {e}"), "/^db[0-9]+$/"));
     }
+
     if *key == NodeAttribute::Address {
-        let one = value.parse::<IpAddr>().map(IpNet::from);
-        return value.parse::<IpNet>().or(one).map(Value::Net).map_err(|_| {
-            bad(
+        let single_address = value.parse::<IpAddr>().map(IpNet::from);
+        return value.parse::<IpNet>().or(single_address).map(Value::Net).map_err(|_| {
+            bad_expr(
                 format!("{value:?} is neither an address nor a prefix"),
                 "node.address==198.51.100.0/24",
             )
         });
     }
+
     if value.contains(['*', '?']) {
         return Ok(Value::Glob(value.to_owned()));
     }
     if *key == NodeAttribute::Role && !matches!(value, "manager" | "worker") {
-        return Err(bad(
+        return Err(bad_expr(
             format!("{value:?} is not a role: a node is a manager or a worker"),
             "node.role==worker",
         ));
     }
-    let id = NodeId::certain(value).filter(|_| *key == NodeAttribute::Id);
-    Ok(Value::Text(id.map_or_else(|| value.to_owned(), NodeId::plain)))
+
+    if *key == NodeAttribute::Id
+        && let Some(id) = NodeId::certain(value)
+    {
+        return Ok(Value::Text(id.plain()));
+    }
+    Ok(Value::Text(value.to_owned()))
 }
 
 /// Matches with `*` (any sequence) and `?` (any byte). Takes at most the product of both lengths in steps.
-fn glob(pattern: &[u8], text: &[u8]) -> bool {
-    let (mut p, mut t) = (0, 0);
-    let mut star: Option<(usize, usize)> = None;
-    while t < text.len() {
-        match pattern.get(p) {
+fn matches_glob(pattern: &[u8], text: &[u8]) -> bool {
+    let mut pattern_at = 0;
+    let mut text_at = 0;
+    // The position of the latest `*`, and the end of the text that it has consumed.
+    let mut last_star: Option<(usize, usize)> = None;
+    while text_at < text.len() {
+        match pattern.get(pattern_at) {
             Some(b'*') => {
-                star = Some((p, t));
-                p += 1;
+                last_star = Some((pattern_at, text_at));
+                pattern_at += 1;
             }
-            Some(c) if *c == b'?' || *c == text[t] => {
-                p += 1;
-                t += 1;
+            Some(c) if *c == b'?' || *c == text[text_at] => {
+                pattern_at += 1;
+                text_at += 1;
             }
-            _ => match &mut star {
+            _ => match &mut last_star {
                 // Backtrack: the last star consumes one more byte.
-                Some((at, upto)) => {
-                    *upto += 1;
-                    (p, t) = (*at + 1, *upto);
+                Some((star_at, matched_until)) => {
+                    *matched_until += 1;
+                    pattern_at = *star_at + 1;
+                    text_at = *matched_until;
                 }
                 None => return false,
             },
         }
     }
-    pattern[p..].iter().all(|c| *c == b'*')
+
+    pattern[pattern_at..].iter().all(|c| *c == b'*')
 }
 
 #[cfg(test)]
@@ -299,7 +336,9 @@ mod tests {
     #[test]
     fn globs_end() {
         let many = "*a".repeat(200);
-        assert!(!glob(many.as_bytes(), "a".repeat(150).as_bytes()));
-        assert!(glob(b"**", b"") && glob(b"", b"") && !glob(b"", b"a") && glob(b"a*", b"a"));
+        assert!(!matches_glob(many.as_bytes(), "a".repeat(150).as_bytes()));
+        assert!(
+            matches_glob(b"**", b"") && matches_glob(b"", b"") && !matches_glob(b"", b"a") && matches_glob(b"a*", b"a")
+        );
     }
 }

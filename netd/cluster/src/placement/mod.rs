@@ -1,5 +1,8 @@
 //! Places a service's slots, as a pure function of the current placement and the nodes.
 //!
+//! A *slot* is the numbered place of one task, and a *placement* maps each node to its ranges of slots. The state
+//! machine calls [`place`] while it applies a command, so every manager must compute the same result.
+//!
 //! **Filters** run in this order. The first one that rejects a node is reported as the reason.
 //!
 //! 1. *health*: the node is not down. Otherwise its slots move.
@@ -71,22 +74,22 @@ pub struct NodeLoad {
 }
 
 impl NodeLoad {
-    /// Adds `tasks` that reserve `each`.
-    pub fn add(&mut self, tasks: u32, each: Resources) {
+    /// Adds `tasks` that reserve `per_task`.
+    pub fn add(&mut self, tasks: u32, per_task: Resources) {
         let n = u64::from(tasks);
         self.tasks = self.tasks.saturating_add(n);
-        let sum = |a: u64, b: u64| a.saturating_add(b.saturating_mul(n));
-        self.reserved.cpu_milli = sum(self.reserved.cpu_milli, each.cpu_milli);
-        self.reserved.memory = sum(self.reserved.memory, each.memory);
+        let reserved = &mut self.reserved;
+        reserved.cpu_milli = reserved.cpu_milli.saturating_add(per_task.cpu_milli.saturating_mul(n));
+        reserved.memory = reserved.memory.saturating_add(per_task.memory.saturating_mul(n));
     }
 
-    /// Removes `tasks` that reserve `each`.
-    pub fn sub(&mut self, tasks: u32, each: Resources) {
+    /// Removes `tasks` that reserve `per_task`.
+    pub fn sub(&mut self, tasks: u32, per_task: Resources) {
         let n = u64::from(tasks);
         self.tasks = self.tasks.saturating_sub(n);
-        let less = |a: u64, b: u64| a.saturating_sub(b.saturating_mul(n));
-        self.reserved.cpu_milli = less(self.reserved.cpu_milli, each.cpu_milli);
-        self.reserved.memory = less(self.reserved.memory, each.memory);
+        let reserved = &mut self.reserved;
+        reserved.cpu_milli = reserved.cpu_milli.saturating_sub(per_task.cpu_milli.saturating_mul(n));
+        reserved.memory = reserved.memory.saturating_sub(per_task.memory.saturating_mul(n));
     }
 }
 
@@ -108,6 +111,12 @@ pub struct OtherService<'a> {
     pub exists: bool,
     /// Where its slots are; `None`: nowhere.
     pub placed: Option<&'a Placed>,
+}
+
+impl OtherService<'_> {
+    fn is_on(&self, node: NodeId) -> bool {
+        self.placed.is_some_and(|placed| placed.contains_key(&node))
+    }
 }
 
 /// A service to place.
@@ -136,7 +145,8 @@ pub struct PlacementRequest<'a> {
     pub any_case: bool,
     /// Platforms of the image; empty: any.
     pub platforms: BTreeSet<String>,
-    /// Whether slots leave nodes of other platforms. If no node has one, an update to such an image would stop all tasks.
+    /// Whether slots leave nodes of other platforms. It is off if no node can run the image, because an update to
+    /// that image would otherwise stop all tasks.
     pub platforms_evict: bool,
     /// The nodes' engines, if the service depends on them.
     pub engines: BTreeMap<NodeId, EngineDescription>,
@@ -189,32 +199,57 @@ pub struct SlotMove {
 impl SlotMove {
     /// The moves that turn `before` into `after`.
     pub fn between(before: &Placed, after: &Placed) -> Vec<SlotMove> {
-        let flat = |placed: &Placed| {
-            let mut all: Vec<((u32, u32), NodeId)> = placed
-                .iter()
-                .flat_map(|(id, s)| s.0.iter().map(|r| (*r, *id)))
-                .collect();
-            all.sort_unstable();
-            all
-        };
-        let mut out = Vec::new();
-        for m in moves(&flat(before), &flat(after), u32::MAX) {
-            if m.to.is_some_and(|to| to != m.from) {
-                append_move(&mut out, m);
+        let mut moves = Vec::new();
+        for step in derive_moves(&sorted_ranges(before), &sorted_ranges(after), u32::MAX) {
+            if step.to.is_some_and(|to| to != step.from) {
+                append_move(&mut moves, step);
             }
         }
-        out
+        moves
     }
+}
+
+/// The slots `first..=last` on one node. Ordered by slot.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct NodeRange {
+    first: u32,
+    last: u32,
+    node: NodeId,
+}
+
+fn ranges_on(node: NodeId, slots: &SlotSet) -> impl Iterator<Item = NodeRange> {
+    slots
+        .0
+        .iter()
+        .map(move |&(first, last)| NodeRange { first, last, node })
+}
+
+fn sorted_ranges(placed: &Placed) -> Vec<NodeRange> {
+    let mut ranges: Vec<_> = placed.iter().flat_map(|(id, slots)| ranges_on(*id, slots)).collect();
+    ranges.sort_unstable();
+    ranges
+}
+
+fn slots_in(sorted: &[NodeRange]) -> SlotSet {
+    slots::merge_sorted(sorted.iter().map(|range| (range.first, range.last)).collect())
+}
+
+fn add_slots(placed: &mut Placed, node: NodeId, added: &SlotSet) {
+    let on_node = placed.entry(node).or_default();
+    *on_node = slots::union(on_node, added);
 }
 
 /// Appends a move, merging it with the last one if the nodes are the same.
-fn append_move(out: &mut Vec<SlotMove>, more: SlotMove) {
-    match out.last_mut() {
-        Some(m) if m.from == more.from && m.to == more.to => m.slots = slots::union(&m.slots, &more.slots),
-        _ => out.push(more),
+fn append_move(moves: &mut Vec<SlotMove>, next: SlotMove) {
+    match moves.last_mut() {
+        Some(last) if last.from == next.from && last.to == next.to => {
+            last.slots = slots::union(&last.slots, &next.slots)
+        }
+        _ => moves.push(next),
     }
 }
 
+/// The result of [`place`] or [`rebalance()`].
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct PlacementPlan {
     /// The new placement.
@@ -232,16 +267,16 @@ pub struct PlacementPlan {
 
 /// A node's working state during placement.
 #[derive(Debug, Clone, Copy)]
-struct FilledNode<'a> {
+struct NodeQuota<'a> {
     host: &'a CandidateNode<'a>,
     /// Slots that stay.
-    has: u32,
+    current: u32,
     /// Maximum total.
     cap: u32,
-    /// The target count.
-    want: u32,
+    /// The count that the strategy has chosen.
+    target: u32,
     /// Its count before a rebalance. Breaks ties in favour of nodes that had more, so that fewer slots move.
-    liked: u32,
+    before_rebalance: u32,
     /// The filter that sets `cap`.
     limit: Filter,
 }
@@ -249,102 +284,155 @@ struct FilledNode<'a> {
 /// Computes a service's placement from its current one, `before`.
 ///
 /// `hosts` must list every node, sorted by id. Slots on unlisted nodes are moved.
-pub fn place(before: &Placed, hosts: &[CandidateNode<'_>], ask: &PlacementRequest<'_>) -> PlacementPlan {
-    let filters = filter::Filters::new(ask);
-    if ask.mode == Mode::Global {
-        return global(before, hosts, &filters, &ask.ended);
-    }
-    let replicas = ask.replicas;
-    let (mut placed, mut lost) = (Placed::new(), Vec::new());
-    let mut fills = Vec::with_capacity(hosts.len());
-    let mut olds = before.iter().peekable();
-    for host in hosts {
-        while let Some((gone, slots)) = olds.next_if(|o| *o.0 < host.id) {
-            lost.extend(slots.0.iter().map(|r| (*r, *gone)));
-        }
-        let slots = olds.next_if(|o| *o.0 == host.id).map(|o| o.1);
-        let had = slots.map_or(0, SlotSet::len);
-        let verdict = filters.node_capacity(host, had);
-        if let Some(slots) = slots.filter(|s| !s.is_empty()) {
-            let (stay, go) = slots::split_highest(slots, had - verdict.keeps);
-            lost.extend(go.0.iter().map(|r| (*r, host.id)));
-            if !stay.is_empty() {
-                placed.insert(host.id, stay);
-            }
-        }
-        fills.push(FilledNode {
-            host,
-            has: verdict.keeps,
-            cap: verdict.cap,
-            want: verdict.keeps,
-            liked: 0,
-            limit: verdict.limit,
-        });
-    }
-    lost.extend(olds.flat_map(|(gone, slots)| slots.0.iter().map(|r| (*r, *gone))));
-
-    let kept: u32 = fills.iter().map(|f| f.has).sum();
-    let mut plan = PlacementPlan {
-        wanted: replicas,
-        ..PlacementPlan::default()
-    };
-    if kept >= replicas {
-        strategy::drain(&mut fills, ask, &placed, kept - replicas);
-        for f in fills.iter().filter(|f| f.want < f.has) {
-            if let Some(slots) = placed.get_mut(&f.host.id) {
-                slots::drop_highest(slots, f.has - f.want);
-            }
-        }
-        placed.retain(|_, slots| !slots.is_empty());
-        plan.placed = placed;
-        return plan;
+pub fn place(before: &Placed, hosts: &[CandidateNode<'_>], request: &PlacementRequest<'_>) -> PlacementPlan {
+    let filters = filter::Filters::new(request);
+    if request.mode == Mode::Global {
+        return place_global(before, hosts, &filters, &request.ended);
     }
 
-    let missing = replicas - kept;
-    // A slot that loses its node keeps its number; the highest are given up, if there are too many.
-    lost.sort_unstable();
-    let mut moving = slots::normal(lost.iter().map(|l| l.0).collect());
-    let surplus = moving.len().saturating_sub(missing);
-    slots::drop_highest(&mut moving, surplus);
-    let last = moving.0.last().map_or(0, |r| r.1);
-    let new = missing - moving.len();
-    if new > 0 {
-        let mut used: Vec<(u32, u32)> = placed.values().flat_map(|s| s.0.iter().copied()).collect();
-        used.extend_from_slice(&moving.0);
-        used.extend_from_slice(&ask.ended.0);
-        used.sort_unstable();
-        moving = slots::union(&moving, &slots::lowest_free(&slots::normal(used), new));
+    let retained = retain_allowed_slots(before, hosts, &filters);
+    let kept: u32 = retained.quotas.iter().map(|quota| quota.current).sum();
+    if kept >= request.replicas {
+        scale_down(retained, request, kept - request.replicas)
+    } else {
+        scale_up(retained, request, request.replicas - kept)
     }
-    plan.unplaced = strategy::fill(&mut fills, ask, missing);
-    let mut queue = slots::SlotQueue::new(moving);
-    let mut given: Vec<((u32, u32), NodeId)> = Vec::new();
-    for f in fills.iter().filter(|f| f.want > f.has) {
-        let more = queue.take(f.want - f.has);
-        given.extend(more.0.iter().map(|r| (*r, f.host.id)));
-        let set = placed.entry(f.host.id).or_default();
-        *set = slots::union(set, &more);
-    }
-    plan.placed = placed;
-    plan.moves = moves(&lost, &given, last);
-    if plan.unplaced > 0 {
-        plan.excluded = filter::tally(fills.iter().map(|f| f.limit));
-    }
-    plan
 }
 
-/// Whether a node that has `had` slots of a service may have `want`.
-pub fn may_have(host: &CandidateNode<'_>, ask: &PlacementRequest<'_>, had: u32, want: u32) -> bool {
-    let verdict = filter::Filters::new(ask).node_capacity(host, had);
-    verdict.keeps.max(verdict.cap) >= want
+/// What the filters leave of a placement.
+struct Retained<'a> {
+    placed: Placed,
+    /// The slots that must leave their nodes.
+    evicted: Vec<NodeRange>,
+    /// One entry for each candidate node.
+    quotas: Vec<NodeQuota<'a>>,
+}
+
+fn retain_allowed_slots<'a>(
+    before: &Placed,
+    hosts: &'a [CandidateNode<'a>],
+    filters: &filter::Filters<'_>,
+) -> Retained<'a> {
+    let mut placed = Placed::new();
+    let mut evicted = Vec::new();
+    let mut quotas = Vec::with_capacity(hosts.len());
+
+    // Both `before` and `hosts` are sorted by node id, so one pass joins them.
+    let mut previous = before.iter().peekable();
+    for host in hosts {
+        while let Some((unlisted, slots)) = previous.next_if(|(id, _)| **id < host.id) {
+            evicted.extend(ranges_on(*unlisted, slots));
+        }
+
+        let slots = previous.next_if(|(id, _)| **id == host.id).map(|(_, slots)| slots);
+        let count = slots.map_or(0, SlotSet::len);
+        let capacity = filters.node_capacity(host, count);
+        if let Some(slots) = slots
+            && !slots.is_empty()
+        {
+            let (staying, leaving) = slots::split_highest(slots, count - capacity.keeps);
+            evicted.extend(ranges_on(host.id, &leaving));
+            if !staying.is_empty() {
+                placed.insert(host.id, staying);
+            }
+        }
+
+        quotas.push(NodeQuota {
+            host,
+            current: capacity.keeps,
+            cap: capacity.cap,
+            target: capacity.keeps,
+            before_rebalance: 0,
+            limit: capacity.limit,
+        });
+    }
+    evicted.extend(previous.flat_map(|(unlisted, slots)| ranges_on(*unlisted, slots)));
+
+    Retained {
+        placed,
+        evicted,
+        quotas,
+    }
+}
+
+/// Removes `surplus` slots. The evicted slots are dropped too, since enough others remain.
+fn scale_down(retained: Retained<'_>, request: &PlacementRequest<'_>, surplus: u32) -> PlacementPlan {
+    let Retained {
+        mut placed, mut quotas, ..
+    } = retained;
+
+    strategy::lower_targets(&mut quotas, request, &placed, surplus);
+    for quota in quotas.iter().filter(|quota| quota.target < quota.current) {
+        if let Some(slots) = placed.get_mut(&quota.host.id) {
+            slots::drop_highest(slots, quota.current - quota.target);
+        }
+    }
+    placed.retain(|_, slots| !slots.is_empty());
+
+    PlacementPlan {
+        placed,
+        wanted: request.replicas,
+        ..PlacementPlan::default()
+    }
+}
+
+/// Finds nodes for `missing` slots: the evicted ones, and as many new ones as it takes.
+fn scale_up(retained: Retained<'_>, request: &PlacementRequest<'_>, missing: u32) -> PlacementPlan {
+    let Retained {
+        mut placed,
+        mut evicted,
+        mut quotas,
+    } = retained;
+
+    // A slot that loses its node keeps its number; the highest are given up, if there are too many.
+    evicted.sort_unstable();
+    let mut pending = slots_in(&evicted);
+    let surplus = pending.len().saturating_sub(missing);
+    slots::drop_highest(&mut pending, surplus);
+    let highest_moved = pending.0.last().map_or(0, |(_, last)| *last);
+
+    let new_count = missing - pending.len();
+    if new_count > 0 {
+        let used = slots::all(placed.values().chain([&pending, &request.ended]));
+        pending = slots::union(&pending, &slots::lowest_free(&used, new_count));
+    }
+
+    let unplaced = strategy::raise_targets(&mut quotas, request, missing);
+    let mut queue = slots::SlotQueue::new(pending);
+    let mut assigned = Vec::new();
+    for quota in quotas.iter().filter(|quota| quota.target > quota.current) {
+        let added = queue.take(quota.target - quota.current);
+        assigned.extend(ranges_on(quota.host.id, &added));
+        add_slots(&mut placed, quota.host.id, &added);
+    }
+
+    let excluded = if unplaced > 0 {
+        filter::count_exclusions(quotas.iter().map(|quota| quota.limit))
+    } else {
+        Vec::new()
+    };
+    PlacementPlan {
+        placed,
+        moves: derive_moves(&evicted, &assigned, highest_moved),
+        wanted: request.replicas,
+        unplaced,
+        excluded,
+    }
+}
+
+/// Whether a node that has `current` slots of a service may have `target`.
+pub fn may_have(host: &CandidateNode<'_>, request: &PlacementRequest<'_>, current: u32, target: u32) -> bool {
+    let capacity = filter::Filters::new(request).node_capacity(host, current);
+    capacity.keeps.max(capacity.cap) >= target
 }
 
 /// Whether a node may keep a slot that it has.
-pub fn may_keep(host: &CandidateNode<'_>, ask: &PlacementRequest<'_>) -> bool {
-    filter::Filters::new(ask).node_capacity(host, 1).keeps > 0
+pub fn may_keep(host: &CandidateNode<'_>, request: &PlacementRequest<'_>) -> bool {
+    filter::Filters::new(request).node_capacity(host, 1).keeps > 0
 }
 
 /// Places one slot on each eligible node, numbered by the node's id.
-fn global(
+fn place_global(
     before: &Placed,
     hosts: &[CandidateNode<'_>],
     filters: &filter::Filters<'_>,
@@ -353,53 +441,62 @@ fn global(
     let mut plan = PlacementPlan::default();
     let mut limits = Vec::new();
     for host in hosts {
-        let number = Some(host.id.0).filter(|n| *n <= MAX_GLOBAL);
-        let Some(slot) = number
-            .and_then(|n| u32::try_from(n).ok())
-            .filter(|slot| !ended.contains(*slot))
-        else {
+        let Ok(slot) = u32::try_from(host.id.0) else { continue };
+        if host.id.0 > MAX_GLOBAL || ended.contains(slot) {
             continue;
-        };
-        let had = before.get(&host.id).is_some_and(|s| s.contains(slot));
-        let verdict = filters.node_capacity(host, u32::from(had));
-        if verdict.cap.max(verdict.keeps) > 0 {
+        }
+
+        let has_slot = before.get(&host.id).is_some_and(|s| s.contains(slot));
+        let capacity = filters.node_capacity(host, u32::from(has_slot));
+        if capacity.cap.max(capacity.keeps) > 0 {
             plan.placed.insert(host.id, SlotSet(vec![(slot, slot)]));
             continue;
         }
+
         // A node that the service is not intended for does not count as unplaced.
-        if !verdict.limit.is_meant() {
+        if !capacity.limit.defines_eligible_nodes() {
             plan.unplaced += 1;
         }
-        limits.push(verdict.limit);
+        limits.push(capacity.limit);
     }
+
     plan.wanted = u32::try_from(plan.placed.len()).unwrap_or(u32::MAX) + plan.unplaced;
     if plan.wanted == 0 {
-        plan.excluded = filter::tally(limits.into_iter());
+        plan.excluded = filter::count_exclusions(limits.into_iter());
     } else {
-        plan.excluded = filter::tally(limits.into_iter().filter(|l| !l.is_meant()));
+        plan.excluded = filter::count_exclusions(limits.into_iter().filter(|limit| !limit.defines_eligible_nodes()));
     }
     plan
 }
 
-/// Derives moves by merging `lost` (up to slot `last`) with `given`. Both are sorted by slot.
-fn moves(lost: &[((u32, u32), NodeId)], given: &[((u32, u32), NodeId)], last: u32) -> Vec<SlotMove> {
-    let mut out: Vec<SlotMove> = Vec::new();
-    let mut at = 0;
-    for ((mut low, high), from) in lost.iter().copied() {
-        let high = high.min(last);
-        while low <= high {
-            while given.get(at).is_some_and(|g| g.0.1 < low) {
-                at += 1;
-            }
-            let (upto, to) = match given.get(at) {
-                Some((g, to)) if g.0 <= low => (high.min(g.1), Some(*to)),
-                Some((g, _)) => (high.min(g.0 - 1), None),
-                None => (high, None),
+/// Pairs the `evicted` slots up to `highest_slot` with their new nodes in `assigned`. Both are sorted by slot.
+fn derive_moves(evicted: &[NodeRange], assigned: &[NodeRange], highest_slot: u32) -> Vec<SlotMove> {
+    let mut moves = Vec::new();
+    let mut assigned = assigned.iter().peekable();
+    for source in evicted {
+        let mut first = source.first;
+        let last = source.last.min(highest_slot);
+
+        // Cut the range wherever its destination changes.
+        while first <= last {
+            while assigned.next_if(|range| range.last < first).is_some() {}
+            let (piece_end, to) = match assigned.peek() {
+                Some(range) if range.first <= first => (last.min(range.last), Some(range.node)),
+                Some(range) => (last.min(range.first - 1), None),
+                None => (last, None),
             };
-            let slots = SlotSet(vec![(low, upto)]);
-            append_move(&mut out, SlotMove { from, to, slots });
-            low = upto + 1;
+
+            let slots = SlotSet(vec![(first, piece_end)]);
+            append_move(
+                &mut moves,
+                SlotMove {
+                    from: source.node,
+                    to,
+                    slots,
+                },
+            );
+            first = piece_end + 1;
         }
     }
-    out
+    moves
 }

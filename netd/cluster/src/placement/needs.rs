@@ -1,4 +1,7 @@
 //! The devices, GPUs and runtime that a node must have for a service.
+//!
+//! Placement derives [`Need`]s from a service's `host_access`, and checks them against the description of each
+//! node's Docker engine. That description comes from netd-run, the default runner of tasks.
 
 use std::fmt;
 
@@ -8,34 +11,43 @@ use model::{
     spec::{HostDevice, IpcMode},
 };
 
+/// One requirement of a service on a node's Docker engine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Need {
     Device(HostDevice),
-    /// At least so many, free or not.
+    /// At least this many GPUs, whether or not other tasks reserve them.
     Gpus(u64),
-    /// By index or UUID.
+    /// A specific GPU, by index or UUID.
     Gpu(String),
     Runtime(String),
-    /// With `userns-remap`, Docker gives neither privileges nor the host's namespaces.
+    /// An engine without `userns-remap`. With it, Docker gives neither privileges nor the host's namespaces.
     NoRemap,
-    /// A netd-run of 0.2 describes no engine, and would ignore the settings.
+    /// Any described engine. A netd-run of 0.2 describes none, and would ignore the settings.
     Engine,
 }
 
 impl Need {
-    /// Other runners describe no engine, so their users place tasks with constraints.
+    /// Lists a service's needs, in the order in which they are checked.
+    ///
+    /// A service with a custom runner has none: such runners describe no engine, so their users rely on constraints.
     pub(crate) fn all_of(spec: &ServiceSpec) -> Vec<Need> {
         let access = &spec.fields.host_access;
         if access.is_empty() || spec.runner.is_some() {
             return Vec::new();
         }
+
         let mut needs: Vec<_> = access.devices.iter().cloned().map(Need::Device).collect();
-        needs.extend((!access.gpus.is_empty()).then(|| Need::Gpus(access.counted_gpus().max(1))));
+        if !access.gpus.is_empty() {
+            needs.push(Need::Gpus(access.counted_gpus().max(1)));
+        }
         needs.extend(access.gpus.iter().flat_map(|gpus| &gpus.ids).cloned().map(Need::Gpu));
         needs.extend(access.runtime.clone().map(Need::Runtime));
         needs.push(Need::Engine);
+
         let shares_host = access.privileged || access.host_pid || access.ipc == Some(IpcMode::Host);
-        needs.extend(shares_host.then_some(Need::NoRemap));
+        if shares_host {
+            needs.push(Need::NoRemap);
+        }
         needs
     }
 
@@ -54,6 +66,7 @@ impl Need {
         }
     }
 
+    /// Tells the user how to make a node meet this need.
     pub(crate) fn hint(&self) -> &'static str {
         match self {
             Need::Device(HostDevice::Cdi(_)) => {
@@ -72,16 +85,23 @@ impl Need {
     }
 }
 
-/// Ids that a node cannot list, such as those of MIG instances, are left to the driver.
+/// Returns `false` if the engine certainly lacks the GPU `id`.
+///
+/// Ids that a node cannot list, such as those of MIG instances, are accepted and left to the driver.
 fn may_have_gpu(engine: &EngineDescription, id: &str) -> bool {
-    let (Some(gpus), uuids) = (engine.resources.get(engine.gpu_kind()), &engine.gpu_uuids) else {
+    let Some(gpus) = engine.resources.get(engine.gpu_kind()) else {
         return false;
     };
-    let whole = id.split_once(':').map_or(id, |(gpu, _)| gpu);
-    match whole.parse::<u64>() {
-        _ if gpus.names.iter().any(|name| name == id) => true,
+    if gpus.names.iter().any(|name| name == id) {
+        return true;
+    }
+
+    // In `GPU:INSTANCE`, only the GPU can be checked.
+    let gpu = id.split_once(':').map_or(id, |(gpu, _)| gpu);
+    let uuids = &engine.gpu_uuids;
+    match gpu.parse::<u64>() {
         Ok(index) => index < gpus.count.max(uuids.len() as u64),
-        Err(_) => !id.starts_with("GPU-") || uuids.is_empty() || uuids.iter().any(|uuid| uuid.starts_with(whole)),
+        Err(_) => !id.starts_with("GPU-") || uuids.is_empty() || uuids.iter().any(|uuid| uuid.starts_with(gpu)),
     }
 }
 

@@ -1,105 +1,138 @@
 //! Rebalances running slots on request.
+//!
+//! [`place`] never moves a slot that may stay, so a node that joins or returns gets none of the existing ones.
+//! A rebalance computes how many slots each node would get from scratch, and moves slots towards those counts.
 
 use model::{
+    NodeId,
     intent::{Availability, Placed, SlotSet},
     spec::{Mode, Strategy},
 };
 
-use super::{CandidateNode, FilledNode, PlacementPlan, PlacementRequest, filter, moves, place, slots, strategy};
+use super::{
+    CandidateNode, NodeQuota, PlacementPlan, PlacementRequest, add_slots, derive_moves,
+    even_spread::{self, Bin, TieBreak},
+    filter::Filters,
+    place, ranges_on, slots, slots_in, strategy,
+};
+
+/// The number of slots that a node should give up, or receive.
+struct Transfer {
+    node: NodeId,
+    count: u32,
+}
 
 /// Like [`place`], but also moves up to `budget` slots towards a fresh placement. Slots that fit nowhere else stay.
 /// Global and random placements are not rebalanced.
 pub fn rebalance(
     before: &Placed,
     hosts: &[CandidateNode<'_>],
-    ask: &PlacementRequest<'_>,
+    request: &PlacementRequest<'_>,
     budget: u32,
 ) -> PlacementPlan {
-    let now = place(before, hosts, ask);
-    if ask.mode == Mode::Global || ask.spec.strategy == Strategy::Random || now.unplaced > 0 {
-        return now;
+    let mut plan = place(before, hosts, request);
+    if request.mode == Mode::Global || request.spec.strategy == Strategy::Random || plan.unplaced > 0 {
+        return plan;
     }
-    let filters = filter::Filters::new(ask);
-    let mut ideal: Vec<FilledNode<'_>> = hosts
+
+    let mut donors = Vec::new();
+    let mut recipients = Vec::new();
+    for quota in ideal_quotas(&plan.placed, hosts, request) {
+        let node = quota.host.id;
+        let count = quota.before_rebalance.abs_diff(quota.target);
+        // A node without its daemons could not stop the task that it gives up.
+        if quota.before_rebalance > quota.target && !request.outages.contains_key(&node) {
+            donors.push(Transfer { node, count });
+        } else if quota.target > quota.before_rebalance {
+            recipients.push(Transfer { node, count });
+        }
+    }
+
+    let move_count = total_slots(&donors).min(total_slots(&recipients)).min(budget);
+    limit_transfers(&mut donors, move_count);
+    limit_transfers(&mut recipients, move_count);
+    move_slots(&mut plan, &donors, &recipients);
+    plan
+}
+
+/// Computes each node's target as if all slots of `placed` were new.
+fn ideal_quotas<'a>(
+    placed: &Placed,
+    hosts: &'a [CandidateNode<'a>],
+    request: &PlacementRequest<'_>,
+) -> Vec<NodeQuota<'a>> {
+    let filters = Filters::new(request);
+    let mut quotas = Vec::with_capacity(hosts.len());
+    for host in hosts {
+        let count = placed.get(&host.id).map_or(0, SlotSet::len);
+        // A node that takes no new slots may keep its own. All others start empty.
+        let takes_new_slots =
+            host.node.availability == Availability::Active && !host.avoid && !request.outages.contains_key(&host.id);
+        let capacity = filters.node_capacity(host, if takes_new_slots { 0 } else { count });
+        quotas.push(NodeQuota {
+            host,
+            current: 0,
+            cap: capacity.cap,
+            target: 0,
+            before_rebalance: count,
+            limit: capacity.limit,
+        });
+    }
+
+    let total = placed.values().map(SlotSet::len).sum();
+    strategy::raise_targets(&mut quotas, request, total);
+    quotas
+}
+
+fn total_slots(transfers: &[Transfer]) -> u32 {
+    transfers.iter().map(|transfer| transfer.count).sum()
+}
+
+/// Cuts the transfers down to `total` slots, serving first the nodes that are furthest from their target.
+fn limit_transfers(transfers: &mut Vec<Transfer>, total: u32) {
+    let mut imbalances: Vec<Bin> = transfers
         .iter()
-        .map(|host| {
-            let had = now.placed.get(&host.id).map_or(0, SlotSet::len);
-            // A node that takes no new slots may keep its own. All others start empty.
-            let active =
-                host.node.availability == Availability::Active && !host.avoid && !ask.outages.contains_key(&host.id);
-            let verdict = filters.node_capacity(host, if active { 0 } else { had });
-            FilledNode {
-                host,
-                has: 0,
-                cap: verdict.cap,
-                want: 0,
-                liked: had,
-                limit: verdict.limit,
-            }
+        .zip(0..)
+        .map(|(transfer, id)| Bin {
+            current: transfer.count,
+            target: transfer.count,
+            cap: transfer.count,
+            tie: TieBreak {
+                id,
+                ..TieBreak::default()
+            },
         })
         .collect();
-    let count = now.placed.values().map(SlotSet::len).sum();
-    strategy::fill(&mut ideal, ask, count);
+    even_spread::remove_evenly(&mut imbalances, total);
 
-    // Move slots from nodes above their target to nodes below it, largest difference first, within the budget.
-    let has = |f: &FilledNode<'_>| now.placed.get(&f.host.id).map_or(0, SlotSet::len);
-    let mut givers: Vec<(u32, usize)> = Vec::new();
-    let mut takers: Vec<(u32, usize)> = Vec::new();
-    for (i, f) in ideal.iter().enumerate() {
-        let (has, want) = (has(f), f.want);
-        // A node without its daemons could not stop the task that it gives up.
-        if has > want && !ask.outages.contains_key(&f.host.id) {
-            givers.push((has - want, i));
-        } else if want > has {
-            takers.push((want - has, i));
-        }
+    for (transfer, remaining) in transfers.iter_mut().zip(imbalances) {
+        transfer.count -= remaining.target;
     }
-    let sum = |of: &[(u32, usize)]| of.iter().map(|o| o.0).sum::<u32>();
-    let steps = sum(&givers).min(sum(&takers)).min(budget);
-    let share = |from: &mut Vec<(u32, usize)>| {
-        let mut bins: Vec<super::even_spread::Bin> = from
-            .iter()
-            .map(|(n, i)| super::even_spread::Bin {
-                has: *n,
-                want: *n,
-                cap: *n,
-                tie: (0, 0, *i as u64),
-            })
-            .collect();
-        super::even_spread::down(&mut bins, steps);
-        for ((n, _), bin) in from.iter_mut().zip(bins) {
-            *n -= bin.want;
-        }
-        from.retain(|(n, _)| *n > 0);
-    };
-    share(&mut givers);
-    share(&mut takers);
+    transfers.retain(|transfer| transfer.count > 0);
+}
 
-    let mut placed = now.placed.clone();
-    let mut lost = Vec::new();
-    for (n, i) in givers {
-        let id = ideal[i].host.id;
-        let Some(slots) = placed.get_mut(&id) else { continue };
-        let (stay, go) = slots::split_highest(slots, n);
-        lost.extend(go.0.iter().map(|r| (*r, id)));
-        *slots = stay;
+/// Hands the highest slots of the donors to the recipients, and records the moves in `plan`.
+fn move_slots(plan: &mut PlacementPlan, donors: &[Transfer], recipients: &[Transfer]) {
+    let mut evicted = Vec::new();
+    for donor in donors {
+        let Some(slots) = plan.placed.get_mut(&donor.node) else {
+            continue;
+        };
+        let (staying, leaving) = slots::split_highest(slots, donor.count);
+        evicted.extend(ranges_on(donor.node, &leaving));
+        *slots = staying;
     }
-    lost.sort_unstable();
-    let last = lost.last().map_or(0, |l| l.0.1);
-    let mut queue = slots::SlotQueue::new(slots::normal(lost.iter().map(|l| l.0).collect()));
-    let mut given = Vec::new();
-    for (n, i) in takers {
-        let more = queue.take(n);
-        given.extend(more.0.iter().map(|r| (*r, ideal[i].host.id)));
-        let set = placed.entry(ideal[i].host.id).or_default();
-        *set = slots::union(set, &more);
+    evicted.sort_unstable();
+
+    let mut queue = slots::SlotQueue::new(slots_in(&evicted));
+    let mut assigned = Vec::new();
+    for recipient in recipients {
+        let added = queue.take(recipient.count);
+        assigned.extend(ranges_on(recipient.node, &added));
+        add_slots(&mut plan.placed, recipient.node, &added);
     }
-    placed.retain(|_, s| !s.is_empty());
-    let mut all = now.moves;
-    all.extend(moves(&lost, &given, last));
-    PlacementPlan {
-        placed,
-        moves: all,
-        ..now
-    }
+
+    let highest_moved = evicted.last().map_or(0, |range| range.last);
+    plan.placed.retain(|_, slots| !slots.is_empty());
+    plan.moves.extend(derive_moves(&evicted, &assigned, highest_moved));
 }

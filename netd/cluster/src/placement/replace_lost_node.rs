@@ -15,30 +15,37 @@ use super::{CandidateNode, NodeLoad, PlacementRequest, filter::Filters, slots};
 use crate::fault_injection::{self, Mutant};
 
 /// Maximum slots to assign one by one. For more, `place` is faster.
-const FEW: u32 = 8;
+const MAX_FAST_PATH_SLOTS: u32 = 8;
 
 /// All nodes and their loads. Valid while only placements change.
 #[derive(Debug)]
 pub struct NodeBoard {
+    /// Sorted by id. The other vectors in this file are indexed like this one.
     nodes: Vec<BoardNode>,
     /// Caches which nodes satisfy each set of constraints.
-    holds: BTreeMap<NodeRules, Vec<bool>>,
+    eligibility: BTreeMap<NodeRules, Vec<bool>>,
 }
 
-/// The constraints, whether they match in any case, and the platforms.
-type NodeRules = (Vec<String>, bool, BTreeSet<String>);
+/// The parts of a request that decide which nodes are eligible.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct NodeRules {
+    constraints: Vec<String>,
+    any_case: bool,
+    platforms: BTreeSet<String>,
+}
 
 #[derive(Debug)]
 struct BoardNode {
     id: NodeId,
     down: bool,
     /// The node's own state lets existing slots stay.
-    stays: bool,
+    keeps_slots: bool,
     /// The node's own state lets it take new slots.
-    takes: bool,
+    takes_slots: bool,
     load: NodeLoad,
 }
 
+/// The changes that replace a service's slots on dead nodes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Refill {
     /// Dead nodes that had slots.
@@ -49,28 +56,32 @@ pub struct Refill {
 
 impl NodeBoard {
     pub fn new(nodes: &BTreeMap<NodeId, Node>, loads: &BTreeMap<NodeId, NodeLoad>) -> NodeBoard {
+        // Both maps are sorted by node id, so one pass joins them.
         let mut loads = loads.iter().peekable();
-        let seen = nodes.iter().map(|(id, node)| {
-            while loads.next_if(|l| l.0 < id).is_some() {}
+        let entries = nodes.iter().map(|(id, node)| {
+            while loads.next_if(|(other, _)| *other < id).is_some() {}
             let drained = node.availability == Availability::Drain && !fault_injection::on(Mutant::IgnoreDrain);
             BoardNode {
                 id: *id,
                 down: node.down,
-                stays: !node.down && !drained,
-                takes: !node.down && node.availability == Availability::Active,
-                load: loads.next_if(|l| l.0 == id).map_or(NodeLoad::default(), |l| *l.1),
+                keeps_slots: !node.down && !drained,
+                takes_slots: !node.down && node.availability == Availability::Active,
+                load: loads
+                    .next_if(|(other, _)| *other == id)
+                    .map_or(NodeLoad::default(), |(_, load)| *load),
             }
         });
+
         NodeBoard {
-            nodes: seen.collect(),
-            holds: BTreeMap::new(),
+            nodes: entries.collect(),
+            eligibility: BTreeMap::new(),
         }
     }
 
     /// Updates a node's load.
     pub fn set(&mut self, node: NodeId, load: NodeLoad) {
-        if let Ok(at) = self.nodes.binary_search_by_key(&node, |s| s.id) {
-            self.nodes[at].load = load;
+        if let Ok(index) = self.nodes.binary_search_by_key(&node, |entry| entry.id) {
+            self.nodes[index].load = load;
         }
     }
 
@@ -82,92 +93,137 @@ impl NodeBoard {
         &mut self,
         nodes: &BTreeMap<NodeId, Node>,
         before: &Placed,
-        ask: &PlacementRequest<'_>,
+        request: &PlacementRequest<'_>,
         avoid: impl Fn(NodeId) -> bool,
     ) -> Option<Refill> {
-        let spec = ask.spec;
-        let tied = !ask.near.is_empty() || !ask.apart.is_empty() || !ask.after.is_empty() || !ask.host_ports.is_empty();
-        let even = spec.strategy == Strategy::Spread && spec.spread.is_empty();
-        if ask.mode != Mode::Replicated || tied || !even || ask.generic.is_some() || !ask.needs.is_empty() {
+        if !is_plain_spread(request) {
             return None;
         }
-        let filters = Filters::new(ask);
-        let holds = self
-            .holds
-            .entry((spec.constraints.clone(), ask.any_case, ask.platforms.clone()));
-        let holds = &*holds.or_insert_with(|| nodes.iter().map(|(id, n)| filters.holds(*id, n)).collect());
 
-        let (mut own, mut lost, mut gone) = (vec![0; self.nodes.len()], Vec::new(), Vec::new());
-        let (mut kept, most) = (0u32, spec.max_per_node.unwrap_or(u32::MAX));
-        let mut olds = before.iter().peekable();
-        for (at, seen) in self.nodes.iter().enumerate() {
-            while let Some((id, slots)) = olds.next_if(|o| *o.0 < seen.id) {
-                gone.push(*id);
-                lost.extend_from_slice(&slots.0);
+        let filters = Filters::new(request);
+        let rules = NodeRules {
+            constraints: request.spec.constraints.clone(),
+            any_case: request.any_case,
+            platforms: request.platforms.clone(),
+        };
+        let eligible = self
+            .eligibility
+            .entry(rules)
+            .or_insert_with(|| nodes.iter().map(|(id, node)| filters.holds(*id, node)).collect());
+        let Losses { kept, lost, gone } = find_losses(&self.nodes, eligible, before, request)?;
+
+        // Give each lost slot to the best-ranked node that has room.
+        let mut counts = kept.clone();
+        let mut recipients = Vec::new();
+        for _ in 0..lost.len() {
+            let mut best: Option<Rank> = None;
+            for (index, entry) in self.nodes.iter().enumerate() {
+                if !entry.takes_slots || !*eligible.get(index)? {
+                    continue;
+                }
+                let rank = Rank {
+                    own_tasks: counts[index],
+                    other_tasks: entry.load.tasks.saturating_sub(u64::from(kept[index])),
+                    index,
+                };
+                if best.is_some_and(|best| best < rank) {
+                    continue;
+                }
+
+                let mut others = entry.load;
+                others.sub(kept[index], request.spec.reserve);
+                let host = CandidateNode {
+                    id: entry.id,
+                    node: nodes.get(&entry.id)?,
+                    others,
+                    avoid: avoid(entry.id),
+                };
+                if filters.node_capacity(&host, kept[index]).cap > counts[index] {
+                    best = Some(rank);
+                }
             }
-            let Some((id, slots)) = olds.next_if(|o| *o.0 == seen.id) else {
-                continue;
-            };
-            if seen.down {
-                gone.push(*id);
-                lost.extend_from_slice(&slots.0);
-                continue;
-            }
-            let n = slots.len();
-            if !seen.stays || !*holds.get(at)? || n > most {
-                return None;
-            }
-            own[at] = n;
-            kept = kept.checked_add(n)?;
+
+            let index = best?.index;
+            counts[index] += 1;
+            recipients.push(index);
         }
-        for (id, slots) in olds {
+
+        // Like `place`, hand out the slot numbers in the order of node ids.
+        recipients.sort_unstable();
+        recipients.dedup();
+        let mut queue = slots::SlotQueue::new(lost);
+        let given = recipients
+            .into_iter()
+            .map(|index| (self.nodes[index].id, queue.take(counts[index] - kept[index])))
+            .collect();
+        Some(Refill { gone, given })
+    }
+}
+
+/// The order in which the spread strategy prefers nodes, lowest first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    own_tasks: u32,
+    other_tasks: u64,
+    index: usize,
+}
+
+/// Whether the service is replicated, spreads over single nodes, and depends on no other service or device.
+fn is_plain_spread(request: &PlacementRequest<'_>) -> bool {
+    let depends_on_services = !request.near.is_empty()
+        || !request.apart.is_empty()
+        || !request.after.is_empty()
+        || !request.host_ports.is_empty();
+    let depends_on_devices = request.generic.is_some() || !request.needs.is_empty();
+    let spreads_over_nodes = request.spec.strategy == Strategy::Spread && request.spec.spread.is_empty();
+    request.mode == Mode::Replicated && spreads_over_nodes && !depends_on_services && !depends_on_devices
+}
+
+struct Losses {
+    /// The number of slots that stay on each node of the board.
+    kept: Vec<u32>,
+    /// The slots of the nodes in `gone`.
+    lost: SlotSet,
+    /// The dead or removed nodes that had slots.
+    gone: Vec<NodeId>,
+}
+
+/// Finds the slots of `before` that have lost their node.
+///
+/// Returns `None` if they are too many, or if the placement needs any other change.
+fn find_losses(
+    board: &[BoardNode],
+    eligible: &[bool],
+    before: &Placed,
+    request: &PlacementRequest<'_>,
+) -> Option<Losses> {
+    let max_per_node = request.spec.max_per_node.unwrap_or(u32::MAX);
+    let mut kept = vec![0; board.len()];
+    let mut kept_total = 0u32;
+    let mut lost = Vec::new();
+    let mut gone = Vec::new();
+
+    let mut entries = board.iter().enumerate().peekable();
+    for (id, slots) in before {
+        while entries.next_if(|(_, entry)| entry.id < *id).is_some() {}
+        let Some((index, entry)) = entries.next_if(|(_, entry)| entry.id == *id && !entry.down) else {
             gone.push(*id);
             lost.extend_from_slice(&slots.0);
-        }
-        lost.sort_unstable();
-        let lost = slots::normal(lost);
-        if lost.len() > FEW || kept.checked_add(lost.len()) != Some(ask.replicas) {
+            continue;
+        };
+
+        let count = slots.len();
+        if !entry.keeps_slots || !*eligible.get(index)? || count > max_per_node {
             return None;
         }
-
-        let mut has = own.clone();
-        let mut takers = Vec::new();
-        for _ in 0..lost.len() {
-            // The fewest of this service, then in all, then the lowest id.
-            let mut best: Option<(u32, u64, usize)> = None;
-            for (at, seen) in self.nodes.iter().enumerate() {
-                if !seen.takes || !*holds.get(at)? {
-                    continue;
-                }
-                let key = (has[at], seen.load.tasks.saturating_sub(u64::from(own[at])), at);
-                if best.is_some_and(|b| b < key) {
-                    continue;
-                }
-                let mut others = seen.load;
-                others.sub(own[at], spec.reserve);
-                let host = CandidateNode {
-                    id: seen.id,
-                    node: nodes.get(&seen.id)?,
-                    others,
-                    avoid: avoid(seen.id),
-                };
-                if filters.node_capacity(&host, own[at]).cap > has[at] {
-                    best = Some(key);
-                }
-            }
-            let (_, _, at) = best?;
-            has[at] += 1;
-            takers.push(at);
-        }
-        takers.sort_unstable();
-        takers.dedup();
-        let mut queue = slots::SlotQueue::new(lost);
-        let given = takers
-            .into_iter()
-            .map(|at| (self.nodes[at].id, queue.take(has[at] - own[at])));
-        Some(Refill {
-            gone,
-            given: given.collect(),
-        })
+        kept[index] = count;
+        kept_total = kept_total.checked_add(count)?;
     }
+
+    lost.sort_unstable();
+    let lost = slots::merge_sorted(lost);
+    if lost.len() > MAX_FAST_PATH_SLOTS || kept_total.checked_add(lost.len()) != Some(request.replicas) {
+        return None;
+    }
+    Some(Losses { kept, lost, gone })
 }

@@ -1,4 +1,7 @@
-//! Arithmetic on sets of slots as sorted, disjoint, non-adjacent ranges: the cost counts ranges, not slots.
+//! Set arithmetic on slots, the numbers of a service's tasks.
+//!
+//! A [`SlotSet`] holds inclusive ranges `(first, last)` that are sorted, disjoint and not adjacent. Every function
+//! here keeps that form, and its cost grows with the number of ranges, not of slots.
 
 use model::intent::SlotSet;
 
@@ -6,7 +9,7 @@ use model::intent::SlotSet;
 pub fn union(a: &SlotSet, b: &SlotSet) -> SlotSet {
     let mut all: Vec<(u32, u32)> = a.0.iter().chain(&b.0).copied().collect();
     all.sort_unstable();
-    normal(all)
+    merge_sorted(all)
 }
 
 /// All slots of `a` that are not in `b`.
@@ -14,23 +17,28 @@ pub fn minus(a: &SlotSet, b: &SlotSet) -> SlotSet {
     let mut out = Vec::new();
     let mut cuts = b.0.iter().peekable();
     for (from, to) in &a.0 {
-        let mut at = *from;
-        while let Some((cut, end)) = cuts.peek()
-            && cut <= to
+        // The lowest slot of this range that is neither emitted nor cut out.
+        let mut cursor = *from;
+        while let Some((cut_first, cut_last)) = cuts.peek()
+            && cut_first <= to
         {
-            if *cut > at {
-                out.push((at, cut - 1));
+            if *cut_first > cursor {
+                out.push((cursor, cut_first - 1));
             }
-            at = at.max(end.saturating_add(1));
-            if *end >= *to {
+            cursor = cursor.max(cut_last.saturating_add(1));
+            if *cut_last >= *to {
+                // The cut may also cover the next range of `a`.
                 break;
             }
             cuts.next();
         }
-        // A cut that reaches the largest number leaves no remainder after it.
-        let cut_off = cuts.peek().is_some_and(|(cut, end)| cut <= to && end >= to);
-        if at <= *to && !cut_off {
-            out.push((at, *to));
+
+        // `cursor` saturates at `u32::MAX`, so it cannot tell alone whether the end of the range was cut off.
+        let cut_off = cuts
+            .peek()
+            .is_some_and(|(cut_first, cut_last)| cut_first <= to && cut_last >= to);
+        if cursor <= *to && !cut_off {
+            out.push((cursor, *to));
         }
     }
     SlotSet(out)
@@ -41,15 +49,15 @@ pub fn common(a: &SlotSet, b: &SlotSet) -> SlotSet {
     minus(a, &minus(a, b))
 }
 
-/// All slots of a placement.
+/// The union of any number of sets, such as those of a placement.
 pub fn all<'a>(placed: impl IntoIterator<Item = &'a SlotSet>) -> SlotSet {
     let mut ranges: Vec<(u32, u32)> = placed.into_iter().flat_map(|s| s.0.iter().copied()).collect();
     ranges.sort_unstable();
-    normal(ranges)
+    merge_sorted(ranges)
 }
 
 /// Joins sorted ranges that touch or overlap.
-pub fn normal(sorted: Vec<(u32, u32)>) -> SlotSet {
+pub fn merge_sorted(sorted: Vec<(u32, u32)>) -> SlotSet {
     let mut out: Vec<(u32, u32)> = Vec::with_capacity(sorted.len());
     for (from, to) in sorted {
         match out.last_mut() {
@@ -63,18 +71,21 @@ pub fn normal(sorted: Vec<(u32, u32)>) -> SlotSet {
 /// The lowest `n` numbers from 1 on that are not in `used`.
 pub fn lowest_free(used: &SlotSet, n: u32) -> SlotSet {
     let mut out = Vec::new();
-    let (mut at, mut left) = (1u32, n);
-    let ends = used.0.iter().copied().chain([(u32::MAX, u32::MAX)]);
-    for (from, to) in ends {
-        let gap = from.saturating_sub(at).min(left);
+    let mut cursor = 1u32;
+    let mut remaining = n;
+
+    // The sentinel turns the numbers after the last used range into one more gap.
+    let used_ranges = used.0.iter().copied().chain([(u32::MAX, u32::MAX)]);
+    for (from, to) in used_ranges {
+        let gap = from.saturating_sub(cursor).min(remaining);
         if gap > 0 {
-            out.push((at, at + (gap - 1)));
-            left -= gap;
+            out.push((cursor, cursor + (gap - 1)));
+            remaining -= gap;
         }
-        if left == 0 {
+        if remaining == 0 {
             break;
         }
-        at = to.saturating_add(1);
+        cursor = to.saturating_add(1);
     }
     SlotSet(out)
 }
@@ -83,30 +94,34 @@ pub fn lowest_free(used: &SlotSet, n: u32) -> SlotSet {
 #[derive(Debug)]
 pub struct SlotQueue {
     ranges: Vec<(u32, u32)>,
-    at: usize,
+    /// The index of the first range that has slots left.
+    cursor: usize,
 }
 
 impl SlotQueue {
     pub fn new(slots: SlotSet) -> SlotQueue {
-        SlotQueue { ranges: slots.0, at: 0 }
+        SlotQueue {
+            ranges: slots.0,
+            cursor: 0,
+        }
     }
 
-    /// The lowest `n`; fewer, if there are fewer.
+    /// Removes and returns the lowest `n` slots, or all if fewer are left.
     pub fn take(&mut self, n: u32) -> SlotSet {
         let mut out = Vec::new();
-        let mut left = n;
-        while left > 0
-            && let Some(range) = self.ranges.get_mut(self.at)
+        let mut remaining = n;
+        while remaining > 0
+            && let Some((first, last)) = self.ranges.get_mut(self.cursor)
         {
-            let len = range.1 - range.0 + 1;
-            if len <= left {
-                out.push(*range);
-                left -= len;
-                self.at += 1;
+            let len = *last - *first + 1;
+            if len <= remaining {
+                out.push((*first, *last));
+                remaining -= len;
+                self.cursor += 1;
             } else {
-                out.push((range.0, range.0 + (left - 1)));
-                range.0 += left;
-                left = 0;
+                out.push((*first, *first + (remaining - 1)));
+                *first += remaining;
+                remaining = 0;
             }
         }
         SlotSet(out)
@@ -130,17 +145,17 @@ pub fn take_lowest(set: &mut SlotSet, n: u32) -> SlotSet {
 
 /// Drops the highest `n` slots of `set`.
 pub fn drop_highest(set: &mut SlotSet, n: u32) {
-    let mut left = n;
-    while left > 0
-        && let Some(range) = set.0.last_mut()
+    let mut remaining = n;
+    while remaining > 0
+        && let Some((first, last)) = set.0.last_mut()
     {
-        let len = range.1 - range.0 + 1;
-        if len <= left {
-            left -= len;
+        let len = *last - *first + 1;
+        if len <= remaining {
+            remaining -= len;
             set.0.pop();
         } else {
-            range.1 -= left;
-            left = 0;
+            *last -= remaining;
+            remaining = 0;
         }
     }
 }

@@ -1,4 +1,7 @@
 //! The strategies that choose among eligible nodes: spread, binpack and random.
+//!
+//! A strategy decides only how many slots each node gets, by setting [`NodeQuota::target`]. The caller picks the
+//! slot numbers. Groups of nodes are passed around as indices into `quotas`.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -9,205 +12,252 @@ use model::{
 };
 
 use super::{
-    FilledNode, PlacementRequest,
+    NodeQuota, PlacementRequest,
     constraint::NodeAttribute,
-    even_spread::{self, Bin},
+    even_spread::{self, Bin, TieBreak},
 };
 
-/// Assigns `count` slots. Returns the number that did not fit.
-pub(super) fn fill(fills: &mut [FilledNode<'_>], ask: &PlacementRequest<'_>, count: u32) -> u32 {
-    let keys = keys(ask);
-    let open: Vec<usize> = (0..fills.len()).filter(|i| fills[*i].cap > fills[*i].has).collect();
-    over(fills, open, &keys, count, ask, &mut Direction::Up)
+/// Shares of a machine are counted in millionths, to stay in integer arithmetic.
+const FULL_SHARE: u64 = 1_000_000;
+/// Tasks per node are counted in thousandths, for the same reason.
+const LOAD_SCALE: u64 = 1000;
+
+/// Raises the targets by `count` slots in all. Returns the number that did not fit.
+pub(super) fn raise_targets(quotas: &mut [NodeQuota<'_>], request: &PlacementRequest<'_>, count: u32) -> u32 {
+    let with_room = (0..quotas.len())
+        .filter(|i| quotas[*i].cap > quotas[*i].current)
+        .collect();
+    spread_over_keys(quotas, with_room, &spread_keys(request), count, request, Direction::Add)
 }
 
-/// Takes `count` slots away.
-pub(super) fn drain(fills: &mut [FilledNode<'_>], ask: &PlacementRequest<'_>, placed: &Placed, count: u32) {
+/// Lowers the targets by `count` slots in all.
+pub(super) fn lower_targets(quotas: &mut [NodeQuota<'_>], request: &PlacementRequest<'_>, placed: &Placed, count: u32) {
     if count == 0 {
         return;
     }
-    let having: Vec<usize> = (0..fills.len()).filter(|i| fills[*i].has > 0).collect();
-    over(fills, having, &keys(ask), count, ask, &mut Direction::Down(placed));
+    let occupied = (0..quotas.len()).filter(|i| quotas[*i].current > 0).collect();
+    spread_over_keys(
+        quotas,
+        occupied,
+        &spread_keys(request),
+        count,
+        request,
+        Direction::Remove(placed),
+    );
 }
 
 /// Whether slots are being added or removed.
+#[derive(Clone, Copy)]
 enum Direction<'p> {
-    Up,
-    Down(&'p Placed),
+    Add,
+    Remove(&'p Placed),
 }
 
-fn keys(ask: &PlacementRequest<'_>) -> Vec<NodeAttribute> {
+impl Direction<'_> {
+    /// Adds or removes `count` slots evenly. Returns the number that did not fit.
+    fn level_bins(self, bins: &mut [Bin], count: u32) -> u32 {
+        match self {
+            Direction::Add => even_spread::add_evenly(bins, count),
+            Direction::Remove(_) => {
+                even_spread::remove_evenly(bins, count);
+                0
+            }
+        }
+    }
+}
+
+fn spread_keys(request: &PlacementRequest<'_>) -> Vec<NodeAttribute> {
     // Validation has already rejected malformed keys.
-    ask.spec
+    request
+        .spec
         .spread
         .iter()
-        .filter_map(|k| NodeAttribute::parse(k).ok())
+        .filter_map(|key| NodeAttribute::parse(key).ok())
         .collect()
 }
 
-/// Spreads over the values of the first key, then within each over the next.
-fn over(
-    fills: &mut [FilledNode<'_>],
+/// Spreads `count` slots over the values of the first key, such as zones, then within each value over the next key.
+/// Returns the number that did not fit.
+fn spread_over_keys(
+    quotas: &mut [NodeQuota<'_>],
     nodes: Vec<usize>,
     keys: &[NodeAttribute],
     count: u32,
-    ask: &PlacementRequest<'_>,
-    way: &mut Direction<'_>,
+    request: &PlacementRequest<'_>,
+    direction: Direction<'_>,
 ) -> u32 {
-    let Some((key, deeper)) = keys.split_first() else {
-        return leaf(fills, nodes, count, ask, way);
+    let Some((key, remaining_keys)) = keys.split_first() else {
+        return apply_strategy(quotas, nodes, count, request, direction);
     };
+
     let mut groups: BTreeMap<Option<String>, Vec<usize>> = BTreeMap::new();
     for i in nodes {
-        let host = fills[i].host;
-        let value = key.of(host.id, host.node, ask.engines.get(&host.id));
+        let host = quotas[i].host;
+        let value = key.of(host.id, host.node, request.engines.get(&host.id));
         groups.entry(value.map(|v| v.into_owned())).or_default().push(i);
     }
+
     let mut bins: Vec<Bin> = groups
         .values()
-        .enumerate()
-        .map(|(order, nodes)| {
-            let sum = |of: fn(&FilledNode<'_>) -> u32| nodes.iter().fold(0u32, |n, i| n.saturating_add(of(&fills[*i])));
-            let others: u64 = nodes.iter().map(|i| fills[*i].host.others.tasks).sum();
-            let has = sum(|f| f.has);
-            Bin {
-                has,
-                want: has,
-                cap: sum(|f| f.cap.max(f.has)),
-                // Prefer the group with the lower load per node, in integer arithmetic.
-                tie: (
-                    unliked(sum(|f| f.liked)),
-                    others.saturating_mul(1000) / nodes.len().max(1) as u64,
-                    order as u64,
-                ),
-            }
-        })
+        .zip(0..)
+        .map(|(nodes, id)| group_bin(quotas, nodes, id))
         .collect();
-    let mut left = 0;
-    match way {
-        Direction::Up => left = even_spread::up(&mut bins, count),
-        Direction::Down(_) => even_spread::down(&mut bins, count),
-    }
+    let mut unplaced = direction.level_bins(&mut bins, count);
     for (bin, nodes) in bins.iter().zip(groups.into_values()) {
-        let share = bin.want.abs_diff(bin.has);
+        let share = bin.target.abs_diff(bin.current);
         if share > 0 {
-            left += over(fills, nodes, deeper, share, ask, way);
+            unplaced += spread_over_keys(quotas, nodes, remaining_keys, share, request, direction);
         }
     }
-    left
+    unplaced
 }
 
-/// A sort key that puts higher `liked` first.
-fn unliked(liked: u32) -> u64 {
-    u64::from(u32::MAX - liked)
+/// Sums a group of nodes into one bin. A tie goes to the group with the lower load per node.
+fn group_bin(quotas: &[NodeQuota<'_>], nodes: &[usize], id: u64) -> Bin {
+    let mut current = 0u32;
+    let mut cap = 0u32;
+    let mut before_rebalance = 0u32;
+    let mut other_tasks = 0u64;
+    for quota in nodes.iter().map(|i| &quotas[*i]) {
+        current = current.saturating_add(quota.current);
+        cap = cap.saturating_add(quota.cap.max(quota.current));
+        before_rebalance = before_rebalance.saturating_add(quota.before_rebalance);
+        other_tasks += quota.host.others.tasks;
+    }
+
+    Bin {
+        current,
+        target: current,
+        cap,
+        tie: TieBreak {
+            before_rebalance: Reverse(before_rebalance),
+            load: other_tasks.saturating_mul(LOAD_SCALE) / nodes.len().max(1) as u64,
+            id,
+        },
+    }
 }
 
-fn leaf(
-    fills: &mut [FilledNode<'_>],
+fn node_bin(quota: &NodeQuota<'_>) -> Bin {
+    Bin {
+        current: quota.current,
+        target: quota.current,
+        cap: quota.cap,
+        tie: TieBreak {
+            before_rebalance: Reverse(quota.before_rebalance),
+            load: quota.host.others.tasks,
+            id: quota.host.id.0,
+        },
+    }
+}
+
+/// Applies the service's strategy to one group of nodes. Returns the number of slots that did not fit.
+fn apply_strategy(
+    quotas: &mut [NodeQuota<'_>],
     nodes: Vec<usize>,
     count: u32,
-    ask: &PlacementRequest<'_>,
-    way: &mut Direction<'_>,
+    request: &PlacementRequest<'_>,
+    direction: Direction<'_>,
 ) -> u32 {
-    match (ask.spec.strategy, way) {
-        (Strategy::Spread, way) => {
-            let bin = |f: &FilledNode<'_>| Bin {
-                has: f.has,
-                want: f.has,
-                cap: f.cap,
-                tie: (unliked(f.liked), f.host.others.tasks, f.host.id.0),
-            };
-            let mut bins: Vec<Bin> = nodes.iter().map(|i| bin(&fills[*i])).collect();
-            let mut left = 0;
-            match way {
-                Direction::Up => left = even_spread::up(&mut bins, count),
-                Direction::Down(_) => even_spread::down(&mut bins, count),
-            }
+    match (request.spec.strategy, direction) {
+        (Strategy::Spread, _) => {
+            let mut bins: Vec<Bin> = nodes.iter().map(|i| node_bin(&quotas[*i])).collect();
+            let unplaced = direction.level_bins(&mut bins, count);
             for (i, bin) in nodes.iter().zip(bins) {
-                fills[*i].want = bin.want;
+                quotas[*i].target = bin.target;
             }
-            left
+            unplaced
         }
-        (Strategy::Binpack, Direction::Up) => pack(fills, nodes, count, ask.spec.reserve),
-        (Strategy::Binpack, Direction::Down(_)) => unpack(fills, nodes, count, ask.spec.reserve),
-        (Strategy::Random, Direction::Up) => draw(fills, nodes, count, ask.service),
-        (Strategy::Random, Direction::Down(placed)) => {
-            highest(fills, &nodes, placed, count);
+        (Strategy::Binpack, Direction::Add) => fill_fullest(quotas, nodes, count, request.spec.reserve),
+        (Strategy::Binpack, Direction::Remove(_)) => {
+            drain_emptiest(quotas, nodes, count, request.spec.reserve);
+            0
+        }
+        (Strategy::Random, Direction::Add) => assign_randomly(quotas, nodes, count, request.service),
+        (Strategy::Random, Direction::Remove(placed)) => {
+            remove_highest_slots(quotas, &nodes, placed, count);
             0
         }
     }
 }
 
 /// A node's reserved share in millionths and its task count, including the slots that stay.
-fn fullness(f: &FilledNode<'_>, each: Resources) -> (u64, u64) {
-    let mut load = f.host.others;
-    load.add(f.has.max(f.liked), each);
-    let share = |used: u64, all: u64| {
-        let millionths = u128::from(used) * 1_000_000 / u128::from(all.max(1));
-        u64::try_from(millionths.min(1_000_000)).unwrap_or(1_000_000)
-    };
-    let all = f.host.node.machine.capacity;
-    let share = match all == Resources::default() {
-        true => 0,
-        false => share(load.reserved.cpu_milli, all.cpu_milli).max(share(load.reserved.memory, all.memory)),
-    };
-    (share, load.tasks)
+fn fullness(quota: &NodeQuota<'_>, per_task: Resources) -> (u64, u64) {
+    let mut load = quota.host.others;
+    load.add(quota.current.max(quota.before_rebalance), per_task);
+
+    let total = quota.host.node.machine.capacity;
+    if total == Resources::default() {
+        return (0, load.tasks);
+    }
+    let cpu = reserved_share(load.reserved.cpu_milli, total.cpu_milli);
+    let memory = reserved_share(load.reserved.memory, total.memory);
+    (cpu.max(memory), load.tasks)
 }
 
-/// Fills the fullest node with room first.
-fn pack(fills: &mut [FilledNode<'_>], mut nodes: Vec<usize>, mut count: u32, each: Resources) -> u32 {
-    nodes.sort_by_cached_key(|i| (Reverse(fullness(&fills[*i], each)), fills[*i].host.id));
+fn reserved_share(used: u64, total: u64) -> u64 {
+    let share = u128::from(used) * u128::from(FULL_SHARE) / u128::from(total.max(1));
+    u64::try_from(share).unwrap_or(u64::MAX).min(FULL_SHARE)
+}
+
+/// Fills the fullest node with room first. Returns the number of slots that did not fit.
+fn fill_fullest(quotas: &mut [NodeQuota<'_>], mut nodes: Vec<usize>, mut count: u32, per_task: Resources) -> u32 {
+    nodes.sort_by_cached_key(|i| (Reverse(fullness(&quotas[*i], per_task)), quotas[*i].host.id));
     for i in nodes {
-        let f = &mut fills[i];
-        let more = f.cap.saturating_sub(f.has).min(count);
-        f.want = f.has + more;
+        let quota = &mut quotas[i];
+        let more = quota.cap.saturating_sub(quota.current).min(count);
+        quota.target = quota.current + more;
         count -= more;
     }
     count
 }
 
 /// Removes from the emptiest node first, so that fewer nodes stay in use.
-fn unpack(fills: &mut [FilledNode<'_>], mut nodes: Vec<usize>, mut count: u32, each: Resources) -> u32 {
-    nodes.sort_by_cached_key(|i| (fullness(&fills[*i], each), Reverse(fills[*i].host.id)));
+fn drain_emptiest(quotas: &mut [NodeQuota<'_>], mut nodes: Vec<usize>, mut count: u32, per_task: Resources) {
+    nodes.sort_by_cached_key(|i| (fullness(&quotas[*i], per_task), Reverse(quotas[*i].host.id)));
     for i in nodes {
-        let f = &mut fills[i];
-        let fewer = f.has.min(count);
-        f.want = f.has - fewer;
+        let quota = &mut quotas[i];
+        let fewer = quota.current.min(count);
+        quota.target = quota.current - fewer;
         count -= fewer;
     }
-    0
 }
 
-/// Assigns each slot to a pseudo-random node, identically on every manager.
-fn draw(fills: &mut [FilledNode<'_>], mut open: Vec<usize>, count: u32, service: &Name) -> u32 {
-    let seed = seed(service);
-    let begun: u32 = open.iter().map(|i| fills[*i].has).fold(0, u32::saturating_add);
+/// Assigns each slot to a pseudo-random node, identically on every manager. Returns the number that did not fit.
+fn assign_randomly(quotas: &mut [NodeQuota<'_>], mut with_room: Vec<usize>, count: u32, service: &Name) -> u32 {
+    let seed = fnv1a(service);
+    let already_placed: u32 = with_room
+        .iter()
+        .map(|i| quotas[*i].current)
+        .fold(0, u32::saturating_add);
     for n in 0..count {
-        if open.is_empty() {
+        if with_room.is_empty() {
             return count - n;
         }
-        let number = mix(seed ^ u64::from(begun.saturating_add(n)));
-        let at = usize::try_from(number % open.len() as u64).unwrap_or(0);
-        let f = &mut fills[open[at]];
-        f.want += 1;
-        if f.want >= f.cap {
-            open.swap_remove(at);
+
+        let number = splitmix64(seed ^ u64::from(already_placed.saturating_add(n)));
+        let at = usize::try_from(number % with_room.len() as u64).unwrap_or(0);
+        let quota = &mut quotas[with_room[at]];
+        quota.target += 1;
+        if quota.target >= quota.cap {
+            with_room.swap_remove(at);
         }
     }
     0
 }
 
 /// Removes the highest slots overall.
-fn highest(fills: &mut [FilledNode<'_>], nodes: &[usize], placed: &Placed, mut count: u32) {
-    let mut ranges: Vec<(u32, u32, usize)> = Vec::new();
-    for i in nodes {
-        let slots = placed.get(&fills[*i].host.id);
-        ranges.extend(slots.into_iter().flat_map(|s| &s.0).map(|(a, b)| (*b, *a, *i)));
+fn remove_highest_slots(quotas: &mut [NodeQuota<'_>], nodes: &[usize], placed: &Placed, mut count: u32) {
+    let mut ranges = Vec::new();
+    for &i in nodes {
+        if let Some(slots) = placed.get(&quotas[i].host.id) {
+            ranges.extend(slots.0.iter().map(|range| (*range, i)));
+        }
     }
-    ranges.sort_unstable_by(|a, b| b.cmp(a));
-    for (to, from, i) in ranges {
-        let fewer = (to - from + 1).min(count);
-        fills[i].want -= fewer;
+    ranges.sort_unstable_by_key(|&((first, last), i)| Reverse((last, first, i)));
+
+    for ((first, last), i) in ranges {
+        let fewer = (last - first + 1).min(count);
+        quotas[i].target -= fewer;
         count -= fewer;
         if count == 0 {
             return;
@@ -215,14 +265,16 @@ fn highest(fills: &mut [FilledNode<'_>], nodes: &[usize], placed: &Placed, mut c
     }
 }
 
-/// FNV-1a of the name.
-fn seed(name: &Name) -> u64 {
-    let step = |h: u64, b: u8| (h ^ u64::from(b)).wrapping_mul(0x0100_0000_01b3);
-    name.as_str().bytes().fold(0xcbf2_9ce4_8422_2325, step)
+fn fnv1a(name: &Name) -> u64 {
+    const OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
+    const PRIME: u64 = 0x0100_0000_01b3;
+    name.as_str()
+        .bytes()
+        .fold(OFFSET_BASIS, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(PRIME))
 }
 
 /// The SplitMix64 finaliser, which scatters nearby inputs.
-fn mix(n: u64) -> u64 {
+fn splitmix64(n: u64) -> u64 {
     let n = n.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let n = (n ^ (n >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let n = (n ^ (n >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);

@@ -1,4 +1,7 @@
-//! The settings of the cluster as users type and read them.
+//! Parses and displays the settings of the cluster, which users give as `KEY=VALUE`.
+//!
+//! There are two kinds. The original [`Key`]s are stored in `ClusterSettings`, whose format is frozen. Later settings
+//! are stored in [`ClusterFields`], and described in `table`. This module presents both as one list.
 
 mod table;
 #[cfg(test)]
@@ -16,31 +19,34 @@ use table::{Setting, TABLE};
 
 use crate::state::Command;
 
-/// All values of one request.
+/// The parsed settings of one request.
 pub struct SettingsChange {
     /// New values of `ClusterSettings`.
     pub changes: Vec<Change>,
     /// The cluster's fields after the change.
     pub fields: ClusterFields,
     before: ClusterFields,
-    named: Vec<&'static Setting>,
+    /// The rows of the table that the request sets.
+    table_settings: Vec<&'static Setting>,
 }
 
 impl SettingsChange {
-    pub fn parse(mut set: BTreeMap<String, String>, before: &ClusterFields) -> Result<SettingsChange, ApiError> {
+    /// Parses `values` by key, and applies them to a copy of the cluster's current fields, `before`.
+    pub fn parse(mut values: BTreeMap<String, String>, before: &ClusterFields) -> Result<SettingsChange, ApiError> {
         let mut change = SettingsChange {
             changes: Vec::new(),
             fields: before.clone(),
             before: before.clone(),
-            named: Vec::new(),
+            table_settings: Vec::new(),
         };
-        if let Some(pools) = take_further_pools(&mut set)? {
+
+        if let Some(pools) = take_further_pools(&mut values)? {
             change.fields.further_addr_pools = pools;
         }
-        for (key, value) in &set {
+        for (key, value) in &values {
             match TABLE.iter().find(|setting| setting.key == key) {
                 Some(setting) => change.set(setting, value)?,
-                None if key.parse::<Key>().is_err() => return Err(unknown(key)),
+                None if key.parse::<Key>().is_err() => return Err(unknown_setting(key)),
                 None => change.changes.push(Change::parse(key, value)?),
             }
         }
@@ -51,39 +57,40 @@ impl SettingsChange {
         let Setting {
             key, range, example, ..
         } = setting;
-        self.named.push(setting);
+        self.table_settings.push(setting);
         (setting.set)(&mut self.fields, value.trim()).ok_or_else(|| {
             let message = format!("{key}: \"{value:.80}\" is not {range}");
             ApiError::new(Code::Invalid, message, format!("{key}={example}"))
         })
     }
 
-    /// Each value as `KEY=VALUE`.
+    /// Formats each new value as `KEY=VALUE`. A value of several lines is shown as `...`.
     pub fn show(&self) -> Vec<String> {
         let mut shown = Vec::new();
         for change in &self.changes {
             shown.push(with_pools(change.key, change.show(), &self.fields));
         }
-        for setting in &self.named {
-            shown.extend(
-                (setting.show)(&self.fields)
-                    .map(|value| format!("{}={}", setting.key, if value.contains('\n') { "..." } else { &value })),
-            );
+        for setting in &self.table_settings {
+            if let Some(value) = (setting.show)(&self.fields) {
+                let value = if value.contains('\n') { "..." } else { &value };
+                shown.push(format!("{}={value}", setting.key));
+            }
         }
         shown
     }
 
-    /// The one command that changes all of them, or none.
+    /// Checks the new values against the cluster, and builds one command that changes them atomically.
     pub fn command(self, intent: &Intent) -> Result<Command, ApiError> {
-        for setting in &self.named {
+        for setting in &self.table_settings {
             (setting.check)(&self.fields, intent)?;
         }
+
         let patch = Patch::between(&self.before, &self.fields);
         Ok(Command::UpdateSettings(self.changes).with_fields(ObjectPatch::Cluster(patch)))
     }
 }
 
-fn unknown(key: &str) -> ApiError {
+fn unknown_setting(key: &str) -> ApiError {
     let mut known: Vec<&str> = Key::ALL.iter().map(|key| key.name()).collect();
     known.extend(TABLE.iter().map(|setting| setting.key));
     let shown: String = key.chars().take(80).collect();
@@ -91,11 +98,14 @@ fn unknown(key: &str) -> ApiError {
     ApiError::new(Code::Invalid, message, format!("one of: {}", known.join(", ")))
 }
 
-/// Each setting with its value in effect. The intent lacks a `worker_access` that was set in an older format.
+/// Lists each setting with its value in effect.
+///
+/// The caller supplies `worker_access`, because the intent lacks a value that was set in an older format.
 pub fn views(intent: &Intent, worker_access: Option<CallerRole>) -> Vec<SettingView> {
     let mut fields = (*intent.fields.cluster).clone();
     fields.encryption = intent.fields.wants_encryption();
     fields.worker_access = worker_access;
+
     let keys = intent.settings.list().into_iter().map(|(key, value)| SettingView {
         key: key.name().to_owned(),
         value: with_pools(key, value, &fields),
@@ -103,7 +113,8 @@ pub fn views(intent: &Intent, worker_access: Option<CallerRole>) -> Vec<SettingV
         range: key.range(),
         help: key.help().to_owned(),
     });
-    let named = TABLE.iter().filter_map(|setting| {
+
+    let table_settings = TABLE.iter().filter_map(|setting| {
         Some(SettingView {
             key: setting.key.to_owned(),
             value: (setting.show)(&fields)?,
@@ -112,11 +123,16 @@ pub fn views(intent: &Intent, worker_access: Option<CallerRole>) -> Vec<SettingV
             help: setting.help.to_owned(),
         })
     });
-    keys.chain(named).collect()
+    keys.chain(table_settings).collect()
 }
 
 /// Appends the further pools to the text of `default-addr-pool`.
 fn with_pools(key: Key, text: String, fields: &ClusterFields) -> String {
-    let further = fields.further_addr_pools.iter().filter(|_| key == Key::DefaultAddrPool);
-    further.fold(text, |text, pool| format!("{text},{pool}"))
+    if key != Key::DefaultAddrPool {
+        return text;
+    }
+    fields
+        .further_addr_pools
+        .iter()
+        .fold(text, |text, pool| format!("{text},{pool}"))
 }

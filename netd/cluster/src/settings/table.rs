@@ -1,4 +1,5 @@
-//! The settings that are named fields of the cluster. A new setting is a new row here.
+//! Describes how to parse, show and check each setting that is stored in [`ClusterFields`]. A new setting is a new
+//! row of [`TABLE`].
 //!
 //! The others are the released [`Key`](model::settings::Key)s, to which none can be added.
 
@@ -14,16 +15,20 @@ use model::{
 
 use crate::placement::constraint::Constraint;
 
+const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
+const MAX_WORD_BYTES: usize = 512;
+
 pub(super) struct Setting {
     pub(super) key: &'static str,
+    /// The valid values, in words.
     pub(super) range: &'static str,
     pub(super) default: &'static str,
     /// A value for the hint after a wrong one.
     pub(super) example: &'static str,
     pub(super) help: &'static str,
-    /// Takes a value without blanks around it. `None`: it is outside the range.
+    /// Parses a trimmed value into the fields. Returns `None` if it is invalid.
     pub(super) set: fn(&mut ClusterFields, &str) -> Option<()>,
-    /// `None`: this node does not know the value.
+    /// Formats the current value. Returns `None` if this node does not know it.
     pub(super) show: fn(&ClusterFields) -> Option<String>,
     /// Refuses a new value that does not fit the cluster.
     pub(super) check: fn(&ClusterFields, &Intent) -> Result<(), ApiError>,
@@ -54,7 +59,7 @@ pub(super) const TABLE: &[Setting] = &[
         example: "7947",
         help: "UDP port of WireGuard",
         set: |fields, value| {
-            let port = value.parse().ok().filter(|port| *port >= 1024)?;
+            let port = value.parse().ok().filter(|port| *port >= FIRST_UNPRIVILEGED_PORT)?;
             fields.encryption_port = (port != DEFAULT_PORT).then_some(port);
             Some(())
         },
@@ -76,7 +81,7 @@ pub(super) const TABLE: &[Setting] = &[
             Some(())
         },
         show: |fields| Some(if fields.deny_privileged_tasks { "deny" } else { "allow" }.to_owned()),
-        // The log checks it against the services.
+        // The state machine checks this setting against the existing services.
         check: |_, _| Ok(()),
     },
     Setting {
@@ -124,13 +129,7 @@ pub(super) const TABLE: &[Setting] = &[
         example: "me@example.com",
         help: "your contact at the CA of HTTPS; with it you accept the CA's terms",
         set: |fields, value| {
-            let is_address = |text: &str| {
-                text.split_once('@')
-                    .is_some_and(|(user, host)| !user.is_empty() && host.contains('.'))
-            };
-            fields.acme_email = word(value, "none", |text| {
-                is_address(text) && !text.contains([',', '<', '?', ':'])
-            })?;
+            fields.acme_email = parse_word(value, "none", is_mail_address)?;
             Some(())
         },
         show: |fields| Some(fields.acme_email.as_deref().unwrap_or("none").to_owned()),
@@ -143,7 +142,7 @@ pub(super) const TABLE: &[Setting] = &[
         example: "https://ca.example.net/directory",
         help: "the CA from which netd orders the certificates of HTTPS",
         set: |fields, value| {
-            fields.acme_directory = word(value, DEFAULT_DIRECTORY, |text| text.starts_with("https://"))?;
+            fields.acme_directory = parse_word(value, DEFAULT_DIRECTORY, |text| text.starts_with("https://"))?;
             Some(())
         },
         show: |fields| Some(fields.acme_directory.as_deref().unwrap_or(DEFAULT_DIRECTORY).to_owned()),
@@ -156,12 +155,12 @@ pub(super) const TABLE: &[Setting] = &[
         example: "system",
         help: "the roots that netd trusts when it connects to acme-directory",
         set: |fields, value| {
-            // Every node gets the settings.
+            // Every node gets the settings, so they must not contain a private key.
             let is_public_pem = value.contains("-----BEGIN CERTIFICATE-----") && !value.contains("PRIVATE KEY");
             fields.acme_ca = if is_public_pem {
                 Some(value.to_owned())
             } else {
-                word(value, "system", |_| false)?
+                parse_word(value, "system", |_| false)?
             };
             Some(())
         },
@@ -175,7 +174,7 @@ pub(super) const TABLE: &[Setting] = &[
         example: DEFAULT_IMAGE,
         help: "image of the proxy, with Caddy 2.11 or later, sh and tar",
         set: |fields, value| {
-            fields.https_image = word(value, DEFAULT_IMAGE, |_| true)?;
+            fields.https_image = parse_word(value, DEFAULT_IMAGE, |_| true)?;
             Some(())
         },
         show: |fields| Some(fields.https_image.as_deref().unwrap_or(DEFAULT_IMAGE).to_owned()),
@@ -207,14 +206,27 @@ pub(super) const TABLE: &[Setting] = &[
     },
 ];
 
-/// The field for a value of one word. The empty text stands for the default too. `None`: the value is invalid.
-fn word(value: &str, default: &str, is_valid: impl Fn(&str) -> bool) -> Option<Option<String>> {
+fn is_mail_address(text: &str) -> bool {
+    let Some((user, host)) = text.split_once('@') else {
+        return false;
+    };
+    !user.is_empty() && host.contains('.') && !text.contains([',', '<', '?', ':'])
+}
+
+/// Parses a value of one word into an optional field.
+///
+/// Returns `Some(None)`, which unsets the field, for `default` or an empty text, and `None` for an invalid value.
+fn parse_word(value: &str, default: &str, is_valid: impl Fn(&str) -> bool) -> Option<Option<String>> {
     let value = unquoted(value);
     if value.is_empty() || value.eq_ignore_ascii_case(default) {
         return Some(None);
     }
-    (value.len() <= 512 && value.bytes().all(|b| b.is_ascii_graphic()) && is_valid(value))
-        .then(|| Some(value.to_owned()))
+
+    let is_word = value.len() <= MAX_WORD_BYTES && value.bytes().all(|byte| byte.is_ascii_graphic());
+    if !is_word || !is_valid(value) {
+        return None;
+    }
+    Some(Some(value.to_owned()))
 }
 
 fn check_encryption(fields: &ClusterFields, intent: &Intent) -> Result<(), ApiError> {

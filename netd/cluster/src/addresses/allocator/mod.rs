@@ -1,4 +1,10 @@
-//! Changes a copy of one network's ledger and blocks. The log takes the copy over unless the command is refused.
+//! Allocates the addresses of one network for the state machine.
+//!
+//! An address is named by its *offset* in the network. It lies in a *block* that one node manages by itself, or it
+//! has a *grant* in the network's *ledger*, or it is free. A released address stays in *quarantine* for a while,
+//! because lagging nodes may still send its traffic to the former holder.
+//!
+//! `nodes` handles the requests of nodes, and `services` the VIPs and fixed addresses of services.
 
 mod nodes;
 mod services;
@@ -21,12 +27,15 @@ use crate::ipam::BLOCK_REST_MS;
 /// Nodes get no whole block unless more than this many are free. It would soon be recalled.
 const SPARE_BLOCKS: usize = 3;
 
+/// A working copy of one network's ledger and blocks. The state adopts it unless the command is refused, so a
+/// method may fail halfway.
 pub(crate) struct Allocator<'a> {
     pub intent: &'a Intent,
     pub space: AddressSpace<'a>,
     pub ledger: Ledger,
+    /// The node that holds each assigned block.
     pub blocks: BTreeMap<u32, NodeId>,
-    /// Index of the command.
+    /// The log index of the command that is being applied.
     pub revision: u64,
     pub now_ms: u64,
 }
@@ -36,7 +45,9 @@ impl Allocator<'_> {
         match change {
             AddressChange::Open => {}
             AddressChange::MoveVip { from, to } => {
-                if let Some(service) = self.automatic_vip_at(*from).filter(|_| self.check_free(*to).is_ok()) {
+                if let Some(service) = self.automatic_vip_at(*from)
+                    && self.check_free(*to).is_ok()
+                {
                     self.quarantine(*from, crate::ipam::REST_MS);
                     self.grant(*to, Owner::Vip(service), None);
                 }
@@ -47,11 +58,11 @@ impl Allocator<'_> {
                 }
             }
             AddressChange::EndQuarantine(applied) => {
-                self.forget(|grant| grant.is_quarantined() && grant.since <= *applied)
+                self.remove_grants(|grant| grant.is_quarantined() && grant.since <= *applied)
             }
             AddressChange::Reclaim(node, _) if !self.is_down(*node) => {}
             AddressChange::Request(node, request) | AddressChange::Reclaim(node, request) => {
-                self.request(*node, request)?
+                self.apply_request(*node, request)?
             }
         }
         Ok(())
@@ -59,7 +70,7 @@ impl Allocator<'_> {
 
     pub(crate) fn expire_quarantines(&mut self) {
         let now = self.now_ms;
-        self.forget(|grant| matches!(grant.owner, Owner::Quarantine(until) if until <= now));
+        self.remove_grants(|grant| matches!(grant.owner, Owner::Quarantine(until) if until <= now));
     }
 
     /// The offsets that netd may choose now, lowest first.
@@ -68,19 +79,22 @@ impl Allocator<'_> {
         offsets.filter(|offset| !self.ledger.grants.contains_key(offset))
     }
 
+    /// Records an address's owner, replacing any earlier grant. `node` is where the address is in use.
     pub(crate) fn grant(&mut self, offset: u32, owner: Owner, node: Option<NodeId>) {
         let since = self.revision;
         self.ledger.grants.insert(offset, Grant { owner, node, since });
     }
 
-    pub(crate) fn quarantine(&mut self, offset: u32, for_ms: u64) {
+    /// Releases an address. Only one that netd may choose by itself needs a quarantine; any other is free at once.
+    pub(crate) fn quarantine(&mut self, offset: u32, duration_ms: u64) {
         if self.space.is_dynamic(offset) {
-            self.grant(offset, Owner::Quarantine(self.now_ms.saturating_add(for_ms)), None);
+            self.grant(offset, Owner::Quarantine(self.now_ms.saturating_add(duration_ms)), None);
         } else {
             self.ledger.grants.remove(&offset);
         }
     }
 
+    /// Takes a block from its node, and quarantines its addresses.
     pub(crate) fn release_block(&mut self, block: u32) {
         self.blocks.remove(&block);
         self.ledger.recalled.remove(&block);
@@ -92,13 +106,15 @@ impl Allocator<'_> {
     /// The blocks that a node may get, lowest first.
     pub(crate) fn free_blocks(&self) -> impl Iterator<Item = u32> {
         self.unassigned_blocks().filter(|block| {
-            // One missing address is the subnet's last, or a gateway. A subnet below a block's size lacks more.
+            // A block may lack one address, such as the subnet's last or a gateway. This still rules out subnets that
+            // are smaller than a block.
             *block >= self.space.network.block_numbers().start
                 && offsets_of(*block).all(|offset| !self.ledger.grants.contains_key(&offset))
                 && self.space.dynamic_in(*block).count() + 1 >= BLOCK as usize
         })
     }
 
+    /// Gives the lowest free block to a node. Returns `None` unless more than [`SPARE_BLOCKS`] are free.
     pub(crate) fn assign_block(&mut self, node: NodeId) -> Option<u32> {
         self.free_blocks().nth(SPARE_BLOCKS)?;
         let block = self.free_blocks().next()?;
@@ -106,6 +122,7 @@ impl Allocator<'_> {
         Some(block)
     }
 
+    /// The error for a network without a free address.
     pub(crate) fn full(&self) -> ApiError {
         let quarantined = self.ledger.grants.values().filter(|grant| grant.is_quarantined());
         refusals::full(&self.space, quarantined.count(), self.blocks.len())
@@ -123,12 +140,13 @@ impl Allocator<'_> {
         self.free().next().ok_or_else(|| self.full())
     }
 
-    /// Refuses an offset that a user asks for, unless nobody has it. Its quarantine does not count.
+    /// Checks that an offset which a user asks for is valid and has no holder. A quarantine is no obstacle.
     fn check_free(&self, offset: u32) -> Result<(), ApiError> {
         self.space.check_fixed(offset)?;
         if let Some(node) = self.blocks.get(&(offset / BLOCK)) {
             return Err(refusals::in_block(self.intent, &self.space, offset, *node));
         }
+
         let grant = self.ledger.grants.get(&offset);
         let Some(owner) = grant.and_then(|grant| refusals::owner_in_words(&grant.owner)) else {
             return Ok(());
@@ -137,21 +155,21 @@ impl Allocator<'_> {
         Err(refusals::held(&self.space, offset, &holder.unwrap_or(owner)))
     }
 
-    /// Copies, so that the caller can change the ledger.
-    fn grants_where(&self, wanted: impl Fn(&Grant) -> bool) -> Vec<(u32, Grant)> {
-        let found = self.ledger.grants.iter().filter(|(_, grant)| wanted(grant));
+    /// Returns copies of the matching grants, so that the caller can change the ledger while it iterates.
+    fn grants_where(&self, predicate: impl Fn(&Grant) -> bool) -> Vec<(u32, Grant)> {
+        let found = self.ledger.grants.iter().filter(|(_, grant)| predicate(grant));
         found.map(|(offset, grant)| (*offset, grant.clone())).collect()
     }
 
-    /// The address stays on its node.
+    /// Changes the owner of a grant, but neither its node nor its revision.
     fn set_owner(&mut self, offset: u32, owner: Owner) {
         if let Some(grant) = self.ledger.grants.get_mut(&offset) {
             grant.owner = owner;
         }
     }
 
-    fn forget(&mut self, ended: impl Fn(&Grant) -> bool) {
-        for (offset, _) in self.grants_where(ended) {
+    fn remove_grants(&mut self, predicate: impl Fn(&Grant) -> bool) {
+        for (offset, _) in self.grants_where(predicate) {
             self.ledger.grants.remove(&offset);
         }
     }

@@ -1,6 +1,9 @@
 //! Gives addresses to nodes, and takes them back.
+//!
+//! This half of the [`Allocator`] serves [`AddressRequest`]s. A node gets a whole block, or borrows a single address,
+//! which the ledger then records as a grant. Addresses are given as offsets in their network.
 
-use model::{ApiError, Code, EndpointId, Name, NodeId, ledger::Owner};
+use model::{ApiError, Code, EndpointId, Name, NodeId, intent::SlotSet, ledger::Owner};
 
 use super::Allocator;
 use crate::{
@@ -16,7 +19,7 @@ use crate::{
 };
 
 impl Allocator<'_> {
-    pub(super) fn request(&mut self, node: NodeId, request: &AddressRequest) -> Result<(), ApiError> {
+    pub(super) fn apply_request(&mut self, node: NodeId, request: &AddressRequest) -> Result<(), ApiError> {
         if !self.intent.nodes.contains_key(&node) {
             return Err(ApiError::new(
                 Code::NotFound,
@@ -24,15 +27,16 @@ impl Allocator<'_> {
                 "netctl node ls",
             ));
         }
+
         match request {
-            AddressRequest::Take(Want::Any) => self.lend(node, Owner::Endpoint)?,
-            AddressRequest::Take(Want::At(offset)) => self.claim(node, *offset)?,
+            AddressRequest::Take(Want::Any) => self.lend_addresses(node, Owner::Endpoint)?,
+            AddressRequest::Take(Want::At(offset)) => self.claim_address(node, *offset)?,
             AddressRequest::Take(Want::Task(service, slot)) => self.take_for_slot(node, service, *slot)?,
             AddressRequest::Split {
                 block,
                 recalled,
                 in_use,
-            } => self.split(node, *block, *recalled, in_use),
+            } => self.split_block(node, *block, *recalled, in_use),
             AddressRequest::Return(returned) => {
                 for (offset, since) in returned {
                     let grant = self.ledger.grants.get(offset);
@@ -45,6 +49,7 @@ impl Allocator<'_> {
         Ok(())
     }
 
+    /// Takes back all addresses and blocks of a node that leaves the cluster.
     pub(crate) fn remove_node(&mut self, node: NodeId) {
         for (offset, _) in self.grants_where(|grant| grant.node == Some(node)) {
             self.take_back(offset);
@@ -54,6 +59,7 @@ impl Allocator<'_> {
         }
     }
 
+    /// Takes an address from its node. A fixed address stays with its service; any other goes into quarantine.
     fn take_back(&mut self, offset: u32) {
         match self.ledger.grants.get_mut(&offset) {
             Some(grant) if matches!(grant.owner, Owner::Fixed(..)) => grant.node = None,
@@ -61,10 +67,13 @@ impl Allocator<'_> {
         }
     }
 
-    fn split(&mut self, node: NodeId, block: u32, recalled: u64, in_use: &InUse) {
+    /// Replaces a recalled block by single grants for the addresses `in_use`. Ignores a stale request, which answers
+    /// another recall than the current one.
+    fn split_block(&mut self, node: NodeId, block: u32, recalled: u64, in_use: &InUse) {
         if self.blocks.get(&block) != Some(&node) || self.ledger.recalled.get(&block) != Some(&recalled) {
             return;
         }
+
         self.release_block(block);
         if fault_injection::on(Mutant::LendUsedAddress) {
             return;
@@ -77,14 +86,15 @@ impl Allocator<'_> {
     }
 
     /// Gives a whole block while there is room, else one address.
-    fn lend(&mut self, node: NodeId, owner: Owner) -> Result<(), ApiError> {
+    fn lend_addresses(&mut self, node: NodeId, owner: Owner) -> Result<(), ApiError> {
         if self.assign_block(node).is_none() {
             self.grant(self.first_free()?, owner, Some(node));
         }
         Ok(())
     }
 
-    fn claim(&mut self, node: NodeId, offset: u32) -> Result<(), ApiError> {
+    /// Grants a specific address for an endpoint on `node`. A repeated claim renews the grant.
+    fn claim_address(&mut self, node: NodeId, offset: u32) -> Result<(), ApiError> {
         let grant = self.ledger.grants.get(&offset);
         if !grant.is_some_and(|grant| grant.node == Some(node) && grant.owner == Owner::Endpoint) {
             self.check_free(offset)?;
@@ -93,6 +103,7 @@ impl Allocator<'_> {
         Ok(())
     }
 
+    /// Grants the address for a task of a slot that is placed on `node`, according to the slot's [`SlotRule`].
     fn take_for_slot(&mut self, node: NodeId, service: &Name, slot: u32) -> Result<(), ApiError> {
         let Some(rule) = SlotRule::on(self.intent, &self.space, node, service, slot) else {
             let message = format!("slot {slot} of service {service} is not placed on this node");
@@ -101,30 +112,36 @@ impl Allocator<'_> {
                 .because("not_placed_here")
                 .about("task", EndpointId::task(service, slot)));
         };
+
         let owned = self.grants_where(|grant| grant.owner.task() == Some((service, slot)));
         if rule == SlotRule::Dynamic {
             match owned.into_iter().find(|(_, grant)| grant.node == Some(node)) {
                 // The node has begun to return it. A newer grant overrides that.
                 Some((offset, grant)) => self.grant(offset, grant.owner, Some(node)),
-                None => self.lend(node, Owner::Task(service.clone(), slot))?,
+                None => self.lend_addresses(node, Owner::Task(service.clone(), slot))?,
             }
             return Ok(());
         }
+
         let offset = match owned.iter().find(|(offset, grant)| rule.allows(*offset, &grant.owner)) {
             Some((offset, _)) => *offset,
-            None => self.unbound(service, slot, &rule)?,
+            None => self.pick_fixed_address(service, slot, &rule)?,
         };
-        if let Some(old) = self.ledger.grants.get(&offset).and_then(|grant| grant.node)
-            && old != node
-            && !self.is_down(old)
+
+        // An address must never be in use on two nodes, so the slot's previous node has to return it first.
+        if let Some(old_node) = self.ledger.grants.get(&offset).and_then(|grant| grant.node)
+            && old_node != node
+            && !self.is_down(old_node)
             && !fault_injection::on(Mutant::MoveFixedEarly)
         {
             let holder = format!(
                 "a task on {} until that has stopped",
-                refusals::hostname(self.intent, old)
+                refusals::hostname(self.intent, old_node)
             );
             return Err(refusals::held(&self.space, offset, &holder));
         }
+
+        // A slot is bound to one fixed address at a time.
         for (former, _) in owned
             .iter()
             .filter(|(_, grant)| matches!(grant.owner, Owner::Fixed(..)))
@@ -135,32 +152,47 @@ impl Allocator<'_> {
         Ok(())
     }
 
-    /// A fixed address for a slot that has none. Slots are not always numbered from 1, since scaling down leaves gaps.
-    fn unbound(&self, service: &Name, slot: u32, rule: &SlotRule) -> Result<u32, ApiError> {
+    /// Picks a fixed address for a slot that has none.
+    ///
+    /// The n-th listed address cannot simply go to slot n, because scaling down leaves gaps in the slot numbers.
+    fn pick_fixed_address(&self, service: &Name, slot: u32, rule: &SlotRule) -> Result<u32, ApiError> {
         let maps = [&self.intent.placements, &self.intent.leaving];
         let existing = slots::all(
             maps.into_iter()
                 .filter_map(|map| map.get(service))
                 .flat_map(|placed| placed.values()),
         );
-        // Whether the service has the address, and no slot up to `replicas` or in existence has it.
-        let is_spare = |offset: &u32, replicas: u32| match self.ledger.grants.get(offset).map(|grant| &grant.owner) {
-            Some(Owner::Fixed(of, bound)) if of == service => {
-                bound.is_none_or(|bound| bound > replicas && !existing.contains(bound))
-            }
-            _ => false,
-        };
+
         let SlotRule::Listed(listed) = rule else {
             let replicas = self.intent.services.get(service).map_or(0, |known| known.spec.replicas);
-            let spare = self.ledger.grants.keys().find(|offset| is_spare(offset, replicas));
+            let spare = self
+                .ledger
+                .grants
+                .keys()
+                .find(|offset| self.is_spare(**offset, service, &existing, replicas));
             return spare.map_or_else(|| self.first_free(), |offset| Ok(*offset));
         };
-        let spare = (1..).zip(listed).filter(|(_, offset)| is_spare(offset, 0));
+
+        // Prefer the address at the slot's own position in the list, then one whose position no existing slot has.
+        let spare = (1..)
+            .zip(listed)
+            .filter(|(_, offset)| self.is_spare(**offset, service, &existing, 0));
         let best = spare.min_by_key(|(position, _)| (*position != slot, existing.contains(*position)));
         best.map(|(_, offset)| *offset).ok_or_else(|| {
             let message = format!("other tasks of {service} have all of its fixed addresses");
             let error = ApiError::new(Code::Conflict, message, format!("netctl service ps {service}"));
             error.because("in_use").about("service", service)
         })
+    }
+
+    /// Whether `offset` is a fixed address of `service` that is bound to no `existing` slot, and to none of the
+    /// slots `1..=reserved_slots`.
+    fn is_spare(&self, offset: u32, service: &Name, existing: &SlotSet, reserved_slots: u32) -> bool {
+        match self.ledger.grants.get(&offset).map(|grant| &grant.owner) {
+            Some(Owner::Fixed(owner, slot)) if owner == service => {
+                slot.is_none_or(|slot| slot > reserved_slots && !existing.contains(slot))
+            }
+            _ => false,
+        }
     }
 }
