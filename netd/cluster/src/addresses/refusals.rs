@@ -21,9 +21,9 @@ pub(super) fn hostname(intent: &Intent, node: NodeId) -> String {
 
 /// Describes who holds an address, such as `the task db.1 on n2`. Returns `None` if the network's ledger of single
 /// addresses names no holder.
-pub fn holder_in_words(intent: &Intent, vni: Vni, offset: u32) -> Option<String> {
+pub fn describe_holder(intent: &Intent, vni: Vni, offset: u32) -> Option<String> {
     let grant = intent.grant(vni, offset)?;
-    let owner = owner_in_words(&grant.owner)?;
+    let owner = describe_owner(&grant.owner)?;
     Some(match grant.node {
         Some(node) => format!("{owner} on {}", hostname(intent, node)),
         None => owner,
@@ -31,7 +31,7 @@ pub fn holder_in_words(intent: &Intent, vni: Vni, offset: u32) -> Option<String>
 }
 
 /// Describes an owner. Returns `None` for an address in quarantine, which belongs to nobody.
-pub(super) fn owner_in_words(owner: &Owner) -> Option<String> {
+pub(super) fn describe_owner(owner: &Owner) -> Option<String> {
     Some(match owner {
         Owner::Vip(service) => format!("the service {service} as its VIP"),
         Owner::Fixed(service, None) => format!("the service {service}"),
@@ -50,7 +50,7 @@ pub fn held(space: &AddressSpace<'_>, offset: u32, holder: &str) -> ApiError {
 }
 
 /// The error for an address in a block that `node` still holds.
-pub(super) fn in_block(intent: &Intent, space: &AddressSpace<'_>, offset: u32, node: NodeId) -> ApiError {
+pub(super) fn address_in_block(intent: &Intent, space: &AddressSpace<'_>, offset: u32, node: NodeId) -> ApiError {
     let holder = format!("a block of {}, which has not given it up", hostname(intent, node));
     let mut error = held(space, offset, &holder);
     error.hint = "try again when that node is ready, or choose another address\nnetctl node ls".to_owned();
@@ -58,7 +58,7 @@ pub(super) fn in_block(intent: &Intent, space: &AddressSpace<'_>, offset: u32, n
 }
 
 /// The error for a network without a free address. The counts explain why it is full if few addresses are in use.
-pub(super) fn full(space: &AddressSpace<'_>, quarantined: usize, blocks: usize) -> ApiError {
+pub(super) fn network_full(space: &AddressSpace<'_>, quarantined: usize, blocks: usize) -> ApiError {
     let mut message = format!(
         "the network {space} is full: all {} addresses are taken",
         space.capacity()

@@ -9,7 +9,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 
 use crate::fault_injection::{self, Mutant};
 
-/// The most numbers that [`Pool::begin_anew`] quarantines one by one. It covers the blocks and VIPs of a network.
+/// The most numbers that [`Pool::skip_after_recovery`] quarantines one by one. It covers the blocks and VIPs of a
+/// network.
 const MAX_QUARANTINED_ON_RECOVERY: u32 = 1 << 16;
 
 /// Allocates numbers from a range round-robin. A number is reused as late as possible, and never during its quarantine.
@@ -59,7 +60,7 @@ pub enum NumberError {
     Outside,
     Used,
     /// Quarantined for this many more ms of log time.
-    Resting(u64),
+    Quarantined(u64),
 }
 
 impl Pool {
@@ -124,7 +125,7 @@ impl Pool {
 
         self.expire_quarantines(now_ms);
         if let Some((until, _)) = self.expiries.iter().find(|(_, other)| *other == number) {
-            return Err(NumberError::Resting(until.saturating_sub(now_ms)));
+            return Err(NumberError::Quarantined(until.saturating_sub(now_ms)));
         }
         self.used.insert(number);
         Ok(())
@@ -167,7 +168,7 @@ impl Pool {
 
     /// Resumes from an outdated state, where the numbers from `next` on may be in use. Skips half of the range. A small
     /// pool wraps around soon, so it also quarantines the skipped numbers for `quarantine_ms`.
-    pub fn begin_anew(&mut self, now_ms: u64, quarantine_ms: u64) {
+    pub fn skip_after_recovery(&mut self, now_ms: u64, quarantine_ms: u64) {
         self.expire_quarantines(now_ms);
 
         let half = self.size() / 2;

@@ -11,7 +11,7 @@ fn numbers_come_in_a_circle_and_rest() {
     p.release(1, 10, 100);
     assert_eq!(p.take(10), Some(3), "the one after the last");
     assert_eq!(p.take(109), None, "1 rests");
-    assert_eq!(p.claim(1, 109), Err(NumberError::Resting(1)));
+    assert_eq!(p.claim(1, 109), Err(NumberError::Quarantined(1)));
     assert_eq!(p.claim(2, 109), Err(NumberError::Used));
     assert_eq!(p.claim(4, 109), Err(NumberError::Outside));
     assert_eq!(p.take(110), Some(1));
@@ -101,7 +101,7 @@ fn a_new_beginning_keeps_off_what_may_have_been_given_out_since() {
     // Half of them are allocated after the backup.
     let since: Vec<u32> = (0..10).filter_map(|_| lost.take(5)).collect();
     assert_eq!(since.len(), 10);
-    anew.begin_anew(100, 50);
+    anew.skip_after_recovery(100, 50);
     let given: Vec<u32> = (0..7).filter_map(|_| anew.take(100)).collect();
     assert_eq!(given, [13, 14, 15, 16, 17, 18, 19]);
     assert_eq!(anew.take(149), None, "the others rest");
@@ -113,17 +113,17 @@ fn a_new_beginning_keeps_off_what_may_have_been_given_out_since() {
         pool.take(0);
     }
     pool.release(11, 0, 10);
-    pool.begin_anew(100, 50);
+    pool.skip_after_recovery(100, 50);
     assert_eq!(pool.take(100), None, "18, 19 and 11 may be in use");
     assert_eq!(pool.take(150), Some(18));
 
     // A large pool needs no quarantine, because it wraps around late enough.
     let mut large = Pool::new(1..u32::MAX - 1);
     large.take(0);
-    large.begin_anew(0, 50);
+    large.skip_after_recovery(0, 50);
     assert!(large.take(0).is_some_and(|n| n > 1 << 30));
     let mut none = Pool::new(4..4);
-    none.begin_anew(0, 50);
+    none.skip_after_recovery(0, 50);
     assert_eq!(none.take(0), None);
 }
 

@@ -1,4 +1,7 @@
 //! Keeps a service off nodes where its tasks fail repeatedly.
+//!
+//! When a task has used up its restarts, the leader proposes [`super::Command::Avoid`]. The task's slot moves, and
+//! for [`AVOID_MS`] that node gets no new slots of the service.
 
 use std::sync::Arc;
 
@@ -6,13 +9,13 @@ use model::{Name, NodeId, Shared, intent::SlotSet};
 
 use super::{Applied, Cause, CommandRefusal, State};
 
-/// How long a node is avoided, ms of log time.
+/// How long a node is avoided, in ms of log time.
 pub(crate) const AVOID_MS: u64 = 10 * 60 * 1000;
 
 impl State {
     /// Moves slots off a node where they have used up their restarts. Refuses without a change if any has nowhere to
     /// go.
-    pub(super) fn avoid(
+    pub(super) fn avoid_node(
         &mut self,
         index: u64,
         name: &Name,
@@ -20,51 +23,37 @@ impl State {
         slots: &SlotSet,
     ) -> Result<Applied, CommandRefusal> {
         let spec = &self.service(name)?.spec;
-        let has_outage = self
-            .intent
-            .fields
-            .node(node)
-            .outage
-            .is_some_and(|outage| outage.affects(spec));
-        let Some(there) = self.intent.slots(name, node) else {
+        let outage = self.intent.fields.node(node).outage;
+        let has_outage = outage.is_some_and(|outage| outage.affects(spec));
+        let Some(on_node) = self.intent.slots(name, node) else {
             return Ok(Applied::Unchanged);
         };
-        let stays: SlotSet = there.iter().filter(|s| !slots.contains(*s)).collect();
-        let moves: Vec<u32> = there.iter().filter(|s| slots.contains(*s)).collect();
-        if moves.is_empty() {
+        let staying: SlotSet = on_node.iter().filter(|slot| !slots.contains(*slot)).collect();
+        let moving: Vec<u32> = on_node.iter().filter(|slot| slots.contains(*slot)).collect();
+        if moving.is_empty() {
             return Ok(Applied::Unchanged);
         }
-        let (intent, loads, avoided) = (Arc::clone(&self.intent), self.loads.clone(), self.avoided.clone());
-        let now = self.now_ms;
-        self.avoided
-            .values_mut()
-            .for_each(|n| n.retain(|_, until| *until > now));
-        self.avoided.retain(|_, n| !n.is_empty());
-        // An outage keeps the slots off the node for just as long as it lasts.
+
+        // Only placing the slots shows whether they fit elsewhere, so save what a refusal must restore.
+        let saved_intent = Arc::clone(&self.intent);
+        let saved_loads = self.loads.clone();
+        let saved_avoided = self.avoided.clone();
+
+        self.expire_avoided_nodes();
+        // An outage of the node's daemons already keeps the slots off it, for just as long as it lasts.
         if !has_outage {
-            let until = now.saturating_add(AVOID_MS);
+            let until = self.now_ms.saturating_add(AVOID_MS);
             self.avoided.entry(name.clone()).or_default().insert(node, until);
         }
-        let before = self.intent.placements.get(name).cloned().unwrap_or_default();
-        let mut placed = (*before).clone();
-        match stays.is_empty() {
-            true => placed.remove(&node),
-            false => placed.insert(node, stays),
-        };
-        let each = self.reserve(name);
-        self.count(&before, &placed, each);
-        let placed = Shared::new(placed);
-        self.change(index).placements.insert(name.clone(), placed);
+        self.set_slots_on_node(index, name, node, staying);
         self.place(index, name);
-        let homeless = |s: &u32| {
-            let placed = self.intent.placements.get(name);
-            let mut nodes = placed.into_iter().flat_map(|p| p.iter());
-            nodes.all(|(n, set)| *n == node || !set.contains(*s))
-        };
-        if !moves.iter().any(homeless) {
+        if moving.iter().all(|slot| self.is_placed_elsewhere(name, *slot, node)) {
             return Ok(Applied::Done);
         }
-        (self.intent, self.loads, self.avoided) = (intent, loads, avoided);
+
+        self.intent = saved_intent;
+        self.loads = saved_loads;
+        self.avoided = saved_avoided;
         Err(CommandRefusal::conflict(
             Cause::new("exhausted", "service", name),
             format!("no other node may take the tasks that fail on {node}"),
@@ -72,35 +61,69 @@ impl State {
         ))
     }
 
-    /// Lets a service try the nodes that it avoids. Managers of 0.3 would not.
-    pub(super) fn forgive(&mut self, index: u64, name: &Name) {
+    fn expire_avoided_nodes(&mut self) {
+        for nodes in self.avoided.values_mut() {
+            nodes.retain(|_, until| *until > self.now_ms);
+        }
+        self.avoided.retain(|_, nodes| !nodes.is_empty());
+    }
+
+    fn set_slots_on_node(&mut self, index: u64, name: &Name, node: NodeId, slots: SlotSet) {
+        let before = self.intent.placements.get(name).cloned().unwrap_or_default();
+        let mut placed = (*before).clone();
+        if slots.is_empty() {
+            placed.remove(&node);
+        } else {
+            placed.insert(node, slots);
+        }
+
+        self.update_loads(&before, &placed, self.task_reservation(name));
+        self.intent_mut(index)
+            .placements
+            .insert(name.clone(), Shared::new(placed));
+    }
+
+    fn is_placed_elsewhere(&self, name: &Name, slot: u32, node: NodeId) -> bool {
+        let Some(placed) = self.intent.placements.get(name) else {
+            return false;
+        };
+        placed
+            .iter()
+            .any(|(other, slots)| *other != node && slots.contains(slot))
+    }
+
+    /// Lets a service try the nodes that it avoids. Does nothing before the cluster has the format of 0.4, because
+    /// managers of 0.3 would go on avoiding them.
+    pub(super) fn stop_avoiding_nodes(&mut self, index: u64, name: &Name) {
         if model::format::of(&self.intent) >= model::Release(0, 4) && self.avoided.remove(name).is_some() {
             self.place(index, name);
         }
     }
 
-    /// Changes a node. A service that loses its slots there, and finds no other place, no longer avoids any node.
-    pub(super) fn forgiving(
+    /// Runs a `change` of a node. A service that thereby loses its slots there, and finds no other place, stops
+    /// avoiding nodes.
+    pub(super) fn with_avoidance_review(
         &mut self,
         index: u64,
         node: NodeId,
         change: impl FnOnce(&mut State) -> Result<Applied, CommandRefusal>,
     ) -> Result<Applied, CommandRefusal> {
-        let concerned = Vec::from_iter(
+        let affected = Vec::from_iter(
             self.avoided
                 .keys()
                 .filter(|name| self.intent.slots(name, node).is_some())
                 .cloned(),
         );
         let applied = change(self)?;
-        for name in concerned {
-            let waits = self
+
+        for name in affected {
+            let has_unplaced_slots = self
                 .intent
                 .services
                 .get(&name)
                 .is_some_and(|service| service.problem.is_some());
-            if waits && self.intent.slots(&name, node).is_none() {
-                self.forgive(index, &name);
+            if has_unplaced_slots && self.intent.slots(&name, node).is_none() {
+                self.stop_avoiding_nodes(index, &name);
             }
         }
         Ok(applied)
@@ -108,7 +131,7 @@ impl State {
 
     /// Whether the service currently avoids this node.
     pub(super) fn avoids(&self, name: &Name, node: NodeId) -> bool {
-        let until = self.avoided.get(name).and_then(|n| n.get(&node));
+        let until = self.avoided.get(name).and_then(|nodes| nodes.get(&node));
         until.is_some_and(|until| *until > self.now_ms)
     }
 }

@@ -1,3 +1,9 @@
+//! The commands in the Raft log, their encoding, and their results.
+//!
+//! Each [`Command`] changes the *intent*, the desired state of the cluster, when [`super::State::apply`] runs it.
+//! Commands are stored with postcard, which identifies variants and fields by position. So nothing here may be
+//! reordered or removed, and new variants go at the end (docs/design/state.md, "Formats").
+
 use std::{cell::Cell, collections::BTreeMap, fmt, mem::take};
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
@@ -28,6 +34,7 @@ const FORMAT: u8 = 1;
 /// Maximum size of an encoded [`Envelope`], in bytes. Bounds what one request makes every manager store.
 pub const MAX_COMMAND: usize = 1 << 20;
 
+/// Why an [`Envelope`] cannot be encoded or decoded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CodecError {
     /// Written by a newer netd.
@@ -56,8 +63,8 @@ impl Envelope {
                 Ok((_, rest)) => Err(CodecError::Malformed(format!("{} bytes too many", rest.len()))),
                 Err(e) => Err(CodecError::Malformed(e.to_string())),
             },
-            Some((&f, _)) if f > FORMAT => Err(CodecError::Newer(f)),
-            Some((&f, _)) => Err(CodecError::Malformed(format!("format {f}"))),
+            Some((&format, _)) if format > FORMAT => Err(CodecError::Newer(format)),
+            Some((&format, _)) => Err(CodecError::Malformed(format!("format {format}"))),
             None => Err(CodecError::Malformed("empty".into())),
         }
     }
@@ -90,6 +97,7 @@ pub enum Command {
         /// Most slots to move.
         budget: u32,
     },
+    /// Creates a network, and allocates its VNI and subnets.
     /// Answer: [`Applied::Network`].
     CreateNetwork {
         /// Name, not taken yet.
@@ -98,9 +106,9 @@ pub enum Command {
         /// Routes of hosts, as the proposer knows them; default routes do not count.
         avoid: Vec<IpNet>,
     },
-    /// Refused while a service is on it.
+    /// Removes a network. Refused while a service is on it.
     RemoveNetwork { name: Name },
-    /// Answer: [`Applied::Service`].
+    /// Creates a service, and places its slots. Answer: [`Applied::Service`].
     CreateService {
         /// Name, not taken yet.
         name: Name,
@@ -145,7 +153,7 @@ pub enum Command {
         /// Slots that are not leaving this node are ignored.
         slots: SlotSet,
     },
-    /// Answer: [`Applied::Service`].
+    /// Sets a service's number of replicas. Answer: [`Applied::Service`].
     Scale { name: Name, replicas: u32 },
     /// Stops the service's tasks and quarantines its allocations.
     RemoveService { name: Name },
@@ -231,7 +239,7 @@ pub enum Command {
         name: String,
         labels: BTreeMap<String, Option<String>>,
     },
-    /// Refused while a service uses it. Since release 0.2.
+    /// Removes a secret or config. Refused while a service uses it. Since release 0.2.
     RemoveFile { kind: FileKind, name: String },
     /// Takes slots of a job out of the placement for good. Has no effect on another generation. Since release 0.2.
     EndJobTasks {
@@ -256,7 +264,8 @@ pub enum Command {
         #[serde(deserialize_with = "inner_command::<2, _, _>")]
         command: Option<Box<Command>>,
     },
-    /// Keeps slots of a lasting service from running again. Has no effect on another generation. Since release 0.3.
+    /// Keeps slots of a service other than a job from running again. Has no effect on another generation. Since
+    /// release 0.3.
     EndTasks {
         service: Name,
         generation: u64,
@@ -268,7 +277,7 @@ pub enum Command {
     Volumes(VolumeChange),
     /// Lets other nodes start the slots that a node has lost. Since release 0.4.
     LiftFence(FenceId),
-    /// A node's report to a restored log. Since release 0.4.
+    /// Merges what a surviving node holds into a log that was restored. Since release 0.4.
     Meet {
         node: NodeId,
         #[serde(with = "model::json_text")]
@@ -279,8 +288,10 @@ pub enum Command {
 impl Command {
     /// Adds fields to `CreateNetwork`, `UpdateNode` or `UpdateSettings`. An empty patch leaves the command as it is.
     pub fn with_fields(self, patch: ObjectPatch) -> Command {
+        if patch.requirement().is_none() {
+            return self;
+        }
         match self {
-            _ if patch.requirement().is_none() => self,
             Command::Annotated {
                 labels,
                 annotations,
@@ -297,16 +308,20 @@ impl Command {
         }
     }
 
-    /// Wraps the command if it has annotations: these, or those of a new network, secret or config.
+    /// Wraps the command in [`Command::Annotated`] if there is anything to annotate.
+    ///
+    /// The annotations in the specification of a new network, secret or config move into the wrapper too, and so do
+    /// a network's labels.
     pub fn annotated(self, mut annotations: BTreeMap<String, Option<String>>) -> Command {
-        let (mut command, mut labels) = (self, BTreeMap::new());
+        let mut command = self;
+        let mut labels = BTreeMap::new();
         let inner = match &mut command {
             Command::SetFields {
                 command: Some(inner), ..
             } => &mut **inner,
             other => other,
         };
-        let of_spec = match inner {
+        let spec_annotations = match inner {
             Command::CreateNetwork { spec, .. } => {
                 labels = take(&mut spec.labels);
                 take(&mut spec.annotations)
@@ -314,7 +329,8 @@ impl Command {
             Command::CreateFile { spec, .. } => take(&mut spec.annotations),
             _ => BTreeMap::new(),
         };
-        annotations.extend(of_spec.into_iter().map(|(key, value)| (key, Some(value))));
+        annotations.extend(spec_annotations.into_iter().map(|(key, value)| (key, Some(value))));
+
         if labels.is_empty() && annotations.is_empty() {
             return command;
         }
@@ -325,7 +341,7 @@ impl Command {
         }
     }
 
-    /// The service whose configuration or rollout it may change.
+    /// The service whose configuration or rollout this command may change.
     fn service(&self) -> Option<&Name> {
         match self {
             Command::CreateService { name, .. }
@@ -341,7 +357,7 @@ impl Command {
         }
     }
 
-    /// The object whose configuration it may change. A joining node has no id yet.
+    /// The object whose configuration this command may change. `None` for a joining node, which has no id yet.
     pub fn object(&self) -> Option<ObjectKey> {
         Some(match self {
             Command::IfMatch { command, .. } | Command::Annotated { command, .. } => command.object()?,
@@ -358,12 +374,13 @@ impl Command {
         })
     }
 
-    /// The names of services and networks that a client put into it.
+    /// The names of services and networks that a client put into this command.
     pub fn names(&self) -> impl Iterator<Item = &Name> {
         let mut inner = self;
         while let Command::IfMatch { command, .. } | Command::Annotated { command, .. } = inner {
             inner = command;
         }
+
         let (name, spec) = match inner {
             Command::CreateNetwork { name, .. } | Command::RemoveNetwork { name } => (Some(name), None),
             Command::CreateService { name, spec } | Command::ReplaceService { name, spec, .. } => {
@@ -374,10 +391,12 @@ impl Command {
         name.into_iter().chain(spec.into_iter().flat_map(ServiceSpec::names))
     }
 
-    /// Whether a manager of release 0.1 stops at this command.
+    /// Whether the command is too new for release 0.1, whose managers stop when they meet it in the log.
     pub(crate) fn is_newer(&self) -> bool {
+        if self.names().any(Name::is_newer) {
+            return true;
+        }
         match self {
-            _ if self.names().any(Name::is_newer) => true,
             Command::CreateService { spec, .. } | Command::ReplaceService { spec, .. } => spec.has_further_fields(),
             Command::IfMatch { .. }
             | Command::Annotated { .. }
@@ -395,44 +414,27 @@ impl Command {
         }
     }
 
-    /// The newest named field in it. A manager of an older release stops at this command.
+    /// The release that the command needs, and the field that is the reason. A manager of an older release stops at
+    /// this command. Returns `None` if it needs nothing newer than 0.2.
     pub fn requirement(&self) -> Option<Requirement> {
+        let needs = |release, field| Some(Requirement { release, field });
         match self {
             Command::IfMatch { command, .. } | Command::Annotated { command, .. } => command.requirement(),
             Command::CreateService { spec, .. } | Command::ReplaceService { spec, .. } => spec.fields.requirement(),
             // Even an empty patch needs a release that knows the command.
-            Command::SetFields { patch, .. } => patch.requirement().or(Some(Requirement {
-                release: Release(0, 3),
-                field: "patch",
-            })),
+            Command::SetFields { patch, .. } => patch.requirement().or(needs(Release(0, 3), "patch")),
             Command::Addresses {
-                change: crate::addresses::AddressChange::MoveVip { .. },
+                change: AddressChange::MoveVip { .. },
                 ..
-            } => Some(Requirement {
-                release: Release(0, 4),
-                field: "vips",
-            }),
-            Command::Addresses { .. } => Some(Requirement {
-                release: Release(0, 3),
-                field: "ledgers",
-            }),
-            Command::Volumes(VolumeChange::Inventory { .. }) => Some(Requirement {
-                release: model::task_data::RELEASE,
-                field: "unnamed_volumes",
-            }),
-            Command::Meet { survivor, .. } if !survivor.unnamed.is_empty() => Some(Requirement {
-                release: model::task_data::RELEASE,
-                field: "unnamed_volumes",
-            }),
-            Command::Volumes(_) | Command::LiftFence(_) | Command::Meet { .. } => Some(Requirement {
-                release: Release(0, 4),
-                field: "register",
-            }),
+            } => needs(Release(0, 4), "vips"),
+            Command::Addresses { .. } => needs(Release(0, 3), "ledgers"),
+            Command::Volumes(VolumeChange::Inventory { .. }) => needs(model::task_data::RELEASE, "unnamed_volumes"),
+            Command::Meet { survivor, .. } if !survivor.unnamed.is_empty() => {
+                needs(model::task_data::RELEASE, "unnamed_volumes")
+            }
+            Command::Volumes(_) | Command::LiftFence(_) | Command::Meet { .. } => needs(Release(0, 4), "register"),
             // Older nodes would start the slots all the same.
-            Command::EndTasks { .. } => Some(Requirement {
-                release: Release(0, 3),
-                field: "ends",
-            }),
+            Command::EndTasks { .. } => needs(Release(0, 3), "ends"),
             _ => None,
         }
     }
@@ -445,15 +447,20 @@ pub struct JobEnds {
     pub failed: Placed,
 }
 
-/// Refuses a wrapper inside more than `OUTER` others, with which damaged bytes could exhaust the stack.
-fn inner_command<'de, const OUTER: u8, T: Deserialize<'de>, D: Deserializer<'de>>(from: D) -> Result<T, D::Error> {
+/// Deserializes the command inside a wrapper, which may itself be inside at most `MAX_OUTER` other wrappers.
+///
+/// Without this bound, damaged bytes could nest wrappers until the stack overflows.
+fn inner_command<'de, const MAX_OUTER: u8, T: Deserialize<'de>, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<T, D::Error> {
     thread_local!(static DEPTH: Cell<u8> = const { Cell::new(0) });
     let depth = DEPTH.get();
-    if depth > OUTER {
+    if depth > MAX_OUTER {
         return Err(serde::de::Error::custom("commands are nested too deeply"));
     }
+
     DEPTH.set(depth + 1);
-    let command = T::deserialize(from);
+    let command = T::deserialize(deserializer);
     DEPTH.set(depth);
     command
 }

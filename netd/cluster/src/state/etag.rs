@@ -1,6 +1,8 @@
-//! Entity tags for compare-and-set. A tag covers what users set, and is not stored.
+//! Entity tags, with which a client makes a change conditional (`If-Match`) on the version that it has read.
 //!
-//! `apply` compares them, so all releases must compute the same tags.
+//! A tag covers what users set, and is computed rather than stored. For services, secrets and configs it is the
+//! revision of the last change; for other objects it is a hash. The state machine compares tags while it applies
+//! the log, so all releases must compute the same ones.
 
 use std::collections::BTreeMap;
 
@@ -61,8 +63,8 @@ pub fn with_fields(tag: String, fields: &Fields, key: &ObjectKey) -> String {
 /// Hashes the JSON form, which omits the fields of later releases at their defaults.
 fn hash(value: &impl Serialize) -> String {
     let hash = digest(&SHA256, &serde_json::to_vec(value).unwrap_or_default());
-    let first = hash.as_ref().first_chunk().copied().unwrap_or_default();
-    format!("{:016x}", u64::from_be_bytes(first))
+    let prefix = hash.as_ref().first_chunk().copied().unwrap_or_default();
+    format!("{:016x}", u64::from_be_bytes(prefix))
 }
 
 impl State {
@@ -74,20 +76,22 @@ impl State {
             ObjectKey::File(kind, name) => return self.files.of(*kind).get(name).map(of_file),
             ObjectKey::Network(name) => of_network(intent.networks.get(name)?),
             ObjectKey::Node(id) => {
-                let n = intent.nodes.get(id)?;
-                let tag = of_node(*id, n.role, n.availability, &n.labels, n.max_tasks);
+                let node = intent.nodes.get(id)?;
+                let tag = of_node(*id, node.role, node.availability, &node.labels, node.max_tasks);
                 annotated(tag, &intent.record(key).annotations)
             }
             ObjectKey::Cluster => {
-                let tag = self.is_initialised().then(|| of_settings(&intent.settings))?;
-                annotated(tag, &intent.record(key).annotations)
+                if !self.is_initialised() {
+                    return None;
+                }
+                annotated(of_settings(&intent.settings), &intent.record(key).annotations)
             }
         };
         Some(with_fields(tag, &intent.fields, key))
     }
 
     /// Refuses an object that does not exist.
-    pub(super) fn require(&self, key: &ObjectKey) -> Result<(), CommandRefusal> {
+    pub(super) fn check_exists(&self, key: &ObjectKey) -> Result<(), CommandRefusal> {
         match key {
             ObjectKey::Service(name) => _ = self.service(name)?,
             ObjectKey::File(kind, name) => _ = self.files.get(*kind, name)?,
@@ -103,13 +107,16 @@ impl State {
         let key = command.object().ok_or_else(|| {
             CommandRefusal::invalid("this change has no object with an ETag", "send it without If-Match")
         })?;
-        self.require(&key)?;
-        let (kind, name, tag) = (key.kind(), key.name(), self.tag(&key).unwrap_or_default());
+        self.check_exists(&key)?;
+
+        let tag = self.tag(&key).unwrap_or_default();
         if tags.contains(&tag) {
             return Ok(());
         }
+
+        let kind = key.kind();
         Err(CommandRefusal::conflict(
-            Cause::new("changed", kind, name),
+            Cause::new("changed", kind, key.name()),
             format!("the {kind} was changed meanwhile: its ETag is now {tag:?}"),
             "read it again, then repeat the change with its new ETag",
         ))

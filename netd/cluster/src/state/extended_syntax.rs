@@ -1,13 +1,15 @@
-//! Values that release 0.2 refuses in its own fields: Go's templates, engine labels, names such as `2048`, and more.
+//! The *extended syntax*: values that release 0.2 refuses in fields that it knows, such as Go's templates, constraints
+//! on engine labels, and names like `2048`.
 //!
-//! `apply` must go on refusing them in older entries of the log. So the leader sets the cluster's field `extended_syntax`
-//! before the first change that has one. From then on `apply` checks a [`reduced`] specification, and the leader
-//! checks the templates. No manager's state depends on the library that runs them.
+//! A replayed log must give the same state, so [`State::apply`] must go on refusing them in older entries. Therefore
+//! the leader commits [`switch`] before the first change that has such a value. From then on `apply` checks a
+//! [`reduced`] specification, and only the leader checks the templates. So no manager's state depends on the library
+//! that runs them.
 
 use model::{
     ApiError, Code, Intent, Name, NodeId, ServiceSpec,
     fields::{ClusterFields, ObjectPatch, Patch},
-    spec::{MountKind, template::MAX_HOSTNAME},
+    spec::{Mount, MountKind, template::MAX_HOSTNAME},
 };
 
 use super::{Command, CommandRefusal, State};
@@ -16,19 +18,24 @@ use crate::{
     placement::{constraint::ENGINE_LABELS, uses_engines},
 };
 
-/// Most settings of a service with more than substitutions. Each has its own budget.
+/// The maximum number of Go templates in a service's settings. Each has its own budget of work.
 const MAX_TEMPLATES: usize = 128;
+/// Plain text that takes the place of a template in the checks.
+const PLACEHOLDER: &str = "x";
 
+/// The patch that sets the cluster's field `extended_syntax`.
 pub(super) fn patch() -> ObjectPatch {
-    let mut set = ClusterFields::default();
-    set.extended_syntax = true;
-    ObjectPatch::Cluster(Patch::between(&ClusterFields::default(), &set))
+    let mut fields = ClusterFields::default();
+    fields.extended_syntax = true;
+    ObjectPatch::Cluster(Patch::between(&ClusterFields::default(), &fields))
 }
 
 /// The command that switches the extended syntax on.
 pub fn switch() -> Command {
-    let (patch, command) = (patch(), None);
-    Command::SetFields { patch, command }
+    Command::SetFields {
+        patch: patch(),
+        command: None,
+    }
 }
 
 /// Checks a client's command. Returns the part of it that needs the extended syntax, in words for the user.
@@ -40,23 +47,24 @@ pub fn needed_by(intent: &Intent, files: &Files, command: &Command) -> Result<Op
             command: Some(command), ..
         } => return needed_by(intent, files, command),
         Command::CreateService { name, spec } | Command::ReplaceService { name, spec, .. } => {
-            of_service(intent, files, name, spec)?
+            needed_by_service(intent, files, name, spec)?
         }
         Command::CreateFile { kind, name, spec } if spec.template && !is_simple(&spec.data.0) => {
             Some(format!("the template of the {kind} {name}"))
         }
         _ => None,
     };
-    Ok(needed.or_else(|| of_names(command.names())))
+    Ok(needed.or_else(|| needed_by_names(command.names())))
 }
 
-fn of_names<'a>(mut names: impl Iterator<Item = &'a Name>) -> Option<String> {
+fn needed_by_names<'a>(mut names: impl Iterator<Item = &'a Name>) -> Option<String> {
     names
         .find(|name| name.is_task_prefix())
         .map(|name| format!("the name {name}"))
 }
 
-pub(super) fn of_service(
+/// Like [`needed_by`], for a service. Tries its templates on a sample task.
+pub(super) fn needed_by_service(
     intent: &Intent,
     files: &Files,
     name: &Name,
@@ -74,11 +82,16 @@ pub(super) fn of_service(
     if files.has_go_templates(spec) {
         files.of_task(&task, true)?;
     }
-    let what = match reduced(spec) == *spec {
-        true => return Ok(of_names(spec.runner.iter().chain(spec.aliases.keys()))),
-        false if has_templates => "a template with more than fields",
-        false if uses_engines(spec) => "placement by an engine's labels",
-        false => "an empty command or a relative mount path",
+
+    if reduced(spec) == *spec {
+        return Ok(needed_by_names(spec.runner.iter().chain(spec.aliases.keys())));
+    }
+    let what = if has_templates {
+        "a template with more than fields"
+    } else if uses_engines(spec) {
+        "placement by an engine's labels"
+    } else {
+        "an empty command or a relative mount path"
     };
     Ok(Some(what.to_owned()))
 }
@@ -95,6 +108,7 @@ fn check_settings(task: &TaskContext<'_>) -> Result<bool, ApiError> {
         return Err(ApiError::new(Code::Invalid, message, "put them into a config"));
     }
     task.check_settings()?;
+
     let sample = TaskContext {
         run: Some(TaskContext::SAMPLE_RUN),
         ..*task
@@ -112,37 +126,44 @@ fn check_settings(task: &TaskContext<'_>) -> Result<bool, ApiError> {
     Ok(!texts.is_empty())
 }
 
-/// Replaces Go's templates by plain text, and paths that a template begins by absolute ones.
+/// Replaces Go's templates by plain text, and makes paths absolute that begin with a template.
 pub fn without_templates(spec: &ServiceSpec) -> ServiceSpec {
     let mut plain = spec.clone();
-    let replace = |text: &mut String, by: &str| {
-        if !is_simple_setting(spec, text) {
-            *text = by.to_owned();
-        }
+    for text in plain.env.values_mut().chain(&mut plain.hostname) {
+        replace_go_template(spec, text, PLACEHOLDER);
+    }
+
+    let Some(run) = plain.run.as_mut().filter(|run| run.image.is_some()) else {
+        return plain;
     };
-    plain
-        .env
-        .values_mut()
-        .chain(&mut plain.hostname)
-        .for_each(|text| replace(text, "x"));
-    let mounts = plain
-        .run
-        .iter_mut()
-        .filter(|run| run.image.is_some())
-        .flat_map(|run| &mut run.mounts);
-    for (number, mount) in mounts.enumerate() {
-        let options = mount.labels.values_mut().chain(mount.driver_options.values_mut());
-        options.for_each(|text| replace(text, "x"));
-        let source = (mount.kind == MountKind::Bind).then_some(&mut mount.source);
-        for path in source.into_iter().chain([&mut mount.target]) {
-            replace(path, &format!("/template-{number}"));
+    for (number, mount) in run.mounts.iter_mut().enumerate() {
+        for text in mount.labels.values_mut().chain(mount.driver_options.values_mut()) {
+            replace_go_template(spec, text, PLACEHOLDER);
+        }
+        for path in paths_mut(mount) {
+            // The number keeps the mounts' targets distinct.
+            replace_go_template(spec, path, &format!("/template-{number}"));
             if path.starts_with("{{") {
                 path.insert(0, '/');
             }
         }
-        replace(&mut mount.source, "x");
+        replace_go_template(spec, &mut mount.source, PLACEHOLDER);
     }
     plain
+}
+
+fn replace_go_template(spec: &ServiceSpec, text: &mut String, replacement: &str) {
+    if !is_simple_setting(spec, text) {
+        *text = replacement.to_owned();
+    }
+}
+
+/// The fields of a mount that are paths.
+fn paths_mut(mount: &mut Mount) -> Vec<&mut String> {
+    match mount.kind {
+        MountKind::Bind => vec![&mut mount.source, &mut mount.target],
+        _ => vec![&mut mount.target],
+    }
 }
 
 /// Replaces all extended syntax by values that pass the checks of release 0.2.
@@ -158,17 +179,18 @@ pub fn reduced(spec: &ServiceSpec) -> ServiceSpec {
             *key = format!("node.labels.{rest}");
         }
     }
+
     let Some(run) = plain.run.as_mut().filter(|run| run.image.is_some()) else {
         return plain;
     };
-    // An entry point gets it as an argument.
+    // A container's command may begin with an empty word: the entry point gets it as an argument.
     if let Some(word) = plain.command.first_mut().filter(|word| word.is_empty()) {
-        word.push('x');
+        word.push_str(PLACEHOLDER);
     }
-    // Docker rejects the task with the reason.
+
+    // A relative path is left to Docker, which rejects the task and gives the reason.
     for (number, mount) in run.mounts.iter_mut().enumerate() {
-        let source = (mount.kind == MountKind::Bind).then_some(&mut mount.source);
-        for path in source.into_iter().chain([&mut mount.target]) {
+        for path in paths_mut(mount) {
             if !path.is_empty() && !path.starts_with('/') {
                 *path = format!("/relative-{number}");
             }
@@ -178,9 +200,10 @@ pub fn reduced(spec: &ServiceSpec) -> ServiceSpec {
 }
 
 impl State {
-    /// Applies the switch and then `command`, so that a refused change leaves the switch off. Call it on a copy.
+    /// Tries `command` with the extended syntax on a copy of the state, so that the leader need not switch it on for
+    /// a change that would be refused.
     pub fn try_with_extended_syntax(mut self, command: &Command) -> Result<(), CommandRefusal> {
-        self.run(self.applied + 1, &switch())?;
-        self.run(self.applied + 2, command).map(drop)
+        self.execute(self.applied + 1, &switch())?;
+        self.execute(self.applied + 2, command).map(drop)
     }
 }

@@ -1,53 +1,67 @@
 //! Keeps the [fences](crate::fences) in step with the placements.
+//!
+//! A service with `stop_when_cut_off_ms` must never run two tasks of one slot. When a node loses such a slot, it gets
+//! a *fence*, and no other node starts the slot until that is lifted. The register's `writers` holds the fences of each
+//! such service, and the slots that its nodes held after the last command.
 
 use model::{Name, NodeId, intent::ObjectKey};
 
 use super::{Applied, State};
 use crate::fences::{self, FenceId};
 
+/// No node has this id, so none can lift its fence early. Only the leader's timer does.
+const UNKNOWN_NODE: NodeId = NodeId(0);
+
 impl State {
-    /// Runs after each command, so that no way to lose a slot is missed. `changed` may be new among the writers.
-    pub(super) fn follow_writers(&mut self, index: u64, changed: Option<&ObjectKey>) {
+    /// Fences the slots that nodes have lost. It runs after each command, so that no way to lose a slot is missed.
+    ///
+    /// `changed` is the command's object, which may be a service that has just begun to need fences.
+    pub(super) fn update_fences(&mut self, index: u64, changed: Option<&ObjectKey>) {
         let mut names: Vec<Name> = self.intent.register().writers.keys().cloned().collect();
         if let Some(ObjectKey::Service(name)) = changed {
             names.push(name.clone());
         }
+
         for name in names {
-            match fences::follow(&self.intent, &name, index) {
-                now if now.as_ref() == self.intent.register().writers.get(&name) => {}
-                Some(writers) => _ = self.register(index).writers.insert(name, writers),
-                None => _ = self.register(index).writers.remove(&name),
+            let updated = fences::follow(&self.intent, &name, index);
+            if updated.as_ref() == self.intent.register().writers.get(&name) {
+                continue;
             }
+
+            let writers = &mut self.register_mut(index).writers;
+            match updated {
+                Some(updated) => writers.insert(name, updated),
+                None => writers.remove(&name),
+            };
         }
     }
 
+    /// Lifts a fence, unless it has been renewed since the revision in `id`.
     pub(super) fn lift_fence(&mut self, index: u64, id: &FenceId) -> Applied {
         let writers = self.intent.register().writers.get(&id.service);
-        if writers
-            .and_then(|writers| writers.fences.get(&id.node))
-            .is_none_or(|fence| fence.revision != id.revision)
-        {
+        let fence = writers.and_then(|writers| writers.fences.get(&id.node));
+        if fence.is_none_or(|fence| fence.revision != id.revision) {
             return Applied::Unchanged;
         }
-        self.register(index)
-            .writers
-            .or_default(id.service.clone())
-            .fences
-            .remove(&id.node);
+
+        let writers = self.register_mut(index).writers.or_default(id.service.clone());
+        writers.fences.remove(&id.node);
         Applied::Done
     }
 
-    /// The lost log may have put any slot on any node. No node has the id 0, so only time lifts these fences.
+    /// Fences every slot after a restore, since the lost part of the log may have put any slot on any node.
     pub(super) fn fence_all(&mut self, index: u64) {
-        self.follow_writers(index, None);
+        self.update_fences(index, None);
+
         for name in self.intent.register().writers.clone().keys() {
             let replicas = self
                 .intent
                 .services
                 .get(name)
                 .map_or(0, |service| service.spec.replicas);
-            let writers = self.register(index).writers.or_default(name.clone());
-            let fence = writers.fences.entry(NodeId(0)).or_default();
+
+            let writers = self.register_mut(index).writers.or_default(name.clone());
+            let fence = writers.fences.entry(UNKNOWN_NODE).or_default();
             fence
                 .slots
                 .extend(writers.holders.values().flatten().copied().chain(1..=replicas));

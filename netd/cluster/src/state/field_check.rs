@@ -1,6 +1,9 @@
-//! Validates a service's platforms, generic resources, gateway hosts, unset variables, and options of binds and networks.
+//! Validates `ServiceSpec::fields`, the settings that services have gained since release 0.3.
+//!
+//! They include platforms, generic resources, gateway hosts, unset variables, and options of mounts and networks.
+//! The state machine runs these checks, so their order and results must be the same in every release.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, ops::RangeInclusive};
 
 use model::{
     ServiceSpec,
@@ -10,47 +13,71 @@ use model::{
 use super::CommandRefusal;
 use crate::volumes::MAX_SLOTS;
 
-/// Most entries of each field.
+/// The maximum number of entries in each list or map.
 const MAX_ENTRIES: usize = 256;
+const MAX_ENTRY_BYTES: usize = 255;
 const MAX_DRAIN_DELAY_MS: u64 = 600_000;
+const CUT_OFF_RANGE_MS: RangeInclusive<u64> = 1_000..=3_600_000;
+/// The size of an interface's name with its final NUL, from linux/if.h.
+const IFNAMSIZ: usize = 16;
 
 pub(super) fn check(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
+    check_lists(spec)?;
+    check_bind_options(spec)?;
+    check_endpoint_options(spec)?;
+    check_single_writer(spec)?;
+    check_stay_all(spec)?;
+    check_tmpfs_owners(spec)?;
+    check_driver_options(spec)?;
+    check_container_only_fields(spec)
+}
+
+fn is_variable_name(name: &str) -> bool {
+    !name.is_empty() && !name.contains(['=', '\0'])
+}
+
+fn is_host_name(name: &str) -> bool {
+    !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c))
+}
+
+/// Follows `dev_valid_name()` of net/core/dev.c.
+fn is_interface_name(name: &str) -> bool {
+    name.len() < IFNAMSIZ && name.chars().all(|c| c.is_ascii_graphic() && !"/:%".contains(c))
+}
+
+fn check_lists(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
     let fields = &spec.fields;
-    let is_variable = |name: &str| !name.is_empty() && !name.contains(['=', '\0']);
-    let is_host = |name: &str| !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c));
-    let is_resource = |kind: &str| is_variable(kind) && fields.generic_resources.get(kind) != Some(&0);
-    entries(
+    check_entries(
         "platform",
         fields.platforms.iter(),
         |text| text.contains('/'),
         "linux/arm64",
     )?;
-    entries(
+    check_entries(
         "generic resource",
         fields.generic_resources.keys(),
-        is_resource,
+        |kind| is_variable_name(kind) && fields.generic_resources.get(kind) != Some(&0),
         "--generic-resource gpu=1",
     )?;
-    entries(
+    check_entries(
         "hosts entry",
         fields.gateway_hosts.iter(),
-        is_host,
+        is_host_name,
         "--host host.docker.internal:host-gateway",
     )?;
-    entries(
+    check_entries(
         "variable to unset",
         fields.unset_env.iter(),
-        is_variable,
+        is_variable_name,
         "--env-unset NAME",
     )?;
     model::link_local::check(&fields.allow_link_local)
-        .map_err(|why| CommandRefusal::invalid(why, "name single addresses in 169.254.0.0/16"))?;
-    binds(spec)?;
-    endpoint_options(spec)?;
-    single_writer(spec)?;
-    check_stay_all(spec)?;
-    tmpfs_owners(spec)?;
-    driver_options(spec)?;
+        .map_err(|why| CommandRefusal::invalid(why, "name single addresses in 169.254.0.0/16"))
+}
+
+/// Refuses the settings of containers in a service without an image.
+fn check_container_only_fields(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
+    let fields = &spec.fields;
     for (what, used) in [
         ("an option of a bind", !fields.bind_options.is_empty()),
         ("an owner of a tmpfs", !fields.tmpfs_owners.is_empty()),
@@ -71,12 +98,13 @@ pub(super) fn check(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
 }
 
 /// Checks the options that act on a task's endpoint.
-fn endpoint_options(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
+fn check_endpoint_options(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
     let fields = &spec.fields;
     if fields.drain_delay_ms > MAX_DRAIN_DELAY_MS {
         let message = format!("drain-delay takes up to 10m, not {} ms", fields.drain_delay_ms);
         return Err(CommandRefusal::invalid(message, "--drain-delay 20s"));
     }
+
     for (option, used) in [
         ("drain-delay", fields.drain_delay_ms > 0),
         ("read-metrics", fields.read_metrics),
@@ -89,7 +117,8 @@ fn endpoint_options(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
     Ok(())
 }
 
-fn single_writer(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
+/// Checks the settings that tie a slot to its data: `--volumes stay` and `--stop-when-cut-off`.
+fn check_single_writer(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
     let fields = &spec.fields;
     if spec.replicas > MAX_SLOTS
         && (fields.stop_when_cut_off_ms.is_some() || fields.volumes == Some(VolumePolicy::Stay))
@@ -99,18 +128,19 @@ fn single_writer(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
         );
         return Err(CommandRefusal::invalid(message, "use fewer"));
     }
+
     let Some(ms) = fields.stop_when_cut_off_ms else {
         return Ok(());
     };
-    let (why, hint) = if !(1_000..=3_600_000).contains(&ms) {
+    let orders = [Some(spec.update.order), Some(spec.rollback.order), fields.move_order];
+    let (why, hint) = if !CUT_OFF_RANGE_MS.contains(&ms) {
         (format!("takes 1s to 1h, not {ms} ms"), "--stop-when-cut-off 30s")
     } else if spec.runner.is_some() {
         (
             format!("needs netd-run, not the runner {}", spec.runner_name()),
             "leave one of them out",
         )
-    } else if [Some(spec.update.order), Some(spec.rollback.order), fields.move_order].contains(&Some(Order::StartFirst))
-    {
+    } else if orders.contains(&Some(Order::StartFirst)) {
         (
             "allows one task of a slot at a time, and start-first runs two".to_owned(),
             "use stop-first for updates, rollbacks and moves",
@@ -121,6 +151,7 @@ fn single_writer(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
     Err(CommandRefusal::invalid(format!("stop-when-cut-off {why}"), hint))
 }
 
+/// Checks `--volumes stay-all`, which also keeps a slot with its unnamed volumes and binds.
 fn check_stay_all(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
     if !spec.fields.stay_all {
         return Ok(());
@@ -142,12 +173,12 @@ fn check_stay_all(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
     Ok(())
 }
 
-fn tmpfs_owners(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
+fn check_tmpfs_owners(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
     let is_tmpfs = |target: &str| {
         spec.run()
             .mounts
             .iter()
-            .any(|m| m.kind == MountKind::Tmpfs && m.target == target)
+            .any(|mount| mount.kind == MountKind::Tmpfs && mount.target == target)
     };
     match spec.fields.tmpfs_owners.keys().find(|target| !is_tmpfs(target)) {
         Some(target) => Err(CommandRefusal::invalid(
@@ -158,10 +189,10 @@ fn tmpfs_owners(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
     }
 }
 
-fn binds(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
+fn check_bind_options(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
     for (target, options) in &spec.fields.bind_options {
-        let mut binds = spec.run().mounts.iter().filter(|m| m.kind == MountKind::Bind);
-        let fault = match binds.find(|m| m.target == *target) {
+        let mut binds = spec.run().mounts.iter().filter(|mount| mount.kind == MountKind::Bind);
+        let fault = match binds.find(|mount| mount.target == *target) {
             None => "has no bind mount there",
             Some(bind) if options.submounts.is_some() && !bind.read_only => "that bind is not read-only",
             Some(_) => continue,
@@ -172,7 +203,7 @@ fn binds(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
     Ok(())
 }
 
-fn driver_options(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
+fn check_driver_options(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
     let fields = &spec.fields;
     if let Some(network) = fields.network_options.keys().find(|name| !spec.networks.contains(name)) {
         let message = format!("the service has driver options for the network {network}, but is not on it");
@@ -182,13 +213,12 @@ fn driver_options(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
         let message = "a service in the host's network cannot be on the network bridge";
         return Err(CommandRefusal::invalid(message, "leave one of them out"));
     }
+
+    // These names are reserved in every namespace.
     let mut taken = BTreeSet::from(["lo", "all", "default", ".", ".."]);
-    // `dev_valid_name()` of net/core/dev.c.
-    let is_valid = |name: &str| name.len() < 16 && name.chars().all(|c| c.is_ascii_graphic() && !"/:%".contains(c));
     for options in fields.network_options.values().chain(&fields.default_bridge) {
-        if let Some(name) = options
-            .interface()
-            .filter(|name| !is_valid(name) || !taken.insert(*name))
+        if let Some(name) = options.interface()
+            && (!is_interface_name(name) || !taken.insert(name))
         {
             return Err(CommandRefusal::invalid(
                 format!("the interface name {name:.80} is invalid or taken"),
@@ -205,17 +235,19 @@ fn driver_options(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
     Ok(())
 }
 
-fn entries<'a>(
+/// Checks the number and the form of a field's entries. `what` and `example` go into the refusal.
+fn check_entries<'a>(
     what: &str,
-    mut all: impl ExactSizeIterator<Item = &'a String>,
+    mut entries: impl ExactSizeIterator<Item = &'a String>,
     is_valid: impl Fn(&str) -> bool,
     example: &str,
 ) -> Result<(), CommandRefusal> {
-    if all.len() > MAX_ENTRIES {
+    if entries.len() > MAX_ENTRIES {
         let message = format!("the service has more than {MAX_ENTRIES} of this kind: {what}");
         return Err(CommandRefusal::invalid(message, "use fewer"));
     }
-    match all.find(|text| text.len() > 255 || !is_valid(text)) {
+
+    match entries.find(|text| text.len() > MAX_ENTRY_BYTES || !is_valid(text)) {
         Some(text) => Err(CommandRefusal::invalid(
             format!("{text:.80} is not a valid {what}"),
             format!("write it as {example}"),
@@ -225,8 +257,9 @@ fn entries<'a>(
 }
 
 /// Whether a change of these fields needs a new placement.
-pub(super) fn places_otherwise(old: &ServiceSpec, new: &ServiceSpec) -> bool {
-    let (old, new) = (&old.fields, &new.fields);
+pub(super) fn affects_placement(old: &ServiceSpec, new: &ServiceSpec) -> bool {
+    let old = &old.fields;
+    let new = &new.fields;
     old.platforms != new.platforms
         || old.swarm_placement != new.swarm_placement
         || old.generic_resources != new.generic_resources

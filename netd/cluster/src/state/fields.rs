@@ -1,4 +1,7 @@
-//! Named fields (`model::fields`): the command that sets them, and their extension of the snapshot.
+//! Applies [`Command::SetFields`], and stores named fields in snapshots.
+//!
+//! The original state has a positional encoding that cannot grow. So properties that were added later are *named
+//! fields* (`model::fields`), which are stored as JSON. See "Adding a stored field" in docs/design/state.md.
 
 use std::sync::Arc;
 
@@ -11,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Applied, Command, CommandRefusal, SnapshotError, State};
 
-/// Most bytes of one object's fields, as JSON. With a service's annotations they fit into one command.
+/// The maximum size of one object's fields, as JSON. With a service's annotations they fit into one command.
 pub(super) const MAX_BYTES: usize = 256 << 10;
 
 pub(super) fn check_size(key: &ObjectKey, json: Option<String>) -> Result<(), CommandRefusal> {
@@ -43,6 +46,7 @@ impl State {
         self.fields_release
     }
 
+    /// Patches an object's fields, and then applies `command` to the same object. Both take effect, or neither.
     pub(super) fn set_fields(
         &mut self,
         index: u64,
@@ -51,7 +55,7 @@ impl State {
     ) -> Result<Applied, CommandRefusal> {
         let key = patch.object();
         match command {
-            None => self.require(&key)?,
+            None => self.check_exists(&key)?,
             Some(command) if takes_fields(command) && command.object().as_ref() == Some(&key) => {}
             Some(_) => {
                 return Err(CommandRefusal::invalid(
@@ -60,35 +64,33 @@ impl State {
                 ));
             }
         }
+
         let before = self.intent();
         let mut fields = before.fields.clone();
         fields.apply(patch);
         check_size(&key, fields.json(&key))?;
         crate::nat::check_fields(&before, &fields)?;
+
         let changed = fields != before.fields;
         // The command runs second, so that it can check and use the new values.
         if changed {
-            self.change(index).fields = fields;
+            self.intent_mut(index).fields = fields;
         }
         let outcome = match (command, &key) {
-            (Some(command), _) => self.run(index, command),
+            (Some(command), _) => self.execute(index, command),
             (None, ObjectKey::Network(name)) => self.grow_network(index, name),
             (None, _) => Ok(Applied::Unchanged),
         };
-        let changes_volume_policy = before.fields.cluster.volumes != self.intent.fields.cluster.volumes
-            || before.fields.cluster.stay_all != self.intent.fields.cluster.stay_all;
-        if outcome.is_ok() && changes_volume_policy {
-            self.place_waiting(index);
-        }
-        if let (Ok(_), ObjectKey::Node(node)) = (&outcome, &key)
-            && before.fields.node(*node).outage != self.intent.fields.node(*node).outage
-        {
-            // An outage moves no slot. Its end may give a node to slots that have none.
-            self.place_missing(index);
-        }
+
         match outcome {
-            Ok(Applied::Unchanged) if changed => Ok(Applied::Done),
-            Ok(applied) => Ok(applied),
+            Ok(applied) => {
+                self.place_after_field_change(index, &key, &before.fields);
+                Ok(if changed && applied == Applied::Unchanged {
+                    Applied::Done
+                } else {
+                    applied
+                })
+            }
             Err(refusal) => {
                 self.intent = before;
                 Err(refusal)
@@ -96,7 +98,23 @@ impl State {
         }
     }
 
-    /// Returns `None` until the log has held a field.
+    fn place_after_field_change(&mut self, index: u64, key: &ObjectKey, before: &Fields) {
+        let cluster = &self.intent.fields.cluster;
+        let volume_policy_changed =
+            before.cluster.volumes != cluster.volumes || before.cluster.stay_all != cluster.stay_all;
+        if volume_policy_changed {
+            self.place_waiting(index);
+        }
+
+        // An outage moves no slot. Its end may give a node to slots that have none.
+        if let ObjectKey::Node(node) = key
+            && before.node(*node).outage != self.intent.fields.node(*node).outage
+        {
+            self.place_missing(index);
+        }
+    }
+
+    /// Encodes the snapshot's extension `fields`. Returns `None` until the log has held a field.
     pub(super) fn encode_fields(&self) -> Result<Option<Vec<u8>>, SnapshotError> {
         let extension = Extension {
             release: self.fields_release,
@@ -105,6 +123,7 @@ impl State {
         if extension == Extension::default() {
             return Ok(None);
         }
+
         let body = serde_json::to_vec(&extension).map_err(|e| SnapshotError::Malformed(e.to_string()))?;
         Ok(Some(body))
     }
@@ -117,6 +136,7 @@ impl State {
                 SnapshotError::Malformed(e.to_string())
             }
         })?;
+
         self.fields_release = extension.release;
         Arc::make_mut(&mut self.intent).fields = extension.objects;
         self.copy_further_subnets();
@@ -124,6 +144,8 @@ impl State {
     }
 }
 
+/// Whether `command` may be combined with a patch.
+///
 /// These commands leave their object in place or remove its fields too, so no field is left without its object.
 fn takes_fields(command: &Command) -> bool {
     matches!(

@@ -1,4 +1,7 @@
 //! Commands about secrets and configs, and the checks of a service's references to them.
+//!
+//! Both kinds are called *files* here. Their content is immutable, and only managers hold it: it is part of the
+//! replicated state, but not of the intent that every node receives.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,19 +10,20 @@ use model::{
     api::{FileKind, FileName, FileSpec},
 };
 
-use super::{Applied, Cause, Command, CommandRefusal, Resource, State, listed};
+use super::{Applied, Cause, Command, CommandRefusal, Resource, State, annotations, listed};
 use crate::files::{self, Files, StoredFile, TaskContext, go_template, template};
 
-/// Most bytes of all secrets and configs with their labels. A backup with them must fit into one answer.
-const MAX_TOTAL: usize = 32 << 20;
-/// Most secrets and configs together.
+/// The maximum size of all secrets and configs with their labels. A backup with them must fit into one response.
+const MAX_TOTAL_BYTES: usize = 32 << 20;
+/// The maximum number of secrets and configs together.
 const MAX_FILES: usize = 10_000;
-/// Most bytes of labels. With the largest config they fit into one command.
-const MAX_LABELS: usize = 16 << 10;
-/// Per service.
+/// The maximum size of one file's labels. With the largest config they fit into one command.
+const MAX_LABEL_BYTES: usize = 16 << 10;
+/// The maximum number of secrets and configs that one service mounts.
 const MAX_REFERENCES: usize = 256;
-/// In bytes.
-const MAX_PATH: usize = 1024;
+const MAX_PATH_BYTES: usize = 1024;
+/// `NAME_MAX` of linux/limits.h.
+const MAX_COMPONENT_BYTES: usize = 255;
 
 impl Resource for Files {
     fn tag(&self) -> &'static str {
@@ -52,8 +56,10 @@ impl State {
     ) -> Result<Applied, CommandRefusal> {
         check_form(kind, name, spec)?;
         if spec.template && !self.intent.fields.cluster.extended_syntax {
+            // Without the extended syntax, a template may have only substitutions.
             template::expand(&spec.data.0, usize::MAX, |_| Some(Vec::new())).map_err(|e| e.of(kind, name))?;
         }
+
         if self.files.of(kind).contains_key(name) {
             return Err(CommandRefusal::conflict(
                 Cause::new("exists", kind.noun(), name),
@@ -73,14 +79,16 @@ impl State {
     ) -> Result<Applied, CommandRefusal> {
         let old = self.files.get(kind, name)?;
         let mut spec = FileSpec::clone(&old.spec);
-        spec.labels = super::annotations::patched(spec.labels, labels);
+        spec.labels = annotations::patched(spec.labels, labels);
         if spec.labels == old.spec.labels {
             return Ok(Applied::Unchanged);
         }
+
         check_form(kind, name, &spec)?;
         self.store_file(index, kind, name, spec, old.created)
     }
 
+    /// Adds or replaces a file, unless that would exceed the cluster's limits.
     fn store_file(
         &mut self,
         index: u64,
@@ -96,25 +104,29 @@ impl State {
             changed: index,
         };
         files.of_mut(kind).insert(name.to_owned(), file);
-        let all = || {
-            files
-                .of(FileKind::Secret)
-                .values()
-                .chain(files.of(FileKind::Config).values())
-        };
-        let bytes: usize = all().map(|file| file.spec.data.0.len() + label_bytes(&file.spec)).sum();
-        let count = all().count();
-        if bytes > MAX_TOTAL || count > MAX_FILES {
+
+        let mut bytes = 0;
+        let mut count = 0;
+        for file in files
+            .of(FileKind::Secret)
+            .values()
+            .chain(files.of(FileKind::Config).values())
+        {
+            bytes += file.spec.data.0.len() + annotations::size_in_bytes(&file.spec.labels);
+            count += 1;
+        }
+        if bytes > MAX_TOTAL_BYTES || count > MAX_FILES {
             return Err(CommandRefusal::conflict(
                 Cause::new("exhausted", "cluster", "self"),
                 format!(
-                    "the cluster would hold {count} secrets and configs with {bytes} bytes; the limits are {MAX_FILES} and {MAX_TOTAL}"
+                    "the cluster would hold {count} secrets and configs with {bytes} bytes; the limits are {MAX_FILES} and {MAX_TOTAL_BYTES}"
                 ),
                 format!("netctl {kind} ls\nthen remove unused ones"),
             ));
         }
+
         self.files = files;
-        self.change(index);
+        self.bump_revision(index);
         Ok(Applied::Done)
     }
 
@@ -128,14 +140,16 @@ impl State {
                 format!("take it from these services with --{kind}-rm, and let their updates finish"),
             ));
         }
+
         self.files.of_mut(kind).remove(name);
-        self.change(index);
+        self.bump_revision(index);
         Ok(Applied::Done)
     }
 
     /// Refuses a service whose tasks could not get their files.
     pub(super) fn check_references(&self, service: &Name, spec: &ServiceSpec) -> Result<(), CommandRefusal> {
         check_targets(spec)?;
+
         let task = TaskContext {
             intent: &self.intent,
             service,
@@ -149,11 +163,7 @@ impl State {
     }
 }
 
-fn label_bytes(spec: &FileSpec) -> usize {
-    spec.labels.iter().map(|(key, value)| key.len() + value.len() + 2).sum()
-}
-
-/// Validates a secret or config by itself.
+/// Validates a secret or config by itself, including the syntax of a Go template.
 pub fn check_file(kind: FileKind, name: &str, spec: &FileSpec) -> Result<(), CommandRefusal> {
     check_form(kind, name, spec)?;
     if spec.template && !template::is_simple(&spec.data.0) {
@@ -162,6 +172,7 @@ pub fn check_file(kind: FileKind, name: &str, spec: &FileSpec) -> Result<(), Com
     Ok(())
 }
 
+/// Checks the name, the size and the labels.
 fn check_form(kind: FileKind, name: &str, spec: &FileSpec) -> Result<(), CommandRefusal> {
     name.parse::<FileName>().map_err(ApiError::from)?;
     if !(1..=kind.max_size()).contains(&spec.data.0.len()) {
@@ -171,32 +182,41 @@ fn check_form(kind: FileKind, name: &str, spec: &FileSpec) -> Result<(), Command
             format!("use 1 to {} bytes", kind.max_size()),
         ));
     }
-    if label_bytes(spec) > MAX_LABELS || spec.labels.contains_key("") {
+    if annotations::size_in_bytes(&spec.labels) > MAX_LABEL_BYTES || spec.labels.contains_key("") {
         return Err(CommandRefusal::invalid(
-            format!("the labels of the {kind} {name} exceed {MAX_LABELS} bytes, or one has no name"),
+            format!("the labels of the {kind} {name} exceed {MAX_LABEL_BYTES} bytes, or one has no name"),
             "--label NAME=VALUE",
         ));
     }
     Ok(())
 }
 
+/// Whether the path `inner` is `outer`, or lies below it.
+fn is_within(inner: &str, outer: &str) -> bool {
+    inner
+        .strip_prefix(outer)
+        .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+}
+
+fn is_invalid_component(part: &str) -> bool {
+    ["", ".", ".."].contains(&part) || part.len() > MAX_COMPONENT_BYTES || part.contains('\0')
+}
+
+/// Checks the path, mode and owner with which each of a service's files appears in its tasks.
 fn check_targets(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
     let mut paths = BTreeSet::<String>::new();
     for (kind, reference) in files::references(spec) {
         let name: FileName = reference.source.parse().map_err(ApiError::from)?;
         let path = kind.path(reference);
-        let below = |inner: &str, outer: &str| {
-            inner
-                .strip_prefix(outer)
-                .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
-        };
-        let odd = |part: &str| ["", ".", ".."].contains(&part) || part.len() > 255 || part.contains('\0');
+
         let why = if paths.len() == MAX_REFERENCES {
             format!("exceeds the limit of {MAX_REFERENCES} files for a service")
-        } else if path.len() > MAX_PATH || path.split('/').skip(1).any(odd) {
+        } else if path.len() > MAX_PATH_BYTES || path.split('/').skip(1).any(is_invalid_component) {
             format!("has the target {path:.80}, which is not the plain path of a file")
-        } else if paths.iter().any(|other| below(other, &path) || below(&path, other))
-            || spec.run().mounts.iter().any(|mount| below(&mount.target, &path))
+        } else if paths
+            .iter()
+            .any(|other| is_within(other, &path) || is_within(&path, other))
+            || spec.run().mounts.iter().any(|mount| is_within(&mount.target, &path))
         {
             format!("has the target {path}, which conflicts with another file or mount")
         } else if let Some(mode) = reference.mode.filter(|mode| *mode > 0o777) {

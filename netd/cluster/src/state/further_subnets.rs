@@ -1,4 +1,7 @@
-//! A network's further subnets. The log stores them as a named field, and the [`Network`] has a copy.
+//! Validates and adds a network's *further subnets*: those after its first one of each IP version.
+//!
+//! Users add them when a network runs out of addresses. The encoding of [`Network`] is frozen, so the log stores them
+//! as a named field, and the `Network` in memory has a copy.
 
 use std::sync::Arc;
 
@@ -9,7 +12,10 @@ use model::{
 };
 
 use super::{Applied, Cause, CommandRefusal, State};
-use crate::ipam;
+use crate::{
+    addresses::LONGEST_PREFIX,
+    ipam::{self, LONGEST_V6_PREFIX, SHORTEST_V4_PREFIX, SHORTEST_V6_PREFIX},
+};
 
 impl State {
     /// Checks and returns the further subnets of a network that is being created.
@@ -23,8 +29,9 @@ impl State {
                 "give it as subnet or subnet6",
             ));
         }
+
         check_subnet_count(name, &further)?;
-        self.check_added(name, first, &further)?;
+        self.check_added_subnets(name, first, &further)?;
         Ok(further)
     }
 
@@ -42,6 +49,7 @@ impl State {
         if added.is_empty() {
             return Ok(Applied::Unchanged);
         }
+
         if let Some(net) = added.iter().find(|net| net.addr().is_ipv6()) {
             let why = match network.subnet6 {
                 Some(first) => format!("{first} has room for all its tasks"),
@@ -53,21 +61,23 @@ impl State {
             ));
         }
         check_subnet_count(name, &further)?;
-        self.check_added(name, network.subnets().collect(), added)?;
+        self.check_added_subnets(name, network.subnets().collect(), added)?;
+
         network.further_subnets = further;
         if let Some(pools) = self.nets.get_mut(&network.vni) {
             pools.blocks.grow_to(network.block_numbers().end);
         }
-        self.change(index).networks.insert(name.clone(), network);
+        self.intent_mut(index).networks.insert(name.clone(), network);
         Ok(Applied::Done)
     }
 
-    /// Checks subnets that follow those in `own`. The leader has compared them with the hosts' routes.
-    fn check_added(&self, name: &Name, mut own: Vec<IpNet>, added: &[IpNet]) -> Result<(), CommandRefusal> {
+    /// Checks the form of the `added` subnets, and that they overlap neither the network's `own` nor any other
+    /// network's. The leader has already compared them with the hosts' routes.
+    fn check_added_subnets(&self, name: &Name, mut own: Vec<IpNet>, added: &[IpNet]) -> Result<(), CommandRefusal> {
         for &net in added {
             let form = match net {
-                IpNet::V4(net) => ipam::check_v4(net, 8, 29),
-                IpNet::V6(net) => ipam::check_v6(net, 48, 104),
+                IpNet::V4(net) => ipam::check_v4(net, SHORTEST_V4_PREFIX, LONGEST_PREFIX),
+                IpNet::V6(net) => ipam::check_v6(net, SHORTEST_V6_PREFIX, LONGEST_V6_PREFIX),
             };
             form.map_err(|e| {
                 CommandRefusal::invalid(
@@ -75,6 +85,7 @@ impl State {
                     "give a subnet such as 10.78.0.0/24",
                 )
             })?;
+
             let clash = own
                 .iter()
                 .map(|own| (name, *own))
@@ -87,8 +98,9 @@ impl State {
                     "netctl network ls\ngive a subnet outside of these",
                 ));
             }
+
             own.push(net);
-            if own.iter().map(offsets_in).sum::<u64>() > u64::from(Network::MAX_SIZE) {
+            if own.iter().map(count_offsets).sum::<u64>() > u64::from(Network::MAX_SIZE) {
                 return Err(CommandRefusal::invalid(
                     format!("with {net}, the network {name} would have more addresses than a /8"),
                     "give a smaller subnet",
@@ -113,14 +125,16 @@ impl State {
     }
 }
 
-fn offsets_in(subnet: &IpNet) -> u64 {
+/// How much a subnet adds to its network's size: at least one block. IPv6 addresses are derived from IPv4 ones, and
+/// add nothing.
+fn count_offsets(subnet: &IpNet) -> u64 {
     match subnet {
         IpNet::V4(subnet) => (u64::from(subnet.hostmask().to_bits()) + 1).max(BLOCK.into()),
         IpNet::V6(_) => 0,
     }
 }
 
-/// The leader calls this first, so that its own checks of each subnet are bounded.
+/// Limits the number of further subnets. The leader calls this first, to bound its own checks of each subnet.
 pub fn check_subnet_count(name: &Name, further: &[IpNet]) -> Result<(), CommandRefusal> {
     if further.len() <= Network::MAX_FURTHER_SUBNETS {
         return Ok(());

@@ -1,13 +1,17 @@
 //! Validates a service's devices and privileges.
+//!
+//! [`check`] is part of the state machine. [`check_host_access`] runs before a change is proposed, and also compares
+//! the service's needs with what the nodes have reported about their Docker engines.
 
 use model::{ApiError, Code, Intent, Name, ServiceSpec, api::EngineDescription, intent::ObjectKey, spec::IpcMode};
 
 use super::{CommandRefusal, privileged_tasks};
 use crate::placement::{Need, nodes_within_constraints};
 
-/// Most devices, and most requests for GPUs.
+/// The maximum number of devices, and of requests for GPUs.
 const MAX_ENTRIES: usize = 256;
 
+/// Checks the form of `host_access`, and that the cluster allows its privileges.
 pub(super) fn check(intent: &Intent, name: &Name, spec: &ServiceSpec) -> Result<(), CommandRefusal> {
     let access = &spec.fields.host_access;
     if !access.is_empty() && spec.run().image.is_none() {
@@ -19,6 +23,7 @@ pub(super) fn check(intent: &Intent, name: &Name, spec: &ServiceSpec) -> Result<
             "leave it out, or give the service an image",
         ));
     }
+
     if access.devices.len().max(access.gpus.len()) > MAX_ENTRIES {
         let message = format!("the service has more than {MAX_ENTRIES} devices or requests for GPUs");
         return Err(CommandRefusal::invalid(message, "name their folder, such as /dev/dri"));
@@ -34,63 +39,75 @@ pub(super) fn check(intent: &Intent, name: &Name, spec: &ServiceSpec) -> Result<
             ));
         }
     }
+
     if i64::try_from(access.shm_size).is_err() {
         let message = format!("{} bytes are too many for /dev/shm", access.shm_size);
         return Err(CommandRefusal::invalid(message, "--shm-size 1G"));
     }
-    let of_ipc = |key: &&String| !key.starts_with("net.") && *key != "kernel.domainname";
+
+    let is_ipc_sysctl = |key: &&String| !key.starts_with("net.") && *key != "kernel.domainname";
     if access.ipc == Some(IpcMode::Host)
-        && let Some(key) = spec.run().sysctls.keys().find(of_ipc)
+        && let Some(key) = spec.run().sysctls.keys().find(is_ipc_sysctl)
     {
         let message = format!("with --ipc host, the sysctl {key:.80} would change the host");
         return Err(CommandRefusal::invalid(message, "leave one of them out"));
     }
+
     privileged_tasks::check_service(intent, name, spec)
 }
 
-/// Also refuses what no node has. That is no rule of the log, since a service outlasts an unplugged device.
+/// Validates a service's devices and privileges, and refuses needs that no eligible node meets.
+///
+/// The state machine has no such rule, since a service stays valid when its device is unplugged.
 pub fn check_host_access(intent: &Intent, name: &Name, spec: &ServiceSpec) -> Result<(), ApiError> {
     check(intent, name, spec)?;
-    let mut plain = spec.clone();
-    *plain.fields.host_access = Default::default();
-    let mut nodes = nodes_within_constraints(intent, name, &plain);
+
+    let mut without_access = spec.clone();
+    *without_access.fields.host_access = Default::default();
+    let mut nodes = nodes_within_constraints(intent, name, &without_access);
     if nodes.is_empty() {
-        // The service may wait for a label.
+        // No node matches the constraints yet, but any may get the missing label.
         nodes.extend(intent.nodes.keys().copied());
     }
+
+    let engines = Vec::from_iter(
+        nodes
+            .iter()
+            .filter_map(|id| EngineDescription::of(&intent.record(&ObjectKey::Node(*id)).annotations)),
+    );
+    let needs = Need::all_of(spec);
+    let fits_somewhere = engines
+        .iter()
+        .any(|engine| needs.iter().all(|need| need.is_met(engine)));
+    // In a new cluster, the nodes may not have described their engines yet.
+    if engines.is_empty() || fits_somewhere {
+        return Ok(());
+    }
+
     let scope = if nodes.len() < intent.nodes.len() {
         " within the constraints"
     } else {
         ""
     };
-    let engines = nodes
-        .iter()
-        .filter_map(|id| EngineDescription::of(&intent.record(&ObjectKey::Node(*id)).annotations));
-    let (engines, needs) = (Vec::from_iter(engines), Need::all_of(spec));
-    // In a new cluster the descriptions may be under way.
-    if engines.is_empty()
-        || engines
-            .iter()
-            .any(|engine| needs.iter().all(|need| need.is_met(engine)))
-    {
-        return Ok(());
-    }
-    let (what, hint) = match needs
-        .iter()
-        .find(|need| !engines.iter().any(|engine| need.is_met(engine)))
-    {
-        Some(need) => (need.to_string(), need.hint()),
-        None => {
-            let rare = needs
-                .iter()
-                .filter(|need| !engines.iter().all(|engine| need.is_met(engine)));
-            let rare = Vec::from_iter(rare.map(Need::to_string)).join(" and ");
-            (
-                format!("{rare} together"),
-                "bring them to one node, or split the service",
-            )
-        }
-    };
+    let (what, hint) = describe_unmet_needs(&needs, &engines);
     let refusal = ApiError::new(Code::Invalid, format!("no node{scope} has {what}"), hint);
     Err(refusal.because("no_device").about("service", name))
+}
+
+/// Names a need that no engine meets, or else those that no engine meets together. Also returns a hint.
+fn describe_unmet_needs(needs: &[Need], engines: &[EngineDescription]) -> (String, &'static str) {
+    for need in needs {
+        if !engines.iter().any(|engine| need.is_met(engine)) {
+            return (need.to_string(), need.hint());
+        }
+    }
+
+    let scarce = needs
+        .iter()
+        .filter(|need| !engines.iter().all(|engine| need.is_met(engine)));
+    let scarce = Vec::from_iter(scarce.map(Need::to_string)).join(" and ");
+    (
+        format!("{scarce} together"),
+        "bring them to one node, or split the service",
+    )
 }

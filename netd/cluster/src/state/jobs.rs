@@ -1,15 +1,19 @@
-//! Jobs in the log. A slot that has ended leaves the placement, and is not placed again until the service changes.
+//! Jobs: services whose tasks run to completion.
+//!
+//! The leader writes the ends of their tasks to the log. A slot that has ended moves from the placement to the job's
+//! [`JobProgress`], and is not placed again until the service changes.
 
 use model::{
-    Name, NodeId, ServiceSpec,
+    Name, ServiceSpec,
     intent::{JobProgress, Placed, SlotSet},
     spec::Mode,
 };
 
 use super::{Applied, CommandRefusal, JobEnds, State, graceful_move};
-use crate::placement::{PlacementRequest, slots};
+use crate::placement::{OtherService, PlacementRequest, slots};
 
 impl State {
+    /// Validates the settings of a job, and refuses to turn a job into an ordinary service or back.
     pub(super) fn check_job(&self, name: &Name, spec: &ServiceSpec) -> Result<(), CommandRefusal> {
         let old = self.intent.services.get(name);
         if old.is_some_and(|old| old.spec.job.is_some() != spec.job.is_some()) {
@@ -18,6 +22,7 @@ impl State {
                 format!("netctl service rm {name}\nthen create it anew"),
             ));
         }
+
         match spec.job {
             Some(_) if !spec.has_tasks() => Err(CommandRefusal::invalid(
                 format!("the job {name} has nothing to run"),
@@ -31,26 +36,36 @@ impl State {
         }
     }
 
-    /// Narrows a request to the slots that may run now.
-    pub(super) fn limit_job<'a>(&'a self, ask: &mut PlacementRequest<'a>, spec: &ServiceSpec) {
-        if let Some(progress) = self.intent.jobs.get(ask.service) {
-            ask.ended = slots::union(&progress.completed, &progress.failed);
+    /// Narrows a placement request to the slots that may run now: those that have not ended, up to a job's limit of
+    /// concurrent tasks. Also makes the request wait for the jobs that it names in `after`.
+    pub(super) fn apply_job_rules<'a>(&'a self, request: &mut PlacementRequest<'a>, spec: &ServiceSpec) {
+        if let Some(progress) = self.intent.jobs.get(request.service) {
+            request.ended = slots::union(&progress.completed, &progress.failed);
         }
-        let most = spec.job.and_then(|job| job.max_concurrent).map_or(u32::MAX, u32::from);
-        ask.replicas = ask.replicas.saturating_sub(ask.ended.len()).min(most);
-        // To be after a job means to wait for its success.
-        for other in &mut ask.after {
-            if let Some(job) = self.intent.services.get(other.name).filter(|s| s.spec.job.is_some()) {
-                let over = other.placed.is_none() && job.problem.is_none();
-                let progress = self.intent.jobs.get(other.name);
-                other.placed = progress.filter(|p| over && p.failed.is_empty()).map(|p| &p.ran_on);
-            } else if other.placed.is_none() {
-                // A lasting service whose tasks have all ended may have lost its nodes since.
-                other.placed = self.intent.jobs.get(other.name).map(|p| &p.ran_on);
-            }
+        let max_concurrent = spec.job.and_then(|job| job.max_concurrent).map_or(u32::MAX, u32::from);
+        request.replicas = request.replicas.saturating_sub(request.ended.len()).min(max_concurrent);
+
+        for dependency in &mut request.after {
+            dependency.placed = self.placement_of_dependency(dependency);
         }
     }
 
+    /// The placement that counts for a service named in `after`. `None` makes its dependants wait.
+    fn placement_of_dependency<'a>(&'a self, dependency: &OtherService<'a>) -> Option<&'a Placed> {
+        let progress = self.intent.jobs.get(dependency.name);
+        match self.intent.services.get(dependency.name) {
+            // To be after a job means to wait for its success.
+            Some(job) if job.spec.job.is_some() => {
+                let progress = progress?;
+                let has_succeeded = dependency.placed.is_none() && job.problem.is_none() && progress.failed.is_empty();
+                has_succeeded.then_some(&progress.ran_on)
+            }
+            // An ordinary service whose tasks have all ended may have lost its nodes since.
+            _ => dependency.placed.or(progress.map(|progress| &progress.ran_on)),
+        }
+    }
+
+    /// Records the ends of a job's tasks, and places its next slots.
     pub(super) fn end_job_tasks(
         &mut self,
         index: u64,
@@ -59,29 +74,37 @@ impl State {
         ends: &JobEnds,
     ) -> Result<Applied, CommandRefusal> {
         let service = self.intent.services.get(name);
-        if !service.is_some_and(|s| s.spec.job.is_some() && s.generation == generation) {
+        if !service.is_some_and(|service| service.spec.job.is_some() && service.generation == generation) {
             return Ok(Applied::Unchanged);
         }
+
         let before = self.intent.placements.get(name).cloned().unwrap_or_default();
         let mut placed = Placed::clone(&before);
         let mut progress = self.intent.jobs.get(name).cloned().unwrap_or_default();
-        for (reported, set) in [
+        for (reported, recorded) in [
             (&ends.completed, &mut progress.completed),
             (&ends.failed, &mut progress.failed),
         ] {
-            let own = |(node, ended): (&NodeId, &SlotSet)| Some(slots::common(placed.get(node)?, ended));
-            let ended = slots::all(&reported.iter().filter_map(own).collect::<Vec<_>>());
-            graceful_move::join(&mut progress.ran_on, graceful_move::take(&mut placed, &ended));
-            *set = slots::union(set, &ended);
+            // A node's report counts only for the slots that are placed on it.
+            let by_node: Vec<_> = reported
+                .iter()
+                .filter_map(|(node, ended)| Some(slots::common(placed.get(node)?, ended)))
+                .collect();
+            let ended = slots::all(&by_node);
+            graceful_move::merge_into(&mut progress.ran_on, graceful_move::extract_slots(&mut placed, &ended));
+            *recorded = slots::union(recorded, &ended);
         }
         if placed == *before {
             return Ok(Applied::Unchanged);
         }
+
+        // Every node receives the progress, so it remembers the nodes of the highest slots only.
         let (unlisted, _) = slots::split_highest(&slots::all(progress.ran_on.values()), JobProgress::LISTED);
-        graceful_move::take(&mut progress.ran_on, &unlisted);
-        self.change(index).jobs.insert(name.clone(), progress);
-        self.count(&before, &placed, self.reserve(name));
-        graceful_move::put(self, index, |i| &i.placements, |i| &mut i.placements, name, placed);
+        graceful_move::extract_slots(&mut progress.ran_on, &unlisted);
+        self.intent_mut(index).jobs.insert(name.clone(), progress);
+        self.update_loads(&before, &placed, self.task_reservation(name));
+        self.set_placed(index, name, placed);
+
         self.place_all(index, [name.clone()]);
         if self.job_made_room(name, &before) {
             self.place_waiting(index);
@@ -89,13 +112,14 @@ impl State {
         Ok(Applied::Done)
     }
 
-    /// Whether a job has left a node since `before`, or has freed something there that other services can lack.
+    /// Whether waiting services may fit now: since `before`, the job has left a node, or has freed reserved resources
+    /// or a place under the node's task limit.
     pub(super) fn job_made_room(&self, name: &Name, before: &Placed) -> bool {
-        let reserves = self.reserve(name) != Default::default();
-        before.iter().any(|(node, had)| {
-            let has = self.intent.slots(name, *node).map_or(0, SlotSet::len);
-            let capped = self.intent.nodes.get(node).is_some_and(|n| n.max_tasks.is_some());
-            has < had.len() && (has == 0 || reserves || capped)
+        let reserves = self.task_reservation(name) != Default::default();
+        before.iter().any(|(node, old_slots)| {
+            let count = self.intent.slots(name, *node).map_or(0, SlotSet::len);
+            let capped = self.intent.nodes.get(node).is_some_and(|node| node.max_tasks.is_some());
+            count < old_slots.len() && (count == 0 || reserves || capped)
         })
     }
 }

@@ -1,10 +1,14 @@
-//! Joins [`crate::addresses`] to the state. A network has either pools, as in release 0.2, or a ledger.
+//! Runs the allocator of [`crate::addresses`] on the state.
+//!
+//! A network allocates addresses in one of two ways. It begins with *pools* of VIPs and of nodes' blocks, as in release
+//! 0.2. Once it needs single addresses, it changes to a *ledger* for good. An [`Allocator`] works on a copy of that
+//! ledger, which is stored only if the command succeeds. See docs/design/addresses.md.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use model::{
     ApiError, Code, Name, NodeId, ServiceSpec, Vni,
-    intent::{BLOCK, Rollout, Service, Vip},
+    intent::{BLOCK, Rollout, Vip},
     ledger::{Grant, Ledger, Owner},
 };
 
@@ -14,10 +18,10 @@ use crate::{
     ipam::BLOCK_REST_MS,
 };
 
-/// Addresses, and blocks, that a recovery quarantines because the lost log would have given them out next.
-const SKIPPED: usize = 64;
+/// How many addresses, and blocks, a recovery quarantines because the lost log would have given them out next.
+const SKIPPED_ON_RECOVERY: usize = 64;
 
-/// The result of an [`Allocator`].
+/// The result of an [`Allocator`], without its borrow of the state.
 pub(super) struct Allocated {
     vni: Vni,
     ledger: Ledger,
@@ -37,6 +41,7 @@ impl From<Allocator<'_>> for Allocated {
 /// A service's addresses on its networks with a ledger, while its command may still be refused.
 #[derive(Default)]
 pub(super) struct ServiceAddresses {
+    /// The offset of the service's VIP, by network.
     pub(super) vips: BTreeMap<Name, u32>,
     pub(super) allocated: Vec<Allocated>,
 }
@@ -46,24 +51,26 @@ impl State {
         self.intent.fields.ledgers.contains_key(&vni)
     }
 
-    /// For a network with pools, its ledger begins with their content.
+    /// Creates an allocator on a copy of a network's ledger. If the network still has pools, their VIPs and
+    /// quarantines are converted into a new ledger.
     pub(super) fn allocator(&self, revision: u64, vni: Vni) -> Result<Allocator<'_>, ApiError> {
         let intent = &*self.intent;
-        let absent = || {
+        let space = AddressSpace::of(intent, vni).ok_or_else(|| {
             ApiError::new(
                 Code::NotFound,
                 format!("there is no network with VNI {vni}"),
                 "netctl network ls",
             )
-        };
+        })?;
         let mut allocator = Allocator {
             intent,
-            space: AddressSpace::of(intent, vni).ok_or_else(absent)?,
+            space,
             ledger: intent.fields.ledgers.get(&vni).cloned().unwrap_or_default(),
             blocks: intent.blocks.get(&vni).cloned().unwrap_or_default(),
             revision,
             now_ms: self.now_ms,
         };
+
         if let Some(pools) = self.nets.get(&vni) {
             for (offset, left_ms) in pools.vips.quarantined(self.now_ms) {
                 allocator.quarantine(offset, left_ms);
@@ -78,24 +85,28 @@ impl State {
                 }
             }
         }
+
         allocator.expire_quarantines();
         Ok(allocator)
     }
 
+    /// Adopts an allocator's result. This drops the network's pools, if it had any.
     pub(super) fn store_ledger(&mut self, index: u64, Allocated { vni, ledger, blocks }: Allocated) {
         self.nets.remove(&vni);
         if self.intent.fields.ledgers.get(&vni) != Some(&ledger) {
-            self.change(index).fields.ledgers.insert(vni, ledger);
+            self.intent_mut(index).fields.ledgers.insert(vni, ledger);
         }
+
         let blocks = Some(blocks).filter(|blocks| !blocks.is_empty());
         if self.intent.blocks.get(&vni) != blocks.as_ref() {
             match blocks {
-                Some(blocks) => self.change(index).blocks.insert(vni, blocks),
-                None => self.change(index).blocks.remove(&vni),
+                Some(blocks) => self.intent_mut(index).blocks.insert(vni, blocks),
+                None => self.intent_mut(index).blocks.remove(&vni),
             };
         }
     }
 
+    /// Edits a network's ledger, creating it if necessary. Changes nothing if `edit` fails.
     pub(super) fn try_edit_ledger<T>(
         &mut self,
         index: u64,
@@ -109,16 +120,18 @@ impl State {
         Ok(result)
     }
 
-    /// Has no effect on a network with pools.
+    /// Edits a network's existing ledger. Has no effect on a network with pools.
     pub(super) fn edit_ledger(&mut self, index: u64, vni: Vni, edit: impl FnOnce(&mut Allocator<'_>)) {
-        let edited = self.has_ledger(vni).then(|| {
-            let mut allocator = self.allocator(index, vni).ok()?;
-            edit(&mut allocator);
-            Some(Allocated::from(allocator))
-        });
-        if let Some(allocated) = edited.flatten() {
-            self.store_ledger(index, allocated);
+        if !self.has_ledger(vni) {
+            return;
         }
+        let Ok(mut allocator) = self.allocator(index, vni) else {
+            return;
+        };
+
+        edit(&mut allocator);
+        let allocated = allocator.into();
+        self.store_ledger(index, allocated);
     }
 
     pub(super) fn edit_ledgers(&mut self, index: u64, edit: impl Fn(&mut Allocator<'_>)) {
@@ -127,6 +140,7 @@ impl State {
         }
     }
 
+    /// Applies [`super::Command::Addresses`].
     pub(super) fn change_addresses(
         &mut self,
         index: u64,
@@ -134,22 +148,26 @@ impl State {
         change: &AddressChange,
     ) -> Result<Applied, CommandRefusal> {
         self.try_edit_ledger(index, vni, |allocator| allocator.apply(change))?;
+
+        // The service holds a copy of its VIP, which must follow the ledger.
         if let AddressChange::MoveVip { to, .. } = change {
             let allocator = self.allocator(index, vni)?;
             if let Some(name) = allocator.automatic_vip_at(*to) {
-                let (on, network) = (allocator.space.name.clone(), allocator.space.network);
+                let network_name = allocator.space.name.clone();
+                let network = allocator.space.network;
                 let vip = Vip {
                     v4: network.v4(*to),
                     v6: network.v6(*to),
                 };
-                if let Some(service) = self.change(index).services.get_mut(&name) {
-                    service.vips.insert(on, vip);
+                if let Some(service) = self.intent_mut(index).services.get_mut(&name) {
+                    service.vips.insert(network_name, vip);
                 }
             }
         }
         Ok(Applied::Done)
     }
 
+    /// Allocates a service's addresses on those `networks` that have or need a ledger. Stores nothing yet.
     pub(super) fn allocate_addresses(
         &self,
         index: u64,
@@ -159,16 +177,16 @@ impl State {
         networks: &BTreeSet<Name>,
     ) -> Result<ServiceAddresses, CommandRefusal> {
         let mut addresses = ServiceAddresses::default();
-        for on in networks {
-            let Some(network) = self.intent.networks.get(on) else {
+        for network_name in networks {
+            let Some(network) = self.intent.networks.get(network_name) else {
                 continue;
             };
-            let demand = Demand::of(&AddressSpace::new(&self.intent, on, network), spec, rollout);
+            let demand = Demand::of(&AddressSpace::new(&self.intent, network_name, network), spec, rollout);
             if self.has_ledger(network.vni) || demand.needs_ledger() {
                 let mut allocator = self.allocator(index, network.vni)?;
-                addresses
-                    .vips
-                    .extend(allocator.serve(name, &demand)?.map(|offset| (on.clone(), offset)));
+                if let Some(offset) = allocator.allocate_for_service(name, &demand)? {
+                    addresses.vips.insert(network_name.clone(), offset);
+                }
                 addresses.allocated.push(allocator.into());
             }
         }
@@ -177,23 +195,29 @@ impl State {
 
     /// Releases the addresses that a changed or removed service no longer needs.
     pub(super) fn release_addresses(&mut self, index: u64, name: &Name) {
-        let is_own = |grant: &Grant| matches!(&grant.owner, Owner::Vip(of) | Owner::Fixed(of, _) if of == name);
+        let is_own =
+            |grant: &Grant| matches!(&grant.owner, Owner::Vip(owner) | Owner::Fixed(owner, _) if owner == name);
         let ledgers = self.intent.fields.ledgers.clone();
         for (vni, _) in ledgers.iter().filter(|(_, ledger)| ledger.grants.values().any(is_own)) {
             self.edit_ledger(index, *vni, |allocator| {
-                let of = |service: &Service| Demand::of(&allocator.space, &service.spec, service.rollout.as_ref());
-                let demand = allocator.intent.services.get(name).map(of).unwrap_or_default();
+                let demand = match allocator.intent.services.get(name) {
+                    Some(service) => Demand::of(&allocator.space, &service.spec, service.rollout.as_ref()),
+                    None => Demand::default(),
+                };
                 allocator.release_surplus(name, &demand);
             });
         }
     }
 
-    /// See [`State::alone`].
+    /// Quarantines the next free addresses and blocks after a recovery, since the lost log may have given them out.
     pub(super) fn skip_next_addresses(&mut self, index: u64) {
         self.edit_ledgers(index, |allocator| {
-            // One quarantined address keeps a block from nodes.
-            let blocks = allocator.free_blocks().take(SKIPPED).map(|block| block * BLOCK + 1);
-            let next: Vec<u32> = allocator.free().take(SKIPPED).chain(blocks).collect();
+            // One quarantined address is enough to keep a whole block from being assigned.
+            let blocks = allocator
+                .free_blocks()
+                .take(SKIPPED_ON_RECOVERY)
+                .map(|block| block * BLOCK + 1);
+            let next: Vec<u32> = allocator.free().take(SKIPPED_ON_RECOVERY).chain(blocks).collect();
             for offset in next {
                 allocator.quarantine(offset, BLOCK_REST_MS);
             }

@@ -2,6 +2,21 @@
 //!
 //! Only [`State::apply`] changes it, as a pure function of state and entry. Time and random values arrive in the entry.
 //! A refused command changes nothing but the record of its request.
+//!
+//! # Terms
+//!
+//! - The *intent* is the non-secret part of the state, which every node receives.
+//! - `index` is always the log index of the entry being applied. If the entry changes the intent, its index becomes
+//!   the intent's *revision*.
+//! - *Log time* is the timestamp that the leader puts into each entry.
+//! - A *slot* is the numbered place of one of a service's tasks.
+//!
+//! # Layout
+//!
+//! `command` defines the entries, and `State::execute` dispatches them. Most other modules add the methods for one
+//! kind of object to [`State`]: `nodes`, `roles`, `networks`, `services`, `ports`, `rollouts`, `jobs`, `files` and
+//! `volumes`. The `*_check` modules validate services, `update_placements` assigns slots to nodes, `requests` makes
+//! retries idempotent, and `snapshot` encodes it all.
 
 mod annotations;
 mod avoided_nodes;
@@ -84,7 +99,7 @@ pub use preview::{Preview, Proposal};
 pub(crate) use refusal::listed;
 pub use refusal::{Cause, CommandRefusal};
 pub use request_notes::Note;
-pub use requests::{FEWEST, MOST, REMEMBERED_MS, RequestOutcome};
+pub use requests::{MAX_REMEMBERED, MIN_REMEMBERED, REMEMBERED_MS, RequestOutcome};
 use resource::Resource;
 pub use roles::MAX_MANAGERS;
 pub use rollouts::changed_meanwhile;
@@ -103,6 +118,9 @@ const MARK_MAX: u32 = 0x007f_ffff;
 const SERVICE_MAX: u32 = u32::MAX - 1;
 
 /// The result of all applied entries.
+///
+/// Snapshots encode the fields by position, in the layout of release 0.1. Later fields are skipped there, and are
+/// either stored as *extensions* (see `snapshot`) or derived again.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct State {
     /// The non-secret part. Shared with readers, and copied on write.
@@ -129,7 +147,9 @@ pub struct State {
     /// Raft ids that were removed from Raft while their node stayed a manager. They may have voted.
     raft_spent: BTreeSet<u64>,
     vnis: Pool,
+    /// The indices that identify services in the data path.
     indices: Pool,
+    /// The firewall marks of published ports.
     marks: Pool,
     /// The pool of automatic published ports.
     autos: Pool,
@@ -155,10 +175,10 @@ pub struct State {
     /// Each node's total load. Derived from the placements.
     #[serde(skip)]
     loads: BTreeMap<NodeId, NodeLoad>,
-    /// Derived from the services.
+    /// The holders of single published ports. Derived from the services.
     #[serde(skip)]
     ports: ports::PortHolders,
-    /// Derived from the services that have any.
+    /// The published ranges of each service that has any. Derived from the services.
     #[serde(skip)]
     port_ranges: BTreeMap<Name, Vec<model::PortRange>>,
 }
@@ -178,10 +198,10 @@ struct NetPools {
 }
 
 impl NetPools {
-    fn new(n: &model::intent::Network) -> NetPools {
+    fn new(network: &model::intent::Network) -> NetPools {
         NetPools {
-            vips: Pool::new(1..n.vip_pool().max(BLOCK)),
-            blocks: Pool::new(n.block_numbers()),
+            vips: Pool::new(1..network.vip_pool().max(BLOCK)),
+            blocks: Pool::new(network.block_numbers()),
         }
     }
 }
@@ -225,19 +245,22 @@ impl State {
     /// changes nothing and gets its first answer.
     pub fn apply(&mut self, index: u64, envelope: &Envelope) -> RequestOutcome {
         self.applied = index;
-        self.now_ms = match fault_injection::on(Mutant::TimeGoesBack) {
-            true => envelope.time_ms,
-            false => self.now_ms.max(envelope.time_ms),
+        self.now_ms = if fault_injection::on(Mutant::TimeGoesBack) {
+            envelope.time_ms
+        } else {
+            self.now_ms.max(envelope.time_ms)
         };
-        if let Some(known) = self.requests.get(envelope.request) {
-            return known.clone();
+        if let Some(outcome) = self.requests.get(envelope.request) {
+            return outcome.clone();
         }
+
         let outcome = self.run_and_stamp(index, &envelope.command).map(|applied| {
             // A command without effect gets no new revision, so no node is notified.
             (self.intent.revision, applied)
         });
+
         self.requests.put(self.now_ms, envelope.request, outcome.clone());
-        if let Some(note) = self.note(&envelope.command, outcome.is_ok()) {
+        if let Some(note) = self.note_for(&envelope.command, outcome.is_ok()) {
             self.requests.notes.insert(envelope.request, note);
         }
         outcome
@@ -262,25 +285,30 @@ impl State {
     pub fn pass(&mut self, index: u64) {
         self.applied = index;
         if fault_injection::on(Mutant::FreeVip) {
-            self.nets.values_mut().for_each(|n| n.vips.forget_first());
+            self.nets.values_mut().for_each(|pools| pools.vips.forget_first());
         }
     }
 
-    fn run(&mut self, index: u64, command: &Command) -> Result<Applied, CommandRefusal> {
+    /// Runs one command. Wrappers such as [`Command::IfMatch`] call this again for their inner command.
+    fn execute(&mut self, index: u64, command: &Command) -> Result<Applied, CommandRefusal> {
+        // Even a refused command stays in the log, where a manager of an older release would stop at it.
         self.newer_commands |= command.is_newer();
         let release = command.requirement().map(|needed| needed.release);
         self.fields_release = self.fields_release.max(release);
+
         match command {
-            Command::InitCluster(init) => self.init(index, init),
+            Command::InitCluster(init) => self.init_cluster(index, init),
             _ if self.pools.is_none() => Err(no_cluster()),
             Command::AddNode(node) => self.add_node(index, node, Availability::Active),
-            Command::RemoveNode { node } => self.forgiving(index, *node, |state| state.remove_node(index, *node)),
+            Command::RemoveNode { node } => {
+                self.with_avoidance_review(index, *node, |state| state.remove_node(index, *node))
+            }
             Command::SetNodeDown { node, down } => {
-                self.forgiving(index, *node, |state| state.set_down(index, *node, *down))
+                self.with_avoidance_review(index, *node, |state| state.set_down(index, *node, *down))
             }
             Command::Retired4(never) | Command::Retired11(never) => match *never {},
             Command::UpdateNode { node, update } => {
-                self.forgiving(index, *node, |state| state.update_node(index, *node, update))
+                self.with_avoidance_review(index, *node, |state| state.update_node(index, *node, update))
             }
             Command::SetMachine { node, machine } => self.set_machine(index, *node, machine),
             Command::Rebalance { service, budget } => self.rebalance(index, service, *budget),
@@ -295,17 +323,17 @@ impl State {
                 generation,
                 slots,
                 surge,
-            } => self.advance(index, service, *generation, slots, surge),
+            } => self.advance_rollout(index, service, *generation, slots, surge),
             Command::EndRollout {
                 service,
                 generation,
                 end,
                 message,
             } => self.end_rollout(index, service, *generation, *end, message),
-            Command::Release { service, node, slots } => self.release(index, service, *node, slots),
+            Command::Release { service, node, slots } => self.release_leaving_slots(index, service, *node, slots),
             Command::RemoveService { name } => self.remove_service(index, name),
             Command::Publish { service, port } => self.publish(index, service, *port),
-            Command::SeePorts(ports) => self.see_ports(ports),
+            Command::SeePorts(ports) => self.record_busy_ports(ports),
             Command::Unpublish { service, port } => self.unpublish(index, service, *port),
             Command::AssignBlock { node, vni } => self.assign_block(index, *node, *vni),
             Command::ReleaseBlocks { node, vni, blocks } => self.release_blocks(index, *node, *vni, blocks),
@@ -321,14 +349,14 @@ impl State {
             Command::ReplaceSecrets { seen, secrets, trust } => self.replace_secrets(index, *seen, secrets, trust),
             Command::IfMatch { tags, command } => {
                 self.check_tag(tags, command)?;
-                self.run(index, command)
+                self.execute(index, command)
             }
             Command::Annotated {
                 labels,
                 annotations,
                 command,
             } => self.annotate(index, labels, annotations, command),
-            Command::Avoid { service, node, slots } => self.avoid(index, service, *node, slots),
+            Command::Avoid { service, node, slots } => self.avoid_node(index, service, *node, slots),
             Command::UpdateSettings(changes) => self.update_settings(index, changes),
             Command::CreateFile { kind, name, spec } => self.create_file(index, *kind, name, spec),
             Command::LabelFile { kind, name, labels } => self.label_file(index, *kind, name, labels),
@@ -346,7 +374,7 @@ impl State {
             Command::SetFields { patch, command } => self.set_fields(index, patch, command.as_deref()),
             Command::Volumes(change) => self.change_volumes(index, change),
             Command::LiftFence(fence) => Ok(self.lift_fence(index, fence)),
-            Command::Meet { node, survivor } => self.meet(index, *node, survivor),
+            Command::Meet { node, survivor } => self.merge_survivor_report(index, *node, survivor),
         }
     }
 
@@ -383,8 +411,14 @@ impl State {
         self.pools.is_some()
     }
 
-    /// The intent, to be changed by the entry at `index`.
-    fn change(&mut self, index: u64) -> &mut Intent {
+    /// Makes `index` the intent's revision, for a change outside the intent that nodes must still learn of.
+    fn bump_revision(&mut self, index: u64) {
+        self.intent_mut(index);
+    }
+
+    /// Returns the intent for writing, and makes `index` its revision. A new revision is sent to every node, so call
+    /// this only when something changes.
+    fn intent_mut(&mut self, index: u64) -> &mut Intent {
         let intent = Arc::make_mut(&mut self.intent);
         intent.revision = index;
         intent
@@ -401,11 +435,13 @@ mod arc_content {
 
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-    pub(super) fn serialize<T: Serialize, S: Serializer>(v: &Arc<T>, s: S) -> Result<S::Ok, S::Error> {
-        T::serialize(v, s)
+    pub(super) fn serialize<T: Serialize, S: Serializer>(value: &Arc<T>, serializer: S) -> Result<S::Ok, S::Error> {
+        T::serialize(value, serializer)
     }
 
-    pub(super) fn deserialize<'de, T: Deserialize<'de>, D: Deserializer<'de>>(d: D) -> Result<Arc<T>, D::Error> {
-        T::deserialize(d).map(Arc::new)
+    pub(super) fn deserialize<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Arc<T>, D::Error> {
+        T::deserialize(deserializer).map(Arc::new)
     }
 }

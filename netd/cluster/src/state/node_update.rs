@@ -1,17 +1,20 @@
 //! Commands that update a node: the operator's settings, and the machine details that the node reports.
+//!
+//! Placement depends on both, so each change also places the affected services again.
 
 use model::{NodeId, intent::Machine, spec::Lb};
 
 use super::{Applied, CommandRefusal, NodeUpdate, State};
 
-/// Per node.
+/// The maximum number of labels on one node.
 const MAX_LABELS: usize = 128;
 /// Maximum length of a label's name or value, in bytes.
-const MAX_LABEL: usize = 253;
+const MAX_LABEL_BYTES: usize = 253;
 /// Maximum length of an OS or architecture name, in bytes.
-const MAX_WORD: usize = 64;
+const MAX_PLATFORM_BYTES: usize = 64;
 
 impl State {
+    /// Changes a node's availability, task limit or labels.
     pub(super) fn update_node(
         &mut self,
         index: u64,
@@ -29,12 +32,14 @@ impl State {
                 None => new.labels.remove(key),
             };
         }
+
         if new.labels.len() > MAX_LABELS {
             return Err(CommandRefusal::invalid(
                 format!("{id} would have {} labels, more than {MAX_LABELS}", new.labels.len()),
                 format!("netctl node label {id} NAME-"),
             ));
         }
+
         if new == *old {
             return Ok(Applied::Unchanged);
         }
@@ -42,16 +47,18 @@ impl State {
         Ok(Applied::Done)
     }
 
+    /// Records a node's platform, capacity and address.
     pub(super) fn set_machine(&mut self, index: u64, id: NodeId, machine: &Machine) -> Result<Applied, CommandRefusal> {
         let old = self.node(id)?;
         for word in [&machine.os, &machine.arch] {
-            if word.len() > MAX_WORD || word.chars().any(char::is_control) {
+            if word.len() > MAX_PLATFORM_BYTES || word.chars().any(char::is_control) {
                 return Err(CommandRefusal::invalid(
                     format!("node {id} reported an invalid OS or CPU architecture"),
                     "the same version of netd on all nodes",
                 ));
             }
         }
+
         if old.machine == *machine {
             return Ok(Applied::Unchanged);
         }
@@ -63,28 +70,31 @@ impl State {
 
     /// Replaces a node's record. Moves slots that it may no longer keep, and retries unplaced slots.
     fn put_node(&mut self, index: u64, id: NodeId, new: model::intent::Node) {
-        if let Some(n) = self.change(index).nodes.get_mut(&id) {
-            *n = new;
+        if let Some(node) = self.intent_mut(index).nodes.get_mut(&id) {
+            *node = new;
         }
-        self.place_around(index, id);
+        self.place_after_node_change(index, id);
     }
 }
 
+/// Validates a label that is being set, or removed if `value` is `None`.
 fn check_label(key: &str, value: Option<&str>) -> Result<(), CommandRefusal> {
-    let ok = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-' | '/');
-    if key.is_empty() || key.len() > MAX_LABEL || !key.chars().all(ok) {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-' | '/');
+    if key.is_empty() || key.len() > MAX_LABEL_BYTES || !key.chars().all(is_allowed) {
         return Err(CommandRefusal::invalid(
             format!("{key:?} is not a valid label name: use only letters, digits and . _ - /"),
             "netctl node label NODE zone=a",
         ));
     }
-    if value.is_some_and(|v| v.len() > MAX_LABEL || v.chars().any(char::is_control)) {
+
+    if value.is_some_and(|value| value.len() > MAX_LABEL_BYTES || value.chars().any(char::is_control)) {
         return Err(CommandRefusal::invalid(
-            format!("the value of the label {key} is longer than {MAX_LABEL} bytes or has control characters"),
+            format!("the value of the label {key} is longer than {MAX_LABEL_BYTES} bytes or has control characters"),
             format!("netctl node label NODE {key}=a"),
         ));
     }
-    if key == Lb::WEIGHT && value.is_some_and(|v| v.parse::<u16>().is_err()) {
+
+    if key == Lb::WEIGHT && value.is_some_and(|value| value.parse::<u16>().is_err()) {
         return Err(CommandRefusal::invalid(
             format!(
                 "the label {key} is the weight of a node's tasks in balancing, a number from 0 to {}",

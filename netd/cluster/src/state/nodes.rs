@@ -1,4 +1,7 @@
-//! Commands about the cluster and its nodes.
+//! Commands that create the cluster, add and remove its nodes, and mark them as down or up.
+//!
+//! A node is identified by its public key when it joins, and gets an id that is never reused. `roles` handles
+//! promotion and demotion, and `node_update` a node's settings.
 
 use std::sync::Arc;
 
@@ -13,11 +16,14 @@ use crate::{
     ipam::BLOCK_REST_MS,
 };
 
-/// In bytes (RFC 1035 2.3.4).
+/// The maximum length of a host name, in bytes (RFC 1035 2.3.4).
 const MAX_HOSTNAME: usize = 253;
+const CLUSTER_ID_DIGITS: usize = 32;
+const ED25519_KEY_BYTES: usize = 32;
 
 impl State {
-    pub(super) fn init(&mut self, index: u64, init: &InitCluster) -> Result<Applied, CommandRefusal> {
+    /// Creates the cluster, with its first manager and the network `default`.
+    pub(super) fn init_cluster(&mut self, index: u64, init: &InitCluster) -> Result<Applied, CommandRefusal> {
         if self.pools.is_some() {
             return Err(CommandRefusal::conflict(
                 Cause::new("exists", "cluster", "self"),
@@ -25,7 +31,8 @@ impl State {
                 "netctl status",
             ));
         }
-        if init.cluster.len() != 32 || !init.cluster.bytes().all(|b| b.is_ascii_hexdigit()) {
+
+        if init.cluster.len() != CLUSTER_ID_DIGITS || !init.cluster.bytes().all(|byte| byte.is_ascii_hexdigit()) {
             return Err(CommandRefusal::invalid(
                 "the id of a cluster is 32 hexadecimal digits",
                 "netctl cluster init",
@@ -42,6 +49,7 @@ impl State {
         let name: Name = "default"
             .parse()
             .map_err(|_| CommandRefusal::new(Code::Internal, "`default` is not a valid name", "report this"))?;
+
         // Only the network can still be refused. Create it first, and reset the pools if that fails.
         self.pools = Some(Pools::default());
         Arc::make_mut(&mut self.intent).settings.clone_from(&init.settings);
@@ -50,11 +58,13 @@ impl State {
             Arc::make_mut(&mut self.intent).settings = ClusterSettings::default();
             return Err(e);
         }
-        self.change(index).cluster = init.cluster.to_ascii_lowercase();
+
+        self.intent_mut(index).cluster = init.cluster.to_ascii_lowercase();
         self.secrets = init.secrets.clone();
         Ok(Applied::Node(self.insert_node(index, &init.node, Availability::Active)))
     }
 
+    /// Adds a node. If its key is known, the node keeps its id, and only its host name and address are updated.
     pub(super) fn add_node(
         &mut self,
         index: u64,
@@ -62,18 +72,20 @@ impl State {
         availability: Availability,
     ) -> Result<Applied, CommandRefusal> {
         check_node(node)?;
-        self.room_for(node)?;
+        self.check_manager_limit(node)?;
+
         let known = self
             .intent
             .nodes
             .iter()
-            .find(|(_, n)| n.key == node.key)
-            .map(|(id, n)| (*id, n.clone()));
+            .find(|(_, stored)| stored.key == node.key)
+            .map(|(id, stored)| (*id, stored.clone()));
         let Some((id, old)) = known else {
             let id = self.insert_node(index, node, availability);
             self.place_missing(index);
             return Ok(Applied::Node(id));
         };
+
         if old.role != node.role {
             return Err(CommandRefusal::conflict(
                 Cause::new("exists", "node", id),
@@ -82,19 +94,23 @@ impl State {
             ));
         }
         if (old.hostname != node.hostname || old.rpc != node.rpc)
-            && let Some(n) = self.change(index).nodes.get_mut(&id)
+            && let Some(stored) = self.intent_mut(index).nodes.get_mut(&id)
         {
-            n.hostname.clone_from(&node.hostname);
-            n.rpc.clone_from(&node.rpc);
+            stored.hostname.clone_from(&node.hostname);
+            stored.rpc.clone_from(&node.rpc);
         }
         Ok(Applied::Node(id))
     }
 
+    /// Stores a new node under the next id, without any check.
     pub(super) fn insert_node(&mut self, index: u64, node: &NewNode, availability: Availability) -> NodeId {
         let id = NodeId(self.next_node);
         self.next_node += 1;
-        let raft = (node.role == Role::Manager).then(|| self.raft_id());
-        self.change(index).nodes.insert(
+        let raft = match node.role {
+            Role::Manager => Some(self.allocate_raft_id()),
+            Role::Worker => None,
+        };
+        self.intent_mut(index).nodes.insert(
             id,
             Node {
                 hostname: node.hostname.clone(),
@@ -112,47 +128,57 @@ impl State {
         id
     }
 
+    /// Removes a worker, releases its addresses and moves its slots. A manager must be demoted first.
     pub(super) fn remove_node(&mut self, index: u64, id: NodeId) -> Result<Applied, CommandRefusal> {
         let node = self.node(id)?;
         if node.role == Role::Manager && !fault_injection::on(Mutant::IgnoreRole) {
-            self.not_last(id, node)?;
+            self.check_not_last_manager(id, node)?;
             return Err(CommandRefusal::conflict(
                 Cause::new("wrong_state", "node", id),
                 format!("{id} ({}) is a manager", node.hostname),
                 format!("netctl node demote {id}"),
             ));
         }
-        let now = self.now_ms;
+
         self.removed_at = index;
         self.edit_ledgers(index, |allocator| allocator.remove_node(id));
-        let intent = self.change(index);
+        let intent = self.intent_mut(index);
         intent.nodes.remove(&id);
         intent.fields.nodes.remove(&id);
         intent.records.remove(&ObjectKey::Node(id).to_string());
+        self.release_pooled_blocks(index, id);
+
+        self.place_after_node_change(index, id);
+        Ok(Applied::Done)
+    }
+
+    /// Quarantines a removed node's blocks in the networks without a ledger.
+    fn release_pooled_blocks(&mut self, index: u64, id: NodeId) {
+        let intent = self.intent_mut(index);
         let mut freed = Vec::new();
         for (vni, blocks) in intent.blocks.iter_mut() {
-            let mine = blocks.iter().filter(|(_, owner)| **owner == id);
-            freed.extend(mine.map(|(number, _)| (*vni, *number)));
+            let owned = blocks.iter().filter(|(_, owner)| **owner == id);
+            freed.extend(owned.map(|(number, _)| (*vni, *number)));
             blocks.retain(|_, owner| *owner != id);
         }
         intent.blocks.retain(|_, blocks| !blocks.is_empty());
+
         for (vni, number) in freed {
-            if let Some(net) = self.nets.get_mut(&vni) {
-                net.blocks.release(number, now, BLOCK_REST_MS);
+            if let Some(pools) = self.nets.get_mut(&vni) {
+                pools.blocks.release(number, self.now_ms, BLOCK_REST_MS);
             }
         }
-        self.place_around(index, id);
-        Ok(Applied::Done)
     }
 
     pub(super) fn set_down(&mut self, index: u64, id: NodeId, down: bool) -> Result<Applied, CommandRefusal> {
         if self.node(id)?.down == down {
             return Ok(Applied::Unchanged);
         }
-        if let Some(n) = self.change(index).nodes.get_mut(&id) {
-            n.down = down;
+
+        if let Some(stored) = self.intent_mut(index).nodes.get_mut(&id) {
+            stored.down = down;
         }
-        self.place_around(index, id);
+        self.place_after_node_change(index, id);
         Ok(Applied::Done)
     }
 
@@ -169,12 +195,13 @@ impl State {
 }
 
 pub(super) fn check_node(node: &NewNode) -> Result<(), CommandRefusal> {
-    if node.key.len() != 32 {
+    if node.key.len() != ED25519_KEY_BYTES {
         return Err(CommandRefusal::invalid(
             format!("the node's key has {} bytes, Ed25519 keys have 32", node.key.len()),
             "netctl cluster join TOKEN ADDR",
         ));
     }
+
     let name = &node.hostname;
     if name.is_empty() || name.len() > MAX_HOSTNAME || name.chars().any(char::is_control) {
         return Err(CommandRefusal::invalid(

@@ -1,4 +1,7 @@
 //! The UDP ports of netd's tunnels, which no service may share.
+//!
+//! These are the ports of VXLAN and, with encryption, of WireGuard. Both are settings of the cluster, so the leader
+//! checks for a conflict before it proposes a change of them.
 
 use model::{
     ApiError, Code, Intent, PortRange, Proto, PublishAddress, PublishMode, encryption::EncryptionPhase, settings::Key,
@@ -6,7 +9,7 @@ use model::{
 
 use super::{Command, State};
 
-fn udp(port: u16) -> PortRange {
+fn udp_port(port: u16) -> PortRange {
     PortRange {
         first: port,
         last: port,
@@ -16,16 +19,18 @@ fn udp(port: u16) -> PortRange {
     }
 }
 
-/// Each with its setting. A node holds them even while it has no socket there.
+/// Lists the tunnels' ports, each with the name of its setting. They are reserved on every node, even while it has no
+/// socket there.
 pub fn own_ports(intent: &Intent) -> Vec<(&'static str, PortRange)> {
-    let mut ports = vec![("data-path-port", udp(intent.settings.data_path_port))];
+    let mut ports = vec![("data-path-port", udp_port(intent.settings.data_path_port))];
     if intent.fields.wants_encryption() || intent.fields.cluster.encryption_phase != EncryptionPhase::Off {
-        ports.push(("encryption-port", udp(intent.fields.encryption_port())));
+        ports.push(("encryption-port", udp_port(intent.fields.encryption_port())));
     }
     ports
 }
 
-/// Trying a command copies the state, which takes longer than a write.
+/// Whether a command can change the tunnels' ports. This spares most commands the trial run, whose copy of the state
+/// takes longer than a write.
 fn may_change_ports(command: &Command) -> bool {
     match command {
         Command::IfMatch { command, .. } | Command::Annotated { command, .. } => may_change_ports(command),
@@ -36,28 +41,34 @@ fn may_change_ports(command: &Command) -> bool {
 }
 
 impl State {
-    /// The ports that a command would give to netd. Refuses one that a service has.
+    /// Returns the ports that a command would newly reserve for netd. Fails if a service publishes one of them.
     pub fn gained_ports(&self, command: &Command) -> Result<Vec<(&'static str, PortRange)>, ApiError> {
-        let Some(mut after) = may_change_ports(command).then(|| self.clone()) else {
-            return Ok(Vec::new());
-        };
-        if after.run(self.applied + 1, command).is_err() {
-            // The log will say why.
+        if !may_change_ports(command) {
             return Ok(Vec::new());
         }
-        let (before, mut gained) = (own_ports(&self.intent), own_ports(&after.intent));
-        let of_encryption = after.intent.fields.encryption_port();
-        gained.extend(
-            (of_encryption != self.intent.fields.encryption_port()).then(|| ("encryption-port", udp(of_encryption))),
-        );
+
+        let mut after = self.clone();
+        if after.execute(self.applied + 1, command).is_err() {
+            // The command will be refused when it is applied, with the proper reason.
+            return Ok(Vec::new());
+        }
+
+        let before = own_ports(&self.intent);
+        let mut gained = own_ports(&after.intent);
+        // A new port for WireGuard counts even while encryption is off.
+        let encryption_port = after.intent.fields.encryption_port();
+        if encryption_port != self.intent.fields.encryption_port() {
+            gained.push(("encryption-port", udp_port(encryption_port)));
+        }
         gained.dedup();
         gained.retain(|port| !before.contains(port));
+
         for (setting, port) in &gained {
-            if let Some((service, held)) = self.holders_of(*port).next() {
+            if let Some((service, published)) = self.holders_of(*port).next() {
                 return Err(own_port_held(
                     setting,
                     port,
-                    &format!("the service {service}, which publishes {held}"),
+                    &format!("the service {service}, which publishes {published}"),
                 ));
             }
         }
@@ -65,6 +76,7 @@ impl State {
     }
 }
 
+/// The error for a port that `setting` cannot take, because `holder` uses it.
 pub fn own_port_held(setting: &str, port: &PortRange, holder: &str) -> ApiError {
     let message = format!("{} cannot be the {setting}: it is in use by {holder}", port.key());
     let refusal = ApiError::new(

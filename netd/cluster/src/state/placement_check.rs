@@ -1,4 +1,7 @@
-//! Validates a service's placement rules.
+//! Validates a service's placement rules before the state machine stores them.
+//!
+//! Constraints and spread keys must parse, and the relations to other services (`near`, `apart` and `after`) must not
+//! contradict each other. Whether any node satisfies the rules is not checked: the service may wait for one.
 
 use std::collections::BTreeSet;
 
@@ -7,9 +10,9 @@ use model::{Name, spec::PlacementSpec};
 use super::{CommandRefusal, State};
 use crate::placement::constraint::{BadExpr, Constraint, ENGINE_LABELS, NodeAttribute, unknown_key};
 
-/// Per service. Also limits the services in `near`, `apart` and `after`.
+/// The maximum number of a service's constraints, and of the services in each of `near`, `apart` and `after`.
 const MAX_CONSTRAINTS: usize = 64;
-/// Most labels to spread over.
+/// The maximum number of labels to spread over.
 const MAX_SPREAD: usize = 8;
 
 impl From<BadExpr> for CommandRefusal {
@@ -20,8 +23,8 @@ impl From<BadExpr> for CommandRefusal {
 
 impl State {
     pub(super) fn check_placement(&self, name: &Name, spec: &PlacementSpec) -> Result<(), CommandRefusal> {
-        let lists = [&spec.near, &spec.apart, &spec.after].map(Vec::len);
-        if spec.constraints.len() > MAX_CONSTRAINTS || lists.iter().any(|n| *n > MAX_CONSTRAINTS) {
+        let list_lengths = [&spec.near, &spec.apart, &spec.after].map(Vec::len);
+        if spec.constraints.len() > MAX_CONSTRAINTS || list_lengths.iter().any(|count| *count > MAX_CONSTRAINTS) {
             return Err(CommandRefusal::invalid(
                 format!(
                     "a service may have {MAX_CONSTRAINTS} constraints at most, and as many of --near, --apart, --after"
@@ -32,6 +35,7 @@ impl State {
         for text in &spec.constraints {
             Constraint::parse(text)?;
         }
+
         if spec.spread.len() > MAX_SPREAD {
             return Err(CommandRefusal::invalid(
                 format!("tasks can be spread over {MAX_SPREAD} labels at most"),
@@ -41,21 +45,31 @@ impl State {
         for key in &spec.spread {
             NodeAttribute::parse(key)?;
         }
-        // With the extended syntax, these keys do not get here.
+
+        // Release 0.2 refuses engine labels, and its log must replay alike. Once the cluster allows them, they are
+        // rewritten before this check (see `extended_syntax`).
         let mut keys = spec
             .constraints
             .iter()
             .chain(&spec.spread)
             .map(|text| text.trim_start());
         if let Some(text) = keys.find(|text| text.starts_with(ENGINE_LABELS)) {
-            return Err(unknown_key(text.split(['=', '!']).next().unwrap_or(text).trim()).into());
+            let key = text.split(['=', '!']).next().unwrap_or(text);
+            return Err(unknown_key(key.trim()).into());
         }
+
         if spec.max_per_node == Some(0) {
             return Err(CommandRefusal::invalid(
                 "the limit of tasks per node must be at least 1",
                 "--max-per-node 1",
             ));
         }
+
+        self.check_relations(name, spec)
+    }
+
+    /// Refuses relations to other services that could never be satisfied.
+    fn check_relations(&self, name: &Name, spec: &PlacementSpec) -> Result<(), CommandRefusal> {
         for (flag, names) in [("near", &spec.near), ("after", &spec.after)] {
             if names.contains(name) {
                 return Err(CommandRefusal::invalid(
@@ -64,31 +78,31 @@ impl State {
                 ));
             }
         }
-        if let Some(apart) = spec.near.iter().find(|n| spec.apart.contains(n)) {
+        if let Some(apart) = spec.near.iter().find(|other| spec.apart.contains(other)) {
             return Err(CommandRefusal::invalid(
                 format!("{name} cannot be both near {apart} and apart from it"),
                 "--near or --apart",
             ));
         }
-        self.no_circle(name, spec)
+        self.check_no_cycle(name, spec)
     }
 
     /// Refuses a cycle of services that wait for each other.
-    fn no_circle(&self, name: &Name, spec: &PlacementSpec) -> Result<(), CommandRefusal> {
-        let mut seen = BTreeSet::new();
-        let mut next: Vec<&Name> = spec.after.iter().collect();
-        while let Some(one) = next.pop() {
-            if one == name {
-                let first = spec.after.iter().map(Name::to_string).collect::<Vec<_>>().join(", ");
+    fn check_no_cycle(&self, name: &Name, spec: &PlacementSpec) -> Result<(), CommandRefusal> {
+        let mut visited = BTreeSet::new();
+        let mut stack: Vec<&Name> = spec.after.iter().collect();
+        while let Some(dependency) = stack.pop() {
+            if dependency == name {
+                let direct = spec.after.iter().map(Name::to_string).collect::<Vec<_>>().join(", ");
                 return Err(CommandRefusal::invalid(
-                    format!("{name} would be after {first}, and that after {name}: neither would ever be placed"),
+                    format!("{name} would be after {direct}, and that after {name}: neither would ever be placed"),
                     "one of them without --after",
                 ));
             }
-            if seen.insert(one)
-                && let Some(s) = self.intent.services.get(one)
+            if visited.insert(dependency)
+                && let Some(service) = self.intent.services.get(dependency)
             {
-                next.extend(&s.spec.placement.after);
+                stack.extend(&service.spec.placement.after);
             }
         }
         Ok(())

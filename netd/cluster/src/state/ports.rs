@@ -1,4 +1,8 @@
 //! Published ports: ownership, conflicts and automatic allocation.
+//!
+//! A port is published either through the routing *mesh*, on every node, or in *host mode*, on the nodes of its tasks.
+//! Each gets a firewall *mark* that identifies it in the data path. For `auto:80`, netd chooses the published number.
+//! Two ports *meet* if they share a number, a protocol and an address.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +15,7 @@ use model::{
 use super::{Applied, Cause, CommandRefusal, State, listed};
 use crate::ipam::REST_MS;
 
-/// Per service.
+/// The maximum number of single ports that one service publishes.
 const MAX_PORTS: usize = PortList::MAX_PORTS;
 
 /// The services that publish each port number and protocol. Derived from the services.
@@ -19,78 +23,98 @@ pub(super) type PortHolders = BTreeMap<(u16, Proto), BTreeSet<(PortSpec, Name)>>
 
 /// Whether these ports of two services conflict. Placement keeps host-mode ports apart, so they do not conflict with
 /// each other.
-fn clash(a: &PortSpec, b: &PortSpec) -> bool {
-    let hosts = (a.mode, b.mode) == (PublishMode::Host, PublishMode::Host);
-    a.meets(b) && !hosts
+fn ports_conflict(a: &PortSpec, b: &PortSpec) -> bool {
+    let both_in_host_mode = a.mode == PublishMode::Host && b.mode == PublishMode::Host;
+    a.meets(b) && !both_in_host_mode
 }
 
 impl State {
+    /// Adds a published port to a service. Succeeds without a change if the service has it already.
     pub(super) fn publish(&mut self, index: u64, name: &Name, port: PortSpec) -> Result<Applied, CommandRefusal> {
         let old = self.service(name)?.clone();
-        if let Some(has) = old.ports.values().find(|p| p.asked() == port) {
-            return Ok(Applied::Published(has.spec));
+        if let Some(existing) = old.ports.values().find(|published| published.asked() == port) {
+            return Ok(Applied::Published(existing.spec));
         }
         if old.spec.fields.port_ranges.iter().any(|range| range.includes(&port)) {
             return Ok(Applied::Published(port));
         }
-        if let Some(has) = old.ports.values().find(|p| p.spec.meets(&port)) {
+        if let Some(existing) = old.ports.values().find(|published| published.spec.meets(&port)) {
             return Err(CommandRefusal::conflict(
                 Cause::new("port_held", "port", port.key()),
-                format!("{name} publishes {} already", has.spec),
-                format!("netctl service unpublish {name} {}", has.spec),
+                format!("{name} publishes {} already", existing.spec),
+                format!("netctl service unpublish {name} {}", existing.spec),
             ));
         }
+
         let mut spec = old.spec.clone();
         spec.publish.push(port);
         self.put_service(index, name, spec, Some(old))?;
-        let given = self.service(name)?.ports.values().find(|p| p.asked() == port);
-        Ok(given.map_or(Applied::Done, |p| Applied::Published(p.spec)))
+        let added = self
+            .service(name)?
+            .ports
+            .values()
+            .find(|published| published.asked() == port);
+        Ok(added.map_or(Applied::Done, |published| Applied::Published(published.spec)))
     }
 
+    /// Removes a published port from a service, or cuts it out of one of its ranges.
     pub(super) fn unpublish(&mut self, index: u64, name: &Name, port: PortSpec) -> Result<Applied, CommandRefusal> {
         let old = self.service(name)?.clone();
+        let mut spec = old.spec.clone();
+
         // `80` alone means the published port, whatever its target and mode.
-        let vague = port.target == port.published;
-        let named = |p: &&PublishedPort| p.asked() == port || p.spec == port || vague && p.spec.key() == port.key();
-        let Some(has) = old.ports.values().find(named) else {
-            let mut rest = PortList::of(&old.spec);
-            if vague && !port.is_auto() && rest.remove(&PortRange::of(&port)) > 0 {
-                let mut spec = old.spec.clone();
-                rest.store(&mut spec);
-                self.put_service(index, name, spec, Some(old))?;
-                return Ok(Applied::Published(port));
+        let by_number = port.target == port.published;
+        let existing = old.ports.values().find(|published| {
+            published.asked() == port || published.spec == port || (by_number && published.spec.key() == port.key())
+        });
+        let removed = if let Some(existing) = existing {
+            spec.publish.retain(|requested| *requested != existing.asked());
+            existing.spec
+        } else {
+            let mut remaining = PortList::of(&old.spec);
+            let was_in_range = by_number && !port.is_auto() && remaining.remove(&PortRange::of(&port)) > 0;
+            if !was_in_range {
+                return Err(self.not_published(name, &old, &remaining, port));
             }
-            let ports = old.ports.values().map(|p| p.spec.to_string());
-            let ports = ports.chain(rest.ranges.iter().map(PortRange::to_string)).collect();
-            let same = |p: &PublishedPort| p.asked() == port || p.spec.key() == port.key();
-            let services = self.intent.services.iter();
-            let mut others = services.filter(|(n, s)| *n != name && s.ports.values().any(same));
-            let holder = others.next().map(|(n, _)| n);
-            return Err(match holder {
-                Some(other) => CommandRefusal::not_found(
+            remaining.store(&mut spec);
+            port
+        };
+
+        self.put_service(index, name, spec, Some(old))?;
+        Ok(Applied::Published(removed))
+    }
+
+    /// The refusal for a port that a service does not publish. It names the service that does, if there is one.
+    fn not_published(&self, name: &Name, service: &Service, list: &PortList, port: PortSpec) -> CommandRefusal {
+        for (other, other_service) in &self.intent.services {
+            let mut ports = other_service.ports.values();
+            if other != name && ports.any(|published| published.asked() == port || published.spec.key() == port.key()) {
+                return CommandRefusal::not_found(
                     format!("{name} does not publish {port}; {other} does"),
                     format!("netctl service unpublish {other} {port}"),
-                ),
-                None => CommandRefusal::not_found(
-                    format!("{name} does not publish {port}; it publishes: {}", listed(ports)),
-                    format!("netctl service inspect {name}"),
-                ),
-            });
-        };
-        let (asked, was) = (has.asked(), has.spec);
-        let mut spec = old.spec.clone();
-        spec.publish.retain(|p| *p != asked);
-        self.put_service(index, name, spec, Some(old))?;
-        Ok(Applied::Published(was))
+                );
+            }
+        }
+
+        let single = service.ports.values().map(|published| published.spec.to_string());
+        let ports = single.chain(list.ranges.iter().map(PortRange::to_string)).collect();
+        CommandRefusal::not_found(
+            format!("{name} does not publish {port}; it publishes: {}", listed(ports)),
+            format!("netctl service inspect {name}"),
+        )
     }
 
     /// Records which ports of the automatic range the hosts already use.
-    pub(super) fn see_ports(&mut self, ports: &[u16]) -> Result<Applied, CommandRefusal> {
-        let seen: BTreeSet<u16> = ports.iter().copied().filter(|p| PortSpec::AUTO.contains(p)).collect();
-        if seen == self.busy {
+    pub(super) fn record_busy_ports(&mut self, ports: &[u16]) -> Result<Applied, CommandRefusal> {
+        let busy: BTreeSet<u16> = ports
+            .iter()
+            .copied()
+            .filter(|port| PortSpec::AUTO.contains(port))
+            .collect();
+        if busy == self.busy {
             return Ok(Applied::Unchanged);
         }
-        self.busy = seen;
+        self.busy = busy;
         Ok(Applied::Done)
     }
 
@@ -99,25 +123,28 @@ impl State {
         self.holders_of(PortRange::of(port)).next().is_some()
     }
 
+    /// Adds a port to the index of holders.
     pub(super) fn hold_port(&mut self, name: &Name, port: &PortSpec) {
-        let of = self.ports.entry((port.published, port.proto)).or_default();
-        of.insert((*port, name.clone()));
+        let holders = self.ports.entry((port.published, port.proto)).or_default();
+        holders.insert((*port, name.clone()));
     }
 
     /// Releases a port, and its mark unless one of `others` now uses it.
-    pub(super) fn let_port_go<'p>(
+    pub(super) fn release_port<'p>(
         &mut self,
         name: &Name,
         port: &PublishedPort,
         mut others: impl Iterator<Item = &'p PublishedPort>,
     ) {
-        let (spec, now) = (port.spec, self.now_ms);
-        if let Some(of) = self.ports.get_mut(&(spec.published, spec.proto)) {
-            of.remove(&(spec, name.clone()));
-            if of.is_empty() {
+        let spec = port.spec;
+        let now = self.now_ms;
+        if let Some(holders) = self.ports.get_mut(&(spec.published, spec.proto)) {
+            holders.remove(&(spec, name.clone()));
+            if holders.is_empty() {
                 self.ports.remove(&(spec.published, spec.proto));
             }
         }
+
         if others.all(|other| other.mark != port.mark) {
             self.marks.release(port.mark, now, REST_MS);
         }
@@ -134,46 +161,47 @@ impl State {
                 "use fewer --publish, or ranges",
             ));
         }
-        for (at, port) in spec.publish.iter().enumerate() {
+
+        for (position, port) in spec.publish.iter().enumerate() {
             if port.target == 0 {
                 return Err(CommandRefusal::invalid(
                     format!("{port} has an invalid port: the range is 1 to 65535"),
                     "80, 80:8080, 53/udp or auto:80",
                 ));
             }
-            let (before, _) = spec.publish.split_at(at);
+            let (before, _) = spec.publish.split_at(position);
             for other in before {
-                together(name, other, port)?;
+                check_compatible(name, other, port)?;
             }
             self.check_port(name, port)?;
             check_mode(name, spec, port, port.mode)?;
         }
+
         for range in &spec.fields.port_ranges {
             check_mode(name, spec, range, range.mode)?;
         }
         self.check_ranges(name, spec)
     }
 
+    /// Refuses a port that conflicts with another service's.
     fn check_port(&self, name: &Name, port: &PortSpec) -> Result<(), CommandRefusal> {
         if port.is_auto() {
             return Ok(());
         }
+
         let holders = self.ports.get(&(port.published, port.proto));
-        let mut others = holders.into_iter().flatten().filter(|(_, n)| n != name);
-        let Some((held, other)) = others.find(|(held, _)| clash(held, port)) else {
-            return self.check_place(name, PortRange::of(port));
+        let mut others = holders.into_iter().flatten().filter(|(_, holder)| holder != name);
+        let Some((held, other)) = others.find(|(held, _)| ports_conflict(held, port)) else {
+            return self.check_range_free(name, PortRange::of(port));
         };
-        let also = match (held == port, held.key() == port.key()) {
-            (true, _) | (_, true) => String::new(),
-            _ => format!(" (as {held})"),
-        };
-        let free = if port.published < 57_000 {
-            port.published + 8000
+
+        let also = if held == port || held.key() == port.key() {
+            String::new()
         } else {
-            8080
+            format!(" (as {held})")
         };
         let instead = PortSpec {
-            published: free,
+            published: suggest_port(port.published),
             ..*port
         };
         Err(CommandRefusal::conflict(
@@ -184,59 +212,34 @@ impl State {
     }
 
     /// Allocates published ports and their marks. Keeps those of `old`, including automatically chosen numbers.
-    pub(super) fn give_ports(
+    pub(super) fn allocate_ports(
         &mut self,
         spec: &ServiceSpec,
         old: Option<&Service>,
-        given: &mut AllocatedPorts,
+        allocated: &mut AllocatedPorts,
     ) -> Result<BTreeMap<PortKey, PublishedPort>, CommandRefusal> {
         let mut ports: BTreeMap<PortKey, PublishedPort> = BTreeMap::new();
+
         // Earlier automatic choices come first: a newly requested number must not collide with them.
-        let autos_first = |p: &&PortSpec| !p.is_auto();
-        let mut asked: Vec<&PortSpec> = spec.publish.iter().collect();
-        asked.sort_by_key(autos_first);
-        for port in asked {
-            let has = |is: &dyn Fn(&PublishedPort) -> bool| old.and_then(|o| o.ports.values().find(|p| is(p)));
-            let leads_elsewhere = |p: &PublishedPort| !p.auto && p.spec.same_place(port);
-            // Keep the mark if only the target changes. A new mark would drop the old one's rules and established
-            // connections.
-            let published = match (has(&|p| p.asked() == *port), has(&leads_elsewhere)) {
-                (Some(p), _) => *p,
-                (None, Some(p)) => PublishedPort { spec: *port, ..*p },
-                (None, None) => self.give_port(spec, port, given)?,
+        let mut requested: Vec<&PortSpec> = spec.publish.iter().collect();
+        requested.sort_by_key(|port| !port.is_auto());
+        for port in requested {
+            let published = match old.and_then(|old| reuse_port(old, port)) {
+                Some(published) => published,
+                None => self.allocate_port(spec, port, allocated)?,
             };
-            if let Some(other) = ports.values().find(|p| p.spec.meets(&published.spec)) {
-                return Err(CommandRefusal::conflict(
-                    Cause::new("port_held", "port", published.spec.key()),
-                    format!(
-                        "the port {} was given to {} of this service",
-                        published.spec,
-                        other.asked()
-                    ),
-                    "use another published port",
-                ));
-            }
-            let place = PortRange::of(&published.spec);
-            if let Some(range) = spec.fields.port_ranges.iter().find(|range| range.meets(&place)) {
-                return Err(CommandRefusal::conflict(
-                    Cause::new("port_held", "port", place.key()),
-                    format!(
-                        "{range} has the port {}, which was given to {port} of this service",
-                        place.key()
-                    ),
-                    format!("unpublish {port} first; it gets another number when you publish it again"),
-                ));
-            }
+            check_allocated(spec, port, &published, &ports)?;
             ports.insert(published.spec.key(), published);
         }
         Ok(ports)
     }
 
-    fn give_port(
+    /// Allocates a mark for a new port and, if it is automatic, its number.
+    fn allocate_port(
         &mut self,
         spec: &ServiceSpec,
         asked: &PortSpec,
-        given: &mut AllocatedPorts,
+        allocated: &mut AllocatedPorts,
     ) -> Result<PublishedPort, CommandRefusal> {
         let now = self.now_ms;
         let mark = self.marks.take(now).ok_or_else(|| {
@@ -246,36 +249,14 @@ impl State {
                 "netctl service ls",
             )
         })?;
-        given.marks.push(mark);
+        allocated.marks.push(mark);
+
         let mut port = *asked;
         if asked.is_auto() {
-            let ranges = self.held_ranges().map(|(_, range)| range);
-            let ranges = Vec::from_iter(ranges.chain(spec.fields.port_ranges.iter().copied()));
-            let (held, busy) = (&self.ports, &self.busy);
-            let free = |n: u32| {
-                u16::try_from(n).is_ok_and(|n| {
-                    let taken = |proto| held.contains_key(&(n, proto));
-                    let named = spec.publish.iter().any(|p| p.published == n)
-                        || ranges.iter().any(|range| range.has(asked.proto, n));
-                    !busy.contains(&n) && !named && ![Proto::Tcp, Proto::Udp, Proto::Sctp].into_iter().any(taken)
-                })
-            };
-            let got = self.autos.take_if(now, free);
-            let number = got.and_then(|n| u16::try_from(n).ok()).ok_or_else(|| {
-                let (first, last) = (PortSpec::AUTO.start(), PortSpec::AUTO.end());
-                let minutes = REST_MS / 60_000;
-                CommandRefusal::conflict(Cause::new("exhausted", "port", asked), 
-                    format!(
-                        "no port of {first} to {last} is free: all are published, quarantined for {minutes} minutes after \
-                         use, or are in use on a node"
-                    ),
-                    format!(
-                        "a number of your own, such as 8080:{}, or unpublish what is not used",
-                        asked.target
-                    ),
-                )
-            })?;
-            given.autos.push(u32::from(number));
+            let number = self
+                .take_auto_port(spec, asked.proto)
+                .ok_or_else(|| auto_ports_exhausted(asked))?;
+            allocated.autos.push(u32::from(number));
             port.published = number;
         }
         Ok(PublishedPort {
@@ -285,12 +266,31 @@ impl State {
         })
     }
 
-    pub(super) fn take_ports_back(&mut self, given: &AllocatedPorts) {
-        for n in &given.marks {
-            self.marks.give_back(*n);
+    /// Takes a number that no host uses and no service publishes, including the one of `spec`.
+    fn take_auto_port(&mut self, spec: &ServiceSpec, proto: Proto) -> Option<u16> {
+        let ranges = self.held_ranges().map(|(_, range)| range);
+        let ranges = Vec::from_iter(ranges.chain(spec.fields.port_ranges.iter().copied()));
+
+        let number = self.autos.take_if(self.now_ms, |number| {
+            let Ok(number) = u16::try_from(number) else {
+                return false;
+            };
+            let is_published = [Proto::Tcp, Proto::Udp, Proto::Sctp]
+                .into_iter()
+                .any(|proto| self.ports.contains_key(&(number, proto)));
+            let is_requested = spec.publish.iter().any(|port| port.published == number);
+            let is_in_range = ranges.iter().any(|range| range.has(proto, number));
+            !(self.busy.contains(&number) || is_published || is_requested || is_in_range)
+        })?;
+        u16::try_from(number).ok()
+    }
+
+    pub(super) fn undo_port_allocations(&mut self, allocated: &AllocatedPorts) {
+        for number in &allocated.marks {
+            self.marks.give_back(*number);
         }
-        for n in &given.autos {
-            self.autos.give_back(*n);
+        for number in &allocated.autos {
+            self.autos.give_back(*number);
         }
     }
 }
@@ -302,17 +302,90 @@ pub(super) struct AllocatedPorts {
     autos: Vec<u32>,
 }
 
-/// Whether one service may publish both.
-fn together(name: &Name, a: &PortSpec, b: &PortSpec) -> Result<(), CommandRefusal> {
-    if a == b || !a.is_auto() && a.meets(b) {
+/// Picks another number for a hint, as 8080 for 80. It may be taken too.
+fn suggest_port(taken: u16) -> u16 {
+    if taken < 57_000 { taken + 8000 } else { 8080 }
+}
+
+fn auto_ports_exhausted(asked: &PortSpec) -> CommandRefusal {
+    let (first, last) = PortSpec::AUTO.into_inner();
+    let minutes = REST_MS / 60_000;
+    CommandRefusal::conflict(
+        Cause::new("exhausted", "port", asked),
+        format!(
+            "no port of {first} to {last} is free: all are published, quarantined for {minutes} minutes after \
+             use, or are in use on a node"
+        ),
+        format!(
+            "a number of your own, such as 8080:{}, or unpublish what is not used",
+            asked.target
+        ),
+    )
+}
+
+/// Finds the allocation of `old` that `port` can keep.
+fn reuse_port(old: &Service, port: &PortSpec) -> Option<PublishedPort> {
+    if let Some(unchanged) = old.ports.values().find(|published| published.asked() == *port) {
+        return Some(*unchanged);
+    }
+
+    // Keep the mark if only the target changes. A new mark would drop the old one's rules and established connections.
+    let retargeted = old
+        .ports
+        .values()
+        .find(|published| !published.auto && published.spec.same_place(port))?;
+    Some(PublishedPort {
+        spec: *port,
+        ..*retargeted
+    })
+}
+
+/// Checks the number that `port` has got against the service's ranges and its `earlier` ports.
+fn check_allocated(
+    spec: &ServiceSpec,
+    port: &PortSpec,
+    published: &PublishedPort,
+    earlier: &BTreeMap<PortKey, PublishedPort>,
+) -> Result<(), CommandRefusal> {
+    if let Some(other) = earlier.values().find(|other| other.spec.meets(&published.spec)) {
+        return Err(CommandRefusal::conflict(
+            Cause::new("port_held", "port", published.spec.key()),
+            format!(
+                "the port {} was given to {} of this service",
+                published.spec,
+                other.asked()
+            ),
+            "use another published port",
+        ));
+    }
+
+    let single = PortRange::of(&published.spec);
+    if let Some(range) = spec.fields.port_ranges.iter().find(|range| range.meets(&single)) {
+        return Err(CommandRefusal::conflict(
+            Cause::new("port_held", "port", single.key()),
+            format!(
+                "{range} has the port {}, which was given to {port} of this service",
+                single.key()
+            ),
+            format!("unpublish {port} first; it gets another number when you publish it again"),
+        ));
+    }
+    Ok(())
+}
+
+/// Checks that one service may publish both ports.
+fn check_compatible(name: &Name, a: &PortSpec, b: &PortSpec) -> Result<(), CommandRefusal> {
+    if a == b || (!a.is_auto() && a.meets(b)) {
         return Err(CommandRefusal::invalid(
             format!("the port {} is published twice", b.key()),
             "each published port once",
         ));
     }
-    let mesh = (a.mode, b.mode) == (PublishMode::Ingress, PublishMode::Ingress);
+
     // The backend's node learns the published port, not the address (docs/design/contracts.md, "On the wire").
-    if mesh && !a.is_auto() && (a.published, a.proto) == (b.published, b.proto) && a.target != b.target {
+    let both_in_mesh = a.mode == PublishMode::Ingress && b.mode == PublishMode::Ingress;
+    let same_number = !a.is_auto() && a.published == b.published && a.proto == b.proto;
+    if both_in_mesh && same_number && a.target != b.target {
         return Err(CommandRefusal::invalid(
             format!("{a} and {b} of {name} lead to two ports of its tasks: a published port can have only one target"),
             "two published ports, or two services",
@@ -321,13 +394,14 @@ fn together(name: &Name, a: &PortSpec, b: &PortSpec) -> Result<(), CommandRefusa
     Ok(())
 }
 
-/// Whether the port's mode fits the service.
+/// Checks that the port's mode fits the service.
 fn check_mode(
     name: &Name,
     spec: &ServiceSpec,
     port: &dyn std::fmt::Display,
     mode: PublishMode,
 ) -> Result<(), CommandRefusal> {
+    let starts_first = spec.update.order == Order::StartFirst || spec.rollback.order == Order::StartFirst;
     match mode {
         PublishMode::Ingress if spec.endpoint_mode == EndpointMode::Dnsrr => Err(CommandRefusal::invalid(
             format!(
@@ -336,21 +410,16 @@ fn check_mode(
             ),
             format!("{port},mode=host, or --endpoint-mode vip"),
         )),
-        // Such an update needs a free node. Release 0.2 refuses it, so it takes a field of release 0.3.
+        // A replicated service can start the replacement on a free node. Release 0.2 refuses that, so it is allowed
+        // only together with `move_order`, a field of release 0.3.
         PublishMode::Host if spec.fields.move_order.is_some() && spec.mode == model::spec::Mode::Replicated => Ok(()),
-        PublishMode::Host
-            if [&spec.update, &spec.rollback]
-                .iter()
-                .any(|r| r.order == Order::StartFirst) =>
-        {
-            Err(CommandRefusal::invalid(
-                format!(
-                    "{port} of {name} is published on the node of each task, where only one task can hold it: a replacement \
+        PublishMode::Host if starts_first => Err(CommandRefusal::invalid(
+            format!(
+                "{port} of {name} is published on the node of each task, where only one task can hold it: a replacement \
                      cannot start beside it"
-                ),
-                "--update-order stop-first and --rollback-order stop-first, or a port of the mesh (mode=ingress)",
-            ))
-        }
+            ),
+            "--update-order stop-first and --rollback-order stop-first, or a port of the mesh (mode=ingress)",
+        )),
         _ => Ok(()),
     }
 }

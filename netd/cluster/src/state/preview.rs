@@ -1,19 +1,25 @@
 //! Dry runs: the placement that a change would produce.
+//!
+//! The change runs through the real state machine on a copy of the state, which is then dropped. So a preview is
+//! refused for the same reasons as the change itself.
 
 use model::{Name, ServiceSpec, intent::Placed};
 
-use super::{Command, CommandRefusal, State};
+use super::{Command, CommandRefusal, State, extended_syntax};
 use crate::placement::SlotMove;
 
 /// A change to preview.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Proposal {
+    /// Creates the service, or replaces its specification.
     Spec(Box<ServiceSpec>),
+    /// Scales the service.
     Replicas(u32),
-    /// The value is the maximum number of slots to move.
+    /// Rebalances the service, moving at most this many slots.
     Rebalance(u32),
 }
 
+/// The effect of a [`Proposal`] on a service's slots.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Preview {
     /// Where the slots are.
@@ -29,33 +35,48 @@ pub struct Preview {
 impl State {
     /// Previews a change by running the code that would apply it. This changes the state, so call it on a copy.
     pub fn preview(mut self, name: &Name, proposal: &Proposal) -> Result<Preview, CommandRefusal> {
-        let copy = &mut self;
-        let placed = |s: &State| s.intent.placements.get(name).map(|p| (**p).clone()).unwrap_or_default();
-        let before = placed(copy);
-        let index = copy.applied + 1;
+        let before = self.copy_placement(name);
+
+        let index = self.applied + 1;
         match proposal {
             Proposal::Spec(spec) => {
-                super::extended_syntax::of_service(&copy.intent, &copy.files, name, spec)?;
-                copy.change(index).fields.apply(&super::extended_syntax::patch());
-                copy.assume_room(index, name, spec);
-                let old = copy.intent.services.get(name).cloned();
-                copy.put_service(index, name, (**spec).clone(), old)?
+                // Do what the leader does before it proposes a specification: check its templates, allow the
+                // extended syntax, and free addresses.
+                extended_syntax::needed_by_service(&self.intent, &self.files, name, spec)?;
+                self.intent_mut(index).fields.apply(&extended_syntax::patch());
+                self.assume_room(index, name, spec);
+
+                let old = self.intent.services.get(name).cloned();
+                self.put_service(index, name, (**spec).clone(), old)?
             }
-            Proposal::Replicas(replicas) => copy.run(
+            Proposal::Replicas(replicas) => self.execute(
                 index,
                 &Command::Scale {
                     name: name.clone(),
                     replicas: *replicas,
                 },
             )?,
-            Proposal::Rebalance(budget) => copy.rebalance(index, name, *budget)?,
+            Proposal::Rebalance(budget) => self.rebalance(index, name, *budget)?,
         };
-        let after = placed(copy);
+
+        let after = self.copy_placement(name);
         Ok(Preview {
             moves: SlotMove::between(&before, &after),
             before,
             after,
-            problem: copy.intent.services.get(name).and_then(|s| s.problem.clone()),
+            problem: self
+                .intent
+                .services
+                .get(name)
+                .and_then(|service| service.problem.clone()),
         })
+    }
+
+    fn copy_placement(&self, name: &Name) -> Placed {
+        self.intent
+            .placements
+            .get(name)
+            .map(|placed| Placed::clone(placed))
+            .unwrap_or_default()
     }
 }

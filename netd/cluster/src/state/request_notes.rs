@@ -1,4 +1,7 @@
-//! Details of a request's first answer that its outcome lacks. Outcomes must stay as release 0.1 computes them.
+//! Remembers the details that the API needs to answer a retried request as it answered the first attempt.
+//!
+//! The state machine keeps the outcome of each recent request, but outcomes must stay as release 0.1 computes them.
+//! Anything more goes into a [`Note`] beside the outcome.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +21,8 @@ pub enum Note {
     Service(Name),
     /// The node that was changed. The request may have named only a host.
     Node(NodeId),
-    /// The command was refused, but this revision already was as it asked.
+    /// The command was refused, but the state at this revision already was as requested. For example, the service to
+    /// be created existed with the same specification.
     Satisfied(u64),
 }
 
@@ -41,41 +45,50 @@ impl Note {
 }
 
 impl State {
-    pub(super) fn note(&self, command: &Command, applied: bool) -> Option<Note> {
-        let (services, networks) = (&self.intent.services, &self.intent.networks);
-        if applied {
-            return Note::of(command);
+    /// Returns the note to remember for a command that has just been applied or refused.
+    pub(super) fn note_for(&self, command: &Command, succeeded: bool) -> Option<Note> {
+        if succeeded {
+            Note::of(command)
+        } else {
+            self.note_if_satisfied(command)
         }
-        let none = (BTreeMap::new(), BTreeMap::new());
+    }
+
+    /// Returns [`Note::Satisfied`] if the state already is as a refused command asks.
+    fn note_if_satisfied(&self, command: &Command) -> Option<Note> {
+        // Unwrap the command, and collect what its wrappers ask for.
         let (labels, annotations, command) = match command {
             Command::Annotated {
                 labels,
                 annotations,
                 command,
             } => (labels, annotations, &**command),
-            _ => (&none.0, &none.1, command),
+            _ => (&BTreeMap::new(), &BTreeMap::new(), command),
         };
-        let mut asked = Fields::default();
+        let mut requested = Fields::default();
         let command = match command {
             Command::SetFields { patch, command } => {
-                asked.apply(patch);
+                requested.apply(patch);
                 command.as_deref()?
             }
             _ => command,
         };
+
         let record = command.object().map(|object| self.intent.record(&object));
+        if let Some(record) = &record
+            && record.annotations != patched(BTreeMap::new(), annotations)
+        {
+            return None;
+        }
+
+        let services = &self.intent.services;
+        let networks = &self.intent.networks;
         let satisfied = match command {
-            _ if record
-                .as_ref()
-                .is_some_and(|r| r.annotations != patched(BTreeMap::new(), annotations)) =>
-            {
-                false
-            }
-            Command::CreateService { name, spec } => as_stored(&services.get(name)?.spec) == as_stored(spec),
+            Command::CreateService { name, spec } => normalized(&services.get(name)?.spec) == normalized(spec),
             Command::CreateNetwork { name, spec, .. } => {
-                fulfils(networks.get(name)?, spec)
+                matches_spec(networks.get(name)?, spec)
                     && record?.labels == *labels
-                    && self.intent.fields.network(name) == asked.network(name)
+                    && self.intent.fields.network(name) == requested.network(name)
             }
             Command::RemoveService { name } => !services.contains_key(name),
             Command::RemoveNetwork { name } => !networks.contains_key(name),
@@ -85,7 +98,8 @@ impl State {
     }
 }
 
-fn as_stored(spec: &ServiceSpec) -> ServiceSpec {
+/// Removes netd's own markers and fills in the default network, so that a request compares with a stored service.
+fn normalized(spec: &ServiceSpec) -> ServiceSpec {
     let mut spec = spec.clone();
     spec.unmark();
     if spec.networks.is_empty() {
@@ -94,8 +108,8 @@ fn as_stored(spec: &ServiceSpec) -> ServiceSpec {
     spec
 }
 
-/// A subnet or VNI that `spec` leaves to netd may have any value.
-fn fulfils(network: &Network, spec: &NetworkSpec) -> bool {
+/// Whether an existing network is as `spec` asks. A subnet or VNI that `spec` leaves to netd may have any value.
+fn matches_spec(network: &Network, spec: &NetworkSpec) -> bool {
     let NetworkSpec {
         subnet,
         ipv6,
@@ -110,10 +124,12 @@ fn fulfils(network: &Network, spec: &NetworkSpec) -> bool {
         labels: _,
         annotations: _,
     } = *spec;
-    subnet.is_none_or(|asked| asked == network.subnet)
-        && subnet6.map_or(ipv6 == network.subnet6.is_some(), |asked| {
-            Some(asked) == network.subnet6
-        })
-        && vni.is_none_or(|asked| asked == network.vni)
-        && (internal, mtu) == (network.internal, network.mtu)
+
+    let subnet_matches = subnet.is_none_or(|requested| requested == network.subnet);
+    let subnet6_matches = match subnet6 {
+        Some(_) => subnet6 == network.subnet6,
+        None => ipv6 == network.subnet6.is_some(),
+    };
+    let vni_matches = vni.is_none_or(|requested| requested == network.vni);
+    subnet_matches && subnet6_matches && vni_matches && internal == network.internal && mtu == network.mtu
 }

@@ -1,4 +1,7 @@
-//! Objects that only managers hold, such as secrets and configs. Snapshots and repeated requests treat all kinds alike.
+//! The interface of collections that only managers hold, such as secrets and configs.
+//!
+//! They are not part of the intent that all nodes receive. Each is stored as an *extension*, a tagged section after
+//! the main body of a snapshot. [`Resource`] lets snapshots and the handling of repeated requests treat them alike.
 
 use serde::{Serialize, de::DeserializeOwned};
 
@@ -6,18 +9,19 @@ use super::Command;
 
 /// All objects of one kind, listed in `State::resources` and `State::resources_mut`. New kinds go into `model::fields`.
 pub(super) trait Resource: Stored {
-    /// Names its extension of the snapshot. Never change it.
+    /// The tag of the collection's extension. It is stored, so it must never change.
     fn tag(&self) -> &'static str;
 
-    /// Whether the objects already are as a refused command asks.
+    /// Whether the objects already are as a refused command asks, as after a repeated creation or removal.
     fn satisfies(&self, command: &Command) -> bool;
 }
 
-/// The body of a snapshot's extension.
+/// Encodes a value as the body of an extension. Unlike serde's traits, it can be used as a trait object.
 pub(super) trait Stored {
     /// See [`encode`].
     fn encode(&self) -> postcard::Result<Option<Vec<u8>>>;
 
+    /// Replaces `self` by the decoded value.
     fn decode(&mut self, body: &[u8]) -> postcard::Result<()>;
 }
 
@@ -32,9 +36,10 @@ impl<T: Serialize + DeserializeOwned + Default + PartialEq> Stored for T {
     }
 }
 
-/// Returns `None` for a value at its default.
+/// Encodes a value with postcard. Returns `None` for a value at its default, whose extension is left out.
 pub(super) fn encode<T: Serialize + Default + PartialEq>(value: &T) -> postcard::Result<Option<Vec<u8>>> {
-    (*value != T::default())
-        .then(|| postcard::to_extend(value, Vec::new()))
-        .transpose()
+    if *value == T::default() {
+        return Ok(None);
+    }
+    postcard::to_extend(value, Vec::new()).map(Some)
 }

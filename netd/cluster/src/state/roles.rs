@@ -1,4 +1,8 @@
 //! Manager roles, their Raft ids, and recovery from a single manager.
+//!
+//! A manager takes part in Raft under a *Raft id*, which is separate from its node id and never reused. A manager that
+//! loses its log has forgotten its votes, so it must return under a new Raft id. Each recovery starts a new *epoch*:
+//! revisions jump to the next multiple of [`EPOCH`], beyond any that the lost log can have reached.
 
 use std::collections::BTreeSet;
 
@@ -16,28 +20,28 @@ use crate::{
     recovery::EPOCH,
 };
 
-/// More voters would slow writes without adding safety.
+/// The maximum number of managers. More voters would slow writes without adding safety.
 pub const MAX_MANAGERS: usize = 9;
 
 /// After a recovery, node ids and Raft ids continue at the next multiple of this.
 const ID_JUMP: u64 = 1_000;
-/// Most earlier recoveries that a surviving node is believed about. Ids and revisions are finite.
+/// The most epochs that a surviving node's report can make a recovery skip, so that it cannot exhaust ids and
+/// revisions.
 const MAX_LOST_EPOCHS: u64 = 32;
 
 impl State {
-    pub(super) fn raft_id(&mut self) -> u64 {
+    pub(super) fn allocate_raft_id(&mut self) -> u64 {
         let id = self.next_raft;
         self.next_raft += 1;
         if fault_injection::on(Mutant::ReuseRaftId) {
-            let used = |id: u64| self.intent.nodes.values().any(|n| n.raft == Some(id));
-            return (1..id).find(|id| !used(*id)).unwrap_or(id);
+            return (1..id).find(|id| !self.is_raft_id_assigned(*id)).unwrap_or(id);
         }
         id
     }
 
     /// Whether a Raft id is retired: allocated once, and held by no manager now. Ids are never reused.
     pub fn raft_is_gone(&self, raft: u64) -> bool {
-        raft < self.next_raft && !self.is_some_raft(raft)
+        raft < self.next_raft && !self.is_raft_id_assigned(raft)
     }
 
     /// Whether a Raft id gets the log, as far as this state knows.
@@ -49,21 +53,24 @@ impl State {
     /// former member must not return without its log, even if an unfinished demotion removed it.
     pub fn raft_is_unused(&self, raft: u64) -> bool {
         let took_part = raft == FOUNDER || self.is_raft_member(raft) || self.raft_spent.contains(&raft);
-        self.is_some_raft(raft) && (!took_part || fault_injection::on(Mutant::BeginUsedId))
+        self.is_raft_id_assigned(raft) && (!took_part || fault_injection::on(Mutant::BeginUsedId))
     }
 
-    fn is_some_raft(&self, raft: u64) -> bool {
-        self.intent.nodes.values().any(|n| n.raft == Some(raft))
+    fn is_raft_id_assigned(&self, raft: u64) -> bool {
+        self.intent.nodes.values().any(|node| node.raft == Some(raft))
     }
 
     /// Records the Raft membership change at `index`.
     pub fn conf_changed(&mut self, index: u64, change: &ConfChange) {
         self.pass(index);
+
         // A single step applies at once. With several, departing voters vote until the joint configuration ends.
         self.raft_leaving.clear();
         for (step, id) in &change.steps {
             match step {
-                ConfStep::Voter | ConfStep::Learner => drop(self.raft_members.insert(*id)),
+                ConfStep::Voter | ConfStep::Learner => {
+                    self.raft_members.insert(*id);
+                }
                 ConfStep::Remove => {
                     if self.raft_members.remove(id) && change.steps.len() > 1 {
                         self.raft_leaving.insert(*id);
@@ -72,19 +79,20 @@ impl State {
                 }
             }
         }
+
         // An id that no manager holds is retired anyway.
-        let rafts: BTreeSet<u64> = self.intent.nodes.values().filter_map(|n| n.raft).collect();
-        self.raft_spent.retain(|id| rafts.contains(id));
+        let assigned: BTreeSet<u64> = self.intent.nodes.values().filter_map(|node| node.raft).collect();
+        self.raft_spent.retain(|id| assigned.contains(id));
     }
 
-    fn managers(&self) -> usize {
+    fn count_managers(&self) -> usize {
         let nodes = self.intent.nodes.values();
-        nodes.filter(|n| n.role == Role::Manager).count()
+        nodes.filter(|node| node.role == Role::Manager).count()
     }
 
     /// Refuses to lose the last manager.
-    pub(super) fn not_last(&self, id: NodeId, node: &Node) -> Result<(), CommandRefusal> {
-        if node.role == Role::Manager && self.managers() == 1 {
+    pub(super) fn check_not_last_manager(&self, id: NodeId, node: &Node) -> Result<(), CommandRefusal> {
+        if node.role == Role::Manager && self.count_managers() == 1 {
             return Err(CommandRefusal::conflict(
                 Cause::new("quorum", "node", id),
                 format!("{id} ({}) is the last manager: the cluster would end", node.hostname),
@@ -95,14 +103,15 @@ impl State {
     }
 
     /// Refuses a manager beyond [`MAX_MANAGERS`].
-    pub(super) fn room_for(&self, node: &NewNode) -> Result<(), CommandRefusal> {
-        let known = self.intent.nodes.values().any(|n| n.key == node.key);
+    pub(super) fn check_manager_limit(&self, node: &NewNode) -> Result<(), CommandRefusal> {
+        let known = self.intent.nodes.values().any(|stored| stored.key == node.key);
         match node.role {
-            Role::Manager if !known && self.managers() >= MAX_MANAGERS => Err(full()),
+            Role::Manager if !known && self.count_managers() >= MAX_MANAGERS => Err(too_many_managers()),
             _ => Ok(()),
         }
     }
 
+    /// Promotes or demotes a node. A new manager gets a Raft id; an existing one keeps it, and may change its address.
     pub(super) fn set_role(
         &mut self,
         index: u64,
@@ -116,8 +125,8 @@ impl State {
                 if node.role == Role::Worker {
                     return Ok(Applied::Unchanged);
                 }
-                self.not_last(id, &node)?;
-                if node.raft.is_some_and(|r| self.is_raft_member(r)) {
+                self.check_not_last_manager(id, &node)?;
+                if node.raft.is_some_and(|raft| self.is_raft_member(raft)) {
                     // It may have been promoted again meanwhile. Without its log the others could lose their majority.
                     return Err(CommandRefusal::conflict(
                         Cause::new("wrong_state", "node", id),
@@ -139,19 +148,24 @@ impl State {
                 match node.raft {
                     Some(raft) if node.rpc.as_deref() == Some(rpc) => return Ok(Applied::Raft(raft)),
                     Some(raft) => Some(raft),
-                    None if self.managers() >= MAX_MANAGERS => return Err(full()),
-                    None => Some(self.raft_id()),
+                    None if self.count_managers() >= MAX_MANAGERS => return Err(too_many_managers()),
+                    None => Some(self.allocate_raft_id()),
                 }
             }
         };
-        if let Some(n) = self.change(index).nodes.get_mut(&id) {
-            n.role = role;
-            n.raft = raft;
-            n.rpc = rpc.filter(|_| role == Role::Manager).map(str::to_owned);
+
+        if let Some(stored) = self.intent_mut(index).nodes.get_mut(&id) {
+            stored.role = role;
+            stored.raft = raft;
+            stored.rpc = match role {
+                Role::Manager => rpc.map(str::to_owned),
+                Role::Worker => None,
+            };
         }
         Ok(raft.map_or(Applied::Done, Applied::Raft))
     }
 
+    /// Replaces a manager's Raft id `old` by a new one. A repeated request returns the id that it has by now.
     pub(super) fn renew_raft(&mut self, index: u64, id: NodeId, old: u64) -> Result<Applied, CommandRefusal> {
         let node = self.node(id)?;
         let Some(raft) = node.raft else {
@@ -164,94 +178,118 @@ impl State {
         if raft != old {
             return Ok(Applied::Raft(raft));
         }
-        let new = self.raft_id();
-        if let Some(n) = self.change(index).nodes.get_mut(&id) {
-            n.raft = Some(new);
+
+        let new = self.allocate_raft_id();
+        if let Some(stored) = self.intent_mut(index).nodes.get_mut(&id) {
+            stored.raft = Some(new);
         }
         Ok(Applied::Raft(new))
     }
 
-    /// Makes `me` the only manager and starts a new epoch. All other managers become workers. Finds `me` by its key, or
-    /// adds it. Returns its node id and Raft id.
+    /// Makes `survivor` the only manager and starts a new epoch. All other managers become workers. Finds
+    /// `survivor` by its key, or adds it. Returns its node id and Raft id.
     ///
     /// The lost log may have made further allocations, so ids jump ahead. Addresses, blocks and other numbers continue
     /// in the far half of their range. The free part of the near half is quarantined, so that its holders learn in time
     /// that they lost it.
-    pub fn alone(&mut self, me: &NewNode, restart: Restart) -> Result<(NodeId, u64), CommandRefusal> {
+    pub fn alone(&mut self, survivor: &NewNode, restart: Restart) -> Result<(NodeId, u64), CommandRefusal> {
         if !self.is_initialised() {
             return Err(super::no_cluster());
         }
-        check_node(me)?;
-        check_rpc(me.rpc.as_deref().unwrap_or_default())?;
+        check_node(survivor)?;
+        check_rpc(survivor.rpc.as_deref().unwrap_or_default())?;
+
+        // Surviving nodes may know of recoveries that this state has missed. Skip their epochs too.
         let restored = self.applied.max(self.intent.revision);
-        let jumps = 1
-            + (restart.highest_revision / EPOCH)
-                .saturating_sub(restored / EPOCH)
-                .min(MAX_LOST_EPOCHS);
+        let lost_epochs = (restart.highest_revision / EPOCH).saturating_sub(restored / EPOCH);
+        let jumps = 1 + lost_epochs.min(MAX_LOST_EPOCHS);
         let index = (restored / EPOCH + jumps) * EPOCH;
-        let mine = |n: &Node| n.rpc.is_some() && n.rpc == me.rpc && n.key != me.key;
-        let former: Vec<NodeId> = self
+
+        // Another node at this address is this machine's identity from before it lost its disk.
+        let former_identities: Vec<NodeId> = self
             .intent
             .nodes
             .iter()
-            .filter(|(_, n)| mine(n))
+            .filter(|(_, node)| node.rpc.is_some() && node.rpc == survivor.rpc && node.key != survivor.key)
             .map(|(id, _)| *id)
             .collect();
-        // Skip ids that the lost log may have allocated.
-        self.next_node = (self.next_node / ID_JUMP + jumps) * ID_JUMP;
-        self.next_raft = (self.next_raft / ID_JUMP + jumps) * ID_JUMP;
-        let now = self.now_ms;
-        for pool in [&mut self.vnis, &mut self.indices, &mut self.marks] {
-            pool.begin_anew(now, REST_MS);
-        }
-        for net in self.nets.values_mut() {
-            net.vips.begin_anew(now, REST_MS);
-            net.blocks.begin_anew(now, BLOCK_REST_MS);
-        }
-        self.skip_next_addresses(index);
-        for n in self.change(index).nodes.values_mut() {
-            (n.role, n.rpc, n.raft) = (Role::Worker, None, None);
-        }
-        let known = self.intent.nodes.iter().find(|(_, n)| n.key == me.key);
-        let id = match known.map(|(id, _)| *id) {
-            Some(id) => id,
-            None => self.insert_node(
-                index,
-                &NewNode {
-                    role: Role::Worker,
-                    ..me.clone()
-                },
-                Availability::Active,
-            ),
-        };
-        let raft = self.raft_id();
-        if let Some(n) = self.change(index).nodes.get_mut(&id) {
-            (n.role, n.rpc, n.raft, n.down) = (Role::Manager, me.rpc.clone(), Some(raft), false);
-        }
-        // Another node at this address is this machine's identity from before it lost its disk.
-        for former in former {
-            let old = self.node(former)?.clone();
-            if let Some(n) = self
-                .change(index)
-                .nodes
-                .get_mut(&id)
-                .filter(|n| n.hostname == old.hostname)
-            {
-                (n.labels, n.availability, n.max_tasks) = (old.labels, old.availability, old.max_tasks);
-            }
-            self.remove_node(index, former)?;
+
+        self.skip_lost_allocations(index, jumps);
+        let (id, raft) = self.make_only_manager(index, survivor);
+        for former in former_identities {
+            self.replace_former_identity(index, former, id)?;
         }
         self.place_missing(index);
         self.expect_survivors(index, id, restored, restart);
+
         self.applied = index;
         self.raft_members = [raft].into();
         self.raft_leaving.clear();
         self.raft_spent.clear();
         Ok((id, raft))
     }
+
+    /// Skips the ids, numbers and addresses that the lost log may have allocated.
+    fn skip_lost_allocations(&mut self, index: u64, jumps: u64) {
+        self.next_node = (self.next_node / ID_JUMP + jumps) * ID_JUMP;
+        self.next_raft = (self.next_raft / ID_JUMP + jumps) * ID_JUMP;
+
+        let now = self.now_ms;
+        for pool in [&mut self.vnis, &mut self.indices, &mut self.marks] {
+            pool.skip_after_recovery(now, REST_MS);
+        }
+        for pools in self.nets.values_mut() {
+            pools.vips.skip_after_recovery(now, REST_MS);
+            pools.blocks.skip_after_recovery(now, BLOCK_REST_MS);
+        }
+        self.skip_next_addresses(index);
+    }
+
+    /// Demotes all nodes, then promotes `survivor`. Returns its node id and its new Raft id.
+    fn make_only_manager(&mut self, index: u64, survivor: &NewNode) -> (NodeId, u64) {
+        for node in self.intent_mut(index).nodes.values_mut() {
+            node.role = Role::Worker;
+            node.rpc = None;
+            node.raft = None;
+        }
+
+        let id = match self.intent.nodes.iter().find(|(_, node)| node.key == survivor.key) {
+            Some((id, _)) => *id,
+            None => {
+                let worker = NewNode {
+                    role: Role::Worker,
+                    ..survivor.clone()
+                };
+                self.insert_node(index, &worker, Availability::Active)
+            }
+        };
+
+        let raft = self.allocate_raft_id();
+        if let Some(node) = self.intent_mut(index).nodes.get_mut(&id) {
+            node.role = Role::Manager;
+            node.rpc = survivor.rpc.clone();
+            node.raft = Some(raft);
+            node.down = false;
+        }
+        (id, raft)
+    }
+
+    /// Removes the node `former`. If `current` has the same host name, it inherits the operator's settings.
+    fn replace_former_identity(&mut self, index: u64, former: NodeId, current: NodeId) -> Result<(), CommandRefusal> {
+        let old = self.node(former)?.clone();
+        if let Some(node) = self.intent_mut(index).nodes.get_mut(&current)
+            && node.hostname == old.hostname
+        {
+            node.labels = old.labels;
+            node.availability = old.availability;
+            node.max_tasks = old.max_tasks;
+        }
+        self.remove_node(index, former)?;
+        Ok(())
+    }
 }
 
-fn full() -> CommandRefusal {
+fn too_many_managers() -> CommandRefusal {
     CommandRefusal::conflict(
         Cause::new("exhausted", "cluster", "self"),
         format!("there are {MAX_MANAGERS} managers already: more would slow down changes without adding safety"),
@@ -261,7 +299,7 @@ fn full() -> CommandRefusal {
 
 fn check_rpc(rpc: &str) -> Result<(), CommandRefusal> {
     match rpc.parse::<std::net::SocketAddr>() {
-        Ok(a) if a.port() != 0 && !a.ip().is_unspecified() => Ok(()),
+        Ok(address) if address.port() != 0 && !address.ip().is_unspecified() => Ok(()),
         _ => Err(CommandRefusal::invalid(
             format!("{rpc:?} is not a valid address for the managers' RPC"),
             "an address with a port, such as 192.0.2.1:2377",

@@ -1,6 +1,9 @@
 //! Commands of rolling updates and rollbacks.
 //!
-//! The log records only which slot ranges still run which template. The leader observes the tasks and sets the pace.
+//! A change that replaces tasks gives the service a new *generation*, and starts a [`Rollout`]. The log records only
+//! which slots are still *pending*: they run an older specification, their *template*. The leader observes the tasks,
+//! and sets the pace by proposing which slots advance. *Surge* slots are additional ones, which let new tasks start
+//! before the old ones stop.
 
 use model::{
     Name, NodeId, ServiceSpec,
@@ -8,13 +11,13 @@ use model::{
     intent::{Pending, Rollout, RolloutState, Service, SlotSet},
 };
 
-use super::{Applied, Cause, CommandRefusal, RolloutEnd, State, graceful_move};
-use crate::placement::slots::{all, minus};
+use super::{Applied, Cause, CommandRefusal, RolloutEnd, State};
+use crate::placement::slots::{all, common, minus};
 
 /// Maximum number of old templates in one rollout. This limits how many updates can interrupt each other.
 const MAX_PENDING: usize = 8;
-/// In characters.
-const MAX_MESSAGE: usize = 1000;
+/// The reason for a rollout's end is cut to this length.
+const MAX_MESSAGE_CHARS: usize = 1000;
 
 /// Refuses a replacement that is based on revision `seen` of a service.
 pub fn changed_meanwhile(name: &Name, changed: u64, seen: u64) -> CommandRefusal {
@@ -26,6 +29,7 @@ pub fn changed_meanwhile(name: &Name, changed: u64, seen: u64) -> CommandRefusal
 }
 
 impl State {
+    /// Replaces a service's specification, unless the service has changed since the revision `seen`.
     pub(super) fn replace_service(
         &mut self,
         index: u64,
@@ -37,31 +41,33 @@ impl State {
         if old.changed != seen {
             return Err(changed_meanwhile(name, old.changed, seen));
         }
-        // The new tasks may well start where the old ones could not.
-        let forgives = old.spec.replaces(spec);
+
+        let replaces_tasks = old.spec.replaces(spec);
         let applied = self.put_service(index, name, spec.clone(), Some(old))?;
-        if forgives {
-            self.forgive(index, name);
+        if replaces_tasks {
+            // The new tasks may well start where the old ones could not.
+            self.stop_avoiding_nodes(index, name);
         }
-        self.resume(index, name);
+        self.resume_rollout(index, name);
         Ok(applied)
     }
 
     /// Resumes a paused rollout at the operator's request.
-    fn resume(&mut self, index: u64, name: &Name) {
-        let paused = |r: &Rollout| r.is_open() && !r.is_moving();
+    fn resume_rollout(&mut self, index: u64, name: &Name) {
+        let paused = |rollout: &Rollout| rollout.is_open() && !rollout.is_moving();
         let service = self.intent.services.get(name);
-        if service.and_then(|s| s.rollout.as_ref()).is_some_and(paused)
-            && let Some(s) = self.change(index).services.get_mut(name)
-            && let Some(r) = &mut s.rollout
+        if service.and_then(|service| service.rollout.as_ref()).is_some_and(paused)
+            && let Some(service) = self.intent_mut(index).services.get_mut(name)
+            && let Some(rollout) = &mut service.rollout
         {
-            r.state = match r.is_rollback() {
-                true => RolloutState::RollbackStarted,
-                false => RolloutState::Updating,
+            rollout.state = if rollout.is_rollback() {
+                RolloutState::RollbackStarted
+            } else {
+                RolloutState::Updating
             };
-            r.message.clear();
+            rollout.message.clear();
             // Counts as a change: earlier readers have not seen the rollout resume.
-            s.changed = index;
+            service.changed = index;
         }
     }
 
@@ -77,24 +83,26 @@ impl State {
             // Drop the result of a finished rollout.
             return Ok((old.generation, old.rollout.clone().filter(Rollout::is_open)));
         }
-        let maps = [&self.intent.placements, &self.intent.leaving];
-        let there = all(maps.into_iter().filter_map(|m| m.get(name)).flat_map(|p| p.values()));
-        let open = old.rollout.as_ref().filter(|r| r.is_open());
-        let mut pending: Vec<Pending> = open.map(|r| r.pending.clone()).unwrap_or_default();
-        let done = minus(&there, &all(pending.iter().map(|p| &p.slots)));
-        if !done.is_empty() {
+
+        // The slots that were up to date become pending, beside those that an earlier update has not reached.
+        let existing = self.held_slots(name);
+        let open = old.rollout.as_ref().filter(|rollout| rollout.is_open());
+        let mut pending: Vec<Pending> = open.map(|rollout| rollout.pending.clone()).unwrap_or_default();
+        let on_old_spec = minus(&existing, &all(pending.iter().map(|group| &group.slots)));
+        if !on_old_spec.is_empty() {
             pending.insert(
                 0,
                 Pending {
                     spec: Box::new(old.spec.clone()),
                     generation: old.generation,
-                    slots: done,
+                    slots: on_old_spec,
                 },
             );
         }
+
         // Leave slots that already run this template, so that reverting half-way costs half the work.
-        let same = pending.iter().position(|p| !p.spec.replaces(spec));
-        let generation = same.map_or(index, |at| pending.remove(at).generation);
+        let same = pending.iter().position(|group| !group.spec.replaces(spec));
+        let generation = same.map_or(index, |position| pending.remove(position).generation);
         if pending.len() > MAX_PENDING {
             return Err(CommandRefusal::conflict(
                 Cause::new("wrong_state", "service", name),
@@ -105,15 +113,20 @@ impl State {
                 format!("wait for the change that is being carried out, or netctl service rollback {name}"),
             ));
         }
-        let rollout = (!there.is_empty()).then(|| Rollout {
+
+        if existing.is_empty() {
+            return Ok((generation, None));
+        }
+        let rollout = Rollout {
             state: RolloutState::Updating,
             pending,
-            surge: open.map(|r| r.surge.clone()).unwrap_or_default(),
+            surge: open.map(|rollout| rollout.surge.clone()).unwrap_or_default(),
             message: String::new(),
-        });
-        Ok((generation, rollout))
+        };
+        Ok((generation, Some(rollout)))
     }
 
+    /// Restores the previous specification at a user's request. A second rollback undoes the first.
     pub(super) fn rollback(&mut self, index: u64, name: &Name) -> Result<Applied, CommandRefusal> {
         let old = self.service(name)?.clone();
         let Some(target) = old.previous.clone() else {
@@ -123,40 +136,44 @@ impl State {
                 format!("netctl service inspect {name}"),
             ));
         };
+
         let abandoned = old.spec.clone();
         let applied = self.put_service(index, name, *target, Some(old))?;
-        self.turn_back(index, name, Some(abandoned), String::new());
+        self.mark_as_rollback(index, name, Some(abandoned), String::new());
         Ok(applied)
     }
 
-    /// Marks the rollout that just started as a rollback.
-    fn turn_back(&mut self, index: u64, name: &Name, previous: Option<ServiceSpec>, message: String) {
-        let Some(s) = self.change(index).services.get_mut(name) else {
+    /// Marks the rollout that just started as a rollback, and makes `previous` the target of the next one.
+    fn mark_as_rollback(&mut self, index: u64, name: &Name, previous: Option<ServiceSpec>, message: String) {
+        let Some(service) = self.intent_mut(index).services.get_mut(name) else {
             return;
         };
-        s.previous = previous.map(Box::new);
-        let open = s.rollout.as_ref().is_some_and(Rollout::is_open);
-        let rollout = s.rollout.get_or_insert_with(|| Rollout {
+        service.previous = previous.map(Box::new);
+
+        let open = service.rollout.as_ref().is_some_and(Rollout::is_open);
+        let rollout = service.rollout.get_or_insert_with(|| Rollout {
             state: RolloutState::RollbackCompleted,
             pending: Vec::new(),
             surge: SlotSet::default(),
             message: String::new(),
         });
-        rollout.state = match open {
-            true => RolloutState::RollbackStarted,
-            false => RolloutState::RollbackCompleted,
+        rollout.state = if open {
+            RolloutState::RollbackStarted
+        } else {
+            RolloutState::RollbackCompleted
         };
         rollout.message = message;
     }
 
-    /// Returns the service if its rollout to `generation` satisfies `fits`.
-    fn rolling(&self, name: &Name, generation: u64, fits: impl Fn(&Rollout) -> bool) -> Option<&Service> {
+    /// Returns the service if it is rolling out `generation`, and is neither paused nor finished.
+    fn service_in_rollout(&self, name: &Name, generation: u64) -> Option<&Service> {
         let service = self.intent.services.get(name)?;
         let rollout = service.rollout.as_ref()?;
-        (service.generation == generation && fits(rollout)).then_some(service)
+        (service.generation == generation && rollout.is_moving()).then_some(service)
     }
 
-    pub(super) fn advance(
+    /// Switches `slots` to the new generation, and replaces the set of surge slots.
+    pub(super) fn advance_rollout(
         &mut self,
         index: u64,
         name: &Name,
@@ -164,30 +181,33 @@ impl State {
         slots: &SlotSet,
         surge: &SlotSet,
     ) -> Result<Applied, CommandRefusal> {
-        let Some(service) = self.rolling(name, generation, Rollout::is_moving) else {
+        let Some(service) = self.service_in_rollout(name, generation) else {
             return Ok(Applied::Unchanged);
         };
         let Some(before) = service.rollout.clone() else {
             return Ok(Applied::Unchanged);
         };
+
         let mut rollout = before.clone();
-        for p in &mut rollout.pending {
-            p.slots = minus(&p.slots, slots);
+        for group in &mut rollout.pending {
+            group.slots = minus(&group.slots, slots);
         }
-        rollout.pending.retain(|p| !p.slots.is_empty());
+        rollout.pending.retain(|group| !group.slots.is_empty());
+
         // A regular slot must not become a surge slot: its task would be stopped when the rollout ends.
-        let mine = self.intent.placements.get(name);
-        let taken = minus(&all(mine.into_iter().flat_map(|p| p.values())), &rollout.surge);
-        rollout.surge = minus(&minus(surge, &taken), &self.ended_slots(name));
+        let regular = minus(&self.placed_slots(name), &rollout.surge);
+        rollout.surge = minus(&minus(surge, &regular), &self.ended_slots(name));
         if rollout == before {
             return Ok(Applied::Unchanged);
         }
+
         let dropped = minus(&before.surge, &rollout.surge);
-        let reached = crate::placement::slots::common(slots, &all(before.pending.iter().map(|p| &p.slots)));
-        self.revive(index, name, &reached);
-        if let Some(s) = self.change(index).services.get_mut(name) {
-            s.rollout = Some(rollout);
+        let reached = common(slots, &all(before.pending.iter().map(|group| &group.slots)));
+        self.revive_slots(index, name, &reached);
+        if let Some(service) = self.intent_mut(index).services.get_mut(name) {
+            service.rollout = Some(rollout);
         }
+
         let freed = !dropped.is_empty();
         self.drop_surge(index, name, dropped);
         self.place(index, name);
@@ -197,6 +217,7 @@ impl State {
         Ok(Applied::Done)
     }
 
+    /// Completes, pauses or reverts a rollout. One that cannot be reverted, or is a rollback itself, pauses instead.
     pub(super) fn end_rollout(
         &mut self,
         index: u64,
@@ -205,44 +226,47 @@ impl State {
         end: RolloutEnd,
         message: &str,
     ) -> Result<Applied, CommandRefusal> {
-        let Some(old) = self.rolling(name, generation, Rollout::is_moving).cloned() else {
+        let Some(old) = self.service_in_rollout(name, generation).cloned() else {
             return Ok(Applied::Unchanged);
         };
-        let back = old.rollout.as_ref().is_some_and(Rollout::is_rollback);
-        let mut message: String = message.chars().take(MAX_MESSAGE).collect();
-        if end == RolloutEnd::RolledBack && !back {
+        let is_rollback = old.rollout.as_ref().is_some_and(Rollout::is_rollback);
+        let mut message: String = message.chars().take(MAX_MESSAGE_CHARS).collect();
+
+        if end == RolloutEnd::RolledBack && !is_rollback {
             let target = old.previous.clone();
-            match target.map(|t| self.put_service(index, name, *t, Some(old.clone()))) {
+            match target.map(|target| self.put_service(index, name, *target, Some(old.clone()))) {
                 Some(Ok(_)) => {
                     // Automatic rollback: the failed spec must not become the next rollback target.
-                    self.turn_back(index, name, None, message);
+                    self.mark_as_rollback(index, name, None, message);
                     return Ok(Applied::Done);
                 }
                 Some(Err(e)) => message.push_str(&format!("; it cannot go back: {}", e.message)),
                 None => message.push_str("; there is nothing to go back to"),
             }
         }
-        let Some(s) = self.change(index).services.get_mut(name) else {
+
+        let Some(service) = self.intent_mut(index).services.get_mut(name) else {
             return Ok(Applied::Unchanged);
         };
         let mut dropped = SlotSet::default();
-        if let Some(r) = &mut s.rollout {
+        if let Some(rollout) = &mut service.rollout {
             let completed = end == RolloutEnd::Completed;
-            r.state = match (completed, back) {
+            rollout.state = match (completed, is_rollback) {
                 (true, false) => RolloutState::Completed,
                 (true, true) => RolloutState::RollbackCompleted,
                 (false, false) => RolloutState::Paused,
                 (false, true) => RolloutState::RollbackPaused,
             };
             if completed {
-                r.pending.clear();
-                dropped = std::mem::take(&mut r.surge);
+                rollout.pending.clear();
+                dropped = std::mem::take(&mut rollout.surge);
             }
             // Keep the reason for the rollback visible.
             if !message.is_empty() {
-                r.message = message;
+                rollout.message = message;
             }
         }
+
         let freed = !dropped.is_empty();
         self.drop_surge(index, name, dropped);
         self.place(index, name);
@@ -253,29 +277,28 @@ impl State {
         Ok(Applied::Done)
     }
 
-    pub(super) fn release(
+    /// Stops moved slots on their old `node`, once the leader has seen them ready on the new one.
+    pub(super) fn release_leaving_slots(
         &mut self,
         index: u64,
         name: &Name,
         node: NodeId,
         slots: &SlotSet,
     ) -> Result<Applied, CommandRefusal> {
-        let going = self.intent.leaving.get(name);
-        let Some(has) = going.and_then(|l| l.get(&node)) else {
+        let leaving = self.intent.leaving.get(name);
+        let Some(on_node) = leaving.and_then(|l| l.get(&node)) else {
             return Ok(Applied::Unchanged);
         };
+
         // A slot placed nowhere else keeps running. It may have lost its new node since the leader saw it ready.
-        let placed = self.intent.placements.get(name);
-        let placed = all(placed.into_iter().flat_map(|p| p.values()));
-        let kept = minus(has, &crate::placement::slots::common(slots, &placed));
-        if kept == *has {
+        let kept = minus(on_node, &common(slots, &self.placed_slots(name)));
+        if kept == *on_node {
             return Ok(Applied::Unchanged);
         }
-        let before = going.cloned().unwrap_or_default();
-        let mut left = (*before).clone();
-        left.insert(node, kept);
-        self.count(&before, &left, self.reserve(name));
-        graceful_move::put(self, index, |i| &i.leaving, |i| &mut i.leaving, name, left);
+
+        self.edit_leaving(index, name, |leaving| {
+            leaving.insert(node, kept);
+        });
         // Unplaced slots may be waiting for the freed resources.
         self.place_waiting(index);
         Ok(Applied::Done)
@@ -284,18 +307,23 @@ impl State {
 
 /// The rollback target after a change from `old` to `spec`. During an update this is the spec from before that update,
 /// because the newer one is unproven.
-pub(super) fn previous(old: &Service, spec: &ServiceSpec) -> ServiceSpec {
-    let updating = old.rollout.as_ref().is_some_and(|r| r.is_open() && !r.is_rollback());
-    let Some(before) = old.previous.as_ref().filter(|_| updating) else {
-        return old.spec.clone();
+pub(super) fn rollback_target(old: &Service, spec: &ServiceSpec) -> ServiceSpec {
+    let updating = old
+        .rollout
+        .as_ref()
+        .is_some_and(|rollout| rollout.is_open() && !rollout.is_rollback());
+    let mut target = match &old.previous {
+        Some(previous) if updating => ServiceSpec::clone(previous),
+        _ => return old.spec.clone(),
     };
-    let mut out = ServiceSpec::clone(before);
+
     if !old.spec.replaces(spec) {
-        // Keep interim changes that do not replace tasks.
+        // A change that replaces no task, such as scaling, is no part of the update and must survive its rollback.
+        // So copy each field that differs between `old.spec` and `spec` into the target.
         macro_rules! carry {
             ($($($field:ident).+),+) => {
                 $(if old.spec$(.$field)+ != spec$(.$field)+ {
-                    out$(.$field)+.clone_from(&spec$(.$field)+);
+                    target$(.$field)+.clone_from(&spec$(.$field)+);
                 })+
             };
         }
@@ -320,7 +348,7 @@ pub(super) fn previous(old: &Service, spec: &ServiceSpec) -> ServiceSpec {
             traffic.timeouts,
             traffic.sticky
         );
-        Patch::between(&old.spec.fields, &spec.fields).apply(&mut out.fields);
+        Patch::between(&old.spec.fields, &spec.fields).apply(&mut target.fields);
     }
-    out
+    target
 }

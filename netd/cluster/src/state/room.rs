@@ -1,4 +1,8 @@
 //! Finds out which addresses a command needs, so that the leader can free them before it proposes the command.
+//!
+//! A network's addresses may be in quarantine, or lie idle in nodes' blocks. The leader calls [`State::address_step`]
+//! repeatedly, and commits or awaits each [`Step`]. A network with only pools of VIPs and blocks first has to *open* a
+//! ledger of single addresses. See "Making room" in docs/design/addresses.md.
 
 use std::borrow::Cow;
 
@@ -12,25 +16,26 @@ use crate::{
 };
 
 /// With fewer free VIPs in a pool, concurrent commands may take the last ones from each other.
-const PLENTY: u32 = 256;
-/// A service that is older has clients that may remember its VIP. In ms.
-const SAME_DEPLOYMENT: u64 = 300_000;
-/// A VIP that gives way takes the last of so many free addresses, since users number theirs from the start.
-const OUT_OF_THE_WAY: usize = 64;
+const SCARCE_VIPS: u32 = 256;
+/// For how long after its creation a service's VIP may still be moved. Later, clients may remember the VIP.
+const SAME_DEPLOYMENT_MS: u64 = 300_000;
+/// A moved VIP takes the last of this many free addresses, since users choose theirs from the start of a subnet.
+const RELOCATION_DISTANCE: usize = 64;
 
 impl State {
     /// Whether the command takes addresses that may be scarce. If not, it needs no [`State::address_step`].
     pub fn competes_for_addresses(&self, command: &Command) -> bool {
         let Some((name, spec)) = self.new_spec(command) else {
-            return wanted(command).is_some();
+            return requested_address(command).is_some();
         };
-        self.demands(name, &spec)
-            .any(|(vni, demand)| demand.needs_ledger() || self.pooled_vips(vni) < PLENTY)
+        self.new_demands(name, &spec)
+            .any(|(vni, demand)| demand.needs_ledger() || self.free_pooled_vips(vni) < SCARCE_VIPS)
     }
 
-    /// The leader's next step before it proposes `command`, with the network. `None`: propose it.
+    /// Returns the leader's next step before it proposes `command`, and the network that it concerns. `None` means
+    /// that the command can be proposed.
     pub fn address_step(&self, command: &Command, observed: &Observed<'_>) -> Option<(Vni, Step)> {
-        if let Some((vni, want)) = wanted(command) {
+        if let Some((vni, want)) = requested_address(command) {
             let refusal = self.address_refusal(command)?;
             let need = match want {
                 Want::At(offset) if refusal.reason == "in_use" => Need::At(*offset),
@@ -38,50 +43,64 @@ impl State {
                 _ => return None,
             };
             let allocator = self.allocator(self.applied + 1, vni).ok()?;
-            return self.open_first(vni, addresses::next_step(&allocator, &[need], observed));
+            return self.resolve_step(vni, addresses::next_step(&allocator, &[need], observed));
+        }
+
+        let (name, spec) = self.new_spec(command)?;
+        self.step_for_service(name, &spec, observed)
+    }
+
+    /// Returns a step that moves an automatic VIP off an address which `command` asks for, if that is allowed.
+    ///
+    /// A stack's services arrive one by one, so an earlier one may have got as its VIP what a later one names.
+    /// `unix_ms` is the time of the wall clock.
+    pub fn vip_in_the_way(&self, command: &Command, unix_ms: u64) -> Option<(Vni, Step)> {
+        if model::format::of(&self.intent) < Release(0, 4) {
+            return None;
         }
         let (name, spec) = self.new_spec(command)?;
-        self.room_for_service(name, &spec, observed)
-    }
-
-    /// A stack's services arrive one by one, so an earlier one may have got as its VIP what a later one names. That VIP
-    /// gives way. `unix_ms` is the time of the wall clock.
-    pub fn vip_in_the_way(&self, command: &Command, unix_ms: u64) -> Option<(Vni, Step)> {
-        let (name, spec) = self
-            .new_spec(command)
-            .filter(|_| model::format::of(&self.intent) >= Release(0, 4))?;
         let stack = spec.labels.get(STACK_LABEL)?;
         addresses::check_service(&self.intent, name, &spec).ok()?;
-        let gives_way = |other: Name| {
-            let is_sibling = other != *name
-                && self
-                    .intent
-                    .services
-                    .get(&other)
-                    .is_some_and(|s| s.spec.labels.get(STACK_LABEL) == Some(stack));
-            is_sibling && unix_ms.abs_diff(self.intent.meta(&ObjectKey::Service(other)).created_ms) < SAME_DEPLOYMENT
-        };
-        self.demands(name, &spec)
-            .filter(|(_, demand)| demand.needs_ledger())
-            .find_map(|(vni, demand)| {
-                let allocator = self.allocator(self.applied + 1, vni).ok()?;
-                let mut named = demand.listed;
-                if let Some(Need::At(vip)) = demand.vip {
-                    named.insert(vip);
-                }
-                let from = *named
-                    .iter()
-                    .find(|offset| allocator.automatic_vip_at(**offset).is_some_and(gives_way))?;
-                let to = allocator
-                    .free()
-                    .filter(|offset| !named.contains(offset))
-                    .take(OUT_OF_THE_WAY)
-                    .last()?;
-                Some((vni, Step::Propose(AddressChange::MoveVip { from, to })))
-            })
+
+        let may_move = |other: Name| other != *name && self.is_new_in_stack(other, stack, unix_ms);
+        self.new_demands(name, &spec).find_map(|(vni, demand)| {
+            let change = self.plan_vip_move(vni, demand, may_move)?;
+            Some((vni, Step::Propose(change)))
+        })
     }
 
-    /// Why the log would refuse a node's request. A waiting task repeats it, which must not fill the log.
+    fn is_new_in_stack(&self, name: Name, stack: &String, unix_ms: u64) -> bool {
+        let service = self.intent.services.get(&name);
+        let is_in_stack = service.is_some_and(|service| service.spec.labels.get(STACK_LABEL) == Some(stack));
+        is_in_stack && unix_ms.abs_diff(self.intent.meta(&ObjectKey::Service(name)).created_ms) < SAME_DEPLOYMENT_MS
+    }
+
+    /// Finds an address of `demand` that is the automatic VIP of a service which `may_move`, and a new one for that
+    /// VIP.
+    fn plan_vip_move(&self, vni: Vni, demand: Demand, may_move: impl Fn(Name) -> bool) -> Option<AddressChange> {
+        if !demand.needs_ledger() {
+            return None;
+        }
+
+        let allocator = self.allocator(self.applied + 1, vni).ok()?;
+        let mut named = demand.listed;
+        if let Some(Need::At(vip)) = demand.vip {
+            named.insert(vip);
+        }
+
+        let from = *named
+            .iter()
+            .find(|offset| allocator.automatic_vip_at(**offset).is_some_and(&may_move))?;
+        let to = allocator
+            .free()
+            .filter(|offset| !named.contains(offset))
+            .take(RELOCATION_DISTANCE)
+            .last()?;
+        Some(AddressChange::MoveVip { from, to })
+    }
+
+    /// Predicts why a node's request for an address would be refused. A waiting task repeats its request, and those
+    /// attempts must not fill the log.
     pub fn address_refusal(&self, command: &Command) -> Option<ApiError> {
         let Command::Addresses { vni, change } = command else {
             return None;
@@ -92,13 +111,14 @@ impl State {
 
     /// For a dry run: acts as if the nodes gave up whatever the leader would ask for.
     pub(super) fn assume_room(&mut self, index: u64, name: &Name, spec: &ServiceSpec) {
-        let spec = with_network(spec);
+        let spec = with_default_network(spec);
         let facts = Facts::default();
         let observed = Observed {
             facts: &facts,
             applied: self.intent.nodes.keys().map(|node| (*node, u64::MAX)).collect(),
         };
-        while let Some((vni, Step::Propose(change))) = self.room_for_service(name, &spec, &observed) {
+
+        while let Some((vni, Step::Propose(change))) = self.step_for_service(name, &spec, &observed) {
             if self.change_addresses(index, vni, &change).is_err() {
                 return;
             }
@@ -110,48 +130,50 @@ impl State {
         }
     }
 
-    fn room_for_service(&self, name: &Name, spec: &ServiceSpec, observed: &Observed<'_>) -> Option<(Vni, Step)> {
+    fn step_for_service(&self, name: &Name, spec: &ServiceSpec, observed: &Observed<'_>) -> Option<(Vni, Step)> {
         addresses::check_service(&self.intent, name, spec).ok()?;
-        self.demands(name, spec).find_map(|(vni, demand)| {
+        self.new_demands(name, spec).find_map(|(vni, demand)| {
             if !self.has_ledger(vni) && !demand.needs_ledger() {
-                return (self.pooled_vips(vni) == 0).then_some((vni, Step::Propose(AddressChange::Open)));
+                return (self.free_pooled_vips(vni) == 0).then_some((vni, Step::Propose(AddressChange::Open)));
             }
             let mut allocator = self.allocator(self.applied + 1, vni).ok()?;
-            let needs = allocator.unmet(name, &demand);
-            self.open_first(vni, addresses::next_step(&allocator, &needs, observed))
+            let needs = allocator.unmet_needs(name, &demand);
+            self.resolve_step(vni, addresses::next_step(&allocator, &needs, observed))
         })
     }
 
-    /// The quarantines of pools have no revision that nodes could reach.
-    fn open_first(&self, vni: Vni, step: Step) -> Option<(Vni, Step)> {
+    /// Turns a step into the result of [`State::address_step`].
+    fn resolve_step(&self, vni: Vni, step: Step) -> Option<(Vni, Step)> {
         match step {
             Step::Proceed => None,
+            // Waiting would be in vain: only a ledger's quarantines have a revision that the nodes can confirm.
             Step::Wait if !self.has_ledger(vni) => Some((vni, Step::Propose(AddressChange::Open))),
             step => Some((vni, step)),
         }
     }
 
-    /// Leaves out the networks where the service needs nothing new for certain.
-    fn demands(&self, name: &Name, spec: &ServiceSpec) -> impl Iterator<Item = (Vni, Demand)> {
+    /// The service's demand on each network where it may need a new address.
+    fn new_demands(&self, name: &Name, spec: &ServiceSpec) -> impl Iterator<Item = (Vni, Demand)> {
         let old = self.intent.services.get(name);
-        spec.networks.iter().filter_map(move |on| {
-            let network = self.intent.networks.get(on)?;
-            let demand = Demand::of(&AddressSpace::new(&self.intent, on, network), spec, None);
-            let lacks_vip = demand.vip.is_some() && old.is_none_or(|old| !old.vips.contains_key(on));
+        spec.networks.iter().filter_map(move |network_name| {
+            let network = self.intent.networks.get(network_name)?;
+            let demand = Demand::of(&AddressSpace::new(&self.intent, network_name, network), spec, None);
+            let lacks_vip = demand.vip.is_some() && old.is_none_or(|old| !old.vips.contains_key(network_name));
             (lacks_vip || demand.needs_ledger()).then_some((network.vni, demand))
         })
     }
 
-    fn pooled_vips(&self, vni: Vni) -> u32 {
+    fn free_pooled_vips(&self, vni: Vni) -> u32 {
         self.nets.get(&vni).map_or(0, |pools| pools.vips.available())
     }
 
+    /// The service and the specification that `command` would store, if any.
     fn new_spec<'a>(&'a self, command: &'a Command) -> Option<(&'a Name, Cow<'a, ServiceSpec>)> {
         match command {
             Command::IfMatch { command, .. } | Command::Annotated { command, .. } => self.new_spec(command),
             Command::CreateService { name, .. } if self.intent.services.contains_key(name) => None,
             Command::CreateService { name, spec } | Command::ReplaceService { name, spec, .. } => {
-                Some((name, with_network(spec)))
+                Some((name, with_default_network(spec)))
             }
             Command::Rollback { name } => Some((
                 name,
@@ -162,7 +184,7 @@ impl State {
     }
 }
 
-fn wanted(command: &Command) -> Option<(Vni, &Want)> {
+fn requested_address(command: &Command) -> Option<(Vni, &Want)> {
     match command {
         Command::Addresses {
             vni,
@@ -172,7 +194,7 @@ fn wanted(command: &Command) -> Option<(Vni, &Want)> {
     }
 }
 
-fn with_network(spec: &ServiceSpec) -> Cow<'_, ServiceSpec> {
+fn with_default_network(spec: &ServiceSpec) -> Cow<'_, ServiceSpec> {
     let mut spec = Cow::Borrowed(spec);
     if spec.networks.is_empty() {
         spec.to_mut().networks.extend("default".parse::<Name>());

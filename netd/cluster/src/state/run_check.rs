@@ -1,4 +1,7 @@
-//! Validates the form of a service's `run` and limits. Runners check the parts that depend on a node.
+//! Validates the form of a service's [`RunSpec`] and limits: image, user, mounts, sysctls and the like.
+//!
+//! A task is a container if the service has an image, and otherwise a plain process. The runner that starts it checks
+//! the parts that depend on a node.
 
 use std::collections::BTreeSet;
 
@@ -10,19 +13,19 @@ use model::{
 use super::CommandRefusal;
 use crate::files::template::sample;
 
-/// Most entries of each list.
+/// The maximum number of entries in each list.
 const MAX_ENTRIES: usize = 256;
 /// Bytes: `PATH_MAX` and `NAME_MAX` of linux/limits.h.
 const MAX_PATH: usize = 4096;
 const MAX_NAME: usize = 255;
-/// Docker's minimum, bytes.
+/// Docker's smallest memory limit, in bytes.
 const MIN_MEMORY: u64 = 6 << 20;
 /// The kernel's smallest quota is 1 ms in a period of 100 ms.
 const MIN_CPU_MILLI: u64 = 10;
 /// `PID_MAX_LIMIT` of linux/threads.h.
 const MAX_PIDS: u64 = 4 << 20;
 
-type Checked = Result<(), CommandRefusal>;
+type CheckResult = Result<(), CommandRefusal>;
 
 /// Refuses with a formatted message and a hint unless the condition holds.
 macro_rules! require {
@@ -34,50 +37,58 @@ macro_rules! require {
     };
 }
 
-/// The API calls this too, so that it asks no node about a malformed specification.
+/// Validates a service's `run` and limits. The API calls this too, so that it asks no node about a malformed
+/// specification.
 pub fn check_run(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
-    limits(spec)?;
+    check_limits(spec)?;
     let Some(run) = spec.run.as_deref() else {
         return Ok(());
     };
-    lengths(run)?;
-    command(run)?;
-    privileges(run)?;
-    kernel_settings(run)?;
-    names(run)?;
-    engine_settings(run)?;
-    host_network(spec)?;
+
+    check_lengths(run)?;
+    check_command(run)?;
+    check_privileges(run)?;
+    check_kernel_settings(run)?;
+    check_name_resolution(run)?;
+    check_engine_settings(run)?;
+    check_host_network(spec)?;
+
     let mut targets = BTreeSet::new();
-    for one in &run.mounts {
-        mount(one, run.image.is_some())?;
-        let target = &one.target;
+    for mount in &run.mounts {
+        check_mount(mount, run.image.is_some())?;
+        let target = &mount.target;
         require!(
-            targets.insert(parts(target)),
+            targets.insert(path_components(target)),
             "two mounts have the target {target}",
             "give each --mount its own target"
         );
     }
-    match run.image.is_none() && spec.runner.is_none() {
-        true => process(run),
-        false => Ok(()),
+
+    if run.image.is_none() && spec.runner.is_none() {
+        check_process(run)?;
     }
+    Ok(())
 }
 
-fn limits(spec: &ServiceSpec) -> Checked {
+fn is_unset_or_at_least(limit: u64, minimum: u64) -> bool {
+    limit == 0 || limit >= minimum
+}
+
+fn check_limits(spec: &ServiceSpec) -> CheckResult {
     let Limits {
         cpu_milli,
         memory,
         pids,
     } = spec.limits;
     let reserve = spec.placement.reserve;
-    let reaches = |limit: u64, least: u64| limit == 0 || limit >= least;
+
     require!(
-        reaches(memory, MIN_MEMORY),
+        is_unset_or_at_least(memory, MIN_MEMORY),
         "the memory limit of {memory} bytes is below the minimum, 6M",
         "--limit-memory 512M"
     );
     require!(
-        reaches(cpu_milli, MIN_CPU_MILLI),
+        is_unset_or_at_least(cpu_milli, MIN_CPU_MILLI),
         "the CPU limit 0.00{cpu_milli} is below the minimum, 0.01",
         "--limit-cpu 0.5"
     );
@@ -87,14 +98,14 @@ fn limits(spec: &ServiceSpec) -> Checked {
         "--limit-pids 1000"
     );
     require!(
-        reaches(memory, reserve.memory),
+        is_unset_or_at_least(memory, reserve.memory),
         "the memory limit of {memory} bytes is below the reservation",
         "raise --limit-memory, or lower --reserve-memory"
     );
     Ok(())
 }
 
-fn lengths(run: &RunSpec) -> Checked {
+fn check_lengths(run: &RunSpec) -> CheckResult {
     for (flag, count) in [
         ("--group", run.groups.len()),
         ("--mount", run.mounts.len()),
@@ -118,23 +129,26 @@ fn lengths(run: &RunSpec) -> Checked {
     Ok(())
 }
 
-/// Whether `text` has only letters, digits and characters of `also`.
-fn is_word(text: &str, also: &str) -> bool {
-    (1..=MAX_NAME).contains(&text.len()) && text.chars().all(|c| c.is_ascii_alphanumeric() || also.contains(c))
+/// Whether `text` has only letters, digits and characters of `extra_chars`.
+fn is_word(text: &str, extra_chars: &str) -> bool {
+    (1..=MAX_NAME).contains(&text.len())
+        && text
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || extra_chars.contains(c))
 }
 
 fn is_absolute(path: &str) -> bool {
     path.starts_with('/') && path.len() < MAX_PATH && !path.contains('\0')
 }
 
-fn parts(path: &str) -> Vec<&str> {
+fn path_components(path: &str) -> Vec<&str> {
     path.split('/').filter(|part| !matches!(*part, "" | ".")).collect()
 }
 
-fn command(run: &RunSpec) -> Checked {
+fn check_command(run: &RunSpec) -> CheckResult {
     if let Some(image) = &run.image {
-        let sound = image.splitn(2, '@').all(|part| is_word(part, "._-/:[]")) && !image.contains("..");
-        require!(sound, "{image:?} is not the name of an image", "--image nginx:1.27");
+        let is_valid = image.splitn(2, '@').all(|part| is_word(part, "._-/:[]")) && !image.contains("..");
+        require!(is_valid, "{image:?} is not the name of an image", "--image nginx:1.27");
     }
     for word in run.entrypoint.iter().flatten() {
         require!(
@@ -160,26 +174,31 @@ fn command(run: &RunSpec) -> Checked {
     Ok(())
 }
 
-fn privileges(run: &RunSpec) -> Checked {
-    // Docker's range. The kernel takes 2^32 - 1 for "unchanged", which would leave the task to root.
-    let account = |name: &str| match name.bytes().all(|b| b.is_ascii_digit()) {
-        true => name.parse::<i32>().is_ok(),
-        false => is_word(name, "._-@$\\ ") && !name.starts_with('-'),
-    };
+fn is_user_or_group(name: &str) -> bool {
+    if name.bytes().all(|byte| byte.is_ascii_digit()) {
+        // Docker's range. The kernel takes 2^32 - 1 for "unchanged", which would leave the task to root.
+        name.parse::<i32>().is_ok()
+    } else {
+        is_word(name, "._-@$\\ ") && !name.starts_with('-')
+    }
+}
+
+fn check_privileges(run: &RunSpec) -> CheckResult {
     if let Some(user) = &run.user {
         require!(
-            user.splitn(2, ':').all(account),
+            user.splitn(2, ':').all(is_user_or_group),
             "{user:?} is not USER or USER:GROUP, by name or by a number below 2^31",
             "--user 1000:1000"
         );
     }
     for group in &run.groups {
         require!(
-            account(group),
+            is_user_or_group(group),
             "{group:?} is not a group's name or a number below 2^31",
             "--group 1000"
         );
     }
+
     for name in run.cap_add.iter().chain(&run.cap_drop) {
         let known = name.eq_ignore_ascii_case("ALL") || linux::capability_number(name).is_some();
         require!(
@@ -191,29 +210,33 @@ fn privileges(run: &RunSpec) -> Checked {
     Ok(())
 }
 
-fn kernel_settings(run: &RunSpec) -> Checked {
+fn check_kernel_settings(run: &RunSpec) -> CheckResult {
     for (name, limit) in &run.ulimits {
         require!(
             linux::ulimit_number(name).is_some(),
             "{name:?} is not a ulimit",
             format!("use one of: {}", linux::ULIMITS)
         );
-        let (soft, hard) = (limit.soft, limit.hard);
+
+        // -1 means unlimited, so it must compare as the largest value.
+        let soft = limit.soft;
+        let hard = limit.hard;
         require!(
             soft.min(hard) >= -1 && soft.cast_unsigned() <= hard.cast_unsigned(),
             "the ulimit {name}={soft}:{hard} is below -1, or its soft limit is above the hard one",
             format!("--ulimit {name}=1024:4096")
         );
     }
+
     for (key, value) in &run.sysctls {
         require!(
             linux::sysctl_namespace(key).is_some(),
             "the sysctl {key:?} does not belong to a task's own namespaces",
             "set it on the hosts; tasks have net.*, fs.mqueue.*, kernel.msg*, kernel.sem, kernel.shm* and kernel.domainname"
         );
-        let sound = (1..MAX_PATH).contains(&value.len()) && !value.contains(['\0', '\n']);
+        let is_valid = (1..MAX_PATH).contains(&value.len()) && !value.contains(['\0', '\n']);
         require!(
-            sound,
+            is_valid,
             "the value {value:?} of the sysctl {key} is not one line of text",
             format!("--sysctl {key}=1")
         );
@@ -221,7 +244,7 @@ fn kernel_settings(run: &RunSpec) -> Checked {
     Ok(())
 }
 
-fn engine_settings(run: &RunSpec) -> Checked {
+fn check_engine_settings(run: &RunSpec) -> CheckResult {
     let score = run.oom_score_adj;
     require!(
         (-1000..=1000).contains(&score),
@@ -247,11 +270,11 @@ fn engine_settings(run: &RunSpec) -> Checked {
 }
 
 /// Refuses the settings that need the task's own network namespace.
-fn host_network(spec: &ServiceSpec) -> Checked {
+fn check_host_network(spec: &ServiceSpec) -> CheckResult {
     let connects = spec
         .health
         .as_ref()
-        .is_some_and(|h| !matches!(h.probe, Probe::Command(_)));
+        .is_some_and(|health| !matches!(health.probe, Probe::Command(_)));
     for (what, used) in [
         ("a published port", !model::spec::PortList::of(spec).is_empty()),
         (
@@ -273,7 +296,7 @@ fn host_network(spec: &ServiceSpec) -> Checked {
     Ok(())
 }
 
-fn names(run: &RunSpec) -> Checked {
+fn check_name_resolution(run: &RunSpec) -> CheckResult {
     for (name, addresses) in &run.hosts {
         require!(
             is_word(name, "._-") && !addresses.is_empty(),
@@ -298,54 +321,62 @@ fn names(run: &RunSpec) -> Checked {
     Ok(())
 }
 
-fn mount(mount: &Mount, of_container: bool) -> Checked {
+fn check_mount(mount: &Mount, is_container: bool) -> CheckResult {
     let Mount { source, target, .. } = mount;
-    let below_root = is_absolute(target) && !parts(target).is_empty() && !parts(target).contains(&"..");
+    let below_root =
+        is_absolute(target) && !path_components(target).is_empty() && !path_components(target).contains(&"..");
     require!(
         below_root,
         "the mount target {target:?} is not an absolute path below /",
         "write it as target=/data"
     );
     require!(
-        template::check(source).is_ok() || (of_container && sample(source).is_ok()),
+        template::check(source).is_ok() || (is_container && sample(source).is_ok()),
         "the mount source {source:?} has a bad template",
         "write it as source=data-{{.Slot}}"
     );
-    let (sound, wanted) = match mount.kind {
+
+    let (is_valid, wanted) = match mount.kind {
         MountKind::Bind => (is_absolute(source), "an absolute path"),
         MountKind::Volume => (source.is_empty() || is_volume_name(source), "the name of a volume"),
         MountKind::Tmpfs => (source.is_empty(), "empty"),
     };
     require!(
-        sound,
+        is_valid,
         "the source {source:?} of the mount at {target} must be {wanted}",
         "use type=bind for a path of the host, and type=volume for a name"
     );
-    mount_options(mount)
+    check_mount_options(mount)
 }
 
+/// Whether `source` is a valid name of a volume once each `{{ }}` in it is replaced by a letter.
 fn is_volume_name(source: &str) -> bool {
     let literal = source
         .split("{{")
         .enumerate()
-        .map(|(at, part)| match part.split_once("}}") {
-            Some((_, rest)) if at > 0 => rest,
+        .map(|(position, part)| match part.split_once("}}") {
+            Some((_, rest)) if position > 0 => rest,
             _ => part,
         });
     let name = literal.collect::<Vec<_>>().join("x");
     is_word(&name, "._-") && name.starts_with(|c: char| c.is_ascii_alphanumeric())
 }
 
-fn mount_options(mount: &Mount) -> Checked {
+fn check_mount_options(mount: &Mount) -> CheckResult {
     let target = &mount.target;
-    let of_volume = mount.no_copy || mount.driver.is_some() || mount.driver_options.len() + mount.labels.len() > 0;
+    let has_volume_options =
+        mount.no_copy || mount.driver.is_some() || mount.driver_options.len() + mount.labels.len() > 0;
     for (kind, name, used) in [
         (
             MountKind::Bind,
             "bind",
             mount.propagation.is_some() || mount.non_recursive,
         ),
-        (MountKind::Volume, "volume", of_volume || mount.subpath.is_some()),
+        (
+            MountKind::Volume,
+            "volume",
+            has_volume_options || mount.subpath.is_some(),
+        ),
         (
             MountKind::Tmpfs,
             "tmpfs",
@@ -358,6 +389,7 @@ fn mount_options(mount: &Mount) -> Checked {
             "remove the option, or change the type"
         );
     }
+
     if let Some(text) = &mount.propagation {
         let known = matches!(text.strip_prefix('r').unwrap_or(text), "private" | "slave" | "shared");
         require!(
@@ -367,13 +399,14 @@ fn mount_options(mount: &Mount) -> Checked {
         );
     }
     if let Some(path) = &mount.subpath {
-        let inside = !mount.source.is_empty() && !path.starts_with('/') && !parts(path).contains(&"..");
+        let inside = !mount.source.is_empty() && !path.starts_with('/') && !path_components(path).contains(&"..");
         require!(
             inside,
             "{path:?} is not a relative path within a named volume",
             "write it as volume-subpath=logs"
         );
     }
+
     let mode = mount.mode.unwrap_or_default();
     require!(
         mode <= 0o7777,
@@ -384,16 +417,17 @@ fn mount_options(mount: &Mount) -> Checked {
 }
 
 /// Refuses the settings that only containers have.
-fn process(run: &RunSpec) -> Checked {
-    let shared = |m: &Mount| m.propagation.as_ref().is_some_and(|p| p.ends_with("shared"));
-    let driver = |m: &Mount| m.driver.as_ref().is_some_and(|d| d != "local") || !m.driver_options.is_empty();
+fn check_process(run: &RunSpec) -> CheckResult {
     for (what, used) in [
         ("an entry point", run.entrypoint.is_some()),
-        ("shared mount propagation", run.mounts.iter().any(shared)),
-        ("a volume driver", run.mounts.iter().any(driver)),
-        ("volume-subpath", run.mounts.iter().any(|m| m.subpath.is_some())),
-        ("bind-nonrecursive", run.mounts.iter().any(|m| m.non_recursive)),
-        ("tmpfs-exec", run.mounts.iter().any(|m| m.exec)),
+        (
+            "shared mount propagation",
+            run.mounts.iter().any(has_shared_propagation),
+        ),
+        ("a volume driver", run.mounts.iter().any(uses_volume_driver)),
+        ("volume-subpath", run.mounts.iter().any(|mount| mount.subpath.is_some())),
+        ("bind-nonrecursive", run.mounts.iter().any(|mount| mount.non_recursive)),
+        ("tmpfs-exec", run.mounts.iter().any(|mount| mount.exec)),
         ("a log driver", run.log_driver.is_some() || !run.log_options.is_empty()),
         ("an open standard input", run.open_stdin),
         ("an OOM score", run.oom_score_adj != 0),
@@ -407,4 +441,12 @@ fn process(run: &RunSpec) -> Checked {
         );
     }
     Ok(())
+}
+
+fn has_shared_propagation(mount: &Mount) -> bool {
+    mount.propagation.as_ref().is_some_and(|mode| mode.ends_with("shared"))
+}
+
+fn uses_volume_driver(mount: &Mount) -> bool {
+    mount.driver.as_ref().is_some_and(|driver| driver != "local") || !mount.driver_options.is_empty()
 }

@@ -1,4 +1,7 @@
 //! The managers' secrets, and the check of join tokens.
+//!
+//! These are netd's own secrets, such as the key of the CA and the join tokens. They are replicated among the
+//! managers, but are not part of the intent that all nodes receive. The secrets of users are in `files`.
 
 use std::collections::BTreeMap;
 
@@ -17,23 +20,24 @@ pub const TOKEN_MANAGER: &str = "token.manager";
 
 impl State {
     pub fn secret(&self, name: &str) -> Option<&[u8]> {
-        self.secrets.get(name).map(|s| s.0.as_slice())
+        self.secrets.get(name).map(|secret| secret.0.as_slice())
     }
 
     pub fn secrets(&self) -> &BTreeMap<String, Secret> {
         &self.secrets
     }
 
-    /// Index of the entry that changed the secrets last; 0: the first command.
+    /// The log index of the last change of the secrets, or 0 if they are still those of the cluster's creation.
     pub fn secrets_at(&self) -> u64 {
         self.secrets_at
     }
 
-    /// Index of the last entry that removed a node, or 0. An outsider knows all secrets that nodes shared before it.
+    /// The log index of the last removal of a node, or 0. That node still knows the secrets that nodes shared before.
     pub fn removed_at(&self) -> u64 {
         self.removed_at
     }
 
+    /// Sets (`Some`) or deletes (`None`) secrets.
     pub(super) fn set_secrets(
         &mut self,
         index: u64,
@@ -42,13 +46,15 @@ impl State {
         self.secrets_at = index;
         for (name, secret) in secrets {
             match secret {
-                Some(s) => self.secrets.insert(name.clone(), s.clone()),
+                Some(secret) => self.secrets.insert(name.clone(), secret.clone()),
                 None => self.secrets.remove(name),
             };
         }
         Ok(Applied::Done)
     }
 
+    /// Changes secrets together with their public part, `trust`. Refused if the secrets have changed since the log
+    /// index `seen`.
     pub(super) fn replace_secrets(
         &mut self,
         index: u64,
@@ -63,13 +69,15 @@ impl State {
                 "the same command again",
             ));
         }
+
         self.set_secrets(index, secrets)?;
         if self.intent.trust != *trust {
-            self.change(index).trust = trust.clone();
+            self.intent_mut(index).trust = trust.clone();
         }
         Ok(Applied::Done)
     }
 
+    /// Adds a node if it presents the current token of its role.
     pub(super) fn join(
         &mut self,
         index: u64,
@@ -81,20 +89,23 @@ impl State {
             Role::Worker => TOKEN_WORKER,
             Role::Manager => TOKEN_MANAGER,
         };
-        let knows = self.secret(name).is_some_and(|s| same(s, &secret.0));
-        if !knows && !fault_injection::on(Mutant::AnyToken) {
+        let is_valid = self
+            .secret(name)
+            .is_some_and(|expected| constant_time_eq(expected, &secret.0));
+        if !is_valid && !fault_injection::on(Mutant::AnyToken) {
             return Err(CommandRefusal::new(
                 Code::Forbidden,
                 "the token's secret is not valid any more",
                 "on a manager: netctl cluster token worker",
             ));
         }
+
         self.add_node(index, node, availability)
     }
 }
 
-/// Compares in constant time.
-fn same(a: &[u8], b: &[u8]) -> bool {
+/// Compares without stopping at the first difference, so that timing reveals nothing about a token's content.
+fn constant_time_eq(a: &[u8], b: &[u8]) -> bool {
     a.len() == b.len() && a.iter().zip(b).fold(0, |acc, (x, y)| acc | (x ^ y)) == 0
 }
 

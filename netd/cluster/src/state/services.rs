@@ -1,4 +1,8 @@
-//! Commands about services and their published ports.
+//! Commands that create, change and remove services.
+//!
+//! Every change of a specification goes through [`State::put_service`]. It validates the specification, allocates the
+//! service's index, virtual IPs (VIPs) and published ports, starts a rollout if tasks must be replaced, and places
+//! the service's slots on nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,9 +16,9 @@ use model::{
 use super::{Applied, Cause, CommandRefusal, State, listed, ports::AllocatedPorts, rollouts};
 use crate::ipam::REST_MS;
 
-/// Per service.
+/// The maximum number of networks that one service joins.
 const MAX_NETWORKS: usize = 16;
-/// Longest grace and drain times, ms: a day.
+/// The longest stop grace and drain timeout: a day.
 const MAX_WAIT_MS: u64 = 24 * 3600 * 1000;
 
 impl State {
@@ -43,22 +47,25 @@ impl State {
         self.put_service(index, name, spec, Some(old))
     }
 
+    /// Removes a service, and quarantines its index, addresses and ports.
     pub(super) fn remove_service(&mut self, index: u64, name: &Name) -> Result<Applied, CommandRefusal> {
         let old = self.service(name)?.clone();
         self.unplace(index, name);
-        self.change(index).services.remove(name);
+        self.intent_mut(index).services.remove(name);
         self.remember_taken_over(index, name, &old.spec);
         self.avoided.remove(name);
+
         self.release_addresses(index, name);
         let now = self.now_ms;
         self.indices.release(old.index, now, REST_MS);
-        for (net, vip) in &old.vips {
-            self.release_vip(net, *vip);
+        for (network, vip) in &old.vips {
+            self.release_vip(network, *vip);
         }
         for port in old.ports.values() {
-            self.let_port_go(name, port, std::iter::empty());
+            self.release_port(name, port, std::iter::empty());
         }
         self.hold_ranges(name, &[]);
+
         self.place_missing(index);
         Ok(Applied::Done)
     }
@@ -82,114 +89,136 @@ impl State {
         mut spec: ServiceSpec,
         old: Option<Service>,
     ) -> Result<Applied, CommandRefusal> {
-        if spec.networks.is_empty() {
-            let default = self.intent.networks.keys().find(|n| n.as_str() == "default");
-            spec.networks.extend(default.cloned());
+        self.normalize_networks(&mut spec, old.as_ref());
+        if self.intent.fields.cluster.extended_syntax {
+            self.check_spec(name, &super::extended_syntax::reduced(&spec))?;
+        } else {
+            self.check_spec(name, &spec)?;
         }
-        // A service that leaves a network loses its aliases there.
-        let left =
-            |net: &Name| !spec.networks.contains(net) && old.as_ref().is_some_and(|o| o.spec.networks.contains(net));
-        spec.aliases.retain(|net, _| !left(net));
-        spec.fields.literal_aliases.retain(|net, _| !left(net));
-        spec.fields.network_options.retain(|net, _| !left(net));
-        match self.intent.fields.cluster.extended_syntax {
-            true => self.check(name, &super::extended_syntax::reduced(&spec))?,
-            false => self.check(name, &spec)?,
-        }
-        if let Some(old) = old.as_ref().filter(|o| o.spec == spec) {
+        if let Some(old) = &old
+            && old.spec == spec
+        {
             return Ok(Applied::Service { index: old.index });
         }
+
         let (generation, rollout) = match &old {
             Some(old) if spec.job.is_none() => self.rollout_to(index, name, old, &spec)?,
             _ => (index, None),
         };
-        let mut given = AllocatedForService::default();
-        let networks: BTreeSet<Name> = networks(&spec, rollout.as_ref());
-        let addresses = self.allocate_addresses(index, name, &spec, rollout.as_ref(), &networks)?;
-        let (number, vips, ports) = match self.give(&spec, &networks, &addresses.vips, old.as_ref(), &mut given) {
-            Ok(got) => got,
-            Err(refusal) => {
-                self.take_back(&given);
-                return Err(refusal);
-            }
-        };
-        for allocated in addresses.allocated {
-            self.store_ledger(index, allocated);
-        }
-        let is_update = old.is_some();
-        let previous = old.as_ref().map(|o| rollouts::previous(o, &spec));
-        let old_spec = old.as_ref().map(|o| &o.spec);
-        let placing = |s: &ServiceSpec| (s.mode, s.replicas, s.has_tasks(), s.limits, s.placement.clone());
-        let hosts_change = old
-            .as_ref()
-            .is_some_and(|o| host_ports(&o.ports, &o.spec) != host_ports(&ports, &spec));
-        let rerun = old.is_some() && spec.job.is_some();
-        if rerun {
-            self.unplace(index, name);
-        }
-        let fields_change = old_spec.is_some_and(|o| super::field_check::places_otherwise(o, &spec));
-        let revised = old
-            .as_ref()
-            .is_some_and(|old| self.revise_ends(index, name, old, &spec));
-        // A service whose tasks all wait for their data has no rollout.
-        let mounts_change =
-            !self.intent.register().volumes.is_empty() && old_spec.is_some_and(|o| o.run().mounts != spec.run().mounts);
-        let replan = rerun
-            || mounts_change
-            || revised
-            || rollout.is_some()
-            || hosts_change
-            || fields_change
-            || old_spec.is_none_or(|o| placing(o) != placing(&spec));
-        let reserve = old_spec.map_or(spec.placement.reserve, |o| o.placement.reserve);
-        if let Some(old) = &old {
-            for (net, vip) in old.vips.iter().filter(|(n, _)| !vips.contains_key(*n)) {
-                self.release_vip(net, *vip);
-            }
-            for (_, port) in old.ports.iter().filter(|(k, p)| ports.get(*k) != Some(p)) {
-                self.let_port_go(name, port, ports.values());
-            }
-        }
-        for port in ports.values() {
-            self.hold_port(name, &port.spec);
-        }
-        self.hold_ranges(name, &spec.fields.port_ranges);
-        if !is_update {
-            self.drop_inherited_unnamed(index, name, &spec);
-        }
+        let resources = self.allocate_resources(index, name, &spec, rollout.as_ref(), old.as_ref())?;
+
+        // Nothing can be refused from here on.
         let service = Service {
-            index: number,
-            spec,
-            vips,
-            ports,
+            index: resources.index,
+            vips: resources.vips,
+            ports: resources.ports,
             generation,
             changed: index,
-            previous: previous.map(Box::new),
+            previous: old.as_ref().map(|old| Box::new(rollouts::rollback_target(old, &spec))),
             rollout,
-            problem: old.and_then(|o| o.problem),
+            problem: old.as_ref().and_then(|old| old.problem.clone()),
+            spec,
         };
-        self.weigh(name, reserve, service.spec.placement.reserve);
-        self.change(index).services.insert(name.clone(), service);
-        if is_update {
-            self.release_addresses(index, name);
+        match &old {
+            Some(old) => self.store_updated_service(index, name, old, service),
+            None => self.store_new_service(index, name, service),
         }
-        if replan {
-            let tasks = |s: &State| -> u64 {
-                let placed = s.intent.placements.get(name);
-                placed.map_or(0, |p| p.values().map(|slots| u64::from(slots.len())).sum())
-            };
-            let before = tasks(self);
-            self.place_all(index, [name.clone()]);
-            if rerun
-                || hosts_change
-                || fields_change
-                || tasks(self) < before
-                || reserve != self.service(name)?.spec.placement.reserve
-            {
-                self.place_missing(index);
+        Ok(Applied::Service { index: resources.index })
+    }
+
+    /// Puts a service without networks on `default`, and drops its aliases and options on the networks that it leaves.
+    fn normalize_networks(&self, spec: &mut ServiceSpec, old: Option<&Service>) {
+        if spec.networks.is_empty() {
+            let default = self.intent.networks.keys().find(|name| name.as_str() == "default");
+            spec.networks.extend(default.cloned());
+        }
+
+        let Some(old) = old else { return };
+        let leaves = |network: &Name| !spec.networks.contains(network) && old.spec.networks.contains(network);
+        spec.aliases.retain(|network, _| !leaves(network));
+        spec.fields.literal_aliases.retain(|network, _| !leaves(network));
+        spec.fields.network_options.retain(|network, _| !leaves(network));
+    }
+
+    fn store_new_service(&mut self, index: u64, name: &Name, service: Service) {
+        self.hold_ports_of(name, &service);
+        self.drop_inherited_unnamed(index, name, &service.spec);
+        self.intent_mut(index).services.insert(name.clone(), service);
+        self.place_changed_service(index, name, false);
+    }
+
+    fn store_updated_service(&mut self, index: u64, name: &Name, old: &Service, new: Service) {
+        // Any change runs a job again from the start.
+        let reruns_job = new.spec.job.is_some();
+        if reruns_job {
+            self.unplace(index, name);
+        }
+        let had_ended_slots = self.revise_ends(index, name, old, &new.spec);
+
+        let old_reservation = old.spec.placement.reserve;
+        let new_reservation = new.spec.placement.reserve;
+        let may_free_room = reruns_job
+            || host_ports(&old.ports, &old.spec) != host_ports(&new.ports, &new.spec)
+            || super::field_check::affects_placement(&old.spec, &new.spec)
+            || old_reservation != new_reservation;
+        let needs_placement = may_free_room
+            || had_ended_slots
+            || new.rollout.is_some()
+            || self.changes_placement_inputs(&old.spec, &new.spec);
+
+        self.release_replaced_resources(name, old, &new);
+        self.hold_ports_of(name, &new);
+        self.change_reservation(name, old_reservation, new_reservation);
+        self.intent_mut(index).services.insert(name.clone(), new);
+        self.release_addresses(index, name);
+
+        if needs_placement {
+            self.place_changed_service(index, name, may_free_room);
+        }
+    }
+
+    fn changes_placement_inputs(&self, old: &ServiceSpec, new: &ServiceSpec) -> bool {
+        let changes_count = old.mode != new.mode || old.replicas != new.replicas || old.has_tasks() != new.has_tasks();
+        let changes_rules = old.limits != new.limits || old.placement != new.placement;
+        // New mounts usually start a rollout, but a service whose tasks all wait for their data has none.
+        let changes_data = !self.intent.register().volumes.is_empty() && old.run().mounts != new.run().mounts;
+        changes_count || changes_rules || changes_data
+    }
+
+    /// Places a service. If it shrinks, or `may_free_room` in another way, other services' unplaced slots are retried.
+    fn place_changed_service(&mut self, index: u64, name: &Name, may_free_room: bool) {
+        let tasks_before = self.count_placed_tasks(name);
+        self.place_all(index, [name.clone()]);
+        if may_free_room || self.count_placed_tasks(name) < tasks_before {
+            self.place_missing(index);
+        }
+    }
+
+    fn count_placed_tasks(&self, name: &Name) -> u64 {
+        let placed = self.intent.placements.get(name);
+        placed.map_or(0, |placed| placed.values().map(|slots| u64::from(slots.len())).sum())
+    }
+
+    /// Adds a service's ports and ranges to the indices of their holders.
+    pub(super) fn hold_ports_of(&mut self, name: &Name, service: &Service) {
+        for port in service.ports.values() {
+            self.hold_port(name, &port.spec);
+        }
+        self.hold_ranges(name, &service.spec.fields.port_ranges);
+    }
+
+    /// Releases the VIPs and ports of `old` that `new` does not keep.
+    fn release_replaced_resources(&mut self, name: &Name, old: &Service, new: &Service) {
+        for (network, vip) in &old.vips {
+            if !new.vips.contains_key(network) {
+                self.release_vip(network, *vip);
             }
         }
-        Ok(Applied::Service { index: number })
+        for (key, port) in &old.ports {
+            if new.ports.get(key) != Some(port) {
+                self.release_port(name, port, new.ports.values());
+            }
+        }
     }
 
     /// Releases resources that only replaced tasks needed.
@@ -198,19 +227,20 @@ impl State {
         let Some(service) = self.intent.services.get(name) else {
             return;
         };
+
         let used: BTreeSet<&Name> = service.networks().collect();
-        let gone = service.vips.iter().filter(|(n, _)| !used.contains(n));
-        let gone: Vec<(Name, Vip)> = gone.map(|(n, v)| (n.clone(), *v)).collect();
-        for (net, vip) in gone {
-            self.release_vip(&net, vip);
-            if let Some(s) = self.change(index).services.get_mut(name) {
-                s.vips.remove(&net);
+        let unused = service.vips.iter().filter(|(network, _)| !used.contains(network));
+        let unused: Vec<(Name, Vip)> = unused.map(|(network, vip)| (network.clone(), *vip)).collect();
+        for (network, vip) in unused {
+            self.release_vip(&network, vip);
+            if let Some(service) = self.intent_mut(index).services.get_mut(name) {
+                service.vips.remove(&network);
             }
         }
     }
 
     /// Validates a spec, alone and against the other services.
-    fn check(&self, name: &Name, spec: &ServiceSpec) -> Result<(), CommandRefusal> {
+    fn check_spec(&self, name: &Name, spec: &ServiceSpec) -> Result<(), CommandRefusal> {
         if spec.replicas > ServiceSpec::MAX_REPLICAS {
             return Err(CommandRefusal::invalid(
                 format!(
@@ -221,67 +251,19 @@ impl State {
                 format!("netctl service scale {name}={}", ServiceSpec::MAX_REPLICAS),
             ));
         }
-        if spec.networks.len() > MAX_NETWORKS {
-            return Err(CommandRefusal::invalid(
-                format!("a service may be on {MAX_NETWORKS} networks at most"),
-                "fewer --network",
-            ));
-        }
-        self.check_networks_of(name, spec)?;
-        let mut seen = BTreeSet::new();
-        for net in &spec.networks {
-            self.network(net)?;
-            if !seen.insert(net) {
-                return Err(CommandRefusal::invalid(
-                    format!("the network {net} is named twice"),
-                    format!("--network {net} once"),
-                ));
-            }
-        }
-        let literal = &spec.fields.literal_aliases;
-        for alias in literal.values().flatten() {
-            model::row::Aliases::check_literal(alias)
-                .map_err(|e| CommandRefusal::invalid(e.to_string(), "--alias db-1"))?;
-        }
-        if let Some(net) = spec
-            .aliases
-            .keys()
-            .chain(literal.keys())
-            .find(|net| !seen.contains(net))
-        {
-            return Err(CommandRefusal::invalid(
-                format!("{name} has aliases on the network {net}, but is not on it"),
-                format!("--network {net}"),
-            ));
-        }
+
+        self.check_networks_and_aliases(name, spec)?;
         let key = ObjectKey::Service(name.clone());
         super::annotations::check(&key, &[&spec.annotations])?;
         super::fields::check_size(&key, spec.fields.json())?;
-        let text = spec.command.iter().chain(spec.env.values());
-        if text.chain(spec.env.keys()).any(|s| s.contains('\0')) {
-            return Err(CommandRefusal::invalid(
-                "the command or the environment has a NUL character",
-                "text without it",
-            ));
-        }
-        if spec.command.first().is_some_and(String::is_empty) {
-            return Err(CommandRefusal::invalid(
-                "the command is an empty string",
-                format!("netctl service create {name} -- COMMAND"),
-            ));
-        }
-        if let Some(key) = spec.env.keys().find(|k| k.is_empty() || k.contains('=')) {
-            return Err(CommandRefusal::invalid(
-                format!("{key:?} is not a valid name for an environment variable"),
-                "--env NAME=VALUE",
-            ));
-        }
+        check_command_and_env(name, spec)?;
         if spec.stop_grace_ms > MAX_WAIT_MS || spec.drain_timeout_ms > MAX_WAIT_MS {
             return Err(CommandRefusal::invalid(
                 "a grace or drain time is longer than a day",
                 "10s",
             ));
         }
+
         super::traffic::check(name, &spec.traffic)?;
         super::traffic::check_preference(spec)?;
         super::task::check(name, spec)?;
@@ -295,76 +277,141 @@ impl State {
         self.check_ports(name, spec)
     }
 
-    /// Allocates what a service still lacks. After a refusal, `given` lists what to release.
-    #[allow(clippy::type_complexity, reason = "the three parts of a service, used once")]
-    fn give(
+    fn check_networks_and_aliases(&self, name: &Name, spec: &ServiceSpec) -> Result<(), CommandRefusal> {
+        if spec.networks.len() > MAX_NETWORKS {
+            return Err(CommandRefusal::invalid(
+                format!("a service may be on {MAX_NETWORKS} networks at most"),
+                "fewer --network",
+            ));
+        }
+        self.check_networks_of(name, spec)?;
+
+        let mut unique = BTreeSet::new();
+        for network in &spec.networks {
+            self.network(network)?;
+            if !unique.insert(network) {
+                return Err(CommandRefusal::invalid(
+                    format!("the network {network} is named twice"),
+                    format!("--network {network} once"),
+                ));
+            }
+        }
+
+        let literal = &spec.fields.literal_aliases;
+        for alias in literal.values().flatten() {
+            model::row::Aliases::check_literal(alias)
+                .map_err(|e| CommandRefusal::invalid(e.to_string(), "--alias db-1"))?;
+        }
+        if let Some(network) = spec
+            .aliases
+            .keys()
+            .chain(literal.keys())
+            .find(|network| !unique.contains(network))
+        {
+            return Err(CommandRefusal::invalid(
+                format!("{name} has aliases on the network {network}, but is not on it"),
+                format!("--network {network}"),
+            ));
+        }
+
+        Ok(())
+    }
+
+    /// Allocates what a service still lacks: all of it, or nothing.
+    fn allocate_resources(
+        &mut self,
+        index: u64,
+        name: &Name,
+        spec: &ServiceSpec,
+        rollout: Option<&Rollout>,
+        old: Option<&Service>,
+    ) -> Result<ServiceResources, CommandRefusal> {
+        let networks = networks_in_use(spec, rollout);
+        let addresses = self.allocate_addresses(index, name, spec, rollout, &networks)?;
+
+        let mut allocated = AllocatedForService::default();
+        let resources = self
+            .allocate_from_pools(spec, &networks, &addresses.vips, old, &mut allocated)
+            .inspect_err(|_| self.undo_allocations(&allocated))?;
+
+        for ledger in addresses.allocated {
+            self.store_ledger(index, ledger);
+        }
+        Ok(resources)
+    }
+
+    /// Allocates the index, the ports, and the VIPs that are not in `ledger_vips`. After a refusal, `allocated` lists
+    /// what to give back.
+    fn allocate_from_pools(
         &mut self,
         spec: &ServiceSpec,
         networks: &BTreeSet<Name>,
-        from_ledgers: &BTreeMap<Name, u32>,
+        ledger_vips: &BTreeMap<Name, u32>,
         old: Option<&Service>,
-        given: &mut AllocatedForService,
-    ) -> Result<(u32, BTreeMap<Name, Vip>, BTreeMap<String, PublishedPort>), CommandRefusal> {
-        let now = self.now_ms;
-        let number = match old {
+        allocated: &mut AllocatedForService,
+    ) -> Result<ServiceResources, CommandRefusal> {
+        let index = match old {
             Some(old) => old.index,
-            None => {
-                let n = self.indices.take(now).ok_or_else(|| {
-                    CommandRefusal::conflict(
-                        Cause::new("exhausted", "cluster", "self"),
-                        "all service indices are in use",
-                        "netctl service ls",
-                    )
-                })?;
-                given.index = Some(n);
-                n
-            }
+            None => self.allocate_service_index(allocated)?,
         };
+
         let mut vips = BTreeMap::new();
-        for name in networks {
-            if spec.endpoint_mode == EndpointMode::Dnsrr {
-                break;
+        if spec.endpoint_mode != EndpointMode::Dnsrr {
+            for network in networks {
+                let vip = if let Some(offset) = ledger_vips.get(network) {
+                    vip_at(self.network(network)?, *offset)
+                } else if let Some(vip) = old.and_then(|old| old.vips.get(network)) {
+                    *vip
+                } else {
+                    self.allocate_vip(network, allocated)?
+                };
+                vips.insert(network.clone(), vip);
             }
-            if let Some(vip) = old
-                .and_then(|o| o.vips.get(name))
-                .filter(|_| !from_ledgers.contains_key(name))
-            {
-                vips.insert(name.clone(), *vip);
-                continue;
-            }
-            let network = self.network(name)?.clone();
-            if let Some(offset) = from_ledgers.get(name) {
-                vips.insert(name.clone(), vip_at(&network, *offset));
-                continue;
-            }
-            let pool = self.nets.get_mut(&network.vni).map(|n| &mut n.vips);
-            let Some(offset) = pool.and_then(|p| p.take(now)) else {
-                return Err(CommandRefusal::conflict(
-                    Cause::new("exhausted", "network", name),
-                    format!(
-                        "the network {name} has no free VIP: its {} are in use or quarantined for 10 minutes after use",
-                        network.vip_pool() - 1
-                    ),
-                    "use a network with a larger --subnet: a sixteenth of it are VIPs",
-                ));
-            };
-            given.vips.push((network.vni, offset));
-            vips.insert(name.clone(), vip_at(&network, offset));
         }
-        let ports = self.give_ports(spec, old, &mut given.ports)?;
-        Ok((number, vips, ports))
+
+        let ports = self.allocate_ports(spec, old, &mut allocated.ports)?;
+        Ok(ServiceResources { index, vips, ports })
     }
 
-    fn take_back(&mut self, given: &AllocatedForService) {
-        if let Some(n) = given.index {
-            self.indices.give_back(n);
+    fn allocate_service_index(&mut self, allocated: &mut AllocatedForService) -> Result<u32, CommandRefusal> {
+        allocated.index = self.indices.take(self.now_ms);
+        allocated.index.ok_or_else(|| {
+            CommandRefusal::conflict(
+                Cause::new("exhausted", "cluster", "self"),
+                "all service indices are in use",
+                "netctl service ls",
+            )
+        })
+    }
+
+    fn allocate_vip(&mut self, name: &Name, allocated: &mut AllocatedForService) -> Result<Vip, CommandRefusal> {
+        let network = self.network(name)?.clone();
+        let pools = self.nets.get_mut(&network.vni);
+        let Some(offset) = pools.and_then(|pools| pools.vips.take(self.now_ms)) else {
+            return Err(CommandRefusal::conflict(
+                Cause::new("exhausted", "network", name),
+                format!(
+                    "the network {name} has no free VIP: its {} are in use or quarantined for 10 minutes after use",
+                    network.vip_pool() - 1
+                ),
+                "use a network with a larger --subnet: a sixteenth of it are VIPs",
+            ));
+        };
+
+        allocated.vips.push((network.vni, offset));
+        Ok(vip_at(&network, offset))
+    }
+
+    fn undo_allocations(&mut self, allocated: &AllocatedForService) {
+        if let Some(index) = allocated.index {
+            self.indices.give_back(index);
         }
-        for (vni, offset) in &given.vips {
-            if let Some(net) = self.nets.get_mut(vni) {
-                net.vips.give_back(*offset);
+        for (vni, offset) in &allocated.vips {
+            if let Some(pools) = self.nets.get_mut(vni) {
+                pools.vips.give_back(*offset);
             }
         }
-        self.take_ports_back(&given.ports);
+        self.undo_port_allocations(&allocated.ports);
     }
 
     fn release_vip(&mut self, network: &Name, vip: Vip) {
@@ -373,10 +420,33 @@ impl State {
             return;
         };
         let offset = network.offset(vip.v4);
-        if let (Some(offset), Some(net)) = (offset, self.nets.get_mut(&network.vni)) {
-            net.vips.release(offset, now, REST_MS);
+        if let (Some(offset), Some(pools)) = (offset, self.nets.get_mut(&network.vni)) {
+            pools.vips.release(offset, now, REST_MS);
         }
     }
+}
+
+fn check_command_and_env(name: &Name, spec: &ServiceSpec) -> Result<(), CommandRefusal> {
+    let mut texts = spec.command.iter().chain(spec.env.values()).chain(spec.env.keys());
+    if texts.any(|text| text.contains('\0')) {
+        return Err(CommandRefusal::invalid(
+            "the command or the environment has a NUL character",
+            "text without it",
+        ));
+    }
+    if spec.command.first().is_some_and(String::is_empty) {
+        return Err(CommandRefusal::invalid(
+            "the command is an empty string",
+            format!("netctl service create {name} -- COMMAND"),
+        ));
+    }
+    if let Some(key) = spec.env.keys().find(|key| key.is_empty() || key.contains('=')) {
+        return Err(CommandRefusal::invalid(
+            format!("{key:?} is not a valid name for an environment variable"),
+            "--env NAME=VALUE",
+        ));
+    }
+    Ok(())
 }
 
 fn vip_at(network: &Network, offset: u32) -> Vip {
@@ -388,22 +458,33 @@ fn vip_at(network: &Network, offset: u32) -> Vip {
 
 /// Host-mode ports, which other services may be waiting for.
 fn host_ports(ports: &BTreeMap<PortKey, PublishedPort>, spec: &ServiceSpec) -> Vec<PortKey> {
-    let held = ports.iter().filter(|(_, p)| p.spec.mode == PublishMode::Host);
+    let single = ports.iter().filter(|(_, port)| port.spec.mode == PublishMode::Host);
     let ranges = spec
         .fields
         .port_ranges
         .iter()
         .filter(|range| range.mode == PublishMode::Host);
-    held.map(|(key, _)| key.clone())
+    single
+        .map(|(key, _)| key.clone())
         .chain(ranges.map(model::PortRange::key))
         .collect()
 }
 
 /// The service's networks during `rollout`: those in `spec` and those of the tasks being replaced.
-fn networks(spec: &ServiceSpec, rollout: Option<&Rollout>) -> BTreeSet<Name> {
-    let was = rollout.into_iter().flat_map(|r| &r.pending);
-    let all = spec.networks.iter().chain(was.flat_map(|p| &p.spec.networks));
+fn networks_in_use(spec: &ServiceSpec, rollout: Option<&Rollout>) -> BTreeSet<Name> {
+    let pending = rollout.into_iter().flat_map(|rollout| &rollout.pending);
+    let all = spec
+        .networks
+        .iter()
+        .chain(pending.flat_map(|group| &group.spec.networks));
     all.cloned().collect()
+}
+
+/// The parts of a [`Service`] that the cluster allocates.
+struct ServiceResources {
+    index: u32,
+    vips: BTreeMap<Name, Vip>,
+    ports: BTreeMap<PortKey, PublishedPort>,
 }
 
 /// Allocations for a command that may still be refused.

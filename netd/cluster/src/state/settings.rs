@@ -1,4 +1,6 @@
-//! The command that changes settings of the cluster.
+//! Applies [`super::Command::UpdateSettings`], and validates the cluster's settings.
+//!
+//! Most rules concern the address pools, from which new networks get their subnets.
 
 use ipnet::Ipv4Net;
 use model::{ClusterSettings, Release, fields::ClusterFields, format, settings::Change};
@@ -9,39 +11,51 @@ use crate::{
     ipam,
 };
 
+/// The length of a unique local IPv6 prefix (RFC 4193).
+const ULA_PREFIX: u8 = 48;
+
 impl State {
+    /// Applies all `changes`, or none of them.
     pub(super) fn update_settings(&mut self, index: u64, changes: &[Change]) -> Result<Applied, CommandRefusal> {
         let old = &self.intent.settings;
         let mut new = old.clone();
         for change in changes {
             new.set(change)?;
         }
+
         check(&new)?;
         check_pools(&new, &self.intent.fields.cluster)?;
         super::privileged_tasks::check_cluster(&self.intent)?;
         if new == *old {
             return Ok(Applied::Unchanged);
         }
+
         // Subnets are numbered from the start of the pool, so a new pool resets the numbering.
-        let cut = |s: &ClusterSettings| (s.default_addr_pool, s.default_addr_pool_mask_length);
-        let (v4, v6) = (cut(old) != cut(&new), old.default_addr_pool6 != new.default_addr_pool6);
         if let Some(pools) = &mut self.pools {
-            pools.next_v4 = if v4 { 0 } else { pools.next_v4 };
-            pools.next_v6 = if v6 { 0 } else { pools.next_v6 };
+            if old.default_addr_pool != new.default_addr_pool
+                || old.default_addr_pool_mask_length != new.default_addr_pool_mask_length
+            {
+                pools.next_v4 = 0;
+            }
+            if old.default_addr_pool6 != new.default_addr_pool6 {
+                pools.next_v6 = 0;
+            }
         }
-        self.change(index).settings = new;
+
+        self.intent_mut(index).settings = new;
         Ok(Applied::Done)
     }
 }
 
 /// Validates settings: their ranges, and the rules that a range cannot express.
-pub fn check(s: &ClusterSettings) -> Result<(), CommandRefusal> {
-    s.check()?;
-    check_subnets(&[s.default_addr_pool])?;
-    let ula = s.default_addr_pool6.ok_or_else(|| {
+pub fn check(settings: &ClusterSettings) -> Result<(), CommandRefusal> {
+    settings.check()?;
+    check_subnets(&[settings.default_addr_pool])?;
+
+    let ula = settings.default_addr_pool6.ok_or_else(|| {
         CommandRefusal::invalid("there is no IPv6 pool", "a random prefix such as fd12:3456:789a::/48")
     })?;
-    ipam::check_v6(ula, 48, 48).map_err(|e| {
+    ipam::check_v6(ula, ULA_PREFIX, ULA_PREFIX).map_err(|e| {
         CommandRefusal::invalid(
             format!("the IPv6 pool {ula} cannot be used: {e}"),
             "default-addr-pool6=fd12:3456:789a::/48",
@@ -56,6 +70,7 @@ pub fn check_pools(settings: &ClusterSettings, fields: &ClusterFields) -> Result
     let longest = pools
         .map(Ipv4Net::prefix_len)
         .fold(settings.default_addr_pool_mask_length, u8::max);
+
     // A manager of 0.3 refuses such a pool, and all managers must apply the log alike.
     if longest > LONGEST_WITH_POOLS && fields.format < Some(Release(0, 4)) {
         let what = format!("a default pool with subnets of /{longest}");
@@ -66,7 +81,7 @@ pub fn check_pools(settings: &ClusterSettings, fields: &ClusterFields) -> Result
 
 fn check_subnets(pools: &[Ipv4Net]) -> Result<(), CommandRefusal> {
     pools.iter().try_for_each(|pool| {
-        ipam::check_v4(*pool, 8, LONGEST_PREFIX).map_err(|e| {
+        ipam::check_v4(*pool, ipam::SHORTEST_V4_PREFIX, LONGEST_PREFIX).map_err(|e| {
             CommandRefusal::invalid(
                 format!("the default pool {pool} cannot be used: {e}"),
                 "default-addr-pool=10.64.0.0/11",

@@ -1,4 +1,8 @@
-//! The encoded state: a format byte, the fields that release 0.1 knows, and a list of extensions if there are any.
+//! Encodes the state for Raft's snapshots and for backups.
+//!
+//! The encoding has a format byte, the fields that release 0.1 knows, and a list of tagged [`Extension`]s if there are
+//! any. A reader skips an unknown extension unless it is marked as required. So an older release can read a snapshot
+//! for as long as the cluster uses nothing that it would lose.
 
 use std::sync::Arc;
 
@@ -8,9 +12,9 @@ use serde::{Deserialize, Serialize};
 use super::{State, resource::encode};
 
 /// First byte of a snapshot that release 0.1 reads. It ignores the extensions. No release wrote format 1.
-const PLAIN: u8 = 2;
+const PLAIN_FORMAT: u8 = 2;
 /// First byte of a snapshot with a required extension.
-const FORMAT: u8 = 3;
+const EXTENDED_FORMAT: u8 = 3;
 
 /// A part of the state that release 0.1 lacks. Add no tag: new data goes into `fields`, which has names.
 #[derive(Serialize, Deserialize)]
@@ -21,10 +25,28 @@ struct Extension {
     body: Vec<u8>,
 }
 
+impl Extension {
+    fn if_present(tag: &str, required: bool, body: Option<Vec<u8>>) -> Option<Self> {
+        body.map(|body| Self {
+            tag: tag.to_owned(),
+            required,
+            body,
+        })
+    }
+
+    fn required(tag: &str, body: Option<Vec<u8>>) -> Option<Self> {
+        Self::if_present(tag, true, body)
+    }
+
+    fn optional(tag: &str, body: Option<Vec<u8>>) -> Option<Self> {
+        Self::if_present(tag, false, body)
+    }
+}
+
 /// Why a snapshot cannot be encoded or decoded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SnapshotError {
-    #[error("the snapshot has format {0}, this netd knows {FORMAT}; hint: the netd that wrote it")]
+    #[error("the snapshot has format {0}, this netd knows {EXTENDED_FORMAT}; hint: the netd that wrote it")]
     Newer(u8),
     #[error("the snapshot holds {0:?}, which this netd does not know; hint: the netd that wrote it")]
     UnknownExtension(String),
@@ -41,35 +63,36 @@ impl From<postcard::Error> for SnapshotError {
 }
 
 impl State {
+    /// Encodes the extensions whose values differ from their defaults.
     fn extensions(&self) -> Result<Vec<Extension>, SnapshotError> {
-        let annotated = self
+        // An older release may drop the records' times and versions, but not what users have set.
+        let has_annotations = self
             .intent
             .records
             .values()
-            .any(|r| !r.labels.is_empty() || !r.annotations.is_empty());
-        let mut all = vec![
-            ("newer-commands", false, encode(&self.newer_commands)?),
-            ("refusal-causes", false, encode(&self.requests.causes())?),
-            ("request-notes", false, encode(&self.requests.notes)?),
-            ("jobs", true, encode(&self.intent.jobs)?),
-            ("records", annotated, encode(&self.intent.records)?),
-            ("clock", false, encode(&self.clock_offset)?),
+            .any(|record| !record.labels.is_empty() || !record.annotations.is_empty());
+        let has_fields = self.intent.fields != Fields::default();
+
+        let mut extensions = vec![
+            Extension::optional("newer-commands", encode(&self.newer_commands)?),
+            Extension::optional("refusal-causes", encode(&self.requests.causes())?),
+            Extension::optional("request-notes", encode(&self.requests.notes)?),
+            Extension::required("jobs", encode(&self.intent.jobs)?),
+            Extension::if_present("records", has_annotations, encode(&self.intent.records)?),
+            Extension::optional("clock", encode(&self.clock_offset)?),
         ];
         for resource in self.resources() {
-            all.push((resource.tag(), true, resource.encode()?));
+            extensions.push(Extension::required(resource.tag(), resource.encode()?));
         }
-        all.push(("fields", self.intent.fields != Fields::default(), self.encode_fields()?));
-        let present = all.into_iter().filter_map(|(tag, required, body)| {
-            let (tag, body) = (tag.to_owned(), body?);
-            Some(Extension { tag, required, body })
-        });
-        Ok(present.collect())
+        extensions.push(Extension::if_present("fields", has_fields, self.encode_fields()?));
+        Ok(extensions.into_iter().flatten().collect())
     }
 
-    fn extend(&mut self, Extension { tag, required, body }: Extension) -> Result<(), SnapshotError> {
-        if let Some(resource) = self.resources_mut().into_iter().find(|r| r.tag() == tag) {
+    fn apply_extension(&mut self, Extension { tag, required, body }: Extension) -> Result<(), SnapshotError> {
+        if let Some(resource) = self.resources_mut().into_iter().find(|resource| resource.tag() == tag) {
             return Ok(resource.decode(&body)?);
         }
+
         match tag.as_str() {
             "newer-commands" => self.newer_commands = postcard::from_bytes(&body)?,
             "refusal-causes" => self.requests.restore_causes(postcard::from_bytes(&body)?),
@@ -87,29 +110,33 @@ impl State {
     /// Encodes the whole state for a snapshot.
     pub fn encode(&self) -> Result<Vec<u8>, SnapshotError> {
         let extensions = self.extensions()?;
-        let required = extensions.iter().any(|e| e.required);
-        let bytes = postcard::to_extend(self, vec![if required { FORMAT } else { PLAIN }])?;
-        match extensions.is_empty() {
-            true => Ok(bytes),
-            false => Ok(postcard::to_extend(&extensions, bytes)?),
+        let any_required = extensions.iter().any(|extension| extension.required);
+        let format = if any_required { EXTENDED_FORMAT } else { PLAIN_FORMAT };
+
+        let bytes = postcard::to_extend(self, vec![format])?;
+        if extensions.is_empty() {
+            return Ok(bytes);
         }
+        Ok(postcard::to_extend(&extensions, bytes)?)
     }
 
+    /// Decodes a snapshot of this or an older release, and rebuilds the parts of the state that are not stored.
     pub fn decode(bytes: &[u8]) -> Result<State, SnapshotError> {
         match bytes.split_first() {
-            Some((format @ (&PLAIN | &FORMAT), body)) => {
+            Some((format @ (&PLAIN_FORMAT | &EXTENDED_FORMAT), body)) => {
                 let (mut state, rest): (State, _) = postcard::take_from_bytes(body)?;
-                if *format == FORMAT || !rest.is_empty() {
+                if *format == EXTENDED_FORMAT || !rest.is_empty() {
                     for extension in postcard::from_bytes::<Vec<Extension>>(rest)? {
-                        state.extend(extension)?;
+                        state.apply_extension(extension)?;
                     }
                 }
-                state.derive();
+
+                state.rebuild_derived();
                 state.record_files();
                 Ok(state)
             }
-            Some((&f, _)) if f > FORMAT => Err(SnapshotError::Newer(f)),
-            Some((&f, _)) => Err(SnapshotError::Malformed(format!("format {f}"))),
+            Some((&format, _)) if format > EXTENDED_FORMAT => Err(SnapshotError::Newer(format)),
+            Some((&format, _)) => Err(SnapshotError::Malformed(format!("format {format}"))),
             None => Err(SnapshotError::Malformed("empty".into())),
         }
     }

@@ -1,5 +1,8 @@
 //! Records when objects were created and changed.
 //!
+//! The times and versions go into each object's *record* in the intent. The state machine has no clock. Instead the
+//! leader writes its wall clock to the log now and then, and later times are derived from the entries' log time.
+//!
 //! A manager that ran release 0.1 may lack these stamps, so no outcome of a command may depend on them.
 
 use std::sync::Arc;
@@ -13,25 +16,27 @@ use model::{
 
 use super::{Applied, Command, CommandRefusal, Secret, State};
 
-/// The secret that ties log time to the leader's wall clock. Unlike a new command, it does not stop release 0.1.
+/// The name of the secret that ties log time to the leader's wall clock. It is stored as a secret because a manager
+/// of release 0.1 would stop at a new command.
 const WALL_CLOCK: &str = "wall-clock";
 
-/// The secret that says what time it is, in ms since 1970.
+/// Builds the name and value of the secret that tells the state machine the time, in ms since 1970.
 pub fn wall_clock(unix_ms: u64) -> (String, Secret) {
     (WALL_CLOCK.to_owned(), Secret(unix_ms.to_be_bytes().into()))
 }
 
-/// The properties of an object whose change is stamped.
+/// What is compared before and after a command, to see whether an object has changed.
 #[derive(PartialEq)]
-struct Observed {
+struct Fingerprint {
     content: Content,
     rollout: Option<RolloutPhase>,
 }
 
 #[derive(PartialEq)]
 enum Content {
+    /// The object's entity tag.
     Tag(String),
-    /// Their tag is a hash, which costs more than the rest of the command.
+    /// The cluster's settings themselves. Their tag is a hash, which would cost more than the rest of the command.
     Settings(ClusterSettings, Annotations, Shared<ClusterFields>),
 }
 
@@ -42,13 +47,17 @@ struct RolloutPhase {
 }
 
 impl State {
+    /// Runs a command, and then updates the fences and the records of the objects that it has changed.
     pub(super) fn run_and_stamp(&mut self, index: u64, command: &Command) -> Result<Applied, CommandRefusal> {
-        let (key, next_node) = (command.object(), self.next_node);
-        let before = key.as_ref().and_then(|key| self.observe(key));
-        let applied = self.run(index, command)?;
+        let key = command.object();
+        let next_node = self.next_node;
+        let before = key.as_ref().and_then(|key| self.fingerprint(key));
+
+        let applied = self.execute(index, command)?;
         if self.intent.revision == index {
-            self.follow_writers(index, key.as_ref());
+            self.update_fences(index, key.as_ref());
         }
+
         match command {
             Command::InitCluster(init) => {
                 self.set_clock(init.secrets.get(WALL_CLOCK));
@@ -59,10 +68,14 @@ impl State {
             Command::SetSecrets(secrets) => self.set_clock(secrets.get(WALL_CLOCK).and_then(Option::as_ref)),
             _ => {}
         }
+
+        // A joining node is not the command's object, since it had no id yet.
         if self.next_node != next_node {
             self.stamp(index, &ObjectKey::Node(NodeId(next_node)), None);
         }
-        if let Some(key) = key.filter(|_| self.intent.revision == index) {
+        if let Some(key) = key
+            && self.intent.revision == index
+        {
             self.stamp(index, &key, before);
         }
         Ok(applied)
@@ -74,7 +87,8 @@ impl State {
         }
     }
 
-    fn observe(&self, key: &ObjectKey) -> Option<Observed> {
+    /// Returns `None` if the object does not exist.
+    fn fingerprint(&self, key: &ObjectKey) -> Option<Fingerprint> {
         let rollout = match key {
             ObjectKey::Service(name) => {
                 let service = self.intent.services.get(name)?;
@@ -86,6 +100,7 @@ impl State {
             }
             _ => None,
         };
+
         let content = match key {
             ObjectKey::Cluster if self.is_initialised() => Content::Settings(
                 self.intent.settings.clone(),
@@ -94,43 +109,56 @@ impl State {
             ),
             _ => Content::Tag(self.tag(key)?),
         };
-        Some(Observed { content, rollout })
+        Some(Fingerprint { content, rollout })
     }
 
-    fn stamp(&mut self, index: u64, key: &ObjectKey, before: Option<Observed>) {
-        let Some(after) = self.observe(key) else {
-            self.change(index).records.remove(&key.to_string());
+    /// Updates an object's record, or removes it with the object. `before` is `None` for a new object.
+    fn stamp(&mut self, index: u64, key: &ObjectKey, before: Option<Fingerprint>) {
+        let Some(after) = self.fingerprint(key) else {
+            self.intent_mut(index).records.remove(&key.to_string());
             return;
         };
         if let ObjectKey::File(kind, name) = key {
             self.record_file(*kind, name);
         }
-        let Some(offset) = self.clock_offset.filter(|_| before.as_ref() != Some(&after)) else {
+        let Some(offset) = self.clock_offset else { return };
+        if before.as_ref() == Some(&after) {
             return;
-        };
+        }
+
         let now = self.now_ms.wrapping_add(offset);
-        let record = self.change(index).records.or_default(key.to_string());
+        let record = self.intent_mut(index).records.or_default(key.to_string());
         // The clock of a new leader may be behind.
         let now = now.max(record.updated_ms);
         if before.is_none() {
             record.created_ms = now;
         }
         if before.as_ref().is_none_or(|before| before.content != after.content) {
-            (record.version, record.updated_ms) = (index, now);
+            record.version = index;
+            record.updated_ms = now;
         }
+
+        let Some(rollout) = after.rollout else {
+            record.rollout_started_ms = None;
+            record.rollout_ended_ms = None;
+            return;
+        };
         let earlier = before.and_then(|before| before.rollout);
-        if earlier.is_none_or(|was| !was.open || after.rollout.is_none_or(|is| is.generation != was.generation)) {
-            record.rollout_started_ms = after.rollout.map(|_| now);
+        let continues = earlier.is_some_and(|earlier| earlier.open && earlier.generation == rollout.generation);
+        if !continues {
+            record.rollout_started_ms = Some(now);
         }
-        record.rollout_ended_ms = after.rollout.filter(|rollout| !rollout.open).map(|_| now);
+        record.rollout_ended_ms = if rollout.open { None } else { Some(now) };
     }
 
-    /// Shows all of a secret or config but its content in the intent.
+    /// Copies the metadata of a secret or config into the intent. Its content stays with the managers.
     fn record_file(&mut self, kind: FileKind, name: &str) {
         if let Some(file) = self.files.of(kind).get(name) {
             let key = ObjectKey::File(kind, name.to_owned());
             let record = Arc::make_mut(&mut self.intent).records.or_default(key.to_string());
-            (record.created, record.version, record.template) = (file.created, file.changed, file.spec.template);
+            record.created = file.created;
+            record.version = file.changed;
+            record.template = file.spec.template;
             record.labels.clone_from(&file.spec.labels);
         }
     }

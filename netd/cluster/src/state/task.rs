@@ -1,4 +1,7 @@
-//! Validates the task settings of a service.
+//! Validates the settings of a service's tasks: templates, labels, the restart policy and the health check.
+//!
+//! A task is a container if the service has an image, and otherwise a plain process. Containers have more fields in
+//! their templates.
 
 use std::cell::Cell;
 
@@ -15,74 +18,94 @@ use crate::files::{
 
 /// Upper limit of any duration in a task's settings.
 const DAY_MS: u64 = 24 * 3600 * 1000;
+/// Upper limit of a restart's delay and window with [`RestartScope::Slot`].
+const MAX_SLOT_RESTART_MS: u64 = 300 * 365 * DAY_MS;
 /// Shortest time between two probes, ms.
 const MIN_INTERVAL_MS: u64 = 100;
 /// Upper limit of a health check's consecutive failures.
 const MAX_RETRIES: u32 = 100;
 /// Upper limit of a restart policy's attempts.
 const MAX_ATTEMPTS: u32 = 1_000;
-/// Maximum number of labels, and maximum bytes in a name or value.
-const MAX_LABELS: (usize, usize) = (128, 4096);
+const MAX_LABELS: usize = 128;
+/// Maximum length of a label's name or value.
+const MAX_LABEL_BYTES: usize = 4096;
 /// Maximum length of a health check's path, in bytes.
 const MAX_PATH: usize = 1024;
 
-fn bad(e: BadValue) -> CommandRefusal {
+fn invalid_value(e: BadValue) -> CommandRefusal {
     CommandRefusal::invalid(format!("{} {:?} {}", e.what, e.value, e.why), e.hint)
 }
 
 pub(super) fn check(name: &Name, spec: &ServiceSpec) -> Result<(), CommandRefusal> {
     match spec.run().image {
         Some(_) => {
-            container_templates(spec).map_err(bad)?;
-            inserted_labels(spec)?;
+            check_container_templates(spec).map_err(invalid_value)?;
+            check_inserted_labels(spec)?;
         }
-        None => process_templates(name, spec).map_err(bad)?,
+        None => check_process_templates(name, spec).map_err(invalid_value)?,
     }
-    if spec.labels.len() > MAX_LABELS.0 {
+    check_labels(spec)?;
+
+    match spec.fields.restart_scope {
+        Some(RestartScope::Slot) => check_slot_restart(&spec.restart)?,
+        _ => check_restart(&spec.restart)?,
+    }
+    spec.health.as_ref().map_or(Ok(()), check_health)
+}
+
+fn check_labels(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
+    if spec.labels.len() > MAX_LABELS {
         return Err(CommandRefusal::invalid(
-            format!("a service may have {} labels at most", MAX_LABELS.0),
+            format!("a service may have {MAX_LABELS} labels at most"),
             "fewer --label",
         ));
     }
-    let text = |t: &String| t.len() <= MAX_LABELS.1 && !t.contains('\0');
-    if let Some((k, _)) = spec.labels.iter().find(|(k, v)| k.is_empty() || !text(k) || !text(v)) {
-        return Err(CommandRefusal::invalid(
-            format!(
-                "the label {k:?} has no name, more than {} bytes, or a NUL character",
-                MAX_LABELS.1
-            ),
-            "--label NAME=VALUE",
-        ));
+
+    for (key, value) in &spec.labels {
+        if key.is_empty() || !is_label_text(key) || !is_label_text(value) {
+            return Err(CommandRefusal::invalid(
+                format!("the label {key:?} has no name, more than {MAX_LABEL_BYTES} bytes, or a NUL character"),
+                "--label NAME=VALUE",
+            ));
+        }
     }
-    match spec.fields.restart_scope {
-        Some(RestartScope::Slot) => restart_of_slot(&spec.restart)?,
-        _ => restart(&spec.restart)?,
-    }
-    spec.health.as_ref().map_or(Ok(()), health)
+    Ok(())
 }
 
-fn process_templates(name: &Name, spec: &ServiceSpec) -> Result<(), BadValue> {
-    spec.env.values().try_for_each(|v| template::check(v))?;
+fn is_label_text(text: &str) -> bool {
+    text.len() <= MAX_LABEL_BYTES && !text.contains('\0')
+}
+
+fn check_process_templates(name: &Name, spec: &ServiceSpec) -> Result<(), BadValue> {
+    spec.env.values().try_for_each(|value| template::check(value))?;
     spec.hostname
         .iter()
         .try_for_each(|text| template::check_hostname(text, name))
 }
 
-fn container_templates(spec: &ServiceSpec) -> Result<(), BadValue> {
+fn check_container_templates(spec: &ServiceSpec) -> Result<(), BadValue> {
     let mounts = spec.run().mounts.iter();
-    let of_mounts = mounts.flat_map(|m| m.labels.values().chain(m.driver_options.values()).chain([&m.target]));
+    let of_mounts = mounts.flat_map(|mount| {
+        mount
+            .labels
+            .values()
+            .chain(mount.driver_options.values())
+            .chain([&mount.target])
+    });
     spec.env
         .values()
         .chain(of_mounts)
         .try_for_each(|text| sample(text).map(drop))?;
+
     let Some(text) = &spec.hostname else {
         return Ok(());
     };
     let name = sample(text)?;
-    let sound = name.chars().all(|c| c.is_ascii_alphanumeric() || "-._".contains(c));
-    if sound && (1..=template::MAX_HOSTNAME).contains(&name.len()) {
+    let is_valid = name.chars().all(|c| c.is_ascii_alphanumeric() || "-._".contains(c));
+    if is_valid && (1..=template::MAX_HOSTNAME).contains(&name.len()) {
         return Ok(());
     }
+
     let why = "is not 1 to 64 letters, digits, hyphens, underscores and dots";
     Err(BadValue::new(
         "host name",
@@ -93,29 +116,34 @@ fn container_templates(spec: &ServiceSpec) -> Result<(), BadValue> {
 }
 
 /// Bounds the memory of a task's expanded settings. Of all fields only labels can be long.
-fn inserted_labels(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
-    let all: usize = spec.labels.iter().map(|(key, value)| key.len() + value.len() + 2).sum();
+fn check_inserted_labels(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
+    let all_labels_bytes = super::annotations::size_in_bytes(&spec.labels);
+
+    // Expand each template to nothing, and add up what its terms would have inserted.
     let total = Cell::new(0_usize);
     let count = |term| {
         let bytes = match term {
-            Term::Labels => all,
+            Term::Labels => all_labels_bytes,
             Term::Label(name) => spec.labels.get(&name).map_or(0, String::len),
             _ => 0,
         };
         total.set(total.get().saturating_add(bytes));
         Some(Vec::new())
     };
+
     let mounts = spec.run().mounts.iter();
-    let of_mounts = mounts.flat_map(|m| {
-        m.labels
+    let of_mounts = mounts.flat_map(|mount| {
+        mount
+            .labels
             .values()
-            .chain(m.driver_options.values())
-            .chain([&m.source, &m.target])
+            .chain(mount.driver_options.values())
+            .chain([&mount.source, &mount.target])
     });
     for text in spec.env.values().chain(&spec.hostname).chain(of_mounts) {
         // Other checks refuse a bad template.
         let _ = expand(text.as_bytes(), usize::MAX, count);
     }
+
     match total.get() {
         ..=MAX_GROWTH => Ok(()),
         bytes => Err(CommandRefusal::invalid(
@@ -125,9 +153,10 @@ fn inserted_labels(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
     }
 }
 
-/// Swarm's limits. They need a field of release 0.3, since older managers refuse such values.
-fn restart_of_slot(r: &Restart) -> Result<(), CommandRefusal> {
-    if r.delay_ms.max(r.window_ms) > 300 * 365 * DAY_MS || r.max_attempts == Some(0) {
+/// Checks a restart policy against Swarm's wider limits. Older managers refuse such values, so they are allowed only
+/// together with `restart_scope`, a field of release 0.3.
+fn check_slot_restart(restart: &Restart) -> Result<(), CommandRefusal> {
+    if restart.delay_ms.max(restart.window_ms) > MAX_SLOT_RESTART_MS || restart.max_attempts == Some(0) {
         return Err(CommandRefusal::invalid(
             "a restart's delay or window is longer than 300 years, or the limit of restarts is 0",
             "--restart-delay 5s --restart-max-attempts 3",
@@ -136,25 +165,25 @@ fn restart_of_slot(r: &Restart) -> Result<(), CommandRefusal> {
     Ok(())
 }
 
-fn restart(r: &Restart) -> Result<(), CommandRefusal> {
-    if r.delay_ms > DAY_MS || r.window_ms > DAY_MS {
+fn check_restart(restart: &Restart) -> Result<(), CommandRefusal> {
+    if restart.delay_ms > DAY_MS || restart.window_ms > DAY_MS {
         return Err(CommandRefusal::invalid(
             "a restart's delay or window is longer than a day",
             "--restart-delay 5s",
         ));
     }
-    match r.max_attempts {
-        Some(n) if !(1..=MAX_ATTEMPTS).contains(&n) => Err(CommandRefusal::invalid(
-            format!("the limit of {n} restarts is outside 1 to {MAX_ATTEMPTS}"),
+    match restart.max_attempts {
+        Some(attempts) if !(1..=MAX_ATTEMPTS).contains(&attempts) => Err(CommandRefusal::invalid(
+            format!("the limit of {attempts} restarts is outside 1 to {MAX_ATTEMPTS}"),
             "--restart-max-attempts 3; without it there is no limit",
         )),
         _ => Ok(()),
     }
 }
 
-fn health(h: &Health) -> Result<(), CommandRefusal> {
-    let times = [h.interval_ms, h.timeout_ms, h.start_period_ms];
-    if times.iter().any(|t| *t > DAY_MS) || h.interval_ms < MIN_INTERVAL_MS || h.timeout_ms == 0 {
+fn check_health(health: &Health) -> Result<(), CommandRefusal> {
+    let times = [health.interval_ms, health.timeout_ms, health.start_period_ms];
+    if times.iter().any(|time| *time > DAY_MS) || health.interval_ms < MIN_INTERVAL_MS || health.timeout_ms == 0 {
         return Err(CommandRefusal::invalid(
             format!(
                 "the times of a health check must be at least {MIN_INTERVAL_MS} ms (interval) and 1 ms (timeout), and at most a day"
@@ -162,42 +191,43 @@ fn health(h: &Health) -> Result<(), CommandRefusal> {
             "--health http:8080/,interval=5s,timeout=2s",
         ));
     }
-    if !(1..=MAX_RETRIES).contains(&h.retries) {
+
+    if !(1..=MAX_RETRIES).contains(&health.retries) {
         return Err(CommandRefusal::invalid(
-            format!("{} retries of a health check are outside 1 to {MAX_RETRIES}", h.retries),
+            format!(
+                "{} retries of a health check are outside 1 to {MAX_RETRIES}",
+                health.retries
+            ),
             "--health tcp:8080,retries=3",
         ));
     }
-    let port = |p: u16| match p {
-        0 => Err(CommandRefusal::invalid(
+    check_probe(&health.probe)
+}
+
+fn check_probe(probe: &Probe) -> Result<(), CommandRefusal> {
+    match probe {
+        Probe::Tcp { port: 0 } | Probe::Http { port: 0, .. } => Err(CommandRefusal::invalid(
             "a health check cannot use port 0",
             "--health tcp:8080",
         )),
-        _ => Ok(()),
-    };
-    match &h.probe {
-        Probe::Tcp { port: p } => port(*p),
-        Probe::Http { port: p, path } => {
-            port(*p)?;
-            let sound = path.starts_with('/') && path.len() <= MAX_PATH && path.bytes().all(|b| b.is_ascii_graphic());
-            match sound {
-                true => Ok(()),
-                false => Err(CommandRefusal::invalid(
-                    format!(
-                        "{path:?} is not a valid path for a health check: / and then no spaces, at most {MAX_PATH} bytes"
-                    ),
-                    "--health http:8080/healthz",
-                )),
-            }
-        }
-        Probe::Command(words) => match words.first() {
-            Some(w) if !w.is_empty() && !words.iter().any(|w| w.contains('\0')) => Ok(()),
-            _ => Err(CommandRefusal::invalid(
-                "the command of a health check is empty, or has a NUL character",
-                "--health 'cmd:test -e /run/ready'",
-            )),
-        },
+        Probe::Http { path, .. } if !is_http_path(path) => Err(CommandRefusal::invalid(
+            format!("{path:?} is not a valid path for a health check: / and then no spaces, at most {MAX_PATH} bytes"),
+            "--health http:8080/healthz",
+        )),
+        Probe::Command(words) if !is_command(words) => Err(CommandRefusal::invalid(
+            "the command of a health check is empty, or has a NUL character",
+            "--health 'cmd:test -e /run/ready'",
+        )),
+        Probe::Tcp { .. } | Probe::Http { .. } | Probe::Command(_) => Ok(()),
     }
+}
+
+fn is_http_path(path: &str) -> bool {
+    path.starts_with('/') && path.len() <= MAX_PATH && path.bytes().all(|byte| byte.is_ascii_graphic())
+}
+
+fn is_command(words: &[String]) -> bool {
+    words.first().is_some_and(|program| !program.is_empty()) && !words.iter().any(|word| word.contains('\0'))
 }
 
 #[cfg(test)]

@@ -1,4 +1,6 @@
-//! Validates the traffic settings of a service.
+//! Validates how traffic reaches a service: its allowed sources, idle timeouts, stickiness and preferred backends.
+//!
+//! The state machine runs these checks whenever a service is created or changed.
 
 use ipnet::IpNet;
 use model::{
@@ -8,6 +10,9 @@ use model::{
 
 use super::CommandRefusal;
 
+const SECONDS_PER_DAY: u32 = 86_400;
+
+/// Checks the allowed sources, the idle timeouts and the sticky time.
 pub(super) fn check(name: &Name, traffic: &Traffic) -> Result<(), CommandRefusal> {
     if traffic.allow_from.len() > Traffic::MAX_ALLOW_FROM {
         return Err(CommandRefusal::invalid(
@@ -22,28 +27,31 @@ pub(super) fn check(name: &Name, traffic: &Traffic) -> Result<(), CommandRefusal
                 format!("netctl service update {name} --allow-from {}", net.trunc()),
             ));
         }
-        if matches!(net, IpNet::V6(n) if n.addr().to_ipv4_mapped().is_some()) {
+        if matches!(net, IpNet::V6(v6) if v6.addr().to_ipv4_mapped().is_some()) {
             return Err(CommandRefusal::invalid(
                 format!("the allowed source {net} is never seen: IPv4 clients have IPv4 addresses"),
                 format!("netctl service update {name} --allow-from 192.0.2.0/24"),
             ));
         }
     }
+
     if !traffic.timeouts.fit() {
         return Err(CommandRefusal::invalid(
             format!(
                 "an idle timeout must be between 1 s and {} days",
-                Timeouts::MAX / 86_400
+                Timeouts::MAX / SECONDS_PER_DAY
             ),
             format!("netctl service update {name} --idle-timeout tcp=2h,udp=5m"),
         ));
     }
-    if let Some(sticky) = traffic.sticky.filter(|s| !(1..=Timeouts::MAX).contains(&s.timeout_s)) {
+    if let Some(sticky) = traffic.sticky
+        && !(1..=Timeouts::MAX).contains(&sticky.timeout_s)
+    {
         return Err(CommandRefusal::invalid(
             format!(
                 "a sticky time of {} s is not between 1 s and {} days",
                 sticky.timeout_s,
-                Timeouts::MAX / 86_400
+                Timeouts::MAX / SECONDS_PER_DAY
             ),
             format!("netctl service update {name} --sticky source-ip=3h"),
         ));
@@ -51,6 +59,7 @@ pub(super) fn check(name: &Name, traffic: &Traffic) -> Result<(), CommandRefusal
     Ok(())
 }
 
+/// Checks `--prefer`, the localities in which a client's node looks for a task, nearest first.
 pub(super) fn check_preference(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
     let prefer = &spec.fields.prefer;
     if prefer.len() > Locality::MAX {
@@ -61,12 +70,15 @@ pub(super) fn check_preference(spec: &ServiceSpec) -> Result<(), CommandRefusal>
         );
         return Err(CommandRefusal::invalid(message, "use fewer"));
     }
+
     if !prefer.is_empty() && spec.endpoint_mode == EndpointMode::Dnsrr {
         return Err(CommandRefusal::invalid(
             "a service in the endpoint mode dnsrr cannot prefer near tasks: its clients choose the task",
             "--endpoint-mode vip, or --prefer none",
         ));
     }
+
+    // Every locality includes the client's own node, so `node` can only come first.
     for (position, locality) in prefer.iter().enumerate().skip(1) {
         if *locality == Locality::Node || prefer.iter().take(position).any(|earlier| earlier == locality) {
             return Err(CommandRefusal::invalid(

@@ -1,4 +1,9 @@
-//! Changes of the record of unnamed volumes, and of what `stay-all` knows about binds.
+//! Records the unnamed volumes of slots, and which of their bind mounts are on a node's own disk.
+//!
+//! An *unnamed volume* comes from an image's `VOLUME`, or from a mount without a source, so only the node knows its
+//! name. To keep a task with such data (`--volumes stay-all`), the leader writes the node's *inventory* to the log.
+//! From then on the volume counts as a named one of that slot. A copy is *unbound* if it is on a server or in memory,
+//! and so ties no task to its node. See "Unnamed volumes" in docs/design/volumes.md.
 
 use std::collections::BTreeSet;
 
@@ -14,10 +19,11 @@ use crate::{
     volumes::{self, UnnamedUse, Use},
 };
 
-/// Most unnamed volumes of one slot. It bounds what a node can add to the log.
+/// The maximum number of unnamed volumes of one slot. It bounds what a node can add to the log.
 const MAX_PER_SLOT: usize = 64;
 
 impl State {
+    /// Records the unnamed volumes and the binds that a node has reported.
     pub(super) fn record_inventory(
         &mut self,
         index: u64,
@@ -43,15 +49,16 @@ impl State {
         found: &UnnamedUse,
         unbound: &BTreeSet<String>,
     ) -> Result<(), CommandRefusal> {
-        let Some(service) = self
-            .intent
-            .services
-            .get(&found.service)
-            .filter(|_| self.may_record(found))
-        else {
+        let Some(service) = self.intent.services.get(&found.service) else {
             return Ok(());
         };
-        let mount = mount_at(&service.template(found.slot).0.run().mounts, &found.target);
+        if !self.may_record(found) {
+            return Ok(());
+        }
+
+        // A volume without a mount in the specification comes from the image.
+        let (spec, _generation) = service.template(found.slot);
+        let mount = mount_at(&spec.run().mounts, &found.target);
         let volume = UnnamedVolume::new(found.volume.clone(), mount.is_none());
         let used = Use {
             service: found.service.clone(),
@@ -67,15 +74,21 @@ impl State {
 
     /// Takes over what a surviving node knows about a volume that netd began to keep after the backup.
     pub(super) fn restore_unnamed(&mut self, index: u64, found: &UnnamedUse) {
-        let service = self.intent.services.get(&found.service);
-        let Some(service) = service.filter(|_| self.may_record(found)) else {
+        let Some(service) = self.intent.services.get(&found.service) else {
             return;
         };
-        let is_of_image = mount_at(&service.template(found.slot).0.run().mounts, &found.target).is_none();
+        if !self.may_record(found) {
+            return;
+        }
+
+        let (spec, _generation) = service.template(found.slot);
+        let is_of_image = mount_at(&spec.run().mounts, &found.target).is_none();
         let volume = UnnamedVolume::new(found.volume.clone(), is_of_image);
         self.set_unnamed(index, &found.service, found.slot, &found.target, volume);
     }
 
+    /// Whether a reported volume may be recorded: it must be plausible, within the limit, and no other service's.
+    ///
     /// The first volume at a target has the slot's data, so a later report never replaces it.
     fn may_record(&self, found: &UnnamedUse) -> bool {
         let of_slot = volumes::unnamed_of_slot(&self.intent, &found.service, found.slot);
@@ -91,14 +104,17 @@ impl State {
         found.is_plausible() && !is_foreign && of_slot.is_none_or(|targets| targets.len() < MAX_PER_SLOT)
     }
 
+    /// Records the volume that a slot has at the path `target`.
+    ///
     /// Records nothing for a volume that the register lacks, since its entry would never be removed.
     fn set_unnamed(&mut self, index: u64, service: &Name, slot: u32, target: &str, volume: UnnamedVolume) {
         let recorded = volumes::unnamed_of_slot(&self.intent, service, slot).and_then(|targets| targets.get(target));
         if recorded == Some(&volume) || !self.intent.register().volumes.contains_key(&volume.name) {
             return;
         }
+
         let slots = self
-            .change(index)
+            .intent_mut(index)
             .fields
             .cluster
             .unnamed_volumes
@@ -106,6 +122,8 @@ impl State {
         slots.entry(slot).or_default().insert(target.to_owned(), volume);
     }
 
+    /// Records that a slot uses a bind on `node`, if the slot is still placed there.
+    ///
     /// Unlike `VolumeChange::Used`, this corrects a copy that was recorded before its node had examined the path.
     fn record_bind(&mut self, index: u64, node: NodeId, bind: &Use, is_unbound: bool) {
         let slots = self.intent.slots(&bind.service, node);
@@ -115,7 +133,7 @@ impl State {
 
         self.edit_volume(index, &bind.volume, |record| {
             assign(record, bind, node);
-            if let Some(copy) = record.copies.get_mut(&node).filter(|_| is_unbound) {
+            if is_unbound && let Some(copy) = record.copies.get_mut(&node) {
                 copy.users.remove(&bind.service);
                 if copy.users.is_empty() {
                     copy.state = CopyState::Unbound;
@@ -124,7 +142,7 @@ impl State {
         });
     }
 
-    /// Call it when the register has lost the last copy of `volume`.
+    /// Removes `volume` from all slots. Call it when the register has lost the volume's last copy.
     pub(super) fn forget_unnamed(&mut self, index: u64, volume: &str) {
         let recorded = self.intent.fields.cluster.unnamed_volumes.clone();
         for (service, slots) in &recorded {
@@ -137,7 +155,7 @@ impl State {
                 !targets.is_empty()
             });
 
-            let all = &mut self.change(index).fields.cluster.unnamed_volumes;
+            let all = &mut self.intent_mut(index).fields.cluster.unnamed_volumes;
             if slots.is_empty() {
                 all.remove(service);
             } else {
@@ -146,12 +164,14 @@ impl State {
         }
     }
 
+    /// Forgets the unnamed volumes of a removed service when a new one takes its name.
+    ///
     /// A new service gets the unnamed volumes of an earlier one of its name only with `stay-all`. Otherwise it starts
     /// with empty ones, as on Swarm, and the earlier ones remain as ordinary volumes.
     pub(super) fn drop_inherited_unnamed(&mut self, index: u64, service: &Name, spec: &ServiceSpec) {
         let has_some = self.intent.fields.cluster.unnamed_volumes.contains_key(service);
         if has_some && !volumes::keeps_unnamed(&self.intent, spec) {
-            self.change(index).fields.cluster.unnamed_volumes.remove(service);
+            self.intent_mut(index).fields.cluster.unnamed_volumes.remove(service);
         }
     }
 
@@ -161,8 +181,9 @@ impl State {
         if format::of(&self.intent) < task_data::RELEASE {
             return;
         }
+
         for mount in &spec.run().mounts {
-            // An external volume lacks the label. Its name is in the file.
+            // An external volume lacks the label, and needs no record: the Compose file names it.
             if is_random_name(&mount.source) && mount.labels.contains_key(STACK_LABEL) {
                 let volume = UnnamedVolume::new(mount.source.clone(), true);
                 // netctl takes such a volume over only for a single replica.

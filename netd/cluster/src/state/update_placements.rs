@@ -1,6 +1,18 @@
-//! Placements after a command, recomputed only where it can have changed them.
+//! Recomputes placements after a command, for only those services that it can have affected.
+//!
+//! [`crate::placement`] is the pure algorithm for one service. This module builds its input, stores its result, and
+//! keeps each node's total load up to date. It also handles the slots that the algorithm does not know:
+//!
+//! - *surge* slots, which an update adds so that new tasks start before old ones stop;
+//! - *leaving* slots, which run on their old node until they are ready on the new one;
+//! - *ended* slots, whose task must not restart, and which never move.
+//!
+//! A service with unplaced slots has a `problem`, and is retried whenever room may have been freed.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque, btree_map},
+    iter::Peekable,
+};
 
 use model::{
     Name, NodeId, PublishMode, Shared,
@@ -10,14 +22,13 @@ use model::{
 
 use super::{Applied, CommandRefusal, State, graceful_move};
 use crate::fault_injection::{self, Mutant};
-use crate::placement::{
-    self, CandidateNode, NodeBoard, NodeLoad, OtherService, PlacementPlan, PlacementRequest, slots,
-};
+use crate::placement::{self, CandidateNode, NodeBoard, OtherService, PlacementPlan, PlacementRequest, slots};
 use crate::volumes::{self, Seeded};
 
 /// A global service's surge slot on node `n` is `SURGE_OF_NODE + n`: its slots are the nodes' numbers.
 pub const SURGE_OF_NODE: u32 = 1_000_000_000;
 
+#[derive(Default)]
 struct PlacementOutcome {
     /// The service is now on a node that it was not on before.
     gained: bool,
@@ -25,29 +36,182 @@ struct PlacementOutcome {
     moved: u32,
 }
 
+/// The inputs that the steps of one service's placement share.
+struct PlacementRun<'a> {
+    state: &'a State,
+    service: &'a Service,
+    request: PlacementRequest<'a>,
+    /// The placement so far, without the ended slots.
+    before: &'a Placed,
+    was_leaving: &'a Placed,
+    /// The surge slots that an open rollout asks for.
+    requested_surge: SlotSet,
+}
+
+/// The result of a [`PlacementRun`].
+struct NewPlacement {
+    placed: Placed,
+    leaving: Placed,
+    surge: SlotSet,
+    problem: Option<String>,
+    moved: u32,
+}
+
+impl PlacementRun<'_> {
+    /// Places the regular slots with `planner`, and then the surge slots beside them.
+    fn compute(
+        &self,
+        planner: impl FnOnce(&Placed, &[CandidateNode<'_>], &PlacementRequest<'_>) -> PlacementPlan,
+    ) -> NewPlacement {
+        let request = &self.request;
+
+        // Separate the existing surge slots from the regular ones.
+        let surge = self.surge_for_mode();
+        let mut regular = graceful_move::restore_unplaced(self.before, self.was_leaving, |id| self.is_alive(id));
+        let mut any_surge = graceful_move::extract_slots(&mut regular, &self.requested_surge);
+        let mut existing_surge = graceful_move::extract_slots(&mut any_surge, &surge);
+        if request.mode == Mode::Replicated {
+            graceful_move::promote_surge(&mut regular, &mut existing_surge, request.replicas);
+        }
+        let surge = slots::minus(&surge, &slots::all(regular.values()));
+
+        let mut fixed = graceful_move::moving_elsewhere(self.was_leaving, &regular);
+        graceful_move::merge_into(&mut fixed, existing_surge.clone());
+        let hosts = self.candidates(&fixed);
+        let (plan, problem) = match volumes::seed(&self.state.intent, self.service, &regular, &hosts, request) {
+            Some(seeded) => place_beside_data(seeded, &hosts, request),
+            None => {
+                let plan = planner(&regular, &hosts, request);
+                let problem = placement::problem(&plan, request);
+                (plan, problem)
+            }
+        };
+
+        let moved = plan
+            .moves
+            .iter()
+            .filter(|step| step.to.is_some_and(|to| to != step.from))
+            .map(|step| step.slots.len())
+            .sum();
+        // A global service's slot has no other node that it could wait for.
+        let missing = match request.mode {
+            Mode::Replicated => plan.unplaced,
+            Mode::Global => 0,
+        };
+
+        let mut placed = plan.placed;
+        if !surge.is_empty() {
+            self.add_surge(&mut placed, existing_surge, &surge, missing);
+            self.drop_surge_without_data(&mut placed, &surge);
+        }
+        if fault_injection::on(Mutant::PlaceTwice)
+            && let Some(slots) = placed.values().next().cloned()
+            && let Some(last) = placed.values_mut().next_back()
+        {
+            *last = slots;
+        }
+
+        let leaving = self.leaving_slots(&placed, missing);
+        NewPlacement {
+            placed,
+            leaving,
+            surge,
+            problem,
+            moved,
+        }
+    }
+
+    /// The requested surge slots whose numbers fit the mode. After a switch between replicated and global, some do not.
+    fn surge_for_mode(&self) -> SlotSet {
+        let global_range = SlotSet(vec![(SURGE_OF_NODE, u32::MAX)]);
+        match self.request.mode {
+            Mode::Replicated => slots::minus(&self.requested_surge, &global_range),
+            Mode::Global => slots::common(&self.requested_surge, &global_range),
+        }
+    }
+
+    fn add_surge(&self, placed: &mut Placed, existing: Placed, surge: &SlotSet, missing: u32) {
+        let mut with_existing = placed.clone();
+        graceful_move::merge_into(&mut with_existing, existing.clone());
+        let hosts = self.candidates(&self.leaving_slots(&with_existing, missing));
+
+        match self.request.mode {
+            Mode::Replicated => place_surge(placed, existing, surge, &hosts, &self.request),
+            Mode::Global => place_global_surge(placed, &existing, surge, &hosts, &self.request),
+        }
+    }
+
+    /// Removes surge slots that would serve clients from an empty volume. Without them, the update goes on stop-first.
+    fn drop_surge_without_data(&self, placed: &mut Placed, surge: &SlotSet) {
+        let intent = &self.state.intent;
+        let name = self.request.service;
+        if !volumes::has_data_mounts(intent, name, &self.service.spec) {
+            return;
+        }
+
+        let without_data = surge
+            .iter()
+            .filter(|slot| {
+                let mut nodes = placed.iter().filter(|(_, slots)| slots.contains(*slot));
+                nodes.any(|(node, _)| !volumes::has_data_for_surge(intent, name, self.service, *slot, *node))
+            })
+            .collect();
+        graceful_move::extract_slots(placed, &without_data);
+    }
+
+    /// The slots that keep running on their old nodes if the placement becomes `placed`, which lacks `missing` slots.
+    fn leaving_slots(&self, placed: &Placed, missing: u32) -> Placed {
+        // A job's slot does not wait for its successor: both would do the work.
+        if self.service.spec.job.is_some() || fault_injection::on(Mutant::CutMoved) {
+            return Placed::new();
+        }
+
+        let unplaced_surge = slots::minus(&self.requested_surge, &slots::all(placed.values()));
+        graceful_move::leaving_slots(self.before, self.was_leaving, placed, &unplaced_surge, missing, |id| {
+            self.is_alive(id)
+        })
+    }
+
+    fn candidates(&self, fixed: &Placed) -> Vec<CandidateNode<'_>> {
+        let own = [self.before, self.was_leaving];
+        self.state
+            .candidate_nodes(self.request.service, own, fixed, self.service.spec.placement.reserve)
+    }
+
+    fn is_alive(&self, id: &NodeId) -> bool {
+        self.state.intent.nodes.get(id).is_some_and(|node| !node.down)
+    }
+}
+
+/// Advances an iterator over a map by node to `id`, and returns that node's value if it has one.
+fn seek<'a, T>(entries: &mut Peekable<btree_map::Iter<'a, NodeId, T>>, id: &NodeId) -> Option<&'a T> {
+    while entries.next_if(|(other, _)| *other < id).is_some() {}
+    entries.next_if(|(other, _)| *other == id).map(|(_, value)| value)
+}
+
 impl State {
-    /// Describes every node as a candidate for this service, in id order. `beside` holds its slots that take capacity
-    /// regardless of this placement: separately placed ones and leaving ones. Walks each map once, so a million tasks
-    /// cost a few thousand steps.
-    pub(super) fn hosts(
+    /// Describes every node as a candidate for this service, in id order.
+    ///
+    /// The service's `own` slots, placed and leaving, are taken out of each node's load. The `fixed` ones are added,
+    /// since they take capacity whatever this placement decides. Each map is walked once, so a million tasks cost a
+    /// few thousand steps.
+    pub(super) fn candidate_nodes(
         &self,
         name: &Name,
         own: [&Placed; 2],
-        beside: &Placed,
-        each: Resources,
+        fixed: &Placed,
+        per_task: Resources,
     ) -> Vec<CandidateNode<'_>> {
         let mut own = own.map(|placed| placed.iter().peekable());
         let mut loads = self.loads.iter().peekable();
         let nodes = self.intent.nodes.iter();
         nodes
             .map(|(id, node)| {
-                while loads.next_if(|l| l.0 < id).is_some() {}
-                let mut others = loads.next_if(|l| l.0 == id).map_or(NodeLoad::default(), |l| *l.1);
+                let mut others = seek(&mut loads, id).copied().unwrap_or_default();
                 for placed in &mut own {
-                    while placed.next_if(|p| p.0 < id).is_some() {}
-                    others.sub(placed.next_if(|p| p.0 == id).map_or(0, |p| p.1.len()), each);
+                    others.sub(seek(placed, id).map_or(0, SlotSet::len), per_task);
                 }
-                others.add(beside.get(id).map_or(0, SlotSet::len), each);
+                others.add(fixed.get(id).map_or(0, SlotSet::len), per_task);
                 CandidateNode {
                     id: *id,
                     node,
@@ -58,55 +222,59 @@ impl State {
             .collect()
     }
 
-    fn other<'a>(&'a self, name: &'a Name) -> OtherService<'a> {
+    fn other_service<'a>(&'a self, name: &'a Name) -> OtherService<'a> {
         OtherService {
             name,
             exists: self.intent.services.contains_key(name),
-            placed: self.intent.placements.get(name).map(|p| &**p),
+            placed: self.intent.placements.get(name).map(|placed| &**placed),
         }
     }
 
-    pub(super) fn request<'a>(&'a self, name: &'a Name, service: &'a Service) -> PlacementRequest<'a> {
+    pub(super) fn placement_request<'a>(&'a self, name: &'a Name, service: &'a Service) -> PlacementRequest<'a> {
         let spec = &service.spec;
-        let mut ask = PlacementRequest::new(name, &spec.placement, spec.replicas);
-        ask.limits = spec.limits;
-        ask.add_engines(&self.intent, spec);
-        ask.mode = spec.mode;
+        let mut request = PlacementRequest::new(name, &spec.placement, spec.replicas);
+        request.limits = spec.limits;
+        request.add_engines(&self.intent, spec);
+        request.mode = spec.mode;
+
         for (node, fields) in &self.intent.fields.nodes {
             if let Some(outage) = fields.outage.filter(|outage| outage.affects(spec)) {
-                ask.outages.insert(*node, outage);
+                request.outages.insert(*node, outage);
             }
         }
         if !spec.has_tasks() {
             // There is nothing that netd could start: an orchestrator attaches the endpoints.
-            (ask.mode, ask.replicas) = (Mode::Replicated, 0);
+            request.mode = Mode::Replicated;
+            request.replicas = 0;
         }
-        let others = |names: &'a [Name]| names.iter().map(|n| self.other(n)).collect();
-        ask.near = others(&spec.placement.near);
-        ask.apart = others(&spec.placement.apart);
-        ask.after = others(&spec.placement.after);
-        self.limit_job(&mut ask, spec);
+
+        let others = |names: &'a [Name]| names.iter().map(|name| self.other_service(name)).collect();
+        request.near = others(&spec.placement.near);
+        request.apart = others(&spec.placement.apart);
+        request.after = others(&spec.placement.after);
+
+        self.apply_job_rules(&mut request, spec);
         if spec.has_tasks() {
-            self.host_ports(&mut ask, service);
+            self.add_host_ports(&mut request, service);
         }
-        ask
+        request
     }
 
-    /// Ports that each task holds on its node, and the nodes on which other services hold one of them.
-    fn host_ports(&self, ask: &mut PlacementRequest<'_>, service: &Service) {
-        for place in service
+    /// Adds the ports that each task holds on its node, and the nodes on which other services hold one of them.
+    fn add_host_ports(&self, request: &mut PlacementRequest<'_>, service: &Service) {
+        for ports in service
             .published()
             .places()
-            .filter(|place| place.mode == PublishMode::Host)
+            .filter(|ports| ports.mode == PublishMode::Host)
         {
-            let key = place.key();
-            for (who, _) in self.holders_of(place).filter(|(who, _)| *who != ask.service) {
-                let maps = [self.intent.placements.get(who), self.intent.leaving.get(who)];
-                for node in maps.into_iter().flatten().flat_map(|p| p.keys()) {
-                    ask.taken.entry(*node).or_default().insert(key.clone());
+            let key = ports.key();
+            for (holder, _) in self.holders_of(ports).filter(|(holder, _)| *holder != request.service) {
+                let maps = [self.intent.placements.get(holder), self.intent.leaving.get(holder)];
+                for node in maps.into_iter().flatten().flat_map(|placed| placed.keys()) {
+                    request.taken.entry(*node).or_default().insert(key.clone());
                 }
             }
-            ask.host_ports.insert(key);
+            request.host_ports.insert(key);
         }
     }
 
@@ -115,108 +283,54 @@ impl State {
         self.place_by(index, name, placement::place).gained
     }
 
-    /// Places one service with `how`. Surge slots are placed separately. A slot that moves off a live node also keeps
-    /// running there for now.
+    /// Places one service with `planner`, and stores the result.
     fn place_by(
         &mut self,
         index: u64,
         name: &Name,
-        how: impl FnOnce(&Placed, &[CandidateNode<'_>], &PlacementRequest<'_>) -> PlacementPlan,
+        planner: impl FnOnce(&Placed, &[CandidateNode<'_>], &PlacementRequest<'_>) -> PlacementPlan,
     ) -> PlacementOutcome {
         self.evict_ended(index, name);
-        let whole = self.intent.placements.get(name).cloned().unwrap_or_default();
-        // Ended slots stay where they are.
-        let (mut before, ended) = (whole.clone(), self.ended_slots(name));
-        let pinned = match ended.is_empty() {
-            true => Placed::new(),
-            false => graceful_move::take(&mut before, &ended),
-        };
-        let left = self.intent.leaving.get(name).cloned().unwrap_or_default();
         let Some(service) = self.intent.services.get(name) else {
-            let gained = false;
-            return PlacementOutcome { gained, moved: 0 };
+            return PlacementOutcome::default();
         };
-        let ask = self.request(name, service);
-        let open = service.rollout.as_ref().filter(|r| r.is_open());
-        let asked_for = open.map(|r| r.surge.clone()).unwrap_or_default();
-        // After a switch between replicated and global, some have numbers outside the surge range.
-        let high = SlotSet(vec![(SURGE_OF_NODE, u32::MAX)]);
-        let mut surge = match ask.mode {
-            Mode::Replicated => slots::minus(&asked_for, &high),
-            Mode::Global => slots::common(&asked_for, &high),
+        let stored = self.intent.placements.get(name).cloned().unwrap_or_default();
+        let was_leaving = self.intent.leaving.get(name).cloned().unwrap_or_default();
+
+        // Ended slots stay where they are. Without any, the shared placement need not be copied.
+        let mut before = stored.clone();
+        let ended = self.ended_slots(name);
+        let pinned = if ended.is_empty() {
+            Placed::new()
+        } else {
+            graceful_move::extract_slots(&mut before, &ended)
         };
-        let alive = |id: &NodeId| self.intent.nodes.get(id).is_some_and(|n| !n.down);
-        let mut placed = graceful_move::with_homeless(&before, &left, alive);
-        let mut extra = graceful_move::take(&mut placed, &asked_for);
-        let mut extra = graceful_move::take(&mut extra, &surge);
-        if ask.mode == Mode::Replicated {
-            graceful_move::promote(&mut placed, &mut extra, ask.replicas);
+
+        let open_rollout = service.rollout.as_ref().filter(|rollout| rollout.is_open());
+        let run = PlacementRun {
+            state: self,
+            service,
+            request: self.placement_request(name, service),
+            before: &before,
+            was_leaving: &was_leaving,
+            requested_surge: open_rollout.map(|rollout| rollout.surge.clone()).unwrap_or_default(),
+        };
+        let mut new = run.compute(planner);
+        graceful_move::merge_into(&mut new.placed, pinned);
+
+        let gained = new.placed.keys().any(|id| !stored.contains_key(id));
+        let problem_changed = service.problem != new.problem;
+        let per_task = service.spec.placement.reserve;
+        self.update_loads(&stored, &new.placed, per_task);
+        self.update_loads(&was_leaving, &new.leaving, per_task);
+        self.store_placement(index, name, new.placed, new.leaving, &new.surge);
+        if problem_changed && let Some(service) = self.intent_mut(index).services.get_mut(name) {
+            service.problem = new.problem;
         }
-        surge = slots::minus(&surge, &slots::all(placed.values()));
-        let each = service.spec.placement.reserve;
-        let own = [&*before, &*left];
-        let mut beside = graceful_move::apart(&left, &placed);
-        graceful_move::join(&mut beside, extra.clone());
-        let hosts = self.hosts(name, own, &beside, each);
-        let (plan, problem) = match volumes::seed(&self.intent, service, &placed, &hosts, &ask) {
-            Some(seeded) => place_beside_data(seeded, &hosts, &ask),
-            None => {
-                let plan = how(&placed, &hosts, &ask);
-                let problem = placement::problem(&plan, &ask);
-                (plan, problem)
-            }
-        };
-        let moved = plan.moves.iter().filter(|m| m.to.is_some_and(|to| to != m.from));
-        let moved = moved.map(|m| m.slots.len()).sum();
-        // A global service's slot has no other node that it could wait for.
-        let missing = match ask.mode {
-            Mode::Replicated => plan.unplaced,
-            Mode::Global => 0,
-        };
-        let mut placed = plan.placed;
-        // A job's slot does not wait for its successor: both would do the work.
-        let going = |placed: &Placed| match service.spec.job.is_some() || fault_injection::on(Mutant::CutMoved) {
-            true => BTreeMap::new(),
-            false => {
-                let apart = slots::minus(&asked_for, &slots::all(placed.values()));
-                graceful_move::leaving(&before, &left, placed, &apart, missing, alive)
-            }
-        };
-        if !surge.is_empty() {
-            let mut all = placed.clone();
-            graceful_move::join(&mut all, extra.clone());
-            let hosts = self.hosts(name, own, &going(&all), each);
-            match ask.mode {
-                Mode::Replicated => place_surge(&mut placed, extra, &surge, &hosts, &ask),
-                Mode::Global => place_fixed(&mut placed, &extra, &surge, &hosts, &ask),
-            }
-            if volumes::has_data_mounts(&self.intent, name, &service.spec) {
-                // It would serve clients from an empty volume. Without it, the update goes on stop-first.
-                let lacks_data = |slot: &u32| {
-                    let mut nodes = placed.iter().filter(|(_, slots)| slots.contains(*slot));
-                    nodes.any(|(node, _)| !volumes::has_data_for_surge(&self.intent, name, service, *slot, *node))
-                };
-                let useless = surge.iter().filter(lacks_data).collect();
-                graceful_move::take(&mut placed, &useless);
-            }
+        PlacementOutcome {
+            gained,
+            moved: new.moved,
         }
-        if fault_injection::on(Mutant::PlaceTwice)
-            && let Some(slots) = placed.values().next().cloned()
-            && let Some(last) = placed.values_mut().next_back()
-        {
-            *last = slots;
-        }
-        let leaving = going(&placed);
-        graceful_move::join(&mut placed, pinned);
-        let gained = placed.keys().any(|id| !whole.contains_key(id));
-        let said = service.problem != problem;
-        self.count(&whole, &placed, each);
-        self.count(&left, &leaving, each);
-        self.keep_placed(index, name, placed, leaving, &surge);
-        if said && let Some(s) = self.change(index).services.get_mut(name) {
-            s.problem = problem;
-        }
-        PlacementOutcome { gained, moved }
     }
 
     /// Removes unwanted surge slots, as far as the service has enough slots without them.
@@ -224,107 +338,163 @@ impl State {
         let Some(service) = self.intent.services.get(name) else {
             return;
         };
-        let before = self.intent.placements.get(name).cloned().unwrap_or_default();
-        let surge = service.rollout.as_ref().map(|r| r.surge.clone()).unwrap_or_default();
-        let others = slots::minus(&slots::minus(&slots::all(before.values()), &surge), &dropped);
-        let others = slots::union(&others, &self.ended_slots(name));
+
+        let surge = service
+            .rollout
+            .as_ref()
+            .map(|rollout| rollout.surge.clone())
+            .unwrap_or_default();
+        let regular = slots::minus(&slots::minus(&self.placed_slots(name), &surge), &dropped);
+        let regular = slots::union(&regular, &self.ended_slots(name));
         if service.spec.mode == Mode::Replicated {
-            let missing = service.spec.replicas.saturating_sub(others.len());
+            let missing = service.spec.replicas.saturating_sub(regular.len());
             let kept = slots::take_lowest(&mut graceful_move::promotable(&dropped), missing);
             dropped = slots::minus(&dropped, &kept);
         }
-        let mut placed = (*before).clone();
-        graceful_move::take(&mut placed, &dropped);
-        self.count(&before, &placed, self.reserve(name));
+
         // Also stop a moving surge slot on its old node, or it would return as a regular slot.
+        self.unplace_slots(index, name, &dropped, &dropped);
+    }
+
+    /// Removes some of a service's placed slots, and some of its leaving ones.
+    pub(super) fn unplace_slots(&mut self, index: u64, name: &Name, from_placed: &SlotSet, from_leaving: &SlotSet) {
+        self.edit_placed(index, name, |placed| {
+            graceful_move::extract_slots(placed, from_placed);
+        });
+        self.edit_leaving(index, name, |leaving| {
+            graceful_move::extract_slots(leaving, from_leaving);
+        });
+    }
+
+    /// Edits a service's placement, and updates the nodes' loads.
+    pub(super) fn edit_placed(&mut self, index: u64, name: &Name, edit: impl FnOnce(&mut Placed)) {
+        let before = self.intent.placements.get(name).cloned().unwrap_or_default();
+        let mut after = Placed::clone(&before);
+        edit(&mut after);
+        self.update_loads(&before, &after, self.task_reservation(name));
+        self.set_placed(index, name, after);
+    }
+
+    /// Edits a service's leaving slots, and updates the nodes' loads.
+    pub(super) fn edit_leaving(&mut self, index: u64, name: &Name, edit: impl FnOnce(&mut Placed)) {
         let before = self.intent.leaving.get(name).cloned().unwrap_or_default();
-        let mut left = (*before).clone();
-        graceful_move::take(&mut left, &dropped);
-        self.count(&before, &left, self.reserve(name));
-        graceful_move::put(self, index, |i| &i.placements, |i| &mut i.placements, name, placed);
-        graceful_move::put(self, index, |i| &i.leaving, |i| &mut i.leaving, name, left);
+        let mut after = Placed::clone(&before);
+        edit(&mut after);
+        self.update_loads(&before, &after, self.task_reservation(name));
+        self.set_leaving(index, name, after);
     }
 
     /// Stores a placement in the intent. The rollout stops waiting for unplaced slots.
-    fn keep_placed(&mut self, index: u64, name: &Name, placed: Placed, leaving: Placed, surge: &SlotSet) {
+    fn store_placement(&mut self, index: u64, name: &Name, placed: Placed, leaving: Placed, surge: &SlotSet) {
         let surge = slots::common(surge, &slots::all(placed.values()));
-        let there = slots::all(placed.values().chain(leaving.values()));
-        graceful_move::put(self, index, |i| &i.placements, |i| &mut i.placements, name, placed);
-        graceful_move::put(self, index, |i| &i.leaving, |i| &mut i.leaving, name, leaving);
-        let Some(rollout) = self.intent.services.get(name).and_then(|s| s.rollout.as_ref()) else {
+        let held = slots::all(placed.values().chain(leaving.values()));
+        self.set_placed(index, name, placed);
+        self.set_leaving(index, name, leaving);
+
+        let Some(rollout) = self
+            .intent
+            .services
+            .get(name)
+            .and_then(|service| service.rollout.as_ref())
+        else {
             return;
         };
-        let mut now = Rollout {
+        let mut updated = Rollout {
             surge,
             ..rollout.clone()
         };
-        for p in &mut now.pending {
-            p.slots = slots::common(&p.slots, &there);
+        for group in &mut updated.pending {
+            group.slots = slots::common(&group.slots, &held);
         }
-        now.pending.retain(|p| !p.slots.is_empty());
-        if now != *rollout
-            && let Some(s) = self.change(index).services.get_mut(name)
+        updated.pending.retain(|group| !group.slots.is_empty());
+        if updated != *rollout
+            && let Some(service) = self.intent_mut(index).services.get_mut(name)
         {
-            s.rollout = Some(now);
+            service.rollout = Some(updated);
         }
     }
 
     /// Recomputes the placement of these services, then of those that depend on them.
     pub(super) fn place_all(&mut self, index: u64, names: impl IntoIterator<Item = Name>) {
-        self.in_turn(names, |state, name| state.place(index, name));
+        self.place_with_dependants(names, |state, name| state.place(index, name));
     }
 
     /// Calls `place` for each service, and for the dependants of any that gains nodes.
-    fn in_turn(&mut self, names: impl IntoIterator<Item = Name>, mut place: impl FnMut(&mut State, &Name) -> bool) {
+    fn place_with_dependants(
+        &mut self,
+        names: impl IntoIterator<Item = Name>,
+        mut place: impl FnMut(&mut State, &Name) -> bool,
+    ) {
         let mut queue: VecDeque<Name> = names.into_iter().collect();
         // Computed once, when a service first gains a node.
-        let mut follow: Option<Vec<Name>> = None;
+        let mut dependants: Option<Vec<Name>> = None;
+
         // Terminates, because each gain reduces what a service lacks.
         while let Some(name) = queue.pop_front() {
             if !place(self, &name) {
                 continue;
             }
-            let follow = follow.get_or_insert_with(|| {
-                let follows = |(_, s): &(&Name, &Service)| {
-                    !s.spec.placement.near.is_empty() || !s.spec.placement.after.is_empty()
-                };
-                let services = self.intent.services.iter().filter(follows);
-                services.map(|(n, _)| n.clone()).collect()
-            });
-            let waits = follow.iter().filter(|n| {
-                self.intent.services.get(*n).is_some_and(|s| {
-                    let p = &s.spec.placement;
-                    s.problem.is_some() && (p.near.contains(&name) || p.after.contains(&name))
-                })
-            });
-            let waits: Vec<Name> = waits.filter(|n| !queue.contains(n)).cloned().collect();
-            queue.extend(waits);
+
+            for dependant in dependants
+                .get_or_insert_with(|| self.services_with_dependencies())
+                .iter()
+            {
+                if self.waits_for(dependant, &name) && !queue.contains(dependant) {
+                    queue.push_back(dependant.clone());
+                }
+            }
         }
     }
 
-    /// Services affected by a change of this node: those on it, and those with unplaced slots.
-    pub(super) fn around(&self, node: NodeId) -> Vec<Name> {
-        let both = self.intent.placements.iter().chain(&self.intent.leaving);
-        let there: BTreeSet<Name> = both
-            .filter(|(_, p)| p.contains_key(&node))
+    fn services_with_dependencies(&self) -> Vec<Name> {
+        self.services_where(|service| {
+            !service.spec.placement.near.is_empty() || !service.spec.placement.after.is_empty()
+        })
+    }
+
+    /// Whether `dependant` has unplaced slots, and must be near or after `other`.
+    fn waits_for(&self, dependant: &Name, other: &Name) -> bool {
+        self.intent.services.get(dependant).is_some_and(|service| {
+            let rules = &service.spec.placement;
+            service.problem.is_some() && (rules.near.contains(other) || rules.after.contains(other))
+        })
+    }
+
+    fn services_where(&self, predicate: impl Fn(&Service) -> bool) -> Vec<Name> {
+        self.intent
+            .services
+            .iter()
+            .filter(|(_, service)| predicate(service))
+            .map(|(name, _)| name.clone())
+            .collect()
+    }
+
+    /// The services that a change of this node affects: first those on it, then those that may want a slot there.
+    pub(super) fn services_affected_by(&self, node: NodeId) -> Vec<Name> {
+        let placements = self.intent.placements.iter().chain(&self.intent.leaving);
+        let on_node: BTreeSet<Name> = placements
+            .filter(|(_, placed)| placed.contains_key(&node))
             .map(|(name, _)| name.clone())
             .collect();
-        let short = self.short();
-        let more = short.into_iter().filter(|n| !there.contains(n));
-        there.iter().cloned().chain(more).collect()
+        let others = self
+            .waiting_or_global_services()
+            .into_iter()
+            .filter(|name| !on_node.contains(name));
+        on_node.iter().cloned().chain(others).collect()
     }
 
     /// After a node changes, moves the slots that it may no longer keep and retries unplaced ones.
-    pub(super) fn place_around(&mut self, index: u64, node: NodeId) {
-        let names = self.around(node);
-        if self.intent.nodes.get(&node).is_some_and(|n| !n.down) {
+    pub(super) fn place_after_node_change(&mut self, index: u64, node: NodeId) {
+        let names = self.services_affected_by(node);
+        if self.intent.nodes.get(&node).is_some_and(|node| !node.down) {
             return self.place_all(index, names);
         }
+
         // The lost slots are known, so hundreds of services can share one board instead of each scanning all nodes.
         let mut board = None;
-        self.in_turn(names, |state, name| {
-            let drawn = board.get_or_insert_with(|| NodeBoard::new(&state.intent.nodes, &state.loads));
-            state.refill(index, name, drawn).unwrap_or_else(|| {
+        self.place_with_dependants(names, |state, name| {
+            let current = board.get_or_insert_with(|| NodeBoard::new(&state.intent.nodes, &state.loads));
+            state.refill(index, name, current).unwrap_or_else(|| {
                 // Full placement does not update the board.
                 board = None;
                 state.place(index, name)
@@ -334,23 +504,17 @@ impl State {
 
     /// Retries unplaced slots after a node's resources were freed.
     pub(super) fn place_waiting(&mut self, index: u64) {
-        let services = self.intent.services.iter().filter(|(_, s)| s.problem.is_some());
-        let names: Vec<Name> = services.map(|(name, _)| name.clone()).collect();
+        let names = self.services_where(|service| service.problem.is_some());
         self.place_all(index, names);
     }
 
     /// Retries unplaced slots, and places global services.
     pub(super) fn place_missing(&mut self, index: u64) {
-        let short = self.short();
-        self.place_all(index, short);
+        self.place_all(index, self.waiting_or_global_services());
     }
 
-    fn short(&self) -> Vec<Name> {
-        let services = self.intent.services.iter();
-        services
-            .filter(|(_, s)| s.problem.is_some() || s.spec.mode == Mode::Global)
-            .map(|(name, _)| name.clone())
-            .collect()
+    fn waiting_or_global_services(&self) -> Vec<Name> {
+        self.services_where(|service| service.problem.is_some() || service.spec.mode == Mode::Global)
     }
 
     /// Moves at most `budget` running slots to where a fresh placement would put them.
@@ -361,30 +525,33 @@ impl State {
                 format!("netctl service ps {name}"),
             ));
         }
-        let how = |before: &Placed, hosts: &[CandidateNode<'_>], ask: &PlacementRequest<'_>| {
-            placement::rebalance(before, hosts, ask, budget)
-        };
-        Ok(Applied::Moved(self.place_by(index, name, how).moved))
+
+        let outcome = self.place_by(index, name, |before, hosts, request| {
+            placement::rebalance(before, hosts, request, budget)
+        });
+        Ok(Applied::Moved(outcome.moved))
     }
 
     /// The resources that each task of a service reserves.
-    pub(super) fn reserve(&self, name: &Name) -> Resources {
+    pub(super) fn task_reservation(&self, name: &Name) -> Resources {
         let service = self.intent.services.get(name);
-        service.map(|s| s.spec.placement.reserve).unwrap_or_default()
+        service
+            .map(|service| service.spec.placement.reserve)
+            .unwrap_or_default()
     }
 
     /// Updates the load of each node for a service's new placement.
-    pub(super) fn count(&mut self, before: &Placed, now: &Placed, each: Resources) {
+    pub(super) fn update_loads(&mut self, before: &Placed, after: &Placed, per_task: Resources) {
         let changed: BTreeSet<&NodeId> = before
             .iter()
-            .filter(|(id, slots)| now.get(id).map(SlotSet::len) != Some(slots.len()))
+            .filter(|(id, slots)| after.get(id).map(SlotSet::len) != Some(slots.len()))
             .map(|(id, _)| id)
-            .chain(now.keys().filter(|id| !before.contains_key(id)))
+            .chain(after.keys().filter(|id| !before.contains_key(id)))
             .collect();
         for id in changed {
             let load = self.loads.entry(*id).or_default();
-            load.sub(before.get(id).map_or(0, SlotSet::len), each);
-            load.add(now.get(id).map_or(0, SlotSet::len), each);
+            load.sub(before.get(id).map_or(0, SlotSet::len), per_task);
+            load.add(after.get(id).map_or(0, SlotSet::len), per_task);
             if load.tasks == 0 {
                 self.loads.remove(id);
             }
@@ -392,117 +559,122 @@ impl State {
     }
 
     /// A service's placed slots and its leaving slots.
-    fn there(&self, name: &Name) -> Vec<Shared<Placed>> {
+    fn placed_and_leaving(&self, name: &Name) -> Vec<Shared<Placed>> {
         let maps = [&self.intent.placements, &self.intent.leaving];
-        maps.into_iter().filter_map(|m| m.get(name).cloned()).collect()
+        maps.into_iter().filter_map(|map| map.get(name).cloned()).collect()
     }
 
     /// Updates node loads when a service's reservation per task changes.
-    pub(super) fn weigh(&mut self, name: &Name, old: Resources, new: Resources) {
+    pub(super) fn change_reservation(&mut self, name: &Name, old: Resources, new: Resources) {
         if old == new {
             return;
         }
         let nothing = Placed::new();
-        for placed in self.there(name) {
-            self.count(&placed, &nothing, old);
-            self.count(&nothing, &placed, new);
+        for placed in self.placed_and_leaving(name) {
+            self.update_loads(&placed, &nothing, old);
+            self.update_loads(&nothing, &placed, new);
         }
     }
 
     /// Takes a service's tasks away, and forgets those that have ended.
     pub(super) fn unplace(&mut self, index: u64, name: &Name) {
-        let (each, nothing) = (self.reserve(name), Placed::new);
-        for placed in self.there(name) {
-            self.count(&placed, &nothing(), each);
+        let per_task = self.task_reservation(name);
+        for placed in self.placed_and_leaving(name) {
+            self.update_loads(&placed, &Placed::new(), per_task);
         }
-        graceful_move::put(self, index, |i| &i.placements, |i| &mut i.placements, name, nothing());
-        graceful_move::put(self, index, |i| &i.leaving, |i| &mut i.leaving, name, nothing());
-        self.change(index).jobs.remove(name);
+        self.set_placed(index, name, Placed::new());
+        self.set_leaving(index, name, Placed::new());
+        self.intent_mut(index).jobs.remove(name);
     }
 
     /// Rebuilds the derived fields after reading a snapshot.
-    pub(super) fn derive(&mut self) {
+    pub(super) fn rebuild_derived(&mut self) {
         self.loads.clear();
         let intent = self.intent();
         for (name, placed) in intent.placements.iter().chain(&intent.leaving) {
-            self.count(&Placed::new(), placed, self.reserve(name));
+            self.update_loads(&Placed::new(), placed, self.task_reservation(name));
         }
+
         self.port_ranges.clear();
         self.ports.clear();
         for (name, service) in &intent.services {
-            self.hold_ranges(name, &service.spec.fields.port_ranges);
-            for port in service.ports.values() {
-                self.hold_port(name, &port.spec);
-            }
+            self.hold_ports_of(name, service);
         }
     }
 }
 
-/// Places the slots that have no home. Not even a rebalance moves the others. Also returns the service's problem.
+/// Completes a placement in which the slots with data are already on the nodes that have it. Not even a rebalance
+/// moves those. Also returns the service's problem.
 fn place_beside_data(
     seeded: Seeded,
     hosts: &[CandidateNode<'_>],
-    ask: &PlacementRequest<'_>,
+    request: &PlacementRequest<'_>,
 ) -> (PlacementPlan, Option<String>) {
-    let mut ask = ask.clone();
-    ask.replicas -= seeded.waiting.len();
-    let mut plan = placement::place(&seeded.placed, hosts, &ask);
+    let mut request = request.clone();
+    request.replicas -= seeded.waiting.len();
+    let mut plan = placement::place(&seeded.placed, hosts, &request);
     plan.moves.retain(|moved| moved.from != volumes::NOWHERE);
     plan.wanted += seeded.waiting.len();
-    let problems = Vec::from_iter(seeded.problem.into_iter().chain(placement::problem(&plan, &ask)));
+
+    let problems = Vec::from_iter(seeded.problem.into_iter().chain(placement::problem(&plan, &request)));
     plan.unplaced += seeded.waiting.len();
     (plan, (!problems.is_empty()).then(|| problems.join("; ")))
 }
 
-/// Places a replicated service's surge slots by the service's own rules. Existing ones (`extra`) stay, unless they lost
-/// their node. Omits slots that fit nowhere.
+/// Places a replicated service's surge slots by the service's own rules. Existing ones (`existing`) stay, unless
+/// they lost their node. Omits slots that fit nowhere.
 fn place_surge(
     placed: &mut Placed,
-    extra: Placed,
+    existing: Placed,
     surge: &SlotSet,
     hosts: &[CandidateNode<'_>],
-    ask: &PlacementRequest<'_>,
+    request: &PlacementRequest<'_>,
 ) {
-    let main = slots::all(placed.values());
+    let regular = slots::all(placed.values());
     let mut before = placed.clone();
-    graceful_move::join(&mut before, extra);
-    let had = slots::all(before.values());
-    let new = slots::minus(surge, &had);
-    let mut ask = ask.clone();
-    ask.replicas = had.len().saturating_add(new.len());
-    let mut plan = placement::place(&before, hosts, &ask).placed;
-    // New slots get the lowest free numbers, but still count as surge.
-    let got = slots::minus(&slots::all(plan.values()), &had);
-    let named: BTreeMap<u32, u32> = got.iter().zip(new.iter()).collect();
-    for set in plan.values_mut() {
-        let more = slots::minus(set, &had);
-        let more: SlotSet = more.iter().filter_map(|s| named.get(&s).copied()).collect();
-        *set = slots::union(&slots::minus(&slots::common(set, &had), &main), &more);
+    graceful_move::merge_into(&mut before, existing);
+    let old_slots = slots::all(before.values());
+    let new = slots::minus(surge, &old_slots);
+
+    let mut request = request.clone();
+    request.replicas = old_slots.len().saturating_add(new.len());
+    let mut plan = placement::place(&before, hosts, &request).placed;
+
+    // `place` gave the new slots the lowest free numbers. Renumber them to the requested ones.
+    let added = slots::minus(&slots::all(plan.values()), &old_slots);
+    let renumbering: BTreeMap<u32, u32> = added.iter().zip(new.iter()).collect();
+    for on_node in plan.values_mut() {
+        let old_surge = slots::minus(&slots::common(on_node, &old_slots), &regular);
+        let new_surge: SlotSet = slots::minus(on_node, &old_slots)
+            .iter()
+            .filter_map(|slot| renumbering.get(&slot).copied())
+            .collect();
+        *on_node = slots::union(&old_surge, &new_surge);
     }
+
     // Adding surge slots never moves regular ones.
-    graceful_move::join(placed, plan);
+    graceful_move::merge_into(placed, plan);
 }
 
-/// Places a global service's surge slots, each on the node that its number encodes. `extra` holds the existing ones.
-fn place_fixed(
+/// Places a global service's surge slots, each on the node that its number encodes. `existing` holds the existing ones.
+fn place_global_surge(
     placed: &mut Placed,
-    extra: &Placed,
+    existing: &Placed,
     surge: &SlotSet,
     hosts: &[CandidateNode<'_>],
-    ask: &PlacementRequest<'_>,
+    request: &PlacementRequest<'_>,
 ) {
     for slot in surge.iter() {
         let node = NodeId(u64::from(slot.saturating_sub(SURGE_OF_NODE)));
-        let at = hosts.binary_search_by_key(&node, |h| h.id);
-        let want = placed.get(&node).map_or(0, SlotSet::len) + 1;
-        let had = match extra.get(&node).is_some_and(|s| s.contains(slot)) {
-            true => want,
-            false => want - 1,
+        let Ok(position) = hosts.binary_search_by_key(&node, |host| host.id) else {
+            continue;
         };
-        let host = at.ok().and_then(|at| hosts.get(at));
-        if host.is_some_and(|h| placement::may_have(h, ask, had, want)) {
-            let set = placed.entry(node).or_default();
-            *set = slots::union(set, &SlotSet(vec![(slot, slot)]));
+
+        let others = placed.get(&node).map_or(0, SlotSet::len);
+        let exists = existing.get(&node).is_some_and(|slots| slots.contains(slot));
+        if placement::may_have(&hosts[position], request, others + u32::from(exists), others + 1) {
+            let on_node = placed.entry(node).or_default();
+            *on_node = slots::union(on_node, &SlotSet(vec![(slot, slot)]));
         }
     }
 }

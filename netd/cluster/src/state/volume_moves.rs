@@ -1,4 +1,8 @@
-//! Moves of volumes in the log. The source is current until the one entry that ends the move, and the target after it.
+//! Records the moves of volumes between nodes.
+//!
+//! A volume moves together with its [`Group`]: the slots that use it, and their other volumes. One log entry begins
+//! the move and stops these tasks. The leader then copies the data, and a second entry ends the move. The source's
+//! copy is current until that entry, and the target's after it. See "Moves" in docs/design/volumes.md.
 
 use std::collections::BTreeSet;
 
@@ -9,35 +13,43 @@ use model::{
     spec::Mode,
 };
 
-use super::{Cause, CommandRefusal, State, graceful_move, volumes::assign};
-use crate::volumes::{self, Group};
+use super::{Cause, CommandRefusal, State, volumes::assign};
+use crate::{
+    placement::slots,
+    volumes::{self, Group},
+};
+
+/// The reason for a failed move is cut to this length.
+const MAX_FAILURE_CHARS: usize = 1000;
 
 impl State {
+    /// Refuses a change of a volume that is part of a running move.
     pub(super) fn refuse_while_moving(&self, volume: &str) -> Result<(), CommandRefusal> {
         let mut moves = self.intent.register().moves.iter();
-        match moves.find(|(_, open)| open.failure.is_none() && open.volumes.contains(volume)) {
-            Some((named, _)) => Err(CommandRefusal::conflict(
+        match moves.find(|(_, volume_move)| volume_move.failure.is_none() && volume_move.volumes.contains(volume)) {
+            Some((move_name, _)) => Err(CommandRefusal::conflict(
                 Cause::new("wrong_state", "volume", volume),
                 format!("the volume {volume} is being moved"),
-                format!("wait for that, or end it: netctl volume move {named} --cancel"),
+                format!("wait for that, or end it: netctl volume move {move_name} --cancel"),
             )),
             None => Ok(()),
         }
     }
 
+    /// Begins to move `group_volumes`. The move is named after `volume`, the one that the user gave.
     pub(super) fn begin_move(
         &mut self,
         index: u64,
         volume: &str,
-        all: &BTreeSet<String>,
+        group_volumes: &BTreeSet<String>,
         from: NodeId,
         to: NodeId,
     ) -> Result<(), CommandRefusal> {
         self.node(from)?;
         let target = &self.node(to)?.hostname;
-        let group = Group::around(&self.intent, all.clone(), from);
-        let there = Group::around(&self.intent, all.clone(), to);
-        if let Some(name) = there.slots.keys().next() {
+        let group = Group::around(&self.intent, group_volumes.clone(), from);
+        let on_target = Group::around(&self.intent, group_volumes.clone(), to);
+        if let Some(name) = on_target.slots.keys().next() {
             let message = format!("{name} has data of its own under the same name on {target}");
             return Err(CommandRefusal::conflict(
                 Cause::new("in_use", "volume", volume),
@@ -45,12 +57,12 @@ impl State {
                 "choose another node",
             ));
         }
-        for volume in all {
+
+        for volume in group_volumes {
             self.refuse_while_moving(volume)?;
-            if from == to
-                || volumes::copy(&self.intent, volume, from)
-                    .is_some_and(|copy| matches!(copy.state, CopyState::Incoming | CopyState::Outdated))
-            {
+            let source = volumes::copy(&self.intent, volume, from);
+            let is_stale = source.is_some_and(|copy| matches!(copy.state, CopyState::Incoming | CopyState::Outdated));
+            if from == to || is_stale {
                 let message = format!("that copy of {volume} is not the current one");
                 return Err(CommandRefusal::conflict(
                     Cause::new("wrong_state", "volume", volume),
@@ -59,11 +71,11 @@ impl State {
                 ));
             }
         }
-        group
-            .slots
-            .keys()
-            .try_for_each(|name| self.check_movable(name, volume, from))?;
-        for volume in all {
+        for name in group.slots.keys() {
+            self.check_movable(name, volume, from)?;
+        }
+
+        for volume in group_volumes {
             self.edit_volume(index, volume, |record| {
                 record.copies.entry(from).or_default().state = CopyState::Current;
                 record.copies.remove(&to);
@@ -71,18 +83,24 @@ impl State {
             });
         }
         self.assign_group(index, &group, from);
-        let moves = &mut self.register(index).moves;
-        for (named, _) in moves
+
+        // This move replaces the failed ones that had any of its volumes.
+        let moves = &mut self.register_mut(index).moves;
+        for (move_name, _) in moves
             .clone()
             .iter()
-            .filter(|(_, failed)| !failed.volumes.is_disjoint(all))
+            .filter(|(_, failed)| !failed.volumes.is_disjoint(group_volumes))
         {
-            moves.remove(named);
+            moves.remove(move_name);
         }
-        moves.insert(volume.to_owned(), VolumeMove::new(from, to, all.clone(), index));
+        moves.insert(
+            volume.to_owned(),
+            VolumeMove::new(from, to, group_volumes.clone(), index),
+        );
         Ok(())
     }
 
+    /// Refuses the move if the service `name` cannot follow its data.
     fn check_movable(&self, name: &Name, volume: &str, from: NodeId) -> Result<(), CommandRefusal> {
         let service = self.service(name)?;
         let spec = &service.spec;
@@ -113,6 +131,7 @@ impl State {
         } else {
             return Ok(());
         };
+
         let message = format!("the volume {volume} cannot move, since {name} {why}");
         Err(CommandRefusal::conflict(
             Cause::new("in_use", "volume", volume),
@@ -121,30 +140,37 @@ impl State {
         ))
     }
 
+    /// Ends the move that began at the revision `began`; the end of an earlier attempt is ignored.
+    ///
+    /// On success the group's slots go to the target. A failed move stays listed with its reason.
     pub(super) fn end_move(&mut self, index: u64, volume: &str, began: u64, failure: Option<&str>) {
-        let open = self.intent.register().moves.get(volume);
-        let Some(mut open) = open
-            .filter(|open| open.revision == began && open.failure.is_none())
+        let volume_move = self.intent.register().moves.get(volume);
+        let Some(mut volume_move) = volume_move
+            .filter(|volume_move| volume_move.revision == began && volume_move.failure.is_none())
             .cloned()
         else {
             return;
         };
-        let (from, to) = (open.from, open.to);
-        let group = Group::around(&self.intent, open.volumes.clone(), from);
+        let VolumeMove { from, to, .. } = volume_move;
+
+        let group = Group::around(&self.intent, volume_move.volumes.clone(), from);
         let has_grown = group
             .volumes
-            .difference(&open.volumes)
+            .difference(&volume_move.volumes)
             .any(|other| volumes::copy(&self.intent, other, from).is_some());
-        let failure = failure
-            .or(self.node(to).is_err().then_some("the target has left the cluster"))
-            .or(has_grown.then_some("its tasks have got another volume meanwhile"));
+        let failure = match failure {
+            None if self.node(to).is_err() => Some("the target has left the cluster"),
+            None if has_grown => Some("its tasks have got another volume meanwhile"),
+            reported => reported,
+        };
         if let Some(failure) = failure {
-            open.failure = Some(format!("{failure:.1000}"));
-            self.register(index).moves.insert(volume.to_owned(), open);
+            volume_move.failure = Some(format!("{failure:.MAX_FAILURE_CHARS$}"));
+            self.register_mut(index).moves.insert(volume.to_owned(), volume_move);
             return;
         }
-        self.register(index).moves.remove(volume);
-        for volume in &open.volumes {
+
+        self.register_mut(index).moves.remove(volume);
+        for volume in &volume_move.volumes {
             self.edit_volume(index, volume, |record| {
                 let source = record.copies.entry(from).or_default();
                 let moved = std::mem::take(source);
@@ -153,16 +179,18 @@ impl State {
                 record.copies.insert(to, moved);
             });
         }
+
         self.assign_group(index, &group, to);
         let hostname = self.node(to).map(|node| node.hostname.clone()).unwrap_or_default();
         self.rebind_projects(index, group.slots.keys(), &hostname);
         for (name, slots) in &group.slots {
-            self.take_stopped(index, name, from, &slots.iter().copied().collect());
+            self.unplace_stopped(index, name, from, &slots.iter().copied().collect());
         }
         self.place_all(index, group.slots.into_keys());
     }
 
-    /// Also covers binds, and uses that are not recorded yet.
+    /// Makes the copies on `node` those of the group's slots. This also covers binds, and uses that are not
+    /// recorded yet.
     fn assign_group(&mut self, index: u64, group: &Group, node: NodeId) {
         for (name, slots) in &group.slots {
             for used in Vec::from_iter(slots.iter().flat_map(|slot| self.uses_of(name, *slot))) {
@@ -175,18 +203,16 @@ impl State {
         }
     }
 
-    /// These tasks have stopped for the move. As leaving slots, those that may run only once would end for good.
-    fn take_stopped(&mut self, index: u64, name: &Name, node: NodeId, stopped: &SlotSet) {
-        let both =
-            [&self.intent.placements, &self.intent.leaving].map(|map| map.get(name).cloned().unwrap_or_default());
-        let [placed, leaving] = both.map(|before| {
-            let mut now = Placed::clone(&before);
-            now.entry(node)
-                .and_modify(|slots| *slots = crate::placement::slots::minus(slots, stopped));
-            self.count(&before, &now, self.reserve(name));
-            now
-        });
-        graceful_move::put(self, index, |i| &i.placements, |i| &mut i.placements, name, placed);
-        graceful_move::put(self, index, |i| &i.leaving, |i| &mut i.leaving, name, leaving);
+    /// Takes the slots that have stopped for a move off the source `node` at once.
+    ///
+    /// Placement would keep them there as leaving slots, and those that may run only once would then end for good.
+    fn unplace_stopped(&mut self, index: u64, name: &Name, node: NodeId, stopped: &SlotSet) {
+        let remove_stopped = |placed: &mut Placed| {
+            if let Some(on_node) = placed.get_mut(&node) {
+                *on_node = slots::minus(on_node, stopped);
+            }
+        };
+        self.edit_placed(index, name, remove_stopped);
+        self.edit_leaving(index, name, remove_stopped);
     }
 }

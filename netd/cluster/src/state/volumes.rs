@@ -1,4 +1,9 @@
-//! Changes of the register of volumes.
+//! Applies changes to the *register*, the replicated record of which nodes have each volume's data.
+//!
+//! The register lists one *copy* of a volume for each node that has it. A copy names the slots whose data it is
+//! (`users`), and those that wrote to it and went on with another copy (`left_by`). A slot's *home* is the node whose
+//! copy lists it as a user, and placement sends the slot there. An *unbound* copy is on a server or in memory, and
+//! attracts no slot. See docs/design/volumes.md.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,27 +16,28 @@ use super::{Applied, Cause, CommandRefusal, State, listed};
 use crate::volumes::{self, Group, MAX_SLOTS, Use, VolumeChange};
 
 impl State {
+    /// Applies a change, and then places the services whose data it concerns.
     pub(super) fn change_volumes(&mut self, index: u64, change: &VolumeChange) -> Result<Applied, CommandRefusal> {
         let before = self.intent.register().clone();
         match change {
             VolumeChange::Used { node, uses, unbound } => self.record_uses(index, *node, uses, unbound)?,
             VolumeChange::Found { node, volumes } => self.record_found(index, *node, volumes)?,
             VolumeChange::Missing { node, volumes, seen } => {
-                for volume in volumes.iter().filter(|volume| {
-                    before
+                for volume in volumes {
+                    // The node's answer is stale if the record has changed since the question. A repeated move may
+                    // leave the record's revision as it was.
+                    let is_unchanged = before
                         .volumes
-                        .get(*volume)
-                        .is_some_and(|record| record.revision <= *seen)
-                }) {
-                    // A repeated move may leave the record's revision as it was.
-                    if self.refuse_while_moving(volume).is_ok() {
-                        self.edit_volume(index, volume, |record| _ = record.copies.remove(node));
+                        .get(volume)
+                        .is_some_and(|record| record.revision <= *seen);
+                    if is_unchanged && self.refuse_while_moving(volume).is_ok() {
+                        self.remove_copy(index, volume, *node);
                     }
                 }
             }
             VolumeChange::Forget { volume, node } => {
                 self.refuse_while_moving(volume)?;
-                self.edit_volume(index, volume, |record| _ = record.copies.remove(node));
+                self.remove_copy(index, volume, *node);
             }
             VolumeChange::Choose { volume, node } => self.choose_copy(index, volume, *node)?,
             VolumeChange::Homes { service, slots } => self.set_homes(index, service, slots)?,
@@ -44,10 +50,11 @@ impl State {
             VolumeChange::EndMove { volume, began, failure } => {
                 self.end_move(index, volume, *began, failure.as_deref())
             }
-            VolumeChange::CancelMove { volume } if before.moves.contains_key(volume) => {
-                _ = self.register(index).moves.remove(volume)
+            VolumeChange::CancelMove { volume } => {
+                if before.moves.contains_key(volume) {
+                    self.register_mut(index).moves.remove(volume);
+                }
             }
-            VolumeChange::CancelMove { .. } => {}
             VolumeChange::Inventory {
                 node,
                 unnamed,
@@ -55,10 +62,11 @@ impl State {
                 unbound,
             } => self.record_inventory(index, *node, unnamed, binds, unbound)?,
         }
+
         if self.intent.revision != index {
             return Ok(Applied::Unchanged);
         }
-        self.place_users(index, &before);
+        self.place_volume_users(index, &before);
         Ok(Applied::Done)
     }
 
@@ -79,40 +87,41 @@ impl State {
             }
             _ => return Ok(()),
         };
+
         for (name, slots) in Group::around(&self.intent, [volume.clone()].into(), node).slots {
-            let placed = self.intent.placements.get(&name).into_iter().flatten();
-            let elsewhere = crate::placement::slots::all(placed.filter(|(at, _)| **at != node).map(|(_, slots)| slots));
-            let is_there = |slot: &u32| {
-                self.intent
-                    .slots(&name, node)
-                    .is_some_and(|there| there.contains(*slot))
-            };
-            let ended = self.ended_slots(&name);
-            let problem = self
-                .service(&name)?
-                .problem
-                .as_deref()
-                .filter(|_| slots.is_empty() || !slots.iter().all(is_there));
-            if problem.is_some()
-                || slots
-                    .iter()
-                    .any(|slot| elsewhere.contains(*slot) && !ended.contains(*slot))
-            {
-                let why = problem
-                    .and_then(|text| text.split(';').next())
-                    .unwrap_or("the node is not active, or fails a rule of placement");
-                let host = &self.node(node)?.hostname;
-                return Err(CommandRefusal::conflict(
-                    Cause::new("wrong_state", "service", &name),
-                    format!("{name} could not run on {host}, so nothing was changed ({why})"),
-                    format!("netctl node inspect {host}\nnetctl service inspect {name}"),
-                ));
-            }
+            self.check_slots_arrived(&name, &slots, node)?;
         }
         Ok(())
     }
 
-    /// The named volumes that the choice of one copy would take from `node`.
+    /// Checks that a service's `slots` have followed their data to `node`.
+    fn check_slots_arrived(&self, name: &Name, slots: &BTreeSet<u32>, node: NodeId) -> Result<(), CommandRefusal> {
+        let service = self.service(name)?;
+        let on_node = self.intent.slots(name, node);
+        let all_arrived =
+            !slots.is_empty() && on_node.is_some_and(|on_node| slots.iter().all(|slot| on_node.contains(*slot)));
+
+        let placed = self.intent.placements.get(name).into_iter().flatten();
+        let elsewhere = crate::placement::slots::all(placed.filter(|(id, _)| **id != node).map(|(_, slots)| slots));
+        let ended = self.ended_slots(name);
+        let runs_elsewhere = slots
+            .iter()
+            .any(|slot| elsewhere.contains(*slot) && !ended.contains(*slot));
+
+        let why = match &service.problem {
+            Some(problem) if !all_arrived => problem.split(';').next().unwrap_or(problem),
+            _ if runs_elsewhere => "the node is not active, or fails a rule of placement",
+            _ => return Ok(()),
+        };
+        let host = &self.node(node)?.hostname;
+        Err(CommandRefusal::conflict(
+            Cause::new("wrong_state", "service", name),
+            format!("{name} could not run on {host}, so nothing was changed ({why})"),
+            format!("netctl node inspect {host}\nnetctl service inspect {name}"),
+        ))
+    }
+
+    /// Lists the named volumes whose copies on `node` would come into use if the operator chose that of `volume`.
     pub fn chosen_with(&self, volume: &str, node: NodeId) -> BTreeSet<String> {
         let mut all = BTreeSet::from([volume.to_owned()]);
         for (name, slots) in self.slots_for_copy(volume, node).unwrap_or_default() {
@@ -127,10 +136,17 @@ impl State {
         all
     }
 
-    pub(super) fn register(&mut self, index: u64) -> &mut Register {
-        &mut self.change(index).fields.cluster.register
+    pub(super) fn register_mut(&mut self, index: u64) -> &mut Register {
+        &mut self.intent_mut(index).fields.cluster.register
     }
 
+    fn remove_copy(&mut self, index: u64, volume: &str, node: NodeId) {
+        self.edit_volume(index, volume, |record| {
+            record.copies.remove(&node);
+        });
+    }
+
+    /// Edits a volume's record. If that changes it, the record gets a new revision, or goes with its last copy.
     pub(super) fn edit_volume(&mut self, index: u64, volume: &str, edit: impl FnOnce(&mut VolumeRecord)) {
         let before = self.intent.register().volumes.get(volume).cloned().unwrap_or_default();
         let mut record = before.clone();
@@ -138,20 +154,21 @@ impl State {
         if record == before {
             return;
         }
+
         record.revision = index;
         for (id, copy) in &mut record.copies {
             copy.hostname = volumes::hostname(&self.intent, *id, copy).to_owned();
         }
         if record.copies.is_empty() {
-            self.register(index).volumes.remove(volume);
+            self.register_mut(index).volumes.remove(volume);
             self.forget_unnamed(index, volume);
         } else {
-            self.register(index).volumes.insert(volume.to_owned(), record);
+            self.register_mut(index).volumes.insert(volume.to_owned(), record);
         }
     }
 
     /// Places the services whose records differ from `before`, and those that wait.
-    pub(super) fn place_users(&mut self, index: u64, before: &Register) {
+    pub(super) fn place_volume_users(&mut self, index: u64, before: &Register) {
         let records = before
             .volumes
             .diff(&self.intent.register().volumes)
@@ -163,10 +180,12 @@ impl State {
                 .flat_map(|copy| copy.users.keys().chain(copy.left_by.keys()))
                 .cloned(),
         );
+
         self.place_all(index, names);
         self.place_waiting(index);
     }
 
+    /// Records that tasks have started with these volumes on `node`.
     pub(super) fn record_uses(
         &mut self,
         index: u64,
@@ -179,7 +198,9 @@ impl State {
             if used.is_news(&self.intent, node) {
                 self.edit_volume(index, &used.volume, |record| {
                     assign(record, used, node);
-                    if let Some(copy) = record.copies.get_mut(&node).filter(|_| unbound.contains(&used.volume)) {
+                    if unbound.contains(&used.volume)
+                        && let Some(copy) = record.copies.get_mut(&node)
+                    {
                         *copy = VolumeCopy::default();
                         copy.state = CopyState::Unbound;
                     }
@@ -189,6 +210,8 @@ impl State {
         Ok(())
     }
 
+    /// Adds the copies that a node reports. Those of a confined worker stay unconfirmed, so that its claim attracts
+    /// no task.
     fn record_found(&mut self, index: u64, node: NodeId, found: &BTreeSet<String>) -> Result<(), CommandRefusal> {
         self.node(node)?;
         let is_confined = self.intent.is_confined(node);
@@ -196,13 +219,16 @@ impl State {
             if !is_confined {
                 self.inherit_copy(index, volume, node);
             }
+
             let mut copy = VolumeCopy::default();
             copy.state = if is_confined {
                 CopyState::Unconfirmed
             } else {
                 CopyState::Current
             };
-            self.edit_volume(index, volume, |record| _ = record.copies.entry(node).or_insert(copy));
+            self.edit_volume(index, volume, |record| {
+                record.copies.entry(node).or_insert(copy);
+            });
         }
         Ok(())
     }
@@ -217,29 +243,38 @@ impl State {
             .copies
             .get(&node)
             .is_none_or(|copy| copy.users.is_empty() && copy.left_by.is_empty());
+        if !is_free {
+            return;
+        }
+
         let is_former = |id: &NodeId, copy: &mut VolumeCopy| {
-            is_free && !self.intent.nodes.contains_key(id) && Some(&copy.hostname) == hostname
+            !self.intent.nodes.contains_key(id) && Some(&copy.hostname) == hostname
         };
         if let Some((_, copy)) = record.copies.extract_if(.., is_former).last() {
             record.copies.insert(node, copy);
-            self.register(index).volumes.insert(volume.to_owned(), record);
+            self.register_mut(index).volumes.insert(volume.to_owned(), record);
         }
     }
 
+    /// Sends a volume's slots to its copy on `node`, for `netctl volume use`. No data is copied.
     fn choose_copy(&mut self, index: u64, volume: &str, node: NodeId) -> Result<(), CommandRefusal> {
         let hostname = self.node(node)?.hostname.clone();
         self.refuse_while_moving(volume)?;
+
         let mut slots = self.slots_for_copy(volume, node)?;
         self.add_readers(volume, &mut slots);
         let mut uses = Vec::new();
         for (name, slots) in &slots {
             uses.extend(slots.iter().flat_map(|slot| self.uses_of(name, *slot)));
         }
-        uses.iter()
-            .try_for_each(|used| self.refuse_while_moving(&used.volume))?;
-        let mut services = self.followers(volume, &slots);
+        for used in &uses {
+            self.refuse_while_moving(&used.volume)?;
+        }
+
+        let mut services = self.project_followers(volume, &slots);
         services.extend(slots.keys().cloned());
         self.rebind_projects(index, services.iter(), &hostname);
+
         // The slots of a removed service find the copy when it is created again.
         for (service, slots) in slots
             .into_iter()
@@ -252,6 +287,7 @@ impl State {
                 writes: true,
             }));
         }
+
         self.edit_volume(index, volume, |record| {
             record.copies.entry(node).or_default().state = CopyState::Current
         });
@@ -266,6 +302,7 @@ impl State {
                 });
             });
         }
+
         // A slot may be on another node although its record has not changed yet.
         self.place_all(index, services);
         Ok(())
@@ -273,81 +310,77 @@ impl State {
 
     /// Adds the other services' slots that only read the copy which these slots use.
     fn add_readers(&self, volume: &str, slots: &mut Users) {
-        let writers = slots.clone();
-        let copies = self
-            .intent
-            .register()
-            .volumes
-            .get(volume)
-            .into_iter()
-            .flat_map(|record| record.copies.values());
-        let is_left = |copy: &&VolumeCopy| {
-            writers
-                .iter()
-                .any(|(name, own)| copy.users.get(name).is_some_and(|there| there.is_subset(own)))
+        let Some(record) = self.intent.register().volumes.get(volume) else {
+            return;
         };
-        for (name, own) in copies.filter(is_left).flat_map(|copy| &copy.users) {
-            let reads = |slot: &u32| {
-                self.uses_of(name, *slot)
-                    .iter()
-                    .map(|used| (used.volume.as_str(), used.writes))
-                    .eq([(volume, false)])
-            };
-            if own.iter().all(reads) {
-                slots.entry(name.clone()).or_default().extend(own);
+
+        let writers = slots.clone();
+        for copy in record.copies.values() {
+            let loses_writer = writers
+                .iter()
+                .any(|(name, moving)| copy.users.get(name).is_some_and(|users| users.is_subset(moving)));
+            if !loses_writer {
+                continue;
+            }
+            for (name, users) in &copy.users {
+                if users.iter().all(|slot| self.only_reads(name, *slot, volume)) {
+                    slots.entry(name.clone()).or_default().extend(users);
+                }
             }
         }
     }
 
-    /// The services without any mount that are bound to the present node of these slots, as parts of their project.
-    fn followers(&self, volume: &str, slots: &Users) -> Vec<Name> {
-        let record = self.intent.register().volumes.get(volume);
-        let homes = record
-            .into_iter()
-            .flat_map(|record| &record.copies)
-            .filter(|(_, copy)| slots.keys().any(|name| copy.users.contains_key(name)));
-        let all = homes.flat_map(|(node, _)| {
-            Group::around(&self.intent, [volume.to_owned()].into(), *node)
-                .slots
-                .into_keys()
-        });
-        all.filter(|name| {
-            self.service(name).is_ok_and(|service| {
-                service.spec.run().mounts.iter().all(|mount| mount.source.is_empty())
-                    && !volumes::has_unnamed(&self.intent, name, &service.spec)
-            })
-        })
-        .collect()
+    /// Whether `volume` is the slot's only data, and is mounted read-only.
+    fn only_reads(&self, name: &Name, slot: u32, volume: &str) -> bool {
+        matches!(&self.uses_of(name, slot)[..], [used] if used.volume == volume && !used.writes)
     }
 
-    /// The slots that have used this host's copy; else those of the only other copy in use; else each service's first.
+    /// The services without data that are bound to the present node of these slots, as parts of their Compose project.
+    fn project_followers(&self, volume: &str, slots: &Users) -> Vec<Name> {
+        let Some(record) = self.intent.register().volumes.get(volume) else {
+            return Vec::new();
+        };
+
+        let mut followers = Vec::new();
+        for (node, copy) in &record.copies {
+            if slots.keys().any(|name| copy.users.contains_key(name)) {
+                let group = Group::around(&self.intent, [volume.to_owned()].into(), *node);
+                followers.extend(group.slots.into_keys().filter(|name| self.has_no_data(name)));
+            }
+        }
+        followers
+    }
+
+    fn has_no_data(&self, name: &Name) -> bool {
+        self.intent.services.get(name).is_some_and(|service| {
+            service.spec.run().mounts.iter().all(|mount| mount.source.is_empty())
+                && !volumes::has_unnamed(&self.intent, name, &service.spec)
+        })
+    }
+
+    /// Decides which slots go to the copy on `node` when it is chosen.
+    ///
+    /// These are the slots that have used this host's copy, or else those of the only copy in use. If no copy is in
+    /// use, it is the first slot of each service that mounts the volume. Several copies in use are ambiguous.
     fn slots_for_copy(&self, volume: &str, node: NodeId) -> Result<Users, CommandRefusal> {
         let intent = &*self.intent;
         let record = intent.register().volumes.get(volume).cloned().unwrap_or_default();
         let hostname = &self.node(node)?.hostname;
-        let own = record
+
+        let host_copies = record
             .copies
             .iter()
             .filter(|(id, copy)| **id == node || (!intent.nodes.contains_key(id) && copy.hostname == *hostname));
-        if let Some(slots) = own
+        if let Some(slots) = host_copies
             .flat_map(|(_, copy)| [&copy.left_by, &copy.users])
             .find(|slots| !slots.is_empty())
         {
             return Ok(slots.clone());
         }
+
         let used = Vec::from_iter(record.copies.values().filter(|copy| !copy.users.is_empty()));
         match used[..] {
-            [] => {
-                let tracked = intent
-                    .services
-                    .iter()
-                    .filter(|(name, service)| volumes::is_tracked(intent, name, &service.spec));
-                let first = tracked.filter_map(|(name, service)| {
-                    let mounts_it = |slot: &u32| self.uses_of(name, *slot).iter().any(|used| used.volume == volume);
-                    Some((name.clone(), [(1..=service.spec.replicas).find(mounts_it)?].into()))
-                });
-                Ok(first.collect())
-            }
+            [] => Ok(self.first_slots_mounting(volume)),
             [only] => Ok(only.users.clone()),
             _ => Err(CommandRefusal::conflict(
                 Cause::new("wrong_state", "volume", volume),
@@ -360,6 +393,22 @@ impl State {
         }
     }
 
+    fn first_slots_mounting(&self, volume: &str) -> Users {
+        let mut users = Users::new();
+        for (name, service) in &self.intent.services {
+            if !volumes::is_tracked(&self.intent, name, &service.spec) {
+                continue;
+            }
+            let first = (1..=service.spec.replicas)
+                .find(|slot| self.uses_of(name, *slot).iter().any(|used| used.volume == volume));
+            if let Some(slot) = first {
+                users.entry(name.clone()).or_default().insert(slot);
+            }
+        }
+        users
+    }
+
+    /// Records which node has each slot's data, for `netctl import swarm`.
     fn set_homes(&mut self, index: u64, name: &Name, homes: &BTreeMap<u32, NodeId>) -> Result<(), CommandRefusal> {
         self.service(name)?;
         let mut uses = Vec::new();
@@ -373,15 +422,11 @@ impl State {
             }
             uses.extend(self.uses_of(name, *slot).into_iter().map(|used| (used, *node)));
         }
-        uses.iter()
-            .try_for_each(|(used, _)| self.refuse_while_moving(&used.volume))?;
-        let placed = crate::placement::slots::all(
-            self.intent
-                .placements
-                .get(name)
-                .into_iter()
-                .flat_map(|placed| placed.values()),
-        );
+        for (used, _) in &uses {
+            self.refuse_while_moving(&used.volume)?;
+        }
+
+        let placed = self.placed_slots(name);
         for (used, node) in uses {
             // An earlier service of this name may have left other homes.
             let is_usable =
@@ -393,22 +438,17 @@ impl State {
         Ok(())
     }
 
-    /// Leaves out the volumes that are on no node's disk.
+    /// Lists the volumes and binds that hold a slot's data. Leaves out those that are on no node's disk.
     pub(super) fn uses_of(&self, name: &Name, slot: u32) -> Vec<Use> {
         let Some(service) = self.intent.services.get(name) else {
             return Vec::new();
         };
+
+        let records = &self.intent.register().volumes;
         let is_unbound = |record: &VolumeRecord| record.copies.values().all(|copy| copy.state == CopyState::Unbound);
         let mounts = volumes::of_slot(&self.intent, name, &service.spec, slot).into_iter();
         mounts
-            .filter(|mount| {
-                !self
-                    .intent
-                    .register()
-                    .volumes
-                    .get(&mount.source)
-                    .is_some_and(is_unbound)
-            })
+            .filter(|mount| !records.get(&mount.source).is_some_and(is_unbound))
             .map(|mount| Use {
                 service: name.clone(),
                 slot,
@@ -424,19 +464,20 @@ impl State {
             let Some(mut service) = self.intent.services.get(name).cloned() else {
                 continue;
             };
-            if rebind(&mut service.spec, hostname) {
+            if rebind_spec(&mut service.spec, hostname) {
                 let pending = service.rollout.iter_mut().flat_map(|rollout| &mut rollout.pending);
                 for older in pending.map(|pending| &mut pending.spec).chain(&mut service.previous) {
-                    rebind(older, hostname);
+                    rebind_spec(older, hostname);
                 }
                 service.changed = index;
-                self.change(index).services.insert(name.clone(), service);
+                self.intent_mut(index).services.insert(name.clone(), service);
             }
         }
     }
 }
 
-fn rebind(spec: &mut ServiceSpec, hostname: &str) -> bool {
+/// Binds a specification to `hostname`. Returns `false`, without a change, unless netctl has bound it to another host.
+fn rebind_spec(spec: &mut ServiceSpec, hostname: &str) -> bool {
     let Some(home) = spec
         .labels
         .get_mut(ServiceSpec::HOME_LABEL)
@@ -444,6 +485,7 @@ fn rebind(spec: &mut ServiceSpec, hostname: &str) -> bool {
     else {
         return false;
     };
+
     // netctl's constraint comes after those of the file.
     let old = format!("node.hostname=={home}");
     let Some(constraint) = spec
@@ -454,27 +496,32 @@ fn rebind(spec: &mut ServiceSpec, hostname: &str) -> bool {
     else {
         return false;
     };
+
     *constraint = format!("node.hostname=={hostname}");
     *home = hostname.to_owned();
     true
 }
 
+/// Removes a slot from a list of users. Returns whether it was listed.
+fn remove_user(users: &mut Users, used: &Use) -> bool {
+    let was_listed = users
+        .get_mut(&used.service)
+        .is_some_and(|slots| slots.remove(&used.slot));
+    users.retain(|_, slots| !slots.is_empty());
+    was_listed
+}
+
 /// Makes the copy on `node` the slot's. Its former copy is left behind.
 pub(super) fn assign(record: &mut VolumeRecord, used: &Use, node: NodeId) {
-    let remove = |users: &mut Users| {
-        let was_listed = users
-            .get_mut(&used.service)
-            .is_some_and(|slots| slots.remove(&used.slot));
-        users.retain(|_, slots| !slots.is_empty());
-        was_listed
-    };
     for copy in record.copies.values_mut() {
-        if remove(&mut copy.users) && used.writes && !volumes::is_bind(&used.volume) {
+        let was_user = remove_user(&mut copy.users, used);
+        if was_user && used.writes && !volumes::is_bind(&used.volume) {
             copy.left_by.entry(used.service.clone()).or_default().insert(used.slot);
         }
     }
+
     let copy = record.copies.entry(node).or_default();
-    remove(&mut copy.left_by);
+    remove_user(&mut copy.left_by, used);
     copy.state = CopyState::Current;
     copy.users.entry(used.service.clone()).or_default().insert(used.slot);
 }

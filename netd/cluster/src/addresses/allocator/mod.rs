@@ -123,9 +123,9 @@ impl Allocator<'_> {
     }
 
     /// The error for a network without a free address.
-    pub(crate) fn full(&self) -> ApiError {
+    pub(crate) fn exhausted_error(&self) -> ApiError {
         let quarantined = self.ledger.grants.values().filter(|grant| grant.is_quarantined());
-        refusals::full(&self.space, quarantined.count(), self.blocks.len())
+        refusals::network_full(&self.space, quarantined.count(), self.blocks.len())
     }
 
     pub(super) fn is_down(&self, node: NodeId) -> bool {
@@ -137,21 +137,21 @@ impl Allocator<'_> {
     }
 
     fn first_free(&self) -> Result<u32, ApiError> {
-        self.free().next().ok_or_else(|| self.full())
+        self.free().next().ok_or_else(|| self.exhausted_error())
     }
 
     /// Checks that an offset which a user asks for is valid and has no holder. A quarantine is no obstacle.
     fn check_free(&self, offset: u32) -> Result<(), ApiError> {
         self.space.check_fixed(offset)?;
         if let Some(node) = self.blocks.get(&(offset / BLOCK)) {
-            return Err(refusals::in_block(self.intent, &self.space, offset, *node));
+            return Err(refusals::address_in_block(self.intent, &self.space, offset, *node));
         }
 
         let grant = self.ledger.grants.get(&offset);
-        let Some(owner) = grant.and_then(|grant| refusals::owner_in_words(&grant.owner)) else {
+        let Some(owner) = grant.and_then(|grant| refusals::describe_owner(&grant.owner)) else {
             return Ok(());
         };
-        let holder = refusals::holder_in_words(self.intent, self.space.network.vni, offset);
+        let holder = refusals::describe_holder(self.intent, self.space.network.vni, offset);
         Err(refusals::held(&self.space, offset, &holder.unwrap_or(owner)))
     }
 

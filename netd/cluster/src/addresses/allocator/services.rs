@@ -19,7 +19,7 @@ const NO_SLOT: u32 = 0;
 
 impl Allocator<'_> {
     /// Makes a service's addresses match its demand. Returns the offset of its VIP.
-    pub(crate) fn serve(&mut self, service: &Name, demand: &Demand) -> Result<Option<u32>, ApiError> {
+    pub(crate) fn allocate_for_service(&mut self, service: &Name, demand: &Demand) -> Result<Option<u32>, ApiError> {
         self.release_surplus(service, demand);
         for offset in &demand.listed {
             self.reserve_fixed(service, *offset)?;
@@ -37,7 +37,7 @@ impl Allocator<'_> {
 
     /// Lists the parts of a demand that the leader may have to make room for. This is a trial run that changes the
     /// allocator, so the caller must discard it.
-    pub(crate) fn unmet(&mut self, service: &Name, demand: &Demand) -> Vec<Need> {
+    pub(crate) fn unmet_needs(&mut self, service: &Name, demand: &Demand) -> Vec<Need> {
         self.release_surplus(service, demand);
         let lacks_vip = self.vip(service).is_none();
 

@@ -136,8 +136,8 @@ fn targets_are_plain_and_distinct() {
 #[test]
 fn the_total_is_bounded() {
     let (mut state, largest) = (Log::new(0).state, "x".repeat(511_999));
-    let stored = (0..70).filter(|n| state.run(2, &secret(&n.to_string(), &largest)).is_ok());
+    let stored = (0..70).filter(|n| state.execute(2, &secret(&n.to_string(), &largest)).is_ok());
     assert_eq!(stored.count(), 65);
-    state.run(3, &remove("0")).unwrap();
-    state.run(4, &secret("more", &largest)).unwrap();
+    state.execute(3, &remove("0")).unwrap();
+    state.execute(4, &secret("more", &largest)).unwrap();
 }

@@ -260,7 +260,7 @@ fn a_range_is_one_entry_and_its_overlaps_name_the_holder() {
     assert_eq!(create.requirement().map(|needed| needed.field), Some("port_ranges"));
     log.ok(create);
     log.state.port_ranges.clear();
-    log.state.derive();
+    log.state.rebuild_derived();
     for (ports, message, hint) in [
         ("40000-42000/udp", "the service rtp", "only 40001-42000/udp"),
         (

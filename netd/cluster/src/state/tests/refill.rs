@@ -21,10 +21,10 @@ fn plain(n: usize, replicas: u32, placement: PlacementSpec) -> Command {
 /// As [`State::set_down`] without the board.
 fn slowly(state: &State, index: u64, id: NodeId) -> State {
     let mut state = state.clone();
-    if let Some(n) = state.change(index).nodes.get_mut(&id) {
+    if let Some(n) = state.intent_mut(index).nodes.get_mut(&id) {
         n.down = true;
     }
-    let names = state.around(id);
+    let names = state.services_affected_by(id);
     state.place_all(index, names);
     state
 }
@@ -32,10 +32,10 @@ fn slowly(state: &State, index: u64, id: NodeId) -> State {
 /// Counts the services that the fast path can handle.
 fn quick(log: &Log, id: NodeId) -> usize {
     let mut state = log.state.clone();
-    if let Some(n) = state.change(log.index).nodes.get_mut(&id) {
+    if let Some(n) = state.intent_mut(log.index).nodes.get_mut(&id) {
         n.down = true;
     }
-    let names = state.around(id);
+    let names = state.services_affected_by(id);
     let mut board = NodeBoard::new(&state.intent.nodes, &state.loads);
     let done = names.iter().filter_map(|n| state.refill(log.index, n, &mut board));
     done.count()
@@ -90,7 +90,7 @@ fn who_gets_what_a_dead_node_had() {
             ..of_a
         },
     ));
-    let there = log.state.around(NodeId(4));
+    let there = log.state.services_affected_by(NodeId(4));
     assert_eq!(there, ["plain1", "plain2", "plain4"].map(name));
     assert_eq!(quick(&log, NodeId(4)), 2, "not the one that is full");
     dies_either_way(&log);
