@@ -129,8 +129,7 @@ impl Returned {
         if self.is_newer_than(intent) {
             return None;
         }
-        let ledger = intent.fields.ledgers.get(&vni)?;
-        Some(ledger)
+        intent.fields.ledgers.get(&vni)
     }
 
     fn was_returned(&self, offset: u32, grant: &Grant) -> bool {

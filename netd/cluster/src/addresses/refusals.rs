@@ -21,7 +21,7 @@ pub(super) fn hostname(intent: &Intent, node: NodeId) -> String {
 
 /// Describes who holds an address, such as `the task db.1 on n2`. Returns `None` if the network's ledger of single
 /// addresses names no holder.
-pub fn describe_holder(intent: &Intent, vni: Vni, offset: u32) -> Option<String> {
+pub fn holder_in_words(intent: &Intent, vni: Vni, offset: u32) -> Option<String> {
     let grant = intent.grant(vni, offset)?;
     let owner = describe_owner(&grant.owner)?;
     Some(match grant.node {

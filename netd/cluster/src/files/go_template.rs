@@ -58,7 +58,7 @@ impl Failure {
     }
 
     /// Converts to the error for the template `text` in a service's setting, which is not secret.
-    pub(super) fn of_setting(self, text: &str) -> ApiError {
+    pub(super) fn into_setting_error(self, text: &str) -> ApiError {
         let reason = match self.0 {
             TemplateError::MissingKey { key } => format!("has the unknown field {key:.64}"),
             TemplateError::RangeIterLimit | TemplateError::Write => format!("fails: {TOO_COSTLY}"),
@@ -70,7 +70,7 @@ impl Failure {
     }
 
     /// Converts to the error for a secret or config. It quotes nothing of the template or its values.
-    pub(crate) fn of_file(self, kind: FileKind, name: &str) -> ApiError {
+    pub(crate) fn into_file_error(self, kind: FileKind, name: &str) -> ApiError {
         let reason = match self.0 {
             TemplateError::Parse { line, .. } | TemplateError::Lex { line, .. } => {
                 format!("line {line} has a syntax error")

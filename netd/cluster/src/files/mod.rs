@@ -94,10 +94,10 @@ impl Files {
             run,
         };
 
-        let mut files = self.of_task(&task, true)?;
+        let mut files = self.build_task_files(&task, true)?;
         if run.is_none() && spec.run().image.is_some() && self.templates(spec).next().is_some() {
             let run = Some(TaskContext::SAMPLE_RUN);
-            files.per_run = self.of_task(&TaskContext { run, ..task }, true)? != files;
+            files.per_run = self.build_task_files(&TaskContext { run, ..task }, true)? != files;
         }
         Ok(files)
     }
@@ -112,7 +112,7 @@ impl Files {
     }
 
     /// Builds the files of a task. Unless `run_go` is set, templates with more than substitutions give empty files.
-    pub(crate) fn of_task(&self, task: &TaskContext<'_>, run_go: bool) -> Result<TaskFiles, ApiError> {
+    pub(crate) fn build_task_files(&self, task: &TaskContext<'_>, run_go: bool) -> Result<TaskFiles, ApiError> {
         let mut files = Vec::new();
         let mut remaining_bytes = MAX_BYTES_PER_TASK;
 
@@ -134,11 +134,11 @@ impl Files {
                 content.clone()
             } else if template::is_simple(content) {
                 template::expand(content, remaining_bytes, |term| self.term_value(task, &env, term))
-                    .map_err(|e| e.of(kind, name))?
+                    .map_err(|e| e.into_file_error(kind, name))?
             } else if run_go {
                 let (fields, sources) = go_inputs.get_or_insert_with(|| self.go_template_inputs(task));
                 go_template::run(content, fields, Some(sources), remaining_bytes)
-                    .map_err(|e| e.of_file(kind, name))?
+                    .map_err(|e| e.into_file_error(kind, name))?
                     .into_bytes()
             } else {
                 Vec::new()

@@ -94,7 +94,7 @@ impl TaskContext<'_> {
         if is_simple_setting(self.spec, text) {
             Ok(self.substitute(text))
         } else {
-            self.evaluate(text).map_err(|e| e.of_setting(text))
+            self.evaluate(text).map_err(|e| e.into_setting_error(text))
         }
     }
 

@@ -44,7 +44,7 @@ impl TemplateError {
     }
 
     /// Converts to the error that the user sees for the secret or config `name`.
-    pub(crate) fn of(self, kind: FileKind, name: &str) -> ApiError {
+    pub(crate) fn into_file_error(self, kind: FileKind, name: &str) -> ApiError {
         let (why, hint) = match self.cause {
             Cause::UnreferencedFile => (
                 "reads a secret or config that the service does not have",

@@ -10,7 +10,7 @@ use super::{
 use model::spec::Mode;
 
 /// Describes how many nodes each filter excluded, with a hint. Returns `None` if the plan is complete.
-pub fn problem(plan: &PlacementPlan, request: &PlacementRequest<'_>) -> Option<String> {
+pub fn describe_problem(plan: &PlacementPlan, request: &PlacementRequest<'_>) -> Option<String> {
     let matches_no_node = request.mode == Mode::Global && plan.wanted == 0 && request.ended.is_empty();
     if plan.unplaced == 0 && !matches_no_node {
         return None;

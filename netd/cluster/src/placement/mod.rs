@@ -56,7 +56,7 @@ use model::{
 };
 
 pub use engines::{GenericRoom, nodes_within_constraints, uses_engines};
-pub use explanation::problem;
+pub use explanation::describe_problem;
 pub use filter::Filter;
 pub(crate) use filter::NodeCheck;
 pub use needs::Need;

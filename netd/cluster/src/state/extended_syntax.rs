@@ -80,7 +80,7 @@ pub(super) fn needed_by_service(
     };
     let has_templates = check_settings(&task)?;
     if files.has_go_templates(spec) {
-        files.of_task(&task, true)?;
+        files.build_task_files(&task, true)?;
     }
 
     if reduced(spec) == *spec {

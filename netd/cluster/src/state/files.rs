@@ -57,7 +57,8 @@ impl State {
         check_form(kind, name, spec)?;
         if spec.template && !self.intent.fields.cluster.extended_syntax {
             // Without the extended syntax, a template may have only substitutions.
-            template::expand(&spec.data.0, usize::MAX, |_| Some(Vec::new())).map_err(|e| e.of(kind, name))?;
+            template::expand(&spec.data.0, usize::MAX, |_| Some(Vec::new()))
+                .map_err(|e| e.into_file_error(kind, name))?;
         }
 
         if self.files.of(kind).contains_key(name) {
@@ -158,7 +159,7 @@ impl State {
             node: NodeId(1),
             run: None,
         };
-        self.files.of_task(&task, false)?;
+        self.files.build_task_files(&task, false)?;
         Ok(())
     }
 }
@@ -167,7 +168,7 @@ impl State {
 pub fn check_file(kind: FileKind, name: &str, spec: &FileSpec) -> Result<(), CommandRefusal> {
     check_form(kind, name, spec)?;
     if spec.template && !template::is_simple(&spec.data.0) {
-        go_template::check_syntax(&spec.data.0).map_err(|e| e.of_file(kind, name))?;
+        go_template::check_syntax(&spec.data.0).map_err(|e| e.into_file_error(kind, name))?;
     }
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! Dry runs: the placement that a change would produce.
 //!
-//! The change runs through the real state machine on a copy of the state, which is then dropped. So a preview is
-//! refused for the same reasons as the change itself.
+//! The change runs through the real state machine on a copy of the state, which is then dropped. So a preview has
+//! no rules of its own that could differ from those of the change.
 
 use model::{Name, ServiceSpec, intent::Placed};
 

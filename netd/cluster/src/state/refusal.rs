@@ -1,4 +1,7 @@
-//! The answer to a command that the state machine refuses.
+//! The error of a command that the state machine refuses.
+//!
+//! A [`CommandRefusal`] carries the same information as the [`ApiError`] that the user gets. It is a type of its own
+//! because refusals are remembered for retried requests, and so are part of the snapshot's frozen format.
 
 use std::fmt::Display;
 
@@ -6,7 +9,7 @@ use model::{ApiError, Code, error::About, settings::SettingError};
 use netd_util::text::list_at_most;
 use serde::{Deserialize, Serialize};
 
-/// The `reason` and `about` of an [`ApiError`].
+/// The machine-readable part of a refusal: the `reason` and `about` of an [`ApiError`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cause {
     reason: String,
@@ -14,6 +17,7 @@ pub struct Cause {
 }
 
 impl Cause {
+    /// Creates a cause from a `reason` such as `in_use`, and the `kind` and `name` of the object that it concerns.
     pub fn new(reason: &str, kind: &str, name: impl Display) -> Cause {
         Cause {
             reason: reason.to_owned(),
@@ -31,8 +35,9 @@ impl Cause {
 pub struct CommandRefusal {
     pub code: Code,
     pub message: String,
+    /// What the user can do about it, often a command.
     pub hint: String,
-    /// Snapshots hold it in an extension, since release 0.1 reads the other fields.
+    /// Snapshots store this separately, since release 0.1 knows only the other fields.
     #[serde(skip)]
     pub(super) cause: Option<Box<Cause>>,
 }
@@ -46,30 +51,34 @@ impl CommandRefusal {
             cause: None,
         }
     }
+
     pub(crate) fn invalid(message: impl Into<String>, hint: impl Into<String>) -> CommandRefusal {
         CommandRefusal::new(Code::Invalid, message, hint)
     }
+
+    /// Refuses a command that is well-formed, but does not fit the current state.
     pub fn conflict(cause: Cause, message: impl Into<String>, hint: impl Into<String>) -> CommandRefusal {
         CommandRefusal {
             cause: Some(Box::new(cause)),
             ..CommandRefusal::new(Code::Conflict, message, hint)
         }
     }
+
     pub(crate) fn not_found(message: impl Into<String>, hint: impl Into<String>) -> CommandRefusal {
         CommandRefusal::new(Code::NotFound, message, hint)
     }
 }
 
 impl From<SettingError> for CommandRefusal {
-    fn from(e: SettingError) -> CommandRefusal {
-        CommandRefusal::invalid(e.message, e.hint)
+    fn from(error: SettingError) -> CommandRefusal {
+        CommandRefusal::invalid(error.message, error.hint)
     }
 }
 
 impl From<CommandRefusal> for ApiError {
-    fn from(r: CommandRefusal) -> ApiError {
-        let error = ApiError::new(r.code, r.message, r.hint);
-        match r.cause {
+    fn from(refusal: CommandRefusal) -> ApiError {
+        let error = ApiError::new(refusal.code, refusal.message, refusal.hint);
+        match refusal.cause {
             Some(cause) => error.because(&cause.reason).about(&cause.about.kind, &cause.about.name),
             None => error,
         }
@@ -77,23 +86,23 @@ impl From<CommandRefusal> for ApiError {
 }
 
 impl From<ApiError> for CommandRefusal {
-    fn from(e: ApiError) -> CommandRefusal {
-        let cause = e.about.map(|about| Cause {
-            reason: e.reason,
+    fn from(error: ApiError) -> CommandRefusal {
+        let cause = error.about.map(|about| Cause {
+            reason: error.reason,
             about: *about,
         });
         CommandRefusal {
             cause: cause.map(Box::new),
-            ..CommandRefusal::new(e.code, e.message, e.hint)
+            ..CommandRefusal::new(error.code, error.message, error.hint)
         }
     }
 }
 
-/// At most ten of `all`, and how many more there are.
-pub(crate) fn listed(all: Vec<String>) -> String {
+/// Formats a list for a message: the first ten `items` and the number of the others, or `none`.
+pub(crate) fn listed(items: Vec<String>) -> String {
     const SHOWN: usize = 10;
-    if all.is_empty() {
+    if items.is_empty() {
         return "none".into();
     }
-    list_at_most(all, SHOWN)
+    list_at_most(items, SHOWN)
 }

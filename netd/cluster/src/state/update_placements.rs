@@ -82,7 +82,7 @@ impl PlacementRun<'_> {
             Some(seeded) => place_beside_data(seeded, &hosts, request),
             None => {
                 let plan = planner(&regular, &hosts, request);
-                let problem = placement::problem(&plan, request);
+                let problem = placement::describe_problem(&plan, request);
                 (plan, problem)
             }
         };
@@ -616,7 +616,12 @@ fn place_beside_data(
     plan.moves.retain(|moved| moved.from != volumes::NOWHERE);
     plan.wanted += seeded.waiting.len();
 
-    let problems = Vec::from_iter(seeded.problem.into_iter().chain(placement::problem(&plan, &request)));
+    let problems = Vec::from_iter(
+        seeded
+            .problem
+            .into_iter()
+            .chain(placement::describe_problem(&plan, &request)),
+    );
     plan.unplaced += seeded.waiting.len();
     (plan, (!problems.is_empty()).then(|| problems.join("; ")))
 }

@@ -151,7 +151,7 @@ impl Allocator<'_> {
         let Some(owner) = grant.and_then(|grant| refusals::describe_owner(&grant.owner)) else {
             return Ok(());
         };
-        let holder = refusals::describe_holder(self.intent, self.space.network.vni, offset);
+        let holder = refusals::holder_in_words(self.intent, self.space.network.vni, offset);
         Err(refusals::held(&self.space, offset, &holder.unwrap_or(owner)))
     }
 

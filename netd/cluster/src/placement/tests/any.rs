@@ -158,7 +158,7 @@ proptest! {
                 let kept = old.into_iter().flat_map(|s| s.iter()).filter(|s| new.is_some_and(|n| n.contains(*s))).count();
                 prop_assert_eq!(kept as u32, keeps.min(has), "a slot moved from {} that could stay", h.id);
             }
-            prop_assert_eq!(plan.unplaced > 0, problem(&plan, &ask).is_some());
+            prop_assert_eq!(plan.unplaced > 0, describe_problem(&plan, &ask).is_some());
             let excluded: u32 = plan.excluded.iter().map(|e| e.1).sum();
             prop_assert_eq!(excluded as usize, if plan.unplaced > 0 { hosts.len() } else { 0 });
             let moved: Vec<SlotMove> = plan.moves.iter().filter(|m| m.to.is_some()).cloned().collect();

@@ -161,7 +161,7 @@ impl Script {
                 m.from.plain()
             ));
         }
-        if let Some(text) = problem(&plan, &ask) {
+        if let Some(text) = describe_problem(&plan, &ask) {
             self.out.push_str(&format!("    {text}\n"));
         }
         self.placed = plan.placed;
