@@ -24,12 +24,16 @@ use crate::{
     rows::{Page, RowError, Summary},
 };
 
-/// Pool size. Large enough to route around a few hung nodes, small enough that the buffers do not matter.
+/// The number of peers to which a node keeps a connection open for comparisons. Large enough to route around a
+/// few hung nodes, small enough that the buffers do not matter.
 pub const POOL_SIZE: usize = 8;
 /// Maximum outgoing comparisons in flight.
-const MAX_SYNCS: usize = 4;
+const MAX_CONCURRENT_COMPARISONS: usize = 4;
 
-/// Sent with postcard, so the order of variants and fields must stay.
+/// The other side of a comparison: the node that must answer, if known, and its address.
+type Partner = (Option<NodeId>, SocketAddr);
+
+/// A message on a gossip connection. Sent with postcard, so the order of variants and fields must stay.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum TcpMessage {
     Ping,
@@ -80,8 +84,11 @@ pub enum ComparisonError {
 impl GossipNode {
     /// Starts a comparison: returns its state and its first message.
     pub fn offer(&self) -> (Comparison, TcpMessage) {
-        let (root, members) = (self.table.root(), self.membership.digest());
-        (Comparison::AwaitAnswer, TcpMessage::Offer { root, members })
+        let offer = TcpMessage::Offer {
+            root: self.table.root(),
+            members: self.membership.digest(),
+        };
+        (Comparison::AwaitAnswer, offer)
     }
 
     /// Advances `state` by one message and returns the reply, if there is one.
@@ -96,6 +103,7 @@ impl GossipNode {
     ) -> Result<(Option<TcpMessage>, Vec<GossipAction>), ComparisonError> {
         use Comparison::*;
         use TcpMessage::*;
+
         let (next, reply) = match (*state, message) {
             (AwaitOffer, Offer { root, members }) => {
                 let members = (self.membership.digest() != members).then(|| self.members());
@@ -108,7 +116,7 @@ impl GossipNode {
             (AwaitAnswer, Answer { members, summary }) => {
                 let differ = Differ {
                     members: members.is_some().then(|| self.members()),
-                    pages: summary.map(|theirs| self.pages(&theirs)),
+                    pages: summary.map(|theirs| self.differing_pages(&theirs)),
                 };
                 self.merge_members(now, members);
                 (AwaitRows, Some(differ))
@@ -116,7 +124,7 @@ impl GossipNode {
             (AwaitDiffer, Differ { members, pages }) => {
                 self.merge_members(now, members);
                 match pages {
-                    Some(pages) => (AwaitWantedRows, Some(self.difference(&pages))),
+                    Some(pages) => (AwaitWantedRows, Some(self.answer_pages(&pages))),
                     None => (Finished, Some(Done)),
                 }
             }
@@ -132,59 +140,93 @@ impl GossipNode {
             (AwaitRows | AwaitDone, Done) => (Finished, None),
             _ => return Err(ComparisonError::Unexpected(*state)),
         };
+
         *state = next;
         Ok((reply, std::mem::take(&mut self.actions)))
     }
 
+    /// Asks the caller to run a comparison with a random peer, unless too many are still `busy`.
     pub(super) fn start_comparison(&mut self, idle: &[NodeId], busy: usize) {
-        if busy < MAX_SYNCS
-            && let Some((node, addr)) = self.partner(self.schedule.is_far_turn(), idle)
+        if busy < MAX_CONCURRENT_COMPARISONS
+            && let Some((node, addr)) = self.partner(self.schedule.prefers_missing_peer(), idle)
         {
-            let addr = node.map_or(addr, |node| self.way_to(node, addr));
+            let addr = node.map_or(addr, |node| self.route_to(node, addr));
             self.actions.push(GossipAction::Compare { node, addr });
         }
     }
 
-    /// Picks a living member. With `far`, or if none lives, prefers a seed or a node that seems dead.
+    /// Picks the peer for the next comparison, and returns its id and address. A seed address has no id.
     ///
-    /// Once [`POOL_SIZE`] living members have an `idle` connection, no other living member is picked.
-    pub fn partner(&mut self, far: bool, idle: &[NodeId]) -> Option<(Option<NodeId>, SocketAddr)> {
-        let living: BTreeMap<NodeId, SocketAddr> = self.membership.living().map(|m| (m.node, m.addr)).collect();
-        let idle = idle.iter().filter_map(|n| living.get_key_value(n));
-        let mut near: Vec<(&NodeId, &SocketAddr)> = match idle.clone().count() >= POOL_SIZE {
-            true => idle.collect(),
-            false => living.iter().collect(),
+    /// That is normally a living member. With `prefer_missing`, or if none lives, it is a seed or a node that
+    /// seems dead. `idle` lists the peers to which an unused connection is open.
+    pub fn partner(&mut self, prefer_missing: bool, idle: &[NodeId]) -> Option<Partner> {
+        let living: BTreeMap<NodeId, SocketAddr> = self
+            .membership
+            .living()
+            .map(|member| (member.node, member.addr))
+            .collect();
+        let living_partner = self.pick_living_peer(&living, idle);
+        if !prefer_missing && living_partner.is_some() {
+            return living_partner;
+        }
+
+        let missing_partner = if self.intent.fields.is_behind_nat(self.me) {
+            self.pick_missing_peer_in_tunnel(&living)
+        } else {
+            self.pick_missing_peer_or_seed(&living)
         };
-        // Without WireGuard, gossip's own port may still be open.
-        if near.iter().any(|(n, _)| !self.reach.unreached.contains(n)) {
-            near.retain(|(n, _)| !self.reach.unreached.contains(n));
+        missing_partner.or(living_partner)
+    }
+
+    fn pick_living_peer(&mut self, living: &BTreeMap<NodeId, SocketAddr>, idle: &[NodeId]) -> Option<Partner> {
+        // Stay within a full pool, or most of an idle daemon's work would be TLS handshakes.
+        let pooled = idle.iter().filter_map(|id| living.get_key_value(id));
+        let mut candidates: Vec<(&NodeId, &SocketAddr)> = if pooled.clone().count() >= POOL_SIZE {
+            pooled.collect()
+        } else {
+            living.iter().collect()
+        };
+
+        // Peers that WireGuard does not reach are the last resort: their gossip port may still be open.
+        if candidates.iter().any(|(id, _)| !self.reach.unreached.contains(id)) {
+            candidates.retain(|(id, _)| !self.reach.unreached.contains(id));
         }
-        near.retain(|(n, _)| !self.is_apart(**n));
-        let near = near.into_iter().choose(&mut self.rng).map(|(n, a)| (Some(*n), *a));
-        if !far && near.is_some() {
-            return near;
-        }
-        if self.intent.fields.is_behind_nat(self.me) {
-            // Seeds are outside the tunnel. Only the managers' addresses are in the log.
-            let missing = self.intent.nodes.iter().filter(|(id, node)| {
-                let is_known = node.role == Role::Manager || self.addrs.contains_key(id);
-                is_known && !living.contains_key(id) && !self.intent.fields.is_behind_nat(**id)
-            });
-            let missing = missing.map(|(id, _)| (Some(*id), nat::tunnel_address(*id)));
-            return missing.choose(&mut self.rng).or(near);
-        }
-        let known = self
+        candidates.retain(|(id, _)| !self.is_behind_other_nat(**id));
+
+        let (id, addr) = candidates.into_iter().choose(&mut self.rng)?;
+        Some((Some(*id), *addr))
+    }
+
+    /// A node behind NAT gossips only inside the tunnel, so it cannot use seed addresses.
+    fn pick_missing_peer_in_tunnel(&mut self, living: &BTreeMap<NodeId, SocketAddr>) -> Option<Partner> {
+        let missing = self.intent.nodes.iter().filter(|(id, node)| {
+            // Only the managers' addresses are in the log.
+            let has_address = node.role == Role::Manager || self.addrs.contains_key(id);
+            has_address && !living.contains_key(id) && !self.intent.fields.is_behind_nat(**id)
+        });
+        missing
+            .map(|(id, _)| (Some(*id), nat::tunnel_address(*id)))
+            .choose(&mut self.rng)
+    }
+
+    fn pick_missing_peer_or_seed(&mut self, living: &BTreeMap<NodeId, SocketAddr>) -> Option<Partner> {
+        let missing = self
             .addrs
             .iter()
-            .filter(|(n, _)| **n != self.me && !living.contains_key(n));
-        let known = known.map(|(n, a)| (Some(*n), *a));
+            .filter(|(id, _)| **id != self.me && !living.contains_key(id))
+            .map(|(id, addr)| (Some(*id), *addr));
         // Treat a live seed as a normal member, or all nodes would contact the same few managers.
-        let lives = |who: &Option<NodeId>| who.is_some_and(|n| living.contains_key(&n));
-        let seeds = self.seeds.iter().filter(|(_, who)| !lives(who));
-        let seeds = seeds.map(|(a, _)| (None, *a));
-        let mine = self.membership.me().addr;
-        let far = known.chain(seeds).filter(|(_, a)| *a != mine);
-        far.choose(&mut self.rng).or(near)
+        let seeds = self
+            .seeds
+            .iter()
+            .filter(|(_, node)| node.is_none_or(|id| !living.contains_key(&id)))
+            .map(|(addr, _)| (None, *addr));
+
+        let own_addr = self.membership.me().addr;
+        missing
+            .chain(seeds)
+            .filter(|(_, addr)| *addr != own_addr)
+            .choose(&mut self.rng)
     }
 
     fn merge_members(&mut self, now: Duration, members: Option<Vec<MemberState>>) {
@@ -193,14 +235,15 @@ impl GossipNode {
         }
     }
 
-    fn pages(&mut self, theirs: &Summary) -> Vec<Page> {
+    /// Lists this node's row versions for the owners whose hash differs from `theirs`, from a random offset.
+    fn differing_pages(&mut self, theirs: &Summary) -> Vec<Page> {
         let turn = self.rng.random::<u32>();
         self.table
             .pages(theirs, self.limits.page_rows, usize::try_from(turn).unwrap_or(0))
     }
 
     /// Returns the encoded rows that the peer lacks, and the keys that we lack.
-    fn difference(&self, pages: &[Page]) -> TcpMessage {
+    fn answer_pages(&self, pages: &[Page]) -> TcpMessage {
         let (rows, want) = self.table.answer(pages, self.limits.page_rows);
         TcpMessage::Rows { rows, want }
     }

@@ -1,11 +1,14 @@
 //! Row versions and SWIM generations, which must not repeat after a restart.
+//!
+//! Peers ignore a row or a member whose number is lower than the one they have. A number must therefore be on
+//! disk before it is sent. To avoid one write for each row, versions are reserved in large ranges.
 
 use serde::{Deserialize, Serialize};
 
 /// Row versions reserved by one disk write.
-pub(super) const RESERVE: u64 = 4096;
+pub(super) const VERSIONS_PER_RESERVATION: u64 = 4096;
 
-/// Stored as JSON, so the field names must stay.
+/// The counters on disk. Stored as JSON, so the field names must stay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Counters {
     /// No row was given a higher version than this.
@@ -18,6 +21,7 @@ pub struct Counters {
 #[derive(Debug)]
 pub struct Reservation {
     counters: Counters,
+    /// The next unused row version.
     next: u64,
 }
 
@@ -26,7 +30,7 @@ impl Reservation {
     pub fn after(saved: Counters, unix_seconds: u64) -> Reservation {
         Reservation {
             counters: Counters {
-                version: saved.version + RESERVE,
+                version: saved.version + VERSIONS_PER_RESERVATION,
                 // The clock only helps when the disk was lost: peers would take a low generation for an old one.
                 generation: (saved.generation + 1).max(unix_seconds),
             },
@@ -38,7 +42,7 @@ impl Reservation {
         self.counters
     }
 
-    /// Returns the counters to save.
+    /// Records that SWIM has moved on to `generation`, and returns the counters to save.
     pub(super) fn raise_generation(&mut self, generation: u64) -> Counters {
         self.counters.generation = self.counters.generation.max(generation);
         self.counters
@@ -51,7 +55,8 @@ impl Reservation {
         if version <= self.counters.version {
             return (version, None);
         }
-        self.counters.version = version + RESERVE;
+
+        self.counters.version = version + VERSIONS_PER_RESERVATION;
         (version, Some(self.counters))
     }
 }

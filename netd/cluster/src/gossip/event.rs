@@ -1,4 +1,8 @@
-//! The inputs and outputs of gossip.
+//! The inputs and outputs of [`GossipNode`](super::GossipNode), which does no I/O itself.
+//!
+//! The daemon reports what happens as a [`GossipEvent`], and performs the returned [`GossipAction`]s in order.
+//! A *comparison* is one round of anti-entropy with a peer over TCP. The *view* is the copy of members and rows
+//! on disk, from which a restarted daemon resumes.
 
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 
@@ -10,22 +14,21 @@ use crate::{
     rows::{Facts, RowRejected},
 };
 
+/// An input to the gossip state machine.
 #[derive(Debug, Clone)]
 pub enum GossipEvent<'a> {
     /// Runs the timers that are due, then sends and publishes. Follows each batch of other inputs.
     Tick,
     /// The unsealed content of a datagram.
     Datagram(&'a [u8]),
-    /// No gossip key opened a datagram.
+    /// A datagram arrived that none of the gossip keys decrypts.
     DatagramRefused,
     /// This node refused a connection from a stranger or a removed node.
     ConnectionRefused,
+    /// A new version of the cluster's desired state, from the Raft log.
     Intent(Arc<Intent>),
     /// Answers [`GossipAction::Ping`].
-    Pinged {
-        node: NodeId,
-        outcome: PingOutcome,
-    },
+    Pinged { node: NodeId, outcome: PingOutcome },
     /// Whether these peers answer probes through WireGuard.
     Probed(&'a BTreeMap<NodeId, bool>),
     /// Replaces the verdicts of [`crate::verdict::Judge`].
@@ -40,14 +43,9 @@ pub enum GossipEvent<'a> {
         busy: usize,
     },
     /// This node opened a connection for a comparison, and `node` answered.
-    Connected {
-        addr: SocketAddr,
-        node: NodeId,
-    },
+    Connected { addr: SocketAddr, node: NodeId },
     /// A comparison that this node started has ended.
-    Compared {
-        ok: bool,
-    },
+    Compared { ok: bool },
     /// This node's gossip address has changed.
     Moved(SocketAddr),
     /// This node leaves the cluster for good.
@@ -60,13 +58,16 @@ pub enum GossipEvent<'a> {
     SaveFailed,
 }
 
-/// An address may be a [`crate::nat::tunnel_address`].
+/// Work for the caller. Each address may be a [`crate::nat::tunnel_address`] in place of a real one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum GossipAction {
     /// Must reach the disk before any later action or input. Otherwise a restart could reuse a version that peers hold.
     SaveCounters(Counters),
+    /// Write the view to disk, and report a failure with [`GossipEvent::SaveFailed`].
     SaveView(SavedView),
+    /// Remove the view from disk, because this node leaves the cluster.
     DeleteView,
+    /// Hand the new rows and health to the rest of the daemon.
     Publish(Arc<Facts>),
     /// Seal `plain` and send it as a datagram.
     Send {
@@ -91,6 +92,7 @@ pub enum GossipAction {
     Log(GossipLog),
 }
 
+/// An event for the daemon's log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum GossipLog {
     MemberUp(Member),

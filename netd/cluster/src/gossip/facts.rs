@@ -1,4 +1,7 @@
-//! Hands rows and health to the rest of the daemon and to the disk, whenever they have changed.
+//! Publishes the state of gossip as [`Facts`], and saves it for a restart.
+//!
+//! The row table holds every correctly signed row. The facts, which the rest of the daemon reads, hold only
+//! the rows that the cluster's intent allows their owners (see [`grant`]), and the health of each node.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -7,7 +10,7 @@ use std::{
 };
 
 use model::{
-    Shared,
+    Map, Shared,
     api::NodeHealth,
     ids::NodeId,
     row::{Row, RowKey},
@@ -20,58 +23,31 @@ use crate::{
     verdict::spare_last_backends,
 };
 
+type OwnerRows = BTreeMap<RowKey, Shared<Row>>;
+
 impl GossipNode {
-    pub(super) fn has_news(&self) -> bool {
+    pub(super) fn has_changes(&self) -> bool {
         !self.dirty.is_empty() || self.health_dirty || self.facts.unreached != self.reach.unreached
     }
 
+    /// Rebuilds the parts of the facts that are marked dirty, and publishes the result if it differs.
     pub(super) fn publish(&mut self) {
-        let mut rows = None;
-        for owner in std::mem::take(&mut self.dirty) {
-            if self.withholds(owner) {
-                self.withheld.insert(owner);
-                continue;
+        let rows = self.take_changed_rows();
+        let health_was_dirty = std::mem::take(&mut self.health_dirty);
+        let mut health = None;
+        if health_was_dirty {
+            let current = Shared::new(self.health());
+            if current != self.facts.health {
+                health = Some(current);
             }
-            let old = self.facts.rows.get(&owner);
-            let is_regranted = self.regranted.remove(&owner);
-            // Both are sorted by key.
-            let mut passed = old
-                .filter(|_| !is_regranted)
-                .into_iter()
-                .flat_map(|old| old.values())
-                .peekable();
-            let mut has_passed = |row: &Shared<Row>| {
-                while passed.next_if(|old| !old.same(row) && old.key < row.key).is_some() {}
-                passed.next_if(|old| *old == row).is_some()
-            };
-            let all = self.table.rows_of(owner).map(SignedRow::shared);
-            let new: BTreeMap<RowKey, Shared<Row>> = all
-                .filter_map(|r| {
-                    if has_passed(r) {
-                        Some(r.clone())
-                    } else {
-                        self.granted(r)
-                    }
-                })
-                .map(|r| (r.key.clone(), r))
-                .collect();
-            if old.map_or(new.is_empty(), |o| **o == new) {
-                continue;
-            }
-            let rows = rows.get_or_insert_with(|| self.facts.rows.clone());
-            match new.is_empty() {
-                true => rows.remove(&owner),
-                false => rows.insert(owner, Arc::new(new)),
-            };
         }
-        let dirty = std::mem::take(&mut self.health_dirty);
-        let health = dirty
-            .then(|| Shared::new(self.health()))
-            .filter(|h| *h != self.facts.health);
+
+        // New verdicts also mark the health dirty, so they may differ although nothing else does.
         let has_changed = rows.is_some() || health.is_some() || self.facts.unreached != self.reach.unreached;
-        if !has_changed && !dirty {
+        if !has_changed && !health_was_dirty {
             return;
         }
+
         let mut facts = Facts {
             rows: rows.unwrap_or_else(|| self.facts.rows.clone()),
             health: health.unwrap_or_else(|| self.facts.health.clone()),
@@ -86,38 +62,89 @@ impl GossipNode {
         if !has_changed && facts.verdicts == self.facts.verdicts {
             return;
         }
+
         self.unsaved |= has_changed;
         self.facts = Arc::new(facts);
         self.actions.push(GossipAction::Publish(self.facts.clone()));
     }
 
-    /// A row that is granted whole shares its memory with the table.
-    fn granted(&self, row: &Shared<Row>) -> Option<Shared<Row>> {
+    /// Returns the published rows with those of all dirty owners rebuilt, or `None` if none has changed.
+    fn take_changed_rows(&mut self) -> Option<Map<NodeId, Arc<OwnerRows>>> {
+        let mut changed = None;
+        for owner in std::mem::take(&mut self.dirty) {
+            if self.must_withhold(owner) {
+                self.withheld.insert(owner);
+                continue;
+            }
+
+            let old = self.facts.rows.get(&owner).map(Arc::as_ref);
+            let must_recheck = self.grants_changed.remove(&owner);
+            let already_checked = if must_recheck { None } else { old };
+            let new = self.granted_rows(owner, already_checked);
+            if old.map_or(new.is_empty(), |old| *old == new) {
+                continue;
+            }
+
+            let rows = changed.get_or_insert_with(|| self.facts.rows.clone());
+            if new.is_empty() {
+                rows.remove(&owner);
+            } else {
+                rows.insert(owner, Arc::new(new));
+            }
+        }
+        changed
+    }
+
+    /// Returns the rows of `owner` that the intent grants. Rows in `already_checked` skip the check.
+    fn granted_rows(&self, owner: NodeId, already_checked: Option<&OwnerRows>) -> OwnerRows {
+        // Both sides are sorted by key, so they can be walked in step.
+        let mut checked = already_checked.into_iter().flat_map(OwnerRows::values).peekable();
+        self.table
+            .rows_of(owner)
+            .map(SignedRow::shared)
+            .filter_map(|row| {
+                while checked.peek().is_some_and(|old| !old.same(row) && old.key < row.key) {
+                    checked.next();
+                }
+                match checked.next_if_eq(&row) {
+                    Some(_) => Some(row.clone()),
+                    None => self.granted_part(row),
+                }
+            })
+            .map(|row| (row.key.clone(), row))
+            .collect()
+    }
+
+    /// Returns the row as it takes effect, if at all. An unaltered row shares its memory with the table.
+    fn granted_part(&self, row: &Shared<Row>) -> Option<Shared<Row>> {
         let granted = grant::with_allowed_names(&self.intent, &self.names, row)?;
         Some(if granted == **row { row.clone() } else { granted.into() })
     }
 
+    /// Asks the caller to write members, health and rows to disk, if they have changed.
     pub(super) fn save_view(&mut self, now: Duration) {
         if !std::mem::take(&mut self.unsaved) || self.leaving {
             return;
         }
-        let living: BTreeSet<NodeId> = self.membership.living().map(|m| m.node).collect();
+
+        let living: BTreeSet<NodeId> = self.membership.living().map(|member| member.node).collect();
         let mut view = SavedView {
             members: self.membership.state(),
             health: self.health(),
             rows: Vec::new(),
-            tunnels: self.reach.verdicts.clone(),
+            tunnels: self.reach.probe_results.clone(),
             verified: self.table.iter().count(),
         };
-        view.members.retain(|m| living.contains(&m.member.node));
+        view.members.retain(|state| living.contains(&state.member.node));
         for row in self.table.iter().chain(&self.pending) {
             row.encode(&mut view.rows);
         }
-        self.schedule.saved(now, view.rows.len());
+
+        self.schedule.record_save(now, view.rows.len());
         self.actions.push(GossipAction::SaveView(view));
     }
 
-    /// Leaves out those that gossip has overtaken since the judge's last tick.
+    /// Returns the verdicts that still agree with SWIM and the pings, which may have newer information.
     fn current_verdicts(&self) -> impl Iterator<Item = (&NodeId, &Verdict)> {
         self.verdicts.iter().filter(|(id, verdict)| match self.health.of(**id) {
             NodeHealth::Ready => {
@@ -128,13 +155,14 @@ impl GossipNode {
         })
     }
 
+    /// Returns the health of each member. A node that a verdict finds dead is down, even if its host answers.
     fn health(&self) -> BTreeMap<NodeId, NodeHealth> {
-        let mut h = self.health.health();
-        let convicted = self
+        let mut health = self.health.health();
+        let judged_dead = self
             .current_verdicts()
             .filter(|(_, verdict)| verdict.fault.is_some_and(Fault::is_death));
-        h.extend(convicted.map(|(id, _)| (*id, NodeHealth::Down)));
-        h.retain(|id, _| *id == self.me || self.intent.nodes.contains_key(id));
-        h
+        health.extend(judged_dead.map(|(id, _)| (*id, NodeHealth::Down)));
+        health.retain(|id, _| *id == self.me || self.intent.nodes.contains_key(id));
+        health
     }
 }

@@ -1,4 +1,8 @@
-//! Follows the intent: forgets removed nodes and finds the rows whose grants may have changed.
+//! Updates gossip when the intent changes, the cluster's desired state from the Raft log.
+//!
+//! The intent lists the members, so gossip forgets the nodes that leave it. It also grants each node the
+//! addresses and task slots that its rows may claim. To avoid checking all rows after every change, this module
+//! finds the owners whose grants may differ.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,29 +21,32 @@ use crate::{rows::names::NameCheck, view::each_difference};
 
 impl GossipNode {
     pub(super) fn on_intent(&mut self, now: Duration, intent: Arc<Intent>) {
-        self.regranted.extend(self.owners_to_recheck(&intent));
-        self.dirty.extend(&self.regranted);
-        self.highest = self
-            .highest
-            .max(intent.nodes.keys().next_back().copied().unwrap_or(NodeId(0)));
-        self.reach.follow(now, self.me, &self.intent, &intent);
+        self.grants_changed.extend(self.owners_to_recheck(&intent));
+        self.dirty.extend(&self.grants_changed);
+
+        let highest_id = intent.nodes.keys().next_back().copied().unwrap_or(NodeId(0));
+        self.highest_node_id = self.highest_node_id.max(highest_id);
+        self.reach.on_intent(now, self.me, &self.intent, &intent);
         let before = std::mem::replace(&mut self.intent, intent);
         self.names = NameCheck::default();
+
         // Rows loaded from disk wait for the first intent.
         if self.intent.revision == 0 {
             return;
         }
         if !before.nodes.same(&self.intent.nodes) && !before.nodes.keys().eq(self.intent.nodes.keys()) {
-            self.follow_nodes(now, &before);
+            self.on_members_changed(now, &before);
         }
         self.merge_pending(now);
     }
 
-    fn follow_nodes(&mut self, now: Duration, before: &Intent) {
+    /// Starts tracking the nodes that have joined since `before`, and forgets those that were removed.
+    fn on_members_changed(&mut self, now: Duration, before: &Intent) {
         let ids: BTreeSet<NodeId> = self.intent.nodes.keys().copied().collect();
         self.dirty.extend(self.table.retain(&self.intent));
         self.health.nodes(|id| ids.contains(&id), ids.iter().copied());
         self.health_dirty = true;
+
         // Nodes that SWIM met before the intent listed them.
         for node in self
             .membership
@@ -49,59 +56,72 @@ impl GossipNode {
         {
             self.health.up(*node);
         }
+
         self.deltas.retain(|id| ids.contains(&id));
         self.addrs.retain(|id, _| ids.contains(id));
-        let highest = self.highest;
+
+        // Ids are assigned in ascending order. A higher one may be a new node that the intent will soon list.
+        let highest = self.highest_node_id;
         self.membership
             .refuse(now, move |id| id <= highest && !ids.contains(&id));
     }
 
     /// The owners whose rows the new intent may accept or reject differently ([`crate::rows::grant`]).
-    fn owners_to_recheck(&self, now: &Intent) -> Vec<NodeId> {
+    fn owners_to_recheck(&self, after: &Intent) -> Vec<NodeId> {
         let before = &self.intent;
-        if before.confines_workers() != now.confines_workers()
-            || before.networks != now.networks
-            || (before.nodes.len() > 1) != (now.nodes.len() > 1)
-        {
+        // These changes can affect any row. For example, only a single node may use a loopback address.
+        let confinement_changed = before.confines_workers() != after.confines_workers();
+        let single_node_changed = (before.nodes.len() > 1) != (after.nodes.len() > 1);
+        if confinement_changed || before.networks != after.networks || single_node_changed {
             return self.table.owners().collect();
         }
-        let mut owners = Vec::from_iter(before.fields.nodes.diff(&now.fields.nodes).map(|(id, _, _)| *id));
-        if !before.nodes.same(&now.nodes) {
-            each_difference(&before.nodes, &now.nodes, |id, _, _| owners.push(*id));
+
+        let mut owners = Vec::from_iter(before.fields.nodes.diff(&after.fields.nodes).map(|(id, _, _)| *id));
+        if !before.nodes.same(&after.nodes) {
+            each_difference(&before.nodes, &after.nodes, |id, _, _| owners.push(*id));
         }
-        let services = before.services.diff(&now.services).map(|(name, _, _)| name);
-        let placed = before.placements.diff(&now.placements).map(|(name, _, _)| name);
-        let left = before.leaving.diff(&now.leaving).map(|(name, _, _)| name);
-        let changed: BTreeSet<&Name> = services.chain(placed).chain(left).collect();
-        if !changed.is_empty() || !owners.is_empty() {
-            owners.extend(self.table.owners_in(None).filter(|id| now.is_confined(*id)));
+
+        let services = before.services.diff(&after.services).map(|(name, _, _)| name);
+        let placed = before.placements.diff(&after.placements).map(|(name, _, _)| name);
+        let left = before.leaving.diff(&after.leaving).map(|(name, _, _)| name);
+        let changed_services: BTreeSet<&Name> = services.chain(placed).chain(left).collect();
+        if !changed_services.is_empty() || !owners.is_empty() {
+            // A confined (untrusted) worker's DNS aliases must not collide with the names of any service.
+            owners.extend(self.table.owners_in(None).filter(|id| after.is_confined(*id)));
         }
-        owners.extend(changed.into_iter().flat_map(|name| self.table.owners_in(Some(name))));
-        owners.extend(changed_address_holders(before, now));
+        owners.extend(
+            changed_services
+                .into_iter()
+                .flat_map(|name| self.table.owners_in(Some(name))),
+        );
+
+        owners.extend(changed_address_holders(before, after));
         owners
     }
 }
 
 /// The nodes that may have gained or lost an address. Both intents have the same networks.
-fn changed_address_holders(before: &Intent, now: &Intent) -> Vec<NodeId> {
+fn changed_address_holders(before: &Intent, after: &Intent) -> Vec<NodeId> {
     let mut holders = Vec::new();
-    if !before.blocks.same(&now.blocks) {
-        let none = BTreeMap::new();
-        for network in now.networks.values() {
-            let [old, new] = [before, now].map(|intent| intent.blocks.get(&network.vni).unwrap_or(&none));
-            each_difference(old, new, |_, was, is| {
-                holders.extend(was.into_iter().chain(is).copied())
+    if !before.blocks.same(&after.blocks) {
+        let no_blocks = BTreeMap::new();
+        for network in after.networks.values() {
+            let old = before.blocks.get(&network.vni).unwrap_or(&no_blocks);
+            let new = after.blocks.get(&network.vni).unwrap_or(&no_blocks);
+            each_difference(old, new, |_, old_holder, new_holder| {
+                holders.extend(old_holder.into_iter().chain(new_holder).copied())
             });
         }
     }
-    let empty = Ledger::default();
-    for (vni, old, new) in before.fields.ledgers.diff(&now.fields.ledgers) {
-        for (offset, _, _) in old.unwrap_or(&empty).grants.diff(&new.unwrap_or(&empty).grants) {
-            holders.extend(
-                [before, now]
-                    .iter()
-                    .filter_map(|intent| intent.address_holder(*vni, *offset)),
-            );
+
+    // A ledger lists the addresses that are granted one by one, not as part of a block.
+    let empty_ledger = Ledger::default();
+    for (vni, old, new) in before.fields.ledgers.diff(&after.fields.ledgers) {
+        let old = old.unwrap_or(&empty_ledger);
+        let new = new.unwrap_or(&empty_ledger);
+        for (offset, _, _) in old.grants.diff(&new.grants) {
+            holders.extend(before.address_holder(*vni, *offset));
+            holders.extend(after.address_holder(*vni, *offset));
         }
     }
     holders

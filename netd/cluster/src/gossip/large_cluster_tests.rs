@@ -147,7 +147,7 @@ fn changes_share_an_update_of_the_facts_only_in_a_large_cluster() {
             let now = Duration::from_millis(ms);
             put(&mut owner, now, ms);
             let _ = owner.handle(now, GossipEvent::Tick);
-            assert!(!owner.has_news() || owner.next_timer() <= Duration::from_millis(30));
+            assert!(!owner.has_changes() || owner.next_timer() <= Duration::from_millis(30));
             owner.facts().rows[&NodeId(1)].len()
         });
         assert_eq!(after_each_row, published);

@@ -1,4 +1,9 @@
-//! One node's side of gossip: joins membership, health, rows and the intent.
+//! One node's side of the gossip protocol, as a state machine without I/O (docs/design/gossip.md).
+//!
+//! Nodes tell each other who is alive, by SWIM ([`crate::membership`]), and exchange *rows*: signed facts that one
+//! node owns, such as an endpoint ([`crate::rows`]). Changed rows travel in datagrams, and periodic *comparisons*
+//! over TCP repair losses. The rows that the *intent*, the desired state from the Raft log, allows are published
+//! with the nodes' health as [`Facts`].
 //!
 //! The daemon and the simulator both drive [`GossipNode`]. Most events only change its state. The next
 //! [`GossipEvent::Tick`] sends and publishes the result, so a burst of changes shares its datagrams.
@@ -41,7 +46,7 @@ pub use datagrams::{PROBE_TAG, ROWS_TAG, SWIM_TAG};
 pub use event::{GossipAction, GossipEvent, GossipLog, GossipStats};
 pub use saved_view::SavedView;
 
-use self::{reach::Reach, schedule::Schedule};
+use self::{datagrams::RelayedDatagram, reach::Reachability, schedule::Schedule};
 use crate::{
     membership::{HealthTracker, Member, MemberState, Membership, PingLimits, Silence},
     rows::{Deltas, Facts, RowSigner, RowTable, SignedRow, decode_all, names::NameCheck},
@@ -49,8 +54,8 @@ use crate::{
 
 /// No node counts as missing this soon after startup.
 const START_GRACE: Duration = Duration::from_secs(2);
-/// Members that a restarted node greets. Gossip tells the others.
-const GREETED: usize = 32;
+/// The number of members to which a restarted node announces itself. Gossip tells the others.
+const MAX_RESTART_ANNOUNCEMENTS: usize = 32;
 
 /// Bounds on queues and messages. The simulator lowers them, so that a small cluster reaches them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -84,10 +89,10 @@ pub struct GossipOptions {
     pub limits: GossipLimits,
 }
 
-/// Times count from any fixed moment.
+/// The gossip state of one node. All times are monotonic, and count from any fixed moment.
 ///
-/// [`put`](Self::put) and [`compare`](Self::compare) are inputs like [`handle`](Self::handle), but also return an answer.
-/// The caller performs their actions before it uses that answer.
+/// [`put`](Self::put) and [`compare`](Self::compare) are inputs like [`handle`](Self::handle), but also return an
+/// answer. The caller performs their actions before it uses that answer.
 pub struct GossipNode {
     me: NodeId,
     signer: RowSigner,
@@ -95,38 +100,48 @@ pub struct GossipNode {
     reservation: Reservation,
     started: Duration,
     schedule: Schedule,
+
     table: RowTable,
     membership: Membership,
     health: HealthTracker,
-    reach: Reach,
+    reach: Reachability,
     verdicts: BTreeMap<NodeId, Verdict>,
+
     /// Other nodes' datagrams, which the next tick passes on.
-    relayed: Vec<(NodeId, SocketAddr, Vec<u8>)>,
+    relayed: Vec<RelayedDatagram>,
     deltas: Deltas,
     /// The members that get the rows of this tick, so that these share datagrams.
-    fan: Vec<NodeId>,
+    fanout_peers: Vec<NodeId>,
+
     intent: Arc<Intent>,
     names: NameCheck,
     /// The highest node id seen in any intent. A lower unknown id belongs to a removed node.
-    highest: NodeId,
+    highest_node_id: NodeId,
     /// Last known gossip addresses.
     addrs: BTreeMap<NodeId, SocketAddr>,
     /// Seed addresses, each with the node that last answered there.
     seeds: BTreeMap<SocketAddr, Option<NodeId>>,
+
     /// The desired content of this node's own rows.
     own: BTreeMap<RowKey, RowBody>,
+    /// Rows of nodes that the intent does not list yet, so that their signatures cannot be checked.
     pending: Vec<SignedRow>,
+    /// The owners whose rows must be published again.
     dirty: BTreeSet<NodeId>,
     /// The owners whose unchanged rows must be checked again, because their grants may have changed.
-    regranted: BTreeSet<NodeId>,
-    /// See [`GossipNode::withholds`].
-    filling_until: Option<Duration>,
+    grants_changed: BTreeSet<NodeId>,
+    /// Set while this node catches up on rows in full batches. See [`GossipNode::must_withhold`].
+    catching_up_until: Option<Duration>,
+    /// The owners whose rows are published when the catch-up ends.
     withheld: BTreeSet<NodeId>,
+
     facts: Arc<Facts>,
     /// The health of nodes may have changed since it was published.
     health_dirty: bool,
+    /// The view on disk is out of date.
     unsaved: bool,
     leaving: bool,
+
     rng: StdRng,
     stats: GossipStats,
     /// Collected until the next input returns them.
@@ -134,12 +149,12 @@ pub struct GossipNode {
 }
 
 impl GossipNode {
-    /// Resumes from the `last` view. The caller must have saved the counters of `reservation`.
+    /// Resumes from the `saved` view. The caller must have saved the counters of `reservation`.
     pub fn new(
         now: Duration,
         options: GossipOptions,
         reservation: Reservation,
-        last: SavedView,
+        saved: SavedView,
         intent: Arc<Intent>,
     ) -> GossipNode {
         let GossipOptions {
@@ -163,22 +178,26 @@ impl GossipNode {
             schedule: Schedule::new(now),
             table: RowTable::new(me.node),
             membership: Membership::new(me, seed),
-            health: HealthTracker::new(me.node, &last.health),
-            reach: Reach::new(last.tunnels),
+            health: HealthTracker::new(me.node, &saved.health),
+            reach: Reachability::new(saved.tunnels),
             verdicts: BTreeMap::new(),
             relayed: Vec::new(),
             deltas: Deltas::new(limits.queue),
-            fan: Vec::new(),
+            fanout_peers: Vec::new(),
             intent: Arc::default(),
             names: NameCheck::default(),
-            highest: NodeId(0),
-            addrs: last.members.iter().map(|m| (m.member.node, m.member.addr)).collect(),
+            highest_node_id: NodeId(0),
+            addrs: saved
+                .members
+                .iter()
+                .map(|state| (state.member.node, state.member.addr))
+                .collect(),
             seeds: BTreeMap::new(),
             own: BTreeMap::new(),
             pending: Vec::new(),
             dirty: BTreeSet::new(),
-            regranted: BTreeSet::new(),
-            filling_until: None,
+            grants_changed: BTreeSet::new(),
+            catching_up_until: None,
             withheld: BTreeSet::new(),
             facts: Arc::default(),
             health_dirty: true,
@@ -188,16 +207,24 @@ impl GossipNode {
             stats: GossipStats::default(),
             actions: Vec::new(),
         };
+
         node.on_intent(now, intent);
-        node.restore(now, decode_all(&last.rows).unwrap_or_default(), last.verified);
-        node.membership.apply(now, &last.members);
+        node.restore(now, decode_all(&saved.rows).unwrap_or_default(), saved.verified);
+        node.membership.apply(now, &saved.members);
+
         // Former peers may not have noticed the restart, so announce the new generation to them.
-        for m in last.members.iter().filter(|m| m.member.node != me.node).take(GREETED) {
-            node.membership.announce(now, m.member);
+        for state in saved
+            .members
+            .iter()
+            .filter(|state| state.member.node != me.node)
+            .take(MAX_RESTART_ANNOUNCEMENTS)
+        {
+            node.membership.announce(now, state.member);
         }
         node
     }
 
+    /// Processes one event, and returns the actions that the caller must perform, in order.
     #[must_use]
     pub fn handle(&mut self, now: Duration, event: GossipEvent<'_>) -> Vec<GossipAction> {
         match event {
@@ -220,7 +247,9 @@ impl GossipNode {
             GossipEvent::Connections { idle, busy } => self.start_comparison(idle, busy),
             GossipEvent::Connected { addr, node } => {
                 self.stats.opened += 1;
-                self.seeds.entry(addr).and_modify(|met| *met = Some(node));
+                self.seeds
+                    .entry(addr)
+                    .and_modify(|last_responder| *last_responder = Some(node));
             }
             GossipEvent::Compared { ok: true } => self.stats.syncs += 1,
             GossipEvent::Compared { ok: false } => self.stats.syncs_failed += 1,
@@ -274,7 +303,7 @@ impl GossipNode {
         self.health.silent()
     }
 
-    /// Those for this node itself have the usual distance of its peers.
+    /// Returns the timeouts for a ping of `node`. For this node's own id they follow the average round trip.
     pub fn ping_limits(&self, node: NodeId) -> PingLimits {
         self.membership.ping_limits(node)
     }
@@ -285,12 +314,13 @@ impl GossipNode {
 
     fn tick(&mut self, now: Duration) {
         self.membership.tick(now);
-        if self.filling_until.take_if(|until| now >= *until).is_some() {
+        if self.catching_up_until.take_if(|until| now >= *until).is_some() {
             self.dirty.append(&mut self.withheld);
         }
         if self.schedule.take_housekeeping(now) {
             self.housekeeping(now);
         }
+
         self.poll_membership(now);
         self.send_rows(now);
         self.send_relayed();
@@ -300,9 +330,10 @@ impl GossipNode {
         for node in self.health.due(now) {
             self.start_ping(now, node);
         }
+
         if self
             .schedule
-            .take_publication(now, self.has_news(), self.intent.nodes.len())
+            .take_publication(now, self.has_changes(), self.intent.nodes.len())
         {
             self.publish();
         }
@@ -314,7 +345,7 @@ impl GossipNode {
         }
     }
 
-    /// Once a second.
+    /// Expires old tombstones, and schedules pings of the nodes that SWIM does not see alive. Runs once a second.
     fn housekeeping(&mut self, now: Duration) {
         self.table.expire(now);
         self.stats.news_dropped = self.deltas.dropped();
@@ -335,7 +366,9 @@ impl GossipNode {
         self.actions.push(GossipAction::Log(entry));
     }
 
-    /// Any member can give SWIM a false address for another. A ping there would confirm a false death.
+    /// Returns the gossip address from the row that `node` has signed.
+    ///
+    /// SWIM's addresses are not signed, so any member can forge one. A ping there would confirm a false death.
     fn signed_addr(&self, node: NodeId) -> Option<SocketAddr> {
         match &self.table.get(node, &RowKey::Node)?.row().body {
             RowBody::Node(row) => Some(row.gossip),

@@ -1,4 +1,7 @@
-//! The state that a restarted daemon resumes from. It is stored with postcard, so the order of fields must stay.
+//! The state of gossip on disk.
+//!
+//! A restarted daemon resumes from it. With an empty view, it would withdraw the routes and backends of all other
+//! nodes from the kernel until it had heard from them again.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::membership::MemberState;
 
-/// The last view.
+/// A snapshot of members, health and rows. It is stored with postcard, so the order of fields must stay.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct SavedView {
     /// Members that SWIM considered alive.
@@ -15,10 +18,12 @@ pub struct SavedView {
     pub health: BTreeMap<NodeId, NodeHealth>,
     /// Encoded rows, tombstones included.
     pub rows: Vec<u8>,
-    /// Whether each peer answered through WireGuard. Stored after the rest, where older releases do not read.
+    /// Whether each peer answered through WireGuard. The daemon appends this after the serialized fields, where
+    /// older releases do not read.
     #[serde(skip)]
     pub tunnels: BTreeMap<NodeId, bool>,
-    /// So many of the first rows have had their signatures checked. A disk that cannot rule out damage returns 0.
+    /// The number of leading `rows` whose signatures were checked before saving. The loader sets 0 if the file's
+    /// checksum is missing or wrong, so that all are checked again.
     #[serde(skip)]
     pub verified: usize,
 }

@@ -1,29 +1,32 @@
 //! The timers of gossip, apart from those of SWIM and of pings.
+//!
+//! Two jobs are periodic: housekeeping, and the comparison of rows with a peer (anti-entropy). Three follow a
+//! change and are rate-limited: sending rows, publishing facts to the daemon, and saving to disk.
 
 use std::time::Duration;
 
 use rand::{RngExt, rngs::StdRng};
 
 /// Interval between comparisons, reduced by a random jitter of up to half.
-const SYNC_EVERY: Duration = Duration::from_millis(1500);
+const COMPARISON_INTERVAL: Duration = Duration::from_millis(1500);
 /// Every nth comparison goes to a node that seems dead, so that a partitioned cluster reunites.
-const FAR_EACH: u64 = 4;
+const MISSING_PEER_PERIOD: u64 = 4;
 /// Interval between checks for expired and missing entries.
-const HOUSEKEEPING: Duration = Duration::from_secs(1);
+const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay before saving a change. Short, because a killed daemon resumes from disk and, without peers, withdraws
 /// whatever is missing there.
-const SAVED_IN: Duration = Duration::from_millis(20);
+const SAVE_DELAY: Duration = Duration::from_millis(20);
 /// Minimum interval between saves while changes continue.
-const SAVED_APART: Duration = Duration::from_millis(250);
-/// Each this many bytes add 1 ms to that interval, so that a large, busy table does not load the disk.
-const SAVED_RATE: usize = 1024;
+const MIN_SAVE_INTERVAL: Duration = Duration::from_millis(250);
+/// The rate at which a save's size lengthens that interval, so that a large, busy table does not load the disk.
+const SAVED_BYTES_PER_MS: usize = 1024;
 /// Pause between bursts of row updates.
-const PACE: Duration = Duration::from_millis(2);
-/// Each so many nodes add a millisecond to the pause after new facts, up to the limit. Changes then share an update.
+const BURST_INTERVAL: Duration = Duration::from_millis(2);
+/// The pause after publishing grows by 1 ms for this many nodes, so that a large cluster batches its changes.
 const NODES_PER_MS: usize = 150;
-const PUBLISHED_APART_LIMIT: Duration = Duration::from_millis(30);
+const MAX_PUBLISH_PAUSE: Duration = Duration::from_millis(30);
 
-/// Each `take_` method returns whether its job is due, and if so resets the timer.
+/// The deadlines of gossip's jobs. Each `take_` method returns whether its job is due, and if so resets the timer.
 #[derive(Debug)]
 pub(super) struct Schedule {
     housekeeping_at: Duration,
@@ -50,6 +53,7 @@ impl Schedule {
         }
     }
 
+    /// Returns the earliest deadline.
     pub(super) fn next(&self) -> Duration {
         let periodic = self.housekeeping_at.min(self.compare_at);
         [self.save_at, self.next_burst_at, self.publish_at]
@@ -61,7 +65,7 @@ impl Schedule {
     pub(super) fn take_housekeeping(&mut self, now: Duration) -> bool {
         let due = now >= self.housekeeping_at;
         if due {
-            self.housekeeping_at = now + HOUSEKEEPING;
+            self.housekeeping_at = now + HOUSEKEEPING_INTERVAL;
         }
         due
     }
@@ -69,7 +73,7 @@ impl Schedule {
     pub(super) fn take_comparison(&mut self, now: Duration, rng: &mut StdRng) -> bool {
         let due = now >= self.compare_at;
         if due {
-            self.compare_at = now + rng.random_range(SYNC_EVERY / 2..SYNC_EVERY);
+            self.compare_at = now + rng.random_range(COMPARISON_INTERVAL / 2..COMPARISON_INTERVAL);
             self.comparisons += 1;
         }
         due
@@ -77,39 +81,42 @@ impl Schedule {
 
     /// Makes a comparison with a living member due.
     pub(super) fn compare_again(&mut self, now: Duration) {
-        (self.compare_at, self.comparisons) = (now, 0);
+        self.compare_at = now;
+        self.comparisons = 0;
     }
 
     /// Whether the current comparison should go to a node that seems dead.
-    pub(super) fn is_far_turn(&self) -> bool {
-        self.comparisons.is_multiple_of(FAR_EACH)
+    pub(super) fn prefers_missing_peer(&self) -> bool {
+        self.comparisons.is_multiple_of(MISSING_PEER_PERIOD)
     }
 
-    /// The first change after a quiet time is due at once.
-    pub(super) fn take_publication(&mut self, now: Duration, has_news: bool, nodes: usize) -> bool {
-        self.publish_at = has_news.then_some(self.no_publish_before);
+    /// Whether to publish now, in a cluster of `nodes` nodes. The first change after a quiet time is due at once.
+    pub(super) fn take_publication(&mut self, now: Duration, has_changes: bool, nodes: usize) -> bool {
+        self.publish_at = has_changes.then_some(self.no_publish_before);
         let due = self.publish_at.take_if(|at| now >= *at).is_some();
         if due {
-            self.no_publish_before =
-                now + Duration::from_millis((nodes / NODES_PER_MS) as u64).min(PUBLISHED_APART_LIMIT);
+            let pause = Duration::from_millis((nodes / NODES_PER_MS) as u64);
+            self.no_publish_before = now + pause.min(MAX_PUBLISH_PAUSE);
         }
         due
     }
 
-    /// The first call with `unsaved` starts the timer.
+    /// Whether to save now. The first call with `unsaved` starts the timer.
     pub(super) fn take_save(&mut self, now: Duration, unsaved: bool) -> bool {
         if unsaved {
-            self.save_at.get_or_insert((now + SAVED_IN).max(self.no_save_before));
+            self.save_at.get_or_insert((now + SAVE_DELAY).max(self.no_save_before));
         }
         self.save_at.take_if(|at| now >= *at).is_some()
     }
 
-    pub(super) fn saved(&mut self, now: Duration, bytes: usize) {
-        let millis = u64::try_from(bytes / SAVED_RATE).unwrap_or(u64::MAX);
-        self.no_save_before = now + SAVED_APART + Duration::from_millis(millis);
+    /// Records a save of `bytes` bytes, which delays the next one.
+    pub(super) fn record_save(&mut self, now: Duration, bytes: usize) {
+        let millis = u64::try_from(bytes / SAVED_BYTES_PER_MS).unwrap_or(u64::MAX);
+        self.no_save_before = now + MIN_SAVE_INTERVAL + Duration::from_millis(millis);
     }
 
-    pub(super) fn sent_burst(&mut self, now: Duration, more_waits: bool) {
-        self.next_burst_at = more_waits.then(|| now + PACE);
+    /// Records a burst of row datagrams, and schedules another if rows are left.
+    pub(super) fn record_burst(&mut self, now: Duration, has_more_rows: bool) {
+        self.next_burst_at = has_more_rows.then(|| now + BURST_INTERVAL);
     }
 }

@@ -1,6 +1,6 @@
 use model::api::NodeHealth;
 
-use super::{GossipAction as Action, GossipEvent as Event, counters::RESERVE, *};
+use super::{GossipAction as Action, GossipEvent as Event, counters::VERSIONS_PER_RESERVATION, *};
 use crate::{
     membership::{Liveness, PingOutcome},
     rows::tests::{endpoint, intent, key, signer},
@@ -82,7 +82,7 @@ fn saves_view(action: &Action) -> bool {
 fn a_version_is_saved_before_it_is_used_with_one_write_for_thousands() {
     let mut a = node(1, Counters::default());
     let (mut disk, mut writes) = (a.reservation.counters(), 0);
-    for n in 0..RESERVE + 10 {
+    for n in 0..VERSIONS_PER_RESERVATION + 10 {
         let (version, actions) = put(&mut a, T0, n);
         if let [Action::SaveCounters(counters)] = actions[..] {
             (disk, writes) = (counters, writes + 1);
@@ -90,7 +90,7 @@ fn a_version_is_saved_before_it_is_used_with_one_write_for_thousands() {
         assert!(version <= disk.version);
     }
     assert_eq!(writes, 1);
-    assert!(put(&mut node(1, disk), T0, 0).0 > RESERVE + 10);
+    assert!(put(&mut node(1, disk), T0, 0).0 > VERSIONS_PER_RESERVATION + 10);
 }
 
 #[test]

@@ -1,4 +1,12 @@
 //! Encodes SWIM messages: fixed layout, big endian, with every length checked.
+//!
+//! ```text
+//! identity = node id (8), generation (8), IP version (1), address (4 or 16), port (2)
+//! header   = source identity, its incarnation (2), destination identity, kind (1), arguments
+//! update   = identity, incarnation (2), state (1)
+//! ```
+//!
+//! foca frames a message as a header, optionally followed by a two-byte count and that many updates.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -6,6 +14,27 @@ use bytes::{Buf, BufMut};
 use foca::{Codec as _, Header, Identity, Message, State};
 use model::ids::NodeId;
 use serde::{Deserialize, Serialize};
+
+// The kinds of message on the wire.
+const PING: u8 = 1;
+const ACK: u8 = 2;
+const PING_REQ: u8 = 3;
+const INDIRECT_PING: u8 = 4;
+const INDIRECT_ACK: u8 = 5;
+const FORWARDED_ACK: u8 = 6;
+const ANNOUNCE: u8 = 7;
+const FEED: u8 = 8;
+const GOSSIP: u8 = 9;
+const BROADCAST: u8 = 10;
+const TURN_UNDEAD: u8 = 11;
+
+// The states of a member on the wire.
+const ALIVE: u8 = 1;
+const SUSPECT: u8 = 2;
+const DOWN: u8 = 3;
+
+/// Size of the count that precedes a message's updates, in bytes.
+const COUNT_LEN: usize = 2;
 
 /// A SWIM identity: node, generation and address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -51,7 +80,7 @@ pub enum CodecError {
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Codec;
 
-fn take<const N: usize>(buf: &mut impl Buf) -> Result<[u8; N], CodecError> {
+fn get_array<const N: usize>(buf: &mut impl Buf) -> Result<[u8; N], CodecError> {
     if buf.remaining() < N {
         return Err(CodecError::Short);
     }
@@ -60,35 +89,35 @@ fn take<const N: usize>(buf: &mut impl Buf) -> Result<[u8; N], CodecError> {
     Ok(out)
 }
 
-fn byte(buf: &mut impl Buf) -> Result<u8, CodecError> {
-    take::<1>(buf).map(|[b]| b)
+fn get_u8(buf: &mut impl Buf) -> Result<u8, CodecError> {
+    get_array::<1>(buf).map(|[byte]| byte)
 }
 
-pub(super) fn put_member(out: &mut Vec<u8>, m: &Member) {
-    out.put_u64(m.node.0);
-    out.put_u64(m.generation);
-    match m.addr.ip() {
-        IpAddr::V4(a) => {
+pub(super) fn put_member(out: &mut Vec<u8>, member: &Member) {
+    out.put_u64(member.node.0);
+    out.put_u64(member.generation);
+    match member.addr.ip() {
+        IpAddr::V4(ip) => {
             out.put_u8(4);
-            out.put_slice(&a.octets());
+            out.put_slice(&ip.octets());
         }
-        IpAddr::V6(a) => {
+        IpAddr::V6(ip) => {
             out.put_u8(6);
-            out.put_slice(&a.octets());
+            out.put_slice(&ip.octets());
         }
     }
-    out.put_u16(m.addr.port());
+    out.put_u16(member.addr.port());
 }
 
 fn get_member(buf: &mut impl Buf) -> Result<Member, CodecError> {
-    let node = NodeId(u64::from_be_bytes(take(buf)?));
-    let generation = u64::from_be_bytes(take(buf)?);
-    let ip: IpAddr = match byte(buf)? {
-        4 => Ipv4Addr::from(take::<4>(buf)?).into(),
-        6 => Ipv6Addr::from(take::<16>(buf)?).into(),
+    let node = NodeId(u64::from_be_bytes(get_array(buf)?));
+    let generation = u64::from_be_bytes(get_array(buf)?);
+    let ip: IpAddr = match get_u8(buf)? {
+        4 => Ipv4Addr::from(get_array::<4>(buf)?).into(),
+        6 => Ipv6Addr::from(get_array::<16>(buf)?).into(),
         kind => return Err(CodecError::Kind(kind)),
     };
-    let port = u16::from_be_bytes(take(buf)?);
+    let port = u16::from_be_bytes(get_array(buf)?);
     Ok(Member {
         node,
         generation,
@@ -96,28 +125,33 @@ fn get_member(buf: &mut impl Buf) -> Result<Member, CodecError> {
     })
 }
 
-/// Drops a message's last updates until it has at most `room` bytes. SWIM repeats each update.
+/// Drops a message's last updates until it has at most `max_len` bytes. SWIM repeats each update.
 ///
 /// foca's own limit cannot do that: it is the same for all peers, and also refuses longer messages from older nodes.
-pub(crate) fn shorten(message: &mut Vec<u8>, room: usize) {
-    if message.len() <= room {
+pub(crate) fn truncate_updates(message: &mut Vec<u8>, max_len: usize) {
+    if message.len() <= max_len {
         return;
     }
-    let mut rest = &message[..room];
-    if Codec.decode_header(&mut rest).is_err() || take::<2>(&mut rest).is_err() {
+
+    let mut rest = &message[..max_len];
+    if Codec.decode_header(&mut rest).is_err() || get_array::<COUNT_LEN>(&mut rest).is_err() {
         return;
     }
-    let first = room - rest.len();
-    let (mut count, mut end) = (0u16, first);
+
+    let updates_start = max_len - rest.len();
+    let mut count = 0u16;
+    let mut end = updates_start;
     while Codec.decode_member(&mut rest).is_ok() {
         count += 1;
-        end = room - rest.len();
+        end = max_len - rest.len();
     }
+
     message.truncate(end);
-    message[first - 2..first].copy_from_slice(&count.to_be_bytes());
+    message[updates_start - COUNT_LEN..updates_start].copy_from_slice(&count.to_be_bytes());
 }
 
-/// A ping whose only update suspects its receiver. The answer then has a higher incarnation, which refutes that.
+/// Encodes a ping whose only update marks `dst` itself as suspect. A living receiver answers with a higher
+/// incarnation, which refutes the suspicion.
 pub(super) fn ping_with_suspicion(
     src: Member,
     dst: Member,
@@ -126,11 +160,12 @@ pub(super) fn ping_with_suspicion(
 ) -> Result<Vec<u8>, CodecError> {
     let header = Header {
         src,
-        // foca does not tell its own. The receiver ignores one that is too low.
+        // foca does not expose this node's incarnation. The receiver ignores one that is too low.
         src_incarnation: 0,
         dst,
         message: Message::Ping(number),
     };
+
     let mut out = Vec::new();
     Codec.encode_header(&header, &mut out)?;
     out.put_u16(1);
@@ -138,8 +173,14 @@ pub(super) fn ping_with_suspicion(
     Ok(out)
 }
 
+/// Writes a message of an indirect probe, which names a third member.
+fn put_indirect(out: &mut Vec<u8>, kind: u8, probe_number: u8, member: &Member) {
+    out.put_slice(&[kind, probe_number]);
+    put_member(out, member);
+}
+
 /// Writes all or nothing.
-fn flush(bytes: &[u8], mut buf: impl BufMut) -> Result<(), CodecError> {
+fn put_all(bytes: &[u8], mut buf: impl BufMut) -> Result<(), CodecError> {
     if buf.remaining_mut() < bytes.len() {
         return Err(CodecError::Full);
     }
@@ -150,69 +191,68 @@ fn flush(bytes: &[u8], mut buf: impl BufMut) -> Result<(), CodecError> {
 impl foca::Codec<Member> for Codec {
     type Error = CodecError;
 
-    fn encode_header(&mut self, h: &Header<Member>, buf: impl BufMut) -> Result<(), CodecError> {
+    fn encode_header(&mut self, header: &Header<Member>, buf: impl BufMut) -> Result<(), CodecError> {
         let mut out = Vec::with_capacity(128);
-        put_member(&mut out, &h.src);
-        out.put_u16(h.src_incarnation);
-        put_member(&mut out, &h.dst);
-        let mut third = |kind: u8, other: &Member, n: u8| {
-            out.put_slice(&[kind, n]);
-            put_member(&mut out, other);
-        };
-        match &h.message {
-            Message::PingReq { target, probe_number } => third(3, target, *probe_number),
-            Message::IndirectPing { origin, probe_number } => third(4, origin, *probe_number),
-            Message::IndirectAck { target, probe_number } => third(5, target, *probe_number),
-            Message::ForwardedAck { origin, probe_number } => third(6, origin, *probe_number),
-            Message::Ping(n) => out.put_slice(&[1, *n]),
-            Message::Ack(n) => out.put_slice(&[2, *n]),
-            Message::Announce => out.put_u8(7),
-            Message::Feed => out.put_u8(8),
-            Message::Gossip => out.put_u8(9),
-            Message::Broadcast => out.put_u8(10),
-            Message::TurnUndead => out.put_u8(11),
+        put_member(&mut out, &header.src);
+        out.put_u16(header.src_incarnation);
+        put_member(&mut out, &header.dst);
+
+        match &header.message {
+            Message::Ping(number) => out.put_slice(&[PING, *number]),
+            Message::Ack(number) => out.put_slice(&[ACK, *number]),
+            Message::PingReq { target, probe_number } => put_indirect(&mut out, PING_REQ, *probe_number, target),
+            Message::IndirectPing { origin, probe_number } => {
+                put_indirect(&mut out, INDIRECT_PING, *probe_number, origin)
+            }
+            Message::IndirectAck { target, probe_number } => {
+                put_indirect(&mut out, INDIRECT_ACK, *probe_number, target)
+            }
+            Message::ForwardedAck { origin, probe_number } => {
+                put_indirect(&mut out, FORWARDED_ACK, *probe_number, origin)
+            }
+            Message::Announce => out.put_u8(ANNOUNCE),
+            Message::Feed => out.put_u8(FEED),
+            Message::Gossip => out.put_u8(GOSSIP),
+            Message::Broadcast => out.put_u8(BROADCAST),
+            Message::TurnUndead => out.put_u8(TURN_UNDEAD),
         }
-        flush(&out, buf)
+        put_all(&out, buf)
     }
 
     fn decode_header(&mut self, mut buf: impl Buf) -> Result<Header<Member>, CodecError> {
         let buf = &mut buf;
         let src = get_member(buf)?;
-        let src_incarnation = u16::from_be_bytes(take(buf)?);
+        let src_incarnation = u16::from_be_bytes(get_array(buf)?);
         let dst = get_member(buf)?;
-        let kind = byte(buf)?;
-        let message = match kind {
-            1 => Message::Ping(byte(buf)?),
-            2 => Message::Ack(byte(buf)?),
-            3..=6 => {
-                let probe_number = byte(buf)?;
-                let m = get_member(buf)?;
-                match kind {
-                    3 => Message::PingReq {
-                        target: m,
-                        probe_number,
-                    },
-                    4 => Message::IndirectPing {
-                        origin: m,
-                        probe_number,
-                    },
-                    5 => Message::IndirectAck {
-                        target: m,
-                        probe_number,
-                    },
-                    _ => Message::ForwardedAck {
-                        origin: m,
-                        probe_number,
-                    },
-                }
-            }
-            7 => Message::Announce,
-            8 => Message::Feed,
-            9 => Message::Gossip,
-            10 => Message::Broadcast,
-            11 => Message::TurnUndead,
+
+        // Fields are evaluated as written, which is their order on the wire.
+        let message = match get_u8(buf)? {
+            PING => Message::Ping(get_u8(buf)?),
+            ACK => Message::Ack(get_u8(buf)?),
+            PING_REQ => Message::PingReq {
+                probe_number: get_u8(buf)?,
+                target: get_member(buf)?,
+            },
+            INDIRECT_PING => Message::IndirectPing {
+                probe_number: get_u8(buf)?,
+                origin: get_member(buf)?,
+            },
+            INDIRECT_ACK => Message::IndirectAck {
+                probe_number: get_u8(buf)?,
+                target: get_member(buf)?,
+            },
+            FORWARDED_ACK => Message::ForwardedAck {
+                probe_number: get_u8(buf)?,
+                origin: get_member(buf)?,
+            },
+            ANNOUNCE => Message::Announce,
+            FEED => Message::Feed,
+            GOSSIP => Message::Gossip,
+            BROADCAST => Message::Broadcast,
+            TURN_UNDEAD => Message::TurnUndead,
             other => return Err(CodecError::Kind(other)),
         };
+
         Ok(Header {
             src,
             src_incarnation,
@@ -221,26 +261,26 @@ impl foca::Codec<Member> for Codec {
         })
     }
 
-    fn encode_member(&mut self, m: &foca::Member<Member>, buf: impl BufMut) -> Result<(), CodecError> {
+    fn encode_member(&mut self, member: &foca::Member<Member>, buf: impl BufMut) -> Result<(), CodecError> {
         let mut out = Vec::with_capacity(64);
-        put_member(&mut out, m.id());
-        out.put_u16(m.incarnation());
-        out.put_u8(match m.state() {
-            State::Alive => 1,
-            State::Suspect => 2,
-            State::Down => 3,
+        put_member(&mut out, member.id());
+        out.put_u16(member.incarnation());
+        out.put_u8(match member.state() {
+            State::Alive => ALIVE,
+            State::Suspect => SUSPECT,
+            State::Down => DOWN,
         });
-        flush(&out, buf)
+        put_all(&out, buf)
     }
 
     fn decode_member(&mut self, mut buf: impl Buf) -> Result<foca::Member<Member>, CodecError> {
         let buf = &mut buf;
         let id = get_member(buf)?;
-        let incarnation = u16::from_be_bytes(take(buf)?);
-        let state = match byte(buf)? {
-            1 => State::Alive,
-            2 => State::Suspect,
-            3 => State::Down,
+        let incarnation = u16::from_be_bytes(get_array(buf)?);
+        let state = match get_u8(buf)? {
+            ALIVE => State::Alive,
+            SUSPECT => State::Suspect,
+            DOWN => State::Down,
             other => return Err(CodecError::Kind(other)),
         };
         Ok(foca::Member::new(id, incarnation, state))

@@ -9,18 +9,18 @@ use std::{collections::BTreeMap, time::Duration};
 use model::{api::NodeHealth, ids::NodeId};
 
 /// Interval between direct pings of a node that SWIM considers dead.
-const AGAIN: Duration = Duration::from_secs(1);
+const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// With more such nodes than this, that interval grows in proportion.
 const PINGS_PER_INTERVAL: u32 = 64;
 /// A node that loses most peers within this time suspects its own link. It waits this long before declaring them down.
-const DISTRUST: Duration = Duration::from_secs(15);
+const MASS_LOSS_GRACE: Duration = Duration::from_secs(15);
 
 /// How a direct ping ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PingOutcome {
     /// It was answered over mutual TLS.
     Pong,
-    /// The host answered, and has no daemon that would.
+    /// The host refused the connection: it is up, but its daemon is not.
     Refused,
     /// The host accepted the connection, and nothing followed.
     Hung,
@@ -31,9 +31,13 @@ pub enum PingOutcome {
 /// The way in which a node's netd fails to answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Silence {
+    /// Its health is unknown: this node has not heard from it, or cannot reach it.
     Unmet,
+    /// Its host refuses connections to the gossip port.
     Refuses,
+    /// Its host accepts connections, but netd does not reply.
     Hangs,
+    /// Not even its host answers.
     HostDown,
 }
 
@@ -42,8 +46,29 @@ struct PeerHealth {
     /// The last ping ended as [`PingOutcome::Hung`].
     hangs: bool,
     health: NodeHealth,
-    /// Since when it is silent.
-    silent: Option<Duration>,
+    /// When the current run of [`PingOutcome::Silent`] began.
+    silent_since: Option<Duration>,
+}
+
+impl PeerHealth {
+    fn new(health: NodeHealth) -> Self {
+        PeerHealth {
+            hangs: false,
+            health,
+            silent_since: None,
+        }
+    }
+
+    /// Returns how the peer fails to answer, or `None` if it is ready.
+    fn silence(&self) -> Option<Silence> {
+        match self.health {
+            NodeHealth::Ready => None,
+            NodeHealth::Unknown => Some(Silence::Unmet),
+            NodeHealth::DaemonDown if self.hangs => Some(Silence::Hangs),
+            NodeHealth::DaemonDown => Some(Silence::Refuses),
+            NodeHealth::Down => Some(Silence::HostDown),
+        }
+    }
 }
 
 /// The health of all nodes as this one sees it.
@@ -52,84 +77,75 @@ pub struct HealthTracker {
     me: NodeId,
     peers: BTreeMap<NodeId, PeerHealth>,
     /// The peers that SWIM considers dead, each with the time of its next ping, or `None` during a ping.
-    doubts: BTreeMap<NodeId, Option<Duration>>,
+    next_pings: BTreeMap<NodeId, Option<Duration>>,
 }
 
 impl HealthTracker {
     /// Starts from the last known health, so that a restart withdraws nothing.
     pub fn new(me: NodeId, last: &BTreeMap<NodeId, NodeHealth>) -> Self {
-        let peer = |h: &NodeHealth| PeerHealth {
-            health: *h,
-            silent: None,
-            hangs: false,
-        };
         let peers = last.iter().filter(|(id, _)| **id != me);
         HealthTracker {
             me,
-            peers: peers.map(|(id, h)| (*id, peer(h))).collect(),
-            doubts: BTreeMap::new(),
+            peers: peers.map(|(id, health)| (*id, PeerHealth::new(*health))).collect(),
+            next_pings: BTreeMap::new(),
         }
     }
 
-    /// Sets the list of nodes. New ones are unknown until seen. The caller must pass previously ready or uncertain
-    /// nodes that SWIM has not met to `down`, so that they get pinged.
-    pub fn nodes(&mut self, ids: impl Fn(NodeId) -> bool, all: impl Iterator<Item = NodeId>) {
-        self.peers.retain(|id, _| ids(*id));
-        self.doubts.retain(|id, _| ids(*id));
-        for id in all.filter(|id| *id != self.me) {
-            self.peers.entry(id).or_insert(PeerHealth {
-                health: NodeHealth::Unknown,
-                silent: None,
-                hangs: false,
-            });
+    /// Sets the list of nodes. New ones are unknown until seen.
+    ///
+    /// The caller must report the nodes that SWIM has not met as down, so that they get pinged.
+    pub fn nodes(&mut self, is_member: impl Fn(NodeId) -> bool, members: impl Iterator<Item = NodeId>) {
+        self.peers.retain(|id, _| is_member(*id));
+        self.next_pings.retain(|id, _| is_member(*id));
+        for id in members.filter(|id| *id != self.me) {
+            self.peers.entry(id).or_insert(PeerHealth::new(NodeHealth::Unknown));
         }
     }
 
-    /// SWIM has heard from a node.
+    /// Marks a node as ready, because SWIM has heard from it, and stops pinging it.
     pub fn up(&mut self, node: NodeId) {
-        self.doubts.remove(&node);
-        if let Some(p) = self.peers.get_mut(&node) {
-            *p = PeerHealth {
-                health: NodeHealth::Ready,
-                silent: None,
-                hangs: false,
-            };
+        self.next_pings.remove(&node);
+        if let Some(peer) = self.peers.get_mut(&node) {
+            *peer = PeerHealth::new(NodeHealth::Ready);
         }
     }
 
     /// Schedules a direct ping of a node that SWIM considers dead.
     pub fn down(&mut self, now: Duration, node: NodeId) {
         if self.peers.contains_key(&node) {
-            self.doubts.entry(node).or_insert(Some(now));
+            self.next_pings.entry(node).or_insert(Some(now));
         }
     }
 
-    /// The nodes to ping now. The caller must report each result to `pinged`.
+    /// Returns the nodes to ping now. None is returned again until the caller has reported its result.
     pub fn due(&mut self, now: Duration) -> Vec<NodeId> {
-        let doubts = self.doubts.iter_mut();
-        doubts
-            .filter_map(|(id, next)| next.take_if(|at| *at <= now).map(|_| *id))
-            .collect()
+        let mut due = Vec::new();
+        for (id, next_ping) in &mut self.next_pings {
+            if next_ping.take_if(|at| *at <= now).is_some() {
+                due.push(*id);
+            }
+        }
+        due
     }
 
-    /// A ping cannot tell now, because the address of the node or the way to it is still missing.
+    /// Postpones a ping that could prove nothing, because the node's address or its tunnel is still missing.
     pub fn skipped(&mut self, now: Duration, node: NodeId) {
         self.ping_later(now, node);
     }
 
     fn ping_later(&mut self, now: Duration, node: NodeId) {
-        let doubted = u32::try_from(self.doubts.len()).unwrap_or(u32::MAX);
-        if let Some(next) = self.doubts.get_mut(&node) {
-            *next = Some(now + AGAIN * doubted.div_ceil(PINGS_PER_INTERVAL));
+        let suspects = u32::try_from(self.next_pings.len()).unwrap_or(u32::MAX);
+        if let Some(next) = self.next_pings.get_mut(&node) {
+            *next = Some(now + PING_INTERVAL * suspects.div_ceil(PINGS_PER_INTERVAL));
         }
     }
 
-    /// Takes the log's word for a node that no ping from here can reach.
+    /// Takes the health of a node that no ping from here can reach from the Raft log.
     pub fn out_of_reach(&mut self, now: Duration, node: NodeId, down_in_log: bool) {
         self.skipped(now, node);
-        if let Some(p) = self.peers.get_mut(&node).filter(|p| p.health != NodeHealth::Down) {
-            p.silent = None;
-            p.health = if down_in_log {
+        if let Some(peer) = self.peers.get_mut(&node).filter(|peer| peer.health != NodeHealth::Down) {
+            peer.silent_since = None;
+            peer.health = if down_in_log {
                 NodeHealth::Down
             } else {
                 NodeHealth::Unknown
@@ -137,86 +153,85 @@ impl HealthTracker {
         }
     }
 
-    /// When a ping is due.
+    /// Returns when the next ping is due.
     pub fn next(&self) -> Option<Duration> {
-        self.doubts.values().flatten().min().copied()
+        self.next_pings.values().flatten().min().copied()
     }
 
     /// Records the result of a direct ping.
     pub fn pinged(&mut self, now: Duration, node: NodeId, outcome: PingOutcome) {
         self.ping_later(now, node);
-        let Some(p) = self.peers.get_mut(&node) else {
+        let Some(peer) = self.peers.get_mut(&node) else {
             return;
         };
-        if !self.doubts.contains_key(&node) {
+        if !self.next_pings.contains_key(&node) {
             // SWIM has heard from it meanwhile.
             return;
         }
-        p.silent = match outcome {
-            PingOutcome::Silent => Some(p.silent.unwrap_or(now)),
+
+        peer.silent_since = match outcome {
+            PingOutcome::Silent => Some(peer.silent_since.unwrap_or(now)),
             _ => None,
         };
-        p.hangs = outcome == PingOutcome::Hung;
+        peer.hangs = outcome == PingOutcome::Hung;
         match outcome {
-            PingOutcome::Pong => p.health = NodeHealth::Ready,
-            PingOutcome::Refused | PingOutcome::Hung => p.health = NodeHealth::DaemonDown,
-            PingOutcome::Silent if p.health == NodeHealth::Down => {}
-            PingOutcome::Silent => self.settle(now),
+            PingOutcome::Pong => peer.health = NodeHealth::Ready,
+            PingOutcome::Refused | PingOutcome::Hung => peer.health = NodeHealth::DaemonDown,
+            PingOutcome::Silent if peer.health == NodeHealth::Down => {}
+            PingOutcome::Silent => self.mark_silent_peers_down(now),
         }
     }
 
     /// Marks silent nodes as down. Waits if most peers fell silent at once, since this node is then more likely the one
     /// cut off.
-    fn settle(&mut self, now: Duration) {
-        let distrusts = self.distrusts(now);
-        for p in self.peers.values_mut() {
-            if let Some(since) = p.silent
-                && (!distrusts || now.saturating_sub(since) >= DISTRUST)
+    fn mark_silent_peers_down(&mut self, now: Duration) {
+        let may_be_cut_off = self.distrusts(now);
+        for peer in self.peers.values_mut() {
+            if let Some(since) = peer.silent_since
+                && (!may_be_cut_off || now.saturating_sub(since) >= MASS_LOSS_GRACE)
             {
-                p.health = NodeHealth::Down;
+                peer.health = NodeHealth::Down;
             }
         }
     }
 
     /// Whether most of the other nodes, and at least two, fell silent at once.
     pub fn distrusts(&self, now: Duration) -> bool {
-        let fresh = |p: &&PeerHealth| p.silent.is_some_and(|s| now.saturating_sub(s) < DISTRUST);
-        let lost = self.peers.values().filter(fresh).count();
-        // Nodes that have long been dead say nothing about this one.
-        let answers =
-            |p: &&PeerHealth| p.silent.is_none() && matches!(p.health, NodeHealth::Ready | NodeHealth::DaemonDown);
-        let rest = self.peers.values().filter(answers).count();
-        lost >= 2 && lost > rest
+        let mut recently_lost = 0;
+        let mut answering = 0;
+        for peer in self.peers.values() {
+            match peer.silent_since {
+                Some(since) if now.saturating_sub(since) < MASS_LOSS_GRACE => recently_lost += 1,
+                None if matches!(peer.health, NodeHealth::Ready | NodeHealth::DaemonDown) => answering += 1,
+                // Nodes that have long been dead say nothing about this one.
+                _ => {}
+            }
+        }
+        recently_lost >= 2 && recently_lost > answering
     }
 
     /// Health of all nodes, this one included.
     pub fn health(&self) -> BTreeMap<NodeId, NodeHealth> {
-        let others = self.peers.iter().map(|(id, p)| (*id, p.health));
+        let others = self.peers.iter().map(|(id, peer)| (*id, peer.health));
         others.chain([(self.me, NodeHealth::Ready)]).collect()
     }
 
     /// The nodes that are not ready.
     pub fn silent(&self) -> BTreeMap<NodeId, Silence> {
-        let silence = |p: &PeerHealth| match p.health {
-            NodeHealth::Ready => None,
-            NodeHealth::Unknown => Some(Silence::Unmet),
-            NodeHealth::DaemonDown if p.hangs => Some(Silence::Hangs),
-            NodeHealth::DaemonDown => Some(Silence::Refuses),
-            NodeHealth::Down => Some(Silence::HostDown),
-        };
         self.peers
             .iter()
-            .filter_map(|(id, p)| Some((*id, silence(p)?)))
+            .filter_map(|(id, peer)| Some((*id, peer.silence()?)))
             .collect()
     }
 
+    /// Returns the health of one node. An untracked node, such as this one, counts as ready.
     pub fn of(&self, node: NodeId) -> NodeHealth {
-        self.peers.get(&node).map_or(NodeHealth::Ready, |p| p.health)
+        self.peers.get(&node).map_or(NodeHealth::Ready, |peer| peer.health)
     }
 
-    /// Nodes that SWIM (`met`) does not consider alive.
-    pub fn unmet(&self, met: impl Fn(NodeId) -> bool) -> Vec<NodeId> {
+    /// Returns the tracked nodes that SWIM does not consider alive.
+    pub fn unmet(&self, is_alive: impl Fn(NodeId) -> bool) -> Vec<NodeId> {
         let ids = self.peers.keys().copied();
-        ids.filter(|id| !met(*id)).collect()
+        ids.filter(|id| !is_alive(*id)).collect()
     }
 }

@@ -1,4 +1,6 @@
-//! The states of members, as comparisons and the disk carry them.
+//! A serializable form of foca's member states, and a digest of them.
+//!
+//! Nodes exchange their member lists over TCP when the digests differ, and save them for a restart.
 
 use foca::State;
 use ring::digest::SHA256;
@@ -26,11 +28,11 @@ pub struct MemberState {
 }
 
 impl From<&foca::Member<Member>> for MemberState {
-    fn from(m: &foca::Member<Member>) -> Self {
+    fn from(member: &foca::Member<Member>) -> Self {
         MemberState {
-            member: *m.id(),
-            incarnation: m.incarnation(),
-            liveness: match m.state() {
+            member: *member.id(),
+            incarnation: member.incarnation(),
+            liveness: match member.state() {
                 State::Alive => Liveness::Alive,
                 State::Suspect => Liveness::Suspect,
                 State::Down => Liveness::Down,
@@ -40,13 +42,13 @@ impl From<&foca::Member<Member>> for MemberState {
 }
 
 impl From<&MemberState> for foca::Member<Member> {
-    fn from(s: &MemberState) -> Self {
-        let state = match s.liveness {
+    fn from(saved: &MemberState) -> Self {
+        let state = match saved.liveness {
             Liveness::Alive => State::Alive,
             Liveness::Suspect => State::Suspect,
             Liveness::Down => State::Down,
         };
-        foca::Member::new(s.member, s.incarnation, state)
+        foca::Member::new(saved.member, saved.incarnation, state)
     }
 }
 
@@ -57,11 +59,15 @@ pub fn digest(mut members: Vec<MemberState>) -> u64 {
     members.retain(|state| state.liveness != Liveness::Down);
     members.sort_by_cached_key(|state| state.member.node);
     members.dedup_by_key(|state| state.member.node);
+
     let mut bytes = Vec::new();
     for state in members {
         put_member(&mut bytes, &state.member);
         bytes.push(u8::from(state.liveness == Liveness::Suspect));
     }
+
     let hash = ring::digest::digest(&SHA256, &bytes);
-    hash.as_ref().first_chunk().map_or(0, |b| u64::from_be_bytes(*b))
+    hash.as_ref()
+        .first_chunk()
+        .map_or(0, |prefix| u64::from_be_bytes(*prefix))
 }

@@ -195,7 +195,7 @@ fn a_shortened_message_has_fewer_members_and_is_whole() {
     new.announce(S, old.me());
     old.handle_data(S, &sent(&mut new)).unwrap();
     let mut feed = sent(&mut old);
-    shorten(&mut feed, 330);
+    truncate_updates(&mut feed, 330);
     new.handle_data(S, &feed).unwrap();
     // The header and the count have 51 bytes, and a member 26.
     assert_eq!((feed.len(), new.living().count()), (311, 11));

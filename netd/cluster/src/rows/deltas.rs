@@ -1,4 +1,6 @@
-//! Per-peer queues of changed rows.
+//! Per-peer queues of the changed rows that gossip has yet to send in datagrams.
+//!
+//! Delivery is best effort: the periodic comparison of tables between nodes repairs whatever is dropped here.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -11,22 +13,31 @@ use crate::fault_injection::{self, Mutant};
 /// Overflow drops the oldest rows, which comparisons deliver later.
 #[derive(Debug, Clone)]
 pub struct Deltas {
-    max: usize,
+    max_bytes: usize,
     peers: BTreeMap<NodeId, PeerQueue>,
     dropped: u64,
 }
 
 #[derive(Debug, Clone, Default)]
 struct PeerQueue {
-    order: VecDeque<(NodeId, RowKey, usize)>,
+    order: VecDeque<QueuedRow>,
+    /// The owners and keys in `order`, to detect duplicates.
     waiting: BTreeSet<(NodeId, RowKey)>,
-    octets: usize,
+    bytes: usize,
+}
+
+#[derive(Debug, Clone)]
+struct QueuedRow {
+    owner: NodeId,
+    key: RowKey,
+    /// The encoded size when the row was queued, in bytes.
+    size: usize,
 }
 
 impl PeerQueue {
     fn pop(&mut self) -> Option<(NodeId, RowKey)> {
-        let (owner, key, size) = self.order.pop_front()?;
-        self.octets -= size;
+        let QueuedRow { owner, key, size } = self.order.pop_front()?;
+        self.bytes -= size;
         let id = (owner, key);
         self.waiting.remove(&id);
         Some(id)
@@ -34,10 +45,10 @@ impl PeerQueue {
 }
 
 impl Deltas {
-    /// `max` is the limit per peer, in bytes.
-    pub fn new(max: usize) -> Self {
+    /// Creates empty queues that hold up to `max_bytes` for each peer.
+    pub fn new(max_bytes: usize) -> Self {
         Deltas {
-            max,
+            max_bytes,
             peers: BTreeMap::new(),
             dropped: 0,
         }
@@ -45,33 +56,40 @@ impl Deltas {
 
     /// Queues a row of `size` bytes for a peer.
     pub fn push(&mut self, peer: NodeId, owner: NodeId, key: &RowKey, size: usize) {
-        let q = self.peers.entry(peer).or_default();
-        if size > self.max || !q.waiting.insert((owner, key.clone())) {
+        let queue = self.peers.entry(peer).or_default();
+        if size > self.max_bytes || !queue.waiting.insert((owner, key.clone())) {
             return;
         }
-        q.order.push_back((owner, key.clone(), size));
-        q.octets += size;
-        while q.octets > self.max && !fault_injection::on(Mutant::UnboundedQueue) && q.pop().is_some() {
+
+        queue.order.push_back(QueuedRow {
+            owner,
+            key: key.clone(),
+            size,
+        });
+        queue.bytes += size;
+        while queue.bytes > self.max_bytes && !fault_injection::on(Mutant::UnboundedQueue) && queue.pop().is_some() {
             self.dropped += 1;
         }
     }
 
-    /// Encodes up to `room` bytes of a peer's queued rows. Empty if none is queued or none fits.
-    pub fn take(&mut self, peer: NodeId, table: &RowTable, room: usize) -> Vec<u8> {
+    /// Encodes up to `max_len` bytes of a peer's queued rows. Empty if none is queued or none fits.
+    pub fn take(&mut self, peer: NodeId, table: &RowTable, max_len: usize) -> Vec<u8> {
         let mut out = Vec::new();
-        let Some(q) = self.peers.get_mut(&peer) else {
+        let Some(queue) = self.peers.get_mut(&peer) else {
             return out;
         };
-        while let Some((owner, key, _)) = q.order.front() {
+
+        while let Some(QueuedRow { owner, key, .. }) = queue.order.front() {
             if let Some(row) = table.get(*owner, key) {
-                if out.len() + row.size() > room {
+                if out.len() + row.size() > max_len {
                     break;
                 }
                 row.encode(&mut out);
             }
-            q.pop();
+            queue.pop();
         }
-        if q.order.is_empty() {
+
+        if queue.order.is_empty() {
             self.peers.remove(&peer);
         }
         out
@@ -79,7 +97,7 @@ impl Deltas {
 
     /// Bytes queued for a peer.
     pub fn waiting(&self, peer: NodeId) -> usize {
-        self.peers.get(&peer).map_or(0, |q| q.octets)
+        self.peers.get(&peer).map_or(0, |queue| queue.bytes)
     }
 
     /// Peers with queued rows.
@@ -87,7 +105,7 @@ impl Deltas {
         self.peers.keys().copied().collect()
     }
 
-    /// Forgets all peers but these.
+    /// Drops the queues of the peers for which `keep` returns `false`.
     pub fn retain(&mut self, keep: impl Fn(NodeId) -> bool) {
         self.peers.retain(|id, _| keep(*id));
     }

@@ -1,4 +1,8 @@
-//! Checks each row against what the log grants its owner.
+//! Checks each gossip row against what the Raft log (the intent) grants its owner.
+//!
+//! A signature proves who wrote a row, but not that its claims are true. A node may announce only the addresses
+//! that were allocated to it, and the task slots that were placed on it. A *confined* worker is one that the
+//! cluster does not trust, and its rows are checked more strictly. A row that fails is *masked*: stored, but unused.
 
 use std::net::{IpAddr, Ipv6Addr};
 
@@ -16,25 +20,19 @@ use super::{
 /// Why a row is ignored for now. It is kept, because the intent that grants it may still arrive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Masked {
-    /// Its owner is not in the cluster.
     #[error("its owner is not in the cluster")]
     Stranger,
-    /// There is no network with its VNI.
     #[error("there is no network with its VNI")]
     NoNetwork,
-    /// It has no address.
     #[error("it has no address")]
     NoAddress,
     /// An address lies outside the blocks of its owner, and is not granted to it singly.
     #[error("an address lies outside its owner's blocks")]
     ForeignAddress,
-    /// There is no such service.
     #[error("there is no such service")]
     NoService,
-    /// Its service is not on its network.
     #[error("its service is not on its network")]
     OffNetwork,
-    /// The slot is not placed on its owner.
     #[error("its slot is not placed on its owner")]
     NotPlaced,
     /// The service takes no endpoints attached by hand, or their owner is a confined worker.
@@ -56,9 +54,11 @@ pub fn check(intent: &Intent, row: &Row) -> Result<(), Masked> {
     match &row.body {
         // The election applies the constraints of a floating address.
         RowBody::Tombstone | RowBody::Address(_) => Ok(()),
-        RowBody::Node(n) if n.mac != node_mac(row.owner) && intent.is_confined(row.owner) => Err(Masked::ForeignMac),
-        RowBody::Node(n) => node(intent, n),
-        RowBody::Endpoint(e) => endpoint(intent, row.owner, e),
+        RowBody::Node(node) if node.mac != node_mac(row.owner) && intent.is_confined(row.owner) => {
+            Err(Masked::ForeignMac)
+        }
+        RowBody::Node(node) => check_node_row(intent, node),
+        RowBody::Endpoint(endpoint) => check_endpoint_row(intent, row.owner, endpoint),
     }
 }
 
@@ -68,18 +68,20 @@ pub fn effective(intent: &Intent, row: &Row) -> Option<Row> {
     match (check(intent, row), &row.body) {
         (Ok(()), RowBody::Tombstone) => None,
         (Ok(()), _) => Some(row.clone()),
-        (Err(why), RowBody::Endpoint(e)) if e.service.is_some() && why.leaves() => Some(Row {
-            body: RowBody::Endpoint(EndpointRow {
-                state: EndpointState::Draining,
-                ..e.clone()
-            }),
-            ..row.clone()
-        }),
+        (Err(reason), RowBody::Endpoint(endpoint)) if endpoint.service.is_some() && reason.allows_draining() => {
+            Some(Row {
+                body: RowBody::Endpoint(EndpointRow {
+                    state: EndpointState::Draining,
+                    ..endpoint.clone()
+                }),
+                ..row.clone()
+            })
+        }
         (Err(_), _) => None,
     }
 }
 
-/// Like [`effective`], and without the names that its owner may not announce.
+/// Like [`effective`], but also removes the DNS names that the row's owner may not announce.
 pub fn with_allowed_names(intent: &Intent, names: &NameCheck, row: &Row) -> Option<Row> {
     let mut row = effective(intent, row)?;
     if let RowBody::Endpoint(endpoint) = &mut row.body {
@@ -92,7 +94,7 @@ pub fn with_allowed_names(intent: &Intent, names: &NameCheck, row: &Row) -> Opti
 
 impl Masked {
     /// Whether the endpoint has a valid address and has only lost its place in a service.
-    fn leaves(self) -> bool {
+    fn allows_draining(self) -> bool {
         match self {
             Masked::NoService | Masked::OffNetwork | Masked::NotPlaced | Masked::NotAttachable => true,
             Masked::Stranger
@@ -107,67 +109,93 @@ impl Masked {
 
 /// Validates a data-path address. Loopback, multicast and overlay addresses would loop other nodes' packets. Link-local
 /// IPv6 needs an interface scope, and IPv4-mapped addresses are invalid on the wire.
-fn node(intent: &Intent, n: &NodeRow) -> Result<(), Masked> {
-    let a = n.datapath_addr;
-    let inside = |net: &Network| net.subnet_of(a).is_some();
-    let of_no_host = match a {
-        IpAddr::V4(a) => a.is_broadcast(),
-        IpAddr::V6(a) => a.is_unicast_link_local() || a.to_ipv4_mapped().is_some(),
-    };
-    if a.is_unspecified()
-        || (a.is_loopback() && intent.nodes.len() > 1)
-        || a.is_multicast()
-        || of_no_host
-        || n.datapath_port == 0
-        || intent.networks.values().any(inside)
+fn check_node_row(intent: &Intent, node: &NodeRow) -> Result<(), Masked> {
+    let addr = node.datapath_addr;
+    let is_unreachable_loopback = addr.is_loopback() && intent.nodes.len() > 1;
+    if !is_host_address(addr) || is_unreachable_loopback || node.datapath_port == 0 {
+        return Err(Masked::BadNodeAddress);
+    }
+    if intent
+        .networks
+        .values()
+        .any(|network| network.subnet_of(addr).is_some())
     {
         return Err(Masked::BadNodeAddress);
     }
     Ok(())
 }
 
-fn endpoint(intent: &Intent, owner: NodeId, e: &EndpointRow) -> Result<(), Masked> {
-    let (name, net) = intent.network_by_vni(e.vni).ok_or(Masked::NoNetwork)?;
-    if e.v4.is_none() && e.v6.is_none() {
+fn is_host_address(addr: IpAddr) -> bool {
+    if addr.is_unspecified() || addr.is_multicast() {
+        return false;
+    }
+    match addr {
+        IpAddr::V4(addr) => !addr.is_broadcast(),
+        IpAddr::V6(addr) => !addr.is_unicast_link_local() && addr.to_ipv4_mapped().is_none(),
+    }
+}
+
+/// Checks the addresses of an endpoint, then its MAC, then its place in a service.
+fn check_endpoint_row(intent: &Intent, owner: NodeId, endpoint: &EndpointRow) -> Result<(), Masked> {
+    let (network_name, network) = intent.network_by_vni(endpoint.vni).ok_or(Masked::NoNetwork)?;
+    if endpoint.v4.is_none() && endpoint.v6.is_none() {
         return Err(Masked::NoAddress);
     }
-    let owns = |offset: Option<u32>| {
-        offset
-            // Blocks never cover the VIP pool. Check anyway, since a hijacked VIP would be the worst case.
-            .filter(|o| *o >= net.vip_pool() || intent.grant(e.vni, *o).is_some())
-            .and_then(|o| intent.address_holder(e.vni, o))
-            == Some(owner)
-    };
-    let v4_ok = e.v4.is_none_or(|a| owns(net.offset(a)));
-    let v6_ok = e.v6.is_none_or(|a| owns(offset6(net, a)));
+
+    let v4_ok = endpoint
+        .v4
+        .is_none_or(|addr| address_owner(intent, network, addr.into()) == Some(owner));
+    let v6_ok = endpoint
+        .v6
+        .is_none_or(|addr| address_owner(intent, network, addr.into()) == Some(owner));
     if !v4_ok || !v6_ok {
         return Err(Masked::ForeignAddress);
     }
+
     let is_confined = intent.is_confined(owner);
-    if is_confined && e.v4.and_then(|a| net.offset(a)).map(|offset| endpoint_mac(net, offset)) != Some(e.mac) {
-        return Err(Masked::ForeignMac);
+    if is_confined {
+        let offset = endpoint.v4.and_then(|addr| network.offset(addr));
+        let expected_mac = offset.map(|offset| endpoint_mac(network, offset));
+        if expected_mac != Some(endpoint.mac) {
+            return Err(Masked::ForeignMac);
+        }
     }
-    let Some(service) = &e.service else {
-        return match e.slot {
+
+    let Some(service_name) = &endpoint.service else {
+        return match endpoint.slot {
             None => Ok(()),
             Some(_) => Err(Masked::NoService),
         };
     };
-    let known = intent.services.get(service).ok_or(Masked::NoService)?;
+    let service = intent.services.get(service_name).ok_or(Masked::NoService)?;
     // Includes a network that the service is leaving, until its last task there is replaced.
-    if !known.networks().any(|n| n == name) {
+    if !service.networks().any(|name| name == network_name) {
         return Err(Masked::OffNetwork);
     }
-    match e.slot {
-        Some(slot) if intent.holds(service, owner, slot) => Ok(()),
+
+    match endpoint.slot {
+        Some(slot) if intent.holds(service_name, owner, slot) => Ok(()),
         Some(_) => Err(Masked::NotPlaced),
-        None if known.spec.attachable && !is_confined => Ok(()),
+        None if service.spec.attachable && !is_confined => Ok(()),
         None => Err(Masked::NotAttachable),
     }
 }
 
+/// Returns the node that may give `addr` to an endpoint on `network`, if any.
+fn address_owner(intent: &Intent, network: &Network, addr: IpAddr) -> Option<NodeId> {
+    let offset = match addr {
+        IpAddr::V4(addr) => network.offset(addr)?,
+        IpAddr::V6(addr) => ipv6_offset(network, addr)?,
+    };
+    // Blocks never cover the VIP pool. Check anyway, since a hijacked VIP would be the worst case.
+    if offset < network.vip_pool() && intent.grant(network.vni, offset).is_none() {
+        return None;
+    }
+    intent.address_holder(network.vni, offset)
+}
+
 /// Host offset of an IPv6 address, as [`Network::offset`] for IPv4.
-fn offset6(net: &Network, a: Ipv6Addr) -> Option<u32> {
-    let subnet = net.subnet6.filter(|s| s.contains(&a))?;
-    u32::try_from(u128::from(a) - u128::from(subnet.network())).ok()
+fn ipv6_offset(network: &Network, addr: Ipv6Addr) -> Option<u32> {
+    let subnet = network.subnet6.filter(|subnet| subnet.contains(&addr))?;
+    u32::try_from(u128::from(addr) - u128::from(subnet.network())).ok()
 }

@@ -1,4 +1,9 @@
-//! The DNS names that an endpoint's row may announce. docs/reference/security.md has the rules for confined workers.
+//! Decides which DNS names an endpoint's gossip row may announce.
+//!
+//! Only the rows of *confined* workers, which the cluster does not trust, are restricted. Such a worker must not
+//! attract the traffic of another service or of an outside domain. A task's endpoint may announce the names that
+//! follow from its service. Any other endpoint may announce undotted names that no service uses.
+//! docs/reference/security.md has the rules.
 
 #[cfg(test)]
 mod tests;
@@ -15,30 +20,42 @@ use crate::files::TaskContext;
 /// Characters of a container's id that Docker shows and resolves.
 pub const SHORT_ID: usize = 12;
 
-/// `None` for a process.
+/// Characters of a service's name in a default host name. With `-` and ten digits, it fits a DNS label of 63.
+const MAX_SERVICE_PREFIX: usize = 52;
+
+/// Returns the name of a task's container, `SERVICE.SLOT.RUN`, or `None` if the task is a plain process.
 pub fn container_name(task: &TaskContext<'_>) -> Option<String> {
     let run = task.run?;
     Some(format!("{}.{}.{run}", task.service, task.ids()?.slot))
 }
 
+/// Returns the host name of a task. A container defaults to `SERVICE-SLOT`, unless its service behaves as in Swarm.
 pub fn host_name(task: &TaskContext<'_>) -> Option<String> {
     if task.run.is_none() || task.spec.run().image.is_none() {
         return task.hostname();
     }
-    let default = || (!task.spec.follows_swarm()).then(|| format!("{:.52}-{}", task.service.as_str(), task.slot));
-    task.hostname().or_else(default).map(|text| as_in_container(&text))
+
+    let hostname = match task.hostname() {
+        Some(configured) => configured,
+        None if task.spec.follows_swarm() => return None,
+        None => format!("{:.MAX_SERVICE_PREFIX$}-{}", task.service.as_str(), task.slot),
+    };
+    Some(sanitize_hostname(&hostname))
 }
 
-/// netd-run changes a container's host name in the same way.
-fn as_in_container(hostname: &str) -> String {
-    let fit = |c: char| {
-        if c.is_ascii_alphanumeric() || "._".contains(c) {
-            c
-        } else {
-            '-'
-        }
-    };
-    hostname.chars().map(fit).take(MAX_HOSTNAME).collect()
+/// Replaces invalid characters and truncates, exactly as netd-run does with a container's host name.
+fn sanitize_hostname(hostname: &str) -> String {
+    hostname
+        .chars()
+        .map(|c| {
+            if c.is_ascii_alphanumeric() || "._".contains(c) {
+                c
+            } else {
+                '-'
+            }
+        })
+        .take(MAX_HOSTNAME)
+        .collect()
 }
 
 /// Why a confined worker may not announce a name.
@@ -52,7 +69,8 @@ pub enum NameRefusal {
     NotOfTask,
 }
 
-/// Judges names by one intent. Replace it when services or placements change.
+/// Checks names against one version of the intent, and caches an index of it. Replace it when services or
+/// placements change.
 #[derive(Debug, Default)]
 pub struct NameCheck {
     /// Only endpoints without a slot need it, so most clusters never build it.
@@ -60,35 +78,61 @@ pub struct NameCheck {
 }
 
 impl NameCheck {
-    /// The names of a row that do not count.
+    /// Returns the names in `row` that `owner` may not announce, each with the reason.
     pub fn refused(&self, intent: &Intent, owner: NodeId, row: &EndpointRow) -> Vec<(String, NameRefusal)> {
         let names = row.extras.aliases.names();
         if names.is_empty() || !intent.is_confined(owner) {
             return Vec::new();
         }
-        let task = task_of(intent, owner, row);
+
+        let task = find_task(intent, owner, row);
         let container = task.as_ref().and_then(container_name);
         let hosts = task.map(host_names).unwrap_or_default();
-        let judge = |name: &String| match row.slot {
-            _ if container.as_ref() == Some(name) || is_short_id(name) => None,
-            Some(_) => (!hosts.contains(name)).then_some(NameRefusal::NotOfTask),
-            None if name.contains('.') => Some(NameRefusal::Dotted),
-            None => {
-                let (network, _) = intent.network_by_vni(row.vni)?;
-                let reserved = self.reserved.get_or_init(|| ReservedNames::new(intent));
-                // The worker has chosen this network, where its task's host name may also be another service's.
-                let own = task.filter(|_| hosts.contains(name)).map(|task| task.service);
-                let mut owners = reserved.owners(intent, network, name).into_iter();
-                owners
-                    .find(|service| Some(*service) != own)
-                    .cloned()
-                    .map(NameRefusal::Reserved)
+
+        let mut refused = Vec::new();
+        for name in names {
+            if container.as_ref() == Some(name) || is_short_id(name) {
+                continue;
             }
-        };
-        names
-            .iter()
-            .filter_map(|name| judge(name).map(|why| (name.clone(), why)))
-            .collect()
+
+            let is_host_name = hosts.contains(name);
+            let refusal = match row.slot {
+                Some(_) if is_host_name => None,
+                Some(_) => Some(NameRefusal::NotOfTask),
+                None if name.contains('.') => Some(NameRefusal::Dotted),
+                None => {
+                    // The worker has chosen this network, where its task's host name may also be another service's.
+                    let own_service = if is_host_name {
+                        task.map(|task| task.service)
+                    } else {
+                        None
+                    };
+                    self.conflicting_service(intent, row, name, own_service)
+                        .map(NameRefusal::Reserved)
+                }
+            };
+            if let Some(refusal) = refusal {
+                refused.push((name.clone(), refusal));
+            }
+        }
+        refused
+    }
+
+    /// Returns a service other than `own_service` to which `name` resolves on the network of `row`.
+    fn conflicting_service(
+        &self,
+        intent: &Intent,
+        row: &EndpointRow,
+        name: &str,
+        own_service: Option<&Name>,
+    ) -> Option<Name> {
+        let (network, _) = intent.network_by_vni(row.vni)?;
+        let reserved = self.reserved.get_or_init(|| ReservedNames::new(intent));
+        reserved
+            .owners(intent, network, name)
+            .into_iter()
+            .find(|service| Some(*service) != own_service)
+            .cloned()
     }
 }
 
@@ -106,16 +150,20 @@ fn parse_container_name(name: &str) -> Option<(Name, &str)> {
     let (service, _) = name.split_once('.')?;
     let (_, run) = name.rsplit_once('.')?;
     let is_run = run.len() == TaskContext::SAMPLE_RUN.len() && run.bytes().all(|b| b.is_ascii_alphanumeric());
-    service.parse().ok().zip(is_run.then_some(run))
+    if !is_run {
+        return None;
+    }
+    Some((service.parse().ok()?, run))
 }
 
 /// The task behind a row, if the log places it on the row's owner.
-fn task_of<'a>(intent: &'a Intent, node: NodeId, row: &'a EndpointRow) -> Option<TaskContext<'a>> {
+fn find_task<'a>(intent: &'a Intent, node: NodeId, row: &'a EndpointRow) -> Option<TaskContext<'a>> {
     let claimed = row.extras.aliases.names();
-    let (named, run) = claimed.iter().find_map(|name| parse_container_name(name)).unzip();
+    let (named_service, run) = claimed.iter().find_map(|name| parse_container_name(name)).unzip();
     let (name, service) = intent
         .services
-        .get_key_value(row.service.as_ref().or(named.as_ref())?)?;
+        .get_key_value(row.service.as_ref().or(named_service.as_ref())?)?;
+
     let task = |slot| TaskContext {
         intent,
         service: name,
@@ -135,7 +183,8 @@ fn task_of<'a>(intent: &'a Intent, node: NodeId, row: &'a EndpointRow) -> Option
     }
 }
 
-/// Includes those of earlier specifications: a task keeps its name until an update has replaced it.
+/// Returns the host names that a task may have, in lower case. Includes those of its service's earlier
+/// specifications, since a task keeps its name until an update has replaced it.
 fn host_names(task: TaskContext<'_>) -> Vec<String> {
     let service = &task.intent.services[task.service];
     let pending = service
@@ -151,23 +200,24 @@ fn host_names(task: TaskContext<'_>) -> Vec<String> {
 /// Aliases of services and host names of their tasks. A service's own name needs no entry: it wins in every lookup.
 #[derive(Debug, Default)]
 struct ReservedNames {
-    /// For each name, the networks that have it, each with a service.
+    /// For each name, the `(network, service)` pairs that use it.
     names: BTreeMap<String, BTreeSet<(Name, Name)>>,
     /// For each network, the networks that tasks on it may also see.
-    seen_from: BTreeMap<Name, BTreeSet<Name>>,
+    visible_networks: BTreeMap<Name, BTreeSet<Name>>,
 }
 
 impl ReservedNames {
     fn new(intent: &Intent) -> ReservedNames {
         let mut reserved = ReservedNames::default();
         for (name, service) in &intent.services {
-            let hosts = chosen_host_names(intent, name, service);
+            let hosts = configured_host_names(intent, name, service);
             for network in service.networks() {
                 reserved
-                    .seen_from
+                    .visible_networks
                     .entry(network.clone())
                     .or_default()
                     .extend(service.networks().cloned());
+
                 let plain = service
                     .spec
                     .aliases
@@ -186,9 +236,19 @@ impl ReservedNames {
 
     /// The services that a task on `network` may mean by `name`.
     fn owners<'a>(&'a self, intent: &'a Intent, network: &Name, name: &str) -> Vec<&'a Name> {
-        let is_seen = |other: &Name| self.seen_from.get(network).is_some_and(|seen| seen.contains(other));
-        let listed = self.names.get(name).into_iter().flatten().filter(|(on, _)| is_seen(on));
-        let default = with_default_host_name(intent, name).filter(|(_, service)| service.networks().any(is_seen));
+        let is_visible = |other: &Name| {
+            self.visible_networks
+                .get(network)
+                .is_some_and(|visible| visible.contains(other))
+        };
+        let listed = self
+            .names
+            .get(name)
+            .into_iter()
+            .flatten()
+            .filter(|(on, _)| is_visible(on));
+        let default =
+            service_of_default_host_name(intent, name).filter(|(_, service)| service.networks().any(is_visible));
         listed
             .map(|(_, service)| service)
             .chain(default.map(|(service, _)| service))
@@ -197,32 +257,35 @@ impl ReservedNames {
 }
 
 /// The service whose containers have host names like this one, `SERVICE-SLOT`.
-fn with_default_host_name<'a>(intent: &'a Intent, name: &str) -> Option<(&'a Name, &'a Service)> {
+fn service_of_default_host_name<'a>(intent: &'a Intent, name: &str) -> Option<(&'a Name, &'a Service)> {
     let (prefix, _) = name.rsplit_once('-').filter(|(_, slot)| slot.parse::<u32>().is_ok())?;
     let (name, service) = intent.services.get_key_value(&prefix.parse::<Name>().ok()?)?;
     let spec = &service.spec;
-    (spec.run().image.is_some() && spec.hostname.is_none() && !spec.follows_swarm()).then_some((name, service))
+    let uses_default = spec.run().image.is_some() && spec.hostname.is_none() && !spec.follows_swarm();
+    uses_default.then_some((name, service))
 }
 
-fn chosen_host_names(intent: &Intent, name: &Name, service: &Service) -> BTreeSet<String> {
+/// Returns the host names that a service's `hostname` setting gives its tasks. The setting may be a template.
+fn configured_host_names(intent: &Intent, name: &Name, service: &Service) -> BTreeSet<String> {
     let Some(template) = &service.spec.hostname else {
         return BTreeSet::new();
     };
     if !template.contains("{{") {
-        return BTreeSet::from([as_in_container(template)]);
+        return BTreeSet::from([sanitize_hostname(template)]);
     }
+
     let placed = intent.placements.get(name).into_iter().flatten();
     let tasks = placed.flat_map(|(node, slots)| slots.iter().map(move |slot| (*node, slot)));
-    let run = Some(TaskContext::SAMPLE_RUN);
-    let of_task = |(node, slot)| {
-        host_name(&TaskContext {
-            intent,
-            service: name,
-            spec: service.template(slot).0,
-            slot,
-            node,
-            run,
+    tasks
+        .filter_map(|(node, slot)| {
+            host_name(&TaskContext {
+                intent,
+                service: name,
+                spec: service.template(slot).0,
+                slot,
+                node,
+                run: Some(TaskContext::SAMPLE_RUN),
+            })
         })
-    };
-    tasks.filter_map(of_task).collect()
+        .collect()
 }

@@ -1,9 +1,12 @@
-//! Encodes, signs and verifies rows.
+//! Encodes, signs and verifies rows, the facts that nodes gossip about themselves.
+//!
+//! Any node may relay a row, so its owner signs it with Ed25519. The signature also covers the cluster's id. On
+//! the wire a row is a two-byte length, its postcard encoding, and the signature.
 
 use model::{EndpointRow, Row, RowBody, RowKey, Shared};
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
 
-/// In bytes, without the signature. A signed row fits one packet.
+/// Maximum size of an encoded row without its signature, in bytes. A signed row fits one packet.
 pub const MAX_ROW: usize = 1200;
 
 /// Size of an Ed25519 signature, in bytes (RFC 8032 5.1.6).
@@ -72,22 +75,24 @@ impl SignedRow {
         out.extend_from_slice(&self.signature);
     }
 
-    /// Takes one row off the front of `from`. The signature is not checked here.
-    pub fn decode(from: &mut &[u8]) -> Result<SignedRow, RowError> {
-        let (len, rest) = from.split_first_chunk::<2>().ok_or(RowError::Short)?;
+    /// Takes one row off the front of `input`. The signature is not checked here.
+    pub fn decode(input: &mut &[u8]) -> Result<SignedRow, RowError> {
+        let (len, rest) = input.split_first_chunk::<2>().ok_or(RowError::Short)?;
         let len = usize::from(u16::from_be_bytes(*len));
         if len > MAX_ROW {
             return Err(RowError::Long(len));
         }
         let (bytes, rest) = rest.split_at_checked(len).ok_or(RowError::Short)?;
         let (signature, rest) = rest.split_first_chunk::<SIGNATURE>().ok_or(RowError::Short)?;
-        let (row, left) =
+
+        let (row, trailing) =
             postcard::take_from_bytes::<Row>(bytes).map_err(|_| RowError::Malformed("it does not decode"))?;
-        if !left.is_empty() {
+        if !trailing.is_empty() {
             return Err(RowError::Malformed("it is longer than its canonical encoding"));
         }
-        check(&row)?;
-        *from = rest;
+        validate_row(&row)?;
+
+        *input = rest;
         Ok(SignedRow {
             row: row.into(),
             bytes: bytes.into(),
@@ -98,16 +103,16 @@ impl SignedRow {
     /// Whether `key` (Ed25519, 32 bytes) signed this row for this cluster.
     pub fn verify(&self, cluster: &str, key: &[u8]) -> bool {
         UnparsedPublicKey::new(&ED25519, key)
-            .verify(&to_sign(cluster, &self.bytes), &self.signature)
+            .verify(&signed_message(cluster, &self.bytes), &self.signature)
             .is_ok()
     }
 }
 
-/// Decodes rows laid end to end; the first fault ends it.
-pub fn decode_all(mut from: &[u8]) -> Result<Vec<SignedRow>, RowError> {
+/// Decodes concatenated rows. Fails if any of them is invalid.
+pub fn decode_all(mut input: &[u8]) -> Result<Vec<SignedRow>, RowError> {
     let mut out = Vec::new();
-    while !from.is_empty() {
-        out.push(SignedRow::decode(&mut from)?);
+    while !input.is_empty() {
+        out.push(SignedRow::decode(&mut input)?);
     }
     Ok(out)
 }
@@ -141,15 +146,16 @@ impl RowSigner {
 
     /// Signs a row. Errors: it is malformed or longer than [`MAX_ROW`].
     pub fn sign(&self, row: Row) -> Result<SignedRow, RowError> {
-        check(&row)?;
+        validate_row(&row)?;
         let bytes = postcard::to_allocvec(&row)
             .map_err(|_| RowError::Malformed("it does not encode"))?
             .into_boxed_slice();
         if bytes.len() > MAX_ROW {
             return Err(RowError::Long(bytes.len()));
         }
-        let made = self.pair.sign(&to_sign(&self.cluster, &bytes));
-        let signature = made
+
+        let signature = self.pair.sign(&signed_message(&self.cluster, &bytes));
+        let signature = signature
             .as_ref()
             .try_into()
             .map_err(|_| RowError::Malformed("its signature has a wrong length"))?;
@@ -161,7 +167,8 @@ impl RowSigner {
     }
 }
 
-fn to_sign(cluster: &str, bytes: &[u8]) -> Vec<u8> {
+/// Builds the bytes that the signature of an encoded row covers.
+fn signed_message(cluster: &str, bytes: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(CONTEXT.len() + cluster.len() + 1 + bytes.len());
     out.extend_from_slice(CONTEXT);
     out.extend_from_slice(cluster.as_bytes());
@@ -171,28 +178,29 @@ fn to_sign(cluster: &str, bytes: &[u8]) -> Vec<u8> {
 }
 
 /// Validates a row's form, regardless of its owner.
-fn check(row: &Row) -> Result<(), RowError> {
-    let bad = |why| Err(RowError::Malformed(why));
+fn validate_row(row: &Row) -> Result<(), RowError> {
+    let malformed = |why| Err(RowError::Malformed(why));
     if row.version == 0 {
-        return bad("its version is 0");
+        return malformed("its version is 0");
     }
+
     match (&row.key, &row.body) {
         (_, RowBody::Tombstone) | (RowKey::Address(_), RowBody::Address(_)) => Ok(()),
-        (RowKey::Node, RowBody::Node(n)) => {
-            if n.hostname.len() > MAX_HOSTNAME || n.version.len() > MAX_VERSION {
-                return bad("a name in it is too long");
+        (RowKey::Node, RowBody::Node(node)) => {
+            if node.hostname.len() > MAX_HOSTNAME || node.version.len() > MAX_VERSION {
+                return malformed("a name in it is too long");
             }
             Ok(())
         }
-        (RowKey::Endpoint(_), RowBody::Endpoint(e)) => {
-            if e.listening.len() > EndpointRow::MAX_LISTENING {
-                return bad("it lists too many listening ports");
+        (RowKey::Endpoint(_), RowBody::Endpoint(endpoint)) => {
+            if endpoint.listening.len() > EndpointRow::MAX_LISTENING {
+                return malformed("it lists too many listening ports");
             }
-            if !e.listening.is_sorted() {
-                return bad("its listening ports are not sorted");
+            if !endpoint.listening.is_sorted() {
+                return malformed("its listening ports are not sorted");
             }
             Ok(())
         }
-        _ => bad("its key and its content are of two kinds"),
+        _ => malformed("its key and its content are of two kinds"),
     }
 }

@@ -1,4 +1,7 @@
 //! The table of all rows that this node knows.
+//!
+//! A row is a signed, versioned fact that one node owns. For each owner and key, the table keeps the highest
+//! version. A deleted row is replaced by a *tombstone*, so that a peer with an old copy cannot bring it back.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -15,13 +18,13 @@ use super::{
 };
 use crate::fault_injection::{self, Mutant};
 
-/// Includes tombstones. Keeps a faulty member from exhausting its peers' memory.
+/// Maximum rows of one owner, tombstones included. Keeps a faulty member from exhausting its peers' memory.
 pub const MAX_ROWS_PER_OWNER: usize = 65_536;
 
 /// How long a received tombstone is kept. A node cut off for longer may revive the row, until the owner repeats the
 /// tombstone. Owners keep theirs forever.
 pub const TOMBSTONE_KEEP: Duration = Duration::from_secs(24 * 3600);
-/// The search for expired tombstones reads all rows.
+/// Interval between searches for expired tombstones. It is long because a search reads all rows.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -41,11 +44,12 @@ pub enum RowRejected {
 pub(super) struct Entry {
     pub(super) signed: SignedRow,
     pub(super) hash: u64,
-    since: Duration,
+    received_at: Duration,
 }
 
+/// The rows of one node.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Owner {
+pub(super) struct OwnerRows {
     /// Boxed, because half the room in a B-tree is unused.
     pub(super) rows: BTreeMap<RowKey, Box<Entry>>,
     /// Sum of the hashes of its rows: does not depend on their order, kept up to date at each change.
@@ -58,19 +62,21 @@ pub(super) struct Owner {
 #[derive(Debug, Clone)]
 pub struct RowTable {
     me: NodeId,
-    pub(super) owners: BTreeMap<NodeId, Owner>,
+    pub(super) owners: BTreeMap<NodeId, OwnerRows>,
     services: ServiceIndex,
-
     next_expiry: Duration,
 }
 
-fn hash(signed: &SignedRow) -> u64 {
-    let mut c = Context::new(&SHA256);
+fn hash_row(signed: &SignedRow) -> u64 {
+    let mut context = Context::new(&SHA256);
     for part in signed.parts() {
-        c.update(part);
+        context.update(part);
     }
-    let digest = c.finish();
-    digest.as_ref().first_chunk::<8>().map_or(0, |b| u64::from_be_bytes(*b))
+    let digest = context.finish();
+    digest
+        .as_ref()
+        .first_chunk::<8>()
+        .map_or(0, |prefix| u64::from_be_bytes(*prefix))
 }
 
 impl RowTable {
@@ -95,33 +101,36 @@ impl RowTable {
     ) -> Result<bool, RowRejected> {
         let id = signed.row().owner;
         let owner = self.owners.get(&id);
-        let known = owner.and_then(|o| o.rows.get(&signed.row().key));
-        let removed = known.is_some_and(|k| k.signed.row().body == RowBody::Tombstone);
+        let existing = owner.and_then(|owner| owner.rows.get(&signed.row().key));
+        let removed = existing.is_some_and(|entry| entry.signed.row().body == RowBody::Tombstone);
         let resurrects = removed && fault_injection::on(Mutant::ResurrectTombstone);
-        if known.is_some_and(|k| k.signed.rank() >= signed.rank()) && !resurrects {
+        if existing.is_some_and(|entry| entry.signed.rank() >= signed.rank()) && !resurrects {
             return Ok(false);
         }
+
         let node = intent.nodes.get(&id).ok_or(RowRejected::Stranger(id))?;
-        if known.is_none() && owner.is_some_and(|o| o.rows.len() >= MAX_ROWS_PER_OWNER) {
+        if existing.is_none() && owner.is_some_and(|owner| owner.rows.len() >= MAX_ROWS_PER_OWNER) {
             return Err(RowRejected::Full(id));
         }
-        let trusts = from == Some(id) || fault_injection::on(Mutant::AcceptForeignRow);
-        if !trusts && !signed.verify(&intent.cluster, &node.key) {
+        let is_authenticated = from == Some(id) || fault_injection::on(Mutant::AcceptForeignRow);
+        if !is_authenticated && !signed.verify(&intent.cluster, &node.key) {
             return Err(RowRejected::Forged(id));
         }
+
         self.insert(now, signed);
         Ok(true)
     }
 
     fn insert(&mut self, now: Duration, signed: SignedRow) {
-        let hash = hash(&signed);
+        let hash = hash_row(&signed);
         self.services.add(signed.row());
         let owner = self.owners.entry(signed.row().owner).or_default();
         let entry = Entry {
             signed,
             hash,
-            since: now,
+            received_at: now,
         };
+
         owner.sum = owner.sum.wrapping_add(hash);
         owner.newest = owner.newest.max(entry.signed.row().version);
         if let Some(old) = owner.rows.insert(entry.signed.row().key.clone(), Box::new(entry)) {
@@ -130,23 +139,26 @@ impl RowTable {
         }
     }
 
-    /// Sets one of this node's rows; [`RowBody::Tombstone`] removes it. Returns its version, calling `next()` only if
-    /// it changed. Removing an unknown row does nothing and returns 0.
+    /// Sets one of this node's rows; [`RowBody::Tombstone`] removes it.
+    ///
+    /// Returns the row's version and whether it changed. `next_version` is called only for a change. Removing an
+    /// unknown row does nothing and returns version 0.
     pub fn put(
         &mut self,
         now: Duration,
         signer: &RowSigner,
         key: RowKey,
         body: RowBody,
-        next: impl FnOnce() -> u64,
+        next_version: impl FnOnce() -> u64,
     ) -> Result<(u64, bool), RowError> {
         match self.get(self.me, &key) {
             Some(old) if old.row().body == body => return Ok((old.row().version, false)),
             None if body == RowBody::Tombstone => return Ok((0, false)),
             _ => {}
         }
+
         // Exceed every version seen: the counter may come from an outdated disk.
-        let version = next().max(self.newest(self.me) + 1);
+        let version = next_version().max(self.newest(self.me) + 1);
         let row = Row {
             owner: self.me,
             key,
@@ -157,9 +169,9 @@ impl RowTable {
         Ok((version, true))
     }
 
-    /// Highest version of an owner's rows; 0: none is known.
+    /// Returns the highest version seen of an owner's rows, or 0 if none is known.
     pub fn newest(&self, owner: NodeId) -> u64 {
-        self.owners.get(&owner).map_or(0, |o| o.newest)
+        self.owners.get(&owner).map_or(0, |owner| owner.newest)
     }
 
     /// A row, tombstones included.
@@ -179,13 +191,16 @@ impl RowTable {
 
     /// Rows of an owner, tombstones included.
     pub fn rows_of(&self, owner: NodeId) -> impl Iterator<Item = &SignedRow> {
-        let rows = self.owners.get(&owner).into_iter().flat_map(|o| &o.rows);
-        rows.map(|(_, e)| &e.signed)
+        let rows = self.owners.get(&owner).into_iter().flat_map(|owner| &owner.rows);
+        rows.map(|(_, entry)| &entry.signed)
     }
 
     /// All rows, tombstones included.
     pub fn iter(&self) -> impl Iterator<Item = &SignedRow> {
-        self.owners.values().flat_map(|o| o.rows.values()).map(|e| &e.signed)
+        self.owners
+            .values()
+            .flat_map(|owner| owner.rows.values())
+            .map(|entry| &entry.signed)
     }
 
     /// Forgets nodes that left the intent, and returns them. Their ids are never reused.
@@ -193,12 +208,14 @@ impl RowTable {
         if fault_injection::on(Mutant::KeepRemovedRows) {
             return Vec::new();
         }
-        let gone: Vec<NodeId> = self.owners().filter(|id| !intent.nodes.contains_key(id)).collect();
-        for id in &gone {
+        let removed: Vec<NodeId> = self.owners().filter(|id| !intent.nodes.contains_key(id)).collect();
+        for id in &removed {
             let rows = self.owners.remove(id).unwrap_or_default().rows;
-            rows.values().for_each(|entry| self.services.remove(entry.signed.row()));
+            for entry in rows.values() {
+                self.services.remove(entry.signed.row());
+            }
         }
-        gone
+        removed
     }
 
     /// Forgets other nodes' tombstones that came [`TOMBSTONE_KEEP`] ago or earlier.
@@ -207,17 +224,19 @@ impl RowTable {
             return;
         }
         self.next_expiry = now + EXPIRY_INTERVAL;
+
         let me = self.me;
         for (_, owner) in self.owners.iter_mut().filter(|(id, _)| **id != me) {
-            let Owner { rows, sum, .. } = owner;
-            rows.retain(|_, e| {
-                let old = e.signed.row().body == RowBody::Tombstone && now.saturating_sub(e.since) >= TOMBSTONE_KEEP;
-                if old {
-                    *sum = sum.wrapping_sub(e.hash);
+            let OwnerRows { rows, sum, .. } = owner;
+            rows.retain(|_, entry| {
+                let is_expired = entry.signed.row().body == RowBody::Tombstone
+                    && now.saturating_sub(entry.received_at) >= TOMBSTONE_KEEP;
+                if is_expired {
+                    *sum = sum.wrapping_sub(entry.hash);
                 }
-                !old
+                !is_expired
             });
         }
-        self.owners.retain(|_, o| !o.rows.is_empty());
+        self.owners.retain(|_, owner| !owner.rows.is_empty());
     }
 }
