@@ -1,4 +1,6 @@
-//! How the log holds the `behaviour` of a service.
+//! Stores a service's [`Behaviour`], which says whether it follows Docker Swarm's rules or netd's own.
+//!
+//! The field is optional. Older releases lack it, and without it the behaviour is inferred from other settings.
 
 use model::{
     Release, ServiceSpec,
@@ -6,24 +8,32 @@ use model::{
     spec::Behaviour,
 };
 
-/// The value to store for a client's `spec`, which succeeds `had`, in a cluster of this format.
+/// Returns the `behaviour` field to store when a client replaces `previous` by `spec`. `format` is the release
+/// whose fields the cluster can store.
 ///
 /// A request that changes nothing must not gain or lose the field: that would run a job again, and spend the rollback.
-pub fn to_store(spec: &ServiceSpec, had: Option<&ServiceSpec>, format: Release) -> Option<Behaviour> {
+pub fn to_store(spec: &ServiceSpec, previous: Option<&ServiceSpec>, format: Release) -> Option<Behaviour> {
     let wanted = spec.behaviour();
     if wanted != spec.inferred_behaviour() {
         return Some(wanted);
     }
-    match had {
-        _ if Some(format) < ServiceFields::since("behaviour") => None,
-        Some(had) if had.behaviour() == wanted => spec.fields.behaviour.or(had.fields.behaviour),
+
+    // The field is redundant from here on, so a cluster that cannot store it does without.
+    if Some(format) < ServiceFields::since("behaviour") {
+        return None;
+    }
+
+    match previous {
+        Some(previous) if previous.behaviour() == wanted => spec.fields.behaviour.or(previous.fields.behaviour),
         _ if wanted == Behaviour::Swarm => Some(wanted),
         _ => spec.fields.behaviour,
     }
 }
 
-/// `spec` as `State::apply` must read it. Release 0.3 took the two flags for Swarm's behaviour even without an image,
-/// and each manager must compute the same state from the same commands.
+/// Returns `spec` with the behaviour that the replicated state machine must assume.
+///
+/// Release 0.3 took `ports_optional` with `monitor_overlaps` for Swarm's behaviour, even without an image. Each
+/// manager must compute the same state from the same commands, so that rule stays.
 pub(crate) fn as_in_the_log(spec: &ServiceSpec) -> ServiceSpec {
     let mut spec = spec.clone();
     if spec.ports_optional && spec.monitor_overlaps {

@@ -1,9 +1,13 @@
 //! Injected faults that check whether the simulator detects bugs. They need the feature `mutants`, which netd refuses
 //! to compile with. Without it, every check is a constant `false`.
+//!
+//! This is mutation testing: the simulator enables one [`Mutant`] at a time, the code that checks for it misbehaves,
+//! and some invariant of the simulation must then fail.
 
 /// Whether planted faults are compiled in.
 pub const PLANTED: bool = cfg!(feature = "mutants");
 
+/// Defines [`Mutant`]. Each variant's doc comment is also its description in the simulator's output.
 macro_rules! mutants {
     ($($(#[doc = $doc:literal])+ $name:ident,)+) => {
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -101,13 +105,13 @@ mutants! {
 
 #[cfg(feature = "mutants")]
 std::thread_local! {
-    static ON: std::cell::Cell<Option<Mutant>> = const { std::cell::Cell::new(None) };
+    static ACTIVE_MUTANT: std::cell::Cell<Option<Mutant>> = const { std::cell::Cell::new(None) };
 }
 
 /// Whether a fault is on, in this thread.
 #[cfg(feature = "mutants")]
-pub fn on(m: Mutant) -> bool {
-    ON.get() == Some(m)
+pub fn on(mutant: Mutant) -> bool {
+    ACTIVE_MUTANT.get() == Some(mutant)
 }
 
 /// Always `false` without the feature.
@@ -118,9 +122,9 @@ pub const fn on(_: Mutant) -> bool {
 }
 
 /// Switches a fault on in this thread, or all off. Without the feature nothing happens.
-pub fn plant(m: Option<Mutant>) {
+pub fn plant(mutant: Option<Mutant>) {
     #[cfg(feature = "mutants")]
-    ON.set(m);
+    ACTIVE_MUTANT.set(mutant);
     #[cfg(not(feature = "mutants"))]
-    let _ = m;
+    let _ = mutant;
 }

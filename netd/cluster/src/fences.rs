@@ -1,7 +1,9 @@
-//! One writer on shared storage: `stop_when_cut_off_ms` (docs/design/volumes.md#fences).
+//! Keeps two tasks of one slot (a service's replica) from writing to shared storage at once.
 //!
-//! A node runs such a task only while a leader has recently confirmed its view. When the log takes the slot away, it
-//! sets a fence, and no other node starts the slot until the fence is lifted.
+//! This applies to services that set `stop_when_cut_off_ms`. A node runs such a task only under a *lease*: a leader
+//! must have recently confirmed that its view is current. When the Raft log takes the slot away, it sets a *fence*,
+//! and no other node starts the slot until the old node reports the task's end, or its lease must have run out.
+//! See docs/design/volumes.md#fences.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,24 +17,25 @@ use crate::fault_injection::{self, Mutant};
 /// Added to each fence, for the runner's timer and for SIGKILL to take effect.
 const MARGIN: Duration = Duration::from_secs(1);
 
-/// The entry of a service after the log's entry `revision`. `None`: it needs none.
+/// Recomputes which nodes hold a service's slots after the log entry `revision`, and fences the slots that a node
+/// has lost. Returns `None` if there is nothing to record for the service.
 pub(crate) fn follow(intent: &Intent, name: &Name, revision: u64) -> Option<Writers> {
     let mut writers = intent.register().writers.get(name).cloned().unwrap_or_default();
     let service = intent.services.get(name);
-    let outlives_ms = service.map_or(0, |service| outlives_ms(service, writers.outlives_ms));
-    let mut holders = BTreeMap::<NodeId, BTreeSet<u32>>::new();
+    let outlives_ms = service.map_or(0, |service| max_survival_ms(service, writers.outlives_ms));
     if outlives_ms == 0 && writers == Writers::default() {
         return None;
     }
-    for (node, slots) in [&intent.placements, &intent.leaving]
-        .into_iter()
-        .filter_map(|map| map.get(name))
-        .flatten()
-    {
+
+    let mut holders = BTreeMap::<NodeId, BTreeSet<u32>>::new();
+    let placed = intent.placements.get(name).into_iter().flatten();
+    let leaving = intent.leaving.get(name).into_iter().flatten();
+    for (node, slots) in placed.chain(leaving) {
         holders.entry(*node).or_default().extend(slots.iter());
     }
-    for (node, had) in &writers.holders {
-        let lost = had - holders.get(node).unwrap_or(&BTreeSet::new());
+
+    for (node, previous_slots) in &writers.holders {
+        let lost = previous_slots - holders.get(node).unwrap_or(&BTreeSet::new());
         if !lost.is_empty() {
             let fence = writers.fences.entry(*node).or_default();
             fence.slots.extend(lost);
@@ -40,61 +43,63 @@ pub(crate) fn follow(intent: &Intent, name: &Name, revision: u64) -> Option<Writ
             fence.outlives_ms = fence.outlives_ms.max(writers.outlives_ms);
         }
     }
+
     writers.holders = if outlives_ms > 0 { holders } else { BTreeMap::new() };
     writers.outlives_ms = outlives_ms;
     (writers != Writers::default()).then_some(writers)
 }
 
-/// Until an update is complete, a node may still go by the earlier times.
-fn outlives_ms(service: &Service, so_far: u64) -> u64 {
+/// Returns for how long a task may keep running after its node is cut off, or 0 if the service needs no fences.
+fn max_survival_ms(service: &Service, previous_ms: u64) -> u64 {
     let spec = &service.spec;
-    let cut_off = spec
-        .fields
-        .stop_when_cut_off_ms
-        .filter(|_| spec.mode == Mode::Replicated);
-    let now = cut_off.map_or(0, |ms| ms + spec.stop_grace_ms);
-    match service.rollout.as_ref().is_some_and(|rollout| rollout.is_open()) {
-        true => now.max(so_far),
-        false => now,
+    let current_ms = match spec.fields.stop_when_cut_off_ms {
+        Some(lease_ms) if spec.mode == Mode::Replicated => lease_ms + spec.stop_grace_ms,
+        // The slots of a global service never change nodes.
+        _ => 0,
+    };
+
+    // Until an update is complete, a node may still go by the earlier times.
+    let is_updating = service.rollout.as_ref().is_some_and(|rollout| rollout.is_open());
+    if is_updating {
+        current_ms.max(previous_ms)
+    } else {
+        current_ms
     }
 }
 
-/// Another node that may still run this slot. A task that has not `begun` also waits for the slots that scaling or a
-/// removal has taken away, since it may be their successor under another number.
-pub fn rival(intent: &Intent, name: &Name, slot: u32, me: NodeId, begun: bool) -> Option<NodeId> {
+/// Returns a node other than `me` that may still run this slot. `has_begun` says whether the local task runs already.
+pub fn rival(intent: &Intent, name: &Name, slot: u32, me: NodeId, has_begun: bool) -> Option<NodeId> {
     let writers = intent.register().writers.get(name)?;
-    let is_gone = |slot: &u32| writers.holders.values().all(|held| !held.contains(slot));
-    let fenced = writers
-        .fences
-        .iter()
-        .filter(|(_, fence)| fence.slots.contains(&slot) || (!begun && fence.slots.iter().any(is_gone)));
+
+    // A new task also waits for the slots that scaling or a removal has taken away, since it may be their successor
+    // under another number.
+    let is_removed = |slot: &u32| writers.holders.values().all(|slots| !slots.contains(slot));
+    for (node, fence) in &writers.fences {
+        let blocks_slot = fence.slots.contains(&slot) || (!has_begun && fence.slots.iter().any(is_removed));
+        if blocks_slot && *node != me {
+            return Some(*node);
+        }
+    }
+
     // A slot can return to a cut-off node that never stopped it. The node that it then leaves must not start it.
-    let placed = intent.placements.get(name).filter(|_| !begun);
-    let holding = intent
-        .leaving
-        .get(name)
-        .into_iter()
-        .chain(placed)
-        .flatten()
-        .filter(|(_, slots)| slots.contains(slot));
-    fenced
-        .map(|(node, _)| *node)
-        .chain(holding.map(|(node, _)| *node))
-        .find(|node| *node != me)
+    let placed = if has_begun { None } else { intent.placements.get(name) };
+    let mut holders = intent.leaving.get(name).into_iter().chain(placed).flatten();
+    let (node, _) = holders.find(|(node, slots)| **node != me && slots.contains(slot))?;
+    Some(*node)
 }
 
-/// The slots whose leases this view renews, once a leader has confirmed it.
+/// Returns the service, specification and slot of each lease that `me` renews once a leader has confirmed `intent`.
 pub fn leased(intent: &Intent, me: NodeId) -> impl Iterator<Item = (&Name, &ServiceSpec, u32)> {
     intent.tasks_on(me).filter_map(move |(name, service, slot)| {
-        let spec = service.template(slot).0;
-        spec.fields.stop_when_cut_off_ms?;
-        rival(intent, name, slot, me, true)
-            .is_none()
-            .then_some((name, spec, slot))
+        let (spec, _) = service.template(slot);
+        if spec.fields.stop_when_cut_off_ms.is_none() || rival(intent, name, slot, me, true).is_some() {
+            return None;
+        }
+        Some((name, spec, slot))
     })
 }
 
-/// Names one fence.
+/// Identifies one fence. The revision keeps a late request from lifting a newer fence.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
 pub struct FenceId {
     pub service: Name,
@@ -102,28 +107,34 @@ pub struct FenceId {
     pub revision: u64,
 }
 
-/// This node's fences that it may lift: it has each slot back, or `runs` says that the task is gone.
-pub fn stopped(intent: &Intent, me: NodeId, runs: impl Fn(&Name, u32) -> bool) -> Vec<FenceId> {
-    let own = intent.register().writers.iter().filter_map(|(name, writers)| {
-        let fence = writers.fences.get(&me)?;
-        let is_over = |slot: &u32| intent.holds(name, me, *slot) || !runs(name, *slot);
-        fence.slots.iter().all(is_over).then(|| FenceId {
-            service: name.clone(),
-            node: me,
-            revision: fence.revision,
-        })
-    });
-    own.collect()
+/// Returns the fences on `me` that it may lift, because each of their slots is back or no longer `is_running`.
+pub fn stopped(intent: &Intent, me: NodeId, is_running: impl Fn(&Name, u32) -> bool) -> Vec<FenceId> {
+    let mut liftable = Vec::new();
+    for (name, writers) in &intent.register().writers {
+        let Some(fence) = writers.fences.get(&me) else { continue };
+        if fence
+            .slots
+            .iter()
+            .all(|slot| intent.holds(name, me, *slot) || !is_running(name, *slot))
+        {
+            liftable.push(FenceId {
+                service: name.clone(),
+                node: me,
+                revision: fence.revision,
+            });
+        }
+    }
+    liftable
 }
 
-/// When the leader first saw each fence. Drop it with the lead: a new leader waits the whole time again.
+/// When the leader first saw each fence. Drop it on losing leadership: a new leader waits the whole time again.
 #[derive(Debug, Default)]
 pub struct FenceTimers(BTreeMap<FenceId, Duration>);
 
 impl FenceTimers {
     /// The fences whose tasks must have stopped by `now`, which must be read after `intent`.
     pub fn expired(&mut self, now: Duration, intent: &Intent) -> Vec<FenceId> {
-        let known = std::mem::take(&mut self.0);
+        let first_seen = std::mem::take(&mut self.0);
         let mut expired = Vec::new();
         for (name, writers) in &intent.register().writers {
             for (node, fence) in &writers.fences {
@@ -132,7 +143,8 @@ impl FenceTimers {
                     node: *node,
                     revision: fence.revision,
                 };
-                let since = known.get(&id).copied().unwrap_or(now);
+
+                let since = first_seen.get(&id).copied().unwrap_or(now);
                 // The node's clock may be 1 % slower.
                 let wait = Duration::from_millis(fence.outlives_ms + fence.outlives_ms / 100) + MARGIN;
                 if now >= since + wait || fault_injection::on(Mutant::LiftFenceEarly) {

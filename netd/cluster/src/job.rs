@@ -1,4 +1,7 @@
-//! The rules by which a slot ends for good. Nodes and the leader apply the same ones.
+//! Decides when a slot, a numbered replica of a service, has ended for good and gets no further task.
+//!
+//! That happens to jobs, and to services whose restart policy gives up. Nodes and the leader apply the same rules,
+//! and the leader records the end in the Raft log.
 
 use model::{
     Intent, Name, ServiceSpec,
@@ -23,31 +26,46 @@ pub fn can_complete(spec: &ServiceSpec) -> bool {
 
 /// Whether failures can end a slot.
 pub fn can_fail(spec: &ServiceSpec) -> bool {
-    let limited = || spec.restart.max_attempts.is_some() && spec.policies().restart_scope == RestartScope::Slot;
-    spec.job.is_some() || spec.restart.condition == Condition::None || limited()
+    if spec.job.is_some() || spec.restart.condition == Condition::None {
+        return true;
+    }
+
+    // Attempts that are counted for each node only send the slot on to another node.
+    spec.restart.max_attempts.is_some() && spec.policies().restart_scope == RestartScope::Slot
 }
 
 /// Whether a drain, a reboot or the death of its node ends a slot whose task has begun.
 pub fn runs_at_most_once(service: &Service, slot: u32) -> bool {
     let spec = &service.spec;
+    if spec.job.is_some() || spec.restart.condition != Condition::None {
+        return false;
+    }
+
     // An update has asked for another run of the slots that it has not reached.
-    let rolls = |r: &model::intent::Rollout| r.is_pending(slot) || r.surge.contains(slot);
-    spec.job.is_none()
-        && spec.restart.condition == Condition::None
-        && spec.policies().restart_scope == RestartScope::Slot
-        && !service.rollout.as_ref().is_some_and(rolls)
+    let is_in_update = service
+        .rollout
+        .as_ref()
+        .is_some_and(|rollout| rollout.is_pending(slot) || rollout.surge.contains(slot));
+    spec.policies().restart_scope == RestartScope::Slot && !is_in_update
 }
 
 /// Whether `status` is the last report of a slot, until its service changes.
 pub fn is_final(service: &Service, slot: u32, status: &TaskStatus) -> bool {
     let (spec, generation) = service.template(slot);
-    let given_up = || can_fail(spec) && (status.exhausted || spec.restart.condition == Condition::None);
-    status.generation == generation
-        && !service.rollout.as_ref().is_some_and(|r| r.surge.contains(slot))
-        && match status.state {
-            TaskState::Complete => can_complete(spec),
-            state => state.is_failure() && given_up(),
-        }
+    // A surge slot is a temporary extra replica of an update.
+    let is_surge = service
+        .rollout
+        .as_ref()
+        .is_some_and(|rollout| rollout.surge.contains(slot));
+    if status.generation != generation || is_surge {
+        return false;
+    }
+
+    if status.state == TaskState::Complete {
+        return can_complete(spec);
+    }
+    let is_out_of_restarts = status.exhausted || spec.restart.condition == Condition::None;
+    status.state.is_failure() && can_fail(spec) && is_out_of_restarts
 }
 
 /// Like [`is_final`], for a task on the node that its slot is leaving.
@@ -56,13 +74,14 @@ pub fn is_final_on_old_node(service: &Service, slot: u32, status: &TaskStatus) -
     is_final(service, slot, status) || (stopped && runs_at_most_once(service, slot))
 }
 
-/// How a slot has ended for good, according to the log.
+/// Returns the final state that the log has recorded for a slot, or `None` if it has not ended.
 pub fn logged_end(intent: &Intent, name: &Name, slot: u32) -> Option<TaskState> {
     let ends = intent.jobs.get(name).filter(|ends| ends.has_ended(slot))?;
-    Some(match ends.completed.contains(slot) {
-        true => TaskState::Complete,
-        false => TaskState::Failed,
-    })
+    if ends.completed.contains(slot) {
+        Some(TaskState::Complete)
+    } else {
+        Some(TaskState::Failed)
+    }
 }
 
 #[cfg(test)]

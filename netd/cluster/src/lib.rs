@@ -3,6 +3,26 @@
 //!
 //! It uses no clock, socket, thread or ambient randomness. Time, entropy and bytes come in as arguments; decisions and
 //! bytes go out. netd and the simulator drive it.
+//!
+//! # Terms
+//!
+//! - The *intent* is the desired state: nodes, networks, services and placements. The managers replicate it through
+//!   Raft (*the log*), and their leader changes it one command at a time.
+//! - The *facts* are the observed state: each node's health, and the signed *rows* that it gossips about itself.
+//! - A *slot* is a numbered replica of a service, and a *task* is the process or container that fills it.
+//! - A *confined* worker is a node whose claims the cluster does not trust.
+//!
+//! # Modules
+//!
+//! | area | modules |
+//! |---|---|
+//! | the state machine | [`state`], [`settings`], [`files`], [`behaviour`], [`upgrade`], [`recovery`] |
+//! | allocation | [`ipam`], [`addresses`], [`port_set`] |
+//! | scheduling | [`placement`], [`rollout`], [`moves`], [`job`], [`volumes`], [`fences`] |
+//! | gossip | [`gossip`], [`membership`], [`rows`], [`seal`], [`nat`]; [`view`] joins its facts with the intent |
+//! | failures | [`verdict`], [`outage`], [`node_monitor`], [`floating`] |
+//! | keys | [`key_rotation`], [`encryption`] |
+//! | test support | [`testing`], [`fault_injection`] |
 
 pub mod addresses;
 pub mod behaviour;
@@ -27,6 +47,7 @@ pub mod rollout;
 pub mod rows;
 pub mod seal;
 pub mod settings;
+mod sightings;
 pub mod state;
 pub mod testing;
 pub mod upgrade;
@@ -34,7 +55,7 @@ pub mod verdict;
 pub mod view;
 pub mod volumes;
 
-/// The log target under which the shells report the decisions of these cores, at the level debug.
+/// The log target under which callers report the decisions of this package, at the level debug.
 pub const DECISIONS: &str = "netd::decisions";
 /// Docker's label for the stack of a service.
 const STACK_LABEL: &str = "com.docker.stack.namespace";

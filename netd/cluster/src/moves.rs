@@ -1,5 +1,8 @@
 //! Stop-first moves: when a task stops on its old node, and when its successor may start.
 //!
+//! A *slot* is a numbered replica of a service. When it moves, by a drain for example, a start-first service runs
+//! both tasks for a while, and a stop-first service never does.
+//!
 //! The log treats all moves alike: the slot is placed on its new node and listed as leaving on the old one. Each node
 //! applies these rules to its own assignments. The leader releases the slot once the old task has ended.
 
@@ -16,20 +19,26 @@ use model::{
 
 use crate::{behaviour, rows::Facts};
 
-/// The order of a service's moves. While an update changes its devices, the new node may be unable to run the old task.
+/// Returns whether a moving slot of `service` first starts its new task, or first stops its old one.
 pub fn order(service: &Service) -> Order {
-    let changes_devices = service.rollout.as_ref().filter(|r| r.is_open()).is_some_and(|rollout| {
-        let mut older = rollout
-            .pending
-            .iter()
-            .map(|pending| &pending.spec)
-            .chain(&service.previous);
-        older.any(|old| old.fields.host_access != service.spec.fields.host_access)
-    });
-    match changes_devices {
-        true => Order::StopFirst,
-        false => service.spec.policies().move_order,
+    // The new node may lack the devices of the old task, and so be unable to run it.
+    if is_changing_host_access(service) {
+        return Order::StopFirst;
     }
+    service.spec.policies().move_order
+}
+
+/// Whether an unfinished update changes the devices or privileges of the service's tasks.
+fn is_changing_host_access(service: &Service) -> bool {
+    let Some(rollout) = service.rollout.as_ref().filter(|rollout| rollout.is_open()) else {
+        return false;
+    };
+    let mut old_specs = rollout
+        .pending
+        .iter()
+        .map(|pending| &pending.spec)
+        .chain(&service.previous);
+    old_specs.any(|old| old.fields.host_access != service.spec.fields.host_access)
 }
 
 /// A task that must end before another one starts.
@@ -43,15 +52,16 @@ pub struct Predecessor {
 #[derive(Debug, Default)]
 struct Stopping {
     by_slot: BTreeMap<u32, NodeId>,
-    /// One whose slot the service no longer has.
+    /// Any one of these tasks whose slot the service no longer has.
     removed: Option<Predecessor>,
 }
 
-/// The moves in one view of the cluster.
+/// Answers questions about moves for one snapshot of the desired (`intent`) and observed (`facts`) state.
 #[derive(Debug)]
 pub struct Moves<'a> {
     intent: &'a Intent,
     facts: &'a Facts,
+    /// A cache, filled for each service on first use.
     stopping: BTreeMap<Name, Stopping>,
 }
 
@@ -64,6 +74,7 @@ impl<'a> Moves<'a> {
         }
     }
 
+    /// Whether `slot` of the service `name` is moving away from `node`.
     pub fn is_leaving(&self, name: &Name, node: NodeId, slot: u32) -> bool {
         let slots = self.intent.leaving.get(name).and_then(|leaving| leaving.get(&node));
         slots.is_some_and(|slots| slots.contains(slot))
@@ -71,51 +82,71 @@ impl<'a> Moves<'a> {
 
     /// Whether a slot is leaving `node`, and its task must stop there without waiting for a successor.
     pub fn must_stop(&self, name: &Name, node: NodeId, slot: u32) -> bool {
-        let service = self.intent.services.get(name);
-        let Some(service) = service.filter(|_| self.is_leaving(name, node, slot)) else {
+        let Some(service) = self.intent.services.get(name) else {
             return false;
         };
-        let availability = self.intent.nodes.get(&node).map(|n| n.availability);
+        if !self.is_leaving(name, node, slot) {
+            return false;
+        }
+
+        let availability = self.intent.nodes.get(&node).map(|entry| entry.availability);
         let drained = availability == Some(Availability::Drain);
         if !drained && awaits_its_batch(service, slot) {
             return false;
         }
-        let policies = service.spec.policies();
-        // A successor on a node of 0.3 waits for this task's end if that release's rule says so.
-        let stops_first_in_0_3 = || behaviour::as_in_the_log(&service.spec).policies().move_order == Order::StopFirst;
-        let stops_first =
-            order(service) == Order::StopFirst || (self.intent.fields.cluster.format.is_none() && stops_first_in_0_3());
-        match is_placed(self.intent, name, slot) {
-            true => stops_first,
-            false => policies.unplaced == Unplaced::Stop && (stops_first || drained),
+
+        let stops_first = self.stops_first(service);
+        if is_placed(self.intent, name, slot) {
+            return stops_first;
         }
+        // No other node can take the slot, so the service's policy decides.
+        service.spec.policies().unplaced == Unplaced::Stop && (stops_first || drained)
+    }
+
+    fn stops_first(&self, service: &Service) -> bool {
+        if order(service) == Order::StopFirst {
+            return true;
+        }
+
+        // A successor on a node of 0.3 waits for this task's end if that release's rule says so.
+        let may_have_nodes_of_0_3 = self.intent.fields.cluster.format.is_none();
+        may_have_nodes_of_0_3 && behaviour::as_in_the_log(&service.spec).policies().move_order == Order::StopFirst
     }
 
     /// The task that a new one in this slot on `node` must wait for.
     pub fn predecessor(&mut self, name: &Name, node: NodeId, slot: u32) -> Option<Predecessor> {
-        let (intent, facts) = (self.intent, self.facts);
+        let intent = self.intent;
+        let facts = self.facts;
         let service = intent.services.get(name)?;
         let spec = &service.spec;
         if spec.mode == Mode::Global || order(service) == Order::StartFirst {
             return None;
         }
+
         let mut leaving = intent.leaving.get(name).into_iter().flat_map(|leaving| leaving.iter());
         if let Some((old, _)) = leaving.find(|(old, slots)| **old != node && slots.contains(slot)) {
             return Some(Predecessor { slot, node: *old });
         }
+
         let stopping = self
             .stopping
             .entry(name.clone())
-            .or_insert_with(|| stopping(intent, facts, name));
-        let own = stopping.by_slot.get(&slot).map(|old| Predecessor { slot, node: *old });
-        // After scaling down and up, the new task may have another number than the one that still stops.
-        own.or(stopping.removed.filter(|_| spec.job.is_none()))
+            .or_insert_with(|| find_stopping_tasks(intent, facts, name));
+        match stopping.by_slot.get(&slot) {
+            Some(old) => Some(Predecessor { slot, node: *old }),
+            // After scaling down and up, the new task may have another number than the one that still stops.
+            None if spec.job.is_none() => stopping.removed,
+            None => None,
+        }
     }
 }
 
-/// An update that changes the placement moves all slots at once in the log. They stop in its batches.
+/// Whether a slot moves because of an update that has not reached it yet.
+///
+/// An update that changes the placement moves all slots at once in the log, but they must stop batch by batch.
 fn awaits_its_batch(service: &Service, slot: u32) -> bool {
-    let (old, new) = (service.template(slot).0, &service.spec);
+    let (old, _) = service.template(slot);
+    let new = &service.spec;
     old.placement != new.placement
         || old.publish != new.publish
         || old.fields.port_ranges != new.fields.port_ranges
@@ -127,13 +158,15 @@ fn is_placed(intent: &Intent, name: &Name, slot: u32) -> bool {
     placed.is_some_and(|placed| placed.values().any(|slots| slots.contains(slot)))
 }
 
-fn stopping(intent: &Intent, facts: &Facts, name: &Name) -> Stopping {
+fn find_stopping_tasks(intent: &Intent, facts: &Facts, name: &Name) -> Stopping {
+    // A task's endpoint is named `SERVICE.SLOT`, so those of one service are adjacent among a node's rows.
     let first = RowKey::Endpoint(EndpointId::task(name, 0));
     let prefix = format!("{name}.");
     let of_service = |key: &RowKey| matches!(key, RowKey::Endpoint(id) if id.as_str().starts_with(&prefix));
+
     let mut found = Stopping::default();
     for (&node, rows) in &facts.rows {
-        if intent.nodes.get(&node).is_none_or(|n| n.down) {
+        if intent.nodes.get(&node).is_none_or(|entry| entry.down) {
             continue;
         }
         for (_, row) in rows.range(&first..).take_while(|(key, _)| of_service(key)) {

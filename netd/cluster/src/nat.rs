@@ -1,4 +1,7 @@
-//! The rules for nodes behind NAT, and the way to them (docs/design/nat.md).
+//! Addressing and admission rules for nodes behind NAT (docs/design/nat.md).
+//!
+//! Only the WireGuard tunnel reaches such a node. It must therefore be a worker, and the cluster must stay
+//! encrypted. Its private address may not be unique, so other nodes refer to it by a placeholder address.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
@@ -9,22 +12,22 @@ use model::{
     intent::Role,
 };
 
-/// Whether only WireGuard connects the pair, so that its gossip and its streams run inside the tunnel.
+/// Whether either node is behind NAT, so that their gossip and their streams must run inside the tunnel.
 pub fn is_between(intent: &Intent, a: NodeId, b: NodeId) -> bool {
     intent.fields.is_behind_nat(a) || intent.fields.is_behind_nat(b)
 }
 
-/// Such a pair reaches each other only on one private network.
+/// Whether both nodes are behind NAT. They then reach each other only if they share a private network.
 pub fn hides_both(intent: &Intent, a: NodeId, b: NodeId) -> bool {
     intent.fields.is_behind_nat(a) && intent.fields.is_behind_nat(b)
 }
 
-/// Stands for a node where its address names no single host: its id in 0.0.0.0/8, which no packet is sent to.
+/// Returns the placeholder address of a node: its id in 0.0.0.0/8, to which no packet is ever sent.
 pub fn handle(node: NodeId) -> IpAddr {
     Ipv4Addr::from(node.0 as u32 & 0x00ff_ffff).into()
 }
 
-/// The gossip address that means "this node, inside the tunnel".
+/// Returns the placeholder that tells the sender to reach the gossip port of `node` through the tunnel.
 pub fn tunnel_address(node: NodeId) -> SocketAddr {
     SocketAddr::new(handle(node), 0)
 }
@@ -32,7 +35,8 @@ pub fn tunnel_address(node: NodeId) -> SocketAddr {
 /// The inverse of [`tunnel_address`].
 pub fn tunnel_peer(address: SocketAddr) -> Option<NodeId> {
     let IpAddr::V4(ip) = address.ip() else { return None };
-    Some(NodeId(u32::from(ip).into())).filter(|node| tunnel_address(*node) == address)
+    let node = NodeId(u32::from(ip).into());
+    (tunnel_address(node) == address).then_some(node)
 }
 
 /// Where `me` reaches the gossip of `node`.
@@ -55,13 +59,13 @@ fn is_encrypted(fields: &Fields) -> bool {
     fields.cluster.encryption_phase == EncryptionPhase::On && fields.wants_encryption()
 }
 
-fn refusal(name: &str, message: String, hint: impl Into<String>) -> ApiError {
+fn wrong_state_error(name: &str, message: String, hint: impl Into<String>) -> ApiError {
     ApiError::new(Code::Conflict, message, hint)
         .because("wrong_state")
         .about("node", name)
 }
 
-/// Whether a node may join from behind NAT.
+/// Refuses a join from behind NAT, unless the node is a worker and the cluster is encrypted.
 pub fn check_join(fields: &Fields, name: &str, role: Role) -> Result<(), ApiError> {
     let (why, hint) = if role == Role::Manager {
         (
@@ -75,33 +79,40 @@ pub fn check_join(fields: &Fields, name: &str, role: Role) -> Result<(), ApiErro
     } else {
         ("that needs an encrypted cluster", "netctl cluster update encryption=on")
     };
-    Err(refusal(
+    Err(wrong_state_error(
         name,
         format!("{name} cannot join from behind NAT: {why}"),
         format!("on a manager: {hint}"),
     ))
 }
 
+/// Refuses to make a node behind NAT a manager.
 pub fn check_promotion(intent: &Intent, id: NodeId) -> Result<(), ApiError> {
-    let Some(node) = intent.nodes.get(&id).filter(|_| intent.fields.is_behind_nat(id)) else {
+    let Some(node) = intent.nodes.get(&id) else {
         return Ok(());
     };
+    if !intent.fields.is_behind_nat(id) {
+        return Ok(());
+    }
+
     let message = format!("{} is behind NAT, and every node must reach a manager", node.hostname);
-    Err(refusal(&node.hostname, message, "promote a node that has open ports"))
+    Err(wrong_state_error(
+        &node.hostname,
+        message,
+        "promote a node that has open ports",
+    ))
 }
 
 /// Refuses new `fields` under which a node behind NAT would be cut off.
 pub(crate) fn check_fields(intent: &Intent, fields: &Fields) -> Result<(), ApiError> {
-    for (id, node) in fields
-        .nodes_behind_nat()
-        .filter_map(|id| Some((id, intent.nodes.get(&id)?)))
-    {
+    for id in fields.nodes_behind_nat() {
+        let Some(node) = intent.nodes.get(&id) else { continue };
         let name = &node.hostname;
         if !intent.fields.is_behind_nat(id) {
             check_join(fields, name, node.role)?;
         } else if !is_encrypted(fields) {
             let message = format!("{name} is behind NAT, and only the encrypted tunnel reaches it");
-            return Err(refusal(name, message, "on that node: netctl cluster leave"));
+            return Err(wrong_state_error(name, message, "on that node: netctl cluster leave"));
         }
     }
     Ok(())
@@ -122,7 +133,7 @@ mod tests {
 
     #[test]
     fn only_a_worker_of_an_encrypted_cluster_is_behind_nat() {
-        for (node, wanted, phase, refusal) in [
+        for (node, wanted, phase, wrong_state_error) in [
             (2, true, On, None),
             (1, true, On, Some("a manager's token")),
             (2, true, Send, Some("still turning")),
@@ -134,7 +145,7 @@ mod tests {
             intent.fields.cluster.encryption_phase = phase;
             let mut fields = intent.fields.clone();
             fields.apply(&mark(NodeId(node)));
-            match (check_fields(&intent, &fields), refusal) {
+            match (check_fields(&intent, &fields), wrong_state_error) {
                 (Ok(()), None) => {}
                 (Err(e), Some(text)) if e.message.contains(text) => {}
                 other => panic!("{other:?}"),

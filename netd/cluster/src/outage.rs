@@ -1,4 +1,6 @@
-//! Finds the nodes whose host is up, but that lack netd or netd-run, and says so to the user.
+//! Detects and describes *outages*: a node's host is up, but netd or its task runner, netd-run, is not.
+//!
+//! netd may be stopped, or *locked*, which means that it waits for the key to decrypt its state.
 //!
 //! Such a node keeps its tasks and their traffic. `node_monitor::OutageTimers` decides when it gets no new ones.
 
@@ -6,7 +8,7 @@ use model::{EndpointRow, Intent, NodeId, Outage, ServiceSpec, api::NodeHealth, h
 
 use crate::{rows::Facts, view::endpoints_of};
 
-/// The outage of `node` by this node's own verdict.
+/// Returns the outage of `node` according to this node's own probes, its [verdicts](crate::verdict).
 ///
 /// A verdict misses a stopped netd-run on a node without tasks. Only the leader learns of that, from the node's report.
 pub fn observed(facts: &Facts, node: NodeId) -> Option<Outage> {
@@ -22,19 +24,20 @@ pub fn observed(facts: &Facts, node: NodeId) -> Option<Outage> {
         .then_some(Outage::NoRunner)
 }
 
-/// Like [`observed`], if the outage keeps the tasks of this service from starting.
+/// Returns the outage of `node` if it keeps tasks of `spec` from starting there.
 pub fn affecting(facts: &Facts, node: NodeId, spec: &ServiceSpec) -> Option<Outage> {
     observed(facts, node).filter(|outage| outage.affects(spec))
 }
 
-/// The endpoints that still get traffic on nodes whose kernel no netd updates.
+/// Returns the endpoints on nodes without a running netd, each with its node and the outage. They still get
+/// traffic, but nothing updates their kernel's rules.
 pub fn frozen_endpoints(facts: &Facts) -> impl Iterator<Item = (NodeId, Outage, &EndpointRow)> {
     let frozen = facts
         .health
         .iter()
         .filter(|(_, health)| **health == NodeHealth::DaemonDown)
         .filter_map(|(node, _)| Some((*node, observed(facts, *node)?)));
-    frozen.flat_map(|(node, outage)| endpoints_of(facts, node).map(move |e| (node, outage, e.row)))
+    frozen.flat_map(|(node, outage)| endpoints_of(facts, node).map(move |endpoint| (node, outage, endpoint.row)))
 }
 
 /// The problem of a node whose netd is stopped or locked, for `netctl status`. Such a node cannot report it itself.

@@ -1,6 +1,8 @@
-//! A surviving node meets a restored log (docs/design/restore.md).
+//! Reconciles a surviving node with a Raft log that was restored from a backup (docs/design/restore.md).
 //!
-//! The node's last intent may be newer than the backup. It keeps that intent until the log has taken over what it holds.
+//! The node's `local` intent, its copy of the desired state, may be newer than the backup. It reports the
+//! difference to the leader as a [`Survivor`]. The log takes over its address blocks, volumes and encryption, and
+//! lists the other changes for the operator as lost. Until then the node keeps running on its own intent.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,6 +12,7 @@ use model::{
     encryption::{EncryptionPhase, Registration},
     fields::{ObjectPatch, Patch},
     format,
+    intent::Node,
     register::VolumeRecord,
     task_data,
 };
@@ -25,6 +28,7 @@ pub const EPOCH: u64 = 1 << 40;
 pub(crate) const MAX_LOST: (usize, usize) = (50, 300);
 /// Most bytes of a report's records of volumes, so that it fits into one command.
 const MAX_RECORD_BYTES: usize = 512 << 10;
+const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
 
 /// What a node knows beyond the restored log.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -45,6 +49,7 @@ pub struct Survivor {
     pub unnamed: Vec<UnnamedUse>,
 }
 
+/// The encryption settings that a surviving node uses.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Tunnel {
@@ -53,8 +58,9 @@ pub struct Tunnel {
     pub registration: Option<Registration>,
 }
 
-fn is_later_epoch(held: &Intent, offered: &Intent) -> bool {
-    held.cluster == offered.cluster && held.revision / EPOCH < offered.revision / EPOCH
+/// Whether the cluster was restored between these two intents.
+fn is_later_epoch(local: &Intent, offered: &Intent) -> bool {
+    local.cluster == offered.cluster && local.revision / EPOCH < offered.revision / EPOCH
 }
 
 fn encrypts(intent: &Intent) -> bool {
@@ -63,76 +69,90 @@ fn encrypts(intent: &Intent) -> bool {
 
 /// Whether the log waits for this node's report. A log in the format of 0.3 lists no such nodes, and needs one only to
 /// stay encrypted.
-pub fn must_report(held: &Intent, offered: &Intent, me: NodeId) -> bool {
+pub fn must_report(local: &Intent, offered: &Intent, me: NodeId) -> bool {
     match offered.fields.cluster.recovery {
         Some(_) => offered.fields.node(me).unmet,
-        None => is_later_epoch(held, offered) && encrypts(held) && !encrypts(offered),
+        None => is_later_epoch(local, offered) && encrypts(local) && !encrypts(offered),
     }
 }
 
-/// Whether the node goes on with the intent that it has.
-pub fn holds_back(held: &Intent, offered: &Intent, me: NodeId) -> bool {
-    is_later_epoch(held, offered) && (offered.fields.cluster.awaits_survivors || must_report(held, offered, me))
+/// Whether the node must keep its `local` intent for now, instead of applying the `offered` one.
+pub fn holds_back(local: &Intent, offered: &Intent, me: NodeId) -> bool {
+    is_later_epoch(local, offered) && (offered.fields.cluster.awaits_survivors || must_report(local, offered, me))
 }
 
-/// A confined worker must not choose the mounts of other nodes' tasks.
-pub(crate) fn is_believed(restored: &Intent, node: NodeId, found: &UnnamedUse) -> bool {
-    !restored.is_confined(node) || restored.holds(&found.service, node, found.slot)
+/// Whether the log accepts the report of an unnamed volume from `node`. A confined (untrusted) worker must not
+/// choose the mounts of other nodes' tasks.
+pub(crate) fn is_believed(restored: &Intent, node: NodeId, reported: &UnnamedUse) -> bool {
+    !restored.is_confined(node) || restored.holds(&reported.service, node, reported.slot)
 }
 
 impl Survivor {
-    pub fn compare(held: &Intent, restored: &Intent, me: NodeId) -> Survivor {
-        let backup = restored
+    /// Builds the report of node `me`. It is empty if the node knows nothing newer than the backup.
+    pub fn compare(local: &Intent, restored: &Intent, me: NodeId) -> Survivor {
+        let backup_revision = restored
             .fields
             .cluster
             .recovery
             .as_ref()
             .map_or(0, |recovery| recovery.restored);
-        if !is_later_epoch(held, restored) || held.revision <= backup {
+        if !is_later_epoch(local, restored) || local.revision <= backup_revision {
             return Survivor::default();
         }
+
         let mut survivor = Survivor {
-            revision: held.revision,
-            tunnel: encrypts(held).then(|| Tunnel {
-                phase: held.fields.cluster.encryption_phase,
-                port: held.fields.cluster.encryption_port,
-                registration: held.fields.node(me).wireguard,
+            revision: local.revision,
+            tunnel: encrypts(local).then(|| Tunnel {
+                phase: local.fields.cluster.encryption_phase,
+                port: local.fields.cluster.encryption_port,
+                registration: local.fields.node(me).wireguard,
             }),
-            lost: lost_changes(held, restored, backup),
+            lost: lost_changes(local, restored, backup_revision),
             ..Survivor::default()
         };
-        for (vni, blocks) in held.blocks.iter() {
+        survivor.add_blocks(local, restored, me);
+        survivor.add_volumes(local, backup_revision, me);
+        survivor.add_unnamed_volumes(local, restored, me);
+        survivor
+    }
+
+    /// Reports this node's address blocks, in the networks that still have the same subnet.
+    fn add_blocks(&mut self, local: &Intent, restored: &Intent, me: NodeId) {
+        for (vni, blocks) in local.blocks.iter() {
             let subnet = |intent: &Intent| intent.network_by_vni(*vni).map(|(_, network)| network.subnet);
-            for (block, _) in blocks
-                .iter()
-                .filter(|(_, node)| **node == me && subnet(held) == subnet(restored))
-            {
-                survivor.blocks.entry(*vni).or_default().insert(*block);
+            for (block, holder) in blocks {
+                if *holder == me && subnet(local) == subnet(restored) {
+                    self.blocks.entry(*vni).or_default().insert(*block);
+                }
             }
         }
+    }
+
+    /// Reports as many of the volume records that changed after the backup as fit.
+    fn add_volumes(&mut self, local: &Intent, backup_revision: u64, me: NodeId) {
         let mut newer = Vec::from_iter(
-            held.register()
+            local
+                .register()
                 .volumes
                 .iter()
-                .filter(|(_, record)| record.revision > backup),
+                .filter(|(_, record)| record.revision > backup_revision),
         );
-        // The other nodes' records help if those nodes are lost.
+        // This node's own volumes come first. The other nodes' records help if those nodes are lost.
         newer.sort_by_key(|(_, record)| !record.copies.contains_key(&me));
+
         let mut bytes = 0;
         for (name, record) in newer {
             bytes += name.len() + serde_json::to_vec(record).map_or(0, |json| json.len());
             if bytes <= MAX_RECORD_BYTES {
-                survivor.volumes.insert(name.clone(), record.clone());
+                self.volumes.insert(name.clone(), record.clone());
             }
         }
-        survivor.add_unnamed_volumes(held, restored, me);
-        survivor
     }
 
     /// Reports the unnamed volumes that netd began to keep after the backup, or says that their slots have lost them.
-    fn add_unnamed_volumes(&mut self, held: &Intent, restored: &Intent, me: NodeId) {
+    fn add_unnamed_volumes(&mut self, local: &Intent, restored: &Intent, me: NodeId) {
         let can_record = format::of(restored) >= task_data::RELEASE;
-        for (service, slots) in held.fields.cluster.unnamed_volumes.iter() {
+        for (service, slots) in local.fields.cluster.unnamed_volumes.iter() {
             for (&slot, targets) in slots {
                 let known = unnamed_of_slot(restored, service, slot);
                 for (target, volume) in targets {
@@ -141,7 +161,7 @@ impl Survivor {
                         continue;
                     }
 
-                    let found = UnnamedUse {
+                    let reported = UnnamedUse {
                         service: service.clone(),
                         slot,
                         target: target.clone(),
@@ -149,8 +169,8 @@ impl Survivor {
                     };
                     // The log keeps the first volume at a target, and records none for a service that it lacks.
                     let has_place = can_record && in_backup.is_none() && restored.services.contains_key(service);
-                    if has_place && self.volumes.contains_key(&volume.name) && is_believed(restored, me, &found) {
-                        self.unnamed.push(found);
+                    if has_place && self.volumes.contains_key(&volume.name) && is_believed(restored, me, &reported) {
+                        self.unnamed.push(reported);
                     } else {
                         let name = &volume.name;
                         let warning = format!(
@@ -168,11 +188,13 @@ impl Survivor {
         let Some(tunnel) = self.tunnel.as_ref().filter(|tunnel| tunnel.phase.sends_encrypted()) else {
             return Vec::new();
         };
+
         let report = crate::encryption::EncryptionReport {
             registration: tunnel.registration,
             ..Default::default()
         };
         let mut patches = Vec::from_iter(crate::encryption::register(intent, node, &report));
+
         if !encrypts(intent) {
             let before = &*intent.fields.cluster;
             let mut after = before.clone();
@@ -180,15 +202,16 @@ impl Survivor {
             after.encryption_phase = tunnel.phase;
             after.encryption_port = tunnel
                 .port
-                .filter(|port| *port >= 1024 && *port != intent.settings.data_path_port);
+                .filter(|port| *port >= FIRST_UNPRIVILEGED_PORT && *port != intent.settings.data_path_port);
             patches.push(ObjectPatch::Cluster(Patch::between(before, &after)));
         }
         patches
     }
 }
 
-/// The binding of a Compose project follows its volumes, so a change of it is not lost.
-fn without_home(spec: &ServiceSpec) -> ServiceSpec {
+/// Removes the label and the constraint that bind a Compose project to its host. That binding follows the
+/// project's volumes, so a change of it is not lost.
+fn without_host_binding(spec: &ServiceSpec) -> ServiceSpec {
     let mut spec = spec.clone();
     if let Some(home) = spec.labels.remove(ServiceSpec::HOME_LABEL) {
         let own = format!("node.hostname=={home}");
@@ -199,112 +222,129 @@ fn without_home(spec: &ServiceSpec) -> ServiceSpec {
     spec
 }
 
-fn lost_changes(held: &Intent, restored: &Intent, backup: u64) -> Vec<String> {
+/// Describes for the operator each change that the restore has undone.
+fn lost_changes(local: &Intent, restored: &Intent, backup_revision: u64) -> Vec<String> {
     let mut lost = Vec::new();
-    let access = |intent: &Intent| {
-        (
-            intent.confines_workers(),
-            intent.fields.cluster.worker_access,
-            intent.fields.cluster.deny_privileged_tasks,
-        )
-    };
-    if held.settings != restored.settings
-        || access(held) != access(restored)
-        || held.fields.cluster.volumes != restored.fields.cluster.volumes
-        || held.fields.cluster.stay_all != restored.fields.cluster.stay_all
-    {
-        lost.push("settings of the cluster were changed after the backup, and have their earlier values".to_owned());
-    }
-    if held.fields.cluster.addresses != restored.fields.cluster.addresses {
-        lost.push("the cluster's addresses were changed after the backup, and are as before".to_owned());
-    }
-    if held.fields.cluster.policy_rules != restored.fields.cluster.policy_rules {
-        lost.push("the rules of policy were changed after the backup, and are as before".to_owned());
-    }
-    for name in held
-        .networks
-        .keys()
-        .filter(|name| restored.networks.contains_key(*name))
-    {
-        let [now, before] = [held, restored].map(|intent| intent.fields.network(name));
-        if (now.policy_in, now.policy_out) != (before.policy_in, before.policy_out) {
-            lost.push(format!(
-                "the policy of network {name} was changed after the backup, and has its earlier modes"
-            ));
-        }
-    }
-    for (id, node) in held.nodes.iter() {
-        let host = &node.hostname;
-        let settings = |node: &model::intent::Node| (node.availability, node.labels.clone(), node.max_tasks);
-        match restored.nodes.get(id) {
-            Some(old)
-                if settings(old) != settings(node)
-                    || held.fields.node(*id).access != restored.fields.node(*id).access =>
-            {
-                lost.push(format!(
-                    "node {host} was changed after the backup, and has its earlier availability, labels and access"
-                ));
-            }
-            None if restored
-                .nodes
-                .values()
-                .all(|other| other.hostname != *host && (node.rpc.is_none() || other.rpc != node.rpc)) =>
-            {
-                lost.push(format!(
-                    "node {host} joined after the backup; it runs its tasks unseen until it leaves and joins again"
-                ));
-            }
-            _ => {}
-        }
-    }
-    for (_, node) in restored
-        .nodes
-        .iter()
-        .filter(|(id, _)| !held.nodes.contains_key(id) && restored.fields.node(**id).unmet)
-    {
-        lost.push(format!(
-            "node {} was removed after the backup, and is a member again",
-            node.hostname
-        ));
-    }
-    for (name, old, new) in restored.services.diff(&held.services) {
-        lost.push(match (old, new) {
-            (None, _) => format!("service {name} was created after the backup; its tasks stop, and its volumes stay"),
-            (Some(old), None) if old.changed <= backup => {
-                format!("service {name} was removed after the backup, and runs again")
-            }
-            (Some(old), Some(new)) if new.changed > backup && without_home(&old.spec) != without_home(&new.spec) => {
-                format!("service {name} was changed after the backup, and runs as before that")
-            }
-            _ => continue,
-        });
-    }
-    for (name, _) in held
-        .jobs
-        .iter()
-        .filter(|(name, ends)| restored.services.contains_key(*name) && restored.jobs.get(*name) != Some(ends))
-    {
-        lost.push(format!("tasks of {name} ended after the backup, and may run again"));
-    }
-    for name in held
-        .networks
-        .keys()
-        .filter(|name| !restored.networks.contains_key(*name))
-    {
-        lost.push(format!("network {name} was created after the backup, and is gone"));
-    }
-    for key in held.records.keys().filter(|key| !restored.records.contains_key(*key)) {
-        if let Some((kind @ ("secret" | "config"), name)) = key.split_once('/') {
-            lost.push(format!("{kind} {name} was created after the backup, and is gone"));
-        }
-    }
-    if lost.len() > MAX_LOST.0 {
-        let more = lost.split_off(MAX_LOST.0 - 1).len();
+    list_lost_settings(local, restored, &mut lost);
+    list_lost_node_changes(local, restored, &mut lost);
+    list_lost_service_changes(local, restored, backup_revision, &mut lost);
+    list_lost_objects(local, restored, &mut lost);
+
+    let (max_sentences, _) = MAX_LOST;
+    if lost.len() > max_sentences {
+        let more = lost.split_off(max_sentences - 1).len();
         lost.push(format!("{more} more objects differ"));
     }
     lost
 }
 
+fn cluster_settings_differ(local: &Intent, restored: &Intent) -> bool {
+    let new = &local.fields.cluster;
+    let old = &restored.fields.cluster;
+    let access_differs = local.confines_workers() != restored.confines_workers()
+        || new.worker_access != old.worker_access
+        || new.deny_privileged_tasks != old.deny_privileged_tasks;
+    let volume_policy_differs = new.volumes != old.volumes || new.stay_all != old.stay_all;
+    local.settings != restored.settings || access_differs || volume_policy_differs
+}
+
+fn list_lost_settings(local: &Intent, restored: &Intent, lost: &mut Vec<String>) {
+    if cluster_settings_differ(local, restored) {
+        lost.push("settings of the cluster were changed after the backup, and have their earlier values".to_owned());
+    }
+    if local.fields.cluster.addresses != restored.fields.cluster.addresses {
+        lost.push("the cluster's addresses were changed after the backup, and are as before".to_owned());
+    }
+    if local.fields.cluster.policy_rules != restored.fields.cluster.policy_rules {
+        lost.push("the rules of policy were changed after the backup, and are as before".to_owned());
+    }
+
+    for name in local.networks.keys() {
+        if !restored.networks.contains_key(name) {
+            continue;
+        }
+        let new = local.fields.network(name);
+        let old = restored.fields.network(name);
+        if new.policy_in != old.policy_in || new.policy_out != old.policy_out {
+            lost.push(format!(
+                "the policy of network {name} was changed after the backup, and has its earlier modes"
+            ));
+        }
+    }
+}
+
+fn list_lost_node_changes(local: &Intent, restored: &Intent, lost: &mut Vec<String>) {
+    for (id, node) in local.nodes.iter() {
+        let host = &node.hostname;
+        if let Some(old) = restored.nodes.get(id) {
+            let settings_differ =
+                old.availability != node.availability || old.labels != node.labels || old.max_tasks != node.max_tasks;
+            if settings_differ || local.fields.node(*id).access != restored.fields.node(*id).access {
+                lost.push(format!(
+                    "node {host} was changed after the backup, and has its earlier availability, labels and access"
+                ));
+            }
+        } else if !restored.nodes.values().any(|other| is_same_host(node, other)) {
+            lost.push(format!(
+                "node {host} joined after the backup; it runs its tasks unseen until it leaves and joins again"
+            ));
+        }
+    }
+
+    for (id, node) in restored.nodes.iter() {
+        if !local.nodes.contains_key(id) && restored.fields.node(*id).unmet {
+            lost.push(format!(
+                "node {} was removed after the backup, and is a member again",
+                node.hostname
+            ));
+        }
+    }
+}
+
+fn is_same_host(node: &Node, other: &Node) -> bool {
+    other.hostname == node.hostname || (node.rpc.is_some() && other.rpc == node.rpc)
+}
+
+fn list_lost_service_changes(local: &Intent, restored: &Intent, backup_revision: u64, lost: &mut Vec<String>) {
+    for (name, old, new) in restored.services.diff(&local.services) {
+        lost.push(match (old, new) {
+            (None, _) => format!("service {name} was created after the backup; its tasks stop, and its volumes stay"),
+            (Some(old), None) if old.changed <= backup_revision => {
+                format!("service {name} was removed after the backup, and runs again")
+            }
+            (Some(old), Some(new))
+                if new.changed > backup_revision
+                    && without_host_binding(&old.spec) != without_host_binding(&new.spec) =>
+            {
+                format!("service {name} was changed after the backup, and runs as before that")
+            }
+            _ => continue,
+        });
+    }
+
+    for (name, ends) in local.jobs.iter() {
+        if restored.services.contains_key(name) && restored.jobs.get(name) != Some(ends) {
+            lost.push(format!("tasks of {name} ended after the backup, and may run again"));
+        }
+    }
+}
+
+/// Lists the networks, secrets and configs that the backup lacks.
+fn list_lost_objects(local: &Intent, restored: &Intent, lost: &mut Vec<String>) {
+    for name in local.networks.keys() {
+        if !restored.networks.contains_key(name) {
+            lost.push(format!("network {name} was created after the backup, and is gone"));
+        }
+    }
+
+    for key in local.records.keys().filter(|key| !restored.records.contains_key(*key)) {
+        if let Some((kind @ ("secret" | "config"), name)) = key.split_once('/') {
+            lost.push(format!("{kind} {name} was created after the backup, and is gone"));
+        }
+    }
+}
+
+/// Describes the last restore for the API: the nodes that have yet to report, and the lost changes.
 pub fn view(intent: &Intent) -> RecoveryView {
     let recovery = intent.fields.cluster.recovery.clone().unwrap_or_default();
     let unmet = intent.fields.nodes.iter().filter(|(_, fields)| fields.unmet);

@@ -1,4 +1,4 @@
-//! Example values for tests and fuzzing.
+//! Example intents and facts, for the tests and fuzz targets of this package and others.
 #![allow(clippy::unwrap_used, reason = "the examples are constants")]
 
 use std::{collections::BTreeMap, sync::Arc};
@@ -10,10 +10,11 @@ use model::{
 
 use crate::rows::Facts;
 
-/// Members with these addresses, numbered from 1, and their node rows.
-pub fn members(at: &[&str]) -> (Intent, Facts) {
-    let (mut intent, mut facts) = (Intent::default(), Facts::default());
-    for (id, at) in (1..).map(NodeId).zip(at) {
+/// Builds a cluster of workers with these data-path addresses, numbered from 1, and their node rows.
+pub fn members(addresses: &[&str]) -> (Intent, Facts) {
+    let mut intent = Intent::default();
+    let mut facts = Facts::default();
+    for (id, address) in (1..).map(NodeId).zip(addresses) {
         let node = intent::Node {
             hostname: format!("h{}", id.0),
             role: intent::Role::Worker,
@@ -27,9 +28,10 @@ pub fn members(at: &[&str]) -> (Intent, Facts) {
             machine: intent::Machine::default(),
         };
         intent.nodes.insert(id, node);
+
         let body = RowBody::Node(NodeRow {
             hostname: format!("h{}", id.0),
-            datapath_addr: at.parse().unwrap(),
+            datapath_addr: address.parse().unwrap(),
             datapath_port: 4789,
             gossip: "[fd18::1]:7946".parse().unwrap(),
             mac: Mac([6, 0x6e, 0, 0, 0, id.0 as u8]),
@@ -94,75 +96,105 @@ impl Default for ChangingView {
 }
 
 impl ChangingView {
-    /// Makes the change that these random bytes stand for.
-    pub fn change(&mut self, [kind, node, which, bits]: [u8; 4]) {
-        let (node, is_set) = (NodeId(u64::from(node % 3 + 1)), bits & 1 == 1);
+    /// Makes a random change, for property tests. The bytes select its kind, its node, the object and the new values.
+    pub fn change(&mut self, [kind, node, index, bits]: [u8; 4]) {
+        let node = NodeId(u64::from(node % 3 + 1));
+        let is_set = bits & 1 == 1;
         let Self { intent, facts } = self;
+
+        // The number of values in an arm is its weight. Additions outweigh removals, so the cluster stays populated.
         match kind % 20 {
-            0 if is_set => _ = facts.health.insert(node, NodeHealth::Down),
-            0 | 1 => _ = facts.health.insert(node, NodeHealth::Ready),
-            2 => facts.unreached = is_set.then_some(node).into_iter().collect(),
-            3 if is_set => _ = intent.nodes.remove(&node),
-            3 | 4 => {
-                let mut entry = Self::default().intent.nodes[&node].clone();
-                entry
-                    .labels
-                    .insert(model::spec::Lb::WEIGHT.into(), (which % 3).to_string());
-                intent.nodes.insert(node, entry);
+            0 if is_set => {
+                facts.health.insert(node, NodeHealth::Down);
             }
-            5 if is_set => _ = facts.rows.remove(&node),
-            5 | 6 => {
-                let mut row = crate::view::node_row(&Self::default().facts, node).unwrap().clone();
-                row.datapath_addr = [198, 18, which % 2, node.0 as u8].into();
-                self.put(node, RowKey::Node, RowBody::Node(row));
+            0 | 1 => {
+                facts.health.insert(node, NodeHealth::Ready);
             }
+            2 if is_set => facts.unreached = [node].into(),
+            2 => facts.unreached.clear(),
+            3 if is_set => {
+                intent.nodes.remove(&node);
+            }
+            3 | 4 => self.put_node_with_weight(node, index % 3),
+            5 if is_set => {
+                facts.rows.remove(&node);
+            }
+            5 | 6 => self.move_node_to_subnet(node, index % 2),
             7 => intent.fields.nodes.or_default(node).behind_nat = is_set,
             8 => intent.fields.nodes.or_default(node).access = is_set.then_some(model::api::CallerRole::Read),
-            9 | 10 => self.change_service(which % 2, bits),
-            _ => self.change_endpoint(node, which % 3, bits),
+            9 | 10 => self.change_service(index % 2, bits),
+            _ => self.change_endpoint(node, index % 3, bits),
         }
     }
 
-    fn service_name(which: u8) -> model::Name {
-        ["web", "api"][usize::from(which)].parse().unwrap()
+    fn put_node_with_weight(&mut self, node: NodeId, weight: u8) {
+        let mut entry = Self::default().intent.nodes[&node].clone();
+        entry.labels.insert(model::spec::Lb::WEIGHT.into(), weight.to_string());
+        self.intent.nodes.insert(node, entry);
     }
 
-    fn change_service(&mut self, which: u8, bits: u8) {
+    fn move_node_to_subnet(&mut self, node: NodeId, subnet: u8) {
+        let mut row = crate::view::node_row(&Self::default().facts, node).unwrap().clone();
+        row.datapath_addr = [198, 18, subnet, node.0 as u8].into();
+        self.put(node, RowKey::Node, RowBody::Node(row));
+    }
+
+    fn service_name(index: u8) -> model::Name {
+        ["web", "api"][usize::from(index)].parse().unwrap()
+    }
+
+    /// Replaces a service, with the low `bits` as its settings. About one call in six removes it instead.
+    fn change_service(&mut self, index: u8, bits: u8) {
         let mut service = example_intent().services[&Self::service_name(0)].clone();
-        service.index = u32::from(1 + which + (bits & 2));
+        service.index = u32::from(1 + index + (bits & 2));
         service.spec.names_before_ready = bits & 1 == 1;
         if bits & 4 != 0 {
             service.spec.fields.prefer = vec![model::spec::Locality::Label(model::spec::Lb::WEIGHT.into())];
         }
+
         match bits {
-            ..40 => self.intent.services.remove(&Self::service_name(which)),
-            _ => self.intent.services.insert(Self::service_name(which), service),
+            ..40 => self.intent.services.remove(&Self::service_name(index)),
+            _ => self.intent.services.insert(Self::service_name(index), service),
         };
     }
 
-    fn change_endpoint(&mut self, node: NodeId, which: u8, bits: u8) {
-        let key = RowKey::Endpoint(format!("e{which}").parse().unwrap());
+    /// Replaces or removes an endpoint. The top three `bits` choose its state, and each other bit one property.
+    fn change_endpoint(&mut self, node: NodeId, index: u8, bits: u8) {
+        let has_slot = bits & 2 != 0;
+        let is_listening = bits & 4 != 0;
+        let port = 8080 + u16::from(bits & 8);
+        let has_alias = bits & 16 != 0;
+
+        let key = RowKey::Endpoint(format!("e{index}").parse().unwrap());
         let state = match bits >> 5 {
-            0 => return drop(Arc::make_mut(self.facts.rows.or_default(node)).remove(&key)),
+            0 => {
+                Arc::make_mut(self.facts.rows.or_default(node)).remove(&key);
+                return;
+            }
             1 | 2 => EndpointState::Starting,
             3 => EndpointState::Draining,
             _ => EndpointState::Ready,
         };
+
         let mut row = EndpointRow {
             vni: 4096.try_into().unwrap(),
-            v4: Some([10, 77, node.0 as u8, which].into()),
+            v4: Some([10, 77, node.0 as u8, index].into()),
             v6: None,
-            mac: Mac([2, 0, 0, 0, node.0 as u8, which]),
+            mac: Mac([2, 0, 0, 0, node.0 as u8, index]),
             service: Some(Self::service_name(bits & 1)),
-            slot: (bits & 2 != 0).then_some(which.into()),
+            slot: has_slot.then_some(index.into()),
             state,
-            listening: Vec::from_iter((bits & 4 != 0).then_some((Proto::Tcp, 8080 + u16::from(bits & 8)))),
+            listening: if is_listening {
+                vec![(Proto::Tcp, port)]
+            } else {
+                Vec::new()
+            },
             ipv4_only: false,
             awaits_ack: false,
             probe_key: None,
             extras: Default::default(),
         };
-        if bits & 16 != 0 {
+        if has_alias {
             row.extras.aliases.add("shared").unwrap();
         }
         self.put(node, key, RowBody::Endpoint(row));

@@ -1,6 +1,8 @@
 //! The leader's decisions about encryption between nodes (docs/design/encryption.md).
 //!
-//! The phase moves one step when every node has reported the current one. So no two nodes are further than one apart.
+//! Turning WireGuard on or off goes through several [`EncryptionPhase`]s, of which neighbouring ones interoperate.
+//! The leader advances by one phase when every node has reported the current one, so no two nodes are further than
+//! one apart. It also records each node's public key in the Raft log.
 
 #[cfg(test)]
 mod tests;
@@ -15,13 +17,18 @@ use model::{
 };
 use serde::{Deserialize, Serialize};
 
-/// A node's part of its report.
+/// Maximum characters of a node's own error text in a message.
+const MAX_PROBLEM_CHARS: usize = 600;
+
+/// What a node reports to the leader about its encryption.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct EncryptionReport {
-    /// The phase and the port of its last pass.
+    /// The phase that the last pass of its reconciler applied to the kernel.
     pub phase: EncryptionPhase,
+    /// The WireGuard port of that pass.
     pub port: u16,
+    /// Its public key and MTU.
     pub registration: Option<Registration>,
     /// Why its WireGuard device does not work.
     pub device_problem: Option<String>,
@@ -34,13 +41,15 @@ pub struct EncryptionReport {
 /// The reports of the nodes that are connected to the leader.
 pub type Reports = BTreeMap<NodeId, EncryptionReport>;
 
+/// Returns the current phase, and the nodes that hold up the next one.
 pub fn progress(intent: &Intent, reports: &Reports) -> EncryptionProgress {
     let wanted = intent.fields.wants_encryption();
     let waits = intent.nodes.keys().filter_map(|&node| {
-        let reason = obstacle(intent, wanted, node, reports.get(&node))?;
+        let reason = reason_to_wait(intent, wanted, node, reports.get(&node))?;
         Some(EncryptionWait { node, reason })
     });
     let mut waits_for: Vec<EncryptionWait> = waits.collect();
+
     // Causes come first: all others fail to reach a node that is away or has no device.
     waits_for.sort_by_key(|wait| {
         reports
@@ -55,20 +64,28 @@ pub fn progress(intent: &Intent, reports: &Reports) -> EncryptionProgress {
     }
 }
 
-fn obstacle(intent: &Intent, wanted: bool, id: NodeId, report: Option<&EncryptionReport>) -> Option<String> {
+/// Explains why the next phase must wait for node `id`. Returns `None` if the node is ready for it.
+fn reason_to_wait(
+    intent: &Intent,
+    wants_encryption: bool,
+    id: NodeId,
+    report: Option<&EncryptionReport>,
+) -> Option<String> {
     let phase = intent.fields.cluster.encryption_phase;
     let port = intent.fields.encryption_port();
     let node = intent.nodes.get(&id)?;
     let name = &node.hostname;
+
     // A dead node returns with more encryption than the others, which is safe. With less it would send plain packets.
     let fields = intent.fields.node(id);
     let has_its_key = fields
         .wireguard
         .is_some_and(|key| key.generation >= fields.key_generation);
-    let may_be_away = !wanted || (phase == EncryptionPhase::On && has_its_key);
+    let may_be_away = !wants_encryption || (phase == EncryptionPhase::On && has_its_key);
     if phase == EncryptionPhase::Off || (may_be_away && node.down && report.is_none()) {
         return None;
     }
+
     let Some(report) = report else {
         return Some(format!(
             "{name} does not report to the leader; hint: start it, or remove it: netctl node rm {name}"
@@ -77,25 +94,33 @@ fn obstacle(intent: &Intent, wanted: bool, id: NodeId, report: Option<&Encryptio
     if report.phase != phase || report.port != port {
         return Some(format!("{name} has not reached the phase {phase}"));
     }
-    let failure = |problem: &String| format!("{name}: {problem:.600}");
-    if !wanted {
+
+    let describe_problem = |problem: &String| format!("{name}: {problem:.MAX_PROBLEM_CHARS$}");
+    if !wants_encryption {
         // The next phase sends through the plain devices. A node without WireGuard has nothing to lose by it.
-        let matters = phase == EncryptionPhase::Send && report.device_problem.is_none();
-        return report.pass_problem.as_ref().filter(|_| matters).map(failure);
+        if phase == EncryptionPhase::Send && report.device_problem.is_none() {
+            return report.pass_problem.as_ref().map(describe_problem);
+        }
+        return None;
     }
     if let Some(problem) = report.device_problem.as_ref().or(report.pass_problem.as_ref()) {
-        return Some(failure(problem));
+        return Some(describe_problem(problem));
     }
-    let Some(offered) = report.registration.filter(|r| r.generation >= fields.key_generation) else {
+
+    let Some(offered) = report
+        .registration
+        .filter(|key| key.generation >= fields.key_generation)
+    else {
         return Some(format!("{name} has not made its key yet"));
     };
     if fields.wireguard != Some(offered) {
-        return Some(if is_taken(intent, id, &offered) {
+        return Some(if is_key_taken(intent, id, &offered) {
             format!("{name} has the key of another node; try: netctl node rekey {name}")
         } else {
             format!("the key of {name} is not in the log yet")
         });
     }
+
     let peer = intent.nodes.get(&report.unreached?)?;
     Some(unreached(name, &peer.hostname, port))
 }
@@ -105,19 +130,23 @@ pub fn unreached(from: &str, to: &str, port: u16) -> String {
     format!("{from} gets no answer from {to} through WireGuard on {port}/udp; try: netctl doctor")
 }
 
-/// WireGuard knows peers by their keys, so a second holder would take over the first one's packets.
-fn is_taken(intent: &Intent, by: NodeId, offered: &Registration) -> bool {
-    let mut others = intent.fields.nodes.iter().filter(|(id, _)| **id != by);
-    others.any(|(_, fields)| fields.wireguard.is_some_and(|r| r.public_key == offered.public_key))
+/// Whether another node has the offered key. WireGuard identifies peers by their keys, so a second holder would
+/// take over the first one's packets.
+fn is_key_taken(intent: &Intent, claimant: NodeId, offered: &Registration) -> bool {
+    let mut others = intent.fields.nodes.iter().filter(|(id, _)| **id != claimant);
+    others.any(|(_, fields)| fields.wireguard.is_some_and(|key| key.public_key == offered.public_key))
 }
 
 /// The patch that records a node's key and MTU, if one is due.
 pub fn register(intent: &Intent, node: NodeId, report: &EncryptionReport) -> Option<ObjectPatch> {
     let before = intent.fields.node(node);
-    let offered = report.registration.filter(|r| r.generation >= before.key_generation)?;
-    if before.wireguard == Some(offered) || !intent.nodes.contains_key(&node) || is_taken(intent, node, &offered) {
+    let offered = report
+        .registration
+        .filter(|key| key.generation >= before.key_generation)?;
+    if before.wireguard == Some(offered) || !intent.nodes.contains_key(&node) || is_key_taken(intent, node, &offered) {
         return None;
     }
+
     let mut after = before.clone();
     after.wireguard = Some(offered);
     Some(ObjectPatch::Node(node, Patch::between(&before, &after)))
@@ -129,6 +158,7 @@ pub fn advance(intent: &Intent, reports: &Reports) -> Option<ObjectPatch> {
     if !progress(intent, reports).waits_for.is_empty() {
         return None;
     }
+
     let before = &*intent.fields.cluster;
     let mut after = before.clone();
     after.encryption_phase = next;

@@ -1,4 +1,6 @@
-//! Checks a change of the floating addresses, and makes its command.
+//! Validates requests to add or remove a floating address, and turns them into commands for the Raft log.
+//!
+//! A floating address is a virtual IP on the nodes' own network that one node holds at a time.
 
 use std::net::IpAddr;
 
@@ -14,17 +16,15 @@ use crate::{placement::constraint::Constraint, state::Command, view::inside};
 const MAX_ADDRESSES: usize = 16;
 const MAX_CONSTRAINTS: usize = 16;
 
-/// Adds an address, or replaces its constraints.
+const FREE_ADDRESS_HINT: &str = "use a free address in the subnet of the nodes";
+
+/// Builds the command that adds an address, or replaces its constraints.
 pub fn add_command(intent: &Intent, address: IpAddr, spec: &AddressSpec) -> Result<Command, ApiError> {
-    const ANOTHER: &str = "use a free address in the subnet of the nodes";
-    let is_special = match address {
-        IpAddr::V4(a) => a.is_broadcast() || a.is_link_local(),
-        IpAddr::V6(a) => a.is_unicast_link_local(),
-    };
-    if is_special || address.is_unspecified() || address.is_loopback() || address.is_multicast() {
+    if !is_routable_unicast(address) {
         let message = format!("{address} is no unicast address that a router forwards to");
-        return Err(ApiError::new(Code::Invalid, message, ANOTHER));
+        return Err(ApiError::new(Code::Invalid, message, FREE_ADDRESS_HINT));
     }
+
     let conflict = |reason: &str, message: String, hint: &str| {
         ApiError::new(Code::Conflict, message, hint)
             .because(reason)
@@ -32,12 +32,17 @@ pub fn add_command(intent: &Intent, address: IpAddr, spec: &AddressSpec) -> Resu
     };
     if let Some((name, subnet)) = inside(intent, address) {
         let message = format!("{address} lies in the overlay network {name} ({subnet})");
-        return Err(conflict("in_use", message, ANOTHER));
+        return Err(conflict("in_use", message, FREE_ADDRESS_HINT));
     }
-    if let Some((id, node)) = intent.nodes.iter().find(|(_, n)| n.machine.address == Some(address)) {
+    if let Some((id, node)) = intent
+        .nodes
+        .iter()
+        .find(|(_, node)| node.machine.address == Some(address))
+    {
         let message = format!("{address} is an address of node {} ({id})", node.hostname);
-        return Err(conflict("in_use", message, ANOTHER));
+        return Err(conflict("in_use", message, FREE_ADDRESS_HINT));
     }
+
     if spec.constraints.len() > MAX_CONSTRAINTS {
         let message = format!("an address may have {MAX_CONSTRAINTS} constraints at most");
         return Err(ApiError::new(
@@ -47,21 +52,23 @@ pub fn add_command(intent: &Intent, address: IpAddr, spec: &AddressSpec) -> Resu
         ));
     }
     for text in &spec.constraints {
-        Constraint::parse(text).map_err(|e| ApiError::new(Code::Invalid, e.message, e.hint))?;
+        Constraint::parse(text).map_err(|error| ApiError::new(Code::Invalid, error.message, error.hint))?;
     }
+
     let existing = &intent.fields.cluster.addresses;
     if existing.len() >= MAX_ADDRESSES && !existing.contains_key(&address) {
         let message = format!("the cluster has {MAX_ADDRESSES} addresses, and may have no more");
         return Err(conflict("exhausted", message, "netctl address ls"));
     }
-    Ok(command(intent, address, Some(spec)))
+    Ok(set_address_command(intent, address, Some(spec)))
 }
 
+/// Builds the command that removes an address. Refuses while a service publishes a port on it alone.
 pub fn remove_command(intent: &Intent, address: IpAddr) -> Result<Command, ApiError> {
     let mut ports = intent
         .services
         .iter()
-        .flat_map(|(name, s)| Vec::from_iter(s.published().places().map(|port| (name, port))));
+        .flat_map(|(name, service)| Vec::from_iter(service.published().places().map(|port| (name, port))));
     if intent.fields.cluster.addresses.contains_key(&address)
         && let Some((name, port)) = ports.find(|(_, port)| port.on == PublishAddress::Address(address))
     {
@@ -72,14 +79,24 @@ pub fn remove_command(intent: &Intent, address: IpAddr) -> Result<Command, ApiEr
         );
         return Err(error.because("in_use").about("address", address));
     }
-    Ok(command(intent, address, None))
+    Ok(set_address_command(intent, address, None))
 }
 
-fn command(intent: &Intent, address: IpAddr, spec: Option<&AddressSpec>) -> Command {
+fn is_routable_unicast(address: IpAddr) -> bool {
+    let is_link_scoped = match address {
+        IpAddr::V4(v4) => v4.is_broadcast() || v4.is_link_local(),
+        IpAddr::V6(v6) => v6.is_unicast_link_local(),
+    };
+    !(is_link_scoped || address.is_unspecified() || address.is_loopback() || address.is_multicast())
+}
+
+fn set_address_command(intent: &Intent, address: IpAddr, spec: Option<&AddressSpec>) -> Command {
     let before = &*intent.fields.cluster;
     let mut after = before.clone();
-    after.addresses.remove(&address);
-    after.addresses.extend(spec.map(|spec| (address, spec.clone())));
+    match spec {
+        Some(spec) => after.addresses.insert(address, spec.clone()),
+        None => after.addresses.remove(&address),
+    };
     Command::SetFields {
         patch: ObjectPatch::Cluster(Patch::between(before, &after)),
         command: None,

@@ -1,4 +1,7 @@
-//! The nodes that the log allows to hold a floating address.
+//! Evaluates which nodes may hold a floating address, a virtual IP that moves between nodes.
+//!
+//! An address has placement constraints like those of a service. A node may take it if it meets them, and is
+//! neither paused nor drained.
 
 use std::collections::BTreeMap;
 
@@ -16,22 +19,29 @@ use crate::placement::constraint::{Constraint, ENGINE_LABELS};
 pub struct Eligibility(BTreeMap<NodeId, Availability>);
 
 impl Eligibility {
+    /// Evaluates the constraints of `spec` for all nodes. If one does not parse, no node is eligible.
     pub fn new(intent: &Intent, spec: &AddressSpec) -> Eligibility {
         let parsed = spec.constraints.iter().map(|text| Constraint::parse(text));
         let Ok(constraints) = parsed.collect::<Result<Vec<_>, _>>() else {
             return Eligibility::default();
         };
+
         let uses_engines = spec.constraints.iter().any(|text| text.contains(ENGINE_LABELS));
-        let within = intent.nodes.iter().filter(|(id, node)| {
-            let describe = || EngineDescription::of(&intent.record(&ObjectKey::Node(**id)).annotations);
-            let engine = uses_engines.then(describe).flatten();
-            constraints.iter().all(|c| c.holds(**id, node, engine.as_ref(), false))
+        let matching = intent.nodes.iter().filter(|(id, node)| {
+            let engine = if uses_engines {
+                EngineDescription::of(&intent.record(&ObjectKey::Node(**id)).annotations)
+            } else {
+                None
+            };
+            constraints
+                .iter()
+                .all(|constraint| constraint.holds(**id, node, engine.as_ref(), false))
         });
-        Eligibility(within.map(|(id, node)| (*id, node.availability)).collect())
+        Eligibility(matching.map(|(id, node)| (*id, node.availability)).collect())
     }
 
-    /// `None` if the node does not meet the constraints.
-    pub(super) fn of(&self, node: NodeId) -> Option<Availability> {
+    /// Returns the availability of a node, or `None` if it does not meet the constraints.
+    pub(super) fn availability(&self, node: NodeId) -> Option<Availability> {
         self.0.get(&node).copied()
     }
 
@@ -41,7 +51,7 @@ impl Eligibility {
 
     /// Why a node may not take the address.
     pub fn obstacle(&self, node: NodeId) -> Option<&'static str> {
-        match self.of(node) {
+        match self.availability(node) {
             Some(Availability::Active) => None,
             Some(Availability::Pause) => Some("it is paused"),
             Some(Availability::Drain) => Some("it is drained"),

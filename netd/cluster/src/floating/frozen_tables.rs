@@ -1,4 +1,7 @@
-//! Compares the tables of a holder whose netd has stopped with those that it would have today.
+//! Decides whether the holder of a floating address still serves it after its netd has stopped.
+//!
+//! The holder's kernel keeps balancing connections with the tables that netd wrote last. They are *frozen*, and go
+//! stale as ports and tasks change. Another node, a standby, then takes the address.
 //!
 //! A stopped netd cannot be asked what it has written to its kernel. But all nodes derive their tables from the same
 //! intent and rows, so a standby's own view from the moment of the stop stands in for the holder's.
@@ -154,18 +157,18 @@ fn services_behind<'a>(address: IpAddr, holder: NodeId, view: View<'a>) -> BTree
     services
 }
 
-/// The usable backends of `services` whose state `counts`. A service without any has no entry.
+/// Returns the usable backends of `services` in an accepted state. A service without any has no entry.
 fn backends_of<'a>(
     services: &BTreeSet<&Name>,
     view: View<'a>,
-    counts: fn(EndpointState) -> bool,
+    accepts_state: fn(EndpointState) -> bool,
 ) -> BTreeMap<&'a Name, BTreeSet<Backend>> {
     let mut backends: BTreeMap<&Name, BTreeSet<Backend>> = BTreeMap::new();
     for endpoint in endpoints(view.intent, view.facts) {
         let Some(name) = &endpoint.row.service else {
             continue;
         };
-        if services.contains(name) && counts(endpoint.row.state) && is_usable(view.facts, endpoint) {
+        if services.contains(name) && accepts_state(endpoint.row.state) && is_usable(view.facts, endpoint) {
             backends.entry(name).or_default().insert(Backend::of(endpoint));
         }
     }
@@ -187,7 +190,12 @@ fn tunnel_still_works(holder: NodeId, peer: NodeId, frozen: View<'_>, current: V
     }
 
     let wireguard_peer = |view: View<'_>| {
-        let key = view.intent.fields.node(peer).wireguard.map(|it| it.public_key);
+        let key = view
+            .intent
+            .fields
+            .node(peer)
+            .wireguard
+            .map(|registration| registration.public_key);
         (key, view.intent.fields.encryption_port())
     };
     !frozen_phase.sends_encrypted() || wireguard_peer(frozen) == wireguard_peer(current)

@@ -1,15 +1,20 @@
-//! Floating addresses: which node holds each (docs/design/floating-addresses.md).
+//! Floating addresses: virtual IPs that one node holds at a time, and that another takes over when it fails
+//! (docs/design/floating-addresses.md).
 //!
 //! The log has only the addresses and their constraints. The nodes elect each holder among themselves, by gossip and
 //! on the address's link, so a takeover needs no manager.
+//!
+//! [`Election`] is one node's state machine for one address. At each tick the agent feeds it the packets from the
+//! link, and three inputs: [`Peers`] summarizes the other nodes, [`HandicapWatch`] finds this node's own defects, and
+//! [`StoppedHolderWatch`] judges a holder whose netd is down. `check` and `view` serve the API.
 
 mod check;
 mod election;
 mod eligibility;
 mod frozen_tables;
-mod handicaps;
 mod link_watch;
 mod peers;
+mod penalties;
 mod site;
 mod stopped_holder;
 #[cfg(test)]
@@ -21,7 +26,7 @@ pub use check::{add_command, remove_command};
 pub use election::{Election, ElectionAction, Heard, LocalLink, TICK};
 pub use eligibility::Eligibility;
 pub use frozen_tables::Outdated;
-pub use handicaps::{HandicapWatch, Handicaps};
 pub use peers::{Peers, rows};
+pub use penalties::{HandicapWatch, Handicaps};
 pub use stopped_holder::{OutdatedHolder, StandbyView, StoppedHolderWatch};
 pub use view::{describe_vacancy, holder, view, views};

@@ -1,4 +1,8 @@
-//! Condenses the log and gossip into what the election of one address needs.
+//! Summarizes the other nodes for the election of one floating address.
+//!
+//! Each node on the address's link gossips an [`AddressRow`] with its MAC, its state and a *term*, which grows with
+//! each takeover. The election sees only MACs on the link, so [`Peers`] sorts those by what is known of their nodes.
+//! A node *answers* if SWIM does not suspect it. A *confined* worker is one whose word is not trusted.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -13,8 +17,10 @@ use model::{
 use super::{eligibility::Eligibility, turn::Turn};
 use crate::{rows::Facts, view::node_row};
 
-/// Standbys that ask the link. This bounds the broadcasts of a large cluster.
-const SEEKERS: u32 = 3;
+/// The number of standbys that query the link for a missing holder. This bounds the broadcasts of a large cluster.
+const MAX_SEARCHING_STANDBYS: u32 = 3;
+/// Older releases never report penalties, so an empty list says nothing about them.
+const FIRST_RELEASE_WITH_PENALTIES: Release = Release(0, 4);
 
 /// The nodes on an address's link, dead ones too, in their order of succession.
 pub fn rows(facts: &Facts, address: IpAddr) -> Vec<(NodeId, &AddressRow)> {
@@ -24,10 +30,11 @@ pub fn rows(facts: &Facts, address: IpAddr) -> Vec<(NodeId, &AddressRow)> {
         _ => None,
     });
     let mut found: Vec<_> = found.collect();
+
     // Consecutive addresses begin at different nodes.
     let last_byte = match address {
-        IpAddr::V4(a) => a.octets()[3],
-        IpAddr::V6(a) => a.octets()[15],
+        IpAddr::V4(ip) => ip.octets()[3],
+        IpAddr::V6(ip) => ip.octets()[15],
     };
     let first = usize::from(last_byte) % found.len().max(1);
     found.rotate_left(first);
@@ -41,21 +48,21 @@ pub(super) fn has_address(row: &AddressRow) -> bool {
 /// The other nodes, as one node sees them.
 #[derive(Debug, Clone, Default)]
 pub struct Peers {
-    /// Of this node; `None` if it does not meet the constraints.
+    /// This node's own availability, or `None` if it does not meet the address's constraints.
     pub(super) availability: Option<Availability>,
     /// Most nodes of the cluster answer this one.
     pub(super) has_majority: bool,
     /// Another node on the link meets the constraints, dead or alive.
-    pub(super) has_company: bool,
+    pub(super) has_eligible_peer: bool,
     /// A node that answers holds the address, and keeps it.
     pub(super) is_held: bool,
     /// One of these holders is no confined worker, so its word needs no proof on the link.
     pub(super) trusts_holder: bool,
     /// A node that answers could take it.
     pub(super) has_standby: bool,
-    /// The handicaps of those of them that tell theirs.
+    /// The penalties of each standby whose release reports them.
     pub(super) standbys: BTreeSet<BTreeSet<AddressPenalty>>,
-    /// The number of such nodes before this one. Those with fewer handicaps come first.
+    /// The number of standbys ahead of this node. Those with fewer penalties come first.
     pub(super) rank: u32,
     /// Nodes that answer, and offer the address to a successor.
     pub(super) leaving: BTreeSet<Mac>,
@@ -76,16 +83,17 @@ pub struct Peers {
     /// Nodes that answer, and have the address by their rows.
     pub(super) holders: BTreeSet<Mac>,
     /// Nodes within the constraints have seen the address on their link. One confined worker's word is not enough.
-    pub(super) has_home: bool,
+    pub(super) is_link_known: bool,
     /// From this node's own row, which outlives a restart.
     pub(super) own_term: u64,
+    /// This node's own row says that it is on another link than the address.
     pub(super) was_elsewhere: bool,
     pub(super) highest_term: u64,
     pub(super) turn: Turn,
 }
 
 impl Peers {
-    /// `answering` has the members that SWIM does not suspect, with `me`.
+    /// Summarizes the peers of `me`. `answering` has the members that SWIM does not suspect, including `me`.
     pub fn new(
         me: NodeId,
         address: IpAddr,
@@ -96,66 +104,69 @@ impl Peers {
     ) -> Peers {
         let present = intent.nodes.keys().filter(|id| answering.contains(id));
         // Nodes that have long been dead say nothing about this one.
-        let missing = intent.nodes.iter().filter(|(id, n)| !n.down && !answering.contains(id));
+        let missing = intent
+            .nodes
+            .iter()
+            .filter(|(id, node)| !node.down && !answering.contains(id));
         let mut peers = Peers {
-            availability: eligibility.of(me),
+            availability: eligibility.availability(me),
             has_majority: present.count() > missing.count(),
             turn: Turn::of(address, intent.fields.cluster.addresses.keys().copied()),
             ..Peers::default()
         };
+
         let all = rows(facts, address);
         let own = all.iter().find(|(id, _)| *id == me).map(|(_, row)| *row);
         let own_obstacle = own.and_then(|row| row.obstacle.as_deref());
         peers.own_term = own.map_or(0, |row| row.term);
         peers.was_elsewhere = v0_4::is_on_another_link(own_obstacle);
-        let own_handicaps = v0_4::decode_penalties(own_obstacle).len();
+        let own_penalty_count = v0_4::decode_penalties(own_obstacle).len();
         let holding = all.iter().filter(|(_, row)| has_address(row));
         let last_takeover = holding.map(|(_, row)| row.term).max().unwrap_or(0);
-        let (mut precedes, mut at_home) = (true, 0);
+
+        let mut precedes_me = true;
+        let mut nodes_on_link = 0;
         for (id, row) in all {
             peers.highest_term = peers.highest_term.max(row.term);
             if id == me {
-                precedes = false;
+                precedes_me = false;
                 continue;
             }
-            let is_allowed = eligibility.of(id).is_some();
-            peers.has_company |= is_allowed;
+
+            let is_allowed = eligibility.availability(id).is_some();
+            peers.has_eligible_peer |= is_allowed;
             if is_allowed && row.term > 0 {
-                at_home += 1;
-                peers.has_home |= at_home > 1 || !intent.is_confined(id);
+                nodes_on_link += 1;
+                peers.is_link_known |= nodes_on_link > 1 || !intent.is_confined(id);
             }
-            let has_it = has_address(row);
-            if has_it && row.term < peers.own_term {
-                peers.displaced.insert(row.mac);
-            }
-            if has_it && !answering.contains(&id) && facts.health.get(&id) == Some(&NodeHealth::DaemonDown) {
-                peers.stopped_holders.insert(row.mac);
-                peers.superseded.extend((row.term < last_takeover).then_some(row.mac));
-            }
-            peers
-                .holders
-                .extend((has_it && answering.contains(&id)).then_some(row.mac));
-            if facts.health.get(&id) != Some(&NodeHealth::Down) {
+
+            let is_answering = answering.contains(&id);
+            let health = facts.health.get(&id).copied();
+            if health != Some(NodeHealth::Down) {
                 peers.living.insert(row.mac);
-            } else if has_it {
-                peers.dead_holders.insert(row.mac);
             }
+            if has_address(row) {
+                peers.classify_holder(row, is_answering, health, last_takeover);
+            }
+            if !is_answering {
+                peers.unheard.insert(row.mac);
+                continue;
+            }
+
             match row.state {
-                _ if !answering.contains(&id) => _ = peers.unheard.insert(row.mac),
                 AddressState::Holding => {
                     peers.is_held |= is_allowed;
-                    peers.successors.extend((row.term > peers.own_term).then_some(row.mac));
                     peers.trusts_holder |= is_allowed && !intent.is_confined(id);
-                }
-                AddressState::Leaving => _ = peers.leaving.insert(row.mac),
-                AddressState::Standby if eligibility.may_take(id) => {
-                    peers.has_standby = true;
-                    let handicaps = v0_4::decode_penalties(row.obstacle.as_deref());
-                    peers.rank +=
-                        u32::from(handicaps.len() < own_handicaps || (handicaps.len() == own_handicaps && precedes));
-                    if node_row(facts, id).and_then(|row| Release::read(&row.version)) >= Some(Release(0, 4)) {
-                        peers.standbys.insert(handicaps);
+                    if row.term > peers.own_term {
+                        peers.successors.insert(row.mac);
                     }
+                }
+                AddressState::Leaving => {
+                    peers.leaving.insert(row.mac);
+                }
+                AddressState::Standby if eligibility.may_take(id) => {
+                    let release = node_row(facts, id).and_then(|row| Release::read(&row.version));
+                    peers.add_standby(row, release, own_penalty_count, precedes_me);
                 }
                 AddressState::Standby | AddressState::Unable => {}
             }
@@ -163,8 +174,45 @@ impl Peers {
         peers
     }
 
+    /// Records a peer whose row says that it has the address. `last_takeover` is the highest term of all such rows.
+    fn classify_holder(
+        &mut self,
+        row: &AddressRow,
+        is_answering: bool,
+        health: Option<NodeHealth>,
+        last_takeover: u64,
+    ) {
+        if row.term < self.own_term {
+            self.displaced.insert(row.mac);
+        }
+        if health == Some(NodeHealth::Down) {
+            self.dead_holders.insert(row.mac);
+        }
+
+        if is_answering {
+            self.holders.insert(row.mac);
+        } else if health == Some(NodeHealth::DaemonDown) {
+            self.stopped_holders.insert(row.mac);
+            if row.term < last_takeover {
+                self.superseded.insert(row.mac);
+            }
+        }
+    }
+
+    /// Records a peer that could take the address. `precedes_me`, from the order of succession, breaks ties.
+    fn add_standby(&mut self, row: &AddressRow, release: Option<Release>, own_penalty_count: usize, precedes_me: bool) {
+        self.has_standby = true;
+        let penalties = v0_4::decode_penalties(row.obstacle.as_deref());
+        if penalties.len() < own_penalty_count || (penalties.len() == own_penalty_count && precedes_me) {
+            self.rank += 1;
+        }
+        if release >= Some(FIRST_RELEASE_WITH_PENALTIES) {
+            self.standbys.insert(penalties);
+        }
+    }
+
     /// Whether this node may take the address, and is among the first standbys.
     pub fn is_next_in_line(&self) -> bool {
-        self.availability == Some(Availability::Active) && self.rank < SEEKERS
+        self.availability == Some(Availability::Active) && self.rank < MAX_SEARCHING_STANDBYS
     }
 }

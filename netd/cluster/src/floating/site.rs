@@ -1,4 +1,7 @@
-//! Tells the address's link from another that has the same private subnet: only there does its holder answer.
+//! Detects that this node is on another link than a floating address, although the subnet matches.
+//!
+//! Two sites may use the same private subnet. A node that has never heard the address's holder on its link
+//! therefore queries for it. If gossip shows a living holder and no answer comes, the node must not take the address.
 
 use std::time::Duration;
 
@@ -6,11 +9,11 @@ use model::reasons::v0_4::ON_ANOTHER_LINK;
 
 use super::peers::Peers;
 
-/// Unanswered queries that prove another link, and their interval.
-const QUERIES: u32 = 6;
-const INTERVAL: Duration = Duration::from_millis(300);
+/// More unanswered queries than this prove that the node is on another link.
+const MAX_UNANSWERED_QUERIES: u32 = 6;
+const QUERY_INTERVAL: Duration = Duration::from_millis(300);
 /// Interval of later queries, in case the link was only broken.
-const RECHECK: Duration = Duration::from_secs(2);
+const RECHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
 pub(super) struct SiteCheck {
@@ -20,24 +23,39 @@ pub(super) struct SiteCheck {
 }
 
 impl SiteCheck {
-    /// Returns whether to query the address. `is_home`: this node has held it, or heard its holder.
-    pub(super) fn poll(&mut self, now: Duration, is_home: bool, peers: &Peers) -> bool {
-        let unanswered = self
-            .unanswered
-            .get_or_insert(if peers.was_elsewhere { QUERIES + 1 } else { 0 });
-        if is_home || !peers.has_home {
+    /// Returns whether to send a query now. `is_on_link` says that this node has held the address or heard its holder.
+    pub(super) fn poll(&mut self, now: Duration, is_on_link: bool, peers: &Peers) -> bool {
+        // A result from before a restart stands until the holder answers.
+        let initial_count = if peers.was_elsewhere {
+            MAX_UNANSWERED_QUERIES + 1
+        } else {
+            0
+        };
+        let unanswered = self.unanswered.get_or_insert(initial_count);
+        if is_on_link || !peers.is_link_known {
             *unanswered = 0;
             return false;
         }
         if peers.holders.is_empty() || now < self.next_query {
             return false;
         }
+
         *unanswered = unanswered.saturating_add(1);
-        self.next_query = now + if *unanswered > QUERIES { RECHECK } else { INTERVAL };
+        let interval = if self.is_on_another_link() {
+            RECHECK_INTERVAL
+        } else {
+            QUERY_INTERVAL
+        };
+        self.next_query = now + interval;
         true
     }
 
+    fn is_on_another_link(&self) -> bool {
+        self.unanswered.is_some_and(|count| count > MAX_UNANSWERED_QUERIES)
+    }
+
+    /// Returns the reason for the user if this node is on another link.
     pub(super) fn fault(&self) -> Option<String> {
-        (self.unanswered > Some(QUERIES)).then(|| ON_ANOTHER_LINK.to_owned())
+        self.is_on_another_link().then(|| ON_ANOTHER_LINK.to_owned())
     }
 }

@@ -1,8 +1,8 @@
-//! A standby's watch over a holder whose netd is stopped or locked.
+//! Decides when a standby takes a floating address from a holder whose netd is stopped or locked.
 //!
-//! The holder's kernel keeps serving the address, and a move would break its connections. So the standbys leave it alone
-//! until they have evidence that its clients fail: a change that [its tables](super::frozen_tables) lack, or connections
-//! of their own that get no answer.
+//! The holder's kernel keeps serving the address, and a move would break its connections. So the standbys leave it
+//! alone until they have evidence that its clients fail: a change that [its tables](super::frozen_tables) lack, or
+//! connections of their own that get no answer.
 
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc, time::Duration};
 
@@ -10,27 +10,27 @@ use model::{Intent, Mac, NodeId, api::NodeHealth, reasons::v0_4};
 
 use super::{
     frozen_tables::{self, Outdated, View},
-    handicaps::Handicaps,
     peers::rows,
+    penalties::Handicaps,
     view::holder,
 };
 use crate::rows::Facts;
 
 /// A netd that returns within this time has merely restarted, and brings its tables up to date by itself.
-const RESTART: Duration = Duration::from_secs(5);
+const RESTART_GRACE: Duration = Duration::from_secs(5);
 /// Interval of the comparisons, which read every endpoint of the cluster, and of the probes.
-const INTERVAL: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A port counts as dead once so many more probes have failed than succeeded. Some succeed through a broken tunnel, if
 /// the holder has a task of its own.
 const FAILED_PROBES: u32 = 3;
 
-/// The inputs of [`StoppedHolderWatch::follow`].
+/// The inputs of [`StoppedHolderWatch`] at one tick.
 pub struct StandbyView<'a> {
     pub intent: &'a Arc<Intent>,
     pub facts: &'a Arc<Facts>,
     /// The members that SWIM does not suspect, with this node.
     pub answering: &'a BTreeSet<NodeId>,
-    /// This node's own.
+    /// The ways in which this node itself would serve the address only in part.
     pub handicaps: &'a Handicaps,
 }
 
@@ -49,6 +49,7 @@ pub struct StoppedHolderWatch {
     stop: Option<Stop>,
 }
 
+/// The evidence collected since the holder's netd stopped.
 #[derive(Debug)]
 struct Stop {
     holder: NodeId,
@@ -62,7 +63,7 @@ struct Stop {
 }
 
 impl StoppedHolderWatch {
-    /// Call this at every tick of the election.
+    /// Returns the holder if this node should displace it. Call this at every tick of the election.
     pub fn follow(&mut self, now: Duration, address: IpAddr, view: &StandbyView<'_>) -> Option<OutdatedHolder> {
         let Some(holder) = holder(view.facts, address).filter(|id| !view.answering.contains(id)) else {
             self.frozen = Some((view.intent.clone(), view.facts.clone()));
@@ -80,7 +81,7 @@ impl StoppedHolderWatch {
         self.stop.take_if(|stop| stop.holder != holder);
         let stop = self.stop.get_or_insert_with(|| Stop::new(holder, now));
         if now >= stop.next_check {
-            stop.next_check = now + INTERVAL;
+            stop.next_check = now + CHECK_INTERVAL;
             let frozen = View {
                 intent: frozen_intent,
                 facts: frozen_facts,
@@ -95,11 +96,8 @@ impl StoppedHolderWatch {
 
         // A node with a fault of its own may misjudge the holder, and would not serve better.
         let (_, row) = rows(view.facts, address).into_iter().find(|(id, _)| *id == holder)?;
-        if !view
-            .handicaps
-            .all
-            .is_subset(&v0_4::decode_penalties(row.obstacle.as_deref()))
-        {
+        let holder_penalties = v0_4::decode_penalties(row.obstacle.as_deref());
+        if !view.handicaps.all.is_subset(&holder_penalties) {
             return None;
         }
 
@@ -115,7 +113,7 @@ impl StoppedHolderWatch {
         std::mem::take(&mut stop.is_probe_due).then_some(stop.probed_port)
     }
 
-    /// A refusal counts as an answer: a service may well refuse one family of addresses.
+    /// Records the result of a probe. A refusal counts as an answer: a service may well refuse one address family.
     pub fn handle_probed(&mut self, port: u16, is_answered: bool) {
         if let Some(stop) = self.stop.as_mut().filter(|stop| stop.probed_port == port) {
             stop.failures = if is_answered {
@@ -132,7 +130,7 @@ impl Stop {
     fn new(holder: NodeId, now: Duration) -> Stop {
         Stop {
             holder,
-            next_check: now + RESTART,
+            next_check: now + RESTART_GRACE,
             outdated: None,
             probed_port: 0,
             is_port_done: true,
@@ -141,7 +139,7 @@ impl Stop {
         }
     }
 
-    /// The ports take turns.
+    /// Schedules a probe, and moves on to the next of `ports` once the current one has proved to work.
     fn choose_port(&mut self, ports: &BTreeSet<u16>) {
         if self.is_port_done || !ports.contains(&self.probed_port) {
             let next = ports.iter().find(|port| **port > self.probed_port).or(ports.first());

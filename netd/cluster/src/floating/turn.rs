@@ -6,7 +6,9 @@ use std::{net::IpAddr, time::Duration};
 /// An address's place among the floating addresses of its family.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Turn {
+    /// The number of addresses that sort before this one.
     position: u32,
+    /// The number of addresses apart from this one.
     others: u32,
 }
 
@@ -20,16 +22,17 @@ impl Turn {
         turn
     }
 
-    /// This address's next time, if the addresses take turns that are `gap` apart.
-    pub(super) fn next_in_row(self, now: Duration, gap: Duration) -> Duration {
+    /// Returns when this address may send next, if the addresses send in rotation, `gap` apart.
+    pub(super) fn next_in_rotation(self, now: Duration, gap: Duration) -> Duration {
         self.next_within(now, gap * (self.others + 1))
     }
 
-    /// This address's next time, if each address has one in every `period`.
+    /// Returns when this address may send next, if each address sends once in every `period`, evenly spread.
     pub(super) fn next_within(self, now: Duration, period: Duration) -> Duration {
         if self.others == 0 {
             return now + period;
         }
+
         let offset = period * self.position / (self.others + 1);
         let since_last = (now + period - offset).as_nanos() % period.as_nanos();
         now + period - Duration::from_nanos(since_last as u64)

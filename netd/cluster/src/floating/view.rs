@@ -1,10 +1,13 @@
-//! Floating addresses as users see them.
+//! Describes floating addresses for the API: which node holds each, and why the others do not.
+//!
+//! The addresses come from the desired state (`intent`), and each node's part in the election from gossip (`facts`).
 
 use std::net::IpAddr;
 
 use model::{
     Intent, NodeId,
     api::{AddressNode, AddressState, AddressView, NodeHealth},
+    floating::AddressRow,
     reasons::Problem,
 };
 
@@ -14,39 +17,35 @@ use super::{
 };
 use crate::{rows::Facts, view::forwards};
 
-/// Nodes that a problem names.
+/// Maximum nodes named in the message about an address without a holder.
 const MAX_NAMED: usize = 3;
 
-/// The holder that a node with these facts accepts.
+/// Returns the holder of an address: of the living nodes that claim it, the one that took it last.
 pub fn holder(facts: &Facts, address: IpAddr) -> Option<NodeId> {
     let mut all = rows(facts, address);
     all.retain(|(id, row)| forwards(facts, *id) && has_address(row));
     all.iter().max_by_key(|(_, row)| row.term).map(|(id, _)| *id)
 }
 
+/// Describes all floating addresses of the cluster.
 pub fn views(intent: &Intent, facts: &Facts) -> Vec<AddressView> {
     let all = intent.fields.cluster.addresses.keys();
     all.filter_map(|address| view(intent, facts, *address)).collect()
 }
 
-/// `None` if the cluster has no such address.
+/// Describes one address. Returns `None` if the cluster has no such address.
 pub fn view(intent: &Intent, facts: &Facts, address: IpAddr) -> Option<AddressView> {
     let spec = intent.fields.cluster.addresses.get(&address)?;
     let eligibility = Eligibility::new(intent, spec);
     let holder = holder(facts, address);
+
     let nodes = rows(facts, address).into_iter().filter_map(|(id, row)| {
-        let excluded = match facts.health.get(&id) {
-            Some(NodeHealth::Down) => Some("it is down"),
-            Some(NodeHealth::DaemonDown) if has_address(row) && holder != Some(id) => {
-                Some("its netd is down, and it lost the address when it could no longer serve it")
-            }
-            Some(NodeHealth::DaemonDown) => Some("its netd is down"),
-            _ => eligibility.obstacle(id),
-        };
+        let excluded =
+            describe_bad_health(facts.health.get(&id), row, holder == Some(id)).or_else(|| eligibility.obstacle(id));
         let state = match excluded {
             Some(_) if holder != Some(id) => AddressState::Unable,
             // Its row follows new constraints a moment later.
-            Some(_) if eligibility.of(id).is_none() => AddressState::Leaving,
+            Some(_) if eligibility.availability(id).is_none() => AddressState::Leaving,
             _ => row.state,
         };
         Some(AddressNode {
@@ -57,6 +56,7 @@ pub fn view(intent: &Intent, facts: &Facts, address: IpAddr) -> Option<AddressVi
             why: excluded.map(str::to_owned).or_else(|| row.obstacle.clone()),
         })
     });
+
     let (mut holders, others): (Vec<_>, Vec<_>) = nodes.partition(|node| Some(node.id) == holder);
     Some(AddressView {
         address,
@@ -69,11 +69,29 @@ pub fn view(intent: &Intent, facts: &Facts, address: IpAddr) -> Option<AddressVi
     })
 }
 
+/// Returns why a node in this health cannot take the address, or `None` if it can.
+fn describe_bad_health(health: Option<&NodeHealth>, row: &AddressRow, is_holder: bool) -> Option<&'static str> {
+    match health? {
+        NodeHealth::Down => Some("it is down"),
+        NodeHealth::DaemonDown if has_address(row) && !is_holder => {
+            Some("its netd is down, and it lost the address when it could no longer serve it")
+        }
+        NodeHealth::DaemonDown => Some("its netd is down"),
+        NodeHealth::Ready | NodeHealth::Unknown => None,
+    }
+}
+
 /// Explains why none of `nodes` holds the address.
 pub fn describe_vacancy(address: IpAddr, nodes: &[AddressNode]) -> Problem {
     let mut nodes = Vec::from_iter(nodes);
     nodes.sort_by_key(|node| node.state != AddressState::Standby);
-    let describe = |n: &&AddressNode| format!("{}: {}", n.hostname, n.why.as_deref().unwrap_or("it asks the link"));
+    let describe = |node: &&AddressNode| {
+        format!(
+            "{}: {}",
+            node.hostname,
+            node.why.as_deref().unwrap_or("it asks the link")
+        )
+    };
     let mut reasons = Vec::from_iter(nodes.iter().take(MAX_NAMED).map(describe));
     if reasons.is_empty() {
         reasons.push("no node is on its link".to_owned());

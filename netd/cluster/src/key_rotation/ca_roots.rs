@@ -1,9 +1,12 @@
-//! The phases of a CA rotation.
+//! The root certificates of the cluster's CA, and the phases of replacing one.
+//!
+//! All nodes first learn to trust the new root, then renew their certificates with it, and only then is the old
+//! root distrusted. The parent module decides when each phase ends.
 
 use serde::{Deserialize, Serialize};
 
 /// Number of former roots kept. Their certificates can still be renewed, and they cross-sign their successors.
-const FORMER: usize = 4;
+const MAX_FORMER_ROOTS: usize = 4;
 
 /// A root of the CA: a real certificate in netd, a number in the simulator.
 pub trait RootCertificate {
@@ -11,6 +14,7 @@ pub trait RootCertificate {
     fn cert(&self) -> &str;
     /// The name under which nodes report it.
     fn fingerprint(&self) -> String;
+    /// Discards the private key.
     fn without_key(self) -> Self;
 }
 
@@ -38,7 +42,7 @@ pub struct CaChange<R> {
 pub struct CaRoots<R> {
     /// The signing root.
     root: R,
-    /// Under way.
+    /// The rotation in progress, if any.
     pub change: Option<CaChange<R>>,
     /// How many roots there have been.
     number: u32,
@@ -68,7 +72,7 @@ impl<R: RootCertificate> CaRoots<R> {
 
     /// Roots that are trusted, the one that signs first.
     pub fn trusted(&self) -> Vec<&R> {
-        let other = self.change.iter().map(|c| &c.other);
+        let other = self.change.iter().map(|change| &change.other);
         std::iter::once(&self.root).chain(other).collect()
     }
 
@@ -78,10 +82,10 @@ impl<R: RootCertificate> CaRoots<R> {
         trusted.chain(self.former.iter().map(String::as_str))
     }
 
-    /// The target root of a rotation.
+    /// Returns the root that signs once any rotation in progress has ended.
     pub fn coming(&self) -> &R {
         match &self.change {
-            Some(c) if c.phase == CaPhase::Trust => &c.other,
+            Some(change) if change.phase == CaPhase::Trust => &change.other,
             _ => &self.root,
         }
     }
@@ -96,16 +100,18 @@ impl<R: RootCertificate> CaRoots<R> {
         self.number + 1
     }
 
-    /// Starts a rotation to `new`. `cross` is its certificate signed by the current root, if that root's key is available.
+    /// Starts a rotation to `new`. `cross` is its certificate signed by the current root, if that key is available.
+    ///
     /// Returns false, and changes nothing, if a rotation is in progress or `new` signs already.
     #[must_use]
     pub fn rotate_to(&mut self, new: R, cross: Option<String>, now_ms: u64) -> bool {
         if self.change.is_some() || new.cert() == self.root.cert() {
             return false;
         }
+
         if let Some(cross) = cross {
             self.crosses.insert(0, cross);
-            self.crosses.truncate(FORMER);
+            self.crosses.truncate(MAX_FORMER_ROOTS);
         }
         self.number += 1;
         self.change = Some(CaChange {
@@ -117,9 +123,9 @@ impl<R: RootCertificate> CaRoots<R> {
     }
 
     /// Starts signing with the new root and discards the old key. All nodes must trust the new root by now.
-    pub(super) fn renew(&mut self, now_ms: u64) {
-        if let Some(c) = self.change.take() {
-            let old = std::mem::replace(&mut self.root, c.other).without_key();
+    pub(super) fn begin_renewal(&mut self, now_ms: u64) {
+        if let Some(change) = self.change.take() {
+            let old = std::mem::replace(&mut self.root, change.other).without_key();
             self.change = Some(CaChange {
                 phase: CaPhase::Renew,
                 other: old,
@@ -130,9 +136,9 @@ impl<R: RootCertificate> CaRoots<R> {
 
     /// Stops trusting the old root, once all nodes have renewed.
     pub(super) fn finish(&mut self) {
-        if let Some(c) = self.change.take() {
-            self.former.insert(0, c.other.cert().to_owned());
-            self.former.truncate(FORMER);
+        if let Some(change) = self.change.take() {
+            self.former.insert(0, change.other.cert().to_owned());
+            self.former.truncate(MAX_FORMER_ROOTS);
         }
     }
 }

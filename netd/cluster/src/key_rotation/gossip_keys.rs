@@ -1,4 +1,7 @@
-//! The phases of a rotation of the gossip keys. The log stores them as JSON, so the field names must stay.
+//! The symmetric keys that encrypt gossip, and the phases of replacing one.
+//!
+//! A new key is first distributed for decryption only, and encrypts once all nodes have it. Keys rotate
+//! periodically, and after a node's removal, since that node still knows them.
 
 use serde::{Deserialize, Serialize};
 
@@ -16,17 +19,18 @@ pub enum GossipPhase {
     Send,
 }
 
+/// The keys and the state of their rotation. The Raft log stores this as JSON, so the field names must stay.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GossipKeys {
     /// The first key encrypts.
     keys: Vec<GossipKey>,
-    /// Highest number given out.
+    /// The id of the newest key.
     last: u32,
     /// The phase of the rotation in progress.
     pub phase: Option<GossipPhase>,
     /// Start of the phase, in ms of log time.
     pub since_ms: u64,
-    /// When the newest key was made, log time, ms.
+    /// When the newest key was created, in ms of log time.
     pub made_ms: u64,
     /// Index of the last node removal before the newest key was created. Nodes removed up to then do not know it.
     pub after: u64,
@@ -58,19 +62,23 @@ impl GossipKeys {
     }
 
     /// Adds a new key for decryption. `removed_at` is the index of the last node removal.
-    pub(super) fn receive(&mut self, removed_at: u64, now_ms: u64, secret: [u8; 32]) {
+    pub(super) fn add_key(&mut self, removed_at: u64, now_ms: u64, secret: [u8; 32]) {
         self.last += 1;
         let key = GossipKey { id: self.last, secret };
+        // Behind the encrypting key, so that the oldest one is dropped if the list is full.
         self.keys.insert(1.min(self.keys.len()), key);
         self.keys.truncate(MAX_KEYS);
+
         self.phase = Some(GossipPhase::Receive);
         self.purge |= removed_at > self.after;
-        (self.since_ms, self.made_ms, self.after) = (now_ms, now_ms, removed_at);
+        self.since_ms = now_ms;
+        self.made_ms = now_ms;
+        self.after = removed_at;
     }
 
     /// Starts encrypting with the new key, once all nodes have it.
-    pub(super) fn send(&mut self, now_ms: u64) {
-        self.keys.sort_by_key(|k| std::cmp::Reverse(k.id));
+    pub(super) fn activate_newest(&mut self, now_ms: u64) {
+        self.keys.sort_by_key(|key| std::cmp::Reverse(key.id));
         self.phase = Some(GossipPhase::Send);
         self.since_ms = now_ms;
     }

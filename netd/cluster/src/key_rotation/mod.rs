@@ -1,7 +1,7 @@
 //! Decides when the leader takes the next step in a rotation of the CA or of the gossip keys.
 //!
-//! All nodes first learn to accept the new key, then use it, and only then drop the old one. The phase is in the log, so
-//! any later leader continues the rotation.
+//! All nodes first learn to accept the new key, then use it, and only then drop the old one. The phase is in the
+//! Raft log, so any later leader continues the rotation.
 
 mod ca_roots;
 mod gossip_keys;
@@ -24,7 +24,7 @@ pub const GOSSIP_SECRET: &str = "gossip";
 
 /// Longest wait for unresponsive nodes in each phase of a CA rotation. They can exchange their old certificate later.
 pub const CA_DEADLINE: Duration = Duration::from_secs(3600);
-/// The same for gossip keys. A node that lacks the new one gets it with its next stream.
+/// The same for gossip keys. A node that lacks the new one gets it when it next connects to a manager.
 pub const GOSSIP_DEADLINE: Duration = Duration::from_secs(30);
 
 /// The roots, certificate and gossip keys that a node reports holding.
@@ -56,13 +56,13 @@ pub fn key_holders(
     health: &BTreeMap<NodeId, NodeHealth>,
     report: impl Fn(NodeId) -> Option<Holding>,
 ) -> BTreeMap<NodeId, KeyHolder> {
-    let holders = intent.nodes.iter().map(|(id, n)| {
+    let holders = intent.nodes.iter().map(|(id, node)| {
         let health = match health.get(id) {
             _ if *id == me => NodeHealth::Ready,
             // A node may be marked down only for placement.
             Some(NodeHealth::Ready) => NodeHealth::Ready,
-            _ if n.down => NodeHealth::Down,
-            Some(h) => *h,
+            _ if node.down => NodeHealth::Down,
+            Some(health) => *health,
             None => NodeHealth::Unknown,
         };
 
@@ -100,10 +100,10 @@ impl RotationStep {
         entropy: [u8; 32],
     ) {
         match self {
-            RotationStep::CaRenew => ca.renew(now_ms),
+            RotationStep::CaRenew => ca.begin_renewal(now_ms),
             RotationStep::CaFinish => ca.finish(),
-            RotationStep::GossipReceive => gossip.receive(removed_at, now_ms, entropy),
-            RotationStep::GossipSend => gossip.send(now_ms),
+            RotationStep::GossipReceive => gossip.add_key(removed_at, now_ms, entropy),
+            RotationStep::GossipSend => gossip.activate_newest(now_ms),
             RotationStep::GossipFinish => gossip.finish(),
             RotationStep::PublishTrust => {}
         }
@@ -141,11 +141,13 @@ impl<R: RootCertificate> KeyRotation<'_, R> {
         nodes: &BTreeMap<NodeId, KeyHolder>,
     ) -> Option<RotationStep> {
         let Some(phase) = self.gossip.phase else {
-            let due = removed_at > self.gossip.after || passed(now_ms, self.gossip.made_ms, period);
+            // A node that was removed after the newest key was made still knows that key.
+            let due = removed_at > self.gossip.after || has_elapsed(now_ms, self.gossip.made_ms, period);
             return due.then_some(RotationStep::GossipReceive);
         };
+
         let ready = self.gossip_waits(nodes).is_empty()
-            || passed(now_ms, self.gossip.since_ms, GOSSIP_DEADLINE)
+            || has_elapsed(now_ms, self.gossip.since_ms, GOSSIP_DEADLINE)
             || fault_injection::on(Mutant::SwitchKeyEarly);
         ready.then_some(match phase {
             GossipPhase::Receive => RotationStep::GossipSend,
@@ -156,7 +158,7 @@ impl<R: RootCertificate> KeyRotation<'_, R> {
     fn ca_step(&self, now_ms: u64, nodes: &BTreeMap<NodeId, KeyHolder>) -> Option<RotationStep> {
         let change = self.ca.change.as_ref()?;
         let ready = self.ca_waits(nodes).is_empty()
-            || passed(now_ms, change.since_ms, CA_DEADLINE)
+            || has_elapsed(now_ms, change.since_ms, CA_DEADLINE)
             || fault_injection::on(Mutant::SwitchRootEarly);
         ready.then_some(match change.phase {
             CaPhase::Trust => RotationStep::CaRenew,
@@ -174,38 +176,46 @@ impl<R: RootCertificate> KeyRotation<'_, R> {
             return Vec::new();
         };
         let wanted = self.ca.coming().fingerprint();
-        let done = |h: &Holding| match change.phase {
-            CaPhase::Trust => h.roots.contains(&wanted),
-            CaPhase::Renew => h.issuer == wanted,
-        };
         // Wait for a dead daemon on a live host, since it will restart soon.
-        let waits = |s: &KeyHolder| s.health != NodeHealth::Down && !s.holds.as_ref().is_some_and(done);
-        nodes.iter().filter(|(_, s)| waits(s)).map(|(id, _)| *id).collect()
+        let living = nodes.iter().filter(|(_, node)| node.health != NodeHealth::Down);
+        let lagging = living.filter(|(_, node)| match (&node.holds, change.phase) {
+            (None, _) => true,
+            (Some(report), CaPhase::Trust) => !report.roots.contains(&wanted),
+            (Some(report), CaPhase::Renew) => report.issuer != wanted,
+        });
+        lagging.map(|(id, _)| *id).collect()
     }
 
     /// Nodes that a change of the gossip keys waits for.
     pub fn gossip_waits(&self, nodes: &BTreeMap<NodeId, KeyHolder>) -> Vec<NodeId> {
         let newest = self.gossip.newest();
-        let done = |h: &Holding| match self.gossip.phase {
-            Some(GossipPhase::Receive) => h.gossip.contains(&newest),
-            Some(GossipPhase::Send) => h.gossip.first() == Some(&newest),
-            None => true,
-        };
-        let living = |h| matches!(h, NodeHealth::Ready | NodeHealth::Unknown);
-        let waits = |s: &KeyHolder| living(s.health) && !s.holds.as_ref().is_some_and(done);
-        nodes.iter().filter(|(_, s)| waits(s)).map(|(id, _)| *id).collect()
+        let living = nodes
+            .iter()
+            .filter(|(_, node)| matches!(node.health, NodeHealth::Ready | NodeHealth::Unknown));
+        let lagging = living.filter(|(_, node)| match (&node.holds, self.gossip.phase) {
+            (None, _) => true,
+            (Some(report), Some(GossipPhase::Receive)) => !report.gossip.contains(&newest),
+            (Some(report), Some(GossipPhase::Send)) => report.gossip.first() != Some(&newest),
+            (Some(_), None) => false,
+        });
+        lagging.map(|(id, _)| *id).collect()
     }
 
     /// The public part, which all nodes receive.
     pub fn trust(&self) -> Trust {
         Trust {
-            roots: self.ca.trusted().into_iter().map(|r| r.cert().to_owned()).collect(),
+            roots: self
+                .ca
+                .trusted()
+                .into_iter()
+                .map(|root| root.cert().to_owned())
+                .collect(),
             issuer: self.ca.root().fingerprint(),
-            gossip: self.gossip.keys().iter().map(|k| k.id).collect(),
+            gossip: self.gossip.keys().iter().map(|key| key.id).collect(),
         }
     }
 }
 
-fn passed(now_ms: u64, since_ms: u64, limit: Duration) -> bool {
+fn has_elapsed(now_ms: u64, since_ms: u64, limit: Duration) -> bool {
     u128::from(now_ms.saturating_sub(since_ms)) >= limit.as_millis()
 }

@@ -1,5 +1,8 @@
-//! Decides when the leader moves slots off a node: it is dead beyond its grace, it is unfit or has no runner, or a
-//! task cannot start or has used up its restarts there.
+//! Decides when the leader moves slots, the replicas of services, off a node.
+//!
+//! A whole node is marked down once it has been dead or unfit for a grace period, or if it has no runner to start
+//! tasks. Single slots move if their task cannot start there, or has used up its restarts. The inputs are gossip's
+//! health, the leader's [verdicts](crate::verdict) from probing, and the nodes' own reports.
 
 pub(crate) mod outages;
 mod stranded;
@@ -14,7 +17,7 @@ use std::{
 use model::{
     Intent, Name, NodeId,
     api::NodeHealth,
-    intent::{Availability, Node, SlotSet},
+    intent::{Availability, SlotSet},
     verdict::{Condition, Fault, Verdict},
 };
 
@@ -44,6 +47,46 @@ pub struct HealthView<'a> {
     pub reported: &'a BTreeSet<NodeId>,
     /// Nodes that report no runner.
     pub idle: &'a BTreeSet<NodeId>,
+}
+
+impl HealthView<'_> {
+    /// Whether the `doubted` nodes are no more than the healthy ones. If most nodes seem unfit, the fault is more
+    /// likely the leader's or the network's, and a move would only harm.
+    fn are_doubts_credible(&self, intent: &Intent, doubted: &BTreeSet<NodeId>) -> bool {
+        let healthy = intent.nodes.iter().filter(|(id, node)| {
+            let has_fault = self.verdicts.get(id).is_some_and(|verdict| verdict.fault.is_some());
+            let is_down = node.down || self.health.get(id) == Some(&NodeHealth::Down);
+            !is_down && !has_fault && !doubted.contains(id)
+        });
+        doubted.len() <= healthy.count()
+    }
+
+    /// Returns the health by which placement treats `node`.
+    fn effective_health(&self, node: NodeId, doubted: &BTreeSet<NodeId>, are_doubts_credible: bool) -> NodeHealth {
+        let health = if node == self.leader {
+            NodeHealth::Ready
+        } else {
+            self.health.get(&node).copied().unwrap_or(NodeHealth::Unknown)
+        };
+
+        if !doubted.contains(&node) {
+            health
+        } else if are_doubts_credible {
+            NodeHealth::Down
+        } else if health == NodeHealth::Down {
+            // Only the doubt says that it is down, so it gets the grace of a stopped daemon.
+            NodeHealth::DaemonDown
+        } else {
+            health
+        }
+    }
+
+    /// Whether the tunnel of `node` reaches no peer, while it can still run tasks.
+    fn is_only_isolated(&self, node: NodeId) -> bool {
+        self.verdicts
+            .get(&node)
+            .is_some_and(|verdict| verdict.has(Condition::Isolated) && !verdict.has(Condition::RunsNothing))
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -78,41 +121,25 @@ impl ExhaustedSlots {
     }
 }
 
-/// The leader's timers. Drop them with the lead: a new leader starts every grace anew.
+/// The leader's timers. Drop them on losing leadership: a new leader starts every grace period anew.
 #[derive(Debug, Default)]
 pub struct NodeMonitor {
     /// Each node's health, and since when it has had it.
     since: BTreeMap<NodeId, (NodeHealth, Duration)>,
     /// The last answered attempt to move exhausted slots, and its time.
     attempts: BTreeMap<(Name, NodeId), (SlotSet, Duration)>,
-    /// The isolated nodes beyond their grace that are not marked down, since that would stop a task that is bound to them.
+    /// Isolated nodes that stay up beyond their grace, because they run a task that cannot move.
     spared: BTreeSet<NodeId>,
 }
 
 impl NodeMonitor {
     /// Decides which nodes may have tasks. Call it periodically, because graces expire without an event.
     pub fn handle_health(&mut self, now: Duration, intent: &Intent, view: HealthView<'_>) -> Vec<MonitorAction> {
-        let doubted = doubted(view.verdicts);
-        // If most nodes seem unfit, the fault is more likely the leader's or the network's, and a move would only harm.
-        let others = intent.nodes.iter().filter(|(id, node)| {
-            let has_fault = view.verdicts.get(id).is_some_and(|verdict| verdict.fault.is_some());
-            !node.down && !doubted.contains(id) && !has_fault && view.health.get(id) != Some(&NodeHealth::Down)
-        });
-        let heeds_doubt = doubted.len() <= others.count();
-        let health_of = |id: NodeId| {
-            let known = if id == view.leader {
-                NodeHealth::Ready
-            } else {
-                view.health.get(&id).copied().unwrap_or(NodeHealth::Unknown)
-            };
-            match known {
-                _ if !doubted.contains(&id) => known,
-                _ if heeds_doubt => NodeHealth::Down,
-                NodeHealth::Down => NodeHealth::DaemonDown,
-                _ => known,
-            }
-        };
+        let doubted = doubted_nodes(view.verdicts);
+        let are_doubts_credible = view.are_doubts_credible(intent, &doubted);
+        let health_of = |node| view.effective_health(node, &doubted, are_doubts_credible);
         let without_runner = without_runner(intent, view.idle, health_of);
+
         let mut actions = Vec::new();
         self.spared.clear();
         self.since.retain(|id, _| intent.nodes.contains_key(id));
@@ -121,8 +148,10 @@ impl NodeMonitor {
             let (last, since) = self.since.entry(node).or_insert((health, now));
             if *last != health {
                 actions.push(MonitorAction::LogHealth { node, health });
-                (*last, *since) = (health, now);
+                *last = health;
+                *since = now;
             }
+
             let grace = match health {
                 NodeHealth::Unknown if view.reported.contains(&node) => {
                     *since = now;
@@ -135,26 +164,25 @@ impl NodeMonitor {
                 NodeHealth::Ready if entry.down && !view.reported.contains(&node) => REPORT_TIMEOUT,
                 NodeHealth::Ready => Duration::ZERO,
             };
+
             let down = health != NodeHealth::Ready || without_runner.contains(&node);
-            if entry.down != down && now.saturating_sub(*since) >= grace {
-                let is_only_isolated = view
-                    .verdicts
-                    .get(&node)
-                    .is_some_and(|verdict| verdict.has(Condition::Isolated) && !verdict.has(Condition::RunsNothing));
-                if down && is_only_isolated && stranded::has_bound_slot(intent, node) {
-                    self.spared.insert(node);
-                    continue;
-                }
-                if without_runner.contains(&node) {
-                    actions.push(MonitorAction::LogMissingRunner { node });
-                }
-                actions.push(MonitorAction::SetDown { node, down });
+            if entry.down == down || now.saturating_sub(*since) < grace {
+                continue;
             }
+            if down && view.is_only_isolated(node) && stranded::has_bound_slot(intent, node) {
+                self.spared.insert(node);
+                continue;
+            }
+
+            if without_runner.contains(&node) {
+                actions.push(MonitorAction::LogMissingRunner { node });
+            }
+            actions.push(MonitorAction::SetDown { node, down });
         }
         actions
     }
 
-    /// The slots that leave an isolated node one by one, because others must stay there.
+    /// Returns the service, node and number of each slot that can leave an isolated node on which others must stay.
     pub fn evacuated(&self, intent: &Intent) -> Vec<(Name, NodeId, u32)> {
         self.spared
             .iter()
@@ -173,12 +201,15 @@ impl NodeMonitor {
         if intent.nodes.len() < 2 {
             return Vec::new();
         }
+
         exhausted.retain(|key, slots| {
             let last = self.attempts.get(key);
             last.is_none_or(|(tried, at)| tried != slots || now.saturating_sub(*at) >= AVOID_RETRY)
         });
-        let due = |((service, node), slots)| ExhaustedSlots { service, node, slots };
-        exhausted.into_iter().map(due).collect()
+        exhausted
+            .into_iter()
+            .map(|((service, node), slots)| ExhaustedSlots { service, node, slots })
+            .collect()
     }
 
     /// The log has moved these slots, or found no node for them. Without this call they are due again at once.
@@ -188,12 +219,10 @@ impl NodeMonitor {
 }
 
 /// The nodes whose tasks should move, although neither their hosts nor their tasks are known to be dead.
-fn doubted(verdicts: &BTreeMap<NodeId, Verdict>) -> BTreeSet<NodeId> {
-    let is_doubted =
-        |verdict: &Verdict| verdict.is_unfit() || matches!(verdict.fault, Some(Fault::Hung | Fault::Silent));
+fn doubted_nodes(verdicts: &BTreeMap<NodeId, Verdict>) -> BTreeSet<NodeId> {
     verdicts
         .iter()
-        .filter(|(_, verdict)| is_doubted(verdict))
+        .filter(|(_, verdict)| verdict.is_unfit() || matches!(verdict.fault, Some(Fault::Hung | Fault::Silent)))
         .map(|(id, _)| *id)
         .collect()
 }
@@ -201,11 +230,12 @@ fn doubted(verdicts: &BTreeMap<NodeId, Verdict>) -> BTreeSet<NodeId> {
 /// Idle nodes to exclude from placement because they have no runner. If no node has one, none is excluded, and `service
 /// ps` tells the user what to start.
 fn without_runner(intent: &Intent, idle: &BTreeSet<NodeId>, health: impl Fn(NodeId) -> NodeHealth) -> BTreeSet<NodeId> {
-    let takes = |(id, node): (&NodeId, &Node)| {
+    let any_node_can_run = intent.nodes.iter().any(|(id, node)| {
         node.availability == Availability::Active && !idle.contains(id) && health(*id) == NodeHealth::Ready
-    };
-    match intent.nodes.iter().any(takes) {
-        true => idle.clone(),
-        false => BTreeSet::new(),
+    });
+    if any_node_can_run {
+        idle.clone()
+    } else {
+        BTreeSet::new()
     }
 }

@@ -1,4 +1,8 @@
-//! Decides when a node without netd or netd-run gets no new tasks, and when it loses the slots that it has not started.
+//! The leader's timers for *outages*: a node's host is up, but netd or its task runner, netd-run, is not.
+//!
+//! The node's running tasks stay. After a short time it gets no new ones, and after a longer time it loses the
+//! slots (replicas) that it has not started. A node's *stream* is the connection on which it receives the
+//! desired state, the intent.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,7 +18,7 @@ use model::{
 
 use crate::state::Command;
 
-/// A node is closed to new tasks once its netd has been away for this long. So a quick restart writes nothing to the log.
+/// A node gets no new tasks once its netd has been away for this long. A quick restart writes nothing to the log.
 const CLOSE_AFTER: Duration = Duration::from_secs(2);
 /// Its unstarted slots go to other nodes after this long, which exceeds an ordinary restart.
 const REASSIGN_AFTER: Duration = Duration::from_secs(10);
@@ -32,7 +36,7 @@ pub struct DaemonView<'a> {
     pub streamless: &'a BTreeSet<NodeId>,
 }
 
-/// The leader's timers for outages. Drop them with the lead.
+/// The leader's timers for outages. Drop them on losing leadership.
 #[derive(Debug, Default)]
 pub struct OutageTimers {
     first_round: Option<Duration>,
@@ -47,8 +51,8 @@ impl OutageTimers {
     ///
     /// A cluster of an older format cannot store outages. There, [`Self::overdue`] alone keeps slots off such nodes.
     pub fn handle_round(&mut self, now: Duration, intent: &Arc<Intent>, view: DaemonView<'_>) -> Vec<Command> {
-        self.follow_streams(now, intent, view.streamless);
-        self.follow_outages(now, intent, view);
+        self.update_last_sent(now, intent, view.streamless);
+        self.update_outages(now, intent, view);
         if model::format::of(intent) < FIRST_FORMAT {
             return Vec::new();
         }
@@ -88,7 +92,7 @@ impl OutageTimers {
             .is_some_and(|sent| !sent.holds(service, node, slot))
     }
 
-    fn follow_streams(&mut self, now: Duration, intent: &Arc<Intent>, streamless: &BTreeSet<NodeId>) {
+    fn update_last_sent(&mut self, now: Duration, intent: &Arc<Intent>, streamless: &BTreeSet<NodeId>) {
         let is_catching_up = now < *self.first_round.get_or_insert(now) + CATCH_UP;
         self.last_sent
             .retain(|node, _| streamless.contains(node) && !is_catching_up);
@@ -97,7 +101,7 @@ impl OutageTimers {
         }
     }
 
-    fn follow_outages(&mut self, now: Duration, intent: &Intent, view: DaemonView<'_>) {
+    fn update_outages(&mut self, now: Duration, intent: &Intent, view: DaemonView<'_>) {
         // If no node has netd-run, a task may as well wait on any, where `service ps` tells the user what to start.
         let has_alternative = intent.nodes.iter().any(|(id, node)| {
             node.availability == Availability::Active
@@ -117,7 +121,8 @@ impl OutageTimers {
     }
 }
 
-/// A node reports a missing netd-run only after the time of a restart, so that outage needs no further delay.
+/// Whether an outage has lasted for `delay`. A missing netd-run needs no delay, because its node already waits for
+/// a restart before reporting it.
 fn has_lasted(outage: Outage, since: Duration, now: Duration, delay: Duration) -> bool {
     outage == Outage::NoRunner || now >= since + delay
 }

@@ -8,7 +8,7 @@ const MS: Duration = Duration::from_millis(1);
 fn three_nodes() -> Intent {
     let mut intent = Intent::default();
     for id in 1..=3 {
-        let node = Node {
+        let node = model::intent::Node {
             hostname: format!("host{id}"),
             role: Role::Worker,
             availability: Availability::Active,

@@ -66,7 +66,7 @@ fn splitmix64(x: u64) -> u64 {
 impl RowTable {
     /// A hash of the whole table.
     pub fn root(&self) -> u64 {
-        // Mixing in the owner's id keeps the sums of two owners from cancelling out.
+        // Mixing in the owner's id keeps equal sums of two owners from cancelling out.
         self.owners
             .iter()
             .map(|(id, rows)| splitmix64(splitmix64(id.0).wrapping_add(rows.sum)))

@@ -20,16 +20,16 @@ mod tests;
 
 /// Format of the packets, their first octet.
 const FORMAT: u8 = 1;
-/// Format and key id.
-const HEADER: usize = 5;
-/// In bytes (RFC 8439 2.8).
+/// Length of the format and the key id, in bytes.
+const HEADER_LEN: usize = 5;
+/// Length of a nonce, in bytes (RFC 8439 2.8).
 pub const NONCE: usize = 12;
-/// In bytes.
-const TAG: usize = 16;
-/// In bytes. Fits an Ethernet frame, even through one tunnel.
+/// Length of the authentication tag, in bytes.
+const TAG_LEN: usize = 16;
+/// Maximum size of a packet, in bytes. Fits an Ethernet frame, even through one tunnel.
 pub const MAX_PACKET: usize = 1400;
 /// Maximum plaintext, in bytes.
-pub const MAX_PLAIN: usize = MAX_PACKET - HEADER - NONCE - TAG;
+pub const MAX_PLAIN: usize = MAX_PACKET - HEADER_LEN - NONCE - TAG_LEN;
 /// Most keys in a ring.
 pub const MAX_KEYS: usize = 3;
 
@@ -88,16 +88,17 @@ impl std::fmt::Debug for Keyring {
 impl Keyring {
     /// The first key encrypts; all keys decrypt.
     pub fn new(cluster: impl Into<String>, keys: &[GossipKey]) -> Result<Self, SealError> {
-        let wrong = SealError::Keys(keys.len());
+        let bad_keys = SealError::Keys(keys.len());
         if keys.len() > MAX_KEYS {
-            return Err(wrong);
+            return Err(bad_keys);
         }
-        let primary = keys.first().ok_or(wrong)?.id;
+
+        let primary = keys.first().ok_or(bad_keys)?.id;
         let keys = keys
             .iter()
-            .map(|k| {
-                let key = UnboundKey::new(&CHACHA20_POLY1305, &k.secret).map_err(|_| wrong)?;
-                Ok((k.id, LessSafeKey::new(key)))
+            .map(|entry| {
+                let key = UnboundKey::new(&CHACHA20_POLY1305, &entry.secret).map_err(|_| bad_keys)?;
+                Ok((entry.id, LessSafeKey::new(key)))
             })
             .collect::<Result<_, SealError>>()?;
         Ok(Keyring {
@@ -107,6 +108,7 @@ impl Keyring {
         })
     }
 
+    /// Builds the additional authenticated data, which binds a packet to its header and its cluster.
     fn aad(&self, header: &[u8]) -> Vec<u8> {
         [header, self.cluster.as_bytes()].concat()
     }
@@ -120,11 +122,13 @@ impl Keyring {
             .keys
             .get(&self.primary)
             .ok_or(SealError::UnknownKey(self.primary))?;
-        let mut out = Vec::with_capacity(HEADER + NONCE + plain.len() + TAG);
+
+        let mut out = Vec::with_capacity(HEADER_LEN + NONCE + plain.len() + TAG_LEN);
         out.push(FORMAT);
         out.extend_from_slice(&self.primary.to_be_bytes());
         let aad = self.aad(&out);
         out.extend_from_slice(&nonce);
+
         let mut body = plain.to_vec();
         key.seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::from(aad), &mut body)
             .map_err(|_| SealError::Length(plain.len()))?;
@@ -132,21 +136,24 @@ impl Keyring {
         Ok(out)
     }
 
+    /// Authenticates and decrypts a packet with the key that its header names.
     pub fn open(&self, packet: &[u8]) -> Result<Vec<u8>, SealError> {
-        let length = SealError::Length(packet.len());
-        if packet.len() > MAX_PACKET || packet.len() < HEADER + NONCE + TAG {
-            return Err(length);
+        let bad_length = SealError::Length(packet.len());
+        if packet.len() > MAX_PACKET || packet.len() < HEADER_LEN + NONCE + TAG_LEN {
+            return Err(bad_length);
         }
-        let (header, rest) = packet.split_first_chunk::<HEADER>().ok_or(length)?;
-        let (nonce, sealed) = rest.split_first_chunk::<NONCE>().ok_or(length)?;
+
+        let (header, rest) = packet.split_first_chunk::<HEADER_LEN>().ok_or(bad_length)?;
+        let (nonce, sealed) = rest.split_first_chunk::<NONCE>().ok_or(bad_length)?;
         let [format, id @ ..] = *header;
         if format != FORMAT {
             return Err(SealError::Format(format));
         }
         let id = u32::from_be_bytes(id);
         let key = self.keys.get(&id).ok_or(SealError::UnknownKey(id))?;
+
         let mut body = sealed.to_vec();
-        let plain = key
+        let plain_len = key
             .open_in_place(
                 Nonce::assume_unique_for_key(*nonce),
                 Aad::from(self.aad(header)),
@@ -154,7 +161,7 @@ impl Keyring {
             )
             .map_err(|_| SealError::Forged)?
             .len();
-        body.truncate(plain);
+        body.truncate(plain_len);
         Ok(body)
     }
 }

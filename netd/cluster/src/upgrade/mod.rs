@@ -1,7 +1,8 @@
-//! Which nodes a cluster admits, and which commands its log takes, by its [format](model::format).
+//! Keeps a cluster compatible with both releases during a rolling upgrade.
 //!
-//! A manager stops at a command that it cannot read, even at one that the log refuses. So the leader checks each command
-//! before it proposes it, and only the operator raises the format.
+//! The cluster's [format](model::format) is the release whose commands and fields its Raft log may hold. A manager
+//! stops at a command that it cannot decode, even at one that the state machine would refuse. So the leader checks
+//! each command before it proposes it, and only the operator raises the format, once all nodes are upgraded.
 
 #[cfg(test)]
 mod tests;
@@ -21,8 +22,8 @@ use crate::{
     view::node_row,
 };
 
-/// So many of the longest names take 150 KiB of the 256 KiB that the cluster's fields may have. The present nodes keep
-/// their own complete lists.
+/// Maximum entries in [`ClusterFields::older_sharers`]. With the longest names they take 150 KiB of the 256 KiB that
+/// the cluster's fields may have. Only nodes that join later need the field; the present ones keep complete lists.
 const MAX_OLDER_SHARERS: usize = 2000;
 
 /// Refuses `what`, which came with the release `needed`, while the cluster has an older format.
@@ -33,11 +34,13 @@ pub fn require(intent: &Intent, needed: Release, what: &str) -> Result<(), ApiEr
     }
 }
 
-/// The gate: refuses a command that some member could not read, now or after a downgrade.
+/// Refuses a command that some member could not read, now or after a downgrade.
 pub fn check_command(state: &State, facts: &Facts, command: &Command) -> Result<(), ApiError> {
     let needed = command.requirement();
     let intent = state.intent();
-    // Somebody may have skipped a release on this manager. The other nodes must stay able to read the log.
+
+    // This manager may have skipped a release. Before the log first gets a command of a newer kind, check that no
+    // member is too old to read it.
     let is_first_of_its_release = match needed {
         Some(_) => state.fields_release().is_none(),
         None => !state.has_newer_commands() && command.is_newer(),
@@ -82,6 +85,7 @@ pub fn admit(intent: &Intent, hostname: &str, version: Option<&str>) -> Result<(
     }
 
     let message = format!("{hostname} runs netd {version:.40}, and this cluster needs {needed} or newer");
+    // An upgrade must pass through every release. An unreadable version counts as 0.1.
     let first_step = release.map_or(2, |Release(_, minor)| minor + 1);
     let steps: Vec<String> = (first_step..=needed.1)
         .map(|minor| Release(0, minor).to_string())
@@ -93,7 +97,7 @@ pub fn admit(intent: &Intent, hostname: &str, version: Option<&str>) -> Result<(
     Err(ApiError::new(Code::Unsupported, message, hint))
 }
 
-/// The refusal of each member that has told a release which the cluster does not admit.
+/// Returns an error for each member that gossips a version which the cluster does not admit.
 pub fn refused_nodes(intent: &Intent, facts: &Facts) -> impl Iterator<Item = ApiError> {
     intent.nodes.iter().filter_map(|(id, node)| {
         let row = node_row(facts, *id)?;
@@ -109,13 +113,14 @@ pub fn view(intent: &Intent, facts: &Facts, me: NodeId) -> UpgradeView {
     view.finished = format::of(intent) >= CURRENT;
     if !view.finished {
         let others = intent.nodes.iter().filter(|(id, _)| **id != me);
-        let obstacles = others.filter_map(|(id, node)| obstacle(facts, *id, &node.hostname));
+        let obstacles = others.filter_map(|(id, node)| reason_to_wait(facts, *id, &node.hostname));
         view.waits_for = obstacles.collect();
     }
     view
 }
 
-fn obstacle(facts: &Facts, node: NodeId, hostname: &str) -> Option<String> {
+/// Explains why the upgrade must wait for `node`. Returns `None` if it is up and runs this release.
+fn reason_to_wait(facts: &Facts, node: NodeId, hostname: &str) -> Option<String> {
     match node_row(facts, node) {
         Some(row) if Release::read(&row.version) < Some(CURRENT) => Some(format!("{hostname} runs {}", row.version)),
         Some(_) if facts.health.get(&node) == Some(&NodeHealth::Ready) => None,
@@ -126,7 +131,7 @@ fn obstacle(facts: &Facts, node: NodeId, hostname: &str) -> Option<String> {
 
 /// The command that finishes the upgrade. Refuses while it could lock a member out.
 ///
-/// `older_sharers` is the leader's value for the cluster's field of that name.
+/// `older_sharers` is the leader's value for [`ClusterFields::older_sharers`].
 pub fn finish(
     intent: &Intent,
     facts: &Facts,
@@ -134,6 +139,7 @@ pub fn finish(
     older_sharers: BTreeMap<Name, u32>,
 ) -> Result<Command, ApiError> {
     refuse_obstacles(view(intent, facts, me).waits_for)?;
+
     let mut fields = ClusterFields::default();
     fields.format = Some(CURRENT);
     if format::of(intent) < Release(0, 5) {
