@@ -217,7 +217,7 @@ pub(super) fn ports_to_probe(address: IpAddr, view: View<'_>) -> BTreeSet<u16> {
         for port in service.ports.values().map(|port| port.spec) {
             let is_on_address = port.on == PublishAddress::All || port.on == PublishAddress::Address(address);
             let is_balanced_tcp = port.mode == PublishMode::Ingress && port.proto == model::Proto::Tcp;
-            if is_on_address && is_balanced_tcp && port.target != crate::verdict::NEVER_KNOCKED {
+            if is_on_address && is_balanced_tcp && port.target != crate::verdict::MYSQL_PORT {
                 ports.insert(port.published);
             }
         }

@@ -1,6 +1,9 @@
 //! The leader's pure logic for rolling updates and graceful moves. [`Rollouts::step`] takes the time and the observed
 //! tasks, and returns commands to propose and the next deadline.
 //!
+//! A *slot* is a numbered replica of a service. Each change of the service's task template has a *generation*, and a
+//! slot is *pending* until the rollout assigns it the new one. A *surge* slot is a temporary extra replica.
+//!
 //! - **stop-first** replaces slots in batches. The next batch starts once the last one is ready and monitored, and the
 //!   delay has passed. Any failure before the rollout ends counts, however long the task ran.
 //! - **start-first** first starts a batch of surge slots. Once they are ready and monitored, it replaces as many slots
@@ -22,12 +25,12 @@ use std::{
 use model::{
     Map, Name, NodeId,
     api::{TaskState, TaskStatus},
-    intent::{Service, SlotSet},
+    intent::{Rollout, Service, SlotSet},
     spec::Order,
 };
 
 use crate::{job, state::Command};
-use slot_watch::{PreviousTask, SlotWatch, patience};
+use slot_watch::{PreviousTask, SlotWatch, readiness_timeout};
 pub use stand_ins::differs_by_slot;
 
 /// Time for a new task to become ready, on top of the service's drain, stop and start periods. After that it has
@@ -47,6 +50,7 @@ pub struct SlotNode {
     pub seen: Option<ObservedTask>,
 }
 
+/// A task as its node reports it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ObservedTask {
     pub state: TaskState,
@@ -98,13 +102,21 @@ pub struct Rollouts {
     pub differs_by_slot: bool,
 }
 
+/// Identifies a rollout, so that the observations of an earlier one are discarded.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+struct RolloutId {
+    /// The revision of the user's last change.
+    revision: u64,
+    generation: u64,
+    is_rollback: bool,
+}
+
 /// The leader's observations of one rollout.
 #[derive(Debug, Default)]
 struct RolloutMemory {
-    /// Identifies the rollout: revision of the user's last change, generation, and whether it is a rollback.
-    of: (u64, u64, bool),
+    id: RolloutId,
     /// Every slot has been observed once.
-    looked: bool,
+    has_observed: bool,
     /// Slots being updated or moved.
     watched: BTreeMap<u32, SlotWatch>,
     /// Failed slots, with the reason.
@@ -113,13 +125,14 @@ struct RolloutMemory {
     moving: BTreeMap<u32, Duration>,
     /// When the last batch finished.
     idle_since: Option<Duration>,
-    began: bool,
+    has_started_batch: bool,
     /// The first batch has passed the full monitoring period.
-    tried: bool,
+    first_batch_passed: bool,
     /// The last observed tasks of slots that the rollout had not reached.
-    before: BTreeMap<u32, PreviousTask>,
-    /// Whether surge slots were requested. `no_room` records that they did not fit.
-    asked: bool,
+    previous_tasks: BTreeMap<u32, PreviousTask>,
+    /// The last step requested more surge slots.
+    surge_requested: bool,
+    /// Some requested surge slots did not fit on any node.
     no_room: bool,
     differs_by_slot: bool,
     /// The slots whose stand-ins the last step has requested.
@@ -134,38 +147,48 @@ impl Rollouts {
 
     /// Forgets removed services.
     pub fn retain(&mut self, names: &Map<Name, Service>) {
-        self.services.retain(|n, _| names.contains_key(n));
+        self.services.retain(|name, _| names.contains_key(name));
     }
 
-    /// Whether there is anything to decide for a service.
+    /// Whether a service needs steps: it has a running rollout, or slots that are `leaving` a node.
     pub fn concerns(service: &Service, leaving: bool) -> bool {
-        leaving || service.rollout.as_ref().is_some_and(|r| r.is_moving())
+        leaving || service.rollout.as_ref().is_some_and(|rollout| rollout.is_moving())
     }
 
-    /// Decides a service's next step. `now` is any monotonic time. `slot_nodes` lists every slot on every node, including
-    /// surge slots.
+    /// Decides a service's next step. `now` is any monotonic time. `slot_nodes` lists every slot on every node,
+    /// including surge slots.
     pub fn step(&mut self, now: Duration, name: &Name, service: &Service, slot_nodes: &[SlotNode]) -> RolloutStep {
         let stops_first = crate::moves::order(service) == Order::StopFirst;
         let mut step = RolloutStep {
-            commands: released(name, service, slot_nodes, stops_first),
+            commands: release_commands(name, service, slot_nodes, stops_first),
             next: None,
         };
-        let Some(rollout) = service.rollout.as_ref().filter(|r| r.is_moving()) else {
+        let Some(rollout) = service.rollout.as_ref().filter(|rollout| rollout.is_moving()) else {
             self.services.remove(name);
             return step;
         };
+
         let memory = self.services.entry(name.clone()).or_default();
-        let of = (service.changed, service.generation, rollout.is_rollback());
-        if memory.of != of {
+        let id = RolloutId {
+            revision: service.changed,
+            generation: service.generation,
+            is_rollback: rollout.is_rollback(),
+        };
+        if memory.id != id {
             *memory = RolloutMemory {
-                of,
+                id,
                 ..RolloutMemory::default()
             };
         }
         memory.differs_by_slot = self.differs_by_slot;
+
         let mut slots = memory.observe_slots(now, name, service, rollout, slot_nodes);
-        // Such a move waits for its batch, so the batch must not wait for the move.
-        slots.iter_mut().for_each(|slot| slot.leaving &= !stops_first);
+        if stops_first {
+            // A stop-first move waits for its batch, so the batch must not wait for the move.
+            for slot in &mut slots {
+                slot.leaving = false;
+            }
+        }
         plan::plan(memory, now, name, service, rollout, &slots, &mut step);
         step
     }
@@ -194,129 +217,194 @@ struct SlotStatus {
     ended: bool,
 }
 
+impl SlotNode {
+    /// Returns the task, if it runs the generation that its slot should have.
+    fn current_task(&self, service: &Service) -> Option<&ObservedTask> {
+        let (_, generation) = service.template(self.slot);
+        self.seen.as_ref().filter(|task| task.generation == generation)
+    }
+
+    /// Whether a task of the right generation takes new connections on this node.
+    fn is_ready(&self, service: &Service) -> bool {
+        self.alive
+            && self
+                .current_task(service)
+                .is_some_and(|task| task.ready && task.state == TaskState::Running)
+    }
+
+    /// Whether the task of a leaving slot no longer runs, so that a successor may start.
+    fn has_stopped(&self, service: &Service) -> bool {
+        let Some(task) = &self.seen else { return false };
+        let is_idle = (task.state.is_end() || task.state == TaskState::Accepted) && !task.fit;
+        // A final end must reach the log before a successor can start.
+        is_idle && !job::is_final_on_old_node(service, self.slot, &task.status())
+    }
+}
+
 impl RolloutMemory {
+    /// Updates the observations from the nodes' reports, and returns one status for each slot.
     fn observe_slots(
         &mut self,
         now: Duration,
         name: &Name,
         service: &Service,
-        rollout: &model::intent::Rollout,
+        rollout: &Rollout,
         slot_nodes: &[SlotNode],
     ) -> Vec<SlotStatus> {
-        let mut earlier: BTreeMap<u32, bool> = BTreeMap::new();
-        let placed: BTreeSet<u32> = slot_nodes.iter().filter(|p| !p.leaving).map(|p| p.slot).collect();
-        for p in slot_nodes.iter().filter(|p| p.leaving && placed.contains(&p.slot)) {
-            let ready = p.alive && p.seen.as_ref().is_some_and(|s| s.ready);
-            *earlier.entry(p.slot).or_default() |= ready;
-        }
-        self.moving.retain(|s, _| earlier.contains_key(s));
-        for slot in earlier.keys() {
-            self.moving.entry(*slot).or_insert(now);
-        }
-        let monitor = plan::monitor(service, rollout);
-        let waiting = waiting_for_a_place(slot_nodes, &placed);
-        let mut there = BTreeSet::new();
-        let mut out = Vec::new();
-        // A leaving slot without a new node counts on its old one.
-        for p in slot_nodes.iter().filter(|p| !p.leaving || !placed.contains(&p.slot)) {
-            if waiting.contains(&p.slot) || !there.insert(p.slot) {
+        let placed: BTreeSet<u32> = slot_nodes
+            .iter()
+            .filter(|replica| !replica.leaving)
+            .map(|replica| replica.slot)
+            .collect();
+        let moves = self.track_moves(now, slot_nodes, &placed);
+        let is_ready_on_old_node = |slot: u32| moves.get(&slot) == Some(&true);
+        let unplaced = unplaced_idle_slots(slot_nodes, &placed);
+
+        let mut observed = BTreeSet::new();
+        let mut statuses = Vec::new();
+        for replica in slot_nodes {
+            // A leaving slot counts on its old node only if it has no new one.
+            let has_new_node = replica.leaving && placed.contains(&replica.slot);
+            if has_new_node || unplaced.contains(&replica.slot) || !observed.insert(replica.slot) {
                 continue;
             }
-            let pending = rollout.is_pending(p.slot);
-            let (_, generation) = service.template(p.slot);
-            let current = p.seen.as_ref().filter(|s| s.generation == generation);
-            let excused = service.spec.ports_optional && self.watched.get(&p.slot).is_some_and(|w| w.is_overdue(now));
-            let here =
-                current.is_some_and(|s| (s.ready || (s.fit && excused)) && s.state == TaskState::Running) && p.alive;
-            let mut slot = SlotStatus {
-                slot: p.slot,
-                surge: rollout.surge.contains(p.slot),
-                pending,
-                // A stuck move must not block the update, which may be its fix.
-                leaving: self
-                    .moving
-                    .get(&p.slot)
-                    .is_some_and(|at| now.saturating_sub(*at) < patience(service)),
-                alive: p.alive,
-                // The old task may still accept connections during its replacement.
-                ready: here || earlier.get(&p.slot).copied().unwrap_or(false),
-                settled: false,
-                tested: false,
-                failed: false,
-                ended: current.is_some_and(|s| job::is_final(service, p.slot, &s.status())),
-            };
-            if pending {
-                self.note_before(now, p);
-            }
-            // If a slot works on its old node but fails on the new one, blame the change that moved it.
-            if !pending || earlier.get(&p.slot) == Some(&true) {
-                let watch = self.watch(now, service, p, current, here);
-                let mut why = watch.failure(now, current, p.seen.as_ref());
-                if !pending {
-                    let done = current.is_some_and(|s| s.state == TaskState::Complete);
-                    let ready_for = |time| watch.ready_since.is_some_and(|at| now.saturating_sub(at) >= time);
-                    slot.settled = done || ready_for(monitor.between);
-                    slot.tested = done || ready_for(monitor.whole);
-                    let late = watch.late(now, p.seen.as_ref());
-                    why = why.or(late.filter(|_| !done && p.alive));
-                }
-                if let Some(why) = why {
-                    let told = format!("{name}.{} on {}: {why}", p.slot, p.node);
-                    self.failed.entry(p.slot).or_insert(told);
-                }
-                slot.failed = self.failed.contains_key(&p.slot);
-            }
-            out.push(slot);
+            statuses.push(self.observe_slot(now, name, service, rollout, replica, is_ready_on_old_node(replica.slot)));
         }
-        let counts = |s: &u32| !rollout.is_pending(*s) || earlier.get(s) == Some(&true);
-        self.watched.retain(|s, _| there.contains(s) && counts(s));
-        self.looked = true;
-        out
+
+        self.watched
+            .retain(|slot, _| observed.contains(slot) && (!rollout.is_pending(*slot) || is_ready_on_old_node(*slot)));
+        self.has_observed = true;
+        statuses
+    }
+
+    /// Records when each move began. Returns the moving slots, each with whether it is still ready on an old node.
+    fn track_moves(&mut self, now: Duration, slot_nodes: &[SlotNode], placed: &BTreeSet<u32>) -> BTreeMap<u32, bool> {
+        let mut moves = BTreeMap::new();
+        for replica in slot_nodes {
+            if replica.leaving && placed.contains(&replica.slot) {
+                let is_ready = replica.alive && replica.seen.as_ref().is_some_and(|task| task.ready);
+                *moves.entry(replica.slot).or_default() |= is_ready;
+            }
+        }
+
+        self.moving.retain(|slot, _| moves.contains_key(slot));
+        for slot in moves.keys() {
+            self.moving.entry(*slot).or_insert(now);
+        }
+        moves
+    }
+
+    fn observe_slot(
+        &mut self,
+        now: Duration,
+        name: &Name,
+        service: &Service,
+        rollout: &Rollout,
+        replica: &SlotNode,
+        is_ready_on_old_node: bool,
+    ) -> SlotStatus {
+        let slot = replica.slot;
+        let pending = rollout.is_pending(slot);
+        let current = replica.current_task(service);
+        // Optional ports are waited for only until the task's deadline.
+        let may_lack_ports =
+            service.spec.ports_optional && self.watched.get(&slot).is_some_and(|watch| watch.is_overdue(now));
+        let is_ready_here = replica.alive
+            && current
+                .is_some_and(|task| task.state == TaskState::Running && (task.ready || (task.fit && may_lack_ports)));
+
+        let mut status = SlotStatus {
+            slot,
+            surge: rollout.surge.contains(slot),
+            pending,
+            // A stuck move must not block the update, which may be its fix.
+            leaving: self
+                .moving
+                .get(&slot)
+                .is_some_and(|since| now.saturating_sub(*since) < readiness_timeout(service)),
+            alive: replica.alive,
+            // The old task may still accept connections during its replacement.
+            ready: is_ready_here || is_ready_on_old_node,
+            settled: false,
+            tested: false,
+            failed: false,
+            ended: current.is_some_and(|task| job::is_final(service, slot, &task.status())),
+        };
+
+        if pending {
+            self.record_previous_task(now, replica);
+            // A pending slot can fail the rollout only if it works on its old node and fails on the new one. The
+            // change that moved it is then to blame.
+            if !is_ready_on_old_node {
+                return status;
+            }
+        }
+
+        let watch = self.watch(now, service, replica, current, is_ready_here);
+        let mut failure = watch.failure(now, current, replica.seen.as_ref());
+        if !pending {
+            let monitor = plan::monitoring_periods(service, rollout);
+            let is_complete = current.is_some_and(|task| task.state == TaskState::Complete);
+            status.settled = is_complete || watch.has_been_ready_for(now, monitor.between);
+            status.tested = is_complete || watch.has_been_ready_for(now, monitor.whole);
+            if failure.is_none() && !is_complete && replica.alive {
+                failure = watch.describe_timeout(now, replica.seen.as_ref());
+            }
+        }
+
+        if let Some(failure) = failure {
+            let message = format!("{name}.{slot} on {}: {failure}", replica.node);
+            self.failed.entry(slot).or_insert(message);
+        }
+        status.failed = self.failed.contains_key(&slot);
+        status
     }
 }
 
 /// The slots without a new node that are leaving several, and run on none. Each of those nodes waits for the others.
-fn waiting_for_a_place(slot_nodes: &[SlotNode], placed: &BTreeSet<u32>) -> BTreeSet<u32> {
+fn unplaced_idle_slots(slot_nodes: &[SlotNode], placed: &BTreeSet<u32>) -> BTreeSet<u32> {
     let mut holders = BTreeMap::<u32, Vec<&SlotNode>>::new();
-    for p in slot_nodes.iter().filter(|p| !placed.contains(&p.slot)) {
-        holders.entry(p.slot).or_default().push(p);
+    for replica in slot_nodes.iter().filter(|replica| !placed.contains(&replica.slot)) {
+        holders.entry(replica.slot).or_default().push(replica);
     }
-    let runs = |p: &&SlotNode| p.seen.as_ref().is_some_and(|task| task.state == TaskState::Running);
+
+    let runs = |replica: &&SlotNode| {
+        replica
+            .seen
+            .as_ref()
+            .is_some_and(|task| task.state == TaskState::Running)
+    };
     holders.retain(|_, nodes| nodes.len() > 1 && !nodes.iter().any(runs));
     holders.into_keys().collect()
 }
 
 /// Releases slots from their old nodes once they are ready on the new ones or, with `stops_first`, have stopped.
-fn released(name: &Name, service: &Service, slot_nodes: &[SlotNode], stops_first: bool) -> Vec<Command> {
-    let ready = |p: &&SlotNode| {
-        let current = |s: &ObservedTask| s.generation == service.template(p.slot).1;
-        let seen = p.seen.as_ref().filter(|_| p.alive && !p.leaving);
-        seen.is_some_and(|s| s.ready && s.state == TaskState::Running && current(s))
-    };
-    let moves: BTreeSet<u32> = slot_nodes.iter().filter(|p| p.leaving).map(|p| p.slot).collect();
-    let candidates = slot_nodes.iter().filter(|p| moves.contains(&p.slot));
-    let placed: BTreeSet<u32> = candidates.clone().filter(|p| !p.leaving).map(|p| p.slot).collect();
-    let ready: BTreeSet<u32> = candidates.filter(ready).map(|p| p.slot).collect();
-    let stopped = |p: &SlotNode| {
-        // A final end must reach the log before a successor can start.
-        let idle = |s: &ObservedTask| {
-            (s.state.is_end() || s.state == TaskState::Accepted)
-                && !s.fit
-                && !job::is_final_on_old_node(service, p.slot, &s.status())
-        };
-        stops_first && placed.contains(&p.slot) && p.seen.as_ref().is_some_and(idle)
-    };
-    let mut out: BTreeMap<NodeId, Vec<u32>> = BTreeMap::new();
-    for p in slot_nodes
+fn release_commands(name: &Name, service: &Service, slot_nodes: &[SlotNode], stops_first: bool) -> Vec<Command> {
+    let leaving = slot_nodes.iter().filter(|replica| replica.leaving);
+    let moving: BTreeSet<u32> = leaving.clone().map(|replica| replica.slot).collect();
+    let successors = slot_nodes
         .iter()
-        .filter(|p| p.leaving && (ready.contains(&p.slot) || stopped(p)))
-    {
-        out.entry(p.node).or_default().push(p.slot);
+        .filter(|replica| !replica.leaving && moving.contains(&replica.slot));
+    let placed: BTreeSet<u32> = successors.clone().map(|replica| replica.slot).collect();
+    let ready: BTreeSet<u32> = successors
+        .filter(|replica| replica.is_ready(service))
+        .map(|replica| replica.slot)
+        .collect();
+
+    let mut released: BTreeMap<NodeId, Vec<u32>> = BTreeMap::new();
+    for replica in leaving {
+        let successor_waits = stops_first && placed.contains(&replica.slot);
+        if ready.contains(&replica.slot) || (successor_waits && replica.has_stopped(service)) {
+            released.entry(replica.node).or_default().push(replica.slot);
+        }
     }
-    let release = |(node, slots): (NodeId, Vec<u32>)| Command::Release {
-        service: name.clone(),
-        node,
-        slots: SlotSet::from_iter(slots),
-    };
-    out.into_iter().map(release).collect()
+
+    released
+        .into_iter()
+        .map(|(node, slots)| Command::Release {
+            service: name.clone(),
+            node,
+            slots: SlotSet::from_iter(slots),
+        })
+        .collect()
 }

@@ -1,4 +1,7 @@
-//! Plans a rollout's next step from the status of its slots.
+//! Plans the next step of a rolling update: end it, replace the next batch of slots, or wait.
+//!
+//! A *slot* is a numbered replica, and is *pending* while it has the old template. A start-first update adds
+//! temporary *surge* slots beside the *regular* ones, so that the number of ready tasks does not drop.
 
 use std::time::Duration;
 
@@ -8,7 +11,7 @@ use model::{
     spec::{FailureAction, Mode, Monitor, Order, RollingUpdate},
 };
 
-use super::{RolloutMemory, RolloutStep, SlotStatus, slot_watch::patience, stand_ins};
+use super::{RolloutMemory, RolloutStep, SlotStatus, slot_watch::readiness_timeout, stand_ins};
 use crate::{
     fault_injection::{self, Mutant},
     placement::slots::union,
@@ -19,21 +22,28 @@ use crate::{
 const OVERLAP_AFTER: Duration = Duration::from_secs(1);
 
 /// The update or rollback settings that apply.
-fn rules<'a>(service: &'a Service, rollout: &Rollout) -> &'a RollingUpdate {
-    match rollout.is_rollback() {
-        true => &service.spec.rollback,
-        false => &service.spec.update,
+fn update_rules<'a>(service: &'a Service, rollout: &Rollout) -> &'a RollingUpdate {
+    if rollout.is_rollback() {
+        &service.spec.rollback
+    } else {
+        &service.spec.update
     }
 }
 
-pub(super) fn monitor(service: &Service, rollout: &Rollout) -> Monitor {
-    let mut monitor = rules(service, rollout).monitor(rollout.is_rollback());
+/// Returns for how long a new task must stay ready before the next batch starts, and before the rollout ends.
+pub(super) fn monitoring_periods(service: &Service, rollout: &Rollout) -> Monitor {
+    let mut monitor = update_rules(service, rollout).monitor(rollout.is_rollback());
     if service.spec.monitor_overlaps {
         monitor.between = monitor.between.min(OVERLAP_AFTER);
     }
     monitor
 }
 
+fn regular_slots(slots: &[SlotStatus]) -> impl Iterator<Item = &SlotStatus> {
+    slots.iter().filter(|status| !status.surge)
+}
+
+/// Adds the rollout's next command, if one is due, and its next deadline to `step`.
 pub(super) fn plan(
     memory: &mut RolloutMemory,
     now: Duration,
@@ -43,69 +53,66 @@ pub(super) fn plan(
     slots: &[SlotStatus],
     step: &mut RolloutStep,
 ) {
-    let rules = rules(service, rollout);
-    let mut end = |end, message| {
-        step.commands.push(Command::EndRollout {
-            service: name.clone(),
-            generation: service.generation,
-            end,
-            message,
-        });
-    };
-    let main = || slots.iter().filter(|s| !s.surge);
-    let asked = main().count();
-    let failed = slots.iter().filter(|s| s.failed).count();
-    if failed * 1000 > usize::from(rules.max_failure_permille) * asked.max(1) {
-        let message = told(memory, asked);
-        match rules.failure_action {
-            FailureAction::Continue => {}
-            FailureAction::Rollback if !rollout.is_rollback() => return end(RolloutEnd::RolledBack, message),
-            FailureAction::Pause | FailureAction::Rollback => return end(RolloutEnd::Paused, message),
-        }
+    let rules = update_rules(service, rollout);
+    let replicas = regular_slots(slots).count();
+    let failed = slots.iter().filter(|status| status.failed).count();
+    if let Some(end) = end_by_failures(rules, rollout, failed, replicas) {
+        step.commands
+            .push(end_command(name, service, end, describe_failures(memory, replicas)));
+        return;
     }
-    // Tolerated failures do not block the rollout.
-    let reached = || slots.iter().filter(|s| !s.pending && !s.failed);
-    memory.tried |= reached().next().is_some() && reached().all(|s| s.tested);
-    let brief = memory.tried || service.spec.monitor_overlaps;
-    let passed = |s: &SlotStatus| if brief { s.settled } else { s.tested };
-    let waiting = reached().filter(|s| !passed(s)).count();
-    if main().all(|s| !s.pending && (s.tested || s.failed)) {
+
+    let has_batch_passed = check_updated_slots(memory, service, slots);
+    if regular_slots(slots).all(|status| !status.pending && (status.tested || status.failed)) {
         let message = if memory.failed.is_empty() {
             String::new()
         } else {
-            told(memory, asked)
+            describe_failures(memory, replicas)
         };
-        return end(RolloutEnd::Completed, message);
+        step.commands
+            .push(end_command(name, service, RolloutEnd::Completed, message));
+        return;
     }
-    step.next = timer(memory, now, service, monitor(service, rollout));
-    if waiting > 0 {
-        memory.idle_since = None;
-    } else {
+
+    step.next = next_deadline(memory, now, service, monitoring_periods(service, rollout));
+    if has_batch_passed {
         memory.idle_since.get_or_insert(now);
+    } else {
+        memory.idle_since = None;
     }
-    let at_once = match rules.parallelism {
-        0 => asked,
-        n => usize::try_from(n).unwrap_or(usize::MAX),
-    };
-    // Stack files monitor for minutes, and expect no extra task meanwhile.
-    let only_monitors = service.spec.monitor_overlaps && failed == 0 && main().all(|s| !s.pending && s.settled);
-    let mut is_due = waiting == 0 || fault_injection::on(Mutant::RollAll);
-    let due = memory.idle_since.unwrap_or(now) + Duration::from_millis(rules.delay_ms);
-    if is_due && memory.began && now < due {
-        step.next = Some(step.next.map_or(due, |at| at.min(due)));
+
+    // The configured delay separates batches, so the first one does not wait for it.
+    let mut is_due = has_batch_passed || fault_injection::on(Mutant::RollAll);
+    let delay_ends = memory.idle_since.unwrap_or(now) + Duration::from_millis(rules.delay_ms);
+    if is_due && memory.has_started_batch && now < delay_ends {
+        step.next = Some(step.next.map_or(delay_ends, |at| at.min(delay_ends)));
         is_due = false;
     }
+
+    let batch_size = match rules.parallelism {
+        0 => replicas,
+        limit => usize::try_from(limit).unwrap_or(usize::MAX),
+    };
+    // Stack files monitor for minutes, and expect no extra task meanwhile.
+    let only_monitors = service.spec.monitor_overlaps
+        && failed == 0
+        && regular_slots(slots).all(|status| !status.pending && status.settled);
     let (batch, surge) = if only_monitors {
         (Vec::new(), SlotSet::default())
     } else if memory.differs_by_slot && rules.order == Order::StartFirst {
-        stand_ins::advance(memory, slots, at_once, is_due)
+        stand_ins::advance(memory, slots, batch_size, is_due)
     } else {
-        let surge = surge(memory, service, rules, slots, at_once);
-        let batch = is_due.then(|| next_batch(slots, service.spec.mode, rules, memory.no_room, at_once));
-        (batch.unwrap_or_default(), surge)
+        let surge = plan_surge(memory, service, rules, slots, batch_size);
+        let batch = if is_due {
+            next_batch(slots, service.spec.mode, rules, memory.no_room, batch_size)
+        } else {
+            Vec::new()
+        };
+        (batch, surge)
     };
+
     if !batch.is_empty() || surge != rollout.surge {
-        memory.began |= !batch.is_empty();
+        memory.has_started_batch |= !batch.is_empty();
         step.commands.push(Command::Advance {
             service: name.clone(),
             generation: service.generation,
@@ -115,121 +122,183 @@ pub(super) fn plan(
     }
 }
 
-/// The slots to update now. Those that are not serving go first, since replacing them costs nothing.
-fn next_batch(slots: &[SlotStatus], mode: Mode, rules: &RollingUpdate, no_room: bool, at_once: usize) -> Vec<u32> {
-    let main = || slots.iter().filter(|s| !s.surge);
-    // Only updated surge slots help, and not those that have failed for good.
-    let helps = slots.iter().any(|s| s.surge && !s.pending && (s.ready || !s.failed));
-    let tried = no_room || slots.iter().any(|s| s.surge && !s.pending);
-    let start_first = rules.order == Order::StartFirst && (helps || !tried);
-    if start_first && !helps {
-        // All others wait for the surge slots first. An abandoned one of a node stays until the slots serve again.
-        let is_bridged = mode == Mode::Global && slots.iter().any(|s| s.surge && s.ready);
-        let idle = main().filter(|s| s.pending && s.alive && (s.ended || (is_bridged && !s.ready)));
-        return idle.map(|s| s.slot).take(at_once).collect();
+/// Returns how the rollout ends if more slots have `failed` than its rules tolerate.
+fn end_by_failures(rules: &RollingUpdate, rollout: &Rollout, failed: usize, replicas: usize) -> Option<RolloutEnd> {
+    if failed * 1000 <= usize::from(rules.max_failure_permille) * replicas.max(1) {
+        return None;
     }
+    match rules.failure_action {
+        FailureAction::Continue => None,
+        FailureAction::Rollback if !rollout.is_rollback() => Some(RolloutEnd::RolledBack),
+        FailureAction::Pause | FailureAction::Rollback => Some(RolloutEnd::Paused),
+    }
+}
+
+fn end_command(name: &Name, service: &Service, end: RolloutEnd, message: String) -> Command {
+    Command::EndRollout {
+        service: name.clone(),
+        generation: service.generation,
+        end,
+        message,
+    }
+}
+
+/// Returns whether all updated slots have been ready long enough for the next batch.
+///
+/// The first batch must pass the full monitoring period, which `memory` records. Later ones need only the short one.
+fn check_updated_slots(memory: &mut RolloutMemory, service: &Service, slots: &[SlotStatus]) -> bool {
+    // Tolerated failures do not block the rollout.
+    let updated: Vec<&SlotStatus> = slots
+        .iter()
+        .filter(|status| !status.pending && !status.failed)
+        .collect();
+    let are_all_tested = updated.iter().all(|status| status.tested);
+    memory.first_batch_passed |= !updated.is_empty() && are_all_tested;
+
+    if memory.first_batch_passed || service.spec.monitor_overlaps {
+        updated.iter().all(|status| status.settled)
+    } else {
+        are_all_tested
+    }
+}
+
+/// The slots to update now. Those that are not serving go first, since replacing them costs nothing.
+fn next_batch(slots: &[SlotStatus], mode: Mode, rules: &RollingUpdate, no_room: bool, batch_size: usize) -> Vec<u32> {
+    // Only updated surge slots help, and not those that have failed for good.
+    let has_useful_surge = slots
+        .iter()
+        .any(|status| status.surge && !status.pending && (status.ready || !status.failed));
+    let has_tried_surge = no_room || slots.iter().any(|status| status.surge && !status.pending);
+    // If surge slots were tried in vain, the rollout goes on stop-first.
+    let start_first = rules.order == Order::StartFirst && (has_useful_surge || !has_tried_surge);
+    if start_first && !has_useful_surge {
+        // Slots wait for the surge slots, unless they have ended. But a global service's surge slot from an abandoned
+        // rollout stays until the regular slots serve again, so the unready ones cannot wait for a new one.
+        let has_old_surge = mode == Mode::Global && slots.iter().any(|status| status.surge && status.ready);
+        return regular_slots(slots)
+            .filter(|status| status.pending && status.alive)
+            .filter(|status| status.ended || (has_old_surge && !status.ready))
+            .map(|status| status.slot)
+            .take(batch_size)
+            .collect();
+    }
+
     // Keep the desired number of tasks ready, minus tolerated failures.
-    let needed = main().filter(|s| !s.failed).count();
-    let mut spare = match start_first {
-        true => slots.iter().filter(|s| s.ready).count().saturating_sub(needed),
-        false => usize::MAX,
+    let needed = regular_slots(slots).filter(|status| !status.failed).count();
+    let mut spare = if start_first {
+        slots
+            .iter()
+            .filter(|status| status.ready)
+            .count()
+            .saturating_sub(needed)
+    } else {
+        usize::MAX
     };
+
     // Skip moving slots, which would be replaced on two nodes at once, and slots on dead nodes.
-    let mut open: Vec<&SlotStatus> = main().filter(|s| s.pending && !s.leaving && s.alive).collect();
-    open.sort_by_key(|s| (s.ready, s.slot));
+    let mut candidates: Vec<&SlotStatus> = regular_slots(slots)
+        .filter(|status| status.pending && !status.leaving && status.alive)
+        .collect();
+    candidates.sort_by_key(|status| (status.ready, status.slot));
+
     let mut batch = Vec::new();
-    for s in open {
-        if batch.len() == at_once {
+    for status in candidates {
+        if batch.len() == batch_size {
             break;
         }
-        if s.ready {
+        if status.ready {
             match spare.checked_sub(1) {
                 Some(left) => spare = left,
                 None => continue,
             }
         }
-        batch.push(s.slot);
+        batch.push(status.slot);
     }
     batch
 }
 
 /// The surge slots that should exist now.
-fn surge(
+fn plan_surge(
     memory: &mut RolloutMemory,
     service: &Service,
     rules: &RollingUpdate,
     slots: &[SlotStatus],
-    at_once: usize,
+    batch_size: usize,
 ) -> SlotSet {
-    let open: Vec<u32> = slots
-        .iter()
-        .filter(|s| !s.surge && s.pending && !s.ended)
-        // A global service's surge slot is bound to its node. One that is refused there would look like no room.
-        .filter(|s| s.alive || service.spec.mode != Mode::Global)
-        .map(|s| s.slot)
-        .collect();
-    let new = slots.iter().filter(|s| s.surge && !s.pending).count();
-    let needed = slots.iter().filter(|s| !s.surge && !s.failed).count();
-    let mut ready = slots.iter().filter(|s| s.ready).count();
-    // Drop an abandoned rollout's surge slots as soon as they are not needed.
-    let mut kept = Vec::new();
-    for s in slots.iter().filter(|s| s.surge) {
-        let useful = !s.pending || (s.ready && ready <= needed);
-        match useful {
-            true => kept.push(s.slot),
-            false => ready -= usize::from(s.ready),
-        }
-    }
-    let mut out = SlotSet::from_iter(kept);
+    let kept = surge_to_keep(slots);
     if rules.order == Order::StopFirst {
-        return out;
+        return kept;
     }
-    let wanted = at_once.min(open.len());
+
+    let to_replace: Vec<u32> = regular_slots(slots)
+        .filter(|status| status.pending && !status.ended)
+        // A global service's surge slot is bound to its node. One that is refused there would look like no room.
+        .filter(|status| status.alive || service.spec.mode != Mode::Global)
+        .map(|status| status.slot)
+        .collect();
+    let existing = slots.iter().filter(|status| status.surge && !status.pending).count();
+    let missing = batch_size.min(to_replace.len()).saturating_sub(existing);
+
     // A node has one number for its surge slot. A request while an abandoned rollout holds it would look like no room.
-    let awaits_numbers = service.spec.mode == Mode::Global && slots.iter().any(|s| s.surge && s.pending);
-    if new >= wanted || awaits_numbers {
-        memory.asked = false;
-        return out;
+    let awaits_numbers = service.spec.mode == Mode::Global && slots.iter().any(|status| status.surge && status.pending);
+    if missing == 0 || awaits_numbers {
+        memory.surge_requested = false;
+        return kept;
     }
-    if std::mem::replace(&mut memory.asked, true) {
-        // Not all surge slots fit, so continue with those that did.
-        memory.no_room = true;
-    }
+
+    // Slots that are still missing after a request did not fit, so continue with those that did.
+    memory.no_room |= memory.surge_requested;
+    memory.surge_requested = true;
     if memory.no_room {
-        return out;
+        return kept;
     }
-    let more: Vec<u32> = match service.spec.mode {
-        Mode::Global => {
-            let of_node = open.iter().filter_map(|s| SURGE_OF_NODE.checked_add(*s));
-            of_node.filter(|s| !out.contains(*s)).take(wanted - new).collect()
-        }
+
+    let added: Vec<u32> = match service.spec.mode {
+        Mode::Global => to_replace
+            .iter()
+            .filter_map(|slot| SURGE_OF_NODE.checked_add(*slot))
+            .filter(|slot| !kept.contains(*slot))
+            .take(missing)
+            .collect(),
         Mode::Replicated => {
-            let used = slots
+            let highest = slots
                 .iter()
-                .map(|s| s.slot)
+                .map(|status| status.slot)
                 .filter(|slot| SlotSet::stands_for(*slot).is_none())
-                .max()
-                .unwrap_or(0)
-                .max(service.spec.replicas);
-            let free = (used.saturating_add(1)..u32::MAX).take(wanted - new);
-            free.collect()
+                .fold(service.spec.replicas, u32::max);
+            (highest.saturating_add(1)..u32::MAX).take(missing).collect()
         }
     };
-    out = union(&out, &SlotSet::from_iter(more));
-    out
+    union(&kept, &SlotSet::from_iter(added))
+}
+
+/// Returns this rollout's surge slots, and those of an abandoned one while they make up for unready tasks.
+fn surge_to_keep(slots: &[SlotStatus]) -> SlotSet {
+    let needed = regular_slots(slots).filter(|status| !status.failed).count();
+    let mut ready = slots.iter().filter(|status| status.ready).count();
+
+    let mut kept = Vec::new();
+    for status in slots.iter().filter(|status| status.surge) {
+        if !status.pending || (status.ready && ready <= needed) {
+            kept.push(status.slot);
+        } else if status.ready {
+            ready -= 1;
+        }
+    }
+    SlotSet::from_iter(kept)
 }
 
 /// The earliest pending deadline.
-fn timer(memory: &RolloutMemory, now: Duration, service: &Service, monitor: Monitor) -> Option<Duration> {
-    let due = memory.watched.values().flat_map(|w| w.due(monitor));
-    let moved = memory.moving.values().map(|at| *at + patience(service));
-    due.chain(moved).filter(|at| *at > now).min()
+fn next_deadline(memory: &RolloutMemory, now: Duration, service: &Service, monitor: Monitor) -> Option<Duration> {
+    let deadlines = memory.watched.values().flat_map(|watch| watch.deadlines(monitor));
+    let moved = memory.moving.values().map(|at| *at + readiness_timeout(service));
+    deadlines.chain(moved).filter(|at| *at > now).min()
 }
 
 /// Describes the failures for the user.
-fn told(memory: &RolloutMemory, of: usize) -> String {
+fn describe_failures(memory: &RolloutMemory, replicas: usize) -> String {
     const SHOWN: usize = 3;
-    let mut text = format!("{} of {of} tasks failed: ", memory.failed.len());
+    let mut text = format!("{} of {replicas} tasks failed: ", memory.failed.len());
     let shown: Vec<&str> = memory.failed.values().take(SHOWN).map(String::as_str).collect();
     text.push_str(&shown.join("; "));
     if memory.failed.len() > SHOWN {

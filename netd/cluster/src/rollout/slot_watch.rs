@@ -1,4 +1,7 @@
-//! Tracks one slot during a rollout, and decides whether it has failed.
+//! Watches the new task of one slot (replica) during a rolling update, and decides whether it has failed.
+//!
+//! A task fails if it exits with an error, restarts, or is not ready by a deadline. A slot's restart count includes
+//! its earlier tasks, so much of this module finds the count from which on a restart is the update's fault.
 
 use std::time::Duration;
 
@@ -7,15 +10,15 @@ use model::{NodeId, api::TaskState, intent::Service};
 use super::{ObservedTask, READY_WITHIN, RolloutMemory, SlotNode};
 
 /// Deadline for a task that adopts a change without restarting. Short, since it has already started.
-const ADAPTS_WITHIN: Duration = Duration::from_secs(10);
+const IN_PLACE_UPDATE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a task's reports may still reflect the state before the change.
-const HEARD_WITHIN: Duration = Duration::from_secs(1);
+const REPORT_LAG: Duration = Duration::from_secs(1);
 
 /// A slot's task before the rollout reached it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct PreviousTask {
     node: NodeId,
-    /// None: it was not ready.
+    /// Its process id, or `None` if it was not ready.
     process: Option<u32>,
     since: Duration,
 }
@@ -27,31 +30,32 @@ pub(super) struct SlotWatch {
     /// When the wait for readiness began.
     since: Duration,
     /// The deadline for readiness.
-    until: Duration,
-    pub(super) ready_since: Option<Duration>,
+    deadline: Duration,
+    ready_since: Option<Duration>,
     /// The restart count when the new task was first seen.
     restarts: Option<u32>,
-    /// The restart count of a task that failed before this rollout and awaits its restart. That failure does not count.
-    stale: Option<u32>,
-    /// The restart count of a task that ran before a rollback reached its slot. It is not the new task.
-    found: Option<u32>,
+    /// Set if the task had failed before this rollout, and awaits its restart. That failure does not count.
+    restarts_at_old_failure: Option<u32>,
+    /// Set if a task ran before a rollback reached its slot. It is not the new task.
+    restarts_before_rollback: Option<u32>,
 }
 
 impl RolloutMemory {
     /// Records the task of a slot that the rollout has not reached.
-    pub(super) fn note_before(&mut self, now: Duration, p: &SlotNode) {
-        let ready = p
+    pub(super) fn record_previous_task(&mut self, now: Duration, replica: &SlotNode) {
+        let ready = replica
             .seen
             .as_ref()
-            .filter(|s| p.alive && s.ready && s.state == TaskState::Running);
-        let is = PreviousTask {
-            node: p.node,
-            process: ready.and_then(|s| s.process),
+            .filter(|task| replica.alive && task.ready && task.state == TaskState::Running);
+        let observed = PreviousTask {
+            node: replica.node,
+            process: ready.and_then(|task| task.process),
             since: now,
         };
-        let was = self.before.entry(p.slot).or_insert(is);
-        if (was.node, was.process) != (is.node, is.process) {
-            *was = is;
+
+        let recorded = self.previous_tasks.entry(replica.slot).or_insert(observed);
+        if (recorded.node, recorded.process) != (observed.node, observed.process) {
+            *recorded = observed;
         }
     }
 
@@ -60,128 +64,164 @@ impl RolloutMemory {
         &mut self,
         now: Duration,
         service: &Service,
-        p: &SlotNode,
+        replica: &SlotNode,
         current: Option<&ObservedTask>,
         ready: bool,
     ) -> &mut SlotWatch {
-        let fresh = || SlotWatch {
-            node: p.node,
-            since: now,
-            until: now + patience(service),
-            ready_since: None,
-            restarts: None,
-            stale: None,
-            found: None,
-        };
-        let first = !self.looked;
-        // A rollback may find a task of its generation that the update is already stopping. Its next start is no failure.
-        let (_, _, rollback) = self.of;
-        let found = current.filter(|s| rollback && !s.state.is_failure());
-        let watch = self.watched.entry(p.slot).or_insert_with(|| SlotWatch {
-            found: found.map(|s| s.restarts),
-            stale: current
-                .filter(|s| first && s.state.is_failure() && !s.over)
-                .map(|s| s.restarts),
-            ..fresh()
+        let watch = self.watched.entry(replica.slot).or_insert_with(|| {
+            let mut watch = SlotWatch::new(now, service, replica.node);
+            if let Some(task) = current {
+                let has_failed = task.state.is_failure();
+                if has_failed && !self.has_observed && !task.over {
+                    watch.restarts_at_old_failure = Some(task.restarts);
+                }
+                // A rollback may find a task of its generation that the update is already stopping. Its next start is
+                // no failure.
+                if !has_failed && self.id.is_rollback {
+                    watch.restarts_before_rollback = Some(task.restarts);
+                }
+            }
+            watch
         });
+
         // Restart the clock on a new node, and while the node is dead.
-        if watch.node != p.node || !p.alive {
-            *watch = fresh();
+        if watch.node != replica.node || !replica.alive {
+            *watch = SlotWatch::new(now, service, replica.node);
         }
-        // The new task's first start may itself count as a restart.
-        if let Some(s) = current
-            .filter(|s| s.state >= TaskState::Starting && ![watch.stale, watch.found].contains(&Some(s.restarts)))
-        {
-            watch.restarts.get_or_insert(s.restarts);
+        if let Some(task) = current {
+            watch.record_first_start(task);
         }
-        let before = self
-            .before
-            .get(&p.slot)
-            .filter(|b| b.node == p.node && b.process.is_some());
-        let goes_on = before.filter(|b| b.process == current.and_then(|s| s.process));
+
+        // Some changes need no restart. A task that kept running has been ready all along.
+        let process = current.and_then(|task| task.process);
+        let kept_running = self
+            .previous_tasks
+            .get(&replica.slot)
+            .filter(|previous| previous.node == replica.node && process.is_some() && previous.process == process);
         if ready {
-            // A task that kept running has been ready all along.
-            watch.ready_since.get_or_insert(goes_on.map_or(now, |b| b.since));
+            watch
+                .ready_since
+                .get_or_insert(kept_running.map_or(now, |previous| previous.since));
         } else if watch.ready_since.take().is_some() {
-            (watch.since, watch.until) = (now, now + patience(service));
+            watch.since = now;
+            watch.deadline = now + readiness_timeout(service);
         }
-        // Only the node knows the times that an image gives to a check, and it ends a task that fails them.
-        let has_images_times = service.spec.follows_swarm() || service.spec.health.is_none();
-        if has_images_times && !ready && current.is_some_and(|s| s.check_undecided) {
-            watch.until = now + patience(service);
+
+        // Only the node knows the timing of an image's own health check, and it ends a task that fails the check.
+        let may_use_image_timing = service.spec.follows_swarm() || service.spec.health.is_none();
+        if may_use_image_timing && !ready && current.is_some_and(|task| task.check_undecided) {
+            watch.deadline = now + readiness_timeout(service);
         }
-        if goes_on.is_some() {
-            watch.until = watch.until.min(watch.since + ADAPTS_WITHIN);
+        if kept_running.is_some() {
+            watch.deadline = watch.deadline.min(watch.since + IN_PLACE_UPDATE_TIMEOUT);
         }
         watch
     }
 }
 
 impl SlotWatch {
-    /// Describes the task's failure, if any. `seen` is the slot's task of any generation.
+    fn new(now: Duration, service: &Service, node: NodeId) -> SlotWatch {
+        SlotWatch {
+            node,
+            since: now,
+            deadline: now + readiness_timeout(service),
+            ready_since: None,
+            restarts: None,
+            restarts_at_old_failure: None,
+            restarts_before_rollback: None,
+        }
+    }
+
+    /// Takes the restart count once the new task has started, since that start may itself count as a restart.
+    fn record_first_start(&mut self, task: &ObservedTask) {
+        let restarts = Some(task.restarts);
+        let is_old_task = restarts == self.restarts_at_old_failure || restarts == self.restarts_before_rollback;
+        if task.state >= TaskState::Starting && !is_old_task {
+            self.restarts.get_or_insert(task.restarts);
+        }
+    }
+
+    /// Describes the task's failure, if any. `reported` is the slot's task of any generation.
     pub(super) fn failure(
         &self,
         now: Duration,
         current: Option<&ObservedTask>,
-        seen: Option<&ObservedTask>,
+        reported: Option<&ObservedTask>,
     ) -> Option<String> {
-        if let Some(declined) = seen.filter(|s| s.declined && current.is_none()) {
-            return (now >= self.since + HEARD_WITHIN).then(|| declined.message.clone());
+        if current.is_none()
+            && let Some(task) = reported
+            && task.declined
+        {
+            if now < self.since + REPORT_LAG {
+                return None;
+            }
+            return Some(task.message.clone());
         }
-        let seen = current.filter(|s| self.stale != Some(s.restarts))?;
-        let again = self.restarts.is_some_and(|before| seen.restarts > before);
-        let told = |otherwise: &str| match seen.message.is_empty() {
-            true => otherwise.to_owned(),
-            false => seen.message.clone(),
+
+        let task = current.filter(|task| self.restarts_at_old_failure != Some(task.restarts))?;
+        let default_message = if task.state.is_failure() {
+            "it failed"
+        } else if self.restarts.is_some_and(|at_start| task.restarts > at_start) {
+            "it ended and was started again"
+        } else {
+            return None;
         };
-        match seen.state {
-            state if state.is_failure() => Some(told("it failed")),
-            _ if again => Some(told("it ended and was started again")),
-            _ => None,
+
+        if task.message.is_empty() {
+            Some(default_message.to_owned())
+        } else {
+            Some(task.message.clone())
         }
+    }
+
+    pub(super) fn has_been_ready_for(&self, now: Duration, period: Duration) -> bool {
+        self.ready_since
+            .is_some_and(|since| now.saturating_sub(since) >= period)
     }
 
     pub(super) fn is_overdue(&self, now: Duration) -> bool {
-        now >= self.until
+        now >= self.deadline
     }
 
     /// Describes why the task is not ready, once its deadline has passed.
-    pub(super) fn late(&self, now: Duration, seen: Option<&ObservedTask>) -> Option<String> {
-        let late = self.ready_since.is_none() && self.is_overdue(now);
-        late.then(|| {
-            let told = seen.map(|s| s.message.as_str()).filter(|m| !m.is_empty());
-            format!(
-                "not ready: {}",
-                told.unwrap_or("nothing listens on its published ports yet")
-            )
-        })
+    pub(super) fn describe_timeout(&self, now: Duration, reported: Option<&ObservedTask>) -> Option<String> {
+        if self.ready_since.is_some() || !self.is_overdue(now) {
+            return None;
+        }
+
+        let reason = match reported {
+            Some(task) if !task.message.is_empty() => task.message.as_str(),
+            _ => "nothing listens on its published ports yet",
+        };
+        Some(format!("not ready: {reason}"))
     }
 
     /// The times at which the verdict can change without an event.
-    pub(super) fn due(&self, monitor: model::spec::Monitor) -> [Duration; 2] {
+    pub(super) fn deadlines(&self, monitor: model::spec::Monitor) -> [Duration; 2] {
         match self.ready_since {
             Some(at) => [at + monitor.between, at + monitor.whole],
-            None => [self.since + HEARD_WITHIN, self.until],
+            None => [self.since + REPORT_LAG, self.deadline],
         }
     }
 }
 
 /// How long a new task has to become ready.
-pub(super) fn patience(service: &Service) -> Duration {
+pub(super) fn readiness_timeout(service: &Service) -> Duration {
     let spec = &service.spec;
-    let start = spec.health.as_ref().map_or(0, |h| h.start_period_ms);
-    let given = [
+    let start_period_ms = spec.health.as_ref().map_or(0, |check| check.start_period_ms);
+    let configured_ms = [
         spec.fields.drain_delay_ms,
         spec.drain_timeout_ms,
         spec.stop_grace_ms,
-        start,
+        start_period_ms,
     ];
-    READY_WITHIN + given.into_iter().map(Duration::from_millis).sum::<Duration>()
+    READY_WITHIN + configured_ms.into_iter().map(Duration::from_millis).sum::<Duration>()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::rollout::RolloutId;
 
     #[test]
     fn a_rollback_expects_one_restart_of_a_task_that_the_update_was_stopping() {
@@ -206,8 +246,12 @@ mod tests {
         };
         for (rollback, expected) in [(true, [false, false, true]), (false, [false, true, true])] {
             let mut memory = RolloutMemory {
-                of: (3, 1, rollback),
-                looked: true,
+                id: RolloutId {
+                    revision: 3,
+                    generation: 1,
+                    is_rollback: rollback,
+                },
+                has_observed: true,
                 ..RolloutMemory::default()
             };
             let failed = [0, 1, 2].map(task).map(|task| {

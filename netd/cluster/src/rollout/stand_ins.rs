@@ -1,7 +1,8 @@
 //! Start-first updates of services whose tasks differ by slot, as with the volume `data-{{.Task.Slot}}`.
 //!
-//! An ordinary surge slot would serve clients from an empty volume. So each slot gets a stand-in with its identity,
-//! which stays until the slot's new task is ready.
+//! A slot is a numbered replica. A start-first update normally adds *surge* slots with new numbers, which here would
+//! serve clients from an empty volume. So each slot gets a *stand-in*: a surge slot with the identity of the regular
+//! one, which stays until that slot's new task is ready.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,70 +14,105 @@ use model::{
 
 use super::{RolloutMemory, SlotStatus};
 
-/// Whether a service from Docker's API may have its slot in a template.
+/// Whether the tasks of a Swarm-style service may differ by slot, because a template can refer to `.Slot`.
 pub fn differs_by_slot(intent: &Intent, spec: &ServiceSpec) -> bool {
+    if !spec.follows_swarm() || spec.mode != Mode::Replicated {
+        return false;
+    }
+
     let run = spec.run();
-    let of_mounts = run.mounts.iter().flat_map(|m| {
-        let options = m.labels.values().chain(m.driver_options.values());
-        options.chain([&m.source, &m.target])
+    let mount_settings = run.mounts.iter().flat_map(|mount| {
+        let options = mount.labels.values().chain(mount.driver_options.values());
+        options.chain([&mount.source, &mount.target])
     });
-    let mut settings = spec.env.values().chain(&spec.hostname).chain(of_mounts);
-    let names_slot = |text: &String| text.contains("{{") && text.contains(".Slot");
-    // The intent lacks their content.
-    let mut files = [(FileKind::Secret, &run.secrets), (FileKind::Config, &run.configs)]
-        .into_iter()
-        .flat_map(|(kind, all)| all.iter().map(move |file| ObjectKey::File(kind, file.source.clone())));
-    spec.follows_swarm()
-        && spec.mode == Mode::Replicated
-        && (settings.any(names_slot) || files.any(|key| intent.record(&key).template))
+    let mut settings = spec.env.values().chain(&spec.hostname).chain(mount_settings);
+    if settings.any(|text| text.contains("{{") && text.contains(".Slot")) {
+        return true;
+    }
+
+    // The intent lacks the content of secrets and configs, so any templated one counts.
+    let secrets = run
+        .secrets
+        .iter()
+        .map(|file| ObjectKey::File(FileKind::Secret, file.source.clone()));
+    let configs = run
+        .configs
+        .iter()
+        .map(|file| ObjectKey::File(FileKind::Config, file.source.clone()));
+    secrets.chain(configs).any(|key| intent.record(&key).template)
 }
 
-/// Returns the slots to update now, and the surge slots. `is_due`: the next batch may begin.
+/// Returns the slots to update now, and the surge slots that should exist. `is_due` says that a new batch may begin.
 pub(super) fn advance(
     memory: &mut RolloutMemory,
     slots: &[SlotStatus],
-    at_once: usize,
+    batch_size: usize,
     is_due: bool,
 ) -> (Vec<u32>, SlotSet) {
-    let by_slot: BTreeMap<u32, &SlotStatus> = slots.iter().map(|s| (s.slot, s)).collect();
-    let all_ready = slots.iter().all(|s| s.surge || s.ready);
-    let is_needed = |extra: &&SlotStatus| match SlotSet::stands_for(extra.slot).map(|own| by_slot.get(&own)) {
-        // An abandoned rollout has left these two kinds.
-        None => extra.ready && !all_ready,
-        Some(Some(own)) if extra.pending => extra.ready && !own.ready,
-        Some(Some(own)) => own.pending || !(own.settled || own.failed),
-        Some(None) => false,
-    };
+    let by_slot: BTreeMap<u32, &SlotStatus> = slots.iter().map(|status| (status.slot, status)).collect();
+    let all_ready = slots.iter().all(|status| status.surge || status.ready);
     let mut surge: BTreeSet<u32> = slots
         .iter()
-        .filter(|s| s.surge)
-        .filter(is_needed)
-        .map(|s| s.slot)
+        .filter(|status| status.surge && is_still_needed(status, &by_slot, all_ready))
+        .map(|status| status.slot)
         .collect();
-    let stand_in = |own: &SlotStatus| by_slot.get(&own.slot.saturating_add(SlotSet::STAND_INS));
-    let mut open: Vec<_> = slots
+
+    // Slots that have their stand-in come first, then those that do not serve.
+    let stand_in_of = |regular: &SlotStatus| by_slot.get(&stand_in_number(regular.slot));
+    let mut candidates: Vec<_> = slots
         .iter()
-        .filter(|s| !s.surge && s.pending && !s.leaving && s.alive)
+        .filter(|status| !status.surge && status.pending && !status.leaving && status.alive)
         .collect();
-    open.sort_by_key(|own| (stand_in(own).is_none(), own.ready, own.slot));
-    open.truncate(at_once);
-    let has_begun = open.iter().any(|own| stand_in(own).is_some_and(|extra| !extra.pending));
-    let asked = std::mem::take(&mut memory.asked_stand_ins);
+    candidates.sort_by_key(|regular| (stand_in_of(regular).is_none(), regular.ready, regular.slot));
+    candidates.truncate(batch_size);
+
+    let has_batch_begun = candidates
+        .iter()
+        .any(|regular| stand_in_of(regular).is_some_and(|stand_in| !stand_in.pending));
+    let requested = std::mem::take(&mut memory.asked_stand_ins);
     let mut batch = Vec::new();
-    for own in open {
-        match stand_in(own) {
-            Some(extra) if !extra.pending => batch.extend(memory.idle_since.map(|_| own.slot)),
-            _ if has_begun || !is_due => {}
-            _ if !own.ready => batch.push(own.slot),
-            // Its number is free after this step.
+    for regular in candidates {
+        match stand_in_of(regular) {
+            Some(stand_in) if !stand_in.pending => {
+                // The rollout is idle once all updated slots, including this stand-in, are past their monitoring.
+                if memory.idle_since.is_some() {
+                    batch.push(regular.slot);
+                }
+            }
+            _ if has_batch_begun || !is_due => {}
+            // A slot that does not serve needs no stand-in.
+            _ if !regular.ready => batch.push(regular.slot),
+            // This stand-in is from an abandoned rollout. Its number is free after this step.
             Some(_) => {}
-            // No node had room for it.
-            None if asked.contains(&own.slot) => batch.push(own.slot),
+            // No node had room for the stand-in, so the slot is replaced without one.
+            None if requested.contains(&regular.slot) => batch.push(regular.slot),
             None => {
-                surge.insert(own.slot.saturating_add(SlotSet::STAND_INS));
-                memory.asked_stand_ins.insert(own.slot);
+                surge.insert(stand_in_number(regular.slot));
+                memory.asked_stand_ins.insert(regular.slot);
             }
         }
     }
     (batch, SlotSet::from_iter(surge))
+}
+
+fn stand_in_number(slot: u32) -> u32 {
+    slot.saturating_add(SlotSet::STAND_INS)
+}
+
+/// Whether a surge slot must stay. One from an abandoned rollout stays only while it covers for an unready slot.
+fn is_still_needed(surge: &SlotStatus, by_slot: &BTreeMap<u32, &SlotStatus>, all_ready: bool) -> bool {
+    let Some(regular_slot) = SlotSet::stands_for(surge.slot) else {
+        // An ordinary surge slot, which only an abandoned rollout can have left.
+        return surge.ready && !all_ready;
+    };
+    let Some(regular) = by_slot.get(&regular_slot) else {
+        return false;
+    };
+
+    let is_abandoned = surge.pending;
+    if is_abandoned {
+        surge.ready && !regular.ready
+    } else {
+        regular.pending || !(regular.settled || regular.failed)
+    }
 }

@@ -1,4 +1,7 @@
-//! The observations that a verdict rests on.
+//! The results of the probes from which a node judges whether its peers work.
+//!
+//! A peer whose netd runs answers with its [`Vitals`], and tests the tunnel ([`ProbeOutcome`]). If its netd is silent,
+//! its task runner, netd-run, answers as a *witness*. The last resort is a TCP connection to the tasks themselves.
 
 use std::{collections::BTreeSet, net::SocketAddrV4, time::Duration};
 
@@ -10,7 +13,9 @@ use serde::{Deserialize, Serialize};
 pub struct Vitals {
     /// Its netd-run will answer if its netd falls silent.
     pub has_witness: bool,
+    /// It is connected to a manager.
     pub has_manager: bool,
+    /// The revision of the cluster's desired state that it has.
     pub revision: u64,
     /// A bit for each [`Condition`], so that a later release can add some.
     pub(super) conditions: u32,
@@ -32,17 +37,19 @@ impl Vitals {
 pub enum Carriage {
     #[default]
     All,
+    /// Small packets arrive, and those of full size do not.
     Small,
     Nothing,
 }
 
+/// How a probe of a peer's netd ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ProbeOutcome {
     Answered {
         vitals: Vitals,
         /// Of the packets that the peer has just sent to this node's tunnel port. `None` if it sent none.
         inbound: Option<Carriage>,
-        /// The peer's standing result for the other direction.
+        /// What the peer has concluded from its own probes about the other direction.
         outbound: Carriage,
     },
     /// Not even its kernel answered.
@@ -64,6 +71,7 @@ pub struct Testimony {
     pub is_last: bool,
 }
 
+/// A task to probe by connecting to one of its listening ports.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KnockTarget {
     pub task: EndpointId,
@@ -81,11 +89,12 @@ pub enum Knock {
     Answered,
     Unanswered,
     Refused,
-    /// Policy kept the knock from the task, or would have. That says nothing about the task.
+    /// Network policy blocked the connection, or would have. That says nothing about the task.
     Blocked,
 }
 
-pub(super) fn line(subject: &str, observed: impl Into<String>, age: Duration) -> Evidence {
+/// Builds one line of the evidence that users see for a verdict.
+pub(super) fn evidence_line(subject: &str, observed: impl Into<String>, age: Duration) -> Evidence {
     Evidence {
         subject: subject.to_owned(),
         observed: observed.into(),
@@ -93,10 +102,12 @@ pub(super) fn line(subject: &str, observed: impl Into<String>, age: Duration) ->
     }
 }
 
+/// Describes a node's vitals for users, one line for each component. `age` is the time since they arrived.
 pub(super) fn describe_vitals(vitals: &Vitals, age: Duration) -> Vec<Evidence> {
     let conditions = vitals.conditions();
-    let either = |condition, bad, good| if conditions.contains(&condition) { bad } else { good };
-    let runner = if vitals.has_witness {
+    let runner = if conditions.contains(&Condition::RunnerSilent) {
+        "silent"
+    } else if vitals.has_witness {
         "answers"
     } else {
         "no netd-run has shown itself"
@@ -106,24 +117,31 @@ pub(super) fn describe_vitals(vitals: &Vitals, age: Duration) -> Vec<Evidence> {
     } else {
         "no manager"
     };
-    let stale = either(Condition::StaleView, "stale: ", "");
+    let engine = if conditions.contains(&Condition::EngineSilent) {
+        "silent"
+    } else {
+        "no silence reported"
+    };
+    let disk = if conditions.contains(&Condition::DiskStalled) {
+        "a write hangs"
+    } else {
+        "no write hangs"
+    };
+    let stale = if conditions.contains(&Condition::StaleView) {
+        "stale: "
+    } else {
+        ""
+    };
+
     let mut lines = vec![
-        line("daemon", "answers", age),
-        line("runner", either(Condition::RunnerSilent, "silent", runner), age),
-        line(
-            "engine",
-            either(Condition::EngineSilent, "silent", "no silence reported"),
-            age,
-        ),
-        line(
-            "disk",
-            either(Condition::DiskStalled, "a write hangs", "no write hangs"),
-            age,
-        ),
-        line("view", format!("{stale}revision {}, {stream}", vitals.revision), age),
+        evidence_line("daemon", "answers", age),
+        evidence_line("runner", runner, age),
+        evidence_line("engine", engine, age),
+        evidence_line("disk", disk, age),
+        evidence_line("view", format!("{stale}revision {}, {stream}", vitals.revision), age),
     ];
     if conditions.contains(&Condition::RunsNothing) {
-        lines.push(line("tasks", "none has a process", age));
+        lines.push(evidence_line("tasks", "none has a process", age));
     }
     lines
 }

@@ -1,4 +1,8 @@
-//! Finds out whether the tasks of a node still answer, while its host does and its netd does not.
+//! Finds out whether the tasks of a node still run, while its host answers and its netd does not.
+//!
+//! Such a node's kernel keeps forwarding, so its tasks keep their traffic until there is evidence against them. Each
+//! *round* asks the node's task runner, netd-run, which acts as a *witness*. If that is silent too, the round also
+//! *knocks*: it opens a TCP connection to some tasks, and sees whether they react. See docs/design/verdicts.md.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,59 +17,85 @@ use model::{
     verdict::{Fault, Verdict},
 };
 
-use super::evidence::{Knock, KnockTarget, Testimony, line};
+use super::evidence::{Knock, KnockTarget, Testimony, evidence_line};
 use crate::{job::can_complete, view::EndpointFact};
 
-/// A node is convicted after so many rounds without a sign of life, over at least [`SILENCE`].
-const ROUNDS: u32 = 3;
-const SILENCE: Duration = Duration::from_secs(4);
+/// A node counts as failed after this many rounds without a sign of life, over at least [`MIN_SILENCE`].
+const MIN_FAILED_ROUNDS: u32 = 3;
+const MIN_SILENCE: Duration = Duration::from_secs(4);
 /// Unanswered questions to netd-run before the tasks themselves are disturbed.
 const KNOCK_AFTER: u32 = 2;
+/// Maximum tasks to connect to in one round.
 const MAX_KNOCKS: usize = 16;
 /// Between the starts of rounds; a little less than two ticks.
-const INTERVAL: Duration = Duration::from_millis(900);
+const ROUND_INTERVAL: Duration = Duration::from_millis(900);
 /// The same while tasks answer knocks.
 const KNOCK_INTERVAL: Duration = Duration::from_secs(3);
-/// MySQL bans a client after 100 connections without a login.
-pub(crate) const NEVER_KNOCKED: u16 = 3306;
+/// MySQL's port, which is never probed: MySQL bans a client after 100 connections without a login.
+pub(crate) const MYSQL_PORT: u16 = 3306;
 
+/// Consecutive rounds without a sign of life.
+#[derive(Debug, Clone, Copy)]
+struct FailedRounds {
+    since: Duration,
+    count: u32,
+}
+
+/// The evidence about one node whose netd is silent.
 #[derive(Debug, Default)]
 pub(super) struct Inquiry {
-    /// netd-run was promised, or has answered before. Otherwise its silence proves nothing.
-    /// `None`: this node has heard neither daemon.
+    /// Whether netd-run is expected to answer, because netd said so or it has answered before. Otherwise its silence
+    /// proves nothing. `None` if this node has heard from neither of them.
     pub(super) is_witness_promised: Option<bool>,
     /// The node was down, and nothing has shown since that its tasks survived.
     pub(super) was_down: bool,
     asked_at: Option<Duration>,
-    /// The start of the first round in a row without a sign of life, and their number.
-    failing: Option<(Duration, u32)>,
+    failing: Option<FailedRounds>,
     unanswered_questions: u32,
-    testimony: Option<Testimony>,
+    /// netd-run's last answer.
+    report: Option<Testimony>,
     knocks: BTreeMap<EndpointId, Knock>,
     /// The tasks that have answered a knock. Some programs never do.
-    reacting: BTreeSet<EndpointId>,
-    /// The tasks that policy has kept from a knock. Their node's tables stay as they are, even if the mode is turned off.
-    guarded: BTreeSet<EndpointId>,
+    responsive_tasks: BTreeSet<EndpointId>,
+    /// The tasks that policy has kept from a knock. That holds even if policy is turned off later, because nothing
+    /// updates their node's kernel.
+    blocked_by_policy: BTreeSet<EndpointId>,
     /// For how many further rounds the node counts as locked without saying so again.
-    locked_for: u32,
+    locked_rounds_left: u32,
 }
 
 /// The id of the task that owns an endpoint, or else the endpoint's own.
-fn task_of(e: &EndpointFact<'_>) -> EndpointId {
-    match (&e.row.service, e.row.slot) {
+fn task_of(endpoint: &EndpointFact<'_>) -> EndpointId {
+    match (&endpoint.row.service, endpoint.row.slot) {
         (Some(service), Some(slot)) => EndpointId::task(service, slot),
-        _ => e.id.clone(),
+        _ => endpoint.id.clone(),
     }
 }
 
-fn service_of<'a>(intent: &'a Intent, e: &EndpointFact<'_>) -> Option<&'a Service> {
-    e.row.slot?;
-    intent.services.get(e.row.service.as_ref()?)
+fn service_of<'a>(intent: &'a Intent, endpoint: &EndpointFact<'_>) -> Option<&'a Service> {
+    endpoint.row.slot?;
+    intent.services.get(endpoint.row.service.as_ref()?)
+}
+
+/// Returns where to connect to an endpoint, or `None` if it has no IPv4 address or no suitable TCP port.
+fn knock_target(endpoint: &EndpointFact<'_>) -> Option<KnockTarget> {
+    let row = endpoint.row;
+    let (_, port) = row
+        .listening
+        .iter()
+        .find(|(proto, port)| *proto == Proto::Tcp && ![0, MYSQL_PORT].contains(port))?;
+    Some(KnockTarget {
+        task: task_of(endpoint),
+        vni: row.vni,
+        address: SocketAddrV4::new(row.v4?, *port),
+        service: row.service.clone(),
+        probe_key: row.probe_key,
+    })
 }
 
 /// Whether the endpoint belongs to a task of netd-run.
-pub(super) fn is_witnessed(intent: &Intent, e: &EndpointFact<'_>) -> bool {
-    service_of(intent, e).is_some_and(|service| service.spec.runner.is_none())
+pub(super) fn is_witnessed(intent: &Intent, endpoint: &EndpointFact<'_>) -> bool {
+    service_of(intent, endpoint).is_some_and(|service| service.spec.runner.is_none())
 }
 
 impl Inquiry {
@@ -76,16 +106,17 @@ impl Inquiry {
         }
     }
 
+    /// Returns when the next round is due.
     pub(super) fn due_at(&self) -> Duration {
         let interval = if self.has_knock(Knock::Answered) {
             KNOCK_INTERVAL
         } else {
-            INTERVAL
+            ROUND_INTERVAL
         };
         self.asked_at.map_or(Duration::ZERO, |at| at + interval)
     }
 
-    /// Returns the tasks to knock at. This node can reach only those on its own `networks`.
+    /// Starts a round, and returns the tasks to knock at. This node can reach only those on its own `networks`.
     pub(super) fn begin_round(
         &mut self,
         now: Duration,
@@ -96,69 +127,65 @@ impl Inquiry {
         if self.unanswered_questions < KNOCK_AFTER {
             return Vec::new();
         }
+
         let reachable = endpoints
             .iter()
-            .filter(|e| e.row.state == EndpointState::Ready && networks.contains(&e.row.vni));
-        let targets = reachable.filter_map(|e| {
-            let (_, port) = e
-                .row
-                .listening
-                .iter()
-                .find(|(proto, port)| *proto == Proto::Tcp && ![0, NEVER_KNOCKED].contains(port))?;
-            Some(KnockTarget {
-                task: task_of(e),
-                vni: e.row.vni,
-                address: SocketAddrV4::new(e.row.v4?, *port),
-                service: e.row.service.clone(),
-                probe_key: e.row.probe_key,
-            })
-        });
+            .filter(|endpoint| endpoint.row.state == EndpointState::Ready && networks.contains(&endpoint.row.vni));
         let mut tasks = BTreeSet::new();
-        targets
+        reachable
+            .filter_map(knock_target)
             .filter(|target| tasks.insert(target.task.clone()))
             .take(MAX_KNOCKS)
             .collect()
     }
 
-    pub(super) fn end_round(&mut self, testimony: Option<Testimony>, knocks: BTreeMap<EndpointId, Knock>) {
-        self.locked_for = self.locked_for.saturating_sub(1);
+    /// Records the results of a round. `report` is `None` if netd-run did not answer.
+    pub(super) fn end_round(&mut self, report: Option<Testimony>, knocks: BTreeMap<EndpointId, Knock>) {
+        self.locked_rounds_left = self.locked_rounds_left.saturating_sub(1);
         self.knocks = knocks;
         for (task, knock) in &mut self.knocks {
             match *knock {
-                Knock::Blocked => _ = self.guarded.insert(task.clone()),
-                Knock::Unanswered if self.guarded.contains(task) => *knock = Knock::Blocked,
-                Knock::Answered => _ = self.guarded.remove(task),
+                Knock::Blocked => {
+                    self.blocked_by_policy.insert(task.clone());
+                }
+                Knock::Unanswered if self.blocked_by_policy.contains(task) => *knock = Knock::Blocked,
+                Knock::Answered => {
+                    self.blocked_by_policy.remove(task);
+                }
                 Knock::Unanswered | Knock::Refused => {}
             }
         }
 
         let answered = self.knocks.iter().filter(|(_, knock)| **knock == Knock::Answered);
-        self.reacting.extend(answered.map(|(task, _)| task.clone()));
-        let has_tasks = testimony.as_ref().is_some_and(|testimony| testimony.has_tasks);
-        match testimony {
-            Some(testimony) => {
-                self.is_witness_promised = Some(!testimony.is_last);
+        self.responsive_tasks.extend(answered.map(|(task, _)| task.clone()));
+
+        let has_tasks = report.as_ref().is_some_and(|report| report.has_tasks);
+        match report {
+            Some(report) => {
+                self.is_witness_promised = Some(!report.is_last);
                 // Its silence counts anew, also on a node without tasks.
                 self.unanswered_questions = 0;
-                self.testimony = Some(testimony);
+                self.report = Some(report);
             }
             None => self.unanswered_questions = self.unanswered_questions.saturating_add(1),
         }
+
         if has_tasks || self.has_knock(Knock::Answered) {
-            self.acquit();
+            self.record_sign_of_life();
         } else {
-            let (_, rounds) = self.failing.get_or_insert((self.asked_at.unwrap_or_default(), 0));
-            *rounds = rounds.saturating_add(1);
+            let since = self.asked_at.unwrap_or_default();
+            let failing = self.failing.get_or_insert(FailedRounds { since, count: 0 });
+            failing.count = failing.count.saturating_add(1);
         }
     }
 
     /// The node's netd has said that it waits for its unlock key.
     pub(super) fn note_lock(&mut self) {
-        self.locked_for = ROUNDS;
+        self.locked_rounds_left = MIN_FAILED_ROUNDS;
     }
 
-    /// A task has shown a sign of life.
-    pub(super) fn acquit(&mut self) {
+    /// Clears the suspicion, because a task has shown a sign of life.
+    pub(super) fn record_sign_of_life(&mut self) {
         self.failing = None;
         self.was_down = false;
     }
@@ -169,48 +196,60 @@ impl Inquiry {
     }
 
     pub(super) fn has_knock(&self, knock: Knock) -> bool {
-        self.knocks.values().any(|seen| *seen == knock)
+        self.knocks.values().any(|result| *result == knock)
     }
 
-    fn has_ended(&self, intent: &Intent, e: &EndpointFact<'_>) -> bool {
-        let task = task_of(e);
+    fn has_ended(&self, intent: &Intent, endpoint: &EndpointFact<'_>) -> bool {
+        let task = task_of(endpoint);
 
-        match (self.knocks.get(&task), &self.testimony) {
+        match (self.knocks.get(&task), &self.report) {
             (Some(Knock::Answered), _) => false,
             (Some(Knock::Refused), _) => true,
-            (_, Some(testimony)) => {
-                is_witnessed(intent, e) && (!testimony.has_tasks || testimony.ended.contains(&task))
-            }
+            (_, Some(report)) => is_witnessed(intent, endpoint) && (!report.has_tasks || report.ended.contains(&task)),
             (_, None) => false,
         }
     }
 
-    /// `hangs`: the node's kernel accepts connections for its netd.
+    /// Whether netd-run is silent, and it or a task would have answered if the node worked.
+    fn misses_expected_answer(&self, hangs: bool) -> bool {
+        if self.unanswered_questions < MIN_FAILED_ROUNDS {
+            return false;
+        }
+
+        // If both daemons have ended, their tasks may well run, and only policy keeps them from showing it. If both
+        // daemons hang, the whole host does.
+        let misses_witness = self.is_witness_promised == Some(true) && (hangs || !self.has_knock(Knock::Blocked));
+        let misses_task = self
+            .knocks
+            .iter()
+            .any(|(task, knock)| *knock == Knock::Unanswered && (hangs || self.responsive_tasks.contains(task)));
+        misses_witness || misses_task
+    }
+
+    /// Judges the node and its `endpoints`. `hangs` says that its kernel accepts connections for its netd, and
+    /// `extra_wait` allows for a slow network or an overloaded local node.
     pub(super) fn verdict(
         &self,
         now: Duration,
-        patience: Duration,
+        extra_wait: Duration,
         hangs: bool,
         intent: &Intent,
         endpoints: &[EndpointFact<'_>],
     ) -> Verdict {
-        let ended = endpoints.iter().filter(|e| self.has_ended(intent, e));
-        let ended: BTreeSet<EndpointId> = ended.map(|e| e.id.clone()).collect();
-        let lasts = self
-            .failing
-            .is_some_and(|(since, rounds)| rounds >= ROUNDS && now >= since + SILENCE + patience);
-        // Such a task must not run again elsewhere.
+        let ended = endpoints.iter().filter(|endpoint| self.has_ended(intent, endpoint));
+        let ended: BTreeSet<EndpointId> = ended.map(|endpoint| endpoint.id.clone()).collect();
+        let has_failed_long_enough = self.failing.is_some_and(|failing| {
+            failing.count >= MIN_FAILED_ROUNDS && now >= failing.since + MIN_SILENCE + extra_wait
+        });
+
+        // A task that has ended may have completed, and must then not run again elsewhere.
         let may_have_completed = endpoints
             .iter()
-            .any(|e| service_of(intent, e).is_some_and(|service| can_complete(&service.spec)));
+            .any(|endpoint| service_of(intent, endpoint).is_some_and(|service| can_complete(&service.spec)));
         let have_all_ended = !may_have_completed && ended.len() == endpoints.len();
-        let is_mute = |(task, knock)| knock == &Knock::Unanswered && (hangs || self.reacting.contains(task));
-        // If both daemons have ended, their tasks may well run, and only policy keeps them from showing it. If both
-        // daemons hang, the whole host does.
-        let misses_witness = self.is_witness_promised == Some(true) && (hangs || !self.has_knock(Knock::Blocked));
-        let is_silent =
-            lasts && self.unanswered_questions >= ROUNDS && (misses_witness || self.knocks.iter().any(is_mute));
-        let fault = if !endpoints.is_empty() && have_all_ended && (lasts || self.was_down) {
+        let is_silent = has_failed_long_enough && self.misses_expected_answer(hangs);
+
+        let fault = if !endpoints.is_empty() && have_all_ended && (has_failed_long_enough || self.was_down) {
             Some(Fault::TasksGone)
         } else if is_silent || (self.was_down && !endpoints.is_empty()) {
             Some(if hangs { Fault::Hung } else { Fault::Silent })
@@ -220,26 +259,28 @@ impl Inquiry {
         Verdict {
             fault,
             ended,
-            is_locked: self.locked_for > 0,
+            is_locked: self.locked_rounds_left > 0,
             ..Verdict::default()
         }
     }
 
+    /// Describes the last round for users.
     pub(super) fn describe(&self, now: Duration) -> Vec<Evidence> {
         let Some(age) = self.asked_at.map(|at| now - at) else {
             return Vec::new();
         };
-        let runner = match (&self.testimony, self.unanswered_questions) {
-            (Some(testimony), 0) if testimony.has_tasks => {
-                format!("answers; tasks without a process: {}", testimony.ended.len())
+        let runner = match (&self.report, self.unanswered_questions) {
+            (Some(report), 0) if report.has_tasks => {
+                format!("answers; tasks without a process: {}", report.ended.len())
             }
             (Some(_), 0) => "answers; no task has a process".to_owned(),
             (_, count) if self.is_witness_promised == Some(true) => format!("unanswered questions: {count}"),
             _ => "silent, which proves nothing: it was stopped, or never known to run".to_owned(),
         };
-        let mut lines = vec![line("runner", runner, age)];
-        if self.locked_for > 0 {
-            lines.push(line("daemon", "says that it waits for its unlock key", age));
+
+        let mut lines = vec![evidence_line("runner", runner, age)];
+        if self.locked_rounds_left > 0 {
+            lines.push(evidence_line("daemon", "says that it waits for its unlock key", age));
         }
         for (task, knock) in &self.knocks {
             let result = match knock {
@@ -248,10 +289,10 @@ impl Inquiry {
                 Knock::Refused => "refuses connections",
                 Knock::Blocked => "cannot be probed through policy, which proves nothing",
             };
-            lines.push(line("tasks", format!("{task} {result}"), age));
+            lines.push(evidence_line("tasks", format!("{task} {result}"), age));
         }
         if self.was_down {
-            lines.push(line("tasks", "none has answered since the node was down", age));
+            lines.push(evidence_line("tasks", "none has answered since the node was down", age));
         }
         lines
     }

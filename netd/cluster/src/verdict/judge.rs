@@ -1,4 +1,9 @@
-//! Chooses the questions to ask, and joins their answers into one verdict for each node.
+//! Schedules the probes of other nodes, and combines their results into one [`Verdict`] for each node.
+//!
+//! The agent calls [`Judge::tick`] periodically, asks the returned [`Question`]s, and reports the answers. A peer whose
+//! netd runs gets a *probe*, which tests the tunnel and returns the peer's own [`Vitals`]. A peer whose netd is silent
+//! gets an *inquiry*, which asks its task runner (the *witness*) and connects to its tasks (*knocks*). The word of a
+//! *confined* worker is not trusted.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,7 +20,7 @@ use model::{
 };
 
 use super::{
-    evidence::{Carriage, Knock, KnockTarget, ProbeOutcome, Testimony, Vitals, describe_vitals, line},
+    evidence::{Carriage, Knock, KnockTarget, ProbeOutcome, Testimony, Vitals, describe_vitals, evidence_line},
     flaps::Flaps,
     inquiry::{Inquiry, is_witnessed},
     own_view::OwnView,
@@ -30,18 +35,19 @@ use crate::{
 /// Interval between calls of [`Judge::tick`].
 pub const TICK: Duration = Duration::from_millis(500);
 /// Interval between routine probes; a little less than four ticks.
-const ROUTINE: Duration = Duration::from_millis(1900);
+const ROUTINE_INTERVAL: Duration = Duration::from_millis(1900);
 /// Most routine probes at a time. Also the most other probes, and the most inquiries, in one tick.
-pub(super) const BATCH: usize = 16;
+pub(super) const BATCH_SIZE: usize = 16;
 /// In a larger cluster only managers knock and follow conditions, or a node would get thousands of questions a second.
 const SMALL_CLUSTER: usize = 32;
-/// An answer counts for isolation, and outside the managers of a large cluster, for so long.
-const RECENT: Duration = Duration::from_secs(10);
+/// How long a peer's answer counts as evidence of isolation, and how long a worker in a large cluster keeps it.
+const VITALS_TTL: Duration = Duration::from_secs(10);
 const FIRST_RELEASE_WITH_PROBES: Release = Release(0, 4);
 
 /// What this node has observed on its own host.
 #[derive(Debug, Clone, Default)]
 pub struct OwnState {
+    /// netd-run will answer for this node if netd falls silent.
     pub has_witness: bool,
     pub has_manager: bool,
     pub conditions: BTreeSet<Condition>,
@@ -49,6 +55,7 @@ pub struct OwnState {
     pub streamless: BTreeSet<NodeId>,
 }
 
+/// The inputs of one [`Judge::tick`].
 #[derive(Debug, Clone, Copy)]
 pub struct Observed<'a> {
     pub intent: &'a Intent,
@@ -60,7 +67,7 @@ pub struct Observed<'a> {
     pub own: &'a OwnState,
 }
 
-/// A node gets no further question until the judge has the answer.
+/// A request for the caller to send. A node gets no further question until the judge has the answer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Question {
     /// Answer with [`Judge::handle_probed`]. With `has_news`, the peer should probe this node in return.
@@ -73,16 +80,19 @@ pub enum Question {
     Inquire { node: NodeId, knocks: Vec<KnockTarget> },
 }
 
+/// One node's evidence about all nodes, itself included.
 #[derive(Debug)]
 pub struct Judge {
     me: NodeId,
+    /// The results of probes, by peer.
     pairs: BTreeMap<NodeId, Pair>,
     inquiries: BTreeMap<NodeId, Inquiry>,
     flaps: BTreeMap<NodeId, Flaps>,
     view: OwnView,
     vitals: Vitals,
-    patience: Duration,
-    asking: BTreeSet<NodeId>,
+    extra_wait: Duration,
+    /// The peers whose answer is outstanding.
+    in_flight: BTreeSet<NodeId>,
     /// The peers to probe outside their turn, and since when.
     urgent: BTreeMap<NodeId, Duration>,
     /// The peers that should hear of a change here.
@@ -93,7 +103,7 @@ pub struct Judge {
     verdicts: BTreeMap<NodeId, Verdict>,
 }
 
-fn is_plain(intent: &Intent) -> bool {
+fn is_unencrypted(intent: &Intent) -> bool {
     intent.fields.cluster.encryption_phase == EncryptionPhase::Off
 }
 
@@ -105,6 +115,7 @@ fn managers(intent: &Intent) -> impl Iterator<Item = NodeId> {
         .map(|(id, _)| *id)
 }
 
+/// Whether `node` knocks at tasks and keeps probing peers that report a condition. See [`SMALL_CLUSTER`].
 fn watches_closely(intent: &Intent, node: NodeId) -> bool {
     intent.nodes.len() <= SMALL_CLUSTER || intent.nodes.get(&node).is_some_and(|node| node.role == Role::Manager)
 }
@@ -113,8 +124,13 @@ fn answers_probes(facts: &Facts, node: NodeId) -> bool {
     node_row(facts, node).and_then(|row| Release::read(&row.version)) >= Some(FIRST_RELEASE_WITH_PROBES)
 }
 
+/// Whether `me` can expect `peer` to answer a probe.
+fn can_probe(me: NodeId, peer: NodeId, observed: Observed<'_>) -> bool {
+    peer != me && answers_probes(observed.facts, peer) && !observed.silent.contains_key(&peer)
+}
+
 impl Judge {
-    /// The `dead` nodes of the last run stay down until their tasks or their netd answer.
+    /// Creates a judge. The nodes that were `dead` before a restart stay down until their tasks or their netd answer.
     pub fn new(me: NodeId, dead: impl IntoIterator<Item = NodeId>) -> Judge {
         let inquiries: BTreeMap<_, _> = dead.into_iter().map(|id| (id, Inquiry::of_dead_node())).collect();
         let silent = Verdict {
@@ -129,8 +145,8 @@ impl Judge {
             flaps: BTreeMap::new(),
             view: OwnView::default(),
             vitals: Vitals::default(),
-            patience: Duration::ZERO,
-            asking: BTreeSet::new(),
+            extra_wait: Duration::ZERO,
+            in_flight: BTreeSet::new(),
             urgent: BTreeMap::new(),
             unnotified: BTreeSet::new(),
             next_routine: Duration::ZERO,
@@ -138,7 +154,7 @@ impl Judge {
         }
     }
 
-    /// Only those that find something. The verdict on a dead host applies once that host answers again.
+    /// Returns the verdicts of the nodes that have a problem. That of a dead host applies once the host answers again.
     pub fn verdicts(&self) -> &BTreeMap<NodeId, Verdict> {
         &self.verdicts
     }
@@ -151,20 +167,23 @@ impl Judge {
         )
     }
 
-    pub fn tick(&mut self, now: Duration, seen: Observed<'_>) -> Vec<Question> {
-        self.patience = seen.patience;
+    /// Updates the verdicts, and returns the questions to ask now.
+    pub fn tick(&mut self, now: Duration, observed: Observed<'_>) -> Vec<Question> {
+        self.extra_wait = observed.patience;
         self.flaps
-            .retain(|id, flaps| !flaps.is_calm(now) && seen.intent.nodes.contains_key(id));
-        self.follow_gossip(now, seen);
-        self.examine_self(now, seen);
-        self.judge_all(now, seen);
-        let mut questions = self.due_inquiries(now, seen);
-        questions.extend(self.due_probes(now, seen));
+            .retain(|id, flaps| !flaps.is_stable(now) && observed.intent.nodes.contains_key(id));
+        self.update_inquiries(now, observed);
+        self.update_own_vitals(now, observed);
+        self.update_verdicts(now, observed);
+
+        let mut questions = self.due_inquiries(now, observed);
+        questions.extend(self.due_probes(now, observed));
         questions
     }
 
+    /// Records the outcome of a [`Question::Probe`].
     pub fn handle_probed(&mut self, now: Duration, intent: &Intent, node: NodeId, outcome: ProbeOutcome) {
-        self.asking.remove(&node);
+        self.in_flight.remove(&node);
         if let ProbeOutcome::Answered { vitals, .. } = &outcome {
             if !intent.is_confined(node) {
                 self.view.compare(now, vitals);
@@ -174,39 +193,44 @@ impl Judge {
                 if let Some(inquiry) = self.inquiries.get_mut(vouched)
                     && (!intent.is_confined(node) || inquiry.lacks_own_evidence())
                 {
-                    inquiry.acquit();
+                    inquiry.record_sign_of_life();
                 }
             }
         }
+
         match (&outcome, self.flaps.get_mut(&node)) {
             (ProbeOutcome::Lost, _) => self.flaps.entry(node).or_default().handle_loss(now),
             (ProbeOutcome::Answered { .. }, Some(flaps)) => flaps.handle_answer(),
             _ => {}
         }
+
         let pair = self.pairs.entry(node).or_default();
         let before = pair.inbound;
-        pair.handle(now, self.patience, outcome);
-        if !is_plain(intent) {
+        pair.handle(now, self.extra_wait, outcome);
+        if !is_unencrypted(intent) {
             pair.forget_tunnel();
         }
+
         if pair.inbound != before {
             self.unnotified.insert(node);
         }
-        if pair.is_unsettled() || self.flaps.get(&node).is_some_and(|flaps| !flaps.is_lasting()) {
+        if pair.is_unsettled() || self.flaps.get(&node).is_some_and(|flaps| !flaps.is_long_outage()) {
             self.urgent.entry(node).or_insert(now);
         }
     }
 
-    pub fn handle_inquired(&mut self, node: NodeId, testimony: Option<Testimony>, knocks: BTreeMap<EndpointId, Knock>) {
-        self.asking.remove(&node);
-        // With more, each is asked so rarely that this node may miss the witness's last answer.
-        let is_crowded = self.inquiries.len() > BATCH;
-        let testimony = testimony.map(|testimony| Testimony {
-            is_last: testimony.is_last || is_crowded,
-            ..testimony
+    /// Records the outcome of a [`Question::Inquire`]. `report` is `None` if netd-run did not answer.
+    pub fn handle_inquired(&mut self, node: NodeId, report: Option<Testimony>, knocks: BTreeMap<EndpointId, Knock>) {
+        self.in_flight.remove(&node);
+        // With more inquiries than fit a tick, each runs so rarely that this node may miss netd-run's notice that it
+        // stops. Its later silence must then prove nothing.
+        let is_crowded = self.inquiries.len() > BATCH_SIZE;
+        let report = report.map(|report| Testimony {
+            is_last: report.is_last || is_crowded,
+            ..report
         });
         if let Some(inquiry) = self.inquiries.get_mut(&node) {
-            inquiry.end_round(testimony, knocks);
+            inquiry.end_round(report, knocks);
         }
     }
 
@@ -229,6 +253,7 @@ impl Judge {
         }
     }
 
+    /// Describes for users what this node has observed of `node`. `silence` is set if its netd does not answer gossip.
     pub fn evidence(&self, now: Duration, node: NodeId, silence: Option<Silence>) -> Vec<Evidence> {
         let daemon = match (silence, self.pairs.get(&node)) {
             _ if node == self.me => return describe_vitals(&self.vitals, Duration::ZERO),
@@ -236,7 +261,7 @@ impl Judge {
                 let flaps = self
                     .flaps
                     .get(&node)
-                    .map(|flaps| line("tunnel", flaps.describe(), Duration::ZERO));
+                    .map(|flaps| evidence_line("tunnel", flaps.describe(), Duration::ZERO));
                 return pair.describe(now).into_iter().chain(flaps).collect();
             }
             (None, None) => "answers gossip; not probed yet, or of a release before 0.4",
@@ -245,21 +270,22 @@ impl Judge {
             (Some(Silence::Hangs), _) => "its host accepts connections, and netd does not answer",
             (Some(Silence::HostDown), _) => "neither it nor its host answers",
         };
-        let mut lines = vec![line("daemon", daemon, Duration::ZERO)];
-        lines.extend(
-            self.inquiries
-                .get(&node)
-                .into_iter()
-                .flat_map(|inquiry| inquiry.describe(now)),
-        );
+
+        let mut lines = vec![evidence_line("daemon", daemon, Duration::ZERO)];
+        if let Some(inquiry) = self.inquiries.get(&node) {
+            lines.extend(inquiry.describe(now));
+        }
         lines
     }
 
-    fn follow_gossip(&mut self, now: Duration, seen: Observed<'_>) {
-        self.inquiries.retain(|id, _| seen.silent.contains_key(id));
-        for (id, silence) in seen.silent {
+    /// Opens an inquiry for each node that gossip finds silent, and closes those of the others.
+    fn update_inquiries(&mut self, now: Duration, observed: Observed<'_>) {
+        self.inquiries.retain(|id, _| observed.silent.contains_key(id));
+        for (id, silence) in observed.silent {
             match silence {
-                Silence::Unmet => _ = self.pairs.remove(id),
+                Silence::Unmet => {
+                    self.pairs.remove(id);
+                }
                 Silence::HostDown => {
                     if self.pairs.remove(id).is_some() {
                         self.flaps.entry(*id).or_default().handle_loss(now);
@@ -268,15 +294,17 @@ impl Judge {
                 }
                 Silence::Refuses | Silence::Hangs => {
                     let pair = self.pairs.entry(*id).or_default();
-                    pair.interrupt();
+                    pair.reset_streak();
                     let promised = pair.vitals.take().map(|(_, vitals)| vitals.has_witness);
                     let inquiry = self.inquiries.entry(*id).or_default();
                     inquiry.is_witness_promised = promised.or(inquiry.is_witness_promised);
-                    // This node has started too late for a promise. But a netd that hangs was not stopped in good order.
+
+                    // This node started too late to get the peer's vitals. But a netd that hangs was not stopped on
+                    // purpose, so a netd-run with tasks there should still answer.
                     if inquiry.is_witness_promised.is_none()
                         && *silence == Silence::Hangs
-                        && answers_probes(seen.facts, *id)
-                        && endpoints_of(seen.facts, *id).any(|e| is_witnessed(seen.intent, &e))
+                        && answers_probes(observed.facts, *id)
+                        && endpoints_of(observed.facts, *id).any(|endpoint| is_witnessed(observed.intent, &endpoint))
                     {
                         inquiry.is_witness_promised = Some(true);
                     }
@@ -285,155 +313,207 @@ impl Judge {
         }
     }
 
-    fn examine_self(&mut self, now: Duration, seen: Observed<'_>) {
-        self.view.follow(now, seen.intent.revision, seen.own.has_manager);
-        let mut conditions = seen.own.conditions.clone();
-        conditions.extend(self.view.is_stale(seen.patience).then_some(Condition::StaleView));
-        conditions.extend(self.is_isolated(now, seen).then_some(Condition::Isolated));
+    fn update_own_vitals(&mut self, now: Duration, observed: Observed<'_>) {
+        self.view
+            .update(now, observed.intent.revision, observed.own.has_manager);
+        let mut conditions = observed.own.conditions.clone();
+        if self.view.is_stale(observed.patience) {
+            conditions.insert(Condition::StaleView);
+        }
+        if self.is_isolated(now, observed) {
+            conditions.insert(Condition::Isolated);
+        }
+
         let answering = self
             .inquiries
             .iter()
             .filter(|(_, inquiry)| inquiry.has_knock(Knock::Answered));
         let vitals = Vitals {
-            has_witness: seen.own.has_witness,
-            has_manager: seen.own.has_manager,
-            revision: seen.intent.revision,
+            has_witness: observed.own.has_witness,
+            has_manager: observed.own.has_manager,
+            revision: observed.intent.revision,
             conditions: conditions.iter().map(|condition| 1 << *condition as u32).sum(),
-            vouches_for: answering.map(|(id, _)| *id).take(BATCH).collect(),
+            vouches_for: answering.map(|(id, _)| *id).take(BATCH_SIZE).collect(),
         };
-        let news = |of: &Vitals| (of.has_witness, of.conditions, of.vouches_for.clone());
-        if news(&vitals) != news(&self.vitals) {
-            self.unnotified.extend(managers(seen.intent));
+
+        let concerns_managers = vitals.has_witness != self.vitals.has_witness
+            || vitals.conditions != self.vitals.conditions
+            || vitals.vouches_for != self.vitals.vouches_for;
+        if concerns_managers {
+            self.unnotified.extend(managers(observed.intent));
         }
         self.vitals = vitals;
     }
 
-    /// One broken pair does not show which end is at fault, and a peer that answers nothing may be dead. Confined workers
-    /// may lie, also together.
-    fn is_isolated(&self, now: Duration, seen: Observed<'_>) -> bool {
-        let is_cut = |id: &NodeId, pair: &Pair| pair.fault() == Some(Fault::Cut) || seen.facts.unreached.contains(id);
-        let recently = now.saturating_sub(RECENT + self.patience);
+    /// Whether this node's tunnel is cut to every peer that answers probes. Peers that answer nothing may be dead.
+    fn is_isolated(&self, now: Duration, observed: Observed<'_>) -> bool {
+        let recently = now.saturating_sub(VITALS_TTL + self.extra_wait);
         let answering = self
             .pairs
             .iter()
             .filter(|(_, pair)| pair.vitals.as_ref().is_some_and(|(at, _)| *at >= recently));
-        let (cut, others): (Vec<_>, Vec<_>) = answering.partition(|(id, pair)| is_cut(id, pair));
-        let is_untested = |id: &NodeId| !seen.silent.contains_key(id) && !answers_probes(seen.facts, *id);
-        cut.len() >= 2
-            && cut.iter().any(|(id, _)| !seen.intent.is_confined(**id))
-            && others.iter().all(|(_, pair)| pair.is_unsettled())
-            && !seen.intent.nodes.keys().any(is_untested)
+        let (cut, others): (Vec<_>, Vec<_>) =
+            answering.partition(|(id, pair)| pair.fault() == Some(Fault::Cut) || observed.facts.unreached.contains(id));
+
+        // One broken tunnel does not show which end is at fault. Confined workers may lie, also together.
+        if cut.len() < 2 || cut.iter().all(|(id, _)| observed.intent.is_confined(**id)) {
+            return false;
+        }
+
+        let has_working_tunnel = others.iter().any(|(_, pair)| !pair.is_unsettled());
+        let is_untested = |id: &NodeId| !observed.silent.contains_key(id) && !answers_probes(observed.facts, *id);
+        !has_working_tunnel && !observed.intent.nodes.keys().any(is_untested)
     }
 
-    fn judge_all(&mut self, now: Duration, seen: Observed<'_>) {
-        let mut all = BTreeMap::<NodeId, Verdict>::new();
+    fn update_verdicts(&mut self, now: Duration, observed: Observed<'_>) {
+        let mut verdicts = BTreeMap::<NodeId, Verdict>::new();
         for (id, inquiry) in &self.inquiries {
-            let hangs = seen.silent.get(id) == Some(&Silence::Hangs);
-            let endpoints = Vec::from_iter(endpoints_of(seen.facts, *id));
-            all.insert(*id, inquiry.verdict(now, seen.patience, hangs, seen.intent, &endpoints));
+            let hangs = observed.silent.get(id) == Some(&Silence::Hangs);
+            let endpoints = Vec::from_iter(endpoints_of(observed.facts, *id));
+            verdicts.insert(
+                *id,
+                inquiry.verdict(now, observed.patience, hangs, observed.intent, &endpoints),
+            );
         }
+
         for (id, pair) in self.pairs.iter().filter(|(_, pair)| pair.is_troubled()) {
-            let verdict = all.entry(*id).or_default();
-            verdict.fault = verdict.fault.or(pair.fault().filter(|_| is_plain(seen.intent)));
-            verdict
-                .conditions
-                .extend(pair.vitals.iter().flat_map(|(_, vitals)| vitals.conditions()));
+            let verdict = verdicts.entry(*id).or_default();
+            // An encrypted tunnel is judged by the probes through WireGuard instead.
+            if is_unencrypted(observed.intent) {
+                verdict.fault = verdict.fault.or(pair.fault());
+            }
+            if let Some((_, vitals)) = &pair.vitals {
+                verdict.conditions.extend(vitals.conditions());
+            }
         }
-        for (id, flaps) in self.flaps.iter().filter(|(id, _)| !seen.silent.contains_key(id)) {
-            let verdict = all.entry(*id).or_default();
-            if !flaps.is_lasting() {
-                verdict.fault = verdict.fault.or(flaps.is_flapping().then_some(Fault::Flapping));
-            } else if seen.own.streamless.contains(id) {
-                // It cannot tell this node so itself.
+
+        for (id, flaps) in self.flaps.iter().filter(|(id, _)| !observed.silent.contains_key(id)) {
+            let verdict = verdicts.entry(*id).or_default();
+            if !flaps.is_long_outage() {
+                if flaps.is_flapping() {
+                    verdict.fault.get_or_insert(Fault::Flapping);
+                }
+            } else if observed.own.streamless.contains(id) {
+                // The leader has neither a stream nor an answer from the node, which thus cannot report this itself.
                 verdict.conditions.insert(Condition::StaleView);
             }
         }
-        all.entry(self.me).or_default().conditions = self.vitals.conditions();
-        all.retain(|id, verdict| *verdict != Verdict::default() && seen.intent.nodes.contains_key(id));
-        self.verdicts = all;
+
+        verdicts.entry(self.me).or_default().conditions = self.vitals.conditions();
+        verdicts.retain(|id, verdict| *verdict != Verdict::default() && observed.intent.nodes.contains_key(id));
+        self.verdicts = verdicts;
     }
 
-    fn due_inquiries(&mut self, now: Duration, seen: Observed<'_>) -> Vec<Question> {
+    fn due_inquiries(&mut self, now: Duration, observed: Observed<'_>) -> Vec<Question> {
         let mut due = Vec::from_iter(self.inquiries.iter_mut().filter(|(id, inquiry)| {
-            let has_host = matches!(seen.silent.get(id), Some(Silence::Refuses | Silence::Hangs));
-            has_host && inquiry.due_at() <= now && !self.asking.contains(id)
+            let has_host = matches!(observed.silent.get(id), Some(Silence::Refuses | Silence::Hangs));
+            has_host && inquiry.due_at() <= now && !self.in_flight.contains(id)
         }));
         if due.is_empty() {
             return Vec::new();
         }
+
         due.sort_by_key(|(_, inquiry)| inquiry.due_at());
-        let may_knock = watches_closely(seen.intent, self.me);
-        let networks: BTreeSet<Vni> = endpoints_of(seen.facts, self.me)
-            .filter(|_| may_knock)
-            .map(|e| e.row.vni)
-            .collect();
-        let questions = due.into_iter().take(BATCH).map(|(&node, inquiry)| {
-            self.asking.insert(node);
-            let knocks = inquiry.begin_round(now, &Vec::from_iter(endpoints_of(seen.facts, node)), &networks);
-            Question::Inquire { node, knocks }
-        });
-        questions.collect()
+        let knock_networks: BTreeSet<Vni> = if watches_closely(observed.intent, self.me) {
+            endpoints_of(observed.facts, self.me)
+                .map(|endpoint| endpoint.row.vni)
+                .collect()
+        } else {
+            BTreeSet::new()
+        };
+
+        let mut questions = Vec::new();
+        for (&node, inquiry) in due.into_iter().take(BATCH_SIZE) {
+            self.in_flight.insert(node);
+            let endpoints = Vec::from_iter(endpoints_of(observed.facts, node));
+            let knocks = inquiry.begin_round(now, &endpoints, &knock_networks);
+            questions.push(Question::Inquire { node, knocks });
+        }
+        questions
     }
 
-    fn due_probes(&mut self, now: Duration, seen: Observed<'_>) -> Vec<Question> {
-        let me = self.me;
-        let can_answer = |id: &NodeId| *id != me && answers_probes(seen.facts, *id) && !seen.silent.contains_key(id);
+    fn due_probes(&mut self, now: Duration, observed: Observed<'_>) -> Vec<Question> {
         let mut due = BTreeSet::new();
         if now >= self.next_routine {
-            self.next_routine = now + ROUTINE;
-            let nodes = &seen.intent.nodes;
-            let in_turn = nodes
-                .range((Excluded(self.cursor), Unbounded))
-                .chain(nodes.range(..=self.cursor));
-            for id in in_turn.map(|(id, _)| *id).filter(can_answer).take(BATCH) {
-                due.insert(id);
-                self.cursor = id;
-            }
-            self.pairs.retain(|id, pair| {
-                nodes.contains_key(id) && (!pair.is_troubled() || can_answer(id) || seen.silent.contains_key(id))
-            });
-            self.watch_troubles(now, seen);
+            self.next_routine = now + ROUTINE_INTERVAL;
+            due = self.next_routine_batch(observed);
+            self.prune_pairs(observed);
+            self.queue_troubled_peers(now, observed);
         }
-        self.unnotified.retain(can_answer);
+
+        self.unnotified.retain(|id| can_probe(self.me, *id, observed));
         for id in &self.unnotified {
             self.urgent.entry(*id).or_insert(now);
         }
-        self.urgent.retain(|id, _| can_answer(id));
-        let waiting = self.urgent.iter().filter(|(id, _)| !self.asking.contains(id));
+        self.urgent.retain(|id, _| can_probe(self.me, *id, observed));
+        let waiting = self.urgent.iter().filter(|(id, _)| !self.in_flight.contains(id));
         let oldest_first: BTreeSet<_> = waiting.map(|(id, since)| (*since, *id)).collect();
-        due.extend(oldest_first.into_iter().take(BATCH).map(|(_, id)| id));
-        due.retain(|id| self.asking.insert(*id));
-        let questions = due.into_iter().map(|node| {
-            self.urgent.remove(&node);
-            Question::Probe {
-                node,
-                tests_tunnel: is_plain(seen.intent),
-                has_news: self.unnotified.remove(&node),
+        due.extend(oldest_first.into_iter().take(BATCH_SIZE).map(|(_, id)| id));
+
+        let mut questions = Vec::new();
+        for node in due {
+            if self.in_flight.insert(node) {
+                self.urgent.remove(&node);
+                questions.push(Question::Probe {
+                    node,
+                    tests_tunnel: is_unencrypted(observed.intent),
+                    has_news: self.unnotified.remove(&node),
+                });
             }
-        });
-        questions.collect()
+        }
+        questions
     }
 
-    /// Queues the peers that have a trouble, and the managers if this node may have one: their word counts.
-    fn watch_troubles(&mut self, now: Duration, seen: Observed<'_>) {
-        let (mut watched, mut cut) = (Vec::new(), seen.facts.unreached.len());
+    /// Returns the next peers in round-robin order.
+    fn next_routine_batch(&mut self, observed: Observed<'_>) -> BTreeSet<NodeId> {
+        let nodes = &observed.intent.nodes;
+        let in_turn = nodes
+            .range((Excluded(self.cursor), Unbounded))
+            .chain(nodes.range(..=self.cursor));
+
+        let mut batch = BTreeSet::new();
+        for (&id, _) in in_turn
+            .filter(|(id, _)| can_probe(self.me, **id, observed))
+            .take(BATCH_SIZE)
+        {
+            batch.insert(id);
+            self.cursor = id;
+        }
+        batch
+    }
+
+    /// Forgets removed nodes, and the problems of running peers that no further probe could clear.
+    fn prune_pairs(&mut self, observed: Observed<'_>) {
+        self.pairs.retain(|id, pair| {
+            let is_stale =
+                pair.is_troubled() && !can_probe(self.me, *id, observed) && !observed.silent.contains_key(id);
+            observed.intent.nodes.contains_key(id) && !is_stale
+        });
+    }
+
+    /// Queues extra probes of the peers with a problem. If this node may have one itself, it also queues the
+    /// managers, whose answers are trusted.
+    fn queue_troubled_peers(&mut self, now: Duration, observed: Observed<'_>) {
+        let mut watched = Vec::new();
+        let mut broken_tunnels = observed.facts.unreached.len();
         for (id, pair) in self.pairs.iter_mut().filter(|(_, pair)| pair.is_troubled()) {
-            cut += usize::from(pair.fault().is_some());
-            if pair.fault().is_some() || watches_closely(seen.intent, self.me) {
+            broken_tunnels += usize::from(pair.fault().is_some());
+            if pair.fault().is_some() || watches_closely(observed.intent, self.me) {
                 watched.push(*id);
             } else {
-                pair.vitals.take_if(|(at, _)| now > *at + RECENT);
+                pair.vitals.take_if(|(at, _)| now > *at + VITALS_TTL);
             }
         }
-        // All nodes may lose their manager at once, so they take turns.
-        let turns = seen.intent.nodes.len().div_ceil(SMALL_CLUSTER).max(1) as u64;
+
+        // All nodes may lose their manager at once, so they take turns of 2 s, about one routine interval.
+        let turns = observed.intent.nodes.len().div_ceil(SMALL_CLUSTER).max(1) as u64;
         let is_its_turn = (now.as_secs() / 2 + self.me.0).is_multiple_of(turns);
-        if self.view.is_suspect()
-            || self.vitals.conditions != 0
-            || (is_its_turn && (!seen.own.has_manager || cut >= BATCH))
-        {
-            watched.extend(managers(seen.intent));
+        let has_own_problem = self.view.is_suspect() || self.vitals.conditions != 0;
+        let may_be_cut_off = !observed.own.has_manager || broken_tunnels >= BATCH_SIZE;
+        if has_own_problem || (is_its_turn && may_be_cut_off) {
+            watched.extend(managers(observed.intent));
         }
+
         for id in watched {
             self.urgent.entry(id).or_insert(now);
         }

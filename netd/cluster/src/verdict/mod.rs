@@ -1,7 +1,14 @@
-//! Decides from evidence whether each node serves (docs/design/verdicts.md).
+//! Detects nodes that are only half alive (docs/design/verdicts.md).
 //!
-//! Gossip only knows whether a node's netd and its host answer. [`Judge`] asks further: `pair` probes a node whose netd
-//! answers, `inquiry` asks about the tasks of one whose netd does not, and `own_view` finds this node's view stale.
+//! Gossip knows only whether a node's netd and its host answer. The node's tunnel may still drop packets, or its
+//! tasks may be gone. Each node therefore probes its peers, and forms a *verdict* on each, which load balancing,
+//! DNS and placement follow. [`Judge`] schedules the probes and combines the results of these modules:
+//!
+//! - `pair` and `flaps` judge the path to a peer whose netd answers.
+//! - `inquiry` judges the tasks of a peer whose netd does not.
+//! - `own_view` detects that this node misses the cluster's changes.
+//!
+//! `sparing` keeps a service's last backends in use, and `problems` words the verdicts for users.
 
 mod evidence;
 mod flaps;
@@ -15,7 +22,7 @@ mod sparing;
 mod tests;
 
 pub use evidence::{Carriage, Knock, KnockTarget, ProbeOutcome, Testimony, Vitals};
-pub(crate) use inquiry::NEVER_KNOCKED;
+pub(crate) use inquiry::MYSQL_PORT;
 pub use judge::{Judge, Observed, OwnState, Question, TICK};
 pub use problems::{own_problems, problems_of, undeclared_nat};
 pub(crate) use sparing::spare_last_backends;

@@ -1,41 +1,47 @@
-//! The probes of one peer whose netd answers.
+//! Judges the tunnel between this node and one peer whose netd answers.
+//!
+//! Each probe shows whether the tunnel delivers all packets, only small ones, or none. The established state changes
+//! only after several probes in a row contradict it, so that a single lost packet withdraws no backends.
 
 use std::time::Duration;
 
 use model::{api::Evidence, verdict::Fault};
 
-use super::evidence::{Carriage, ProbeOutcome, Vitals, describe_vitals, line};
+use super::evidence::{Carriage, ProbeOutcome, Vitals, describe_vitals, evidence_line};
 
-/// A tunnel is broken once it has lost so many probes in a row, over at least [`LOSING`].
-const LOSSES: u32 = 4;
-const LOSING: Duration = Duration::from_millis(3500);
+/// A tunnel is broken once it has lost so many probes in a row, over at least [`MIN_LOSS_TIME`].
+const MIN_LOSSES: u32 = 4;
+const MIN_LOSS_TIME: Duration = Duration::from_millis(3500);
 /// The same for refused probes. Gossip finds a stopped netd much sooner, and that ends the count.
-const REFUSING: Duration = Duration::from_secs(15);
-/// So many better probes in a row mend it.
-const RECOVERIES: u32 = 2;
+const MIN_REFUSAL_TIME: Duration = Duration::from_secs(15);
+/// The number of better probes in a row after which the tunnel counts as recovered.
+const MIN_RECOVERIES: u32 = 2;
 
-/// Consecutive results that contradict the standing one in the same direction.
+/// Consecutive results that are all better, or all worse, than the established state.
 #[derive(Debug)]
 struct Streak {
     since: Duration,
     count: u32,
-    /// The one nearest to the standing result.
-    carriage: Carriage,
+    /// The result nearest to the established state, which is all that the streak proves.
+    delivery: Carriage,
 }
 
+/// What the probes of one peer have shown.
 #[derive(Debug, Default)]
 pub(super) struct Pair {
     /// The last answer, and its time.
     pub(super) vitals: Option<(Duration, Vitals)>,
+    /// The established state of the direction from the peer to this node.
     pub(super) inbound: Carriage,
+    /// The state of the other direction, as the peer reports it.
     outbound: Carriage,
     streak: Option<Streak>,
     tested_at: Option<Duration>,
 }
 
 impl Pair {
-    /// `patience` allows for the peer's distance and for this node's lateness.
-    pub(super) fn handle(&mut self, now: Duration, patience: Duration, outcome: ProbeOutcome) {
+    /// Records the outcome of a probe. `extra_wait` allows for a distant peer or an overloaded local node.
+    pub(super) fn handle(&mut self, now: Duration, extra_wait: Duration, outcome: ProbeOutcome) {
         match outcome {
             ProbeOutcome::Answered {
                 vitals,
@@ -45,45 +51,49 @@ impl Pair {
                 self.vitals = Some((now, vitals));
                 self.outbound = outbound;
                 match inbound {
-                    Some(seen) => self.count(now, LOSING + patience, seen),
+                    Some(result) => self.record_result(now, MIN_LOSS_TIME + extra_wait, result),
                     None => self.forget_tunnel(),
                 }
             }
-            ProbeOutcome::Lost => self.count(now, LOSING + patience, Carriage::Nothing),
-            ProbeOutcome::Refused => self.count(now, REFUSING + patience, Carriage::Nothing),
-            ProbeOutcome::Inconclusive => self.interrupt(),
+            ProbeOutcome::Lost => self.record_result(now, MIN_LOSS_TIME + extra_wait, Carriage::Nothing),
+            ProbeOutcome::Refused => self.record_result(now, MIN_REFUSAL_TIME + extra_wait, Carriage::Nothing),
+            ProbeOutcome::Inconclusive => self.reset_streak(),
         }
     }
 
-    fn count(&mut self, now: Duration, needed: Duration, seen: Carriage) {
+    /// Adds a result to the streak. A change for the worse must also have lasted for `min_time`.
+    fn record_result(&mut self, now: Duration, min_time: Duration, result: Carriage) {
         self.tested_at = Some(now);
-        let direction = seen.cmp(&self.inbound);
+        // Greater means worse.
+        let direction = result.cmp(&self.inbound);
         self.streak
-            .take_if(|streak| streak.carriage.cmp(&self.inbound) != direction);
+            .take_if(|streak| streak.delivery.cmp(&self.inbound) != direction);
         if direction.is_eq() {
             return;
         }
+
         let streak = self.streak.get_or_insert(Streak {
             since: now,
             count: 0,
-            carriage: seen,
+            delivery: result,
         });
         streak.count += 1;
         let is_proven = if direction.is_gt() {
-            streak.carriage = streak.carriage.min(seen);
-            streak.count >= LOSSES && now >= streak.since + needed
+            streak.delivery = streak.delivery.min(result);
+            streak.count >= MIN_LOSSES && now >= streak.since + min_time
         } else {
-            streak.carriage = streak.carriage.max(seen);
-            streak.count >= RECOVERIES
+            streak.delivery = streak.delivery.max(result);
+            streak.count >= MIN_RECOVERIES
         };
+
         if is_proven {
-            self.inbound = streak.carriage;
+            self.inbound = streak.delivery;
             self.streak = None;
         }
     }
 
-    /// Something else than the tunnel explains the recent losses.
-    pub(super) fn interrupt(&mut self) {
+    /// Discards the streak, because something other than the tunnel explains the recent losses.
+    pub(super) fn reset_streak(&mut self) {
         self.streak = None;
     }
 
@@ -94,6 +104,7 @@ impl Pair {
         };
     }
 
+    /// Returns the fault of the tunnel's worse direction, if any.
     pub(super) fn fault(&self) -> Option<Fault> {
         match self.inbound.max(self.outbound) {
             Carriage::All => None,
@@ -107,12 +118,13 @@ impl Pair {
         self.streak.is_some()
     }
 
-    /// Whether the peer needs probes outside its turn, to notice the end of a trouble.
+    /// Whether the peer has or reports a problem, and so needs extra probes to notice its end.
     pub(super) fn is_troubled(&self) -> bool {
         let has_news = |vitals: &Vitals| vitals.conditions != 0 || !vitals.vouches_for.is_empty();
         self.fault().is_some() || self.vitals.as_ref().is_some_and(|(_, vitals)| has_news(vitals))
     }
 
+    /// Describes the peer's vitals and the tunnel for users.
     pub(super) fn describe(&self, now: Duration) -> Vec<Evidence> {
         let mut lines = Vec::from_iter(
             self.vitals
@@ -127,7 +139,7 @@ impl Pair {
             (.., Some(streak)) => format!("probes lost in a row: {}", streak.count),
             _ => "carries small and full packets".to_owned(),
         };
-        lines.extend(self.tested_at.map(|at| line("tunnel", observed, now - at)));
+        lines.extend(self.tested_at.map(|at| evidence_line("tunnel", observed, now - at)));
         lines
     }
 }

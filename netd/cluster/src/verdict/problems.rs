@@ -1,4 +1,6 @@
-//! Verdicts as lines of `netctl status`.
+//! Words the faults that probes have found in nodes, their *verdicts*, as problem lines of `netctl status`.
+//!
+//! Each line ends with a hint that tells the operator what to try next.
 
 use std::net::IpAddr;
 
@@ -14,24 +16,25 @@ use crate::{
     view::{is_reached, node_row},
 };
 
-/// Peers or endpoints that one line names.
+/// Maximum peers or endpoints that one line names.
 const MAX_NAMED: usize = 5;
 
 fn hostname(intent: &Intent, node: NodeId) -> &str {
     intent.nodes.get(&node).map_or("this node", |node| &node.hostname)
 }
 
-fn list(names: &[&str]) -> String {
+fn list_names(names: &[&str]) -> String {
     list_at_most(names, MAX_NAMED)
 }
 
-/// The findings against one node, without those that concern a pair.
+/// Describes the problems of one node, except those of its tunnel to a particular peer.
 pub fn problems_of(intent: &Intent, facts: &Facts, node: NodeId) -> Vec<String> {
     let Some(verdict) = facts.verdicts.get(&node) else {
         return Vec::new();
     };
+
     let name = hostname(intent, node);
-    let of_tasks = match verdict.fault {
+    let task_problem = match verdict.fault {
         Some(Fault::Hung) => Some(format!(
             "{name} hangs: its kernel accepts connections, and no program answers"
         )),
@@ -43,18 +46,24 @@ pub fn problems_of(intent: &Intent, facts: &Facts, node: NodeId) -> Vec<String> 
         )),
         _ if verdict.ended.is_empty() => None,
         _ => {
-            let ended = list(&Vec::from_iter(verdict.ended.iter().map(|id| id.as_str())));
+            let ended = list_names(&Vec::from_iter(verdict.ended.iter().map(|id| id.as_str())));
             Some(format!("{ended} ended on {name} while its netd is down"))
         }
     };
-    let of_tasks = of_tasks.map(|message| hint::inline(&message, &format!("netctl node inspect {name}")));
-    of_tasks
+
+    let task_problem = task_problem.map(|message| hint::inline(&message, &format!("netctl node inspect {name}")));
+    task_problem
         .into_iter()
-        .chain(verdict.conditions.iter().map(|condition| describe(*condition, name)))
+        .chain(
+            verdict
+                .conditions
+                .iter()
+                .map(|condition| describe_condition(*condition, name)),
+        )
         .collect()
 }
 
-fn describe(condition: Condition, name: &str) -> String {
+fn describe_condition(condition: Condition, name: &str) -> String {
     let (message, advice) = match condition {
         Condition::RunnerSilent => (
             format!("netd-run on {name} does not answer"),
@@ -81,10 +90,12 @@ fn describe(condition: Condition, name: &str) -> String {
     hint::inline(&message, advice)
 }
 
-/// The findings of `me` against itself and its tunnels.
+/// Describes the problems that `me` has found in itself and in its tunnels.
 pub fn own_problems(intent: &Intent, facts: &Facts, me: NodeId) -> Vec<String> {
     let mut lines = problems_of(intent, facts, me);
-    let (name, port) = (hostname(intent, me), intent.settings.data_path_port);
+    let name = hostname(intent, me);
+    let port = intent.settings.data_path_port;
+
     for (fault, lost) in [
         (Fault::Cut, "all packets"),
         (Fault::Narrow, "packets of full size"),
@@ -94,7 +105,7 @@ pub fn own_problems(intent: &Intent, facts: &Facts, me: NodeId) -> Vec<String> {
             .verdicts
             .iter()
             .filter(|(_, verdict)| verdict.fault == Some(fault));
-        let peers = list(&Vec::from_iter(peers.map(|(id, _)| hostname(intent, *id))));
+        let peers = list_names(&Vec::from_iter(peers.map(|(id, _)| hostname(intent, *id))));
         if !peers.is_empty() {
             let message = format!(
                 "the tunnel ({port}/udp) between {name} and {peers} loses {lost}, so {name} avoids the tasks there"
@@ -105,19 +116,26 @@ pub fn own_problems(intent: &Intent, facts: &Facts, me: NodeId) -> Vec<String> {
     lines
 }
 
-/// Names NAT if the leader cannot reach a node whose own stream arrives from an address that it does not advertise.
+/// Warns that `node` seems to be behind NAT without having said so: the leader cannot reach it, and its connection
+/// comes from an address, `seen_as`, that it does not advertise.
 pub fn undeclared_nat(intent: &Intent, facts: &Facts, node: NodeId, seen_as: IpAddr) -> Option<String> {
     if is_reached(facts, node) || intent.fields.is_behind_nat(node) {
         return None;
     }
-    let (row, seen_as, name) = (node_row(facts, node)?, seen_as.to_canonical(), hostname(intent, node));
+
+    let row = node_row(facts, node)?;
+    let seen_as = seen_as.to_canonical();
     let advertised = row.gossip.ip();
-    (![advertised, row.datapath_addr].contains(&seen_as)).then(|| {
-        hint::inline(
-            &format!(
-                "{SEEN_BY_LEADER} {name} as {seen_as}, and does not reach it at {advertised}: it seems to be behind NAT"
-            ),
-            "let it leave, and join with netctl and --behind-nat",
-        )
-    })
+    if seen_as == advertised || seen_as == row.datapath_addr {
+        return None;
+    }
+
+    let name = hostname(intent, node);
+    let message = format!(
+        "{SEEN_BY_LEADER} {name} as {seen_as}, and does not reach it at {advertised}: it seems to be behind NAT"
+    );
+    Some(hint::inline(
+        &message,
+        "let it leave, and join with netctl and --behind-nat",
+    ))
 }

@@ -1,4 +1,7 @@
-//! Doubt alone never takes a service's last backends.
+//! Keeps the last backends of a service in use while their nodes are only suspected to have failed.
+//!
+//! Most faults rest on missing answers alone, and may be wrong. Avoiding such a node is harmless while the service
+//! has other backends. Without any, all of its connections would fail for certain, so the node is *spared*.
 
 use std::collections::BTreeMap;
 
@@ -9,28 +12,37 @@ use crate::{
     view::{endpoints_of, is_usable},
 };
 
-/// Fills in [`model::verdict::Verdict::spared`]. `owners` lists the nodes that may have endpoints of a service.
+/// Lists in each suspected node's verdict the services that have no other backend.
+///
+/// `owners` returns the nodes that may have endpoints of a service.
 pub(crate) fn spare_last_backends(facts: &mut Facts, owners: impl Fn(&Name) -> Vec<NodeId>) {
-    let mut has_others = BTreeMap::new();
+    let mut has_backend_by_service = BTreeMap::new();
     let mut spared = Vec::new();
-    let doubted = facts
+    let suspected = facts
         .verdicts
         .iter()
         .filter(|(_, verdict)| verdict.fault.is_some_and(|fault| fault.is_doubt()));
-    for e in doubted.flat_map(|(node, _)| endpoints_of(facts, *node)) {
-        let Some(service) = &e.row.service else { continue };
-        let has_other = has_others.entry(service).or_insert_with(|| {
-            let mut all = owners(service).into_iter().flat_map(|node| endpoints_of(facts, node));
-            all.any(|other| {
-                let takes = other.row.state == EndpointState::Ready && other.row.extras.weight.get() > 0;
-                other.row.service.as_ref() == Some(service) && takes && is_usable(facts, other)
-            })
-        });
-        if !*has_other {
-            spared.push((e.node, service.clone()));
+    for endpoint in suspected.flat_map(|(node, _)| endpoints_of(facts, *node)) {
+        let Some(service) = &endpoint.row.service else { continue };
+        let has_backend = *has_backend_by_service
+            .entry(service)
+            .or_insert_with(|| has_usable_backend(facts, service, &owners(service)));
+        if !has_backend {
+            spared.push((endpoint.node, service.clone()));
         }
     }
+
     for (node, service) in spared {
         facts.verdicts.entry(node).or_default().spared.insert(service);
     }
+}
+
+/// Whether any of `nodes` has an endpoint of `service` that gets new connections.
+fn has_usable_backend(facts: &Facts, service: &Name, nodes: &[NodeId]) -> bool {
+    nodes
+        .iter()
+        .flat_map(|node| endpoints_of(facts, *node))
+        .filter(|endpoint| endpoint.row.service.as_ref() == Some(service))
+        .filter(|endpoint| endpoint.row.state == EndpointState::Ready && endpoint.row.extras.weight.get() > 0)
+        .any(|endpoint| is_usable(facts, endpoint))
 }

@@ -1,6 +1,10 @@
-//! Finds the nodes and rows that differ between two views, at a cost that follows the change.
+//! Finds what differs between two snapshots of the cluster, so that a node can update its tables incrementally.
+//!
+//! A snapshot is the desired state from the Raft log ([`Intent`]) and the rows that nodes gossip ([`Facts`]).
+//! Successive snapshots share their unchanged parts, so the cost follows the size of the change.
 
 use std::{
+    cmp::Ordering,
     collections::{BTreeMap, BTreeSet},
     ops::Deref,
 };
@@ -10,6 +14,7 @@ use model::{EndpointId, EndpointRow, Intent, Name, NodeId, Row, RowBody, RowKey,
 use super::{forwards, node_row};
 use crate::rows::Facts;
 
+/// Some services, with the owner and id of each of their endpoints.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ServiceSelection {
     pub services: BTreeSet<Name>,
@@ -23,48 +28,55 @@ pub struct EndpointIndex(BTreeMap<Name, BTreeSet<(NodeId, EndpointId)>>);
 
 impl EndpointIndex {
     pub fn new(facts: &Facts) -> EndpointIndex {
-        let mut out = EndpointIndex::default();
+        let mut index = EndpointIndex::default();
         for (node, rows) in &facts.rows {
             for (key, row) in rows.iter() {
-                out.set(*node, key, service_of(row), true);
-            }
-        }
-        out
-    }
-
-    fn set(&mut self, node: NodeId, key: &RowKey, service: Option<&Name>, there: bool) {
-        let (Some(service), RowKey::Endpoint(id)) = (service, key) else {
-            return;
-        };
-        let at = (node, id.clone());
-        match self.0.get_mut(service) {
-            Some(rows) if there => {
-                rows.insert(at);
-            }
-            Some(rows) => {
-                rows.remove(&at);
-                if rows.is_empty() {
-                    self.0.remove(service);
+                if let (RowKey::Endpoint(id), Some(service)) = (key, service_of(row)) {
+                    index.insert(service, *node, id);
                 }
             }
-            None if there => {
-                self.0.insert(service.clone(), BTreeSet::from([at]));
-            }
-            None => {}
+        }
+        index
+    }
+
+    fn insert(&mut self, service: &Name, node: NodeId, id: &EndpointId) {
+        let endpoint = (node, id.clone());
+        if let Some(endpoints) = self.0.get_mut(service) {
+            endpoints.insert(endpoint);
+        } else {
+            self.0.insert(service.clone(), BTreeSet::from([endpoint]));
         }
     }
 
+    fn remove(&mut self, service: &Name, node: NodeId, id: &EndpointId) {
+        let Some(endpoints) = self.0.get_mut(service) else {
+            return;
+        };
+        endpoints.remove(&(node, id.clone()));
+        if endpoints.is_empty() {
+            self.0.remove(service);
+        }
+    }
+
+    /// Updates the index with the result of [`changed_endpoints`].
     pub fn follow(&mut self, changes: &[EndpointChange<'_>]) {
         for change in changes {
-            let [before, now] = [change.before, change.now].map(|row| row?.service.as_ref());
-            if before != now {
-                let key = RowKey::Endpoint(change.id.clone());
-                self.set(change.node, &key, before, false);
-                self.set(change.node, &key, now, true);
+            let old_service = change.before.and_then(|row| row.service.as_ref());
+            let new_service = change.now.and_then(|row| row.service.as_ref());
+            if old_service == new_service {
+                continue;
+            }
+
+            if let Some(service) = old_service {
+                self.remove(service, change.node, change.id);
+            }
+            if let Some(service) = new_service {
+                self.insert(service, change.node, change.id);
             }
         }
     }
 
+    /// Looks up the endpoints of `services`.
     pub fn select(&self, services: BTreeSet<Name>) -> ServiceSelection {
         let rows = services.iter().filter_map(|name| self.0.get(name));
         ServiceSelection {
@@ -74,24 +86,30 @@ impl EndpointIndex {
     }
 }
 
+/// Returns the service of a row that describes an endpoint.
 pub fn service_of(row: &Row) -> Option<&Name> {
+    endpoint_of(row)?.service.as_ref()
+}
+
+fn endpoint_of(row: &Row) -> Option<&EndpointRow> {
     match &row.body {
-        RowBody::Endpoint(e) => e.service.as_ref(),
+        RowBody::Endpoint(endpoint) => Some(endpoint),
         RowBody::Node(_) | RowBody::Address(_) | RowBody::Tombstone => None,
     }
 }
 
-/// Visits every row that differs, or that only one side has.
+/// Calls `visit` with the owner, key, old and new version of every row that was added, changed or removed.
 pub fn each_row<'a>(
-    a: &'a Facts,
-    b: &'a Facts,
-    mut show: impl FnMut(NodeId, &'a RowKey, Option<&'a Row>, Option<&'a Row>),
+    before: &'a Facts,
+    now: &'a Facts,
+    mut visit: impl FnMut(NodeId, &'a RowKey, Option<&'a Row>, Option<&'a Row>),
 ) {
-    static NONE: BTreeMap<RowKey, Shared<Row>> = BTreeMap::new();
-    for (node, was, now) in a.rows.diff(&b.rows) {
-        let [was, now] = [was, now].map(|rows| rows.map_or(&NONE, |rows| &**rows));
-        each_difference(was, now, |key, a, b| {
-            show(*node, key, a.map(Deref::deref), b.map(Deref::deref))
+    static NO_ROWS: BTreeMap<RowKey, Shared<Row>> = BTreeMap::new();
+    for (node, old_rows, new_rows) in before.rows.diff(&now.rows) {
+        let old_rows = old_rows.map_or(&NO_ROWS, Deref::deref);
+        let new_rows = new_rows.map_or(&NO_ROWS, Deref::deref);
+        each_difference(old_rows, new_rows, |key, old, new| {
+            visit(*node, key, old.map(Deref::deref), new.map(Deref::deref))
         });
     }
 }
@@ -107,21 +125,26 @@ pub struct EndpointChange<'a> {
 
 /// The endpoints whose rows differ, and all endpoints of `nodes`. Each appears once.
 pub fn changed_endpoints<'a>(before: &'a Facts, now: &'a Facts, nodes: &BTreeSet<NodeId>) -> Vec<EndpointChange<'a>> {
-    let mut rows = BTreeMap::new();
+    // Enter all rows of `nodes` as unchanged, then overwrite those that did change.
+    let mut versions = BTreeMap::new();
     for node in nodes {
-        let all = now.rows.get(node).into_iter().flat_map(|rows| rows.iter());
-        rows.extend(all.map(|(key, row)| ((*node, key), [Some(&**row); 2])));
+        let Some(rows) = now.rows.get(node) else { continue };
+        for (key, row) in rows.iter() {
+            let endpoint = endpoint_of(row);
+            versions.insert((*node, key), (endpoint, endpoint));
+        }
     }
-    each_row(before, now, |node, key, a, b| _ = rows.insert((node, key), [a, b]));
-    let changes = rows.into_iter().filter_map(|((node, key), versions)| {
-        let RowKey::Endpoint(id) = key else { return None };
-        let [before, now] = versions.map(|row| match &row?.body {
-            RowBody::Endpoint(row) => Some(row),
-            _ => None,
-        });
-        Some(EndpointChange { node, id, before, now })
+    each_row(before, now, |node, key, old, new| {
+        versions.insert((node, key), (old.and_then(endpoint_of), new.and_then(endpoint_of)));
     });
-    changes.collect()
+
+    let mut changes = Vec::new();
+    for ((node, key), (before, now)) in versions {
+        if let RowKey::Endpoint(id) = key {
+            changes.push(EndpointChange { node, id, before, now });
+        }
+    }
+    changes
 }
 
 /// The nodes whose own rows differ in content.
@@ -131,17 +154,31 @@ pub fn changed_node_rows<'a>(before: &'a Facts, now: &'a Facts) -> impl Iterator
 }
 
 /// The nodes that differ in the log, in their own row, or in whether they get new connections.
-pub fn changed_nodes((old, before): (&Intent, &Facts), (new, now): (&Intent, &Facts)) -> BTreeSet<NodeId> {
-    let mut nodes: BTreeSet<NodeId> = changed_node_rows(before, now).collect();
-    nodes.extend(old.fields.nodes.diff(&new.fields.nodes).map(|(node, ..)| node));
-    nodes.extend(before.unreached.symmetric_difference(&now.unreached));
-    each_difference(&before.verdicts, &now.verdicts, |node, _, _| _ = nodes.insert(*node));
-    if !old.nodes.same(&new.nodes) {
-        each_difference(&old.nodes, &new.nodes, |node, _, _| _ = nodes.insert(*node));
+pub fn changed_nodes(
+    (old_intent, old_facts): (&Intent, &Facts),
+    (new_intent, new_facts): (&Intent, &Facts),
+) -> BTreeSet<NodeId> {
+    let mut nodes: BTreeSet<NodeId> = changed_node_rows(old_facts, new_facts).collect();
+    nodes.extend(
+        old_intent
+            .fields
+            .nodes
+            .diff(&new_intent.fields.nodes)
+            .map(|(node, ..)| node),
+    );
+    nodes.extend(old_facts.unreached.symmetric_difference(&new_facts.unreached));
+    each_difference(&old_facts.verdicts, &new_facts.verdicts, |node, _, _| {
+        nodes.insert(*node);
+    });
+
+    if !old_intent.nodes.same(&new_intent.nodes) {
+        each_difference(&old_intent.nodes, &new_intent.nodes, |node, _, _| {
+            nodes.insert(*node);
+        });
     }
-    if !before.health.same(&now.health) {
-        each_difference(&before.health, &now.health, |node, _, _| {
-            if forwards(before, *node) != forwards(now, *node) {
+    if !old_facts.health.same(&new_facts.health) {
+        each_difference(&old_facts.health, &new_facts.health, |node, _, _| {
+            if forwards(old_facts, *node) != forwards(new_facts, *node) {
                 nodes.insert(*node);
             }
         });
@@ -167,33 +204,38 @@ pub fn changed_services(before: &Intent, now: &Intent) -> BTreeSet<Name> {
         .collect()
 }
 
-/// Visits every key whose values differ, or that only one map has.
+/// Calls `visit` with the key, old and new value of every entry that was added, changed or removed, in key order.
 pub fn each_difference<'a, K: Ord, V: PartialEq>(
-    a: &'a BTreeMap<K, V>,
-    b: &'a BTreeMap<K, V>,
-    mut show: impl FnMut(&'a K, Option<&'a V>, Option<&'a V>),
+    old: &'a BTreeMap<K, V>,
+    new: &'a BTreeMap<K, V>,
+    mut visit: impl FnMut(&'a K, Option<&'a V>, Option<&'a V>),
 ) {
-    let (mut a, mut b) = (a.iter().peekable(), b.iter().peekable());
-    loop {
-        match (a.peek().copied(), b.peek().copied()) {
-            (None, None) => return,
-            (Some((k, v)), other) if other.is_none_or(|(l, _)| k < l) => {
-                show(k, Some(v), None);
-                a.next();
+    let mut old = old.iter().peekable();
+    let mut new = new.iter().peekable();
+    while let (Some(&(old_key, old_value)), Some(&(new_key, new_value))) = (old.peek(), new.peek()) {
+        match old_key.cmp(new_key) {
+            Ordering::Less => {
+                visit(old_key, Some(old_value), None);
+                old.next();
             }
-            (other, Some((l, w))) if other.is_none_or(|(k, _)| l < k) => {
-                show(l, None, Some(w));
-                b.next();
+            Ordering::Greater => {
+                visit(new_key, None, Some(new_value));
+                new.next();
             }
-            (Some((k, v)), Some((_, w))) => {
-                if v != w {
-                    show(k, Some(v), Some(w));
+            Ordering::Equal => {
+                if old_value != new_value {
+                    visit(old_key, Some(old_value), Some(new_value));
                 }
-                a.next();
-                b.next();
+                old.next();
+                new.next();
             }
-            // Unreachable: the arms above handle these cases.
-            (Some(_), None) | (None, Some(_)) => return,
         }
+    }
+
+    for (key, value) in old {
+        visit(key, Some(value), None);
+    }
+    for (key, value) in new {
+        visit(key, None, Some(value));
     }
 }

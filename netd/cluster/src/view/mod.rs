@@ -1,4 +1,8 @@
-//! A node's view: pure functions that join intent with facts. DNS, balancing and status all use them, so they agree.
+//! Queries on a node's view of the cluster: which endpoints exist, and which may get new connections.
+//!
+//! The view joins the [`Intent`], the desired state from the Raft log, with the [`Facts`]: the rows that nodes gossip,
+//! their health, and this node's [verdicts](crate::verdict) from probing them. DNS, load balancing and status all use
+//! these functions, so they agree.
 
 mod changes;
 mod locality;
@@ -29,9 +33,9 @@ pub use locality::distance;
 /// An endpoint as known from gossip.
 #[derive(Debug, Clone, Copy)]
 pub struct EndpointFact<'a> {
-    /// Owner.
+    /// The node that owns the endpoint.
     pub node: NodeId,
-    /// Id on its owner.
+    /// Unique on that node.
     pub id: &'a EndpointId,
     pub row: &'a EndpointRow,
 }
@@ -55,10 +59,13 @@ pub fn endpoints_of(facts: &Facts, node: NodeId) -> impl Iterator<Item = Endpoin
 pub fn endpoints_at<'a>(
     intent: &'a Intent,
     facts: &'a Facts,
-    at: &'a BTreeSet<(NodeId, EndpointId)>,
+    keys: &'a BTreeSet<(NodeId, EndpointId)>,
 ) -> impl Iterator<Item = EndpointFact<'a>> {
-    at.iter().filter_map(|(node, id)| {
-        let rows = facts.rows.get(node).filter(|_| intent.nodes.contains_key(node))?;
+    keys.iter().filter_map(|(node, id)| {
+        if !intent.nodes.contains_key(node) {
+            return None;
+        }
+        let rows = facts.rows.get(node)?;
         match &rows.get(&RowKey::Endpoint(id.clone()))?.body {
             RowBody::Endpoint(row) => Some(EndpointFact { node: *node, id, row }),
             RowBody::Node(_) | RowBody::Address(_) | RowBody::Tombstone => None,
@@ -68,14 +75,13 @@ pub fn endpoints_at<'a>(
 
 /// The service of the endpoint that has an address.
 pub fn service_at<'a>(intent: &'a Intent, facts: &'a Facts, address: IpAddr) -> Option<&'a Name> {
-    let network = intent.networks.get(inside(intent, address)?.0)?;
+    let (network_name, _) = inside(intent, address)?;
+    let network = intent.networks.get(network_name)?;
     let offset = network.offset_of(address)?;
-    let mut there = endpoints_of(facts, intent.address_holder(network.vni, offset)?);
-    there
-        .find(|e| e.row.v4 == Some(network.v4(offset)))?
-        .row
-        .service
-        .as_ref()
+    let owner = intent.address_holder(network.vni, offset)?;
+
+    let endpoint = endpoints_of(facts, owner).find(|endpoint| endpoint.row.v4 == Some(network.v4(offset)))?;
+    endpoint.row.service.as_ref()
 }
 
 /// A node's own row.
@@ -98,25 +104,27 @@ pub fn forwards(facts: &Facts, node: NodeId) -> bool {
     !matches!(facts.health.get(&node), Some(NodeHealth::Down))
 }
 
-/// Like [`forwards`], for the connections that begin on this node.
+/// Whether a node is up, and this node has found no fault in it or in the tunnel to it.
 pub fn is_reached(facts: &Facts, node: NodeId) -> bool {
     let has_fault = facts.verdicts.get(&node).is_some_and(|verdict| verdict.fault.is_some());
     forwards(facts, node) && !facts.unreached.contains(&node) && !has_fault
 }
 
 /// Whether this node's balancing and names may lead to an endpoint, whatever its state.
-pub fn is_usable(facts: &Facts, e: EndpointFact<'_>) -> bool {
-    match facts.verdicts.get(&e.node) {
-        Some(verdict) if verdict.ended.contains(e.id) => false,
-        Some(verdict) if is_spared(verdict, e) => !facts.unreached.contains(&e.node),
-        _ => is_reached(facts, e.node),
+pub fn is_usable(facts: &Facts, endpoint: EndpointFact<'_>) -> bool {
+    match facts.verdicts.get(&endpoint.node) {
+        Some(verdict) if verdict.ended.contains(endpoint.id) => false,
+        Some(verdict) if is_spared(verdict, endpoint) => !facts.unreached.contains(&endpoint.node),
+        _ => is_reached(facts, endpoint.node),
     }
 }
 
-/// Nothing can stand in for an endpoint without a service.
-fn is_spared(verdict: &Verdict, e: EndpointFact<'_>) -> bool {
+/// Whether an endpoint stays in use although its node is suspected, because no other could replace it. That always
+/// holds for an endpoint without a service.
+fn is_spared(verdict: &Verdict, endpoint: EndpointFact<'_>) -> bool {
     verdict.fault.is_some_and(|fault| fault.is_doubt())
-        && e.row
+        && endpoint
+            .row
             .service
             .as_ref()
             .is_none_or(|service| verdict.spared.contains(service))
@@ -138,36 +146,53 @@ pub fn is_stuck(facts: &Facts, node: NodeId) -> bool {
 }
 
 /// Why an endpoint does not count as ready, or `None` if it does. See also [`is_usable`].
-pub fn out_because(intent: &Intent, facts: &Facts, e: EndpointFact<'_>) -> Option<String> {
-    if !forwards(facts, e.node) {
-        return Some(format!("node {} is down", e.node));
+pub fn out_because(intent: &Intent, facts: &Facts, endpoint: EndpointFact<'_>) -> Option<String> {
+    if !forwards(facts, endpoint.node) {
+        return Some(format!("node {} is down", endpoint.node));
     }
     if facts
         .verdicts
-        .get(&e.node)
-        .is_some_and(|verdict| verdict.ended.contains(e.id))
+        .get(&endpoint.node)
+        .is_some_and(|verdict| verdict.ended.contains(endpoint.id))
     {
         return Some("ended while its netd is down".to_owned());
     }
-    match e.row.state {
+
+    match endpoint.row.state {
         EndpointState::Ready => None,
         EndpointState::Draining => Some("draining".to_owned()),
-        EndpointState::Starting if e.row.extras.healthy == Some(false) => Some(v0_4::UNHEALTHY.to_owned()),
+        EndpointState::Starting if endpoint.row.extras.healthy == Some(false) => Some(v0_4::UNHEALTHY.to_owned()),
         EndpointState::Starting => {
-            let service = e.row.service.as_ref().and_then(|s| intent.services.get(s));
-            let targets = |really| service.into_iter().flat_map(move |s| targets(s, e.row, really));
-            // If it listens, the cause is its process or its health check.
-            let silent = nothing_listens(e.row, targets(false).filter(|_| targets(true).next().is_none()));
-            Some(silent.unwrap_or_else(|| v0_4::STARTING.to_owned()))
+            let service = endpoint.row.service.as_ref().and_then(|name| intent.services.get(name));
+            let silence = service.and_then(|service| describe_total_silence(service, endpoint.row));
+            Some(silence.unwrap_or_else(|| v0_4::STARTING.to_owned()))
         }
     }
 }
 
+/// Describes the target ports of an endpoint that listens on none of them. If it listens on any, it is unready
+/// because of its process or its health check instead.
+fn describe_total_silence(service: &Service, row: &EndpointRow) -> Option<String> {
+    if target_ports(service, row).any(|target| listens(&row.listening, target)) {
+        return None;
+    }
+    nothing_listens(row, target_ports(service, row))
+}
+
 /// The published ports on which an endpoint accepts new connections. `None` if it accepts none at all.
 pub fn served(intent: &Intent, row: &EndpointRow) -> Option<BTreeSet<PortKey>> {
-    let service = row.service.as_ref().and_then(|s| intent.services.get(s));
-    let ports = service.into_iter().flat_map(|s| listened(s, row, true));
-    (row.state == EndpointState::Ready).then(|| ports.map(|(p, _)| p.spec.key()).collect())
+    if row.state != EndpointState::Ready {
+        return None;
+    }
+    let Some(service) = row.service.as_ref().and_then(|name| intent.services.get(name)) else {
+        return Some(BTreeSet::new());
+    };
+
+    let served = service
+        .ports
+        .values()
+        .filter(|port| listens(&row.listening, published_target(service, row, port)));
+    Some(served.map(|port| port.spec.key()).collect())
 }
 
 /// Describes a task's target ports that have no listener.
@@ -176,7 +201,8 @@ pub fn silence(intent: &Intent, facts: &Facts, node: NodeId, task: &EndpointId) 
     let RowBody::Endpoint(row) = &row.body else {
         return None;
     };
-    nothing_listens(row, targets(intent.services.get(row.service.as_ref()?)?, row, false))
+    let service = intent.services.get(row.service.as_ref()?)?;
+    nothing_listens(row, ports_without_listener(service, row))
 }
 
 /// The ports of a service's tasks to which the cluster's proxy connects.
@@ -184,94 +210,112 @@ pub fn routed_ports(service: &Service) -> impl Iterator<Item = (Proto, u16)> {
     service.spec.fields.https.values().map(|route| (Proto::Tcp, route.port))
 }
 
-/// The targets of [`listened`], and those of [`routed_ports`] likewise.
-fn targets<'s>(service: &'s Service, row: &'s EndpointRow, really: bool) -> impl Iterator<Item = (Proto, u16)> {
-    let routed = routed_ports(service).filter(move |at| listens(&row.listening, *at) == really);
-    listened(service, row, really).map(|(_, at)| at).chain(routed)
+/// The ports on which an endpoint should listen: the targets of published ports, and the [`routed_ports`].
+fn target_ports(service: &Service, row: &EndpointRow) -> impl Iterator<Item = (Proto, u16)> {
+    let published = service
+        .ports
+        .values()
+        .map(move |port| published_target(service, row, port));
+    published.chain(routed_ports(service))
 }
 
-/// Describes ports on which an endpoint cannot be reached. `None` if there are none.
-pub fn nothing_listens(row: &EndpointRow, on: impl IntoIterator<Item = (Proto, u16)>) -> Option<String> {
+fn ports_without_listener(service: &Service, row: &EndpointRow) -> impl Iterator<Item = (Proto, u16)> {
+    target_ports(service, row).filter(move |target| !listens(&row.listening, *target))
+}
+
+/// Describes `ports` on which an endpoint cannot be reached, and says which of them it binds only on loopback.
+/// Returns `None` if `ports` is empty.
+pub fn nothing_listens(row: &EndpointRow, ports: impl IntoIterator<Item = (Proto, u16)>) -> Option<String> {
     let (loopback, closed): (BTreeSet<_>, BTreeSet<_>) =
-        on.into_iter().partition(|at| row.extras.loopback.contains(at));
-    let parts: Vec<String> = [(closed, false), (loopback, true)]
-        .into_iter()
-        .filter(|(ports, _)| !ports.is_empty())
-        .map(|(ports, on_loopback)| describe_silence(ports, on_loopback))
-        .collect();
-    (!parts.is_empty()).then(|| parts.join("; "))
+        ports.into_iter().partition(|port| row.extras.loopback.contains(port));
+
+    let mut parts = Vec::new();
+    if !closed.is_empty() {
+        parts.push(describe_silence(closed, false));
+    }
+    if !loopback.is_empty() {
+        parts.push(describe_silence(loopback, true));
+    }
+    if parts.is_empty() { None } else { Some(parts.join("; ")) }
 }
 
 /// The backends of the `wanted` services, as this node sees them.
 pub fn backends(intent: &Intent, facts: &Facts, wanted: impl Fn(&Name) -> bool) -> BTreeMap<Name, Vec<BackendView>> {
-    let mut out: BTreeMap<Name, Vec<BackendView>> = BTreeMap::new();
-    for e in endpoints(intent, facts) {
-        let Some(name) = e.row.service.as_ref().filter(|s| wanted(s)) else {
+    let mut by_service: BTreeMap<Name, Vec<BackendView>> = BTreeMap::new();
+    for endpoint in endpoints(intent, facts) {
+        let Some(name) = endpoint.row.service.as_ref().filter(|name| wanted(name)) else {
             continue;
         };
+
         let service = intent.services.get(name).into_iter();
-        let why = out_because(intent, facts, e);
+        let why = out_because(intent, facts, endpoint);
         let backend = BackendView {
-            endpoint: e.id.clone(),
-            node: e.node,
+            endpoint: endpoint.id.clone(),
+            node: endpoint.node,
             hostname: intent
                 .nodes
-                .get(&e.node)
-                .map(|n| n.hostname.clone())
+                .get(&endpoint.node)
+                .map(|node| node.hostname.clone())
                 .unwrap_or_default(),
-            slot: e.row.slot,
-            vni: e.row.vni,
-            v4: e.row.v4,
-            v6: e.row.v6,
-            state: e.row.state,
+            slot: endpoint.row.slot,
+            vni: endpoint.row.vni,
+            v4: endpoint.row.v4,
+            v6: endpoint.row.v6,
+            state: endpoint.row.state,
             in_use: why.is_none(),
             why,
-            listening: e.row.listening.clone(),
-            silent: service.flat_map(|s| targets(s, e.row, false)).collect(),
-            loopback: e.row.extras.loopback.clone(),
+            listening: endpoint.row.listening.clone(),
+            silent: service
+                .flat_map(|service| ports_without_listener(service, endpoint.row))
+                .collect(),
+            loopback: endpoint.row.extras.loopback.clone(),
         };
-        match out.get_mut(name) {
+
+        match by_service.get_mut(name) {
             Some(all) => all.push(backend),
-            None => drop(out.insert(name.clone(), vec![backend])),
+            None => {
+                by_service.insert(name.clone(), vec![backend]);
+            }
         }
     }
-    out
+    by_service
 }
 
-/// Updates the versions to acknowledge once `now` is applied: the highest of each owner whose endpoint drains or awaits that.
-pub fn follow_held(held: &mut BTreeMap<NodeId, u64>, before: &Facts, now: &Facts) {
+/// Updates `acks`, the row versions that this node acknowledges once it has applied `now`.
+///
+/// An owner has an entry, with its highest version, while one of its endpoints drains or asks for an acknowledgement.
+pub fn follow_held(acks: &mut BTreeMap<NodeId, u64>, before: &Facts, now: &Facts) {
     for (owner, _, rows) in before.rows.diff(&now.rows) {
-        let mut rows = rows.into_iter().flat_map(|rows| rows.values());
-        match rows
-            .any(|row| matches!(&row.body, RowBody::Endpoint(e) if e.state == EndpointState::Draining || e.awaits_ack))
-        {
-            true => held.insert(*owner, now.newest(*owner)),
-            false => held.remove(owner),
-        };
+        let needs_ack = rows
+            .into_iter()
+            .flat_map(|rows| rows.values())
+            .any(|row| match &row.body {
+                RowBody::Endpoint(endpoint) => endpoint.state == EndpointState::Draining || endpoint.awaits_ack,
+                _ => false,
+            });
+        if needs_ack {
+            acks.insert(*owner, now.newest(*owner));
+        } else {
+            acks.remove(owner);
+        }
     }
 }
 
-/// A service's published ports that have a listener on an endpoint, or those that lack one. Yields each with its
-/// target.
-pub(crate) fn listened<'s>(
-    service: &'s Service,
-    row: &'s EndpointRow,
-    really: bool,
-) -> impl Iterator<Item = (&'s PublishedPort, (Proto, u16))> {
-    let at = |p: &PublishedPort| (p.spec.proto, target_there(service, row, p).unwrap_or(p.spec.target));
-    let all = service.ports.values().map(move |p| (p, at(p)));
-    all.filter(move |(_, at)| listens(&row.listening, *at) == really)
+/// The protocol and port of an endpoint to which a published port leads.
+fn published_target(service: &Service, row: &EndpointRow, port: &PublishedPort) -> (Proto, u16) {
+    let target = target_there(service, row, port).unwrap_or(port.spec.target);
+    (port.spec.proto, target)
 }
 
 /// The target of a published port on a remote endpoint. A task that awaits replacement keeps the port that it listens
 /// on, even if the log already names a new one.
 pub fn target_there(service: &Service, row: &EndpointRow, port: &PublishedPort) -> Option<u16> {
-    let target = service.target(row.slot, port);
-    let listens = |at: u16| listens(&row.listening, (port.spec.proto, at));
-    match (row.slot, target) {
-        (Some(_), Some(at)) if !listens(at) => service.targets_before(port).find(|at| listens(*at)).or(target),
-        _ => target,
+    let target = service.target(row.slot, port)?;
+    let has_listener = |number: &u16| listens(&row.listening, (port.spec.proto, *number));
+    if row.slot.is_none() || has_listener(&target) {
+        return Some(target);
     }
+    service.targets_before(port).find(has_listener).or(Some(target))
 }
 
 /// The overlay network that contains a host's address, if any. Members would treat it as a task's address and never
@@ -280,5 +324,5 @@ pub fn inside(intent: &Intent, address: IpAddr) -> Option<(&Name, IpNet)> {
     intent
         .networks
         .iter()
-        .find_map(|(name, n)| Some((name, n.subnet_of(address)?)))
+        .find_map(|(name, network)| Some((name, network.subnet_of(address)?)))
 }

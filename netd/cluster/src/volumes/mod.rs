@@ -1,11 +1,19 @@
-//! Which node has each slot's data, and what follows from that (docs/design/volumes.md).
+//! Tracks which node has the data of each slot (replica), so that tasks follow their volumes.
+//!
+//! Volumes are local to a node, so one name may have a *copy* on several. The *register* in the Raft log lists those
+//! copies and the slots that use them. This module only reads it; the state machine applies each [`VolumeChange`].
+//! See docs/design/volumes.md.
+//!
+//! - `scope`, `mounts` and `unnamed` decide which mounts count as a slot's data.
+//! - `data_locations` places slots by their data, and `group` finds what must move together.
+//! - `inventory` lists what the leader must ask the nodes, and `notices` explains the results to users.
 
+mod data_locations;
 mod group;
-mod homes;
+mod inventory;
 mod mounts;
 mod notices;
 mod scope;
-mod survey;
 mod unnamed;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,12 +21,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use model::{Name, NodeId};
 use serde::{Deserialize, Serialize};
 
+pub(crate) use data_locations::{NOWHERE, Seeded, has_data_for_surge, seed};
 pub use group::Group;
-pub(crate) use homes::{NOWHERE, Seeded, has_data_for_surge, seed};
+pub use inventory::{Use, idle_copies, orphans, unrecorded};
 pub use mounts::{copy, has_data_mounts, hostname, is_bind, is_tracked, lists, of_slot};
 pub use notices::{Hold, all_left_behind, hold, left_behind, recorded};
 pub use scope::{DataMount, MAX_SLOTS, is_surge, stays, stays_with_all};
-pub use survey::{Use, idle_copies, orphans, unrecorded};
 pub use unnamed::{UnnamedUse, can_keep_unnamed, has_unnamed, keeps_unnamed, unnamed_of_slot};
 
 /// A change of the register. Add variants at the end.
@@ -47,7 +55,7 @@ pub enum VolumeChange {
         service: Name,
         slots: BTreeMap<u32, NodeId>,
     },
-    /// Stops the tasks of `volumes`, which include `volume`.
+    /// Starts the move of `volume`, with all `volumes` of its [`Group`], and stops their tasks.
     BeginMove {
         volume: String,
         volumes: BTreeSet<String>,

@@ -1,4 +1,7 @@
-//! The volumes that a slot mounts, and their entries in the register.
+//! Resolves the mounts in which a slot (a service's replica) keeps data, and looks them up in the register.
+//!
+//! The *register* in the Raft log lists, for each volume name or bind path, the nodes that have a *copy* of it.
+//! `stay` and `stay-all` are the policies under which a slot waits for the node with its data.
 
 use model::{
     Intent, Name, NodeId, ServiceSpec,
@@ -13,6 +16,7 @@ use super::{
 };
 use crate::files::TaskContext;
 
+/// Whether `source` is the path of a bind mount, and not the name of a volume.
 pub fn is_bind(source: &str) -> bool {
     source.starts_with('/')
 }
@@ -29,6 +33,7 @@ fn holds_data(intent: &Intent, spec: &ServiceSpec, mount: &Mount) -> bool {
     }
 }
 
+/// Whether the tasks of `spec` have any mount that counts as data.
 pub fn has_data_mounts(intent: &Intent, service: &Name, spec: &ServiceSpec) -> bool {
     spec.run().mounts.iter().any(|mount| holds_data(intent, spec, mount)) || unnamed::has_unnamed(intent, service, spec)
 }
@@ -38,53 +43,75 @@ pub fn is_tracked(intent: &Intent, service: &Name, spec: &ServiceSpec) -> bool {
     spec.mode == Mode::Replicated && spec.replicas <= MAX_SLOTS && has_data_mounts(intent, service, spec)
 }
 
-/// The writable ones come first. A name that depends on the node or the run is left out: it holds no data of the slot.
+/// Returns the data mounts of a slot, the writable ones first.
 pub fn of_slot(intent: &Intent, service: &Name, spec: &ServiceSpec, slot: u32) -> Vec<DataMount> {
-    let mut all = Vec::new();
+    let mut mounts = Vec::new();
     for mount in spec.run().mounts.iter().filter(|mount| holds_data(intent, spec, mount)) {
-        let mut source = mount.source.clone();
-        if source.contains("{{") {
-            let on = |node| {
-                TaskContext {
-                    intent,
-                    service,
-                    spec,
-                    slot,
-                    node,
-                    run: None,
-                }
-                .fill(&mount.source)
-            };
-            source = on(NodeId(0));
-            if mount.source.contains(".Node") || source.contains("{{") || source != on(NodeId(u64::MAX)) {
-                continue;
-            }
-        }
-        all.push(DataMount {
+        let Some(source) = resolve_source(intent, service, spec, slot, &mount.source) else {
+            continue;
+        };
+        mounts.push(DataMount {
             source,
             writes: !mount.read_only,
         });
     }
-    all.extend(unnamed::mounted(intent, service, spec, slot));
-    all.sort_by_key(|mount| !mount.writes);
-    all
+
+    mounts.extend(unnamed::mounted(intent, service, spec, slot));
+    mounts.sort_by_key(|mount| !mount.writes);
+    mounts
 }
 
-/// Like [`of_slot`], with the mounts that the slot still has while an update is pending.
-pub(super) fn old_and_new(intent: &Intent, name: &Name, service: &model::intent::Service, slot: u32) -> Vec<DataMount> {
-    let mut all = of_slot(intent, name, &service.spec, slot);
+/// Fills in the template of a mount's source, such as `data-{{.Task.Slot}}`.
+///
+/// Returns `None` if the name depends on the node or on the run of the task: it then holds no data of the slot.
+fn resolve_source(intent: &Intent, service: &Name, spec: &ServiceSpec, slot: u32, template: &str) -> Option<String> {
+    if !template.contains("{{") {
+        return Some(template.to_owned());
+    }
+
+    let task = TaskContext {
+        intent,
+        service,
+        spec,
+        slot,
+        node: NodeId(0),
+        run: None,
+    };
+    let source = task.fill(template);
+    if template.contains(".Node") || source.contains("{{") {
+        return None;
+    }
+
+    // Another node id reveals any indirect dependence on the node.
+    let on_other_node = TaskContext {
+        node: NodeId(u64::MAX),
+        ..task
+    };
+    (source == on_other_node.fill(template)).then_some(source)
+}
+
+/// Returns a slot's data mounts in the newest specification, and those that it still has while an update is pending.
+pub(super) fn old_and_new_mounts(
+    intent: &Intent,
+    name: &Name,
+    service: &model::intent::Service,
+    slot: u32,
+) -> Vec<DataMount> {
+    let mut mounts = of_slot(intent, name, &service.spec, slot);
     for old in of_slot(intent, name, service.template(slot).0, slot) {
-        if all.iter().all(|new| new.source != old.source) {
-            all.push(old);
+        if mounts.iter().all(|new| new.source != old.source) {
+            mounts.push(old);
         }
     }
-    all
+    mounts
 }
 
+/// Looks up the copy of `volume` on `node`.
 pub fn copy<'a>(intent: &'a Intent, volume: &str, node: NodeId) -> Option<&'a VolumeCopy> {
     intent.register().volumes.get(volume)?.copies.get(&node)
 }
 
+/// Returns all copies of `volume`, each with its node.
 pub(super) fn copies<'a>(intent: &'a Intent, volume: &str) -> impl Iterator<Item = (NodeId, &'a VolumeCopy)> + use<'a> {
     let record = intent.register().volumes.get(volume);
     record
@@ -93,17 +120,22 @@ pub(super) fn copies<'a>(intent: &'a Intent, volume: &str) -> impl Iterator<Item
         .map(|(node, copy)| (*node, copy))
 }
 
+/// Whether `users` contains this slot of `service`.
 pub fn lists(users: &Users, service: &Name, slot: u32) -> bool {
     users.get(service).is_some_and(|slots| slots.contains(&slot))
 }
 
-/// Today's host name of a copy's node, or its last one.
+/// Returns the host name of a copy's node, or its last one if the node was removed.
 pub fn hostname<'a>(intent: &'a Intent, node: NodeId, copy: &'a VolumeCopy) -> &'a str {
     intent.nodes.get(&node).map_or(&copy.hostname, |node| &node.hostname)
 }
 
 /// Whether a move that has not failed reads or writes this copy.
 pub(super) fn is_moving(intent: &Intent, volume: &str, node: NodeId) -> bool {
-    let mut open = intent.register().moves.values().filter(|open| open.failure.is_none());
-    open.any(|open| [open.from, open.to].contains(&node) && open.volumes.contains(volume))
+    let mut active = intent
+        .register()
+        .moves
+        .values()
+        .filter(|transfer| transfer.failure.is_none());
+    active.any(|transfer| (transfer.from == node || transfer.to == node) && transfer.volumes.contains(volume))
 }

@@ -1,4 +1,7 @@
-//! What the register means for a task or a service, in words.
+//! Explains the state of volumes to users: why a task must wait, and which data it has left behind.
+//!
+//! The source is the *register* in the Raft log, which lists each node's *copy* of a volume with the slots (replicas)
+//! that use it or have left it. Messages name the commands that resolve the situation.
 
 use std::collections::BTreeMap;
 
@@ -26,18 +29,19 @@ pub enum Hold {
     Blocked(String),
 }
 
-/// Why no task of this slot may run on `node`.
+/// Returns why no task of this slot may run on `node`, or `None` if its volumes allow it.
 pub fn hold(intent: &Intent, name: &Name, service: &Service, slot: u32, node: NodeId) -> Option<Hold> {
     if intent.register().volumes.is_empty() {
         return None;
     }
+
     let mounts = of_slot(intent, name, service.template(slot).0, slot);
     for DataMount { source, .. } in &mounts {
         if is_moving(intent, source, node) {
             return Some(Hold::Waiting(format!("{WAITS} while its volume {source} is moved")));
         }
-        let here = copy(intent, source, node);
-        if let Some(copy) = here.filter(|copy| matches!(copy.state, CopyState::Incoming | CopyState::Outdated)) {
+        let local_copy = copy(intent, source, node);
+        if let Some(copy) = local_copy.filter(|copy| matches!(copy.state, CopyState::Incoming | CopyState::Outdated)) {
             let host = hostname(intent, node, copy);
             let keep = match copy.state {
                 CopyState::Outdated => format!("to run on it: netctl volume use {source} {host}; "),
@@ -48,32 +52,38 @@ pub fn hold(intent: &Intent, name: &Name, service: &Service, slot: u32, node: No
             )));
         }
     }
+
     let all = mounts.iter().flat_map(|mount| copies(intent, &mount.source));
-    let homes = Vec::from_iter(
+    let data_nodes = Vec::from_iter(
         all.filter(|(_, copy)| lists(&copy.users, name, slot))
             .map(|(node, _)| node),
     );
     let is_placed_here = intent.slots(name, node).is_some_and(|slots| slots.contains(slot));
-    if !is_placed_here && !homes.is_empty() && !homes.contains(&node) {
+    if !is_placed_here && !data_nodes.is_empty() && !data_nodes.contains(&node) {
         return Some(Hold::Blocked("goes on with the data on another node".to_owned()));
     }
-    dispute(intent, name, slot, &mounts).map(Hold::Blocked)
+
+    describe_dispute(intent, name, slot, &mounts).map(Hold::Blocked)
 }
 
-/// After a restore, a node says that this slot's newest data is there, and the log cannot tell.
-pub(super) fn dispute(intent: &Intent, name: &Name, slot: u32, mounts: &[DataMount]) -> Option<String> {
-    mounts.iter().find_map(|DataMount { source, .. }| {
-        let (node, copy) = copies(intent, source).find(|(_, copy)| copy.state == CopyState::Unconfirmed && lists(&copy.left_by, name, slot))?;
-        let host = hostname(intent, node, copy);
-        Some(format!(
-            "waits, since {host} says that its volume {source} came there after the backup; if so: netctl volume use {source} {host}; \
-             if not: netctl volume rm {source} --node {host} --forget"
-        ))
-    })
+/// Explains the wait of a slot whose newest data a node claims to have after a restore, which the log cannot verify.
+pub(super) fn describe_dispute(intent: &Intent, name: &Name, slot: u32, mounts: &[DataMount]) -> Option<String> {
+    for DataMount { source, .. } in mounts {
+        for (node, copy) in copies(intent, source) {
+            if copy.state == CopyState::Unconfirmed && lists(&copy.left_by, name, slot) {
+                let host = hostname(intent, node, copy);
+                return Some(format!(
+                    "waits, since {host} says that its volume {source} came there after the backup; if so: netctl volume use {source} {host}; \
+                     if not: netctl volume rm {source} --node {host} --forget"
+                ));
+            }
+        }
+    }
+    None
 }
 
 /// Why a new slot waits for the operator to choose among the copies on `hosts`.
-pub(super) fn choice(volume: &str, hosts: &[&str]) -> String {
+pub(super) fn describe_choice(volume: &str, hosts: &[&str]) -> String {
     match hosts {
         [host] => format!(
             "waits, since only the confined worker {host} says that it has the volume {volume}; if so: netctl volume use {volume} {host}; \
@@ -101,8 +111,13 @@ pub fn left_behind(intent: &Intent, name: &Name, service: &Service) -> Option<St
     if accepts_loss(service) {
         return None;
     }
-    let all = find_abandoned(intent, name, service);
-    Some(describe_abandoned(intent, name, all.first()?, all.len() - 1))
+    let abandoned = find_abandoned(intent, name, service);
+    Some(describe_abandoned(
+        intent,
+        name,
+        abandoned.first()?,
+        abandoned.len() - 1,
+    ))
 }
 
 /// Every task of the cluster that goes on without some of its data.
@@ -113,8 +128,8 @@ pub fn all_left_behind(intent: &Intent) -> Vec<LeftBehind> {
     }
 
     for (name, service) in &intent.services {
-        let all = find_abandoned(intent, name, service);
-        for of_slot in all.chunk_by(|a, b| a.slot == b.slot) {
+        let abandoned = find_abandoned(intent, name, service);
+        for of_slot in abandoned.chunk_by(|a, b| a.slot == b.slot) {
             let first = &of_slot[0];
             notices.push(LeftBehind {
                 service: name.clone(),
@@ -128,47 +143,50 @@ pub fn all_left_behind(intent: &Intent) -> Vec<LeftBehind> {
     notices
 }
 
-/// The cluster's `move` is only the default, and nobody may have thought about this service's data.
+/// Whether the service itself has the policy `move`. The cluster's `move` is only the default, under which nobody
+/// may have thought about this service's data.
 fn accepts_loss(service: &Service) -> bool {
     service.spec.fields.volumes == Some(VolumePolicy::Move)
 }
 
 fn find_abandoned<'a>(intent: &'a Intent, name: &Name, service: &Service) -> Vec<Abandoned<'a>> {
-    let placed = intent
-        .placements
-        .get(name)
-        .filter(|_| is_tracked(intent, name, &service.spec));
+    if !is_tracked(intent, name, &service.spec) {
+        return Vec::new();
+    }
+
+    let placed = intent.placements.get(name);
     let slots = placed
         .into_iter()
         .flat_map(|placed| placed.iter())
         .flat_map(|(node, slots)| slots.iter().map(|slot| (*node, slot)));
 
-    let mut all = Vec::new();
-    for (at, slot) in slots {
+    let mut abandoned = Vec::new();
+    for (current_node, slot) in slots {
         for DataMount { source, writes } in of_slot(intent, name, &service.spec, slot) {
             let left = copies(intent, &source).filter(|(node, copy)| {
                 let has_left = match copy.users.get(name) {
                     None => lists(&copy.left_by, name, slot),
-                    // Its next task has not begun yet. Or another replica still uses the copy.
+                    // The slot stays a user until its next task begins. The copy is abandoned only if no other replica
+                    // uses it.
                     Some(users) => writes && !is_bind(&source) && users.iter().eq([&slot]),
                 };
-                *node != at && has_left
+                *node != current_node && has_left
             });
             let hosts = Vec::from_iter(left.map(|(node, copy)| hostname(intent, node, copy)));
             if !hosts.is_empty() {
-                all.push(Abandoned {
+                abandoned.push(Abandoned {
                     slot,
-                    node: at,
+                    node: current_node,
                     volume: source,
                     hosts,
                 });
             }
         }
     }
-    all
+    abandoned
 }
 
-/// `others` is the number of further volumes that the sentence stands for.
+/// Describes an abandoned volume. `others` is the number of further ones that the sentence stands for.
 fn describe_abandoned(intent: &Intent, name: &Name, abandoned: &Abandoned<'_>, others: usize) -> String {
     let Abandoned {
         slot,
@@ -177,7 +195,7 @@ fn describe_abandoned(intent: &Intent, name: &Name, abandoned: &Abandoned<'_>, o
         hosts,
     } = abandoned;
 
-    // `volume rm` would aim at the copy in use.
+    // The host has joined again under a new id. Advising `volume rm` would aim at the copy in use.
     let present_host = intent.nodes.get(node).map(|node| node.hostname.as_str());
     if let Some(host) = present_host.filter(|host| hosts[..] == [*host]) {
         return format!(
@@ -200,40 +218,35 @@ pub fn recorded(intent: &Intent) -> Vec<RecordedCopy> {
     let unnamed = unnamed.flat_map(|slots| slots.values()).flatten();
     let targets = BTreeMap::from_iter(unnamed.map(|(target, volume)| (&volume.name, target)));
 
-    let mut all = Vec::new();
+    let mut recorded = Vec::new();
     for (volume, record) in intent.register().volumes.iter().filter(|(source, _)| !is_bind(source)) {
-        let mounts_it = |name: &Name, slot: u32| {
-            let service = intent.services.get(name);
-            service.is_some_and(|service| {
-                of_slot(intent, name, &service.spec, slot)
-                    .iter()
-                    .any(|mount| mount.source == *volume)
-            })
-        };
-        let living = |users: &Users| {
-            let living = users
-                .iter()
-                .filter(|(name, slots)| slots.iter().any(|slot| mounts_it(name, *slot)));
-            living.map(|(name, _)| name.clone()).collect()
-        };
-        all.extend(record.copies.iter().map(|(node, copy)| {
-            RecordedCopy {
+        for (node, copy) in &record.copies {
+            let removed_services = copy.users.keys().filter(|name| !intent.services.contains_key(*name));
+            recorded.push(RecordedCopy {
                 name: volume.clone(),
                 node: *node,
                 hostname: hostname(intent, *node, copy).to_owned(),
                 state: copy.state,
-                services: living(&copy.users),
-                left_by: living(&copy.left_by),
-                former_users: Some(
-                    copy.users
-                        .keys()
-                        .filter(|name| !intent.services.contains_key(*name))
-                        .cloned()
-                        .collect(),
-                ),
+                services: services_mounting(intent, &copy.users, volume).collect(),
+                left_by: services_mounting(intent, &copy.left_by, volume).collect(),
+                former_users: Some(removed_services.cloned().collect()),
                 unnamed_target: targets.get(volume).map(|target| (*target).clone()),
-            }
-        }));
+            });
+        }
     }
-    all
+    recorded
+}
+
+/// Returns the services among `users` that still exist, and still mount `volume` in one of their listed slots.
+fn services_mounting(intent: &Intent, users: &Users, volume: &str) -> impl Iterator<Item = Name> {
+    let mounting = users.iter().filter(move |(name, slots)| {
+        let Some(service) = intent.services.get(*name) else {
+            return false;
+        };
+        slots
+            .iter()
+            .flat_map(|slot| of_slot(intent, name, &service.spec, *slot))
+            .any(|mount| mount.source == volume)
+    });
+    mounting.map(|(name, _)| name.clone())
 }

@@ -1,18 +1,24 @@
-//! Which slots and which data the register follows, and under which policy.
+//! Volume policies, and the limits of what the cluster tracks about volumes.
+//!
+//! A policy says what a slot (a service's replica) does if the node with its data cannot run it. With `move` it
+//! starts elsewhere without the data, and with `stay` it waits. `stay-all` also counts unnamed volumes and more bind
+//! mounts as data. A service's own policy overrides the cluster's.
 
 use model::{Intent, ServiceSpec, intent::Service, spec::VolumePolicy};
 
-/// Most replicas of a service whose data the log follows. That costs time for each slot, unlike other placement.
+/// Maximum replicas of a service whose data is tracked. Unlike other placement, tracking costs time for each slot.
 pub const MAX_SLOTS: u32 = 1000;
 
+/// A mount in which a task keeps data.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DataMount {
     /// The name of a volume, or the path of a bind.
     pub source: String,
+    /// The mount is not read-only.
     pub writes: bool,
 }
 
-/// Whether the policy in effect is `stay-all`.
+/// Whether the policy in effect is `stay-all`, which is stored as `stay` and the flag `stay_all`.
 pub fn stays_with_all(intent: &Intent, spec: &ServiceSpec) -> bool {
     match spec.fields.volumes {
         Some(_) => spec.fields.stay_all,

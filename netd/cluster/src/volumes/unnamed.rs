@@ -1,4 +1,4 @@
-//! The volumes that netd keeps for a slot although its service gives them no name.
+//! The volumes that netd keeps for a slot (a service's replica) although the service gives them no name.
 //!
 //! They come from mounts without a source, and from the `VOLUME`s of an image. Once the log has recorded one, it counts
 //! as a named volume of its slot, whatever the service's policy is.
@@ -23,16 +23,20 @@ const MAX_TARGET: usize = 1024;
 pub struct UnnamedUse {
     pub service: Name,
     pub slot: u32,
+    /// The path at which the task mounts it.
     pub target: String,
     pub volume: String,
 }
 
 impl UnnamedUse {
-    /// Whether Docker or netd-run could have chosen the name. A node must not hand a task just any volume of the cluster.
+    /// Whether the target is valid, and Docker or netd-run could have chosen the name. A node must not hand a task
+    /// just any volume of the cluster.
     pub(crate) fn is_plausible(&self) -> bool {
         let is_derived = slot_in_derived_name(&self.service, &self.volume) == Some(&self.slot.to_string());
-        let is_target = (2..=MAX_TARGET).contains(&self.target.len()) && self.target == normalize_target(&self.target);
-        is_target && (is_derived || is_random_name(&self.volume))
+        // A target of one byte would be the root directory.
+        let is_valid_target =
+            (2..=MAX_TARGET).contains(&self.target.len()) && self.target == normalize_target(&self.target);
+        is_valid_target && (is_derived || is_random_name(&self.volume))
     }
 }
 
@@ -75,7 +79,12 @@ pub(super) fn mounted<'a>(
     spec: &'a ServiceSpec,
     slot: u32,
 ) -> impl Iterator<Item = DataMount> + use<'a> {
-    let recorded = unnamed_of_slot(intent, service, slot).filter(|_| spec.runner.is_none());
+    // Only netd-run mounts them, not a custom runner.
+    let recorded = if spec.runner.is_none() {
+        unnamed_of_slot(intent, service, slot)
+    } else {
+        None
+    };
     recorded.into_iter().flatten().filter_map(move |(target, volume)| {
         let writes = match mount_at(&spec.run().mounts, target) {
             Some(mount) if is_unnamed_volume(mount) => !mount.read_only,

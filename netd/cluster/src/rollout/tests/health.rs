@@ -85,7 +85,7 @@ fn a_task_in_the_start_period_of_its_image_is_not_late() {
         let mut memory = RolloutMemory::default();
         let verdicts = [0, 300].map(Duration::from_secs).map(|now| {
             let watch = memory.watch(now, &model::intent::Service::default(), &slot, Some(&task), false);
-            watch.late(now, Some(&task)).is_some()
+            watch.describe_timeout(now, Some(&task)).is_some()
         });
         assert_eq!(verdicts, [false, late]);
     }

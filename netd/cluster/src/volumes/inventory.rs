@@ -1,4 +1,7 @@
-//! The questions that the leader must ask the nodes, to keep the register true.
+//! Finds the volumes about which the leader must ask the nodes, to keep the register up to date.
+//!
+//! The *register* in the Raft log lists each node's *copy* of a volume, and the slots (replicas) that use it. Only
+//! a node knows what is on its disk, so each function returns its open questions by node.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,37 +24,40 @@ pub struct Use {
 }
 
 impl Use {
-    /// Whether a task on `node` would change the register. The log checks this again, so a late answer undoes no move.
+    /// Whether this use on `node` would change the register. The state machine checks this again, so that a late
+    /// answer cannot undo a move.
     pub(crate) fn is_news(&self, intent: &Intent, node: NodeId) -> bool {
         let Use {
             service, slot, volume, ..
         } = self;
-        let home = copies(intent, volume)
+        let recorded_node = copies(intent, volume)
             .find(|(_, copy)| lists(&copy.users, service, *slot))
             .map(|(node, _)| node);
         let is_placed = intent.slots(service, node).is_some_and(|slots| slots.contains(*slot));
         let runs_there = is_placed && job::logged_end(intent, service, *slot).is_none();
-        home.is_none_or(|home| home != node && runs_there)
-            && !is_moving(intent, volume, node)
-            && copy(intent, volume, node)
-                .is_none_or(|copy| matches!(copy.state, CopyState::Current | CopyState::Unconfirmed))
+        let is_new_location = recorded_node.is_none_or(|recorded| recorded != node && runs_there);
+        if !is_new_location || is_moving(intent, volume, node) {
+            return false;
+        }
+
+        copy(intent, volume, node).is_none_or(|copy| matches!(copy.state, CopyState::Current | CopyState::Unconfirmed))
     }
 }
 
-/// The uses that the register lacks, if their tasks have begun.
+/// Returns the uses that the register lacks. The leader records each once its task has begun.
 pub fn unrecorded(intent: &Intent) -> BTreeMap<NodeId, Vec<Use>> {
     let mut found = BTreeMap::<_, Vec<_>>::new();
-    for (name, service) in intent
-        .services
-        .iter()
-        .filter(|(name, service)| is_tracked(intent, name, &service.spec))
-    {
+    for (name, service) in &intent.services {
+        if !is_tracked(intent, name, &service.spec) {
+            continue;
+        }
+
         let placed = intent.placements.get(name).into_iter().flatten();
         let ended = intent.jobs.get(name).into_iter().flat_map(|ends| &ends.ran_on);
-        let all = placed
+        let slots = placed
             .chain(ended)
             .flat_map(|(node, slots)| slots.iter().map(|slot| (*node, slot)));
-        for (node, slot) in all.filter(|(node, slot)| !is_surge(service, *slot) && intent.nodes.contains_key(node)) {
+        for (node, slot) in slots.filter(|(node, slot)| !is_surge(service, *slot) && intent.nodes.contains_key(node)) {
             for mount in of_slot(intent, name, service.template(slot).0, slot) {
                 let used = Use {
                     service: name.clone(),
@@ -68,7 +74,7 @@ pub fn unrecorded(intent: &Intent) -> BTreeMap<NodeId, Vec<Use>> {
     found
 }
 
-/// The copies that no service has its data in. Somebody may have deleted them with Docker.
+/// Returns the copies that no service uses. Somebody may have deleted them with Docker.
 pub fn idle_copies(intent: &Intent) -> BTreeMap<NodeId, BTreeSet<String>> {
     let mut idle = BTreeMap::<_, BTreeSet<_>>::new();
     for (volume, record) in &intent.register().volumes {
@@ -82,20 +88,21 @@ pub fn idle_copies(intent: &Intent) -> BTreeMap<NodeId, BTreeSet<String>> {
     idle
 }
 
-/// The copies of removed nodes, by the trusted node that has their host name now.
+/// Returns the copies of removed nodes, each under a trusted node with the same host name. That may be the same host,
+/// which has joined again and still has the files.
 pub fn orphans(intent: &Intent) -> BTreeMap<NodeId, BTreeSet<String>> {
     let mut found = BTreeMap::<_, BTreeSet<_>>::new();
     for (volume, record) in &intent.register().volumes {
-        for (_, copy) in record
-            .copies
-            .iter()
-            .filter(|(node, _)| !intent.nodes.contains_key(node))
-        {
-            let mut heirs = intent
+        for (owner, copy) in &record.copies {
+            if intent.nodes.contains_key(owner) {
+                continue;
+            }
+
+            let mut same_name = intent
                 .nodes
                 .iter()
                 .filter(|(id, node)| node.hostname == copy.hostname && !intent.is_confined(**id));
-            if let Some((id, _)) = heirs.find(|(id, _)| !record.copies.contains_key(id)) {
+            if let Some((id, _)) = same_name.find(|(id, _)| !record.copies.contains_key(id)) {
                 found.entry(*id).or_default().insert(volume.clone());
             }
         }

@@ -1,0 +1,552 @@
+//! Places slots (replicas) on the nodes that have their data, before ordinary placement fills in the others.
+//!
+//! The *register* in the Raft log lists the *copies* of each volume, one for each node, and the slots that use them.
+//! A slot goes to the copy that lists it. A slot without one may adopt a copy that something else has made, such as
+//! the same service under an earlier name. If that node cannot run the slot, the policies `stay` and `stay-all` make
+//! it wait, and `move` lets it start without its data. docs/design/volumes.md#placement has all cases.
+
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+};
+
+use model::{
+    Intent, Name, NodeId,
+    data_sharing::{Program, Relation},
+    intent::{Availability, Placed, Service, SlotSet},
+    register::{CopyState, VolumeCopy},
+};
+
+use super::{
+    mounts::{copies, hostname, is_bind, is_moving, is_tracked, lists, of_slot, old_and_new_mounts},
+    notices,
+    scope::{DataMount, stays, stays_with_all},
+    unnamed::{has_unnamed, unnamed_of_slot},
+};
+use crate::placement::{CandidateNode, Filter, NodeCheck, PlacementRequest, slots};
+
+/// No node has this id, so placement finds a node for each slot that is listed under it.
+pub(crate) const NOWHERE: NodeId = NodeId(0);
+
+/// The part of a service's placement that its data decides.
+#[derive(Debug, Default)]
+pub(crate) struct Seeded {
+    pub(crate) placed: Placed,
+    /// Slots that must get no other node.
+    pub(crate) waiting: SlotSet,
+    /// Why the first of them waits.
+    pub(crate) problem: Option<String>,
+}
+
+/// A slot that the service is to have.
+struct Slot {
+    number: u32,
+    mounts: Vec<DataMount>,
+    /// Its node so far.
+    current_node: Option<NodeId>,
+}
+
+/// One node's copy of a volume or a bind mount.
+struct DataLocation<'a> {
+    node: NodeId,
+    volume: &'a str,
+    copy: &'a VolumeCopy,
+}
+
+/// How likely a service is the renamed form of a copy's user, the most likely case first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum RenameLikelihood {
+    RemovedOrReplaced,
+    /// While a stack is renamed, its old services still exist, and no annotation names them.
+    SameProgram,
+    Unrelated,
+}
+
+/// Builds the [`Seeded`] placement of one service, slot by slot.
+struct Seeder<'a> {
+    intent: &'a Intent,
+    name: &'a Name,
+    service: &'a Service,
+    before: &'a Placed,
+    hosts: &'a [CandidateNode<'a>],
+    check: NodeCheck<'a>,
+    /// The copies that this service's slots have got so far.
+    taken: BTreeSet<(&'a str, NodeId)>,
+    seeded: Seeded,
+}
+
+/// Places the service's slots by their data. `before` is its present placement, and `hosts` is sorted by id.
+///
+/// Returns `None` if the register knows none of the service's data.
+pub(crate) fn seed(
+    intent: &Intent,
+    service: &Service,
+    before: &Placed,
+    hosts: &[CandidateNode<'_>],
+    request: &PlacementRequest<'_>,
+) -> Option<Seeded> {
+    if intent.register().volumes.is_empty() || !is_tracked(intent, request.service, &service.spec) {
+        return None;
+    }
+
+    let wanted = wanted_slots(intent, service, before, request);
+    let has_local_data = wanted
+        .iter()
+        .flat_map(|slot| &slot.mounts)
+        .flat_map(|mount| copies(intent, &mount.source))
+        .any(|(_, copy)| copy.state != CopyState::Unbound);
+    if !has_local_data {
+        return None;
+    }
+
+    let mut seeder = Seeder {
+        intent,
+        name: request.service,
+        service,
+        before,
+        hosts,
+        check: NodeCheck::new(request),
+        taken: BTreeSet::new(),
+        seeded: Seeded::default(),
+    };
+
+    let mut queue = Vec::from_iter(wanted.iter().map(|slot| (slot, seeder.own_copy(slot))));
+    // Slots that stay where they are go first: one that comes to a node must not push out one that runs there.
+    queue.sort_by_key(|(slot, location)| match (location, slot.current_node) {
+        (Some(location), Some(node)) if location.node == node => 0,
+        (None, Some(_)) => 1,
+        (Some(_), _) => 2,
+        (None, None) => 3,
+    });
+    for (slot, location) in queue {
+        seeder.place_slot(slot, location);
+    }
+    Some(seeder.seeded)
+}
+
+/// Chooses the service's slot numbers: the lowest of those that run or have data, then new ones. So a slot keeps its
+/// number while it waits, and scaling down and up brings the same slots back.
+fn wanted_slots(intent: &Intent, service: &Service, before: &Placed, request: &PlacementRequest<'_>) -> Vec<Slot> {
+    let mounts = |slot| old_and_new_mounts(intent, request.service, service, slot);
+    let node_by_slot = BTreeMap::from_iter(
+        before
+            .iter()
+            .flat_map(|(node, all)| all.iter().map(|slot| (slot, *node))),
+    );
+
+    let mut known = BTreeSet::from_iter(node_by_slot.keys().copied());
+    for (volume, record) in &intent.register().volumes {
+        let users = record
+            .copies
+            .values()
+            .filter_map(|copy| copy.users.get(request.service))
+            .flatten();
+        known.extend(users.filter(|slot| mounts(**slot).iter().any(|mount| mount.source == *volume)));
+    }
+
+    let mut known = slots::minus(&known.into_iter().collect(), &request.ended);
+    let known = slots::take_lowest(&mut known, request.replicas);
+    let new = slots::lowest_free(&slots::union(&known, &request.ended), request.replicas - known.len());
+    slots::union(&known, &new)
+        .iter()
+        .map(|number| Slot {
+            number,
+            mounts: mounts(number),
+            current_node: node_by_slot.get(&number).copied(),
+        })
+        .collect()
+}
+
+impl<'a> Seeder<'a> {
+    fn copies_of(&self, slot: &'a Slot) -> impl Iterator<Item = DataLocation<'a>> + use<'a> {
+        let intent = self.intent;
+        slot.mounts.iter().flat_map(move |mount| {
+            let volume = mount.source.as_str();
+            copies(intent, volume).map(move |(node, copy)| DataLocation { node, volume, copy })
+        })
+    }
+
+    /// Returns a copy that lists the slot as a user. If several nodes have one, the slot's current node is preferred.
+    fn own_copy(&self, slot: &'a Slot) -> Option<DataLocation<'a>> {
+        let own = self
+            .copies_of(slot)
+            .filter(|location| lists(&location.copy.users, self.name, slot.number));
+        own.min_by_key(|location| Some(location.node) != slot.current_node)
+    }
+
+    fn place_slot(&mut self, slot: &'a Slot, location: Option<DataLocation<'a>>) {
+        let node = if let Some(dispute) = notices::describe_dispute(self.intent, self.name, slot.number, &slot.mounts) {
+            Err(dispute)
+        } else if let Some(location) = location {
+            self.place_at(slot, &location)
+        } else {
+            self.adopt_copy(slot)
+        };
+
+        let set = match node {
+            Ok(node) => {
+                self.taken
+                    .extend(slot.mounts.iter().map(|mount| (mount.source.as_str(), node)));
+                self.seeded.placed.entry(node).or_default()
+            }
+            Err(why) => {
+                self.seeded
+                    .problem
+                    .get_or_insert(format!("{}.{} {why}", self.name, slot.number));
+                &mut self.seeded.waiting
+            }
+        };
+        *set = slots::union(set, &SlotSet(vec![(slot.number, slot.number)]));
+    }
+
+    /// Returns the node for a slot whose data is at `location`, or the reason why it must wait.
+    fn place_at(&self, slot: &'a Slot, location: &DataLocation<'_>) -> Result<NodeId, String> {
+        let Some(filter) = self.obstacle(location.node) else {
+            return self.check_volumes_together(slot, location);
+        };
+        // The node is not lost, so even a slot that may move does not start without its data.
+        if let Filter::Outage(outage) = filter {
+            return Err(crate::outage::describe_wait(self.intent, location.node, outage));
+        }
+
+        // The slot must not come to rest on the other end of a move.
+        let was_moved = self
+            .copies_of(slot)
+            .any(|other| other.copy.state == CopyState::Outdated || is_moving(self.intent, other.volume, other.node));
+        if was_moved || stays(self.intent, &self.service.spec) {
+            return Err(self.explain_wait(slot, location, filter));
+        }
+        Ok(self.usable_current_node(slot))
+    }
+
+    /// Makes a slot that stays with its data wait if its volumes are split over nodes. It would otherwise get an
+    /// empty volume at `location`, while another node has unused files for it.
+    fn check_volumes_together(&self, slot: &'a Slot, location: &DataLocation<'_>) -> Result<NodeId, String> {
+        if !stays(self.intent, &self.service.spec) {
+            return Ok(location.node);
+        }
+
+        let elsewhere = self
+            .copies_of(slot)
+            .filter(|other| other.copy.state == CopyState::Current && !is_bind(other.volume))
+            .filter(|other| !self.is_in_use(other.copy))
+            .filter(|other| copies(self.intent, other.volume).all(|(node, _)| node != location.node))
+            .find(|other| self.is_adoptable(other));
+        let Some(other) = elsewhere else {
+            return Ok(location.node);
+        };
+
+        let volume = other.volume;
+        let there = hostname(self.intent, other.node, other.copy);
+        let here = hostname(self.intent, location.node, location.copy);
+        Err(format!(
+            "waits, since its volume {} is on {here}, and {volume} on {there}; to join them: netctl volume move {volume} {here} --from {there}; \
+             to start without it: netctl volume rm {volume} --node {there} --forget",
+            location.volume
+        ))
+    }
+
+    fn is_in_use(&self, copy: &VolumeCopy) -> bool {
+        copy.users.keys().any(|user| self.intent.services.contains_key(user))
+    }
+
+    /// Finds the node for a slot that has not run on its volumes yet, by a copy that another service or a plain
+    /// container has made. The error says why the slot must wait.
+    fn adopt_copy(&self, slot: &'a Slot) -> Result<NodeId, String> {
+        let present = self.usable_current_node(slot);
+        // A task that runs on its volumes may have data there which the register lacks.
+        let current_mounts = of_slot(
+            self.intent,
+            self.name,
+            self.service.template(slot.number).0,
+            slot.number,
+        );
+        if present != NOWHERE
+            && (!current_mounts.is_empty() || self.copies_of(slot).any(|location| location.node == present))
+        {
+            return Ok(present);
+        }
+
+        let adoptable = self.adoptable_copies(slot);
+        let Some(best) = adoptable.first() else {
+            return Ok(present);
+        };
+        self.check_binds_are_unambiguous(slot, best.node, &adoptable)?;
+
+        let alternatives = Vec::from_iter(adoptable.iter().filter(|location| location.volume == best.volume));
+        // An unconfirmed copy counts only if no other node is allowed, so an untrusted worker gains no task by a claim.
+        let is_confirmed = best.copy.state == CopyState::Current
+            || self
+                .hosts
+                .iter()
+                .all(|host| host.id == best.node || !self.check.is_within_constraints(host));
+        let is_unambiguous = !best.copy.users.is_empty() || alternatives.len() <= self.slots_sharing(slot, best.volume);
+        if !(is_confirmed && is_unambiguous) && stays(self.intent, &self.service.spec) {
+            let hosts = Vec::from_iter(
+                alternatives
+                    .iter()
+                    .map(|location| hostname(self.intent, location.node, location.copy)),
+            );
+            return Err(notices::describe_choice(best.volume, &hosts));
+        }
+        if is_confirmed {
+            self.place_at(slot, best)
+        } else {
+            Ok(present)
+        }
+    }
+
+    /// Returns the copies that a slot without its own could adopt, the best one first.
+    fn adoptable_copies(&self, slot: &'a Slot) -> Vec<DataLocation<'a>> {
+        let mut adoptable = Vec::from_iter(self.copies_of(slot).filter(|location| self.is_adoptable(location)));
+
+        // The released policies must rank as they always have, because their logs are replayed.
+        let is_stay_all = stays_with_all(self.intent, &self.service.spec);
+        let copies_by_node = count_by_node(&adoptable);
+
+        // Unrelated services share single mounts, such as certificates or a directory for backups. Only the node on
+        // which this service ran under an earlier name has all of them. In the key, `false` sorts first.
+        adoptable.sort_by_cached_key(|location| {
+            let mounts_on_node = if is_stay_all { copies_by_node[&location.node] } else { 0 };
+            (
+                location.copy.state != CopyState::Current,
+                location.copy.users.is_empty(),
+                Reverse(mounts_on_node),
+                is_stay_all.then(|| self.rename_likelihood(location)),
+                is_bind(location.volume),
+                self.obstacle(location.node).is_some(),
+            )
+        });
+        adoptable
+    }
+
+    /// The closest relation between this service and the users of a copy.
+    fn rename_likelihood(&self, location: &DataLocation<'_>) -> RenameLikelihood {
+        let spec = &self.service.spec;
+        let replaced = Relation::Replaces.read(spec);
+        let of_users = location
+            .copy
+            .users
+            .keys()
+            .map(|user| match self.intent.services.get(user) {
+                None => RenameLikelihood::RemovedOrReplaced,
+                Some(_) if replaced.contains(user) => RenameLikelihood::RemovedOrReplaced,
+                Some(other) if Program::of(&other.spec) == Program::of(spec) => RenameLikelihood::SameProgram,
+                Some(_) => RenameLikelihood::Unrelated,
+            });
+        of_users.min().unwrap_or(RenameLikelihood::Unrelated)
+    }
+
+    /// Fails unless `node` is the clear choice for each bind that this service may have used under an earlier name.
+    fn check_binds_are_unambiguous(
+        &self,
+        slot: &Slot,
+        node: NodeId,
+        adoptable: &[DataLocation<'_>],
+    ) -> Result<(), String> {
+        let mut by_path: BTreeMap<&str, Vec<&DataLocation<'_>>> = BTreeMap::new();
+        for location in adoptable {
+            if is_bind(location.volume) && self.rename_likelihood(location) != RenameLikelihood::Unrelated {
+                by_path.entry(location.volume).or_default().push(location);
+            }
+        }
+
+        let copies_by_node = count_by_node(adoptable);
+        for (path, candidates) in by_path {
+            let slots = self.slots_sharing(slot, path);
+            let is_on_node = candidates.iter().any(|location| location.node == node);
+            let equally_good = candidates
+                .iter()
+                .filter(|location| copies_by_node[&location.node] == copies_by_node[&node]);
+            if !is_on_node || equally_good.count() > slots {
+                return Err(self.ask_for_constraint(path, &candidates, slots));
+            }
+        }
+        Ok(())
+    }
+
+    /// Why a slot waits until the operator says which of the `candidates` has its files.
+    fn ask_for_constraint(&self, path: &str, candidates: &[&DataLocation<'_>], slots: usize) -> String {
+        let mut places = Vec::from_iter(candidates.iter().map(|location| {
+            let users = Vec::from_iter(location.copy.users.keys().map(Name::as_str));
+            format!(
+                "{} ({})",
+                hostname(self.intent, location.node, location.copy),
+                users.join(", ")
+            )
+        }));
+        places.sort();
+
+        // Replicas that were bound to one node would all write to its files.
+        let (goal, operator) = if slots > 1 {
+            ("to exclude a node", "!=")
+        } else {
+            ("to choose a node", "==")
+        };
+        format!(
+            "waits, since netd cannot tell which node has its data: earlier services have files in {path} on {}; \
+             {goal}: netctl service update {} --constraint-add node.hostname{operator}NODE",
+            places.join(", "),
+            self.name
+        )
+    }
+
+    /// Returns how many slots mount `volume`: one if its name contains the slot's number, otherwise all.
+    fn slots_sharing(&self, slot: &Slot, volume: &str) -> usize {
+        let next_slot_mounts = of_slot(self.intent, self.name, &self.service.spec, slot.number + 1);
+        if next_slot_mounts.iter().any(|mount| mount.source == volume) {
+            self.service.spec.replicas as usize
+        } else {
+            1
+        }
+    }
+
+    /// Whether a slot of this service that has no data yet may be sent to this copy.
+    fn is_adoptable(&self, location: &DataLocation<'a>) -> bool {
+        // A service whose constraints keep it off a node does not mean that node's copy.
+        let is_allowed = match self.host(location.node) {
+            Some(host) => self.check.is_within_constraints(host),
+            None => self.service.spec.placement.constraints.is_empty(),
+        };
+        if !is_allowed || !matches!(location.copy.state, CopyState::Current | CopyState::Unconfirmed) {
+            return false;
+        }
+
+        // Every node may have a bind's path, so only `stay-all` takes a task's use of it as a sign of data. No command
+        // forgets a bind, so a slot would wait for a removed node for ever.
+        let bind_has_data = stays_with_all(self.intent, &self.service.spec)
+            && !location.copy.users.is_empty()
+            && self.intent.nodes.contains_key(&location.node);
+        if is_bind(location.volume) && !bind_has_data {
+            return false;
+        }
+
+        // A copy attracts one slot. Further replicas spread, as on Swarm.
+        !self.taken.contains(&(location.volume, location.node))
+            && !matches!(self.obstacle(location.node), Some(Filter::Apart(_) | Filter::HostPorts))
+    }
+
+    /// Returns the slot's current node if it can stay there, and otherwise [`NOWHERE`].
+    fn usable_current_node(&self, slot: &Slot) -> NodeId {
+        slot.current_node
+            .filter(|node| self.obstacle(*node).is_none())
+            .unwrap_or(NOWHERE)
+    }
+
+    fn host(&self, node: NodeId) -> Option<&'a CandidateNode<'a>> {
+        self.hosts
+            .get(self.hosts.binary_search_by_key(&node, |host| host.id).ok()?)
+    }
+
+    /// Why a node cannot have one more slot.
+    fn obstacle(&self, node: NodeId) -> Option<Filter> {
+        let count = |placed: &Placed| placed.get(&node).map_or(0, SlotSet::len);
+        match self.host(node) {
+            Some(host) => self
+                .check
+                .obstacle(host, count(self.before), count(&self.seeded.placed) + 1),
+            None => Some(Filter::Health),
+        }
+    }
+
+    /// Tells the user that the slot waits for the node with its data, which `filter` excludes, and what to do.
+    fn explain_wait(&self, slot: &Slot, location: &DataLocation<'_>, filter: Filter) -> String {
+        let volume = location.volume;
+        let host = hostname(self.intent, location.node, location.copy);
+        let give_up = match copies(self.intent, volume).find(|(_, copy)| copy.state == CopyState::Outdated) {
+            Some((node, copy)) => format!(
+                "to go back to its state before the move: netctl volume use {volume} {}",
+                hostname(self.intent, node, copy)
+            ),
+            None => format!("to start without it: netctl volume rm {volume} --node {host} --forget"),
+        };
+
+        let take_along = format!("to take it along: netctl volume move {volume} NODE");
+        let activate = format!("{take_along}; to run it there: netctl node activate {host}");
+        let is_unavailable = matches!(filter, Filter::Availability);
+        let (state, remedy) = match (self.intent.nodes.get(&location.node), filter) {
+            (None, _) => (
+                "has left the cluster".to_owned(),
+                format!("if it has joined again: netctl volume use {volume} {host}; {give_up}"),
+            ),
+            (_, Filter::Health) => ("is down".to_owned(), give_up),
+            (Some(node), Filter::Availability) if node.availability == Availability::Drain => {
+                ("is drained".to_owned(), activate)
+            }
+            (_, Filter::Availability) => ("is paused".to_owned(), activate),
+            _ => (format!("is excluded by {}", self.check.describe(filter)), take_along),
+        };
+
+        if is_bind(volume) {
+            let name = self.name;
+            let activate = if is_unavailable {
+                format!("to run it there: netctl node activate {host}; ")
+            } else {
+                String::new()
+            };
+            return format!(
+                "waits for {host}, which has its folder {volume} and {state}; {activate}to start without it: netctl service update {name} --volumes move"
+            );
+        }
+
+        let mut unnamed = unnamed_of_slot(self.intent, self.name, slot.number)
+            .into_iter()
+            .flatten();
+        // Under `move`, a slot waits only for the end of a move, and another policy would not free it.
+        if stays(self.intent, &self.service.spec)
+            && let Some((target, _)) = unnamed.find(|(_, unnamed)| unnamed.name == volume)
+        {
+            let name = self.name;
+            return format!(
+                "waits for {host}, which has its unnamed volume at {target} and {state}; {remedy}; \
+                 if that is only a cache: netctl service update {name} --volumes move"
+            );
+        }
+        format!("waits for {host}, which has its volume {volume} and {state}; {remedy}")
+    }
+}
+
+fn count_by_node(homes: &[DataLocation<'_>]) -> BTreeMap<NodeId, usize> {
+    let mut counts = BTreeMap::new();
+    for location in homes {
+        *counts.entry(location.node).or_default() += 1;
+    }
+    counts
+}
+
+/// Whether the additional task of a start-first update would find the service's data on `node`. With `stay` it
+/// must not be a second writer of that data either.
+pub(crate) fn has_data_for_surge(intent: &Intent, name: &Name, service: &Service, slot: u32, node: NodeId) -> bool {
+    // An unnamed volume belongs to one slot, so an additional slot never has it. Under `move`, where only a drain has
+    // kept the volume, the additional task starts on an empty one, as it did before.
+    if stays(intent, &service.spec) && has_unnamed(intent, name, &service.spec) {
+        return false;
+    }
+    if !is_tracked(intent, name, &service.spec) {
+        return true;
+    }
+
+    let is_used = |copy: &VolumeCopy| copy.users.contains_key(name);
+    let regular =
+        SlotSet::stands_for(slot).or_else(|| intent.placements.get(name)?.values().flat_map(SlotSet::iter).min());
+    // A name with the slot's number is new for an additional slot, and stands for the regular slots' volumes.
+    let regular = regular.unwrap_or(slot);
+    let kept = unnamed_of_slot(intent, name, regular).into_iter().flatten();
+    let kept = Vec::from_iter(kept.map(|(_, volume)| &volume.name));
+    let mut regular_mounts = of_slot(intent, name, &service.spec, regular);
+    regular_mounts.retain(|mount| !kept.contains(&&mount.source));
+
+    for (mount, regular_mount) in of_slot(intent, name, &service.spec, slot).iter().zip(regular_mounts) {
+        let has_data = copies(intent, &regular_mount.source).any(|(_, copy)| is_used(copy));
+        if !has_data {
+            continue;
+        }
+
+        let is_second_writer = mount.writes && stays(intent, &service.spec);
+        let is_on_node = copies(intent, &mount.source).any(|(holder, copy)| holder == node && is_used(copy));
+        if is_second_writer || !is_on_node {
+            return false;
+        }
+    }
+    true
+}
