@@ -1,4 +1,7 @@
 //! netd: the daemon of a node.
+//!
+//! This package is only the program's entry point. It loads the configuration, prepares the process, starts the
+//! [`Daemon`] with the API and the leader's controllers, and stops them at a signal.
 
 mod log_filter;
 mod notify;
@@ -54,34 +57,35 @@ fn run(args: Args) -> anyhow::Result<()> {
     let config = Config::load(args.config.as_deref(), std::env::vars())?;
     let faults = config.faults();
     if args.check {
-        let all: Vec<String> = faults
+        let messages: Vec<String> = faults
             .iter()
             .chain(&config.bad_token(netd_identity::read_token))
             .map(ToString::to_string)
             .collect();
-        anyhow::ensure!(all.is_empty(), "{}", all.join("\n"));
+        anyhow::ensure!(messages.is_empty(), "{}", messages.join("\n"));
         println!("configuration is good");
         return Ok(());
     }
-    let level = match faults
+
+    // A bad `log.level` must not keep the faults from being logged.
+    let has_bad_level = faults
         .iter()
-        .any(|f| matches!(f, ConfigError::Value { key: "log.level", .. }))
-    {
-        true => "info",
-        false => &config.log.level,
-    };
-    logs(level, config.log.format)?;
+        .any(|fault| matches!(fault, ConfigError::Value { key: "log.level", .. }));
+    let level = if has_bad_level { "info" } else { &config.log.level };
+    init_logging(level, config.log.format)?;
     for fault in faults {
         tracing::warn!("{fault}");
     }
+
     if !nix::unistd::geteuid().is_root() {
         anyhow::bail!("netd makes namespaces and loads kernel programs: it needs root; try: sudo systemctl start netd");
     }
     netd_reconcile::check_mode(config.datapath.mode)?;
-    keep_secrets_in()?;
-    open_many();
+    disable_core_dumps()?;
+    raise_open_file_limit();
     kernel::heap::share_arenas();
     kernel::heap::return_large_blocks();
+
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
@@ -95,7 +99,7 @@ fn run(args: Args) -> anyhow::Result<()> {
 }
 
 /// Disables core dumps and other users' debuggers, because this process holds keys.
-fn keep_secrets_in() -> anyhow::Result<()> {
+fn disable_core_dumps() -> anyhow::Result<()> {
     use nix::sys::{
         prctl,
         resource::{Resource, setrlimit},
@@ -105,24 +109,25 @@ fn keep_secrets_in() -> anyhow::Result<()> {
 }
 
 /// Raises the limit of open files. A manager has a socket for each node, and systemd's soft limit is 1024.
-fn open_many() {
+fn raise_open_file_limit() {
     use nix::sys::resource::{Resource, getrlimit, setrlimit};
-    let raised =
-        getrlimit(Resource::RLIMIT_NOFILE).and_then(|(_, most)| setrlimit(Resource::RLIMIT_NOFILE, most, most));
+    let raised = getrlimit(Resource::RLIMIT_NOFILE)
+        .and_then(|(_, hard_limit)| setrlimit(Resource::RLIMIT_NOFILE, hard_limit, hard_limit));
     if let Err(e) = raised {
         tracing::warn!("cannot raise the limit of open files: {e}");
     }
 }
 
-/// A hung disk, or the verifier during a growth of the maps, must not hold up a restart.
-/// Ending early is as safe as a crash.
+/// How long a graceful stop may take. A hung disk, or the eBPF verifier during a growth of the maps, must not
+/// hold up a restart. Ending early is as safe as a crash.
 const STOP_LIMIT: std::time::Duration = std::time::Duration::from_secs(5);
 /// A hung runtime sees neither SIGTERM nor the end of [`STOP_LIMIT`]. After this long the watchdog ends the process.
 const FORCED_STOP_LIMIT: std::time::Duration = std::time::Duration::from_secs(8);
 
+/// Runs the daemon until a signal or a fatal error, and then stops it.
 async fn serve(config: Config) -> anyhow::Result<()> {
-    let mut term = signal(SignalKind::terminate())?;
-    let mut int = signal(SignalKind::interrupt())?;
+    let mut sigterm = signal(SignalKind::terminate())?;
+    let mut sigint = signal(SignalKind::interrupt())?;
     netd_watchdog::start(&tokio::runtime::Handle::current(), FORCED_STOP_LIMIT).context("the watchdog cannot start")?;
 
     let socket = config.socket();
@@ -136,7 +141,8 @@ async fn serve(config: Config) -> anyhow::Result<()> {
         query: |router, node, query| Box::pin(netd_api::query(router, node, query)),
     };
     let (daemon, mut fatal) = Daemon::start(config, plugins).await?;
-    let served = tokio::spawn(watch_task(
+
+    let api = tokio::spawn(watch_task(
         "the API's socket",
         netd_api::serve(listener, netd_api::router(daemon.clone()), roles),
     ));
@@ -146,7 +152,7 @@ async fn serve(config: Config) -> anyhow::Result<()> {
         "the streams between nodes",
         netd_api::serve_streams(daemon.clone()),
     ));
-    let register = tokio::spawn(watch_task(
+    let volumes = tokio::spawn(watch_task(
         "the register of volumes",
         netd_leader::volumes::controller::run(daemon.clone()),
     ));
@@ -168,34 +174,37 @@ async fn serve(config: Config) -> anyhow::Result<()> {
             notify::feed_watchdog(|| drop(daemon.problems())).await;
         })
     };
-    let ended = tokio::select! {
-        _ = term.recv() => Ok("SIGTERM"),
-        _ = int.recv() => Ok("SIGINT"),
+
+    let stop_reason = tokio::select! {
+        _ = sigterm.recv() => Ok("SIGTERM"),
+        _ = sigint.recv() => Ok("SIGINT"),
         Some(why) = fatal.recv() => Err(anyhow::anyhow!(why)),
     };
+
     notify::stopping();
     ready.abort();
     feeds.abort();
     metrics.abort();
-    register.abort();
+    volumes.abort();
     https.abort();
     images.abort();
     streams.abort();
-    served.abort();
+    api.abort();
     if tokio::time::timeout(STOP_LIMIT, daemon.stop()).await.is_err() {
         tracing::warn!(
             "netd ends with work left after {} s; its next start takes that up",
             STOP_LIMIT.as_secs()
         );
     }
+
     // The file is ours alone: a second daemon would have refused to start.
     let _ = std::fs::remove_file(&socket);
-    let why = ended?;
+    let why = stop_reason?;
     tracing::info!("{why}: stopped; the data path keeps running");
     Ok(())
 }
 
-fn logs(level: &str, format: LogFormat) -> anyhow::Result<()> {
+fn init_logging(level: &str, format: LogFormat) -> anyhow::Result<()> {
     let filter = netd_startup::log::adjustable(level, |level| {
         tracing_subscriber::EnvFilter::try_new(log_filter::translate(level))
     })?;

@@ -51,23 +51,24 @@ pub(crate) fn translate(filter: &str) -> String {
     let mut directives: Vec<(&str, &str)> = filter
         .split(',')
         .map(str::trim)
-        .filter(|d| d.starts_with("netd::"))
-        .map(|d| d.split_at(d.find(['=', '[']).unwrap_or(d.len())))
+        .filter(|directive| directive.starts_with("netd::"))
+        .map(|directive| directive.split_at(directive.find(['=', '[']).unwrap_or(directive.len())))
         .collect();
     // Of two directives for one target the later wins, so the more specific name comes last.
     directives.sort_by_key(|(name, _)| name.len());
-    let mut all = vec![filter.to_owned()];
+
+    let mut translated = vec![filter.to_owned()];
     for (name, level) in directives {
         for (known, target) in TARGETS {
-            let below = if known.starts_with(name) {
-                Some("")
-            } else {
-                name.strip_prefix(known)
-            };
-            all.extend(below.map(|below| format!("{target}{below}{level}")));
+            if known.starts_with(name) {
+                // The directive covers the whole target.
+                translated.push(format!("{target}{level}"));
+            } else if let Some(submodule) = name.strip_prefix(known) {
+                translated.push(format!("{target}{submodule}{level}"));
+            }
         }
     }
-    all.join(",")
+    translated.join(",")
 }
 
 #[cfg(test)]

@@ -8,12 +8,13 @@ use std::{
     time::Duration,
 };
 
-/// Signals that the first plan is applied.
+/// Tells systemd that netd has started, which it has once the kernel is configured for the first time.
 pub(crate) fn ready() {
     send("READY=1");
 }
 
-/// Pings systemd three times in each `WatchdogSec`, each time after `probe` has returned. Returns if there is no watchdog.
+/// Pings systemd three times in each `WatchdogSec`, each time after `probe` has returned. Returns if there is no
+/// watchdog.
 pub(crate) async fn feed_watchdog(probe: impl Fn()) {
     let Some(micros) = std::env::var("WATCHDOG_USEC").ok().and_then(|text| text.parse().ok()) else {
         return;
@@ -25,10 +26,12 @@ pub(crate) async fn feed_watchdog(probe: impl Fn()) {
     }
 }
 
+/// Tells systemd that netd is shutting down.
 pub(crate) fn stopping() {
     send("STOPPING=1");
 }
 
+/// Sends a notification, if a service manager listens. A failure is only logged.
 fn send(text: &str) {
     let Ok(path) = std::env::var("NOTIFY_SOCKET") else {
         return;

@@ -1,4 +1,4 @@
-//! Feeds one input to the parsers of parameters, and of requests and answers that other nodes relay.
+//! The entry point for `tests/fuzz`, which cannot reach this package's private parsers otherwise.
 
 use axum::http::{HeaderMap, header::USER_AGENT};
 use model::{Release, ServiceSpec};
@@ -11,16 +11,21 @@ use crate::{
     http::labels::Selector,
 };
 
+/// Feeds `text` to the parsers of query parameters, relayed messages and older clients' requests.
+///
+/// The results are ignored: the fuzzer only looks for panics.
 pub fn open(text: &str) {
     let _ = text.parse::<Position>();
     let _ = Selector::try_from(text.to_owned());
+
     relay_wire::decode_request(text);
     relay_wire::decode_answer(text);
-    stream_query::request(text);
+    stream_query::parse_bare_path(text);
+
     if let Ok(agent) = text.parse() {
         older_client::mark(&mut HeaderMap::from_iter([(USER_AGENT, agent)]));
     }
-    if let Ok([had, mut sent]) = serde_json::from_str::<[Value; 2]>(text) {
-        older_client::keep_unseen::<ServiceSpec>(Release(0, 1), &had, &mut sent);
+    if let Ok([stored, mut sent]) = serde_json::from_str::<[Value; 2]>(text) {
+        older_client::keep_unseen::<ServiceSpec>(Release(0, 1), &stored, &mut sent);
     }
 }

@@ -12,6 +12,9 @@
 //! 5. `handlers` respond. Watches are served by `feed`, and Prometheus by `metrics`.
 //!
 //! `http` has the types that these modules share, and `compat` the support for older releases.
+//!
+//! Handlers read two kinds of state. The *intent* is the desired state in the managers' Raft log, numbered by
+//! *revisions*. The *facts* are what the nodes observe and gossip, such as endpoints and health.
 #![allow(clippy::disallowed_types, reason = "this crate is outside the deterministic core")]
 
 mod compat;
@@ -38,4 +41,5 @@ pub use server::{
     socket::{listen, serve},
 };
 
+/// The state that axum passes to every handler.
 pub type ApiState = Arc<Daemon>;

@@ -1,4 +1,7 @@
-//! The refusals that a leader of the previous release cannot give.
+//! Refuses writes that the leader is too old to understand, before they are forwarded to it.
+//!
+//! During an upgrade, the leader may still run the previous release. It would call a newer route or field
+//! unknown, and the user would not learn that the upgrade must be finished first.
 
 use cluster::{upgrade, view::node_row};
 use model::{
@@ -11,27 +14,26 @@ use serde_json::Value;
 
 use crate::http::repeatable::Repeatable;
 
-/// An older leader would call a newer route or field unknown, and the user would not learn what to do.
-pub(crate) fn check(c: &ClusterMember, req: &Repeatable) -> Result<(), ApiError> {
-    let intent = c.intent();
+/// Fails if `req` uses a feature that the leader's release lacks.
+pub(crate) fn check(member: &ClusterMember, req: &Repeatable) -> Result<(), ApiError> {
+    let intent = member.intent();
     if req.method.is_safe() || format::of(&intent) >= CURRENT {
         return Ok(());
     }
-    let facts = c.facts();
-    let leader = c
+
+    let facts = member.facts();
+    let leader = member
         .leader()
-        .filter(|leader| *leader != c.me)
+        .filter(|leader| *leader != member.me)
         .and_then(|leader| node_row(&facts, leader));
     if leader.is_none_or(|row| Release::read(&row.version) >= Some(CURRENT)) {
         return Ok(());
     }
+
     if req.path == "/v1/cluster/upgrade" {
-        upgrade::refuse_obstacles(upgrade::view(&intent, &facts, c.me).waits_for)?;
+        upgrade::refuse_obstacles(upgrade::view(&intent, &facts, member.me).waits_for)?;
     }
-    if req.path == "/v1/policy/rules"
-        || (req.path.starts_with("/v1/networks/") && req.path.split('/').nth(4) == Some("policy"))
-        || has_policy_label(req)
-    {
+    if uses_policy(req) {
         upgrade::require(&intent, policy::modes::RELEASE, "policy")?;
     }
     if req.path == "/v1/cluster/update" && sets_stay_all(&req.body) {
@@ -49,7 +51,15 @@ pub(crate) fn check(c: &ClusterMember, req: &Repeatable) -> Result<(), ApiError>
     Ok(())
 }
 
-/// Release 0.4 would call the value invalid.
+fn uses_policy(req: &Repeatable) -> bool {
+    let network_action = req
+        .path
+        .strip_prefix("/v1/networks/")
+        .and_then(|rest| rest.split('/').nth(1));
+    req.path == "/v1/policy/rules" || network_action == Some("policy") || has_policy_label(req)
+}
+
+/// Returns whether the body sets `volumes=stay-all`, which release 0.4 would call invalid.
 fn sets_stay_all(body: &[u8]) -> bool {
     let body: Value = serde_json::from_slice(body).unwrap_or_default();
     body["set"]["volumes"]
@@ -57,7 +67,7 @@ fn sets_stay_all(body: &[u8]) -> bool {
         .is_some_and(|value| value.trim().eq_ignore_ascii_case("stay-all"))
 }
 
-/// Release 0.3 would store it, and enforce nothing.
+/// Returns whether the body has a label of network policy, which release 0.3 would store but not enforce.
 fn has_policy_label(req: &Repeatable) -> bool {
     use policy::labels::{FROM, IN, OUT, TO};
     let body: Value = serde_json::from_slice(&req.body).unwrap_or_default();

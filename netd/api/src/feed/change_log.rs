@@ -1,4 +1,8 @@
-//! The encoded objects of one resource, and their last changes. Versions share memory, so readers need no lock.
+//! The data behind a watch: the current objects of one resource, and a bounded history of their changes.
+//!
+//! A new watcher reads the objects, and a resuming one the history. Objects are encoded once for all watchers.
+//! The writer publishes a new version of the log for each batch; versions share memory, so readers need no
+//! lock.
 
 use std::collections::BTreeSet;
 
@@ -9,12 +13,13 @@ use super::position::Position;
 use crate::http::labels::Labels;
 
 /// Size of a resource's history, in bytes.
-const HISTORY: usize = 4 << 20;
+const MAX_HISTORY_BYTES: usize = 4 << 20;
 /// The same for events, which every node records all the time.
-const EVENT_HISTORY: usize = 1 << 20;
+const MAX_EVENT_HISTORY_BYTES: usize = 1 << 20;
 /// Estimated memory of a record beside its texts, in bytes.
-const RECORD: usize = 256;
+const RECORD_OVERHEAD: usize = 256;
 
+/// An object as watchers receive it, with the labels that they filter by.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct Object {
     pub(super) json: String,
@@ -41,6 +46,7 @@ impl Object {
 /// A key and its new object; `None` removes it.
 pub(super) type Change = (String, Option<Shared<Object>>);
 
+/// The changes that bring a log up to one revision of the cluster's state.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Batch {
     pub(super) revision: u64,
@@ -49,11 +55,12 @@ pub(super) struct Batch {
     pub(super) changes: Vec<Change>,
 }
 
+/// One change in the history.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Record {
     pub(super) key: String,
     pub(super) object: Option<Shared<Object>>,
-    /// `None`: the object is new.
+    /// The labels before the change, which show whether a watcher knew the object. `None` if the object is new.
     pub(super) former_labels: Option<Labels>,
     pub(super) position: String,
 }
@@ -63,17 +70,18 @@ impl Record {
         let labels = self
             .former_labels
             .iter()
-            .chain(self.object.iter().map(|o| &o.labels))
+            .chain(self.object.iter().map(|object| &object.labels))
             .flatten();
         let labels: usize = labels.map(|(key, value)| key.len() + value.len()).sum();
-        RECORD + labels + self.object.as_ref().map_or(0, |o| o.json.len())
+        RECORD_OVERHEAD + labels + self.object.as_ref().map_or(0, |object| object.json.len())
     }
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct ChangeLog {
+    /// The position after the newest change.
     pub(super) end: Position,
-    /// Events have no objects that last.
+    /// Whether the log keeps no current objects. That is the case for events.
     pub(super) history_only: bool,
     pub(super) objects: Map<String, Shared<Object>>,
     /// By sequence number, without gaps, up to `end`.
@@ -100,7 +108,9 @@ impl ChangeLog {
         self.end.sequence - self.history.len() as u64
     }
 
-    /// Returns the changes that had an effect. Applied to the former log, they give the same positions.
+    /// Applies a batch, and returns the changes that had an effect.
+    ///
+    /// Replaying the result on the previous log gives the same positions, which the journal relies on.
     pub(super) fn apply(&mut self, mut batch: Batch) -> Batch {
         if std::mem::take(&mut batch.complete) {
             let kept: BTreeSet<&String> = batch.changes.iter().map(|(key, _)| key).collect();
@@ -108,20 +118,23 @@ impl ChangeLog {
             let gone: Vec<Change> = gone.map(|key| (key.clone(), None)).collect();
             batch.changes.splice(..0, gone);
         }
+
         // No reader has a position before the first batch, so that needs no history.
-        let recorded = self.end.revision > 0 || self.history_only;
-        if !recorded {
+        let keeps_history = self.end.revision > 0 || self.history_only;
+        if !keeps_history {
             self.end.revision = batch.revision;
         }
+
         batch.changes.retain(|(key, object)| {
             let former = self.objects.get(key);
-            let older = former
+            let is_outdated = former
                 .zip(object.as_ref())
                 .is_some_and(|(former, new)| new.incarnation == former.incarnation && new.version < former.version);
-            if older || former == object.as_ref() {
+            if is_outdated || former == object.as_ref() {
                 return false;
             }
-            if recorded {
+
+            if keeps_history {
                 self.record(batch.revision, key, object.clone());
             }
             match object {
@@ -133,6 +146,7 @@ impl ChangeLog {
         batch
     }
 
+    /// Appends a change to the history, and evicts the oldest ones beyond the size limit.
     fn record(&mut self, revision: u64, key: &str, object: Option<Shared<Object>>) {
         self.end.revision = self.end.revision.max(revision);
         self.end.sequence += 1;
@@ -144,7 +158,12 @@ impl ChangeLog {
         };
         self.history_size += record.size();
         self.history.insert(self.end.sequence, record);
-        let limit = if self.history_only { EVENT_HISTORY } else { HISTORY };
+
+        let limit = if self.history_only {
+            MAX_EVENT_HISTORY_BYTES
+        } else {
+            MAX_HISTORY_BYTES
+        };
         while self.history_size > limit
             && let Some(dropped) = self.history.remove(&(self.oldest() + 1))
         {
@@ -166,6 +185,7 @@ impl ChangeLog {
         } else {
             return Ok(());
         };
+
         let error = ApiError::new(
             Code::Conflict,
             format!("position {position} {why}"),

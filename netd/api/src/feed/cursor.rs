@@ -1,4 +1,8 @@
-//! One watcher's place in a change log. It copies encoded objects into lines, and queues nothing.
+//! Tracks one watcher's place in a change log, and renders the JSON lines that it has not received yet.
+//!
+//! A new watcher gets `reset` and a snapshot of all objects. Changes follow as `put` and `remove`. A `synced`
+//! line tells the watcher that it is up to date, and where it can resume. The lines are assembled from encoded
+//! objects, and nothing is queued for a slow watcher.
 
 use model::{Map, Shared};
 
@@ -6,9 +10,9 @@ use super::change_log::{ChangeLog, Object};
 use crate::http::labels::Selector;
 
 /// A chunk ends with the line that reaches this many bytes. hyper buffers 16 chunks for a slow reader.
-const CHUNK: usize = 8 << 10;
+const CHUNK_BYTES: usize = 8 << 10;
 /// After this many changes that its labels exclude, a watcher gets a newer position.
-const SKIPPED: usize = 64;
+const MAX_SKIPPED: usize = 64;
 
 pub(super) struct Cursor {
     selector: Selector,
@@ -21,6 +25,7 @@ pub(super) struct Cursor {
     revision: Option<u64>,
 }
 
+/// The objects that a new watcher still has to receive: those after `last_key`.
 struct Snapshot {
     objects: Map<String, Shared<Object>>,
     last_key: Option<String>,
@@ -29,7 +34,10 @@ struct Snapshot {
 impl Cursor {
     /// Continues after a sequence number, or begins with everything.
     pub(super) fn new(log: &ChangeLog, after: Option<u64>, selector: Selector) -> Cursor {
-        let after = after.or(log.history_only.then(|| log.oldest()));
+        let after = match after {
+            None if log.history_only => Some(log.oldest()),
+            after => after,
+        };
         Cursor {
             selector,
             snapshot: after.is_none().then(|| Snapshot {
@@ -54,6 +62,7 @@ impl Cursor {
         if self.sequence < log.oldest() {
             return None;
         }
+
         let mut out = Vec::new();
         if let Some(snapshot) = &mut self.snapshot {
             if !snapshot.read(&self.selector, &mut out) {
@@ -61,30 +70,30 @@ impl Cursor {
             }
             self.snapshot = None;
         }
+
         for (sequence, record) in log.history.after(Some(self.sequence)) {
-            if out.len() >= CHUNK {
+            if out.len() >= CHUNK_BYTES {
                 return Some(out);
             }
             self.sequence = *sequence;
-            let object = record.object.as_deref().filter(|o| self.selector.matches(&o.labels));
-            if object.is_some() || record.former_labels.as_ref().is_some_and(|l| self.selector.matches(l)) {
+            let object = record
+                .object
+                .as_deref()
+                .filter(|object| self.selector.matches(&object.labels));
+            // An object that stops matching the selector is removed, as far as this watcher can tell.
+            let matched_before = record
+                .former_labels
+                .as_ref()
+                .is_some_and(|labels| self.selector.matches(labels));
+            if object.is_some() || matched_before {
                 write_change(&mut out, &record.key, object, Some(&record.position));
             } else {
-                self.skipped = self.skipped.map(|n| n + 1);
+                self.skipped = self.skipped.map(|count| count + 1);
             }
         }
-        if self.skipped.is_none_or(|n| n >= SKIPPED) {
-            let revision = self.revision.map(|n| format!(r#","revision":{n}"#)).unwrap_or_default();
-            write(
-                &mut out,
-                &[
-                    r#"{"type":"synced","position":""#,
-                    &log.end.to_string(),
-                    "\"",
-                    &revision,
-                    "}\n",
-                ],
-            );
+
+        if self.skipped.is_none_or(|count| count >= MAX_SKIPPED) {
+            write_synced(&mut out, &log.end.to_string(), self.revision);
             self.skipped = Some(0);
         }
         Some(out)
@@ -92,7 +101,7 @@ impl Cursor {
 }
 
 impl Snapshot {
-    /// Returns whether the snapshot has ended.
+    /// Writes the next chunk of the snapshot. Returns whether it was the last one.
     fn read(&mut self, selector: &Selector, out: &mut Vec<u8>) -> bool {
         if self.last_key.is_none() {
             write(out, &[r#"{"type":"reset"}"#, "\n"]);
@@ -100,16 +109,24 @@ impl Snapshot {
         for (key, object) in self
             .objects
             .after(self.last_key.take())
-            .filter(|(_, o)| selector.matches(&o.labels))
+            .filter(|(_, object)| selector.matches(&object.labels))
         {
             write_change(out, key, Some(object), None);
-            if out.len() >= CHUNK {
+            if out.len() >= CHUNK_BYTES {
                 self.last_key = Some(key.clone());
                 return false;
             }
         }
         true
     }
+}
+
+fn write_synced(out: &mut Vec<u8>, position: &str, revision: Option<u64>) {
+    write(out, &[r#"{"type":"synced","position":""#, position, "\""]);
+    if let Some(revision) = revision {
+        write(out, &[r#","revision":"#, &revision.to_string()]);
+    }
+    write(out, &["}\n"]);
 }
 
 /// Writes a [`model::api::WatchLine`].

@@ -6,18 +6,19 @@ use model::{
     row::{Row, RowBody, RowKey},
 };
 
-pub(crate) fn endpoint(node: NodeId, key: &RowKey, row: &Row) -> Option<EndpointInfo> {
-    let (RowKey::Endpoint(id), RowBody::Endpoint(e)) = (key, &row.body) else {
+/// Describes the endpoint in a row that `node` has gossiped. Returns `None` if the row is about something else.
+pub(crate) fn describe_endpoint(node: NodeId, key: &RowKey, row: &Row) -> Option<EndpointInfo> {
+    let (RowKey::Endpoint(id), RowBody::Endpoint(endpoint)) = (key, &row.body) else {
         return None;
     };
     Some(EndpointInfo {
         at: EndpointKey { node, id: id.clone() },
         version: row.version,
-        vni: e.vni,
-        v4: e.v4,
-        v6: e.v6,
-        service: e.service.clone(),
-        state: e.state,
-        extras: e.extras.clone(),
+        vni: endpoint.vni,
+        v4: endpoint.v4,
+        v6: endpoint.v6,
+        service: endpoint.service.clone(),
+        state: endpoint.state,
+        extras: endpoint.extras.clone(),
     })
 }

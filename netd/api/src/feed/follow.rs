@@ -1,4 +1,7 @@
-//! Keeps the watched feeds up to date.
+//! The background loops that keep each feed, the change log of one resource, up to date while it has watchers.
+//!
+//! A feed's sources are the intent (desired state), the facts (gossip), or the nodes' task reports on the
+//! leader.
 
 use std::{future::pending, sync::Arc, time::Duration};
 
@@ -18,65 +21,74 @@ const PACE_PER_WATCHER: Duration = Duration::from_micros(100);
 /// Added for each node if the feed follows gossip, whose changes never end in a large cluster.
 const PACE_PER_NODE: Duration = Duration::from_micros(20);
 /// Pause after a failed update.
-const RETRY: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Records events and serves the watches of every cluster that this node enters. Runs until it is dropped.
-pub async fn run_feeds(d: ApiState) {
-    d.while_member(|c| follow_all(&d, c)).await;
+pub async fn run_feeds(daemon: ApiState) {
+    daemon.while_member(|member| follow_all(&daemon, member)).await;
 }
 
-async fn follow_all(d: &ApiState, c: Arc<ClusterMember>) {
-    let feeds = Feeds::of(d, &c);
+async fn follow_all(daemon: &ApiState, member: Arc<ClusterMember>) {
+    let feeds = Feeds::of(daemon, &member);
     // This permanent watcher makes the node record events even while no client watches them.
     let _recorder = feeds.get(Resource::Events).subscribe();
-    join_all(Resource::ALL.map(|resource| follow(d, &c, &feeds, resource))).await;
+    join_all(Resource::ALL.map(|resource| follow_resource(daemon, &member, &feeds, resource))).await;
 }
 
-async fn follow(d: &ApiState, c: &ClusterMember, feeds: &Feeds, resource: Resource) {
+/// Updates one feed for ever, and sleeps while nobody watches it.
+async fn follow_resource(daemon: &ApiState, member: &ClusterMember, feeds: &Feeds, resource: Resource) {
     let feed = feeds.get(resource);
     if resource.follows_facts() {
         // Until then, the facts are those from the disk.
-        d.wait_ready().await;
+        daemon.wait_ready().await;
     }
+
     loop {
         while feed.log.receiver_count() == 0 {
             feed.subscribed.notified().await;
         }
-        if let Err(e) = update_and_wait(c, feeds, resource).await {
+        if let Err(e) = update_and_wait(member, feeds, resource).await {
             tracing::debug!("cannot update the watch of {}: {}", resource.name(), e.message);
-            sleep(RETRY).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 }
 
-async fn update_and_wait(c: &ClusterMember, feeds: &Feeds, resource: Resource) -> Result<(), ApiError> {
+/// Updates a feed once, and waits until one of its sources changes.
+async fn update_and_wait(member: &ClusterMember, feeds: &Feeds, resource: Resource) -> Result<(), ApiError> {
     let feed = feeds.get(resource);
+
     // Subscribe before reading, so that no change is missed.
-    let (mut intent, mut facts) = (c.intent_changes(), c.facts_changes());
+    let mut intent = member.intent_changes();
+    let mut facts = member.facts_changes();
     intent.mark_unchanged();
     facts.mark_unchanged();
-    let manager = c
-        .manager_now()
-        .filter(|_| resource.follows_reports() || resource == Resource::Nodes);
-    let (mut reports, mut leader) = manager.map(|m| (m.dispatcher.changed(), m.leader())).unzip();
-    let mut connected_to = c.to_manager.leader_changes();
+    let needs_manager = resource.follows_reports() || resource == Resource::Nodes;
+    let manager = if needs_manager { member.manager_now() } else { None };
+    let (mut reports, mut leader) = manager
+        .map(|manager| (manager.dispatcher.changed(), manager.leader()))
+        .unzip();
+    let mut connected_to = member.to_manager.leader_changes();
     connected_to.mark_unchanged();
-    feeds.refresh(c, resource).await?;
+
+    feeds.refresh(member, resource).await?;
     if resource == Resource::Events {
-        feed.start_journal(c).await?;
+        feed.start_journal(member).await?;
     }
     let on_leader = feed.writer.lock().await.baseline.on_leader();
+
     let nodes = if resource.follows_facts() {
-        c.intent().nodes.len() as u32
+        member.intent().nodes.len() as u32
     } else {
         0
     };
-    sleep(PACE + PACE_PER_NODE * nodes + PACE_PER_WATCHER * u32::try_from(feed.log.receiver_count()).unwrap_or(0))
-        .await;
+    let watchers = u32::try_from(feed.log.receiver_count()).unwrap_or(0);
+    sleep(PACE + PACE_PER_NODE * nodes + PACE_PER_WATCHER * watchers).await;
+
     match on_leader {
         Some(position) => {
             let reached = *feed.reached.borrow();
-            task_mirror::wait(c, resource, position, reached).await;
+            task_mirror::wait(member, resource, position, reached).await;
         }
         None => tokio::select! {
             () = changed(Some(&mut intent)) => {}

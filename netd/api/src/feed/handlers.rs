@@ -1,4 +1,7 @@
-//! `/v1/watch/RESOURCE`, and the leader's route for other nodes' watches of tasks.
+//! Handles `/v1/watch/RESOURCE`, which streams a snapshot and then each change as lines of JSON.
+//!
+//! The handlers differ only in the type of their lines, which the OpenAPI document needs. [`task_changes`] is
+//! the leader's internal route from which other nodes copy the changes of tasks.
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
@@ -17,7 +20,7 @@ use serde::Deserialize;
 use tokio::time::timeout;
 
 use super::{
-    CATCH_UP, Feeds, Resource, catch_up,
+    CATCH_UP_TIMEOUT, Feeds, Resource, catch_up,
     change_log::ChangeLog,
     cursor::Cursor,
     position::Position,
@@ -53,61 +56,69 @@ pub(crate) struct FeedQuery {
 
 type Watched<T> = Result<Lines<WatchLine<T>>, Fail>;
 
-pub(crate) async fn services(State(d): State<ApiState>, Query(q): Query<FeedQuery>) -> Watched<ServiceInfo> {
-    Ok(Lines(open(&d, Resource::Services, q).await?.into()))
+pub(crate) async fn services(State(daemon): State<ApiState>, Query(query): Query<FeedQuery>) -> Watched<ServiceInfo> {
+    Ok(Lines(open_watch(&daemon, Resource::Services, query).await?.into()))
 }
 
-pub(crate) async fn networks(State(d): State<ApiState>, Query(q): Query<FeedQuery>) -> Watched<NetworkInfo> {
-    Ok(Lines(open(&d, Resource::Networks, q).await?.into()))
+pub(crate) async fn networks(State(daemon): State<ApiState>, Query(query): Query<FeedQuery>) -> Watched<NetworkInfo> {
+    Ok(Lines(open_watch(&daemon, Resource::Networks, query).await?.into()))
 }
 
-pub(crate) async fn nodes(State(d): State<ApiState>, Query(q): Query<FeedQuery>) -> Watched<NodeInfo> {
-    Ok(Lines(open(&d, Resource::Nodes, q).await?.into()))
+pub(crate) async fn nodes(State(daemon): State<ApiState>, Query(query): Query<FeedQuery>) -> Watched<NodeInfo> {
+    Ok(Lines(open_watch(&daemon, Resource::Nodes, query).await?.into()))
 }
 
-pub(crate) async fn secrets(State(d): State<ApiState>, Query(q): Query<FeedQuery>) -> Watched<FileInfo> {
-    Ok(Lines(open(&d, Resource::Secrets, q).await?.into()))
+pub(crate) async fn secrets(State(daemon): State<ApiState>, Query(query): Query<FeedQuery>) -> Watched<FileInfo> {
+    Ok(Lines(open_watch(&daemon, Resource::Secrets, query).await?.into()))
 }
 
-pub(crate) async fn configs(State(d): State<ApiState>, Query(q): Query<FeedQuery>) -> Watched<FileInfo> {
-    Ok(Lines(open(&d, Resource::Configs, q).await?.into()))
+pub(crate) async fn configs(State(daemon): State<ApiState>, Query(query): Query<FeedQuery>) -> Watched<FileInfo> {
+    Ok(Lines(open_watch(&daemon, Resource::Configs, query).await?.into()))
 }
 
-pub(crate) async fn tasks(State(d): State<ApiState>, Query(q): Query<FeedQuery>) -> Watched<TaskInfo> {
-    Ok(Lines(open(&d, Resource::Tasks, q).await?.into()))
+pub(crate) async fn tasks(State(daemon): State<ApiState>, Query(query): Query<FeedQuery>) -> Watched<TaskInfo> {
+    Ok(Lines(open_watch(&daemon, Resource::Tasks, query).await?.into()))
 }
 
-pub(crate) async fn task_history(State(d): State<ApiState>, Query(q): Query<FeedQuery>) -> Watched<TaskHistory> {
-    Ok(Lines(open(&d, Resource::TaskHistory, q).await?.into()))
+pub(crate) async fn task_history(
+    State(daemon): State<ApiState>,
+    Query(query): Query<FeedQuery>,
+) -> Watched<TaskHistory> {
+    Ok(Lines(open_watch(&daemon, Resource::TaskHistory, query).await?.into()))
 }
 
-pub(crate) async fn jobs(State(d): State<ApiState>, Query(q): Query<FeedQuery>) -> Watched<JobInfo> {
-    Ok(Lines(open(&d, Resource::Jobs, q).await?.into()))
+pub(crate) async fn jobs(State(daemon): State<ApiState>, Query(query): Query<FeedQuery>) -> Watched<JobInfo> {
+    Ok(Lines(open_watch(&daemon, Resource::Jobs, query).await?.into()))
 }
 
-pub(crate) async fn endpoints(State(d): State<ApiState>, Query(q): Query<FeedQuery>) -> Watched<EndpointInfo> {
-    Ok(Lines(open(&d, Resource::Endpoints, q).await?.into()))
+pub(crate) async fn endpoints(State(daemon): State<ApiState>, Query(query): Query<FeedQuery>) -> Watched<EndpointInfo> {
+    Ok(Lines(open_watch(&daemon, Resource::Endpoints, query).await?.into()))
 }
 
-pub(crate) async fn events(State(d): State<ApiState>, Query(q): Query<FeedQuery>) -> Watched<Event> {
-    Ok(Lines(open(&d, Resource::Events, q).await?.into()))
+pub(crate) async fn events(State(daemon): State<ApiState>, Query(query): Query<FeedQuery>) -> Watched<Event> {
+    Ok(Lines(open_watch(&daemon, Resource::Events, query).await?.into()))
 }
 
-async fn open(d: &ApiState, resource: Resource, query: FeedQuery) -> Result<Response, Fail> {
+/// Brings the feed up to date, and starts a stream that lasts until this node's membership changes.
+///
+/// Responds with 410 if the position to resume from is not in the history.
+async fn open_watch(daemon: &ApiState, resource: Resource, query: FeedQuery) -> Result<Response, Fail> {
     let resume = query.resume.filter(|text| text != FROM_SNAPSHOT);
     let resume: Option<Position> = resume.map(|text| text.parse()).transpose()?;
-    let mut membership = d.cluster_changes();
-    let c = d.cluster()?;
-    let feeds = Feeds::of(d, &c);
+    let mut membership = daemon.cluster_changes();
+    let member = daemon.cluster()?;
+    let feeds = Feeds::of(daemon, &member);
+
     if resource.follows_facts() {
-        d.wait_ready().await;
+        daemon.wait_ready().await;
     }
     if resource == Resource::Events {
         // The other events need no leader.
-        let _ = timeout(CATCH_UP, feeds.refresh(&c, Resource::Tasks)).await;
+        let _ = timeout(CATCH_UP_TIMEOUT, feeds.refresh(&member, Resource::Tasks)).await;
     }
-    feeds.refresh(&c, resource).await?;
-    feeds.get(resource).start_journal(&c).await?;
+    feeds.refresh(&member, resource).await?;
+    feeds.get(resource).start_journal(&member).await?;
+
     let changes = feeds.get(resource).subscribe();
     let log = changes.borrow().clone();
     if let Some(position) = resume
@@ -116,13 +127,14 @@ async fn open(d: &ApiState, resource: Resource, query: FeedQuery) -> Result<Resp
         // The client takes a snapshot next, which must not be older than its position. With a manager connected, a
         // revision that does not arrive was lost in a restore.
         if position.cluster == log.end.cluster
-            && let Err(behind) = catch_up(&c, position.revision).await
-            && !*c.to_manager.connected().borrow()
+            && let Err(behind) = catch_up(&member, position.revision).await
+            && !*member.to_manager.connected().borrow()
         {
             return Err(behind.into());
         }
         return Ok((StatusCode::GONE, Fail(gone)).into_response());
     }
+
     let watcher = Watcher {
         cursor: Cursor::new(&log, resume.map(|position| position.sequence), query.label),
         changes,
@@ -133,8 +145,10 @@ async fn open(d: &ApiState, resource: Resource, query: FeedQuery) -> Result<Resp
     Ok(Body::from_stream(chunks.map(Ok::<_, Infallible>)).into_response())
 }
 
+/// The state of one client's stream.
 struct Watcher {
     cursor: Cursor,
+    /// The revision that the feed has reached, if the client has asked for revisions.
     reached: Option<watch::Receiver<u64>>,
     changes: watch::Receiver<Arc<ChangeLog>>,
     /// Keeps the feed of tasks running, which makes their events.
@@ -142,6 +156,7 @@ struct Watcher {
 }
 
 impl Watcher {
+    /// Waits for the next lines. `None` ends the stream, for example when the watcher has fallen too far behind.
     async fn next_chunk(mut self) -> Option<(Vec<u8>, Watcher)> {
         // Lets short requests pass between the chunks of a snapshot.
         tokio::task::yield_now().await;
@@ -156,6 +171,7 @@ impl Watcher {
                 chunk.shrink_to_fit();
                 return Some((chunk, self));
             }
+
             drop(log);
             match &mut self.reached {
                 Some(reached) => tokio::select! {
@@ -168,28 +184,31 @@ impl Watcher {
     }
 }
 
+/// Sends the leader's tasks to another node. With `wait`, it is a long poll that ends at the next change.
 pub(crate) async fn task_changes(
-    State(d): State<ApiState>,
+    State(daemon): State<ApiState>,
     Query(query): Query<MirrorQuery>,
 ) -> Result<Answer<MirrorAnswer>, Fail> {
-    let c = d.cluster()?;
-    let feeds = Feeds::of(&d, &c);
+    let member = daemon.cluster()?;
+    let feeds = Feeds::of(&daemon, &member);
     let resource = if query.history {
         Resource::TaskHistory
     } else {
         Resource::Tasks
     };
-    let (sources, end) = feeds.refresh(&c, resource).await?;
+
+    let (sources, end) = feeds.refresh(&member, resource).await?;
     let mut changes = feeds.get(resource).subscribe();
     if query.wait && query.resume == Some(end.to_string()) {
-        let mut intent = c.intent_changes();
+        let mut intent = member.intent_changes();
         tokio::select! {
             _ = timeout(LONG_POLL, changes.wait_for(|log| log.end != end)) => {}
             _ = intent.wait_for(|i| query.revision.is_some_and(|known| i.revision > known)) => {}
         }
     }
+
     let log = changes.borrow().clone();
-    Ok(Answer(task_mirror::answer(
+    Ok(Answer(task_mirror::answer_query(
         &log,
         sources.intent.revision.max(log.end.revision),
         query,

@@ -1,6 +1,7 @@
-//! Keeps a change log in the run folder, so that its positions survive a restart of netd.
+//! Stores a change log in the run directory, so that watchers can resume after a restart of netd.
 //!
-//! The file has a mark, the whole log, then each later batch. It needs no fsync, because a reboot empties the folder.
+//! The file has a magic number, the whole log, and then each later batch. It is rewritten when the batches
+//! reach half the log's size. It needs no fsync, because a reboot empties the directory.
 
 use std::{
     fs::{self, File},
@@ -11,9 +12,9 @@ use std::{
 
 use super::change_log::{Batch, ChangeLog};
 
-const MARK: &[u8] = b"netdwch1";
+const MAGIC: &[u8] = b"netdwch1";
 /// The batches may grow to this many bytes, however small the log is.
-const FEW: usize = 256 << 10;
+const MIN_ROOM: usize = 256 << 10;
 
 pub(super) struct Journal {
     pub(super) path: PathBuf,
@@ -32,10 +33,11 @@ impl Journal {
         }
     }
 
-    /// Skips a half-written last batch, which no reader has seen.
+    /// Loads the log, or returns `None` if the file is missing or invalid. Skips a half-written last batch, which
+    /// no watcher has seen.
     pub(super) fn read(&self) -> Option<ChangeLog> {
         let bytes = fs::read(&self.path).ok()?;
-        let (mut log, mut rest) = postcard::take_from_bytes::<ChangeLog>(bytes.strip_prefix(MARK)?).ok()?;
+        let (mut log, mut rest) = postcard::take_from_bytes::<ChangeLog>(bytes.strip_prefix(MAGIC)?).ok()?;
         while let Ok((batch, after)) = postcard::take_from_bytes(rest) {
             log.apply(batch);
             rest = after;
@@ -63,20 +65,26 @@ impl Journal {
         }
     }
 
+    /// Replaces the file atomically with one that holds only `log`.
     fn replace(&mut self, log: &ChangeLog) -> io::Result<()> {
         let bytes = postcard::to_allocvec(log).map_err(io::Error::other)?;
-        self.path.parent().map(fs::create_dir_all).transpose()?;
-        let new = self.path.with_extension("new");
+        if let Some(directory) = self.path.parent() {
+            fs::create_dir_all(directory)?;
+        }
+
+        let temporary = self.path.with_extension("new");
         let mut file = File::options()
             .write(true)
             .create(true)
             .truncate(true)
             .mode(0o600)
-            .open(&new)?;
-        file.write_all(MARK)?;
+            .open(&temporary)?;
+        file.write_all(MAGIC)?;
         file.write_all(&bytes)?;
-        fs::rename(new, &self.path)?;
-        (self.file, self.room) = (Some(file), FEW.max(bytes.len() / 2));
+        fs::rename(temporary, &self.path)?;
+
+        self.file = Some(file);
+        self.room = MIN_ROOM.max(bytes.len() / 2);
         Ok(())
     }
 }

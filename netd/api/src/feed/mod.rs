@@ -1,6 +1,11 @@
 //! The feeds behind `/v1/watch/RESOURCE`: one change log for each resource, shared by all its watchers.
 //!
 //! A feed follows its source only while it has watchers. Otherwise the next list or watch adds the difference.
+//!
+//! The sources are the *intent* (desired state), the *facts* (gossip), and the nodes' task *reports*.
+//! `objects`, `events` and `task_history` compare two snapshots of them. `writer` applies the difference to the
+//! `change_log` and stores it in the `journal`. Each watcher reads the log through a `cursor`. Only the leader
+//! has reports, so other nodes copy its log of tasks with `task_mirror`.
 
 mod change_log;
 mod cursor;
@@ -27,17 +32,18 @@ use tokio::sync::{Mutex, Notify, OwnedMutexGuard};
 use self::{
     change_log::{Batch, Change, ChangeLog},
     position::Position,
-    writer::{Baseline, Writer, behind},
+    writer::{Baseline, Writer, behind_error},
 };
 use crate::ApiState;
 
 pub use follow::run_feeds;
-pub(crate) use objects::{Sources, unmarked};
+pub(crate) use objects::{Sources, without_internal_env};
 pub(crate) use task_mirror::TASK_CHANGES;
 
 /// How long a request waits for a restarted node to reach the revision that it had.
-const CATCH_UP: Duration = Duration::from_millis(1500);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(1500);
 
+/// A kind of object that clients can watch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Resource {
     Services,
@@ -53,6 +59,7 @@ pub(crate) enum Resource {
 }
 
 impl Resource {
+    /// All resources, in the order of their discriminants, by which [`Feeds`] is indexed.
     const ALL: [Resource; 10] = [
         Self::Services,
         Self::Networks,
@@ -81,7 +88,7 @@ impl Resource {
         }
     }
 
-    /// Only the leader has the nodes' reports.
+    /// Returns whether the objects derive from the nodes' reports, which only the leader has.
     fn follows_reports(self) -> bool {
         matches!(self, Self::Tasks | Self::TaskHistory)
     }
@@ -107,17 +114,14 @@ impl Resource {
         }
     }
 
-    /// Cheap; `false` does not mean that anything differs.
+    /// Returns `true` if a cheap comparison proves that no object has changed. `false` proves nothing.
     fn unchanged(self, before: &Sources, now: &Sources) -> bool {
+        let kind = self.name().trim_end_matches('s');
+        if before.intent.changed_records(&now.intent, kind).next().is_some() {
+            return false;
+        }
+
         match self {
-            _ if before
-                .intent
-                .changed_records(&now.intent, self.name().trim_end_matches('s'))
-                .next()
-                .is_some() =>
-            {
-                false
-            }
             Self::Secrets | Self::Configs => true,
             Self::Nodes if before.leader != now.leader => false,
             Self::Services => before.intent.services.same(&now.intent.services),
@@ -140,7 +144,7 @@ struct Feed {
 type WriterGuard = OwnedMutexGuard<Writer>;
 
 /// Runs a step of a writer off the async threads. The step completes even if its request is dropped.
-async fn blocking(
+async fn run_blocking(
     mut writer: WriterGuard,
     step: impl FnOnce(&mut Writer) + Send + 'static,
 ) -> Result<WriterGuard, ApiError> {
@@ -151,11 +155,12 @@ async fn blocking(
     done.await.map_err(|e| ApiError::internal("the log of a watch", e))
 }
 
-async fn catch_up(c: &ClusterMember, revision: u64) -> Result<(), ApiError> {
-    let mut intent = c.intent_changes();
-    let _ = tokio::time::timeout(CATCH_UP, intent.wait_for(|i| i.revision >= revision)).await;
-    match c.intent().revision {
-        has if has < revision => Err(behind(has, revision)),
+/// Waits briefly until this node's intent has `revision`, and fails otherwise.
+async fn catch_up(member: &ClusterMember, revision: u64) -> Result<(), ApiError> {
+    let mut intent = member.intent_changes();
+    let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, intent.wait_for(|intent| intent.revision >= revision)).await;
+    match member.intent().revision {
+        current if current < revision => Err(behind_error(current, revision)),
         _ => Ok(()),
     }
 }
@@ -168,15 +173,17 @@ impl Feed {
     }
 
     /// Takes the writer once this node's intent is at least as new as the log.
-    async fn writer(&self, c: &ClusterMember) -> Result<WriterGuard, ApiError> {
+    async fn writer(&self, member: &ClusterMember) -> Result<WriterGuard, ApiError> {
         let mut revision = 1;
         loop {
-            catch_up(c, revision).await?;
-            let (mut writer, intent) = (self.writer.clone().lock_owned().await, c.intent());
+            catch_up(member, revision).await?;
+            let mut writer = self.writer.clone().lock_owned().await;
+            let intent = member.intent();
             if !writer.loaded {
                 let cluster = intent.cluster.clone();
-                writer = blocking(writer, move |w| w.load(&cluster)).await?;
+                writer = run_blocking(writer, move |writer| writer.load(&cluster)).await?;
             }
+
             revision = writer.log().end.revision;
             if revision <= intent.revision {
                 return Ok(writer);
@@ -184,10 +191,11 @@ impl Feed {
         }
     }
 
-    async fn start_journal(&self, c: &ClusterMember) -> Result<(), ApiError> {
-        let writer = self.writer(c).await?;
+    /// Makes the log's positions survive a restart from here on.
+    async fn start_journal(&self, member: &ClusterMember) -> Result<(), ApiError> {
+        let writer = self.writer(member).await?;
         if !writer.journaled {
-            blocking(writer, Writer::start_journal).await?;
+            run_blocking(writer, Writer::start_journal).await?;
         }
         Ok(())
     }
@@ -200,10 +208,10 @@ static FEEDS: MemberLocal<[Feed; Resource::ALL.len()]> = MemberLocal::new();
 struct Feeds(Arc<[Feed; Resource::ALL.len()]>);
 
 impl Feeds {
-    fn of(d: &ApiState, c: &ClusterMember) -> Feeds {
+    fn of(daemon: &ApiState, member: &ClusterMember) -> Feeds {
         let feed = |resource| {
             let log = watch::Sender::new(Arc::default());
-            let writer = Arc::new(Mutex::new(Writer::new(d, resource, log.clone())));
+            let writer = Arc::new(Mutex::new(Writer::new(daemon, resource, log.clone())));
             Feed {
                 log,
                 subscribed: Notify::new(),
@@ -211,7 +219,7 @@ impl Feeds {
                 writer,
             }
         };
-        Feeds(FEEDS.get_or_init(c, || Resource::ALL.map(feed)))
+        Feeds(FEEDS.get_or_init(member, || Resource::ALL.map(feed)))
     }
 
     fn get(&self, resource: Resource) -> &Feed {
@@ -219,65 +227,72 @@ impl Feeds {
     }
 
     /// Brings a feed up to date. Returns the view that it now reflects, and its position.
-    async fn refresh(&self, c: &ClusterMember, resource: Resource) -> Result<(Sources, Position), ApiError> {
-        let mut writer = self.get(resource).writer(c).await?;
-        let now = Sources::of(c);
+    async fn refresh(&self, member: &ClusterMember, resource: Resource) -> Result<(Sources, Position), ApiError> {
+        let mut writer = self.get(resource).writer(member).await?;
+        let now = Sources::of(member);
         if resource.follows_reports() {
-            writer = self.refresh_tasks(c, resource, writer, now.clone()).await?;
+            writer = self.refresh_tasks(member, resource, writer, now.clone()).await?;
         } else if !matches!(&writer.baseline, Baseline::Local(before) if resource.unchanged(before, &now)) {
             let now = now.clone();
-            writer = blocking(writer, |w| w.advance(now)).await?;
+            writer = run_blocking(writer, |writer| writer.advance(now)).await?;
         } else {
             // Keeps the next comparison short.
             writer.baseline = Baseline::Local(now.clone());
             writer.reached = now.intent.revision;
         }
+
         self.get(resource)
             .reached
             .send_if_modified(|old| std::mem::replace(old, writer.reached) != writer.reached);
         Ok((now, writer.log().end))
     }
 
+    /// Updates a feed of tasks from the reports, or from the leader's log. Also records the tasks' events.
     async fn refresh_tasks(
         &self,
-        c: &ClusterMember,
+        member: &ClusterMember,
         resource: Resource,
         mut writer: WriterGuard,
         mut now: Sources,
     ) -> Result<WriterGuard, ApiError> {
         let before = writer.log();
-        if let Some(m) = c.leading() {
-            now.reports = m.dispatcher.snapshot();
-            writer = blocking(writer, |w| w.advance(now)).await?;
+        if let Some(manager) = member.leading() {
+            now.reports = manager.dispatcher.snapshot();
+            writer = run_blocking(writer, |writer| writer.advance(now)).await?;
         } else {
-            let (batch, position) = task_mirror::fetch(c, resource, writer.baseline.on_leader()).await?;
+            let (batch, position) = task_mirror::fetch(member, resource, writer.baseline.on_leader()).await?;
             if batch.revision < before.end.revision {
-                return Err(behind(batch.revision, before.end.revision));
+                return Err(behind_error(batch.revision, before.end.revision));
             }
-            let step = move |w: &mut Writer| {
-                w.commit(batch);
-                w.baseline = Baseline::Leader(position);
+            let step = move |writer: &mut Writer| {
+                writer.commit(batch);
+                writer.baseline = Baseline::Leader(position);
             };
-            writer = blocking(writer, step).await?;
+            writer = run_blocking(writer, step).await?;
         }
+
         let after = writer.log();
         if resource == Resource::Tasks && after.end.sequence > before.end.sequence {
-            let step = move |w: &mut Writer| {
-                w.commit(Batch {
+            let step = move |writer: &mut Writer| {
+                writer.commit(Batch {
                     changes: events::of_tasks(&before, &after),
                     ..Batch::default()
                 })
             };
-            blocking(self.get(Resource::Events).writer(c).await?, step).await?;
+            run_blocking(self.get(Resource::Events).writer(member).await?, step).await?;
         }
         Ok(writer)
     }
 }
 
 /// The view for a list, with the position that a watch continues from, or the reason why the view is stale.
-pub(crate) async fn for_list(d: &ApiState, c: &ClusterMember, resource: Resource) -> (Sources, Result<String, String>) {
-    match Feeds::of(d, c).refresh(c, resource).await {
+pub(crate) async fn for_list(
+    daemon: &ApiState,
+    member: &ClusterMember,
+    resource: Resource,
+) -> (Sources, Result<String, String>) {
+    match Feeds::of(daemon, member).refresh(member, resource).await {
         Ok((sources, position)) => (sources, Ok(position.to_string())),
-        Err(e) => (Sources::of(c), Err(e.message)),
+        Err(e) => (Sources::of(member), Err(e.message)),
     }
 }

@@ -1,4 +1,8 @@
-//! Turns the difference between two views into changed objects.
+//! Computes the objects that watchers must receive, by comparing two snapshots of this node's knowledge.
+//!
+//! There is one function for each resource. It collects the keys that may have changed, and encodes their
+//! current objects, or `None` for removed ones. The change log then drops the objects that are in fact the
+//! same.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,7 +24,7 @@ use netd_manager::ReceivedReport;
 
 use super::{
     change_log::{Change, Object},
-    endpoint_info::endpoint,
+    endpoint_info::describe_endpoint,
 };
 use crate::http::labels;
 
@@ -29,19 +33,21 @@ use crate::http::labels;
 pub(crate) struct Sources {
     me: Option<NodeId>,
     pub(super) leader: Option<NodeId>,
+    /// The cluster's desired state.
     pub(crate) intent: Arc<Intent>,
+    /// What the nodes have gossiped: their endpoints, addresses and health.
     pub(crate) facts: Arc<Facts>,
-    /// Filled for the leader's tasks only.
+    /// The nodes' task reports. Filled only on the leader, for the feeds of tasks.
     pub(super) reports: BTreeMap<NodeId, Arc<ReceivedReport>>,
 }
 
 impl Sources {
-    pub(crate) fn of(c: &ClusterMember) -> Sources {
+    pub(crate) fn of(member: &ClusterMember) -> Sources {
         Sources {
-            me: Some(c.me),
-            leader: c.leader(),
-            intent: c.intent(),
-            facts: c.facts(),
+            me: Some(member.me),
+            leader: member.leader(),
+            intent: member.intent(),
+            facts: member.facts(),
             reports: BTreeMap::new(),
         }
     }
@@ -51,23 +57,25 @@ impl Sources {
     }
 }
 
-/// A service without netd's own marks in its environment.
-pub(crate) fn unmarked(service: &Service) -> Service {
+/// Copies a service without the environment variables that netd has added to its specifications.
+pub(crate) fn without_internal_env(service: &Service) -> Service {
     let mut service = service.clone();
-    let pending = service.rollout.iter_mut().flat_map(|r| &mut r.pending);
-    let kept = pending.map(|p| &mut *p.spec).chain(service.previous.as_deref_mut());
+    let pending = service.rollout.iter_mut().flat_map(|rollout| &mut rollout.pending);
+    let kept = pending
+        .map(|step| &mut *step.spec)
+        .chain(service.previous.as_deref_mut());
     kept.chain([&mut service.spec]).for_each(ServiceSpec::unmark);
     service
 }
 
-/// The objects of one kind whose records differ.
-fn restamped<K: FromStr + Ord>(kind: &str, before: &Sources, now: &Sources) -> BTreeSet<K> {
+/// Returns the names of the objects of one kind whose records of metadata differ.
+fn changed_metadata<K: FromStr + Ord>(kind: &str, before: &Sources, now: &Sources) -> BTreeSet<K> {
     let records = before.intent.changed_records(&now.intent, kind);
     records.filter_map(|(name, _)| name.parse().ok()).collect()
 }
 
 pub(super) fn services(before: &Sources, now: &Sources) -> Vec<Change> {
-    let mut names: BTreeSet<Name> = restamped("service", before, now);
+    let mut names: BTreeSet<Name> = changed_metadata("service", before, now);
     names.extend(
         before
             .intent
@@ -75,10 +83,11 @@ pub(super) fn services(before: &Sources, now: &Sources) -> Vec<Change> {
             .diff(&now.intent.services)
             .map(|(name, ..)| name.clone()),
     );
+
     let changes = names.into_iter().map(|name| {
-        let info = now.intent.services.get(&name).map(|s| ServiceInfo {
+        let info = now.intent.services.get(&name).map(|service| ServiceInfo {
             name: name.clone(),
-            service: unmarked(s),
+            service: without_internal_env(service),
             meta: now.intent.meta(&ObjectKey::Service(name.clone())),
         });
         (
@@ -90,21 +99,22 @@ pub(super) fn services(before: &Sources, now: &Sources) -> Vec<Change> {
 }
 
 pub(super) fn networks(before: &Sources, now: &Sources) -> Vec<Change> {
-    let mut names: BTreeSet<Name> = restamped("network", before, now);
+    let mut names: BTreeSet<Name> = changed_metadata("network", before, now);
     each_difference(&before.intent.networks, &now.intent.networks, |name, _, _| {
         _ = names.insert(name.clone())
     });
+
     let changes = names.into_iter().map(|name| {
         let key = ObjectKey::Network(name.clone());
         let record = now.intent.record(&key);
-        let shown = now
-            .intent
-            .networks
-            .get(&name)
-            .filter(|_| !now.intent.fields.is_removed(&name));
-        let info = shown.map(|n| NetworkInfo {
+        let network = if now.intent.fields.is_removed(&name) {
+            None
+        } else {
+            now.intent.networks.get(&name)
+        };
+        let info = network.map(|network| NetworkInfo {
             name: name.clone(),
-            network: n.clone(),
+            network: network.clone(),
             meta: now.intent.meta(&key),
             labels: record.labels.clone(),
             annotations: record.annotations.clone(),
@@ -134,7 +144,7 @@ pub(super) fn files(kind: FileKind, before: &Sources, now: &Sources) -> Vec<Chan
 
 /// The nodes whose configuration or health differs.
 pub(super) fn changed_nodes(before: &Sources, now: &Sources) -> BTreeSet<NodeId> {
-    let mut ids = restamped("node", before, now);
+    let mut ids = changed_metadata("node", before, now);
     if !before.intent.nodes.same(&now.intent.nodes) {
         each_difference(&before.intent.nodes, &now.intent.nodes, |id, _, _| _ = ids.insert(*id));
     }
@@ -142,7 +152,9 @@ pub(super) fn changed_nodes(before: &Sources, now: &Sources) -> BTreeSet<NodeId>
         each_difference(&before.facts.health, &now.facts.health, |id, _, _| _ = ids.insert(*id));
     }
     each_difference(&before.facts.verdicts, &now.facts.verdicts, |id, _, _| {
-        ids.extend((before.health(*id) != now.health(*id)).then_some(*id));
+        if before.health(*id) != now.health(*id) {
+            ids.insert(*id);
+        }
     });
     ids
 }
@@ -153,8 +165,10 @@ pub(super) fn nodes(before: &Sources, now: &Sources) -> Vec<Change> {
         ids.extend(before.leader.into_iter().chain(now.leader));
     }
     ids.extend(changed_node_rows(&before.facts, &now.facts));
+
     let changes = ids.into_iter().map(|id| {
-        let (key, row) = (ObjectKey::Node(id), node_row(&now.facts, id));
+        let key = ObjectKey::Node(id);
+        let row = node_row(&now.facts, id);
         let info = now.intent.nodes.get(&id).map(|node| NodeInfo {
             id,
             hostname: node.hostname.clone(),
@@ -179,8 +193,9 @@ pub(super) fn nodes(before: &Sources, now: &Sources) -> Vec<Change> {
     changes.collect()
 }
 
-/// The nodes whose value is not the very same in both maps, with both values.
-pub(super) fn replaced<'a, T>(
+/// Returns the nodes whose entry was added, removed or replaced, with the old and the new value. Compares
+/// pointers.
+pub(super) fn replaced_entries<'a, T>(
     before: &'a BTreeMap<NodeId, Arc<T>>,
     now: &'a BTreeMap<NodeId, Arc<T>>,
 ) -> impl Iterator<Item = (NodeId, [Option<&'a T>; 2])> {
@@ -193,7 +208,7 @@ pub(super) fn replaced<'a, T>(
 }
 
 /// The services whose labels differ.
-fn relabelled<'a>(before: &'a Intent, now: &'a Intent) -> BTreeSet<&'a Name> {
+fn relabelled_services<'a>(before: &'a Intent, now: &'a Intent) -> BTreeSet<&'a Name> {
     let changed = before.services.diff(&now.services).map(|(name, _, _)| name);
     changed
         .filter(|name| labels::of_service(before, Some(name)) != labels::of_service(now, Some(name)))
@@ -205,7 +220,7 @@ pub(super) fn endpoints(before: &Sources, now: &Sources) -> Vec<Change> {
     let mut add = |node: NodeId, key: &RowKey, row: Option<&Row>| {
         if let RowKey::Endpoint(id) = key {
             let labels = labels::of_service(&now.intent, row.and_then(service_of));
-            let info = row.and_then(|row| endpoint(node, key, row));
+            let info = row.and_then(|row| describe_endpoint(node, key, row));
             changes.push((
                 format!("{id}{node}"),
                 info.map(|info| Object::encode(&info, labels, info.version)),
@@ -213,7 +228,9 @@ pub(super) fn endpoints(before: &Sources, now: &Sources) -> Vec<Change> {
         }
     };
     each_row(&before.facts, &now.facts, |node, key, _, row| add(node, key, row));
-    let relabelled = relabelled(&before.intent, &now.intent);
+
+    // Endpoints have the labels of their service, so they change with it.
+    let relabelled = relabelled_services(&before.intent, &now.intent);
     if !relabelled.is_empty() {
         let rows = now.facts.rows.values().flat_map(|rows| rows.values());
         for row in rows.filter(|row| service_of(row).is_some_and(|name| relabelled.contains(name))) {
@@ -225,17 +242,22 @@ pub(super) fn endpoints(before: &Sources, now: &Sources) -> Vec<Change> {
 
 pub(super) fn tasks(before: &Sources, now: &Sources) -> Vec<Change> {
     let mut changed = moved_tasks(&before.intent, &now.intent);
-    let none = BTreeMap::new();
-    for (node, reports) in replaced(&before.reports, &now.reports) {
-        let [old, new] = reports.map(|r| r.map_or(&none, |r| &r.report.tasks));
+    let empty = BTreeMap::new();
+    for (node, reports) in replaced_entries(&before.reports, &now.reports) {
+        let [old, new] = reports.map(|received| received.map_or(&empty, |received| &received.report.tasks));
         each_difference(old, new, |id, _, _| _ = changed.insert((id.clone(), node)));
     }
+
     let changes = changed.into_iter().map(|(id, node)| {
-        let object = task(now, &id, node).map(|info| {
+        let object = describe_task(now, &id, node).map(|info| {
             // After a restart or an election, a task is `assigned` or `accepted` until its runner reports it again.
             let version = u64::from(info.state > TaskState::Accepted || info.generation > 0);
             let mut object = Object::encode(&info, labels::of_service(&now.intent, Some(&info.service)), version);
-            object.incarnation = now.intent.services.get(&info.service).map_or(0, |s| s.index);
+            object.incarnation = now
+                .intent
+                .services
+                .get(&info.service)
+                .map_or(0, |service| service.index);
             object
         });
         (format!("{id}{node}"), object)
@@ -245,26 +267,39 @@ pub(super) fn tasks(before: &Sources, now: &Sources) -> Vec<Change> {
 
 /// The tasks whose placement or labels differ.
 pub(super) fn moved_tasks(before: &Intent, now: &Intent) -> BTreeSet<(EndpointId, NodeId)> {
-    let (mut tasks, none, relabelled) = (BTreeSet::new(), BTreeMap::new(), relabelled(before, now));
+    let mut tasks = BTreeSet::new();
+    let empty = BTreeMap::new();
+    let relabelled = relabelled_services(before, now);
+
     for (old, new) in [(&before.placements, &now.placements), (&before.leaving, &now.leaving)] {
+        // With no old placement to compare with, all tasks of a relabelled service count as changed.
         let relabelled = relabelled.iter().map(|name| (*name, None, new.get(*name)));
         for (name, old, new) in old.diff(new).chain(relabelled) {
-            let [old, new] = [old, new].map(|placed| placed.map_or(&none, |placed| &**placed));
+            let [old, new] = [old, new].map(|placed| placed.map_or(&empty, |placed| &**placed));
             each_difference(old, new, |node, old, new| {
-                let slots = old.into_iter().chain(new).flat_map(|set| set.iter());
-                let moved =
-                    slots.filter(|slot| [old, new].iter().any(|set| set.is_none_or(|set| !set.contains(*slot))));
-                tasks.extend(moved.map(|slot| (EndpointId::task(name, slot), *node)));
+                for slot in old.into_iter().chain(new).flat_map(|slots| slots.iter()) {
+                    let was_here = old.is_some_and(|slots| slots.contains(slot));
+                    let is_here = new.is_some_and(|slots| slots.contains(slot));
+                    if was_here != is_here {
+                        tasks.insert((EndpointId::task(name, slot), *node));
+                    }
+                }
             });
         }
     }
     tasks
 }
 
-fn task(now: &Sources, id: &EndpointId, node: NodeId) -> Option<TaskInfo> {
+/// Combines a task's placement with its last report. Returns `None` if the task is not placed on `node`.
+fn describe_task(now: &Sources, id: &EndpointId, node: NodeId) -> Option<TaskInfo> {
     let (service, slot) = id.slot().filter(|(name, slot)| now.intent.holds(name, node, *slot))?;
-    let status = now.reports.get(&node).and_then(|r| r.report.tasks.get(id)).cloned();
+    let status = now
+        .reports
+        .get(&node)
+        .and_then(|received| received.report.tasks.get(id))
+        .cloned();
     let status = status.unwrap_or_else(|| TaskStatus::of(TaskState::Assigned));
+
     Some(TaskInfo {
         id: id.clone(),
         desired: now

@@ -1,4 +1,6 @@
-//! A place in a change log. Clients treat its text as opaque.
+//! A place in a change log, from which a client can resume its watch.
+//!
+//! Its text is four hexadecimal numbers, joined by dashes. Clients treat it as opaque.
 
 use std::{fmt, str::FromStr};
 

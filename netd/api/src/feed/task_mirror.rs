@@ -1,4 +1,7 @@
 //! Copies the leader's log of tasks to another node. Only the leader has the nodes' reports.
+//!
+//! The other node calls [`fetch`] for a paged snapshot or the latest changes, and [`wait`] as a long poll in
+//! between.
 
 use std::collections::BTreeMap;
 
@@ -11,11 +14,12 @@ use super::{
     change_log::{Batch, Change, ChangeLog},
     position::Position,
 };
-use crate::forward::stream_query::from_manager;
+use crate::forward::stream_query::query_manager;
 
+/// The leader's route for these queries.
 pub(crate) const TASK_CHANGES: &str = "/internal/task-changes";
 /// Tasks in a page of a snapshot.
-const PAGE: usize = 2000;
+const PAGE_SIZE: usize = 2000;
 
 #[derive(Deserialize, schemars::JsonSchema)]
 pub(crate) struct MirrorQuery {
@@ -40,17 +44,20 @@ pub(crate) struct MirrorAnswer {
     changes: Vec<Change>,
 }
 
-pub(super) fn answer(log: &ChangeLog, revision: u64, query: MirrorQuery) -> Result<MirrorAnswer, ApiError> {
+/// Answers another node's query from the leader's `log`.
+pub(super) fn answer_query(log: &ChangeLog, revision: u64, query: MirrorQuery) -> Result<MirrorAnswer, ApiError> {
     let changes = match query.resume {
         _ if query.wait => Vec::new(),
         Some(text) => {
             let position = text.parse()?;
             log.continues(position)?;
             let records = log.history.after(Some(position.sequence));
-            records.map(|(_, r)| (r.key.clone(), r.object.clone())).collect()
+            records
+                .map(|(_, record)| (record.key.clone(), record.object.clone()))
+                .collect()
         }
         None => {
-            let page = log.objects.after(query.after).take(PAGE);
+            let page = log.objects.after(query.after).take(PAGE_SIZE);
             page.map(|(key, object)| (key.clone(), Some(object.clone()))).collect()
         }
     };
@@ -61,9 +68,13 @@ pub(super) fn answer(log: &ChangeLog, revision: u64, query: MirrorQuery) -> Resu
     })
 }
 
-async fn ask(c: &ClusterMember, resource: Resource, parameters: &str) -> Result<MirrorAnswer, ApiError> {
+async fn request_changes(
+    member: &ClusterMember,
+    resource: Resource,
+    parameters: &str,
+) -> Result<MirrorAnswer, ApiError> {
     let history = resource == Resource::TaskHistory;
-    from_manager(c, &format!("{TASK_CHANGES}?history={history}&{parameters}"))
+    query_manager(member, &format!("{TASK_CHANGES}?history={history}&{parameters}"))
         .await
         .map_err(|e| match e.code {
             // The leader has changed, or no longer has the position.
@@ -76,20 +87,27 @@ async fn ask(c: &ClusterMember, resource: Resource, parameters: &str) -> Result<
         })
 }
 
-/// Returns when the leader's log has left `position` or its intent `revision`, or after a few seconds.
-pub(super) async fn wait(c: &ClusterMember, resource: Resource, position: Position, revision: u64) {
+/// Waits until the leader's log has advanced past `position`, or its state past `revision`, or for a few
+/// seconds.
+pub(super) async fn wait(member: &ClusterMember, resource: Resource, position: Position, revision: u64) {
     // The next fetch meets the same error.
-    let _ = ask(c, resource, &format!("resume={position}&wait=true&revision={revision}")).await;
+    let _ = request_changes(
+        member,
+        resource,
+        &format!("resume={position}&wait=true&revision={revision}"),
+    )
+    .await;
 }
 
-/// The changes after `position` in the leader's log, or else all tasks. Also returns the new position.
+/// Fetches the changes after `position` in the leader's log, or else all tasks. Also returns the new position.
 pub(super) async fn fetch(
-    c: &ClusterMember,
+    member: &ClusterMember,
     resource: Resource,
     position: Option<Position>,
 ) -> Result<(Batch, Position), ApiError> {
     if let Some(position) = position
-        && let Ok(MirrorAnswer { end, revision, changes }) = ask(c, resource, &format!("resume={position}")).await
+        && let Ok(MirrorAnswer { end, revision, changes }) =
+            request_changes(member, resource, &format!("resume={position}")).await
     {
         return Ok((
             Batch {
@@ -100,15 +118,18 @@ pub(super) async fn fetch(
             end,
         ));
     }
-    let mut page = ask(c, resource, "after=").await?;
-    let (start, mut tasks) = (page.end, BTreeMap::new());
+
+    let mut page = request_changes(member, resource, "after=").await?;
+    let start = page.end;
+    let mut tasks = BTreeMap::new();
     while let Some((last, _)) = page.changes.last() {
         let parameters = format!("after={last}");
         tasks.extend(page.changes);
-        page = ask(c, resource, &parameters).await?;
+        page = request_changes(member, resource, &parameters).await?;
     }
-    // The pages are of different moments. The changes since the first bring them to one.
-    let MirrorAnswer { end, revision, changes } = ask(c, resource, &format!("resume={start}")).await?;
+
+    // The log may have changed between the pages. Replaying the changes since the first page makes them consistent.
+    let MirrorAnswer { end, revision, changes } = request_changes(member, resource, &format!("resume={start}")).await?;
     tasks.extend(changes);
     Ok((
         Batch {

@@ -1,4 +1,7 @@
-//! The only writer of a change log. It stores each change before a reader can see it. Its methods block.
+//! Applies changes to a watch's change log, and publishes each new version to the watchers.
+//!
+//! Each log has one writer. It stores a change in the journal before a watcher can see it, so its methods
+//! block.
 
 use std::{
     sync::{Arc, Weak},
@@ -18,12 +21,15 @@ use super::{
 };
 
 /// Pause after a failed write of the journal. The next attempt encodes the whole log.
-const RETRY: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// The source that the log was last made equal to.
 pub(super) enum Baseline {
+    /// The log has not been updated since netd started.
     None,
+    /// A snapshot of this node's own knowledge.
     Local(Sources),
+    /// A position in the leader's log, which this log mirrors.
     Leader(Position),
 }
 
@@ -41,16 +47,19 @@ pub(super) struct Writer {
     resource: Resource,
     published: watch::Sender<Arc<ChangeLog>>,
     journal: Journal,
-    /// Lists alone start no journal.
+    /// Whether changes are stored in the journal. The first watch turns this on; lists do not.
     pub(super) journaled: bool,
+    /// When the last write to the journal failed, if it did.
     failed_at: Option<Instant>,
+    /// Whether [`Writer::load`] has run.
     pub(super) loaded: bool,
     /// The newest revision of any batch, even of one without effect.
     pub(super) reached: u64,
     pub(super) baseline: Baseline,
 }
 
-pub(super) fn behind(has: u64, needs: u64) -> ApiError {
+/// Builds the error for a node whose state is older than a request needs.
+pub(super) fn behind_error(has: u64, needs: u64) -> ApiError {
     let message = format!("this node has revision {has}, and has not caught up with revision {needs} yet");
     ApiError::new(Code::Unavailable, message, "again in a moment; netctl cluster members").because("behind")
 }
@@ -76,11 +85,14 @@ impl Writer {
 
     /// Continues the log of an earlier netd, or starts a new one.
     pub(super) fn load(&mut self, cluster: &str) {
-        let (cluster, events) = (cluster_prefix(cluster), self.resource == Resource::Events);
+        let cluster = cluster_prefix(cluster);
         let stored = self.journal.read().filter(|log| log.end.cluster == cluster);
-        (self.loaded, self.journaled) = (true, stored.is_some());
-        self.published
-            .send_replace(Arc::new(stored.unwrap_or_else(|| ChangeLog::new(cluster, events))));
+        self.loaded = true;
+        self.journaled = stored.is_some();
+
+        let history_only = self.resource == Resource::Events;
+        let log = stored.unwrap_or_else(|| ChangeLog::new(cluster, history_only));
+        self.published.send_replace(Arc::new(log));
     }
 
     pub(super) fn start_journal(&mut self) {
@@ -103,9 +115,11 @@ impl Writer {
         self.baseline = Baseline::Local(now);
     }
 
+    /// Applies a batch. If it has any effect, stores and publishes the new log.
     pub(super) fn commit(&mut self, batch: Batch) {
         let mut log = ChangeLog::clone(&self.log());
         self.reached = self.reached.max(batch.revision);
+
         let before = log.end;
         let batch = log.apply(batch);
         if log.end != before {
@@ -114,10 +128,12 @@ impl Writer {
         }
     }
 
+    /// Writes to the journal. A failure shows in the node's status, and does not stop the watches.
     fn store(&mut self, log: &ChangeLog, batch: &Batch) {
-        if !self.journaled || self.failed_at.is_some_and(|at| at.elapsed() < RETRY) {
+        if !self.journaled || self.failed_at.is_some_and(|at| at.elapsed() < RETRY_DELAY) {
             return;
         }
+
         let problem = self.journal.write(log, batch).err().map(|e| {
             let path = self.journal.path.display();
             format!("cannot write {path}: {e}; its watches cannot resume after a restart; try: df -h")

@@ -52,40 +52,45 @@ impl Leadership {
     }
 }
 
-/// Runs a change on the leader. Refuses an id that was another request's.
-pub(crate) async fn bind_id(
-    m: &Manager,
+/// Runs the handler of a write under the request id `id`, so that a repeat takes effect only once.
+///
+/// Fails if a different request has used that id. Responds with [`not_leader`] if this manager has lost the
+/// lead.
+pub(crate) async fn run_write(
+    manager: &Manager,
     leadership: Leadership,
     id: u128,
     req: Request,
     next: Next,
 ) -> Result<Response, Fail> {
-    match m.settle_term().await {
+    match manager.settle_term().await {
         Ok(()) => {}
         Err(ProposeError::NotLeader { .. } | ProposeError::Unknown(_)) => return Ok(not_leader()),
         // Handing over the lead must work on a full disk, which takes no command anyway.
-        Err(_) if m.store.status().disk_full => {}
+        Err(_) if manager.store.status().disk_full => {}
         Err(e) => return Err(Fail(e.into())),
     }
+
     let (head, body) = req.into_parts();
-    // The road to the leader has read and bounded the body.
+    // `Repeatable::read` has already limited the body's size.
     let body = axum::body::to_bytes(body, usize::MAX).await;
     let body = body.map_err(|e| ApiError::internal("reading the body", e))?;
-    if leadership.needs_confirmation(&body) && !m.store.status().disk_full && m.settle().await.is_err() {
+    if leadership.needs_confirmation(&body) && !manager.store.status().disk_full && manager.settle().await.is_err() {
         return Ok(not_leader());
     }
-    let content = content(&head, &body);
-    let answer = m
+
+    let content = canonical_request(&head, &body);
+    let response = manager
         .bind_request(id, &content, next.run(Request::from_parts(head, body.into())))
         .await;
-    answer.ok_or_else(|| {
+    response.ok_or_else(|| {
         let message = format!("the id in {REQUEST_HEADER} was used for another request; nothing was changed");
         let error = ApiError::new(Code::Conflict, message, "send a new id with each new request");
         Fail(error.because("request_id_reused").about("request", "self"))
     })
 }
 
-/// Most settings enter the log as they are, and need no extra round trip to the other managers.
+/// Returns whether all settings of a [`ClusterUpdate`] enter the log as they are, rather than as a difference.
 fn sets_whole_values(body: &[u8]) -> bool {
     let is_whole = |change: Change| change.key != Key::DefaultAddrPool;
     serde_json::from_slice::<ClusterUpdate>(body).is_ok_and(|update| {
@@ -96,8 +101,8 @@ fn sets_whole_values(body: &[u8]) -> bool {
     })
 }
 
-/// Everything that makes two requests the same. Blanks and the order of keys in the body do not count.
-fn content(head: &Parts, body: &[u8]) -> Vec<u8> {
+/// Encodes everything that makes two requests the same. Blanks and the order of keys in the body do not count.
+fn canonical_request(head: &Parts, body: &[u8]) -> Vec<u8> {
     let mut content = format!(
         "{} {}?{}\n",
         head.method,
@@ -110,6 +115,7 @@ fn content(head: &Parts, body: &[u8]) -> Vec<u8> {
         content.extend(condition.map(HeaderValue::as_bytes).unwrap_or_default());
         content.push(b'\n');
     }
+
     match serde_json::from_slice::<Value>(body) {
         Ok(mut json) => {
             json.sort_all_objects();
@@ -125,23 +131,24 @@ fn content(head: &Parts, body: &[u8]) -> Vec<u8> {
 /// A repeated request gets its first result, and `prepare` does not run. So all checks of the state belong in
 /// `prepare`: elsewhere, the request's own effect could make them fail.
 pub(crate) fn commit<'a>(
-    c: &'a ClusterMember,
+    member: &'a ClusterMember,
     condition: &'a Condition,
     prepare: impl Future<Output = Result<Command, Fail>> + Send + 'a,
 ) -> BoxFuture<'a, Result<Changed, Fail>> {
-    commit_boxed(c, condition, Box::pin(prepare))
+    commit_boxed(member, condition, Box::pin(prepare))
 }
 
 /// The non-generic part of [`commit`]. With both futures boxed, [`Manager::change`] compiles once for all handlers.
 fn commit_boxed<'a>(
-    c: &'a ClusterMember,
+    member: &'a ClusterMember,
     condition: &'a Condition,
     prepare: BoxFuture<'a, Result<Command, Fail>>,
 ) -> BoxFuture<'a, Result<Changed, Fail>> {
-    Box::pin(async move { c.manager()?.change(condition, prepare).await })
+    Box::pin(async move { member.manager()?.change(condition, prepare).await })
 }
 
-/// The error for a repeat whose note was lost in a snapshot of release 0.1.
+/// Builds the error for a repeated request whose note is missing. The note records which object a command
+/// affected, and snapshots of release 0.1 do not keep it.
 pub(crate) fn note_lost(changed: &Changed) -> Fail {
     let why = format!(
         "revision {} has the change, but the answer is no longer known",

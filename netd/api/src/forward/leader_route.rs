@@ -1,4 +1,8 @@
 //! Brings each request to the node that answers it: this node, a manager, or the leader.
+//!
+//! Managers are the members of Raft, and reach their leader by HTTP. Workers have only a stream to a manager.
+//! The way of a request depends on its route's [`AnsweredBy`], its [`Origin`] and this node's role. A node's
+//! *view* is its local copy of the cluster's state.
 
 use std::{
     net::SocketAddr,
@@ -26,7 +30,7 @@ use netd_manager::{
 
 use super::{
     change::{self, Leadership},
-    not_leader::{elsewhere, not_leader},
+    not_leader::{mark_for_retry, not_leader},
     passed_headers, relay,
     relay_wire::{AnsweredAt, Relayed},
     role_change,
@@ -43,10 +47,10 @@ use crate::{
 };
 
 /// Longest wait for a leader.
-const LEADER: Duration = Duration::from_secs(10);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// After this long without a leader, a read returns local state marked as stale.
-const READ: Duration = Duration::from_millis(1500);
+const SETTLE_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// How long a replaced leader may still take to answer. One that has handed over on request answers well within this.
 const REPLACED_LEADER: Duration = Duration::from_secs(2);
@@ -81,8 +85,10 @@ pub(crate) struct Access {
     pub(crate) on_socket: bool,
 }
 
+/// The way by which a request has reached this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Origin {
+    /// A local client, on the Unix socket.
     Socket,
     /// Another manager, by HTTP on the managers' port.
     Manager,
@@ -93,6 +99,7 @@ enum Origin {
 }
 
 impl Access {
+    /// Returns whether the route is offered to requests from `origin`.
     fn admits(self, origin: Origin) -> bool {
         use AnsweredBy::{AnyManager, Leader, Reports, View};
         match origin {
@@ -106,13 +113,13 @@ impl Access {
     }
 }
 
-/// The last step before every handler. A request from another node is never passed on again.
-pub(crate) async fn route(d: &ApiState, access: Access, req: Request, next: Next) -> Response {
-    let cluster = d.cluster_now();
+/// Runs the handler here, or forwards the request. A request from another node is never forwarded again.
+pub(crate) async fn route(daemon: &ApiState, access: Access, req: Request, next: Next) -> Response {
+    let cluster = daemon.cluster_now();
     let origin = if let Some(Forwarded(peer)) = req.extensions().get() {
         // The sender may have been demoted since its last request. It then answers its client itself.
-        if let Some(Err(e)) = cluster.as_ref().map(|c| admit_manager(&c.intent(), peer)) {
-            return elsewhere(Fail(e.into()).into_response());
+        if let Some(Err(e)) = cluster.as_ref().map(|member| admit_manager(&member.intent(), peer)) {
+            return mark_for_retry(Fail(e.into()).into_response());
         }
         Origin::Manager
     } else if req.extensions().get::<FromStream>().is_some() {
@@ -125,38 +132,55 @@ pub(crate) async fn route(d: &ApiState, access: Access, req: Request, next: Next
     if !access.admits(origin) {
         return refusal(origin, req).await.into_response();
     }
-    let manager = cluster.as_ref().and_then(|c| c.manager_now());
+
+    let manager = cluster.as_ref().and_then(|member| member.manager_now());
     match (access.by, cluster, manager) {
         (_, _, None) if origin != Origin::Socket => not_leader(),
-        (_, Some(c), Some(m)) if origin == Origin::Relay => Box::pin(for_worker(&c, &m, access, req, next)).await,
-        // The other views are tokens and keys, which no worker holds.
-        (AnsweredBy::View, Some(c), None) if access.role == CallerRole::Read => {
-            relay::mark_if_stale(&c, next.run(req).await)
+        (_, Some(member), Some(manager)) if origin == Origin::Relay => {
+            Box::pin(serve_relayed(&member, &manager, access, req, next)).await
         }
-        (AnsweredBy::View, _, Some(m)) => {
-            let settled = Box::pin(settle(&m)).await;
-            let mut answer = next.run(req).await;
-            if let Err(why) = settled
-                && let Ok(why) = HeaderValue::from_str(&why)
-            {
-                answer.headers_mut().insert(STALE_HEADER, why);
+        // Views that need a higher role are tokens and keys, which no worker holds.
+        (AnsweredBy::View, Some(member), None) if access.role == CallerRole::Read => {
+            relay::mark_if_stale(&member, next.run(req).await)
+        }
+        (AnsweredBy::View, _, Some(manager)) => read_settled_view(&manager, req, next).await,
+        (AnsweredBy::Here, ..) | (AnsweredBy::AnyManager, _, Some(_)) => next.run(req).await,
+        // Outside a cluster, there is no node to forward to.
+        (_, None, _) => next.run(req).await,
+        (_, Some(member), manager) => {
+            let req = match Repeatable::read(req).await {
+                Ok(req) => req,
+                Err(e) => return e.into_response(),
+            };
+            if let Err(e) = older_leader::check(&member, &req) {
+                return Fail(e).into_response();
             }
-            answer
+            match manager {
+                Some(manager) => send_to_leader(&member, &manager, access, origin, &req, next).await,
+                None => Box::pin(route_on_worker(&member, access, &req, next)).await,
+            }
         }
-        (AnsweredBy::Here, ..) | (AnsweredBy::AnyManager, _, Some(_)) | (_, None, _) => next.run(req).await,
-        (_, Some(c), manager) => match (Repeatable::read(req).await, manager) {
-            (Err(e), _) => e.into_response(),
-            (Ok(req), _) if let Err(e) = older_leader::check(&c, &req) => Fail(e).into_response(),
-            (Ok(req), Some(m)) => to_leader(&c, &m, access, origin, &req, next).await,
-            (Ok(req), None) => Box::pin(as_worker(&c, access, &req, next)).await,
-        },
     }
+}
+
+/// Runs a read once this manager has all acknowledged writes. If that fails, the response is marked as stale.
+async fn read_settled_view(manager: &Manager, req: Request, next: Next) -> Response {
+    let settled = Box::pin(settle(manager)).await;
+    let mut response = next.run(req).await;
+    if let Err(reason) = settled
+        && let Ok(reason) = HeaderValue::from_str(&reason)
+    {
+        response.headers_mut().insert(STALE_HEADER, reason);
+    }
+    response
 }
 
 /// Whether another node has sent this request on its way to the leader.
 pub(crate) fn is_passed_on(req: &Request) -> bool {
-    let marks = req.extensions();
-    marks.get::<Forwarded>().is_some() || marks.get::<FromStream>().is_some() || marks.get::<Relayed>().is_some()
+    let extensions = req.extensions();
+    extensions.get::<Forwarded>().is_some()
+        || extensions.get::<FromStream>().is_some()
+        || extensions.get::<Relayed>().is_some()
 }
 
 async fn refusal(origin: Origin, req: Request) -> Fail {
@@ -172,124 +196,138 @@ async fn refusal(origin: Origin, req: Request) -> Fail {
 }
 
 /// Runs the handler if this manager leads, else passes the request on. Repeats it after a change of leader.
-async fn to_leader(
-    c: &ClusterMember,
-    m: &Manager,
+async fn send_to_leader(
+    member: &ClusterMember,
+    manager: &Manager,
     access: Access,
     origin: Origin,
     req: &Repeatable,
     next: Next,
 ) -> Response {
-    let mut until = Instant::now() + LEADER;
-    let mut leader = m.leader();
-    let mut last = String::new();
+    let mut deadline = Instant::now() + LEADER_TIMEOUT;
+    let mut leader = manager.leader();
+    let mut last_failure = String::new();
     loop {
-        let now = leader.borrow_and_update().clone();
-        match now {
+        let current_leader = leader.borrow_and_update().clone();
+        match current_leader {
             Leader::Me => {
-                let (request, next) = (req.rebuild(), next.clone());
-                let answer = if let AnsweredBy::Leader(leadership) = access.by
-                    && access.on_socket
-                    && !req.method.is_safe()
-                {
-                    change::bind_id(m, leadership, req.id, request, next)
-                        .await
-                        .into_response()
-                } else {
-                    next.run(request).await
-                };
+                let response = run_as_leader(manager, access, req, next.clone()).await;
                 // A leader that is asked to demote itself hands over first, and leaves the rest to its successor.
-                if origin != Origin::Socket || !answer.headers().contains_key(NOT_LEADER) {
-                    return answer;
+                if origin != Origin::Socket || !response.headers().contains_key(NOT_LEADER) {
+                    return response;
                 }
             }
             _ if origin != Origin::Socket => return not_leader(),
             Leader::Other { node, addr } => {
-                match Box::pin(pass_unless_replaced(m, node, &addr, req)).await {
-                    Ok(answer) if !answer.headers().contains_key(NOT_LEADER) => return answer,
-                    Ok(_) => last = format!("{node} is no longer the leader"),
-                    Err(e) => last = format!("{node} ({addr}): {e}"),
+                match Box::pin(pass_unless_replaced(manager, node, &addr, req)).await {
+                    Ok(response) if !response.headers().contains_key(NOT_LEADER) => return response,
+                    Ok(_) => last_failure = format!("{node} is no longer the leader"),
+                    Err(e) => last_failure = format!("{node} ({addr}): {e}"),
                 }
 
                 // A hung leader may have used up the time. Its successor still gets the request.
                 if is_successor(&leader.borrow(), node) {
-                    until = until.max(Instant::now() + RETRY_DELAY);
+                    deadline = deadline.max(Instant::now() + RETRY_DELAY);
                 }
             }
             Leader::Nobody => {}
         }
-        if c.manager_now().is_none() {
+
+        if member.manager_now().is_none() {
             // This node was demoted meanwhile, perhaps by this very request.
-            return match role_change::demoted(c, &req.path, &req.body) {
-                Some(answer) => answer,
-                None => Box::pin(as_worker(c, access, req, next)).await,
+            return match role_change::answer_own_demotion(member, &req.path, &req.body) {
+                Some(response) => response,
+                None => Box::pin(route_on_worker(member, access, req, next)).await,
             };
         }
-        let left = until.saturating_duration_since(Instant::now());
-        if left.is_zero() {
-            return Fail(m.no_leader(&last)).into_response();
+
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        if remaining.is_zero() {
+            return Fail(manager.no_leader(&last_failure)).into_response();
         }
-        let _ = tokio::time::timeout(left.min(RETRY_DELAY), leader.changed()).await;
+        let _ = tokio::time::timeout(remaining.min(RETRY_DELAY), leader.changed()).await;
+    }
+}
+
+/// Runs the handler. A client's write runs under its request id.
+async fn run_as_leader(manager: &Manager, access: Access, req: &Repeatable, next: Next) -> Response {
+    let request = req.rebuild();
+    match access.by {
+        AnsweredBy::Leader(leadership) if access.on_socket && !req.method.is_safe() => {
+            change::run_write(manager, leadership, req.id, request, next)
+                .await
+                .into_response()
+        }
+        _ => next.run(request).await,
     }
 }
 
 /// Answers a request that a worker has relayed. Only the leader does, since others may hold an older `worker-access`.
-async fn for_worker(c: &ClusterMember, m: &Manager, access: Access, req: Request, next: Next) -> Response {
+async fn serve_relayed(
+    member: &ClusterMember,
+    manager: &Manager,
+    access: Access,
+    req: Request,
+    next: Next,
+) -> Response {
     // A leader without a majority must not give out secrets by a setting that may have changed.
-    if !m.leads() || (access.role == CallerRole::Administer && m.settle().await.is_err()) {
+    if !manager.leads() || (access.role == CallerRole::Administer && manager.settle().await.is_err()) {
         return not_leader();
     }
-    if let Err(e) = worker_access::check(c, worker_access::sender(&req), access.role) {
+    if let Err(e) = worker_access::check(member, worker_access::sender(&req), access.role) {
         return Fail(e).into_response();
     }
-    let mut answer = match Repeatable::read(req).await {
-        Ok(req) => to_leader(c, m, access, Origin::Relay, &req, next).await,
+
+    let mut response = match Repeatable::read(req).await {
+        Ok(req) => send_to_leader(member, manager, access, Origin::Relay, &req, next).await,
         Err(e) => e.into_response(),
     };
-    answer.extensions_mut().insert(AnsweredAt(c.intent().revision));
-    answer
+    response.extensions_mut().insert(AnsweredAt(member.intent().revision));
+    response
 }
 
 /// Relays the request. Failing that, runs the handler, so that a wrong name is refused even without managers. A route
 /// that any manager answers is not relayed, because it must work without a leader.
-async fn as_worker(c: &ClusterMember, access: Access, req: &Repeatable, next: Next) -> Response {
+async fn route_on_worker(member: &ClusterMember, access: Access, req: &Repeatable, next: Next) -> Response {
     let failure = match access.by {
         AnsweredBy::AnyManager => None,
-        _ => match relay::relay(c, access.role, req).await {
-            Ok(answer) => return answer,
+        _ => match relay::relay(member, access.role, req).await {
+            Ok(response) => return response,
             Err(e) if access.role == CallerRole::Read => Some(e),
             Err(e) => return Fail(e).into_response(),
         },
     };
-    let answer = next.run(req.rebuild()).await;
-    if answer.extensions().get() != Some(&Code::NotManager) {
-        return relay::mark_if_stale(c, answer);
+
+    let response = next.run(req.rebuild()).await;
+    if response.extensions().get() != Some(&Code::NotManager) {
+        return relay::mark_if_stale(member, response);
     }
     match failure {
         Some(e) => Fail(e).into_response(),
-        None => stream_query::pass(c, &req.path).await.into_response(),
+        None => stream_query::pass(member, &req.path).await.into_response(),
     }
 }
 
 /// Waits until this manager has applied all acknowledged writes. The error says why that cannot be confirmed.
-async fn settle(m: &Manager) -> Result<(), String> {
-    let until = Instant::now() + READ;
-    let mut status = m.store.watch_status();
+async fn settle(manager: &Manager) -> Result<(), String> {
+    let deadline = Instant::now() + SETTLE_TIMEOUT;
+    let mut status = manager.store.watch_status();
     loop {
-        let left = until.saturating_duration_since(Instant::now());
-        let why = match tokio::time::timeout(left, m.settle()).await {
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        let why = match tokio::time::timeout(remaining, manager.settle()).await {
             Ok(Ok(())) => return Ok(()),
             Ok(Err(e)) => e.to_string(),
             Err(_) => format!(
                 "this manager did not catch up with acknowledged changes within {} ms",
-                READ.as_millis()
+                SETTLE_TIMEOUT.as_millis()
             ),
         };
-        let left = until.saturating_duration_since(Instant::now());
-        if left.is_zero() {
+
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        if remaining.is_zero() {
             return Err(why);
         }
-        let _ = tokio::time::timeout(left.min(RETRY_DELAY), status.changed()).await;
+        let _ = tokio::time::timeout(remaining.min(RETRY_DELAY), status.changed()).await;
     }
 }
 
@@ -303,19 +341,25 @@ fn is_successor(leader: &Leader, former: NodeId) -> bool {
 }
 
 /// Like [`pass`], but gives up soon after another manager has taken the lead. A hung leader keeps its connections open.
-async fn pass_unless_replaced(m: &Manager, node: NodeId, addr: &str, req: &Repeatable) -> std::io::Result<Response> {
+async fn pass_unless_replaced(
+    manager: &Manager,
+    node: NodeId,
+    addr: &str,
+    req: &Repeatable,
+) -> std::io::Result<Response> {
     let replaced = async {
-        // The channel stays open, because `m` holds its sender.
-        let _ = m.leader().wait_for(|leader| is_successor(leader, node)).await;
+        // The channel stays open, because `manager` holds its sender.
+        let _ = manager.leader().wait_for(|leader| is_successor(leader, node)).await;
         tokio::time::sleep(REPLACED_LEADER).await;
     };
     tokio::select! {
-        answer = pass(m, node, addr, req) => answer,
+        response = pass(manager, node, addr, req) => response,
         () = replaced => Err(std::io::Error::other("it has lost the lead, and does not answer")),
     }
 }
 
-async fn pass(m: &Manager, node: NodeId, addr: &str, req: &Repeatable) -> std::io::Result<Response> {
+/// Forwards the request to the manager `node` at `addr`, and returns its response.
+async fn pass(manager: &Manager, node: NodeId, addr: &str, req: &Repeatable) -> std::io::Result<Response> {
     let to: SocketAddr = addr.parse().map_err(std::io::Error::other)?;
     let mut request = hyper::Request::builder()
         .method(req.method.clone())
@@ -324,11 +368,12 @@ async fn pass(m: &Manager, node: NodeId, addr: &str, req: &Repeatable) -> std::i
         .body(Full::new(req.body.clone()))
         .map_err(std::io::Error::other)?;
     request.headers_mut().extend(passed_headers::of_request(req));
-    let (head, body) = m.leader_client.send(node, to, request).await?.into_parts();
-    let mut answer = Response::new(Body::from(body));
-    *answer.status_mut() = head.status;
-    *answer.headers_mut() = passed_headers::select(&head.headers);
-    Ok(answer)
+
+    let (head, body) = manager.leader_client.send(node, to, request).await?.into_parts();
+    let mut response = Response::new(Body::from(body));
+    *response.status_mut() = head.status;
+    *response.headers_mut() = passed_headers::select(&head.headers);
+    Ok(response)
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@ use netd_peer::{CALLER_HEADER, Caller};
 
 use crate::http::repeatable::Repeatable;
 
+/// Copies the headers that are forwarded: netd's own, the content type, and those of conditional requests.
 pub(crate) fn select(headers: &HeaderMap) -> HeaderMap {
     let standard = [
         header::CONTENT_TYPE,
@@ -20,7 +21,7 @@ pub(crate) fn select(headers: &HeaderMap) -> HeaderMap {
         .collect()
 }
 
-/// Adds the request's id and its caller, in place of whatever the client has claimed.
+/// Returns the headers to forward with `req`. Its id and caller replace whatever the client has claimed.
 pub(crate) fn of_request(req: &Repeatable) -> HeaderMap {
     let mut headers = select(&req.headers);
     let caller: Caller = req.extensions.get().cloned().unwrap_or_default();

@@ -1,4 +1,7 @@
-//! A worker relays requests to the leader over its stream. The leader caps their role by the setting `worker-access`.
+//! Relays a client's request from a worker to the leader, over the worker's stream to the managers.
+//!
+//! The worker retries during an election. After a write, it delays the response until its own copy of the
+//! cluster's state has the change. The leader caps the request's role by the setting `worker-access`.
 
 use std::time::Duration;
 
@@ -23,20 +26,23 @@ const RETRY_PERIOD: Duration = Duration::from_secs(10);
 const READ_CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Longest wait until this node's view has its own change.
-const CATCH_UP: Duration = Duration::from_secs(5);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Half of the requests that a manager runs for one node. The rest stays free for address blocks and certificates.
+/// Limits relayed requests to half of what a manager runs for one node. The rest stays free for address blocks
+/// and certificates.
 static IN_FLIGHT: Semaphore = Semaphore::const_new(netd_rpc::MAX_REQUESTS / 2);
 
-/// Returns the leader's answer. `role` is the one that the route needs.
-pub(crate) async fn relay(c: &ClusterMember, role: CallerRole, req: &Repeatable) -> Result<Response, ApiError> {
-    let until = Instant::now() + RETRY_PERIOD;
+/// Relays `req` and returns the leader's response. `role` is the role that the route requires.
+pub(crate) async fn relay(member: &ClusterMember, role: CallerRole, req: &Repeatable) -> Result<Response, ApiError> {
+    let deadline = Instant::now() + RETRY_PERIOD;
     loop {
-        let error = match attempt(c, role, req, until).await? {
+        let error = match send_once(member, role, req, deadline).await? {
             Ok((200, text)) => match decode_answer(&text) {
-                Some((answer, _)) if answer.headers().contains_key(NOT_LEADER) => unavailable("no leader is reached"),
-                Some((answer, _)) if role == CallerRole::Read => return Ok(answer),
-                Some((answer, revision)) => return Ok(catch_up(c, revision, answer).await),
+                Some((response, _)) if response.headers().contains_key(NOT_LEADER) => {
+                    unavailable("no leader is reached")
+                }
+                Some((response, _)) if role == CallerRole::Read => return Ok(response),
+                Some((response, revision)) => return Ok(catch_up(member, revision, response).await),
                 None => ApiError::internal("the leader's answer", "it cannot be decoded"),
             },
             Ok((_, text)) => {
@@ -44,37 +50,45 @@ pub(crate) async fn relay(c: &ClusterMember, role: CallerRole, req: &Repeatable)
             }
             Err(e) => e,
         };
-        if !error.retryable || Instant::now() + RETRY_DELAY >= until {
+
+        if !error.retryable || Instant::now() + RETRY_DELAY >= deadline {
             return Err(error);
         }
         sleep(RETRY_DELAY).await;
     }
 }
 
-/// Sends the request once. The outer error says that the time ran out before that.
-async fn attempt(
-    c: &ClusterMember,
+/// Sends the request once, and returns the status and body of the manager's reply.
+///
+/// The outer error is final: the time ran out before the request could be sent. The inner one may be retryable.
+async fn send_once(
+    member: &ClusterMember,
     role: CallerRole,
     req: &Repeatable,
-    until: Instant,
+    deadline: Instant,
 ) -> Result<Result<(u16, String), ApiError>, ApiError> {
     let connect_by = match role {
-        CallerRole::Read => until.min(Instant::now() + READ_CONNECT_TIMEOUT),
-        _ => until,
+        CallerRole::Read => deadline.min(Instant::now() + READ_CONNECT_TIMEOUT),
+        _ => deadline,
     };
-    let mut connected = c.to_manager.connected();
-    if !matches!(timeout_at(connect_by, connected.wait_for(|is| *is)).await, Ok(Ok(_))) {
+    let mut connected = member.to_manager.connected();
+    if !matches!(
+        timeout_at(connect_by, connected.wait_for(|is_connected| *is_connected)).await,
+        Ok(Ok(_))
+    ) {
         return Err(unavailable("no manager is reached"));
     }
-    let Ok(_permit) = timeout_at(until, IN_FLIGHT.acquire()).await else {
+
+    let Ok(_permit) = timeout_at(deadline, IN_FLIGHT.acquire()).await else {
         return Err(unavailable(
             "the leader has not answered this worker's earlier requests",
         ));
     };
+
     if req.method.is_safe() {
-        Ok(c.to_manager.query(encode_request(req)).await)
+        Ok(member.to_manager.query(encode_request(req)).await)
     } else {
-        Ok(c.to_manager.relay_change(encode_request(req)).await)
+        Ok(member.to_manager.relay_change(encode_request(req)).await)
     }
 }
 
@@ -83,25 +97,28 @@ fn unavailable(message: &str) -> ApiError {
 }
 
 /// Holds the answer back until the client can read its own write here.
-async fn catch_up(c: &ClusterMember, AnsweredAt(revision): AnsweredAt, mut answer: Response) -> Response {
-    let mut intent = c.intent_changes();
-    if !matches!(
-        timeout(CATCH_UP, intent.wait_for(|i| i.revision >= revision)).await,
+async fn catch_up(member: &ClusterMember, AnsweredAt(revision): AnsweredAt, mut response: Response) -> Response {
+    let mut intent = member.intent_changes();
+    let has_caught_up = matches!(
+        timeout(CATCH_UP_TIMEOUT, intent.wait_for(|intent| intent.revision >= revision)).await,
         Ok(Ok(_))
-    ) {
+    );
+    if !has_caught_up {
         let why = HeaderValue::from_static("this worker has not received the change yet");
-        answer.headers_mut().insert(STALE_HEADER, why);
+        response.headers_mut().insert(STALE_HEADER, why);
     }
-    answer
+    response
 }
 
 /// Marks an answer from a worker's own view, if no manager keeps that view current.
-pub(crate) fn mark_if_stale(c: &ClusterMember, mut answer: Response) -> Response {
+pub(crate) fn mark_if_stale(member: &ClusterMember, mut response: Response) -> Response {
     // Gossip notices a silent manager long before the stream's heartbeats do.
-    let health = c.leader().and_then(|leader| c.facts().health.get(&leader).copied());
-    if !*c.to_manager.connected().borrow() || matches!(health, Some(NodeHealth::Down | NodeHealth::DaemonDown)) {
+    let health = member
+        .leader()
+        .and_then(|leader| member.facts().health.get(&leader).copied());
+    if !*member.to_manager.connected().borrow() || matches!(health, Some(NodeHealth::Down | NodeHealth::DaemonDown)) {
         let why = HeaderValue::from_static("this worker reaches no manager");
-        answer.headers_mut().insert(STALE_HEADER, why);
+        response.headers_mut().insert(STALE_HEADER, why);
     }
-    answer
+    response
 }

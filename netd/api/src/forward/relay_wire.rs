@@ -1,4 +1,7 @@
-//! A whole HTTP exchange as a query on a worker's stream.
+//! The encoding of requests that a worker relays to the leader, and of their responses.
+//!
+//! A worker's stream carries queries and replies as text. So each HTTP message travels as JSON, with its body
+//! in base64.
 
 use axum::{
     body::Body,
@@ -13,10 +16,11 @@ use serde::{Deserialize, Serialize};
 use super::passed_headers;
 use crate::http::repeatable::Repeatable;
 
+/// Tells a relayed request from the other queries, which are bare paths.
 const PREFIX: &str = "request ";
 
-/// In bytes. As base64 it stays below the stream's limit for a message.
-const MAX_ANSWER: usize = 47 << 20;
+/// The largest body of a response. As base64, it stays below the stream's limit for a message.
+const MAX_ANSWER_BYTES: usize = 47 << 20;
 
 /// Marks a request that a worker has relayed.
 #[derive(Clone, Copy)]
@@ -77,37 +81,43 @@ pub(crate) fn encode_request(req: &Repeatable) -> String {
     format!("{PREFIX}{}", serde_json::to_string(&request).unwrap_or_default())
 }
 
+/// Decodes a query into a request that is marked [`Relayed`]. Returns `None` for any other or malformed query.
 pub(crate) fn decode_request(query: &str) -> Option<Request> {
     let relayed: RelayedRequest = serde_json::from_str(query.strip_prefix(PREFIX)?).ok()?;
     let (headers, body) = relayed.content.decode()?;
+
     let head = Request::builder().method(relayed.method.as_str()).uri(relayed.path);
     let mut request = head.extension(Relayed).body(body).ok()?;
     *request.headers_mut() = headers;
     Some(request)
 }
 
-pub(crate) async fn encode_answer(answer: Response) -> Result<String, ApiError> {
-    let (head, body) = answer.into_parts();
-    let body = axum::body::to_bytes(body, MAX_ANSWER).await.map_err(|_| {
+/// Buffers and encodes the leader's response. Fails if its body is too large.
+pub(crate) async fn encode_answer(response: Response) -> Result<String, ApiError> {
+    let (head, body) = response.into_parts();
+    let body = axum::body::to_bytes(body, MAX_ANSWER_BYTES).await.map_err(|_| {
         ApiError::new(
             Code::NotManager,
-            format!("the answer exceeds the {MAX_ANSWER} bytes that a worker can pass on"),
+            format!("the answer exceeds the {MAX_ANSWER_BYTES} bytes that a worker can pass on"),
             "the same command on a manager",
         )
     })?;
-    let answer = RelayedAnswer {
+
+    let response = RelayedAnswer {
         status: head.status.as_u16(),
         revision: head.extensions.get().copied().unwrap_or_default(),
         content: Content::new(&passed_headers::select(&head.headers), &body),
     };
-    serde_json::to_string(&answer).map_err(|e| ApiError::internal("the answer", e))
+    serde_json::to_string(&response).map_err(|e| ApiError::internal("the answer", e))
 }
 
+/// Decodes the leader's response. Returns `None` if it is malformed.
 pub(crate) fn decode_answer(text: &str) -> Option<(Response, AnsweredAt)> {
     let relayed: RelayedAnswer = serde_json::from_str(text).ok()?;
     let (headers, body) = relayed.content.decode()?;
-    let mut answer = Response::new(body);
-    *answer.status_mut() = StatusCode::from_u16(relayed.status).ok()?;
-    *answer.headers_mut() = headers;
-    Some((answer, relayed.revision))
+
+    let mut response = Response::new(body);
+    *response.status_mut() = StatusCode::from_u16(relayed.status).ok()?;
+    *response.headers_mut() = headers;
+    Some((response, relayed.revision))
 }

@@ -24,95 +24,106 @@ use super::relay_wire::{self, Relayed};
 use crate::http::answer::Fail;
 
 /// The route for the reasons why rollouts are stuck.
-pub(crate) const STUCK: &str = "/internal/stuck";
+pub(crate) const STUCK_PATH: &str = "/internal/stuck";
 /// The route for the failing and completed tasks of each service.
-pub(crate) const TROUBLE: &str = "/internal/task-trouble";
+pub(crate) const TASK_TROUBLE_PATH: &str = "/internal/task-trouble";
 
 /// Marks a request that came as a query.
 #[derive(Clone, Copy)]
 pub(crate) struct FromStream;
 
-/// The leader's part of an answer that this node must give even without managers. Waits for no election.
-pub(crate) async fn from_leader<T: DeserializeOwned>(
-    c: &ClusterMember,
+/// Reads a value that only the leader has: with `read` if this node leads, otherwise by sending `query`.
+///
+/// Does not wait for an election, because the callers must respond even without managers.
+pub(crate) async fn query_leader<T: DeserializeOwned>(
+    member: &ClusterMember,
     query: &str,
     read: impl FnOnce(&Manager) -> T,
 ) -> Result<T, ApiError> {
-    match c.leading() {
-        Some(m) => Ok(read(&m)),
+    match member.leading() {
+        Some(manager) => Ok(read(&manager)),
         None => tokio::select! {
             biased;
-            answer = from_manager(c, query) => answer,
-            () = loss_of_leader(c) => Err(ApiError::new(Code::Unavailable, "no manager is reached", "netctl doctor")),
+            response = query_manager(member, query) => response,
+            () = wait_for_leader_loss(member) => Err(ApiError::new(Code::Unavailable, "no manager is reached", "netctl doctor")),
         },
     }
 }
 
-/// Gossip knows long before the stream's heartbeats that no answer will come, and `status` is needed most then.
-async fn loss_of_leader(c: &ClusterMember) {
+/// Completes shortly after gossip has lost contact with the leader.
+///
+/// Gossip notices that long before the stream's heartbeats do, and `netctl status` is needed most at such a
+/// time.
+async fn wait_for_leader_loss(member: &ClusterMember) {
     /// The stream may work although gossip does not.
-    const LAST_CHANCE: Duration = Duration::from_secs(1);
+    const GRACE_PERIOD: Duration = Duration::from_secs(1);
     let is_lost = |facts: &Arc<Facts>| {
-        view::is_stuck(facts, c.me) || c.leader().is_some_and(|leader| !view::is_reached(facts, leader))
+        view::is_stuck(facts, member.me) || member.leader().is_some_and(|leader| !view::is_reached(facts, leader))
     };
     // An error means that this node stops.
-    let _ = c.facts_changes().wait_for(is_lost).await;
-    tokio::time::sleep(LAST_CHANCE).await;
+    let _ = member.facts_changes().wait_for(is_lost).await;
+    tokio::time::sleep(GRACE_PERIOD).await;
 }
 
 /// Asks the manager at the other end of this node's stream.
-pub(crate) async fn from_manager<T: DeserializeOwned>(c: &ClusterMember, query: &str) -> Result<T, ApiError> {
-    serde_json::from_str(&send(c, query).await?).map_err(|e| ApiError::internal("a manager's answer", e))
+pub(crate) async fn query_manager<T: DeserializeOwned>(member: &ClusterMember, query: &str) -> Result<T, ApiError> {
+    serde_json::from_str(&send_query(member, query).await?).map_err(|e| ApiError::internal("a manager's answer", e))
 }
 
-async fn send(c: &ClusterMember, query: &str) -> Result<String, ApiError> {
-    let away = || ApiError::new(Code::Unavailable, "no manager is reached", "netctl cluster members");
-    if !*c.to_manager.connected().borrow() {
-        return Err(away());
+/// Sends a query, and returns the body of a successful reply.
+async fn send_query(member: &ClusterMember, query: &str) -> Result<String, ApiError> {
+    let unavailable = || ApiError::new(Code::Unavailable, "no manager is reached", "netctl cluster members");
+    if !*member.to_manager.connected().borrow() {
+        return Err(unavailable());
     }
-    match c.to_manager.query(query).await? {
+    match member.to_manager.query(query).await? {
         (200, body) => Ok(body),
-        (_, body) => Err(serde_json::from_str(&body).unwrap_or_else(|_| away())),
+        (_, body) => Err(serde_json::from_str(&body).unwrap_or_else(|_| unavailable())),
     }
 }
 
 /// Passes on a GET that any manager answers.
-pub(crate) async fn pass(c: &ClusterMember, path: &str) -> Result<Response, Fail> {
-    let body = send(c, path).await?;
+pub(crate) async fn pass(member: &ClusterMember, path: &str) -> Result<Response, Fail> {
+    let body = send_query(member, path).await?;
     Ok(([(header::CONTENT_TYPE, "application/json")], body).into_response())
 }
 
 /// Answers another node's query: HTTP status and JSON body.
 pub async fn query(router: Router, node: NodeId, query: String) -> (u16, String) {
-    let answer = async {
-        let request = relay_wire::decode_request(&query).or_else(|| request(&query));
-        let mut request = request.ok_or_else(|| not_offered(&query))?;
-        let caller = Caller::forwarded_by(node, request.headers(), CallerRole::Read);
-        request.extensions_mut().insert(caller);
-        let relayed = request.extensions().get::<Relayed>().is_some();
-        let Ok(answer) = router.oneshot(request).await;
-        if relayed {
-            return Ok((200, relay_wire::encode_answer(answer).await?));
-        }
-        if answer.headers().contains_key(NOT_LEADER) {
-            return Err(ApiError::new(
-                Code::Unavailable,
-                "the manager that was asked is not the leader",
-                "again in a moment; netctl cluster members",
-            ));
-        }
-        let status = answer.status().as_u16();
-        let body = axum::body::to_bytes(answer.into_body(), usize::MAX).await;
-        let body = body.map_err(|e| ApiError::internal("the answer", e))?;
-        Ok((status, String::from_utf8_lossy(&body).into_owned()))
-    };
-    answer
-        .await
-        .unwrap_or_else(|e| (e.code.http(), serde_json::to_string(&e).unwrap_or_default()))
+    match run_query(router, node, &query).await {
+        Ok(reply) => reply,
+        Err(e) => (e.code.http(), serde_json::to_string(&e).unwrap_or_default()),
+    }
+}
+
+async fn run_query(router: Router, node: NodeId, query: &str) -> Result<(u16, String), ApiError> {
+    let request = relay_wire::decode_request(query).or_else(|| parse_bare_path(query));
+    let mut request = request.ok_or_else(|| not_offered(query))?;
+    let caller = Caller::forwarded_by(node, request.headers(), CallerRole::Read);
+    request.extensions_mut().insert(caller);
+    let relayed = request.extensions().get::<Relayed>().is_some();
+
+    let Ok(response) = router.oneshot(request).await;
+    if relayed {
+        // The handler's status travels inside the encoded response.
+        return Ok((200, relay_wire::encode_answer(response).await?));
+    }
+    if response.headers().contains_key(NOT_LEADER) {
+        return Err(ApiError::new(
+            Code::Unavailable,
+            "the manager that was asked is not the leader",
+            "again in a moment; netctl cluster members",
+        ));
+    }
+
+    let status = response.status().as_u16();
+    let body = axum::body::to_bytes(response.into_body(), usize::MAX).await;
+    let body = body.map_err(|e| ApiError::internal("the answer", e))?;
+    Ok((status, String::from_utf8_lossy(&body).into_owned()))
 }
 
 /// Turns a bare path into a GET that is marked [`FromStream`]. Returns `None` if `query` is not a path.
-pub(crate) fn request(query: &str) -> Option<Request> {
+pub(crate) fn parse_bare_path(query: &str) -> Option<Request> {
     if !query.starts_with('/') {
         return None;
     }
@@ -141,17 +152,17 @@ mod tests {
     #[test]
     fn paths_become_marked_requests() {
         for (query, want) in [
-            (STUCK, "GET /internal/stuck"),
-            (TROUBLE, "GET /internal/task-trouble"),
+            (STUCK_PATH, "GET /internal/stuck"),
+            (TASK_TROUBLE_PATH, "GET /internal/task-trouble"),
             ("/v1/nodes/n+2/tasks", "GET /v1/nodes/n+2/tasks"),
             ("/v1/convergence?revision=7", "GET /v1/convergence?revision=7"),
         ] {
-            let request = request(query).unwrap();
+            let request = parse_bare_path(query).unwrap();
             assert_eq!(format!("{} {}", request.method(), request.uri()), want);
             assert!(request.extensions().get::<FromStream>().is_some());
         }
         for query in ["", "other", "logs web", "logs web/scale? {}", "/a b"] {
-            assert!(request(query).is_none(), "{query}");
+            assert!(parse_bare_path(query).is_none(), "{query}");
         }
     }
 }

@@ -16,7 +16,7 @@ use netd_peer::Caller;
 use serde::Serialize;
 use tokio::time::timeout;
 
-use super::{relay_wire::Relayed, stream_query::from_manager};
+use super::{relay_wire::Relayed, stream_query::query_manager};
 use crate::{
     ApiState,
     http::answer::{Answer, Fail},
@@ -30,22 +30,23 @@ const READ_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Longest wait until this manager's value is known to be current.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Refuses a role above the cap of `node`. Only a manager can answer.
-pub(crate) fn check(c: &ClusterMember, node: Option<NodeId>, needs: CallerRole) -> Result<(), ApiError> {
-    let manager = c.manager()?;
+/// Fails if the role `needs` exceeds the cap of `node`, or if this node is no manager. An unknown node may only
+/// read.
+pub(crate) fn check(member: &ClusterMember, node: Option<NodeId>, needs: CallerRole) -> Result<(), ApiError> {
+    let manager = member.manager()?;
     let cap = node.map_or(CallerRole::Read, |node| manager.access_of(node));
     if needs > cap {
-        return Err(refusal(&c.intent(), node, needs, cap));
+        return Err(refusal(&member.intent(), node, needs, cap));
     }
     Ok(())
 }
 
 /// Like [`check`], but the cap does not apply to a caller on a manager's socket.
-pub(crate) fn check_caller(c: &ClusterMember, caller: &Caller, needs: CallerRole) -> Result<(), ApiError> {
-    if caller.node.is_some_and(|node| is_manager(&c.intent(), node)) {
+pub(crate) fn check_caller(member: &ClusterMember, caller: &Caller, needs: CallerRole) -> Result<(), ApiError> {
+    if caller.node.is_some_and(|node| is_manager(&member.intent(), node)) {
         return Ok(());
     }
-    check(c, caller.node, needs)
+    check(member, caller.node, needs)
 }
 
 pub(crate) fn is_manager(intent: &Intent, node: NodeId) -> bool {
@@ -58,38 +59,42 @@ pub(crate) fn sender(req: &Request) -> Option<NodeId> {
 }
 
 /// Whether a worker relayed this request, and this node cannot grant it the role `needs`.
-pub(crate) fn is_relayed_above_cap(d: &ApiState, needs: CallerRole, req: &Request) -> bool {
-    let cap = || local_cap(&*d.cluster_now()?, sender(req)?);
-    req.extensions().get::<Relayed>().is_some() && cap().is_none_or(|cap| needs > cap)
+pub(crate) fn is_relayed_above_cap(daemon: &ApiState, needs: CallerRole, req: &Request) -> bool {
+    if req.extensions().get::<Relayed>().is_none() {
+        return false;
+    }
+    let cap = daemon.cluster_now().and_then(|member| local_cap(&member, sender(req)?));
+    cap.is_none_or(|cap| needs > cap)
 }
 
 /// The cap of `node` in this node's log; `None` on a worker.
-pub(crate) fn local_cap(c: &ClusterMember, node: NodeId) -> Option<CallerRole> {
-    c.manager_now().map(|manager| manager.access_of(node))
+pub(crate) fn local_cap(member: &ClusterMember, node: NodeId) -> Option<CallerRole> {
+    member.manager_now().map(|manager| manager.access_of(node))
 }
 
 /// Waits until this manager's value is current.
 /// A manager that is cut off must not grant what the others have revoked.
-pub(crate) async fn confirm(c: &ClusterMember) -> Result<(), ApiError> {
-    let manager = c.manager()?;
+pub(crate) async fn confirm(member: &ClusterMember) -> Result<(), ApiError> {
+    let manager = member.manager()?;
     let settled = timeout(SETTLE_TIMEOUT, manager.settle()).await;
     Ok(settled.map_err(|_| manager.no_leader("no majority confirms worker-access"))??)
 }
 
-/// The cap, on any node. Returns `None` on a worker that gets no answer.
-pub(crate) async fn read(c: &ClusterMember) -> Option<CallerRole> {
-    let named = c.intent().fields.cluster.worker_access;
-    match c.manager_now() {
+/// Returns the cluster-wide cap. A worker that cannot derive it from its own state asks a manager, and returns
+/// `None` if none answers.
+pub(crate) async fn read_cluster_cap(member: &ClusterMember) -> Option<CallerRole> {
+    let configured = member.intent().fields.cluster.worker_access;
+    match member.manager_now() {
         Some(manager) => Some(manager.worker_access()),
-        None if named.is_some() => named,
-        None if c.intent().confines_workers() => Some(CallerRole::Read),
-        None => timeout(READ_TIMEOUT, from_manager(c, PATH)).await.ok()?.ok(),
+        None if configured.is_some() => configured,
+        None if member.intent().confines_workers() => Some(CallerRole::Read),
+        None => timeout(READ_TIMEOUT, query_manager(member, PATH)).await.ok()?.ok(),
     }
 }
 
 /// The handler of [`PATH`].
-pub(crate) async fn get(State(d): State<ApiState>) -> Result<Answer<impl Serialize>, Fail> {
-    Ok(Answer(d.cluster()?.manager()?.worker_access()))
+pub(crate) async fn get(State(daemon): State<ApiState>) -> Result<Answer<impl Serialize>, Fail> {
+    Ok(Answer(daemon.cluster()?.manager()?.worker_access()))
 }
 
 /// The leader's refusal of a request that needs more than `worker-access` allows.
@@ -101,6 +106,7 @@ fn refusal(intent: &Intent, node: Option<NodeId>, needs: CallerRole, cap: Caller
     let name = node
         .and_then(|id| intent.nodes.get(&id))
         .map_or("NODE", |node| &node.hostname);
+
     let mut hint = format!(
         "the same command on {}\non a manager: netctl node update {name} --access {needs}",
         managers.join(" or ")
@@ -111,6 +117,7 @@ fn refusal(intent: &Intent, node: Option<NodeId>, needs: CallerRole, cap: Caller
         hint.push_str(&format!("\non a manager: netctl cluster update worker-access={needs}"));
         KEY
     };
+
     ApiError::new(
         Code::NotManager,
         format!("this node is a worker: the request needs the role {needs}, and {setting} is {cap}"),

@@ -1,4 +1,7 @@
-//! `/v1/addresses`: the cluster's floating addresses.
+//! Handles `/v1/addresses`, which lists and changes the cluster's floating addresses.
+//!
+//! A floating address is an IP address that one node holds at a time, and that another takes over if that node
+//! fails.
 
 use std::{net::IpAddr, sync::Arc};
 
@@ -25,18 +28,21 @@ use crate::{
     },
 };
 
-/// All addresses are one stored field, so concurrent changes would refuse each other.
-static ONE_CHANGE: Mutex<()> = Mutex::const_new(());
+/// Serialises changes. All addresses are one stored field, so concurrent changes would refuse each other.
+static CHANGE_LOCK: Mutex<()> = Mutex::const_new(());
 
-pub(crate) async fn list(State(d): State<ApiState>) -> Result<Answer<Vec<AddressView>>, Fail> {
-    let c = d.cluster()?;
-    Ok(Answer(floating::views(&c.intent(), &c.facts())))
+pub(crate) async fn list(State(daemon): State<ApiState>) -> Result<Answer<Vec<AddressView>>, Fail> {
+    let member = daemon.cluster()?;
+    Ok(Answer(floating::views(&member.intent(), &member.facts())))
 }
 
-pub(crate) async fn one(State(d): State<ApiState>, Path(text): Path<String>) -> Result<Answer<AddressView>, Fail> {
-    let c = d.cluster()?;
-    let address = parse(&text)?;
-    floating::view(&c.intent(), &c.facts(), address)
+pub(crate) async fn inspect(
+    State(daemon): State<ApiState>,
+    Path(text): Path<String>,
+) -> Result<Answer<AddressView>, Fail> {
+    let member = daemon.cluster()?;
+    let address = parse_address(&text)?;
+    floating::view(&member.intent(), &member.facts(), address)
         .map(Answer)
         .ok_or_else(|| {
             Fail::new(
@@ -47,34 +53,44 @@ pub(crate) async fn one(State(d): State<ApiState>, Path(text): Path<String>) -> 
         })
 }
 
+/// Adds an address, or changes its settings.
 pub(crate) async fn add(
-    State(d): State<ApiState>,
+    State(daemon): State<ApiState>,
     Path(text): Path<String>,
     Body(spec): Body<AddressSpec>,
 ) -> Result<Answer<ChangeAnswer>, Fail> {
-    let c = d.cluster()?;
-    let address = parse(&text)?;
-    let manager = c.manager()?;
-    let changed = change(&c, |intent| async move {
+    let member = daemon.cluster()?;
+    let address = parse_address(&text)?;
+    let manager = member.manager()?;
+
+    let changed = change(&member, |intent| async move {
         let command = floating::add_command(&intent, address, &spec)?;
         manager.check_address(&intent, address, &spec).await?;
         Ok(command)
     });
-    Ok(answer(address, &changed.await?, "is set", "is unchanged"))
+    Ok(describe_outcome(address, &changed.await?, "is set", "is unchanged"))
 }
 
-pub(crate) async fn remove(State(d): State<ApiState>, Path(text): Path<String>) -> Result<Answer<ChangeAnswer>, Fail> {
-    let c = d.cluster()?;
-    let address = parse(&text)?;
-    let changed = change(&c, |intent| async move { floating::remove_command(&intent, address) }).await?;
-    Ok(answer(address, &changed, "is removed", "does not exist"))
+pub(crate) async fn remove(
+    State(daemon): State<ApiState>,
+    Path(text): Path<String>,
+) -> Result<Answer<ChangeAnswer>, Fail> {
+    let member = daemon.cluster()?;
+    let address = parse_address(&text)?;
+    let changed = change(
+        &member,
+        |intent| async move { floating::remove_command(&intent, address) },
+    )
+    .await?;
+    Ok(describe_outcome(address, &changed, "is removed", "does not exist"))
 }
 
-pub(crate) async fn hand_over(State(d): State<ApiState>) -> Result<Answer<AddressHandover>, Fail> {
-    Ok(Answer(d.cluster()?.floating().hand_over().await))
+/// Makes this node pass the addresses that it holds to other nodes.
+pub(crate) async fn hand_over(State(daemon): State<ApiState>) -> Result<Answer<AddressHandover>, Fail> {
+    Ok(Answer(daemon.cluster()?.floating().hand_over().await))
 }
 
-fn parse(text: &str) -> Result<IpAddr, Fail> {
+fn parse_address(text: &str) -> Result<IpAddr, Fail> {
     let address: IpAddr = text.parse().map_err(|_| {
         Fail::new(
             Code::Invalid,
@@ -87,12 +103,12 @@ fn parse(text: &str) -> Result<IpAddr, Fail> {
 
 /// Commits the command that `command` derives from the intent, provided that the cluster's fields stay as they were.
 async fn change<F: Future<Output = Result<Command, ApiError>> + Send>(
-    c: &ClusterMember,
+    member: &ClusterMember,
     command: impl FnOnce(Arc<Intent>) -> F + Send,
 ) -> Result<Changed, Fail> {
-    let _turn = ONE_CHANGE.lock().await;
+    let _guard = CHANGE_LOCK.lock().await;
     let prepare = async {
-        let manager = c.manager()?;
+        let manager = member.manager()?;
         let (intent, tag) = manager
             .store
             .with(|state| (state.intent(), state.tag(&ObjectKey::Cluster)));
@@ -101,14 +117,14 @@ async fn change<F: Future<Output = Result<Command, ApiError>> + Send>(
             command: Box::new(command(intent).await?),
         })
     };
-    commit(c, &Condition::None, prepare).await
+    commit(member, &Condition::None, prepare).await
 }
 
-fn answer(address: IpAddr, changed: &Changed, done: &str, needless: &str) -> Answer<ChangeAnswer> {
+fn describe_outcome(address: IpAddr, changed: &Changed, if_changed: &str, if_unchanged: &str) -> Answer<ChangeAnswer> {
     let outcome = if changed.applied == Applied::Unchanged {
-        needless
+        if_unchanged
     } else {
-        done
+        if_changed
     };
     Answer(ChangeAnswer {
         revision: changed.revision,

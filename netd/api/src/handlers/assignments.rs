@@ -1,4 +1,8 @@
-//! The runners' side of the API: the assignments of each, and their task reports.
+//! The API for runners: the programs, such as netd-run, that start a node's tasks.
+//!
+//! A runner watches its *assignments*, the complete list of tasks that it should run. [`RunnerWatch`] derives
+//! that list from the intent, the cluster's desired state. Each task fills a *slot*, one replica of its
+//! service. The runner reports back through the handlers at the end of this file.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -26,13 +30,13 @@ use super::data_writer;
 use crate::{
     ApiState,
     http::{
-        answer::{Answer, Fail, segment},
+        answer::{Answer, Fail, parse_segment},
         body::Body,
     },
 };
 
 /// Interval of checks whether a task on another node has ended.
-const RECHECK: Duration = Duration::from_millis(100);
+const RECHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// One runner's watch. The runner counts as present until this is dropped.
 pub(crate) struct RunnerWatch {
@@ -40,18 +44,22 @@ pub(crate) struct RunnerWatch {
     /// A runner that gives no name may be one of release 0.1. It would ignore `run` and `limits`, and execute a
     /// container's command on the host as root. It cannot parse a name with an underscore.
     plain_tasks_only: bool,
-    /// A netd-run before 0.4 would keep a task running when it is cut off, and start one outside its partner's namespaces.
+    /// A netd-run before 0.4 would keep a task running when it is cut off, and start one outside its partner's
+    /// namespaces.
     is_before_0_4: bool,
     /// A netd-run before 0.5 would start a task without the unnamed volumes that netd keeps for it.
     is_before_0_5: bool,
+    /// The assignments in the last line.
     sent: Option<Assignments>,
     /// Its slots that another runner has not released yet.
     withheld: BTreeMap<EndpointId, RunnerName>,
+    /// The gossip on which the last line was based. Set only while a change of it can start or stop a task.
     /// The facts behind its tasks, while a change of them can start or stop one.
     facts: Option<Arc<Facts>>,
+    /// Whether a task waits until an endpoint with a wrong address is detached.
     /// Whether a slot waits for an endpoint to go whose row does not count.
     awaits_detach: bool,
-    /// A caller that may only read is no runner.
+    /// Registers the runner as connected. `None` for a caller that may only read, which is no runner.
     presence: Option<RunnerGuard>,
 }
 
@@ -78,76 +86,103 @@ impl RunnerWatch {
         self.sent.is_some()
     }
 
-    /// Returns the next line if the runner's tasks have changed.
-    pub(crate) fn line(&mut self, c: Option<&ClusterMember>, assigned: &AssignmentWatch) -> Option<Vec<u8>> {
+    /// Returns the next line of the watch, or `None` if the runner's tasks are unchanged or not known yet.
+    pub(crate) fn line(&mut self, member: Option<&ClusterMember>, assigned: &AssignmentWatch) -> Option<Vec<u8>> {
         self.withheld.clear();
         self.facts = None;
         self.awaits_detach = false;
-        let intent = c.map(|c| c.intent());
-        let now = match c.zip(intent.as_deref()) {
+
+        let intent = member.map(|member| member.intent());
+        let current = match member.zip(intent.as_deref()) {
             // The intent is missing, or older than before the restart. That must not look like an empty assignment.
             Some((_, intent)) if !assigned.allows(intent) => return None,
-            Some((c, intent)) => self.assignments(c, intent),
+            Some((member, intent)) => self.assignments(member, intent),
             None => Assignments {
                 revision: 0,
                 node: NodeId(0),
                 tasks: Vec::new(),
             },
         };
+
         if self
             .sent
             .as_ref()
-            .is_some_and(|sent| sent.tasks == now.tasks && sent.node == now.node)
+            .is_some_and(|sent| sent.tasks == current.tasks && sent.node == current.node)
         {
             return None;
         }
+
         if let Some(intent) = &intent {
             assigned.record_sent(intent);
         }
-        serde_json::to_vec(self.sent.insert(now)).ok()
+        serde_json::to_vec(self.sent.insert(current)).ok()
     }
 
     /// Waits until a withheld slot may be free.
-    pub(crate) async fn released(&self, c: &ClusterMember) {
+    pub(crate) async fn released(&self, member: &ClusterMember) {
         tokio::select! {
-            () = c.tasks().slot_released(&self.withheld) => {}
-            () = self.facts_changed(c), if self.facts.is_some() => {}
-            () = tokio::time::sleep(RECHECK), if self.awaits_detach => {}
+            () = member.tasks().slot_released(&self.withheld) => {}
+            () = self.facts_changed(member), if self.facts.is_some() => {}
+            () = tokio::time::sleep(RECHECK_INTERVAL), if self.awaits_detach => {}
         }
     }
 
-    async fn facts_changed(&self, c: &ClusterMember) {
+    async fn facts_changed(&self, member: &ClusterMember) {
         loop {
-            tokio::time::sleep(RECHECK).await;
-            if self.facts.as_ref().is_none_or(|seen| !Arc::ptr_eq(seen, &c.facts())) {
+            tokio::time::sleep(RECHECK_INTERVAL).await;
+            if self
+                .facts
+                .as_ref()
+                .is_none_or(|known| !Arc::ptr_eq(known, &member.facts()))
+            {
                 return;
             }
         }
     }
 
-    fn assignments(&mut self, c: &ClusterMember, intent: &Intent) -> Assignments {
-        let (mut tasks, facts) = (Vec::new(), c.facts());
+    /// Returns whether a task belongs to this runner, and the runner is new enough for its specification.
+    fn can_run(&self, name: &Name, spec: &ServiceSpec) -> bool {
+        if spec.runner != self.runner {
+            return false;
+        }
+
+        let has_newer_name = name.is_newer() || spec.networks.iter().any(Name::is_newer);
+        let is_plain = !has_newer_name && spec.run.is_none() && spec.limits == Limits::default();
+        if self.plain_tasks_only && !is_plain {
+            return false;
+        }
+
+        let needs_0_4 = spec.fields.stop_when_cut_off_ms.is_some() || spec.fields.joins.services().next().is_some();
+        !(self.is_before_0_4 && needs_0_4)
+    }
+
+    /// Lists the tasks that the runner should run, and notes what the withheld ones wait for.
+    fn assignments(&mut self, member: &ClusterMember, intent: &Intent) -> Assignments {
+        let mut tasks = Vec::new();
+        let facts = member.facts();
         let mut moves = Moves::new(intent, &facts);
         let sent = self.sent.iter().flat_map(|sent| &sent.tasks);
         let sent: BTreeMap<&EndpointId, &Assignment> = sent.map(|task| (&task.id, task)).collect();
-        let older_sharers = c.tasks().older_sharers(intent);
+        let older_sharers = member.tasks().older_sharers(intent);
         let mut too_new = None;
-        for (name, service, slot) in intent.tasks_on(c.me) {
-            let spec = service.template(slot).0;
-            let has_newer_name = name.is_newer() || spec.networks.iter().any(Name::is_newer);
-            let is_plain = !has_newer_name && spec.run.is_none() && spec.limits == Limits::default();
-            let needs_0_4 = spec.fields.stop_when_cut_off_ms.is_some() || spec.fields.joins.services().next().is_some();
-            if spec.runner != self.runner || (self.plain_tasks_only && !is_plain) || (self.is_before_0_4 && needs_0_4) {
+
+        for (name, service, slot) in intent.tasks_on(member.me) {
+            let (spec, _) = service.template(slot);
+            if !self.can_run(name, spec) {
                 continue;
             }
-            let mut task = assignment(c.me, intent, name, service, slot);
+
+            let mut task = build_assignment(member.me, intent, name, service, slot);
             task.details.data_writer = data_writer::describe(intent, name, service, slot, &older_sharers);
             if self.is_before_0_5 && (task.details.keeps_unnamed_volumes || !task.details.unnamed_volumes.is_empty()) {
                 too_new.get_or_insert(task.id);
                 continue;
             }
-            let had = sent.get(&task.id).copied();
-            let withheld = c.tasks().withheld(intent, &mut moves, &task.id, had.is_some());
+
+            let last_sent = sent.get(&task.id).copied();
+            let withheld = member
+                .tasks()
+                .withheld(intent, &mut moves, &task.id, last_sent.is_some());
             if matches!(withheld, Some(Withheld::Behind(_))) {
                 self.facts = Some(facts.clone());
             }
@@ -156,16 +191,24 @@ impl RunnerWatch {
                 None => {}
                 Some(Withheld::Ended) if spec.job.is_none() => {
                     // The runner that saw the end keeps the slot, and so its log. Any change could start it again.
-                    tasks.extend(had.cloned());
+                    tasks.extend(last_sent.cloned());
                     continue;
                 }
                 Some(_) => continue,
             }
-            match c.tasks().slot_holder(&task.id).filter(|holder| *holder != self.runner) {
-                Some(holder) => drop(self.withheld.insert(task.id, holder)),
+
+            match member
+                .tasks()
+                .slot_holder(&task.id)
+                .filter(|holder| *holder != self.runner)
+            {
+                Some(holder) => {
+                    self.withheld.insert(task.id, holder);
+                }
                 None => tasks.push(task),
             }
         }
+
         if let Some(presence) = &self.presence {
             presence.set_withholding(too_new.map(|task| {
                 format!(
@@ -176,13 +219,14 @@ impl RunnerWatch {
         }
         Assignments {
             revision: intent.revision,
-            node: c.me,
+            node: member.me,
             tasks,
         }
     }
 }
 
-fn assignment(me: NodeId, intent: &Intent, name: &Name, service: &Service, slot: u32) -> Assignment {
+/// Builds the assignment of one slot, with templates such as `{{.Task.Slot}}` expanded.
+fn build_assignment(me: NodeId, intent: &Intent, name: &Name, service: &Service, slot: u32) -> Assignment {
     let (spec, generation) = service.template(slot);
     let task = TaskContext {
         intent,
@@ -193,20 +237,25 @@ fn assignment(me: NodeId, intent: &Intent, name: &Name, service: &Service, slot:
         run: None,
     };
     let ids = task.ids().map(Box::new);
+
     let mut run = Box::new(spec.run().clone());
     for mount in &mut run.mounts {
-        let further = mount.labels.values_mut().chain(mount.driver_options.values_mut());
-        let further = further.chain([&mut mount.target]).filter(|_| ids.is_some());
-        further
-            .chain([&mut mount.source])
-            .for_each(|text| *text = task.fill(text));
+        if ids.is_some() {
+            for value in mount.labels.values_mut().chain(mount.driver_options.values_mut()) {
+                *value = task.fill(value);
+            }
+            mount.target = task.fill(&mount.target);
+        }
+        mount.source = task.fill(&mount.source);
     }
     let address = intent.nodes.get(&me).and_then(|node| node.machine.address);
     for name in &spec.fields.gateway_hosts {
         run.hosts.entry(name.clone()).or_default().extend(address);
     }
-    let mut details = details(&task);
+
+    let mut details = build_details(&task);
     add_unnamed_volumes(&task, service, &mut details);
+
     Assignment {
         id: EndpointId::task(name, slot),
         service: name.clone(),
@@ -219,7 +268,7 @@ fn assignment(me: NodeId, intent: &Intent, name: &Name, service: &Service, slot:
             .chain(spec.fields.default_bridge.clone().map(DockerNetwork::default_bridge))
             .collect(),
         command: spec.command.clone(),
-        env: filled(&spec.env, &task),
+        env: expand_env(&spec.env, &task),
         published: spec.job.is_none().then(|| spec.publish.clone()),
         hostname: task.hostname(),
         // Monitoring, restart and stop settings are not part of the template: the newest ones apply.
@@ -243,6 +292,7 @@ fn assignment(me: NodeId, intent: &Intent, name: &Name, service: &Service, slot:
     }
 }
 
+/// Describes the network `name` if Docker provides it. Returns `None` for netd's own networks.
 fn docker_network(intent: &Intent, spec: &ServiceSpec, name: &Name) -> Option<DockerNetwork> {
     Some(DockerNetwork {
         request: intent.fields.networks.get(name)?.docker_network.clone()?,
@@ -251,25 +301,28 @@ fn docker_network(intent: &Intent, spec: &ServiceSpec, name: &Name) -> Option<Do
     })
 }
 
-fn details(task: &TaskContext<'_>) -> TaskDetails {
-    let (fields, mut details) = (&task.spec.fields, TaskDetails::default());
+fn build_details(task: &TaskContext<'_>) -> TaskDetails {
+    let fields = &task.spec.fields;
+    let mut details = TaskDetails::default();
     let spelling = task.spec.spelling(task.service);
     details.spelling = (spelling != task.service.as_str()).then(|| spelling.to_owned());
     details.unset_env.clone_from(&fields.unset_env);
     details.gateway_hosts.clone_from(&fields.gateway_hosts);
     if !fields.bind_options.is_empty() {
-        let all = task
+        let options = task
             .spec
             .run()
             .mounts
             .iter()
-            .map(|m| fields.bind_options.get(&m.target).copied());
-        details.bind_options = all.map(Option::unwrap_or_default).collect();
+            .map(|mount| fields.bind_options.get(&mount.target).copied());
+        details.bind_options = options.map(Option::unwrap_or_default).collect();
     }
+
     details.network_options.clone_from(&fields.network_options);
     details
         .network_options
         .retain(|name, _| docker_network(task.intent, task.spec, name).is_none());
+
     details.invalid = task.check_settings().err().map(|e| e.message);
     details.host_access.clone_from(&fields.host_access);
     details.stop_when_cut_off_ms = fields.stop_when_cut_off_ms;
@@ -280,7 +333,8 @@ fn details(task: &TaskContext<'_>) -> TaskDetails {
     details
 }
 
-/// The newest policy applies, also to a task that an update has not reached yet.
+/// Says which unnamed volumes the task keeps. The newest policy applies, also to a task that an update has not
+/// reached.
 fn add_unnamed_volumes(task: &TaskContext<'_>, service: &Service, details: &mut TaskDetails) {
     // The additional task of a start-first update ends with the update, and so must its volumes.
     if volumes::is_surge(service, task.slot) || !volumes::can_keep_unnamed(task.spec) {
@@ -292,20 +346,25 @@ fn add_unnamed_volumes(task: &TaskContext<'_>, service: &Service, details: &mut 
     }
 }
 
+/// Adds the GPUs and other generic resources that the task reserves, with their names on this node.
 fn add_resources(task: &TaskContext<'_>, details: &mut TaskDetails) {
     let fields = &task.spec.fields;
     let counts_gpus = fields.host_access.counted_gpus() > 0;
     if fields.generic_resources.is_empty() && !counts_gpus {
         return;
     }
+
     let engine =
         EngineDescription::of(&task.intent.record(&ObjectKey::Node(task.node)).annotations).unwrap_or_default();
     details.gpu_kind = counts_gpus.then(|| engine.gpu_kind().to_owned());
     for (kind, count) in engine.reserved_by(fields) {
-        let GenericResource { count: all, mut names } = engine.resources.get(kind).cloned().unwrap_or_default();
+        let GenericResource {
+            count: available,
+            mut names,
+        } = engine.resources.get(kind).cloned().unwrap_or_default();
         if names.is_empty() && details.gpu_kind.as_deref() == Some(kind) {
             // GPUs without names go by their indexes.
-            names.extend((0..all.min(u16::MAX.into())).map(|index| index.to_string()));
+            names.extend((0..available.min(u16::MAX.into())).map(|index| index.to_string()));
         }
         details
             .resources
@@ -313,50 +372,57 @@ fn add_resources(task: &TaskContext<'_>, details: &mut TaskDetails) {
     }
 }
 
-fn filled(env: &BTreeMap<String, String>, task: &TaskContext<'_>) -> BTreeMap<String, String> {
-    let own = env.iter().filter(|(k, _)| *k != ServiceSpec::RULES);
-    let pairs = own.map(|(k, v)| (k.clone(), task.fill(v)));
-    pairs.collect()
+/// Expands the templates in a task's environment, and leaves out netd's internal variable.
+fn expand_env(env: &BTreeMap<String, String>, task: &TaskContext<'_>) -> BTreeMap<String, String> {
+    env.iter()
+        .filter(|(key, _)| *key != ServiceSpec::RULES)
+        .map(|(key, value)| (key.clone(), task.fill(value)))
+        .collect()
 }
 
+/// Records a runner's report of one task. The typed reason for its state comes in a header.
 pub(crate) async fn task_status(
-    State(d): State<ApiState>,
+    State(daemon): State<ApiState>,
     path: Path<String>,
     headers: axum::http::HeaderMap,
     Body(mut status): Body<TaskStatus>,
 ) -> Result<Answer<Done>, Fail> {
-    let id: EndpointId = segment(path)?;
+    let id: EndpointId = parse_segment(path)?;
     let reason = headers.get(TaskReason::HEADER).and_then(|value| value.to_str().ok());
     status.reason = reason.and_then(|word| serde_json::from_value(word.into()).ok());
-    d.cluster()?.record_task_report(id, status)?;
+    daemon.cluster()?.record_task_report(id, status)?;
     Ok(Answer(Done {}))
 }
 
+/// Records the problems that a runner has, apart from those of single tasks.
 pub(crate) async fn runner_status(
-    State(d): State<ApiState>,
+    State(daemon): State<ApiState>,
     path: Path<String>,
     Body(status): Body<RunnerStatus>,
 ) -> Result<Answer<Done>, Fail> {
-    let name: Name = segment(path)?;
+    let name: Name = parse_segment(path)?;
     let runner = (name.as_str() != ServiceSpec::DEFAULT_RUNNER).then_some(name);
-    d.runners.set_problems(&runner, &status.problems);
+    daemon.runners.set_problems(&runner, &status.problems);
     Ok(Answer(Done {}))
 }
 
+/// Records a runner's description of this node's Docker engine.
 pub(crate) async fn describe_engine(
-    State(d): State<ApiState>,
+    State(daemon): State<ApiState>,
     Body(engine): Body<EngineDescription>,
 ) -> Result<Answer<Done>, Fail> {
-    let (bytes, most) = (engine.to_annotation().len(), EngineDescription::MAX_BYTES);
-    if bytes > most {
+    let bytes = engine.to_annotation().len();
+    let limit = EngineDescription::MAX_BYTES;
+    if bytes > limit {
         let message =
-            format!("the engine's labels, plug-ins, resources and devices have {bytes} bytes, more than {most}");
+            format!("the engine's labels, plug-ins, resources and devices have {bytes} bytes, more than {limit}");
         return Err(Fail::new(
             Code::Invalid,
             message,
             "use fewer or shorter labels in daemon.json",
         ));
     }
-    d.runners.set_engine(engine);
+
+    daemon.runners.set_engine(engine);
     Ok(Answer(Done {}))
 }

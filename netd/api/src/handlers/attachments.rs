@@ -1,4 +1,6 @@
-//! `/v1/attachments`, used by netd-cni.
+//! Handles `/v1/attachments`, by which netd-cni connects containers of this node to the cluster's networks.
+//!
+//! An attachment is a container's endpoint together with its names and ports. The node's agent does the work.
 
 use axum::extract::{Path, State};
 use model::{
@@ -9,25 +11,28 @@ use model::{
 use crate::{
     ApiState,
     http::{
-        answer::{Answer, Fail, segment},
+        answer::{Answer, Fail, parse_segment},
         body::Body,
     },
 };
 
-pub(crate) async fn list(State(d): State<ApiState>) -> Result<Answer<Vec<AttachmentView>>, Fail> {
-    Ok(Answer(d.cluster()?.attachments()))
+/// Lists this node's attachments.
+pub(crate) async fn list(State(daemon): State<ApiState>) -> Result<Answer<Vec<AttachmentView>>, Fail> {
+    Ok(Answer(daemon.cluster()?.attachments()))
 }
 
-pub(crate) async fn check(State(d): State<ApiState>, path: Path<String>) -> Result<Answer<AttachmentView>, Fail> {
-    let id: EndpointId = segment(path)?;
-    Ok(Answer(d.cluster()?.check_attachment(&id).await?))
+/// Checks that an attachment is still intact, and returns it.
+pub(crate) async fn check(State(daemon): State<ApiState>, path: Path<String>) -> Result<Answer<AttachmentView>, Fail> {
+    let id: EndpointId = parse_segment(path)?;
+    Ok(Answer(daemon.cluster()?.check_attachment(&id).await?))
 }
 
+/// Attaches a container under the id in the path.
 pub(crate) async fn create(
-    State(d): State<ApiState>,
+    State(daemon): State<ApiState>,
     path: Path<String>,
     Body(req): Body<AttachmentCreate>,
 ) -> Result<Answer<AttachmentView>, Fail> {
-    let id: EndpointId = segment(path)?;
-    Ok(Answer(d.cluster()?.create_attachment(id, req).await?))
+    let id: EndpointId = parse_segment(path)?;
+    Ok(Answer(daemon.cluster()?.create_attachment(id, req).await?))
 }

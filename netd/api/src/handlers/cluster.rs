@@ -1,4 +1,7 @@
-//! `/v1/cluster/...`
+//! Handles the cluster's life cycle under `/v1/cluster`: creating, joining and leaving it, its tokens and keys,
+//! the state of Raft, and backups.
+//!
+//! Most handlers only delegate to the daemon or the manager. The route table has a summary of each.
 
 use axum::extract::State;
 use model::{
@@ -16,7 +19,7 @@ use serde::Deserialize;
 
 use crate::{
     ApiState,
-    forward::{role_change::warning, stream_query::from_manager},
+    forward::{role_change::even_voters_warning, stream_query::query_manager},
     http::{
         answer::{Answer, Fail},
         body::Body,
@@ -26,10 +29,10 @@ use crate::{
 };
 
 pub(crate) async fn init(
-    State(d): State<ApiState>,
+    State(daemon): State<ApiState>,
     Body(req): Body<ClusterInit>,
 ) -> Result<Answer<ClusterInitAnswer>, Fail> {
-    Ok(Answer(d.init(req).await?))
+    Ok(Answer(daemon.init(req).await?))
 }
 
 #[derive(Deserialize, schemars::JsonSchema)]
@@ -41,29 +44,32 @@ pub(crate) struct JoinQuery {
 }
 
 pub(crate) async fn join(
-    State(d): State<ApiState>,
+    State(daemon): State<ApiState>,
     Query(query): Query<JoinQuery>,
     Body(req): Body<ClusterJoin>,
 ) -> Result<Answer<ClusterJoined>, Fail> {
-    Ok(Answer(d.join(req, query.behind_nat).await?))
+    Ok(Answer(daemon.join(req, query.behind_nat).await?))
 }
 
 pub(crate) async fn advertise(
-    State(d): State<ApiState>,
+    State(daemon): State<ApiState>,
     Body(req): Body<ClusterAdvertise>,
 ) -> Result<Answer<AdvertiseAnswer>, Fail> {
-    Ok(Answer(d.advertise(req).await?))
+    Ok(Answer(daemon.advertise(req).await?))
 }
 
-pub(crate) async fn discover(State(d): State<ApiState>, Body(req): Body<Discover>) -> Result<Answer<Discovered>, Fail> {
-    let addresses = discover::find(&req.url, &d.discover_context())
+pub(crate) async fn discover(
+    State(daemon): State<ApiState>,
+    Body(req): Body<Discover>,
+) -> Result<Answer<Discovered>, Fail> {
+    let addresses = discover::find(&req.url, &daemon.discover_context())
         .await
         .map_err(model::ApiError::from)?;
     Ok(Answer(Discovered { addresses }))
 }
 
-pub(crate) async fn leave(State(d): State<ApiState>, Body(req): Body<ClusterLeave>) -> Result<Answer<Done>, Fail> {
-    d.leave(req.force).await?;
+pub(crate) async fn leave(State(daemon): State<ApiState>, Body(req): Body<ClusterLeave>) -> Result<Answer<Done>, Fail> {
+    daemon.leave(req.force).await?;
     Ok(Answer(Done {}))
 }
 
@@ -73,93 +79,107 @@ pub(crate) struct TokenQuery {
     role: Role,
 }
 
-pub(crate) async fn token(State(d): State<ApiState>, Query(q): Query<TokenQuery>) -> Result<Answer<TokenAnswer>, Fail> {
-    let c = d.cluster()?;
-    let m = c.manager()?;
+pub(crate) async fn token(
+    State(daemon): State<ApiState>,
+    Query(query): Query<TokenQuery>,
+) -> Result<Answer<TokenAnswer>, Fail> {
+    let member = daemon.cluster()?;
+    let manager = member.manager()?;
     Ok(Answer(TokenAnswer {
-        token: m.token(q.role)?,
-        addr: m.rpc().to_owned(),
+        token: manager.token(query.role)?,
+        addr: manager.rpc().to_owned(),
     }))
 }
 
 pub(crate) async fn rotate_token(
-    State(d): State<ApiState>,
+    State(daemon): State<ApiState>,
     Body(req): Body<TokenRotate>,
 ) -> Result<Answer<TokenAnswer>, Fail> {
-    let c = d.cluster()?;
-    let m = c.manager()?;
+    let member = daemon.cluster()?;
+    let manager = member.manager()?;
     Ok(Answer(TokenAnswer {
-        token: m.rotate_token(req.role).await?,
-        addr: m.rpc().to_owned(),
+        token: manager.rotate_token(req.role).await?,
+        addr: manager.rpc().to_owned(),
     }))
 }
 
-pub(crate) async fn renew(State(d): State<ApiState>, Body(req): Body<ClusterRenew>) -> Result<Answer<Done>, Fail> {
-    d.renew(req).await?;
+pub(crate) async fn renew(State(daemon): State<ApiState>, Body(req): Body<ClusterRenew>) -> Result<Answer<Done>, Fail> {
+    daemon.renew(req).await?;
     Ok(Answer(Done {}))
 }
 
-pub(crate) async fn custody(State(d): State<ApiState>) -> Result<Answer<CustodyView>, Fail> {
-    let c = d.cluster()?;
-    Ok(Answer(c.manager()?.custody()?))
+/// Returns the state of the cluster's CA and keys.
+pub(crate) async fn custody(State(daemon): State<ApiState>) -> Result<Answer<CustodyView>, Fail> {
+    let member = daemon.cluster()?;
+    Ok(Answer(member.manager()?.custody()?))
 }
 
 pub(crate) async fn rotate_ca(
-    State(d): State<ApiState>,
+    State(daemon): State<ApiState>,
     Body(req): Body<CaRotate>,
 ) -> Result<Answer<CustodyView>, Fail> {
-    let c = d.cluster()?;
-    let m = c.manager()?;
-    m.rotate_ca(&c.intent(), &req).await?;
-    Ok(Answer(m.custody()?))
+    let member = daemon.cluster()?;
+    let manager = member.manager()?;
+    manager.rotate_ca(&member.intent(), &req).await?;
+    Ok(Answer(manager.custody()?))
 }
 
-pub(crate) async fn unlock(State(d): State<ApiState>, Body(req): Body<ClusterUnlock>) -> Result<Answer<Done>, Fail> {
-    d.unlock(req).await?;
+pub(crate) async fn unlock(
+    State(daemon): State<ApiState>,
+    Body(req): Body<ClusterUnlock>,
+) -> Result<Answer<Done>, Fail> {
+    daemon.unlock(req).await?;
     Ok(Answer(Done {}))
 }
 
-pub(crate) async fn unlock_key(State(d): State<ApiState>) -> Result<Answer<UnlockKeyAnswer>, Fail> {
-    unlock_key_of(&d, false).await
+pub(crate) async fn unlock_key(State(daemon): State<ApiState>) -> Result<Answer<UnlockKeyAnswer>, Fail> {
+    unlock_key_of(&daemon, false).await
 }
 
-pub(crate) async fn rotate_unlock_key(State(d): State<ApiState>) -> Result<Answer<UnlockKeyAnswer>, Fail> {
-    unlock_key_of(&d, true).await
+pub(crate) async fn rotate_unlock_key(State(daemon): State<ApiState>) -> Result<Answer<UnlockKeyAnswer>, Fail> {
+    unlock_key_of(&daemon, true).await
 }
 
-async fn unlock_key_of(d: &ApiState, rotate: bool) -> Result<Answer<UnlockKeyAnswer>, Fail> {
-    let c = d.cluster()?;
-    let key = c.manager()?.unlock_key(&c.intent(), rotate).await?;
+/// Returns the key that unlocks a restarted manager. With `rotate`, first replaces it and reseals this
+/// manager's files.
+async fn unlock_key_of(daemon: &ApiState, rotate: bool) -> Result<Answer<UnlockKeyAnswer>, Fail> {
+    let member = daemon.cluster()?;
+    let key = member.manager()?.unlock_key(&member.intent(), rotate).await?;
     if rotate {
-        d.seal(&c, Some(key.clone())).await?;
+        daemon.seal(&member, Some(key.clone())).await?;
     }
     Ok(Answer(UnlockKeyAnswer { key: key.reveal() }))
 }
 
-pub(crate) async fn members(State(d): State<ApiState>) -> Result<Answer<Vec<MemberView>>, Fail> {
-    let c = d.cluster()?;
-    if c.manager_now().is_none()
-        && let Ok(told) = from_manager(&c, "/v1/cluster/members").await
+/// Lists the members. A worker asks a manager, which knows Raft's state, and falls back to its own knowledge.
+pub(crate) async fn members(State(daemon): State<ApiState>) -> Result<Answer<Vec<MemberView>>, Fail> {
+    let member = daemon.cluster()?;
+    if member.manager_now().is_none()
+        && let Ok(members) = query_manager(&member, "/v1/cluster/members").await
     {
-        return Ok(Answer(told));
+        return Ok(Answer(members));
     }
-    Ok(Answer(member_views(&c)))
+    Ok(Answer(member_views(&member)))
 }
 
 /// Lists every node. Includes Raft status only if this node is a manager.
-pub(crate) fn member_views(c: &ClusterMember) -> Vec<MemberView> {
-    let (intent, facts) = (c.intent(), c.facts());
-    let manager = c.manager_now();
-    let raft = manager.as_ref().map(|m| (m.store.status(), m.peers.views()));
-    let leader = c.leader();
-    let views = intent.nodes.iter().map(|(id, n)| {
-        let me = *id == c.me;
+pub(crate) fn member_views(member: &ClusterMember) -> Vec<MemberView> {
+    let intent = member.intent();
+    let facts = member.facts();
+    let manager = member.manager_now();
+    let raft = manager
+        .as_ref()
+        .map(|manager| (manager.store.status(), manager.peers.views()));
+    let leader = member.leader();
+
+    let views = intent.nodes.iter().map(|(id, node)| {
+        let is_me = *id == member.me;
         let mut view = MemberView {
             id: *id,
-            hostname: n.hostname.clone(),
-            role: n.role,
-            addr: cluster::view::node_row(&facts, *id).map(|r| r.gossip.to_string()),
-            health: if me {
+            hostname: node.hostname.clone(),
+            role: node.role,
+            addr: cluster::view::node_row(&facts, *id).map(|row| row.gossip.to_string()),
+            health: if is_me {
                 NodeHealth::Ready
             } else {
                 facts.health.get(id).copied().unwrap_or(NodeHealth::Unknown)
@@ -171,32 +191,33 @@ pub(crate) fn member_views(c: &ClusterMember) -> Vec<MemberView> {
             applied: None,
             reachable: None,
             round_trip_us: None,
-            problem: c.role_problem().filter(|_| me),
+            problem: if is_me { member.role_problem() } else { None },
         };
-        if let (Some((status, peers)), Some(raft)) = (&raft, n.raft) {
-            view.vote = Some(if status.conf.voters.contains(&raft) {
+
+        if let (Some((status, peers)), Some(raft_id)) = (&raft, node.raft) {
+            view.vote = Some(if status.conf.voters.contains(&raft_id) {
                 Vote::Voter
-            } else if status.conf.learners.contains(&raft) {
+            } else if status.conf.learners.contains(&raft_id) {
                 Vote::Learner
             } else {
                 Vote::None
             });
-            if me {
+
+            if is_me {
                 view.log_index = Some(status.last_index);
                 view.applied = Some(status.applied);
                 view.term = Some(status.term);
                 view.reachable = Some(true);
                 view.problem = view.problem.or(status.disk_full.then(|| DISK_FULL.to_owned()));
-            } else if let Some(p) = peers.get(&raft) {
-                view.log_index = p.standing.map(|s| s.last_index);
-                view.applied = p.standing.map(|s| s.applied);
-                view.term = p.standing.map(|s| s.term);
-                view.reachable = Some(p.reached);
-                view.round_trip_us = p
-                    .round_trip
-                    .filter(|_| p.reached)
-                    .and_then(|t| u64::try_from(t.as_micros()).ok());
-                view.problem = p.problem.clone();
+            } else if let Some(peer) = peers.get(&raft_id) {
+                view.log_index = peer.standing.map(|standing| standing.last_index);
+                view.applied = peer.standing.map(|standing| standing.applied);
+                view.term = peer.standing.map(|standing| standing.term);
+                view.reachable = Some(peer.reached);
+                if peer.reached {
+                    view.round_trip_us = peer.round_trip.and_then(|time| u64::try_from(time.as_micros()).ok());
+                }
+                view.problem = peer.problem.clone();
             }
         }
         view
@@ -208,19 +229,21 @@ pub(crate) fn member_views(c: &ClusterMember) -> Vec<MemberView> {
 pub(crate) const DISK_FULL: &str =
     "the disk of the managers' log is full: nothing can be changed until space is freed; hint: free some: df -h";
 
-pub(crate) async fn quorum(State(d): State<ApiState>) -> Result<Answer<QuorumView>, Fail> {
-    let c = d.cluster()?;
-    Ok(Answer(quorum_of(&c, &*c.manager()?)))
+pub(crate) async fn quorum(State(daemon): State<ApiState>) -> Result<Answer<QuorumView>, Fail> {
+    let member = daemon.cluster()?;
+    Ok(Answer(quorum_of(&member, &*member.manager()?)))
 }
 
 /// This manager's view of the quorum.
-pub(crate) fn quorum_of(c: &ClusterMember, m: &Manager) -> QuorumView {
-    let (status, peers) = (m.store.status(), m.peers.views());
-    let is_reachable = |id: &&u64| **id == status.id || peers.get(id).is_some_and(|p| p.reached);
+pub(crate) fn quorum_of(member: &ClusterMember, manager: &Manager) -> QuorumView {
+    let status = manager.store.status();
+    let peers = manager.peers.views();
+    let is_reachable = |id: &&u64| **id == status.id || peers.get(id).is_some_and(|peer| peer.reached);
     let voters = status.conf.voters.len();
     let quorum = status.conf.quorum();
     let reachable = status.conf.voters.iter().filter(is_reachable).count();
-    let leader = c.leader();
+    let leader = member.leader();
+
     let problem = if status.disk_full {
         Some(DISK_FULL.to_owned())
     } else if reachable < quorum {
@@ -232,43 +255,52 @@ pub(crate) fn quorum_of(c: &ClusterMember, m: &Manager) -> QuorumView {
     } else {
         None
     };
-    let n = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
+
+    let to_u32 = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
     QuorumView {
-        voters: n(voters),
-        learners: n(status.conf.learners.len()),
-        quorum: n(quorum),
-        reachable: n(reachable),
-        tolerated: n(reachable.saturating_sub(quorum)),
+        voters: to_u32(voters),
+        learners: to_u32(status.conf.learners.len()),
+        quorum: to_u32(quorum),
+        reachable: to_u32(reachable),
+        tolerated: to_u32(reachable.saturating_sub(quorum)),
         leader,
         term: status.term,
         problem,
-        warning: warning(voters),
+        warning: even_voters_warning(voters),
     }
 }
 
+/// Hands the lead to the named manager, or to one that the leader chooses.
 pub(crate) async fn transfer(
-    State(d): State<ApiState>,
+    State(daemon): State<ApiState>,
     Body(req): Body<Transfer>,
 ) -> Result<Answer<TransferAnswer>, Fail> {
-    let c = d.cluster()?;
+    let member = daemon.cluster()?;
     let to = match &req.to {
-        Some(text) => Some(node_ref::find(&c, text)?),
+        Some(text) => Some(node_ref::find_node(&member, text)?),
         None => None,
     };
-    let leader = c.manager()?.transfer(&c.intent(), to).await?;
+    let leader = member.manager()?.transfer(&member.intent(), to).await?;
     Ok(Answer(TransferAnswer { leader }))
 }
 
-pub(crate) async fn recover(State(d): State<ApiState>) -> Result<Answer<AloneAnswer>, Fail> {
-    Ok(Answer(d.recover().await?))
+/// Makes this manager the only one, after the majority was lost.
+pub(crate) async fn recover(State(daemon): State<ApiState>) -> Result<Answer<AloneAnswer>, Fail> {
+    Ok(Answer(daemon.recover().await?))
 }
 
-pub(crate) async fn backup(State(d): State<ApiState>, Body(req): Body<Backup>) -> Result<Answer<BackupAnswer>, Fail> {
-    let c = d.cluster()?;
-    let m = c.manager()?;
-    Ok(Answer(netd_lifecycle::backup(&m, &req.secret).await?))
+pub(crate) async fn backup(
+    State(daemon): State<ApiState>,
+    Body(req): Body<Backup>,
+) -> Result<Answer<BackupAnswer>, Fail> {
+    let member = daemon.cluster()?;
+    let manager = member.manager()?;
+    Ok(Answer(netd_lifecycle::backup(&manager, &req.secret).await?))
 }
 
-pub(crate) async fn restore(State(d): State<ApiState>, Body(req): Body<Restore>) -> Result<Answer<AloneAnswer>, Fail> {
-    Ok(Answer(d.restore(req).await?))
+pub(crate) async fn restore(
+    State(daemon): State<ApiState>,
+    Body(req): Body<Restore>,
+) -> Result<Answer<AloneAnswer>, Fail> {
+    Ok(Answer(daemon.restore(req).await?))
 }

@@ -1,4 +1,7 @@
-//! `/v1/cluster/upgrade`
+//! Handles `/v1/cluster/upgrade`, the last step of a rolling upgrade.
+//!
+//! A cluster keeps the previous release's data format until an administrator finishes the upgrade. After that,
+//! older releases can no longer run in it.
 
 use axum::{Extension, extract::State};
 use cluster::{state::Applied, upgrade};
@@ -18,26 +21,29 @@ use crate::{
 
 const PATH: &str = "/v1/cluster/upgrade";
 
-pub(crate) async fn inspect(State(d): State<ApiState>) -> Result<Answer<UpgradeView>, Fail> {
-    let c = d.cluster()?;
-    Ok(Answer(upgrade::view(&c.intent(), &c.facts(), c.me)))
+/// Shows this node's release, and the nodes that the upgrade still waits for.
+pub(crate) async fn inspect(State(daemon): State<ApiState>) -> Result<Answer<UpgradeView>, Fail> {
+    let member = daemon.cluster()?;
+    Ok(Answer(upgrade::view(&member.intent(), &member.facts(), member.me)))
 }
 
+/// Raises the cluster's format to that of this release, if every node runs it.
 pub(crate) async fn finish(
-    State(d): State<ApiState>,
+    State(daemon): State<ApiState>,
     Extension(caller): Extension<Caller>,
 ) -> Result<Answer<ChangeAnswer>, Fail> {
-    let c = d.cluster()?;
+    let member = daemon.cluster()?;
     let prepare = async {
-        let intent = c.intent();
-        let older_sharers = c.tasks().older_sharers(&intent);
-        let command = upgrade::finish(&intent, &c.facts(), c.me, older_sharers)?;
+        let intent = member.intent();
+        let older_sharers = member.tasks().older_sharers(&intent);
+        let command = upgrade::finish(&intent, &member.facts(), member.me, older_sharers)?;
         if format::of(&intent) < CURRENT {
-            ask_each_node(&d, &caller, &intent).await?;
+            verify_all_upgraded(&daemon, &caller, &intent).await?;
         }
         Ok(command)
     };
-    let Changed { revision, applied, .. } = commit(&c, &Condition::None, prepare).await?;
+    let Changed { revision, applied, .. } = commit(&member, &Condition::None, prepare).await?;
+
     let message = match applied {
         Applied::Unchanged => format!("the cluster has the format of {CURRENT} already"),
         _ => format!("the upgrade to {CURRENT} is finished; older releases can no longer run in this cluster"),
@@ -45,10 +51,14 @@ pub(crate) async fn finish(
     Ok(Answer(ChangeAnswer { revision, message }))
 }
 
-/// Gossip takes seconds to miss a node that has stopped, perhaps for a downgrade. This step cannot be undone.
-async fn ask_each_node(d: &ApiState, caller: &Caller, intent: &Intent) -> Result<(), ApiError> {
+/// Asks every node for its release, and fails if one is older or silent.
+///
+/// Gossip is not enough for a step that cannot be undone: it takes seconds to miss a node that has stopped,
+/// perhaps for a downgrade.
+async fn verify_all_upgraded(daemon: &ApiState, caller: &Caller, intent: &Intent) -> Result<(), ApiError> {
     let nodes = intent.nodes.keys().copied().collect();
-    let answers = NodeCall::get(d, caller, PATH).on_each::<UpgradeView>(nodes).await;
+    let answers = NodeCall::get(daemon, caller, PATH).on_each::<UpgradeView>(nodes).await;
+
     let obstacles = intent.nodes.iter().filter_map(|(id, node)| match answers.get(id)? {
         Ok(view) if Release::read(&view.release) >= Some(CURRENT) => None,
         Ok(view) => Some(format!("{} runs {}", node.hostname, view.release)),

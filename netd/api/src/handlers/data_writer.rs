@@ -1,4 +1,7 @@
-//! Tells a runner what it cannot see in an assignment, but needs to recognise a second copy of a program.
+//! Describes a task that writes to a volume or bind mount, as part of its assignment.
+//!
+//! Before the runner starts such a task, it checks that no second copy of the same program writes to that data.
+//! [`DataWriter`] has what it needs for that check. See docs/design/data-guard.md.
 
 use model::{
     Intent, Name, ServiceSpec,
@@ -36,6 +39,8 @@ pub(crate) fn describe(
     Some(Box::new(writer))
 }
 
+/// Hashes a service's environment, without netd's internal variables.
+///
 /// Templates stay unexpanded, since `{{.Service.Name}}` would make a renamed service look like another program.
 fn hash_environment(spec: &ServiceSpec) -> String {
     let mut text = String::new();

@@ -1,4 +1,4 @@
-//! `/v1/datapath` and `/v1/cluster/bypassed-rules`.
+//! Handles the queries about the data path, which forwards a node's packets with either eBPF or IPVS.
 
 use axum::extract::State;
 use model::api::{BypassedRules, DatapathChoice};
@@ -8,15 +8,17 @@ use crate::{
     http::answer::{Answer, Fail},
 };
 
-pub(crate) async fn choice(State(d): State<ApiState>) -> Result<Answer<DatapathChoice>, Fail> {
-    let chosen = d.cluster()?.datapath().chosen().clone();
+/// Handles `GET /v1/datapath`: which data path this node has chosen, and why.
+pub(crate) async fn choice(State(daemon): State<ApiState>) -> Result<Answer<DatapathChoice>, Fail> {
+    let chosen = daemon.cluster()?.datapath().chosen().clone();
     Ok(Answer(DatapathChoice {
         datapath: chosen.datapath,
         why: chosen.why,
     }))
 }
 
-pub(crate) async fn bypassed(State(d): State<ApiState>) -> Result<Answer<Vec<BypassedRules>>, Fail> {
-    let c = d.cluster()?;
-    Ok(Answer(c.manager()?.bypassed_rules(&c.intent())))
+/// Handles `GET /v1/cluster/bypassed-rules`: the hosts' firewall rules that the eBPF data path bypasses.
+pub(crate) async fn bypassed(State(daemon): State<ApiState>) -> Result<Answer<Vec<BypassedRules>>, Fail> {
+    let member = daemon.cluster()?;
+    Ok(Answer(member.manager()?.bypassed_rules(&member.intent())))
 }

@@ -1,4 +1,7 @@
-//! `/v1/nodes/NODE/verdict`, `/v1/cluster/outages` and `/v1/log-level`.
+//! Handles three aids to troubleshooting: outages, verdicts and the log level.
+//!
+//! A node has an *outage* while its netd or netd-run is missing. A *verdict* is one node's judgement of whether
+//! another can serve traffic, with the evidence.
 
 use std::collections::BTreeMap;
 
@@ -10,31 +13,35 @@ use model::{
 
 use crate::{
     ApiState,
-    forward::stream_query::from_leader,
+    forward::stream_query::query_leader,
     http::{
         answer::{Answer, Fail},
         body::Body,
-        node_ref::find,
+        node_ref::find_node,
     },
 };
 
-/// In bytes.
-const MAX_LEVEL: usize = 1024;
+/// The longest log filter that a client may set.
+const MAX_LEVEL_BYTES: usize = 1024;
 
 /// The route by which other nodes read the leader's list of outages.
-pub(crate) const OUTAGES: &str = "/internal/outages";
+pub(crate) const OUTAGES_PATH: &str = "/internal/outages";
 
-pub(crate) async fn outages_of_leader(State(d): State<ApiState>) -> Result<Answer<BTreeMap<NodeId, Outage>>, Fail> {
-    let c = d.cluster()?;
-    Ok(Answer(c.manager()?.outages(&c.intent(), &c.facts())))
+pub(crate) async fn outages_of_leader(
+    State(daemon): State<ApiState>,
+) -> Result<Answer<BTreeMap<NodeId, Outage>>, Fail> {
+    let member = daemon.cluster()?;
+    Ok(Answer(member.manager()?.outages(&member.intent(), &member.facts())))
 }
 
-/// Without a leader, or with one of release 0.4, this node's own verdicts are the answer.
-pub(crate) async fn outages(State(d): State<ApiState>) -> Result<Answer<Vec<NodeOutage>>, Fail> {
-    let c = d.cluster()?;
-    let intent = c.intent();
-    let facts = c.facts();
-    let of_leader = from_leader(&c, OUTAGES, |m| m.outages(&intent, &facts))
+/// Lists the outages that this node observes or the leader knows of.
+///
+/// Without a leader, or with one of release 0.4, the list has only this node's observations.
+pub(crate) async fn outages(State(daemon): State<ApiState>) -> Result<Answer<Vec<NodeOutage>>, Fail> {
+    let member = daemon.cluster()?;
+    let intent = member.intent();
+    let facts = member.facts();
+    let of_leader = query_leader(&member, OUTAGES_PATH, |manager| manager.outages(&intent, &facts))
         .await
         .unwrap_or_default();
 
@@ -45,9 +52,13 @@ pub(crate) async fn outages(State(d): State<ApiState>) -> Result<Answer<Vec<Node
     Ok(Answer(outages.collect()))
 }
 
-pub(crate) async fn verdict(State(d): State<ApiState>, Path(text): Path<String>) -> Result<Answer<VerdictView>, Fail> {
-    let c = d.cluster()?;
-    Ok(Answer(c.gossip.verdict(find(&c, &text)?)))
+/// Returns this node's verdict on the node in the path.
+pub(crate) async fn verdict(
+    State(daemon): State<ApiState>,
+    Path(node_name): Path<String>,
+) -> Result<Answer<VerdictView>, Fail> {
+    let member = daemon.cluster()?;
+    Ok(Answer(member.gossip.verdict(find_node(&member, &node_name)?)))
 }
 
 pub(crate) async fn log_level() -> Answer<LogLevel> {
@@ -56,10 +67,12 @@ pub(crate) async fn log_level() -> Answer<LogLevel> {
     })
 }
 
+/// Replaces this node's log filter, and returns it in its normal form.
 pub(crate) async fn set_log_level(Body(req): Body<LogLevel>) -> Result<Answer<LogLevel>, Fail> {
     let level = Vec::from_iter(req.level.split(',').map(str::trim))
         .join(",")
         .to_ascii_lowercase();
+
     let invalid = |why: &str| {
         Fail::new(
             Code::Invalid,
@@ -67,9 +80,10 @@ pub(crate) async fn set_log_level(Body(req): Body<LogLevel>) -> Result<Answer<Lo
             "debug, info, or info,netd::decisions=debug",
         )
     };
-    if level.is_empty() || level.len() > MAX_LEVEL || !netd_config::is_log_level(&level) {
+    if level.is_empty() || level.len() > MAX_LEVEL_BYTES || !netd_config::is_log_level(&level) {
         return Err(invalid("is no log level"));
     }
+
     tracing::info!(level, "the log level changes");
     netd_startup::log::set_level(&level).map_err(|why| invalid(&format!("cannot be set: {why}")))?;
     Ok(Answer(LogLevel { level }))

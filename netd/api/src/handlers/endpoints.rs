@@ -1,4 +1,7 @@
-//! `/v1/endpoints`, used by orchestrators.
+//! Handles `/v1/endpoints`, by which runners and other orchestrators connect their tasks on this node.
+//!
+//! An endpoint is the interface and address of a network namespace on one of the cluster's networks. The
+//! handlers parse the request and delegate to the node's agent.
 
 use axum::extract::{Path, State};
 use model::{
@@ -12,7 +15,7 @@ use model::{
 use crate::{
     ApiState,
     http::{
-        answer::{Answer, Fail, segment},
+        answer::{Answer, Fail, parse_segment},
         body::Body,
         labels,
         page::{FROM_SNAPSHOT, ListQuery, Page},
@@ -20,20 +23,37 @@ use crate::{
     },
 };
 
-pub(crate) async fn list(State(d): State<ApiState>, Query(q): Query<ListQuery>) -> Result<Page<EndpointView>, Fail> {
-    let c = d.cluster()?;
-    let (intent, table) = (c.intent(), c.endpoints());
-    let rest = table.all().after(q.after::<EndpointId>()?);
-    let (page, next) = q.take(rest.filter(|(_, e)| q.label.matches(labels::of_service(&intent, e.service.as_ref()))));
-    let items = page.into_iter().map(|(id, e)| c.endpoint_view(id, e)).collect();
-    // The watch also has the other nodes' endpoints.
+pub(crate) async fn list(
+    State(daemon): State<ApiState>,
+    Query(query): Query<ListQuery>,
+) -> Result<Page<EndpointView>, Fail> {
+    let member = daemon.cluster()?;
+    let intent = member.intent();
+    let table = member.endpoints();
+    let rest = table.all().after(query.after::<EndpointId>()?);
+    let matching = rest.filter(|(_, endpoint)| {
+        query
+            .label
+            .matches(labels::of_service(&intent, endpoint.service.as_ref()))
+    });
+    let (page, next) = query.take(matching);
+    let items = page
+        .into_iter()
+        .map(|(id, endpoint)| member.endpoint_view(id, endpoint))
+        .collect();
+
+    // A watch cannot continue this list, because it also has the other nodes' endpoints.
     let position = Ok(FROM_SNAPSHOT.to_owned());
     Ok(Page { items, next, position })
 }
 
-pub(crate) async fn one(State(d): State<ApiState>, path: Path<String>) -> Result<Answer<EndpointView>, Fail> {
-    let id: EndpointId = segment(path)?;
-    let view = d.cluster()?.endpoint_views().into_iter().find(|v| v.id == id);
+pub(crate) async fn inspect(State(daemon): State<ApiState>, path: Path<String>) -> Result<Answer<EndpointView>, Fail> {
+    let id: EndpointId = parse_segment(path)?;
+    let view = daemon
+        .cluster()?
+        .endpoint_views()
+        .into_iter()
+        .find(|view| view.id == id);
     view.map(Answer).ok_or_else(|| {
         Fail::new(
             Code::NotFound,
@@ -44,76 +64,83 @@ pub(crate) async fn one(State(d): State<ApiState>, path: Path<String>) -> Result
 }
 
 pub(crate) async fn attach(
-    State(d): State<ApiState>,
+    State(daemon): State<ApiState>,
     path: Path<String>,
     Body(req): Body<EndpointCreate>,
 ) -> Result<Answer<EndpointView>, Fail> {
-    let id: EndpointId = segment(path)?;
-    Ok(Answer(d.cluster()?.attach(id, req).await?))
+    let id: EndpointId = parse_segment(path)?;
+    Ok(Answer(daemon.cluster()?.attach(id, req).await?))
 }
 
-/// Succeeds even if the endpoint does not exist, so that orchestrators can retry.
-pub(crate) async fn detach(State(d): State<ApiState>, path: Path<String>) -> Result<Answer<EndpointRemoved>, Fail> {
-    let id: EndpointId = segment(path)?;
-    let existed = d.cluster()?.detach(&id).await?;
+/// Removes an endpoint. Succeeds even if it does not exist, so that orchestrators can retry.
+pub(crate) async fn detach(
+    State(daemon): State<ApiState>,
+    path: Path<String>,
+) -> Result<Answer<EndpointRemoved>, Fail> {
+    let id: EndpointId = parse_segment(path)?;
+    let existed = daemon.cluster()?.detach(&id).await?;
     Ok(Answer(EndpointRemoved { removed: existed }))
 }
 
+/// Stops sending new flows to an endpoint, and waits for its open ones.
 pub(crate) async fn drain(
-    State(d): State<ApiState>,
+    State(daemon): State<ApiState>,
     path: Path<String>,
     Body(req): Body<EndpointDrain>,
 ) -> Result<Answer<EndpointDrained>, Fail> {
-    let id: EndpointId = segment(path)?;
-    Ok(Answer(d.cluster()?.drain(&id, &req).await?))
+    let id: EndpointId = parse_segment(path)?;
+    Ok(Answer(daemon.cluster()?.drain(&id, &req).await?))
 }
 
-pub(crate) async fn undrain(State(d): State<ApiState>, path: Path<String>) -> Result<Answer<EndpointView>, Fail> {
-    let id: EndpointId = segment(path)?;
-    Ok(Answer(d.cluster()?.undrain(&id)?))
+pub(crate) async fn undrain(State(daemon): State<ApiState>, path: Path<String>) -> Result<Answer<EndpointView>, Fail> {
+    let id: EndpointId = parse_segment(path)?;
+    Ok(Answer(daemon.cluster()?.undrain(&id)?))
 }
 
-pub(crate) async fn health(
-    State(d): State<ApiState>,
+pub(crate) async fn set_health(
+    State(daemon): State<ApiState>,
     path: Path<String>,
     Body(req): Body<EndpointHealth>,
 ) -> Result<Answer<EndpointView>, Fail> {
-    let id: EndpointId = segment(path)?;
-    Ok(Answer(d.cluster()?.set_health(&id, req.healthy)?))
+    let id: EndpointId = parse_segment(path)?;
+    Ok(Answer(daemon.cluster()?.set_health(&id, req.healthy)?))
 }
 
-pub(crate) async fn weight(
-    State(d): State<ApiState>,
+/// Sets the endpoint's share of its service's new flows.
+pub(crate) async fn set_weight(
+    State(daemon): State<ApiState>,
     path: Path<String>,
     Body(req): Body<EndpointWeight>,
 ) -> Result<Answer<EndpointView>, Fail> {
-    let id: EndpointId = segment(path)?;
-    Ok(Answer(d.cluster()?.set_weight(&id, req.weight)?))
+    let id: EndpointId = parse_segment(path)?;
+    Ok(Answer(daemon.cluster()?.set_weight(&id, req.weight)?))
 }
 
-pub(crate) async fn dns(
-    State(d): State<ApiState>,
+/// Sets the servers that resolve names outside the cluster for this endpoint.
+pub(crate) async fn set_dns(
+    State(daemon): State<ApiState>,
     path: Path<String>,
     Body(req): Body<EndpointDns>,
 ) -> Result<Answer<EndpointView>, Fail> {
-    let id: EndpointId = segment(path)?;
-    Ok(Answer(d.cluster()?.set_dns(&id, &req.servers).await?))
+    let id: EndpointId = parse_segment(path)?;
+    Ok(Answer(daemon.cluster()?.set_dns(&id, &req.servers).await?))
 }
 
-pub(crate) async fn aliases(
-    State(d): State<ApiState>,
+pub(crate) async fn set_aliases(
+    State(daemon): State<ApiState>,
     path: Path<String>,
     Body(req): Body<EndpointAliases>,
 ) -> Result<Answer<EndpointView>, Fail> {
-    let id: EndpointId = segment(path)?;
-    Ok(Answer(d.cluster()?.set_aliases(&id, &req.aliases)?))
+    let id: EndpointId = parse_segment(path)?;
+    Ok(Answer(daemon.cluster()?.set_aliases(&id, &req.aliases)?))
 }
 
+/// Holds an address on a network for an endpoint that will be attached later.
 pub(crate) async fn reserve(
-    State(d): State<ApiState>,
+    State(daemon): State<ApiState>,
     path: Path<String>,
     Body(req): Body<ReservationRequest>,
 ) -> Result<Answer<Reservation>, Fail> {
-    let network: Name = segment(path)?;
-    Ok(Answer(d.cluster()?.reserve(&network, req.address).await?))
+    let network: Name = parse_segment(path)?;
+    Ok(Answer(daemon.cluster()?.reserve(&network, req.address).await?))
 }

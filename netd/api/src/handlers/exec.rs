@@ -1,4 +1,7 @@
 //! `POST /v1/tasks/ID/exec`: finds the task, and connects the client to its runner.
+//!
+//! The runner is the program that has started the task, on this node or another. `ID` may also name a service,
+//! in which case netd chooses one of its tasks.
 
 use std::time::Duration;
 
@@ -20,7 +23,7 @@ use netd_rpc::node_stream::LocalSocket;
 use crate::{
     ApiState,
     http::{
-        answer::{Fail, segment},
+        answer::{Fail, parse_segment},
         body::Body,
         upgrade::{Protocol, Switched, Upgrade},
     },
@@ -31,7 +34,7 @@ const MAX_TRIES: usize = 4;
 /// Longest wait for the runner to start the command.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The frames of a command in this task.
+/// The protocol that carries a command's input and output. The response names the chosen task in a header.
 pub(crate) struct ExecFrames(EndpointId);
 
 impl Protocol for ExecFrames {
@@ -42,28 +45,32 @@ impl Protocol for ExecFrames {
     }
 }
 
+/// Starts the command, and then copies bytes between the client and the runner in the background.
 pub(crate) async fn exec(
-    State(d): State<ApiState>,
+    State(daemon): State<ApiState>,
     Extension(mut caller): Extension<Caller>,
     Upgrade(upgrade, _): Upgrade<ExecFrames>,
     path: Path<String>,
     Body(exec): Body<Exec>,
 ) -> Result<Switched<ExecFrames>, Fail> {
     exec.check()?;
-    let c = d.cluster()?;
+    let member = daemon.cluster()?;
     caller.request_id = caller.request_id.map(|id| format!("{id:.512}"));
-    let (task, stream) = start(&c, &caller, &segment(path)?, &exec).await?;
-    c.clone().spawn(async move {
+    let (task, stream) = start_command(&member, &caller, &parse_segment(path)?, &exec).await?;
+
+    member.clone().spawn(async move {
         if let Ok(client) = upgrade.await {
-            stream.splice(&c, TokioIo::new(client), || true).await;
+            stream.splice(&member, TokioIo::new(client), || true).await;
         }
     });
     Ok(Switched(ExecFrames(task)))
 }
 
-/// Moves on to the next task only if the command certainly has not started.
-async fn start(
-    c: &ClusterMember,
+/// Starts the command in the task or service `id`, and returns the chosen task with the stream to its runner.
+///
+/// Tries another task only if the command has certainly not started, so that it never runs twice.
+async fn start_command(
+    member: &ClusterMember,
     caller: &Caller,
     id: &EndpointId,
     exec: &Exec,
@@ -73,7 +80,7 @@ async fn start(
         Some((service, slot)) => (service, Some(slot)),
         None => (id.as_str().parse().map_err(|_| unknown())?, None),
     };
-    let runner = c
+    let runner = member
         .intent()
         .services
         .get(&service)
@@ -81,10 +88,11 @@ async fn start(
         .spec
         .runner
         .clone();
+
     let mut first_error = None;
-    for (to, task) in candidates(c, &service, slot) {
+    for (to, task) in rank_tasks(member, &service, slot) {
         let request = StreamRequest {
-            from: c.me,
+            from: member.me,
             to,
             socket: LocalSocket::Runner(runner.clone()),
             caller: caller.clone(),
@@ -95,7 +103,8 @@ async fn start(
             task: task.clone(),
             exec: exec.clone(),
         };
-        let error = match NodeStream::open(c, &request).await {
+
+        let error = match NodeStream::open(member, &request).await {
             Ok(mut stream) => match runner_socket::exchange(&mut stream.io, &command, START_TIMEOUT).await {
                 Ok(Done {}) => return Ok((task, stream)),
                 Err(e) if e.reason == "not_running" => e,
@@ -109,6 +118,7 @@ async fn start(
         };
         first_error.get_or_insert(error);
     }
+
     Err(first_error.unwrap_or_else(|| match slot {
         Some(_) => unknown(),
         None => ApiError::new(
@@ -121,26 +131,33 @@ async fn start(
     }))
 }
 
-/// From this node's view. A task that runs here comes first, since it needs no other node; then ready ones.
-fn candidates(c: &ClusterMember, service: &Name, only: Option<u32>) -> Vec<(NodeId, EndpointId)> {
-    let (intent, facts) = (c.intent(), c.facts());
+/// Lists the tasks to try, best first. `only_slot` restricts them to one replica.
+///
+/// A task that runs here comes first, since it needs no other node. Ready tasks on healthy nodes follow.
+fn rank_tasks(member: &ClusterMember, service: &Name, only_slot: Option<u32>) -> Vec<(NodeId, EndpointId)> {
+    let intent = member.intent();
+    let facts = member.facts();
     let places = [&intent.placements, &intent.leaving]
         .into_iter()
         .filter_map(|all| all.get(service));
     let mut tasks = Vec::new();
     for (node, slots) in places.flat_map(|placed| placed.iter()) {
-        let slots = slots.iter().filter(|slot| only.is_none_or(|only| only == *slot));
+        let slots = slots
+            .iter()
+            .filter(|slot| only_slot.is_none_or(|only_slot| only_slot == *slot));
         tasks.extend(slots.map(|slot| (*node, EndpointId::task(service, slot))));
     }
+
     tasks.sort_by_cached_key(|(node, task)| {
-        let runs_here = *node == c.me && c.tasks().is_running(task) == Some(true);
-        let answers = facts.health.get(node) == Some(&NodeHealth::Ready);
+        let runs_here = *node == member.me && member.tasks().is_running(task) == Some(true);
+        let is_node_healthy = facts.health.get(node) == Some(&NodeHealth::Ready);
         let row = facts
             .rows
             .get(node)
             .and_then(|rows| rows.get(&RowKey::Endpoint(task.clone())));
-        let ready = row.map(|row| matches!(&row.body, RowBody::Endpoint(e) if e.state == EndpointState::Ready));
-        std::cmp::Reverse((runs_here, answers, ready))
+        let ready =
+            row.map(|row| matches!(&row.body, RowBody::Endpoint(endpoint) if endpoint.state == EndpointState::Ready));
+        std::cmp::Reverse((runs_here, is_node_healthy, ready))
     });
     tasks.truncate(MAX_TRIES);
     tasks

@@ -1,4 +1,7 @@
-//! `/v1/secrets` and `/v1/configs`
+//! Handles `/v1/secrets` and `/v1/configs`.
+//!
+//! Both are files that the managers store and deliver to tasks, so they share their handlers. The difference is
+//! that these routes never return the content of a secret.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,7 +28,7 @@ use crate::{
     ApiState,
     forward::change::commit,
     http::{
-        answer::{Answer, Fail, segment},
+        answer::{Answer, Fail, parse_segment},
         body::Body,
         page::{FROM_SNAPSHOT, ListQuery, Page},
         parameters::Query,
@@ -33,7 +36,7 @@ use crate::{
     pipeline::condition::{IfMatch, IfNoneMatch, Tagged},
 };
 
-/// In bytes: the largest config in base64, and its labels.
+/// The limit for a request's body, 1.5 MiB. It fits the largest config in base64, and its labels.
 pub(crate) const MAX_BODY: usize = 3 << 19;
 
 /// Selects the resource that a handler serves.
@@ -52,24 +55,29 @@ impl FileResource for Configs {
     const KIND: FileKind = FileKind::Config;
 }
 
-/// The state after all acknowledged changes.
-async fn read(d: &ApiState) -> Result<(Files, Arc<Intent>), ApiError> {
-    let c = d.cluster()?;
-    let m = c.manager()?;
-    m.settle().await?;
-    Ok(m.store.with(|state| (state.files().clone(), state.intent())))
+/// Returns the stored files and the cluster's state, including all acknowledged changes.
+async fn read_settled(daemon: &ApiState) -> Result<(Files, Arc<Intent>), ApiError> {
+    let member = daemon.cluster()?;
+    let manager = member.manager()?;
+    manager.settle().await?;
+    Ok(manager.store.with(|state| (state.files().clone(), state.intent())))
 }
 
-fn users(intent: &Intent, kind: FileKind) -> BTreeMap<&str, BTreeSet<&Name>> {
+/// Maps each file to the services that use it, in their tasks or as a certificate.
+fn services_by_file(intent: &Intent, kind: FileKind) -> BTreeMap<&str, BTreeSet<&Name>> {
     let mut users = cluster::files::users(intent, kind);
-    for (secret, service) in netd_https::check::used_secrets(intent).filter(|_| kind == FileKind::Secret) {
-        users.entry(secret).or_default().insert(service);
+    if kind == FileKind::Secret {
+        for (secret, service) in netd_https::check::used_secrets(intent) {
+            users.entry(secret).or_default().insert(service);
+        }
     }
     users
 }
 
-/// The log itself keeps the files that tasks have.
-fn keep_certificates(intent: &Intent, command: &Command) -> Result<(), ApiError> {
+/// Fails if `command` removes a secret that serves as an HTTPS certificate.
+///
+/// The state machine itself only protects the files that tasks use.
+fn refuse_removing_certificate(intent: &Intent, command: &Command) -> Result<(), ApiError> {
     if let Command::RemoveFile {
         kind: FileKind::Secret,
         name,
@@ -84,7 +92,8 @@ fn keep_certificates(intent: &Intent, command: &Command) -> Result<(), ApiError>
     Ok(())
 }
 
-fn view(
+/// Describes a file, without its content.
+fn file_view(
     intent: &Intent,
     kind: FileKind,
     name: &str,
@@ -106,110 +115,107 @@ fn view(
 }
 
 pub(crate) async fn list<R: FileResource>(
-    State(d): State<ApiState>,
-    Query(q): Query<ListQuery>,
+    State(daemon): State<ApiState>,
+    Query(query): Query<ListQuery>,
 ) -> Result<Page<FileView>, Fail> {
-    let (files, intent) = read(&d).await?;
-    let later = files.of(R::KIND).after(q.after.clone());
-    let (page, next) = q.take(later.filter(|(_, file)| q.label.matches(&file.spec.labels)));
-    let users = users(&intent, R::KIND);
+    let (files, intent) = read_settled(&daemon).await?;
+    let later = files.of(R::KIND).after(query.after.clone());
+    let (page, next) = query.take(later.filter(|(_, file)| query.label.matches(&file.spec.labels)));
+
+    let users = services_by_file(&intent, R::KIND);
     Ok(Page {
         items: page
             .into_iter()
-            .map(|(name, file)| view(&intent, R::KIND, name, file, &users))
+            .map(|(name, file)| file_view(&intent, R::KIND, name, file, &users))
             .collect(),
         next,
         position: Ok(FROM_SNAPSHOT.to_owned()),
     })
 }
 
-pub(crate) async fn one<R: FileResource>(
-    State(d): State<ApiState>,
+pub(crate) async fn inspect<R: FileResource>(
+    State(daemon): State<ApiState>,
     Extension(caller): Extension<Caller>,
     path: Path<String>,
 ) -> Result<Tagged<FileView>, Fail> {
-    let name = segment::<FileName>(path)?.to_string();
-    let (files, intent) = read(&d).await?;
+    let name = parse_segment::<FileName>(path)?.to_string();
+    let (files, intent) = read_settled(&daemon).await?;
     let file = files.get(R::KIND, &name)?;
     if let (FileKind::Config, Some(reader)) = (R::KIND, caller.node) {
-        d.cluster()?
+        daemon
+            .cluster()?
             .manager()?
             .refuse_confined(reader, "read the content of a config")?;
     }
-    let mut view = view(&intent, R::KIND, &name, file, &users(&intent, R::KIND));
-    view.data = (R::KIND == FileKind::Config).then(|| file.spec.data.clone());
+
+    let mut view = file_view(&intent, R::KIND, &name, file, &services_by_file(&intent, R::KIND));
+    if R::KIND == FileKind::Config {
+        view.data = Some(file.spec.data.clone());
+    }
     Ok(Tagged(etag::of_file(file), view))
 }
 
 pub(crate) async fn create<R: FileResource>(
-    State(d): State<ApiState>,
+    State(daemon): State<ApiState>,
     IfNoneMatch(condition): IfNoneMatch,
     Path(name): Path<String>,
     Body(spec): Body<FileSpec>,
 ) -> Result<Answer<ChangeAnswer>, Fail> {
     let kind = R::KIND;
-    // The log keeps refused commands too.
+    // Check before proposing, because the log would store the content even of a refused command.
     check_file(kind, &name, &spec).map_err(ApiError::from)?;
+
     let subject = format!("{kind} {name}");
-    change(
-        &d,
-        &condition,
-        Command::CreateFile { kind, name, spec }.annotated(BTreeMap::new()),
-        &subject,
-        ["is created", "is unchanged"],
-    )
-    .await
+    let command = Command::CreateFile { kind, name, spec }.annotated(BTreeMap::new());
+    commit_change(&daemon, &condition, command, &subject, "is created", "is unchanged").await
 }
 
-pub(crate) async fn label<R: FileResource>(
-    State(d): State<ApiState>,
+pub(crate) async fn set_labels<R: FileResource>(
+    State(daemon): State<ApiState>,
     IfMatch(condition): IfMatch,
     path: Path<String>,
     Body(FilePatch { labels, annotations }): Body<FilePatch>,
 ) -> Result<Answer<ChangeAnswer>, Fail> {
-    let (kind, name) = (R::KIND, segment::<FileName>(path)?.to_string());
+    let kind = R::KIND;
+    let name = parse_segment::<FileName>(path)?.to_string();
     let subject = format!("{kind} {name}");
-    change(
-        &d,
-        &condition,
-        Command::LabelFile { kind, name, labels }.annotated(annotations),
-        &subject,
-        ["is changed", "is unchanged"],
-    )
-    .await
+    let command = Command::LabelFile { kind, name, labels }.annotated(annotations);
+    commit_change(&daemon, &condition, command, &subject, "is changed", "is unchanged").await
 }
 
 pub(crate) async fn remove<R: FileResource>(
-    State(d): State<ApiState>,
+    State(daemon): State<ApiState>,
     IfMatch(condition): IfMatch,
     path: Path<String>,
 ) -> Result<Answer<ChangeAnswer>, Fail> {
-    let (kind, name) = (R::KIND, segment::<FileName>(path)?.to_string());
+    let kind = R::KIND;
+    let name = parse_segment::<FileName>(path)?.to_string();
     let subject = format!("{kind} {name}");
-    change(
-        &d,
-        &condition,
-        Command::RemoveFile { kind, name },
-        &subject,
-        ["is removed", "does not exist"],
-    )
-    .await
+    let command = Command::RemoveFile { kind, name };
+    commit_change(&daemon, &condition, command, &subject, "is removed", "does not exist").await
 }
 
-async fn change(
-    d: &ApiState,
+/// Commits `command`, and responds with `subject` followed by one of the two outcomes.
+async fn commit_change(
+    daemon: &ApiState,
     condition: &Condition,
     command: Command,
     subject: &str,
-    [done, needless]: [&str; 2],
+    if_changed: &str,
+    if_unchanged: &str,
 ) -> Result<Answer<ChangeAnswer>, Fail> {
-    let c = d.cluster()?;
+    let member = daemon.cluster()?;
     let prepare = async {
-        keep_certificates(&c.intent(), &command)?;
+        refuse_removing_certificate(&member.intent(), &command)?;
         Ok(command)
     };
-    let Changed { revision, applied, .. } = commit(&c, condition, prepare).await?;
-    let outcome = if applied == Applied::Unchanged { needless } else { done };
+    let Changed { revision, applied, .. } = commit(&member, condition, prepare).await?;
+
+    let outcome = if applied == Applied::Unchanged {
+        if_unchanged
+    } else {
+        if_changed
+    };
     Ok(Answer(ChangeAnswer {
         revision,
         message: format!("{subject} {outcome}"),

@@ -1,4 +1,8 @@
-//! `/v1/https`, and the checks of a service's routes.
+//! Handles `/v1/https`, and validates the HTTPS settings of services.
+//!
+//! A *route* maps a public host name to a service. netd runs a proxy that serves these names, and the leader
+//! orders their certificates by ACME. The handlers of services call [`admit`] before they store a
+//! specification.
 
 use axum::extract::{Path, State};
 use cluster::state::{Command, Secret};
@@ -19,23 +23,28 @@ use crate::{
     http::answer::{Answer, Fail},
 };
 
-pub(crate) async fn list(State(d): State<ApiState>) -> Result<Answer<Vec<HttpsView>>, Fail> {
-    let c = d.cluster()?;
-    Ok(Answer(controller::route_views(&c, &*c.manager()?)))
+/// Lists the public names with the state of their certificates.
+pub(crate) async fn list(State(daemon): State<ApiState>) -> Result<Answer<Vec<HttpsView>>, Fail> {
+    let member = daemon.cluster()?;
+    Ok(Answer(controller::route_views(&member, &*member.manager()?)))
 }
 
-pub(crate) async fn proxy(State(d): State<ApiState>) -> Result<Answer<ProxyView>, Fail> {
-    let c = d.cluster()?;
+/// Returns the revision of the routes that the proxy has loaded.
+pub(crate) async fn proxy(State(daemon): State<ApiState>) -> Result<Answer<ProxyView>, Fail> {
+    let member = daemon.cluster()?;
     Ok(Answer(ProxyView {
-        revision: controller::loaded_revision(&c, &*c.manager()?),
+        revision: controller::loaded_revision(&member, &*member.manager()?),
     }))
 }
 
-pub(crate) async fn retry(State(d): State<ApiState>, Path(name): Path<String>) -> Result<Answer<HttpsView>, Fail> {
-    let (c, name) = (d.cluster()?, parse_name(&name)?);
-    let m = c.manager()?;
-    orders::update_record(&m, &name, OrderRecord::hurry).await?;
-    let view = controller::route_views(&c, &m)
+/// Brings forward the next attempt of a failed order.
+pub(crate) async fn retry(State(daemon): State<ApiState>, Path(name): Path<String>) -> Result<Answer<HttpsView>, Fail> {
+    let member = daemon.cluster()?;
+    let name = parse_name(&name)?;
+    let manager = member.manager()?;
+    orders::update_record(&manager, &name, OrderRecord::hurry).await?;
+
+    let view = controller::route_views(&member, &manager)
         .into_iter()
         .find(|view| view.name == name);
     view.map(Answer).ok_or_else(|| {
@@ -47,14 +56,14 @@ pub(crate) async fn retry(State(d): State<ApiState>, Path(name): Path<String>) -
     })
 }
 
-/// A certificate belongs to its account, so the leader then orders each anew.
-pub(crate) async fn rotate(State(d): State<ApiState>) -> Result<Answer<ChangeAnswer>, Fail> {
+/// Replaces the key of the ACME account. A certificate belongs to its account, so the leader then orders each
+/// anew.
+pub(crate) async fn rotate(State(daemon): State<ApiState>) -> Result<Answer<ChangeAnswer>, Fail> {
     let prepare = async {
-        Ok(Command::SetSecrets(
-            [(AccountKey::SECRET.to_owned(), Some(Secret(AccountKey::generate()?)))].into(),
-        ))
+        let key = Secret(AccountKey::generate()?);
+        Ok(Command::SetSecrets([(AccountKey::SECRET.to_owned(), Some(key))].into()))
     };
-    let revision = commit(&*d.cluster()?, &Condition::None, prepare).await?.revision;
+    let revision = commit(&*daemon.cluster()?, &Condition::None, prepare).await?.revision;
     Ok(Answer(ChangeAnswer {
         revision,
         message: "the account has a new key, and all ordered certificates are due; follow them with: netctl https ls"
@@ -62,40 +71,48 @@ pub(crate) async fn rotate(State(d): State<ApiState>) -> Result<Answer<ChangeAns
     }))
 }
 
-/// On the leader.
-pub(crate) fn problems(c: &ClusterMember, m: &Manager) -> Vec<String> {
-    let views = Stored::read(m).routes().views(unix_secs(), |_, _| false).into_iter();
+/// Lists the problems of the proxy and of each public name. Must run on the leader.
+pub(crate) fn problems(member: &ClusterMember, manager: &Manager) -> Vec<String> {
+    let views = Stored::read(manager)
+        .routes()
+        .views(unix_secs(), |_, _| false)
+        .into_iter();
     let of_names = views.filter_map(|view| Some(format!("https://{}: {}", view.name, view.problem?)));
-    controller::proxy_problem(c).into_iter().chain(of_names).collect()
+    controller::proxy_problem(member).into_iter().chain(of_names).collect()
 }
 
-/// Turns labels into routes, and checks all that does not depend on a secret. A deployment may still create that.
-pub(crate) async fn preview(m: &Manager, name: &Name, spec: &mut ServiceSpec) -> Result<(), ApiError> {
-    let intent = m.store.intent().borrow().clone();
-    let none = ServiceSpec::default();
-    let had = intent.services.get(name).map_or(&none, |service| &service.spec);
+/// Turns the labels of `spec` into routes, and checks them.
+///
+/// Unlike [`admit`], it does not require the secrets of certificates, which a deployment may still create.
+pub(crate) async fn preview(manager: &Manager, name: &Name, spec: &mut ServiceSpec) -> Result<(), ApiError> {
+    let intent = manager.store.intent().borrow().clone();
+    let empty_spec = ServiceSpec::default();
+    let stored_spec = intent.services.get(name).map_or(&empty_spec, |service| &service.spec);
     let routes_before = spec.fields.https.clone();
-    follow_labels(spec, had)?;
+    follow_labels(spec, stored_spec)?;
 
     // Labels that release 0.3 has stored take effect with the first update at which they can, and block none before.
-    if has_dormant_labels(spec, had)
-        && (check_routes(m, name, spec).await.is_err() || check_certificates(m, name, spec).is_err())
+    if has_dormant_labels(spec, stored_spec)
+        && (check_routes(manager, name, spec).await.is_err() || check_certificates(manager, name, spec).is_err())
     {
         spec.fields.https = routes_before;
     }
-    check_routes(m, name, spec).await
+    check_routes(manager, name, spec).await
 }
 
-async fn check_routes(m: &Manager, name: &Name, spec: &ServiceSpec) -> Result<(), ApiError> {
-    let intent = m.store.intent().borrow().clone();
+async fn check_routes(manager: &Manager, name: &Name, spec: &ServiceSpec) -> Result<(), ApiError> {
+    let intent = manager.store.intent().borrow().clone();
     if spec.fields.https.is_empty() {
         return check::service(&intent, name, spec);
     }
+
     cluster::upgrade::require(&intent, Release(0, 4), "HTTPS")?;
     check::service(&intent, name, spec)?;
+
+    // The cluster's first route creates the proxy, whose ports must be free.
     if !netd_https::has_routes(&intent) && proxy::find(&intent).is_none() {
         for port in proxy::first_spec()?.publish {
-            m.port_free(port).await.map_err(|e| ApiError {
+            manager.port_free(port).await.map_err(|e| ApiError {
                 message: format!("{PROXY} cannot serve HTTPS: {}", e.message),
                 ..e
             })?;
@@ -104,22 +121,23 @@ async fn check_routes(m: &Manager, name: &Name, spec: &ServiceSpec) -> Result<()
     Ok(())
 }
 
-/// For a new or changed service.
-pub(crate) async fn admit(m: &Manager, name: &Name, spec: &mut ServiceSpec) -> Result<(), ApiError> {
-    preview(m, name, spec).await?;
-    check_certificates(m, name, spec)
+/// Completes and fully checks the routes of a new or changed service.
+pub(crate) async fn admit(manager: &Manager, name: &Name, spec: &mut ServiceSpec) -> Result<(), ApiError> {
+    preview(manager, name, spec).await?;
+    check_certificates(manager, name, spec)
 }
 
-pub(crate) async fn admit_rollback(m: &Manager, name: &Name, previous: &ServiceSpec) -> Result<(), ApiError> {
-    check_routes(m, name, previous).await?;
-    check_certificates(m, name, previous)
+/// Checks that the routes of a service's previous specification are still valid.
+pub(crate) async fn admit_rollback(manager: &Manager, name: &Name, previous: &ServiceSpec) -> Result<(), ApiError> {
+    check_routes(manager, name, previous).await?;
+    check_certificates(manager, name, previous)
 }
 
-fn check_certificates(m: &Manager, name: &Name, spec: &ServiceSpec) -> Result<(), ApiError> {
+fn check_certificates(manager: &Manager, name: &Name, spec: &ServiceSpec) -> Result<(), ApiError> {
     if spec.fields.https.is_empty() {
         return Ok(());
     }
-    let stored = Stored::read(m);
+    let stored = Stored::read(manager);
     check::certificates(&stored.intent, &stored, name, spec, unix_secs())
 }
 
@@ -127,10 +145,12 @@ fn check_certificates(m: &Manager, name: &Name, spec: &ServiceSpec) -> Result<()
 pub(crate) fn check_constraints(intent: &model::Intent, wanted: &model::fields::ClusterFields) -> Result<(), ApiError> {
     let is_changed =
         wanted.https_constraints != intent.fields.cluster.https_constraints && proxy::find(intent).is_some();
-    let Some(texts) = wanted.https_constraints.as_ref().filter(|_| is_changed) else {
-        return Ok(());
+    let texts = match &wanted.https_constraints {
+        Some(texts) if is_changed => texts,
+        _ => return Ok(()),
     };
-    // The intent lacks the labels of engines.
+
+    // Constraints on Docker engines are skipped, because their labels are not in the intent.
     let known = texts.iter().filter(|text| !text.trim().starts_with("engine."));
     let rules = Vec::from_iter(known.filter_map(|text| cluster::placement::constraint::Constraint::parse(text).ok()));
     let mut nodes = intent
@@ -140,6 +160,7 @@ pub(crate) fn check_constraints(intent: &model::Intent, wanted: &model::fields::
     if nodes.any(|(id, node)| rules.iter().all(|rule| rule.holds(*id, node, None, true))) {
         return Ok(());
     }
+
     let message = format!("no node meets {}, so no site would be served", texts.join(" and "));
     Err(ApiError::new(
         Code::Conflict,

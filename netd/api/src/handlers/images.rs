@@ -1,4 +1,7 @@
-//! `/v1/images`
+//! Handles `/v1/images`, which distributes container images without a registry.
+//!
+//! A client uploads an image to the runner (netd-run) of one node, and then asks the leader to copy it to
+//! others.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -30,34 +33,36 @@ const RUNNER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Nodes that are tried for one upload. The managers come first, and may all lack Docker.
 const MAX_TRIES: usize = 12;
 
-pub(crate) async fn list_here(State(d): State<ApiState>) -> Result<Answer<NodeImages>, Fail> {
+/// Lists the pushed images that this node's runner has.
+pub(crate) async fn list_here(State(daemon): State<ApiState>) -> Result<Answer<NodeImages>, Fail> {
     Ok(Answer(
-        runner_socket::ask(&d.config, None, &RunnerRequest::Images, RUNNER_TIMEOUT).await?,
+        runner_socket::ask(&daemon.config, None, &RunnerRequest::Images, RUNNER_TIMEOUT).await?,
     ))
 }
 
+/// Lists the pushed images with their nodes and services. A node that does not answer is listed in `gaps`.
 pub(crate) async fn list(
-    State(d): State<ApiState>,
+    State(daemon): State<ApiState>,
     Extension(caller): Extension<Caller>,
 ) -> Result<Answer<ImageList>, Fail> {
-    let intent = d.cluster()?.intent();
-    let (mut images, mut gaps) = (BTreeMap::<String, ImageView>::new(), Vec::new());
-    let answers = controller::list_images_call(&d, &caller)
+    let intent = daemon.cluster()?.intent();
+    let mut images = BTreeMap::<String, ImageView>::new();
+    let mut gaps = Vec::new();
+    let answers = controller::list_images_call(&daemon, &caller)
         .on_each::<NodeImages>(intent.nodes.keys().copied().collect())
         .await;
+
     for (node, answer) in intent.nodes.values().zip(answers.into_values()) {
-        gaps.extend(
-            answer
-                .as_ref()
-                .err()
-                .map(|e| format!("{}: {}", node.hostname, e.message)),
-        );
+        if let Err(e) = &answer {
+            gaps.push(format!("{}: {}", node.hostname, e.message));
+        }
         for (name, facts) in answer.unwrap_or_default().pushed {
             let view = images.entry(name).or_default();
             view.facts.get_or_insert(facts);
             view.nodes.push(node.hostname.clone());
         }
     }
+
     for (name, service) in &intent.services {
         for image in pushed_image::of_service(service) {
             images
@@ -67,6 +72,7 @@ pub(crate) async fn list(
                 .insert(name.clone());
         }
     }
+
     let images = images
         .into_iter()
         .map(|(name, view)| ImageView { name, ..view })
@@ -74,50 +80,52 @@ pub(crate) async fn list(
     Ok(Answer(ImageList { images, gaps }))
 }
 
+/// The protocol that a connection switches to for an upload.
 pub(crate) struct ImageTransfer;
 
 impl Protocol for ImageTransfer {
     const NAME: &str = IMAGE_PROTOCOL;
 }
 
+/// Connects the client to the first runner that accepts the image.
 pub(crate) async fn upload(
-    State(d): State<ApiState>,
+    State(daemon): State<ApiState>,
     Extension(mut caller): Extension<Caller>,
     Upgrade(upgrade, _): Upgrade<ImageTransfer>,
     Body(push): Body<ImagePush>,
 ) -> Result<Switched<ImageTransfer>, Fail> {
-    let c = d.cluster()?;
-    check_pushed_image(&c.intent(), &push.name)?;
-    if c.intent().is_confined(c.me) {
+    let member = daemon.cluster()?;
+    check_pushed_image(&member.intent(), &push.name)?;
+    if member.intent().is_confined(member.me) {
         return Err(Fail::new(
             Code::Forbidden,
             "this worker has the access read, so it may not push images",
             "push through a manager",
         ));
     }
+
     caller.request_id = caller.request_id.map(|id| format!("{id:.512}"));
-    let (request, mut first_error) = (
-        RunnerRequest::ReceiveImage {
-            name: push.name.clone(),
-        },
-        None,
-    );
-    for (node, hostname) in receivers(&c, &push.platform) {
-        match NodeStream::to_runner(&c, node, caller.clone(), "/v1/images/upload", &request).await {
+    let request = RunnerRequest::ReceiveImage {
+        name: push.name.clone(),
+    };
+    let mut first_error = None;
+    for (node, hostname) in rank_receivers(&member, &push.platform) {
+        match NodeStream::to_runner(&member, node, caller.clone(), "/v1/images/upload", &request).await {
             Ok(stream) => {
-                c.clone().spawn(async move {
+                member.clone().spawn(async move {
                     if let Ok(client) = upgrade.await {
-                        stream.splice(&c, TokioIo::new(client), || true).await;
+                        stream.splice(&member, TokioIo::new(client), || true).await;
                     }
                 });
                 return Ok(Switched(ImageTransfer));
             }
-            Err(e) => drop(first_error.get_or_insert(ApiError {
-                message: format!("no node takes the image; on {hostname}: {}", e.message),
-                ..e
-            })),
+            Err(e) => {
+                let message = format!("no node takes the image; on {hostname}: {}", e.message);
+                first_error.get_or_insert(ApiError { message, ..e });
+            }
         }
     }
+
     Err(Fail(first_error.unwrap_or_else(|| {
         let message = format!(
             "the image is built for {:.80}, which no living node runs",
@@ -132,14 +140,20 @@ pub(crate) async fn upload(
     })))
 }
 
-fn receivers(c: &ClusterMember, platform: &str) -> Vec<(NodeId, String)> {
-    let (intent, facts, platforms) = (c.intent(), c.facts(), [platform.to_owned()].into());
+/// Lists the living nodes that can run `platform`, with their host names.
+///
+/// This node comes first, then the managers. Workers with read-only access come last.
+fn rank_receivers(member: &ClusterMember, platform: &str) -> Vec<(NodeId, String)> {
+    let intent = member.intent();
+    let facts = member.facts();
+    let platforms = [platform.to_owned()].into();
     let fitting = intent
         .nodes
         .iter()
         .filter(|(id, node)| forwards(&facts, **id) && runs_on(&platforms, &node.machine.os, &node.machine.arch));
+
     let mut nodes = Vec::from_iter(fitting);
-    nodes.sort_by_key(|(id, node)| (**id != c.me, node.role != Role::Manager, intent.is_confined(**id)));
+    nodes.sort_by_key(|(id, node)| (**id != member.me, node.role != Role::Manager, intent.is_confined(**id)));
     nodes
         .into_iter()
         .take(MAX_TRIES)
@@ -158,12 +172,18 @@ pub(crate) struct CopyImage {
     uploaded: bool,
 }
 
+/// Asks the leader to copy an uploaded image to further nodes, and returns the progress. Clients poll this
+/// route.
 pub(crate) async fn copy(
-    State(d): State<ApiState>,
+    State(daemon): State<ApiState>,
     Body(request): Body<CopyImage>,
 ) -> Result<Answer<ImageCopies>, Fail> {
-    let c = d.cluster()?;
-    c.manager()?;
-    check_pushed_image(&c.intent(), &request.name)?;
-    Ok(Answer(controller::request_copies(&c, &request.name, request.uploaded)?))
+    let member = daemon.cluster()?;
+    member.manager()?;
+    check_pushed_image(&member.intent(), &request.name)?;
+    Ok(Answer(controller::request_copies(
+        &member,
+        &request.name,
+        request.uploaded,
+    )?))
 }

@@ -1,4 +1,4 @@
-//! Routes that only other nodes may ask the leader for.
+//! The leader's internal routes. Other nodes call them, and the socket does not offer them.
 
 use axum::{body::Bytes, extract::State};
 use cluster::state::{Applied, Command};
@@ -10,31 +10,40 @@ use crate::{
     http::answer::{Answer, Fail},
 };
 
-pub(crate) async fn command(State(d): State<ApiState>, body: Bytes) -> Result<Answer<(u64, Applied)>, Fail> {
-    let (request, command): (u128, Command) = postcard::from_bytes(&body).map_err(|e| {
+/// Proposes a command on behalf of another manager, and returns its revision and result.
+pub(crate) async fn command(State(daemon): State<ApiState>, body: Bytes) -> Result<Answer<(u64, Applied)>, Fail> {
+    let (request_id, command): (u128, Command) = postcard::from_bytes(&body).map_err(|e| {
         Fail::new(
             Code::Invalid,
             format!("another manager's command cannot be read: {e}"),
             "the same netd on all managers",
         )
     })?;
-    let c = d.cluster()?;
-    let m = c.manager()?;
-    Ok(Answer(m.propose_here(request, command).await.map_err(ApiError::from)?))
+
+    let member = daemon.cluster()?;
+    let manager = member.manager()?;
+    Ok(Answer(
+        manager
+            .propose_here(request_id, command)
+            .await
+            .map_err(ApiError::from)?,
+    ))
 }
 
 /// Returns a log index that covers all acknowledged writes.
-pub(crate) async fn settled(State(d): State<ApiState>) -> Result<Answer<u64>, Fail> {
-    let c = d.cluster()?;
-    let m = c.manager()?;
-    Ok(Answer(m.store.settle().await.map_err(ApiError::from)?))
+pub(crate) async fn settled(State(daemon): State<ApiState>) -> Result<Answer<u64>, Fail> {
+    let member = daemon.cluster()?;
+    let manager = member.manager()?;
+    Ok(Answer(manager.store.settle().await.map_err(ApiError::from)?))
 }
 
-pub(crate) async fn stuck(State(d): State<ApiState>) -> Result<Answer<impl Serialize>, Fail> {
-    Ok(Answer(d.cluster()?.manager()?.stuck()))
+/// Returns, for each service whose rollout is stalled, the reason.
+pub(crate) async fn stuck(State(daemon): State<ApiState>) -> Result<Answer<impl Serialize>, Fail> {
+    Ok(Answer(daemon.cluster()?.manager()?.stuck()))
 }
 
-pub(crate) async fn task_trouble(State(d): State<ApiState>) -> Result<Answer<impl Serialize>, Fail> {
-    let c = d.cluster()?;
-    Ok(Answer(c.manager()?.task_trouble(&c.intent())))
+/// Returns each service's failing and completed tasks, from the nodes' reports.
+pub(crate) async fn task_trouble(State(daemon): State<ApiState>) -> Result<Answer<impl Serialize>, Fail> {
+    let member = daemon.cluster()?;
+    Ok(Answer(member.manager()?.task_trouble(&member.intent())))
 }

@@ -1,4 +1,6 @@
-//! Problems of HTTPS and of images, which only the leader knows.
+//! Fetches the problems of HTTPS and of pushed images, for `netctl status` and `netctl doctor`.
+//!
+//! Only the leader runs these controllers, so other nodes ask it at the internal route [`PATH`].
 
 use axum::extract::State;
 use model::ApiError;
@@ -10,12 +12,13 @@ use serde::{Deserialize, Serialize};
 use super::https;
 use crate::{
     ApiState,
-    forward::stream_query::from_leader,
+    forward::stream_query::query_leader,
     http::answer::{Answer, Fail},
 };
 
 pub(crate) const PATH: &str = "/internal/problems";
 
+/// Messages for users, by controller.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct LeaderProblems {
@@ -23,28 +26,28 @@ pub(crate) struct LeaderProblems {
     pub(crate) images: Vec<String>,
 }
 
-fn collect(c: &ClusterMember, m: &Manager) -> LeaderProblems {
+fn collect(member: &ClusterMember, manager: &Manager) -> LeaderProblems {
     LeaderProblems {
-        https: https::problems(c, m),
-        images: images::problems(c),
+        https: https::problems(member, manager),
+        images: images::problems(member),
     }
 }
 
-pub(crate) async fn get(State(d): State<ApiState>) -> Result<Answer<LeaderProblems>, Fail> {
-    let c = d.cluster()?;
-    Ok(Answer(collect(&c, &*c.manager()?)))
+/// Handles [`PATH`] on the leader.
+pub(crate) async fn get(State(daemon): State<ApiState>) -> Result<Answer<LeaderProblems>, Fail> {
+    let member = daemon.cluster()?;
+    Ok(Answer(collect(&member, &*member.manager()?)))
 }
 
-/// On any node.
-pub(crate) async fn read(c: &ClusterMember) -> Result<LeaderProblems, ApiError> {
-    let intent = c.intent();
-    if !netd_https::has_routes(&intent)
-        && intent
-            .services
-            .values()
-            .all(|service| service.spec.run().image.is_none())
-    {
+/// Returns the leader's problems on any node. Does not ask if the cluster uses neither HTTPS nor images.
+pub(crate) async fn read(member: &ClusterMember) -> Result<LeaderProblems, ApiError> {
+    let intent = member.intent();
+    let uses_images = intent
+        .services
+        .values()
+        .any(|service| service.spec.run().image.is_some());
+    if !uses_images && !netd_https::has_routes(&intent) {
         return Ok(LeaderProblems::default());
     }
-    from_leader(c, PATH, |m| collect(c, m)).await
+    query_leader(member, PATH, |manager| collect(member, manager)).await
 }

@@ -1,4 +1,7 @@
-//! `/v1/networks`
+//! Handles `/v1/networks`, which lists, creates and removes overlay networks.
+//!
+//! The intent, the cluster's desired state, defines the networks. The facts, which the nodes gossip, show their
+//! endpoints. A network that is removed while tasks still stop on it is only marked, and hidden from clients.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -26,7 +29,7 @@ use crate::{
     feed::{self, Resource},
     forward::change::commit,
     http::{
-        answer::{Answer, Fail, segment},
+        answer::{Answer, Fail, parse_segment},
         body::Body,
         labels,
         page::{ListQuery, Page, range_after},
@@ -36,24 +39,27 @@ use crate::{
 };
 
 /// How long to wait for tasks of removed services to leave a network. Shorter than the clients' timeout.
-const LEAVING: Duration = Duration::from_secs(25);
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// A network as clients see it.
-pub(crate) fn view(c: &ClusterMember, intent: &Intent, name: &Name, network: &Network) -> NetworkView {
-    let (key, facts) = (ObjectKey::Network(name.clone()), c.facts());
+pub(crate) fn network_view(member: &ClusterMember, intent: &Intent, name: &Name, network: &Network) -> NetworkView {
+    let key = ObjectKey::Network(name.clone());
+    let facts = member.facts();
     let mut blocks: BTreeMap<NodeId, Vec<String>> = BTreeMap::new();
-    for (k, owner) in intent.blocks.get(&network.vni).into_iter().flatten() {
-        let (v4, v6) = network.block(*k);
+    for (index, owner) in intent.blocks.get(&network.vni).into_iter().flatten() {
+        let (v4, v6) = network.block(*index);
         let list = blocks.entry(*owner).or_default();
         list.push(v4.to_string());
-        list.extend(v6.map(|n| n.to_string()));
+        list.extend(v6.map(|subnet| subnet.to_string()));
     }
+
     let endpoints = facts
         .rows
         .values()
         .flat_map(|rows| rows.values())
-        .filter(|r| matches!(&r.body, RowBody::Endpoint(e) if e.vni == network.vni))
+        .filter(|row| matches!(&row.body, RowBody::Endpoint(endpoint) if endpoint.vni == network.vni))
         .count();
+
     NetworkView {
         meta: intent.meta(&key),
         labels: intent.record(&key).labels.clone(),
@@ -63,55 +69,67 @@ pub(crate) fn view(c: &ClusterMember, intent: &Intent, name: &Name, network: &Ne
         services: intent
             .services
             .iter()
-            .filter(|(_, s)| s.networks().any(|n| n == name))
-            .map(|(n, _)| n.clone())
+            .filter(|(_, service)| service.networks().any(|network| network == name))
+            .map(|(service_name, _)| service_name.clone())
             .collect(),
         endpoints: endpoints as u32,
         addresses: usage(intent, &facts, |other| other == name).remove(name),
         blocks,
-        here: c.reconciled().locations.networks.get(&network.vni).cloned(),
+        here: member.reconciled().locations.networks.get(&network.vni).cloned(),
     }
 }
 
-pub(crate) fn views(c: &ClusterMember) -> Vec<NetworkView> {
-    let intent = c.intent();
+pub(crate) fn views(member: &ClusterMember) -> Vec<NetworkView> {
+    let intent = member.intent();
     intent
         .networks
         .iter()
         .filter(|(name, _)| !intent.fields.is_removed(name))
-        .map(|(name, n)| view(c, &intent, name, n))
+        .map(|(name, network)| network_view(member, &intent, name, network))
         .collect()
 }
 
-pub(crate) async fn list(State(d): State<ApiState>, Query(q): Query<ListQuery>) -> Result<Page<NetworkView>, Fail> {
-    let c = d.cluster()?;
-    let range = range_after(q.after::<Name>()?);
-    let (sources, position) = feed::for_list(&d, &c, Resource::Networks).await;
-    let (page, next) = q.take(
-        sources
-            .intent
-            .networks
-            .range(range)
-            .filter(|(name, _)| !sources.intent.fields.is_removed(name))
-            .filter(|(name, _)| q.label.matches(labels::of_network(&sources.intent, name))),
-    );
+pub(crate) async fn list(
+    State(daemon): State<ApiState>,
+    Query(query): Query<ListQuery>,
+) -> Result<Page<NetworkView>, Fail> {
+    let member = daemon.cluster()?;
+    let range = range_after(query.after::<Name>()?);
+    let (sources, position) = feed::for_list(&daemon, &member, Resource::Networks).await;
+
+    let matching = sources
+        .intent
+        .networks
+        .range(range)
+        .filter(|(name, _)| !sources.intent.fields.is_removed(name))
+        .filter(|(name, _)| query.label.matches(labels::of_network(&sources.intent, name)));
+    let (page, next) = query.take(matching);
     let items = page
         .into_iter()
-        .map(|(name, network)| view(&c, &sources.intent, name, network))
+        .map(|(name, network)| network_view(&member, &sources.intent, name, network))
         .collect();
     Ok(Page { items, next, position })
 }
 
-pub(crate) async fn one(State(d): State<ApiState>, path: Path<String>) -> Result<Tagged<NetworkView>, Fail> {
-    let name: Name = segment(path)?;
-    let c = d.cluster()?;
-    let intent = c.intent();
-    match intent.networks.get(&name).filter(|_| !intent.fields.is_removed(&name)) {
-        Some(n) => {
-            let tag = etag::with_fields(etag::of_network(n), &intent.fields, &ObjectKey::Network(name.clone()));
-            Ok(Tagged(tag, view(&c, &intent, &name, n)))
-        }
-        None => Err(Fail::new(
+pub(crate) async fn inspect(State(daemon): State<ApiState>, path: Path<String>) -> Result<Tagged<NetworkView>, Fail> {
+    let name: Name = parse_segment(path)?;
+    let member = daemon.cluster()?;
+    let intent = member.intent();
+    let network = find_network(&intent, &name)?;
+
+    let tag = etag::with_fields(
+        etag::of_network(network),
+        &intent.fields,
+        &ObjectKey::Network(name.clone()),
+    );
+    Ok(Tagged(tag, network_view(&member, &intent, &name, network)))
+}
+
+/// Looks up a network. One that is marked as removed counts as missing.
+pub(crate) fn find_network<'a>(intent: &'a Intent, name: &Name) -> Result<&'a Network, Fail> {
+    match intent.networks.get(name) {
+        Some(network) if !intent.fields.is_removed(name) => Ok(network),
+        _ => Err(Fail::new(
             Code::NotFound,
             format!("no network {name}"),
             "netctl network ls",
@@ -119,37 +137,40 @@ pub(crate) async fn one(State(d): State<ApiState>, path: Path<String>) -> Result
     }
 }
 
+/// Creates a network, and warns if its name would hide public DNS names.
 pub(crate) async fn create(
-    State(d): State<ApiState>,
+    State(daemon): State<ApiState>,
     IfNoneMatch(condition): IfNoneMatch,
     path: Path<String>,
     Body(spec): Body<NetworkSpec>,
 ) -> Result<Answer<ChangeAnswer>, Fail> {
-    let name: Name = segment(path)?;
-    let c = d.cluster()?;
+    let name: Name = parse_segment(path)?;
+    let member = daemon.cluster()?;
     // A worker must not wait for the DNS query below.
-    c.manager()?;
+    member.manager()?;
+
     let further: String = spec
         .further_subnets
         .iter()
         .map(|subnet| format!(", {subnet}"))
         .collect();
-    let (changed, top_level) = tokio::join!(
-        commit(&c, &condition, prepare_creation(&c, &name, spec).err_into()),
-        c.names().server().is_top_level(&name)
+    let (changed, is_top_level_domain) = tokio::join!(
+        commit(&member, &condition, prepare_creation(&member, &name, spec).err_into()),
+        member.names().server().is_top_level(&name)
     );
     let Changed { revision, applied, .. } = changed?;
+
     let mut message = match applied {
         Applied::Network { vni, subnet, subnet6 } => {
-            let v6 = subnet6.map(|s| format!(" and {s}")).unwrap_or_default();
+            let v6 = subnet6.map(|subnet| format!(" and {subnet}")).unwrap_or_default();
             format!("network {name}: VNI {vni}, {subnet}{further}{v6}")
         }
         _ => format!("network {name} is unchanged"),
     };
-    if c.intent().fields.awaits_encryption(&name) {
+    if member.intent().fields.awaits_encryption(&name) {
         message += "\nit turns encryption on for the whole cluster, and its tasks start when that is done";
     }
-    if top_level {
+    if is_top_level_domain {
         message += &format!(
             "\nwarning: .{name} is a top-level domain too. In tasks a service SERVICE of this network hides the public name \
              SERVICE.{name}\ntry: netctl network rm {name}\ntry: netctl network create {name}-net"
@@ -167,35 +188,15 @@ pub(crate) struct RemoveNetworkQuery {
 }
 
 pub(crate) async fn remove(
-    State(d): State<ApiState>,
+    State(daemon): State<ApiState>,
     IfMatch(condition): IfMatch,
     path: Path<String>,
     Query(query): Query<RemoveNetworkQuery>,
 ) -> Result<Answer<ChangeAnswer>, Fail> {
-    let name: Name = segment(path)?;
-    let c = d.cluster()?;
-    let prepare = async {
-        let began = Instant::now();
-        wait_for_proxy(&c, &name).await;
-        let intent = c.intent();
-        // The state machine refuses to remove a network in use, and names the service.
-        let used = intent.services.values().any(|s| s.networks().any(|n| *n == name));
-        let mut stopping = false;
-        if let Some(network) = intent.networks.get(&name).filter(|_| !used) {
-            stopping = wait_for_tasks(&c, &name, network.vni, began, query.grace_ms.map(Duration::from_millis)).await?;
-        }
-        let (patch, remove) = (
-            ObjectPatch::removed(&name, true),
-            Command::RemoveNetwork { name: name.clone() },
-        );
-        if stopping {
-            return Ok(Command::SetFields { patch, command: None });
-        }
-        // The log removes this network only with the field.
-        let is_default = name.as_str() == "default" && intent.networks.contains_key(&name);
-        Ok(if is_default { remove.with_fields(patch) } else { remove })
-    };
-    let Changed { revision, applied, .. } = commit(&c, &condition, prepare).await?;
+    let name: Name = parse_segment(path)?;
+    let member = daemon.cluster()?;
+    let prepare = prepare_removal(&member, &name, query.grace_ms.map(Duration::from_millis));
+    let Changed { revision, applied, .. } = commit(&member, &condition, prepare).await?;
     Ok(Answer(ChangeAnswer {
         revision,
         message: match applied {
@@ -205,62 +206,107 @@ pub(crate) async fn remove(
     }))
 }
 
-/// The proxy leaves a network by an update, once no route needs it. `docker stack rm` does not wait for that.
-async fn wait_for_proxy(c: &ClusterMember, name: &Name) {
-    let is_left = |intent: &Intent| {
-        // A VIP stays until the update has ended.
-        let users = intent
-            .services
-            .iter()
-            .filter(|(_, s)| s.vips.contains_key(name) || s.networks().any(|n| n == name));
-        name.as_str() == PROXY
-            || netd_https::proxy::find(intent).is_none()
-            || !users.map(|(user, _)| user.as_str()).eq([PROXY])
+/// Waits for the network to empty, and returns the command that removes it, or that marks it if tasks still stop.
+async fn prepare_removal(member: &ClusterMember, name: &Name, grace: Option<Duration>) -> Result<Command, Fail> {
+    let started = Instant::now();
+    wait_for_proxy(member, name).await;
+
+    // The state machine refuses to remove a network in use, and names the service.
+    let intent = member.intent();
+    let is_used = intent
+        .services
+        .values()
+        .any(|service| service.networks().any(|network| network == name));
+    let has_stopping_tasks = match intent.networks.get(name) {
+        Some(network) if !is_used => wait_for_tasks(member, name, network.vni, started, grace).await?,
+        _ => false,
     };
-    // The watch's own value may lack the removal of the service. After the timeout the log refuses, and names the proxy.
-    let _ = tokio::time::timeout(LEAVING, c.intent_changes().wait_for(|_| is_left(&c.intent()))).await;
+
+    let patch = ObjectPatch::removed(name, true);
+    if has_stopping_tasks {
+        return Ok(Command::SetFields { patch, command: None });
+    }
+
+    // The state machine removes the network `default` only together with the mark.
+    let remove = Command::RemoveNetwork { name: name.clone() };
+    let is_default = name.as_str() == "default" && intent.networks.contains_key(name);
+    Ok(if is_default { remove.with_fields(patch) } else { remove })
 }
 
-/// Waits for the tasks of removed services to leave a network, and refuses if other endpoints stay on it. Returns whether
-/// some still stop after `grace`.
+/// Waits while the HTTPS proxy is the only service on the network.
+///
+/// The proxy leaves by an update, once no route needs the network. `docker stack rm` does not wait for that.
+async fn wait_for_proxy(member: &ClusterMember, name: &Name) {
+    // Read the intent afresh, since the channel's value may still have a removed service. After a timeout, the state
+    // machine refuses the removal and names the proxy.
+    let mut changes = member.intent_changes();
+    let has_left = changes.wait_for(|_| !is_used_by_proxy_alone(&member.intent(), name));
+    let _ = tokio::time::timeout(LEAVE_TIMEOUT, has_left).await;
+}
+
+fn is_used_by_proxy_alone(intent: &Intent, name: &Name) -> bool {
+    if name.as_str() == PROXY || netd_https::proxy::find(intent).is_none() {
+        return false;
+    }
+
+    // A VIP stays until the update has ended.
+    let users = intent
+        .services
+        .iter()
+        .filter(|(_, service)| service.vips.contains_key(name) || service.networks().any(|network| network == name));
+    users.map(|(user, _)| user.as_str()).eq([PROXY])
+}
+
+/// Waits for the tasks of removed services to leave a network. Fails if other endpoints stay on it.
+///
+/// Returns whether some tasks are still stopping after `grace`. Without `grace`, that is an error.
 async fn wait_for_tasks(
-    c: &ClusterMember,
+    member: &ClusterMember,
     name: &Name,
     vni: Vni,
-    began: Instant,
+    started: Instant,
     grace: Option<Duration>,
 ) -> Result<bool, Fail> {
-    let mut facts = c.facts_changes();
-    let until = began + grace.unwrap_or(LEAVING).min(LEAVING);
+    let mut facts = member.facts_changes();
+    let deadline = started + grace.unwrap_or(LEAVE_TIMEOUT).min(LEAVE_TIMEOUT);
     loop {
-        let (intent, now) = (c.intent(), facts.borrow_and_update().clone());
-        let on_network = view::endpoints(&intent, &now).filter(|e| e.row.vni == vni);
-        let (ending, left): (Vec<_>, Vec<_>) = on_network.partition(|e| match (&e.row.service, e.row.slot) {
-            // No service is on the network any more, so a task of the proxy is being replaced.
-            (Some(service), Some(slot)) => !intent.holds(service, e.node, slot) || service.as_str() == PROXY,
-            _ => false,
-        });
-        if !left.is_empty() {
-            let left: Vec<String> = left.iter().take(3).map(|e| format!("{} on {}", e.id, e.node)).collect();
+        let intent = member.intent();
+        let current_facts = facts.borrow_and_update().clone();
+        let on_network = view::endpoints(&intent, &current_facts).filter(|endpoint| endpoint.row.vni == vni);
+        let (ending, staying): (Vec<_>, Vec<_>) =
+            on_network.partition(|endpoint| match (&endpoint.row.service, endpoint.row.slot) {
+                // No service is on the network any more, so a task of the proxy is being replaced.
+                (Some(service), Some(slot)) => !intent.holds(service, endpoint.node, slot) || service.as_str() == PROXY,
+                _ => false,
+            });
+        if !staying.is_empty() {
+            let staying: Vec<String> = staying
+                .iter()
+                .take(3)
+                .map(|endpoint| format!("{} on {}", endpoint.id, endpoint.node))
+                .collect();
             return Err(Fail(
                 ApiError::new(
                     Code::Conflict,
-                    format!("network {name} is in use by endpoints: {}", left.join(", ")),
+                    format!("network {name} is in use by endpoints: {}", staying.join(", ")),
                     format!("netctl service ls --filter networks={name}\non that node: netctl endpoint ls"),
                 )
                 .because("in_use")
                 .about("network", name),
             ));
         }
-        let answers = |node: NodeId| node == c.me || now.health.get(&node) == Some(&NodeHealth::Ready);
-        let Some(task) = ending.iter().find(|e| answers(e.node)) else {
+
+        let is_reachable =
+            |node: NodeId| node == member.me || current_facts.health.get(&node) == Some(&NodeHealth::Ready);
+        let Some(task) = ending.iter().find(|endpoint| is_reachable(endpoint.node)) else {
             return Ok(false);
         };
-        if timeout_at(until, facts.changed()).await.is_err() {
+        if timeout_at(deadline, facts.changed()).await.is_err() {
             if grace.is_some() {
                 return Ok(true);
             }
-            let (id, node) = (task.id, task.node);
+            let id = task.id;
+            let node = task.node;
             let message = format!("network {name} is in use by task {id} on {node}, which has not stopped yet");
             let hint = format!("wait for its runner, or on that node: netctl endpoint rm {id}");
             let refusal = model::ApiError::new(Code::Conflict, message, hint);

@@ -1,4 +1,6 @@
-//! `/v1/nodes/NODE/access`: one worker's exception from `worker-access`.
+//! Handles `/v1/nodes/{id}/access`, the highest role that the clients on one worker get.
+//!
+//! By default, a worker follows the cluster's setting `worker-access`. Its `own` access overrides that.
 
 use axum::extract::{Path, State};
 use cluster::state::Command;
@@ -24,15 +26,20 @@ use crate::{
     },
 };
 
-pub(crate) async fn get(State(d): State<ApiState>, Path(text): Path<String>) -> Result<Answer<NodeAccess>, Fail> {
-    let c = d.cluster()?;
-    let node = node_ref::find(&c, &text)?;
-    let intent = c.intent();
+/// Returns the role that is in effect for a node, and its override if it has one.
+pub(crate) async fn get(
+    State(daemon): State<ApiState>,
+    Path(node_name): Path<String>,
+) -> Result<Answer<NodeAccess>, Fail> {
+    let member = daemon.cluster()?;
+    let node = node_ref::find_node(&member, &node_name)?;
+    let intent = member.intent();
+
     let own = intent.fields.node(node).access;
     let role = match own {
         _ if is_manager(&intent, node) => Some(CallerRole::Administer),
         Some(own) => Some(own),
-        None => worker_access::read(&c).await,
+        None => worker_access::read_cluster_cap(&member).await,
     };
     Ok(Answer(NodeAccess {
         role,
@@ -41,26 +48,31 @@ pub(crate) async fn get(State(d): State<ApiState>, Path(text): Path<String>) -> 
     }))
 }
 
+/// Sets or clears a node's override.
 pub(crate) async fn set(
-    State(d): State<ApiState>,
-    Path(text): Path<String>,
+    State(daemon): State<ApiState>,
+    Path(node_name): Path<String>,
     Body(AccessChange { own }): Body<AccessChange>,
 ) -> Result<Answer<ChangeAnswer>, Fail> {
-    let c = d.cluster()?;
-    let node = node_ref::find(&c, &text)?;
-    // The patch must name the field, whatever value a concurrent request gives it.
+    let member = daemon.cluster()?;
+    let node = node_ref::find_node(&member, &node_name)?;
+
+    // The patch must name the field, whatever value a concurrent request gives it. So compute it against a value
+    // that is sure to differ from the wanted one.
     let mut other = NodeFields::default();
-    other.access = own.xor(Some(CallerRole::Read));
+    other.access = if own.is_some() { None } else { Some(CallerRole::Read) };
     let mut wanted = NodeFields::default();
     wanted.access = own;
     let patch = ObjectPatch::Node(node, Patch::between(&other, &wanted));
+
     let prepare = async { Ok(Command::SetFields { patch, command: None }) };
-    let revision = commit(&c, &Condition::None, prepare).await?.revision;
+    let revision = commit(&member, &Condition::None, prepare).await?.revision;
+
     let mut message = match own {
-        Some(role) => format!("{text} has the access {}", role.name()),
-        None => format!("{text} follows worker-access"),
+        Some(role) => format!("{node_name} has the access {}", role.name()),
+        None => format!("{node_name} follows worker-access"),
     };
-    if is_manager(&c.intent(), node) {
+    if is_manager(&member.intent(), node) {
         message.push_str(" once it is a worker; as a manager it may do everything");
     }
     Ok(Answer(ChangeAnswer { revision, message }))

@@ -1,4 +1,7 @@
-//! `/v1/nodes`
+//! Handles `/v1/nodes`, which lists, changes, promotes and removes nodes.
+//!
+//! The description of a node combines three sources: the intent (desired state), the facts (gossip), and the
+//! node's last report to the leader. The fields from the report stay empty if no leader answers.
 
 use std::collections::BTreeMap;
 
@@ -28,12 +31,12 @@ use crate::{
         change::{commit, note_lost},
         not_leader::not_leader,
         role_change::role_answer,
-        stream_query::from_leader,
+        stream_query::query_leader,
     },
     http::{
         answer::{Answer, Fail, Prepared},
         body::Body,
-        node_ref::find,
+        node_ref::find_node,
         page::{ListQuery, Page, range_after},
         parameters::Query,
     },
@@ -41,73 +44,79 @@ use crate::{
 };
 
 /// Lists every node. Fills in manager-only fields if a manager answers.
-pub(crate) async fn views(c: &ClusterMember) -> Vec<NodeView> {
-    views_with(c, progress(c, 0).await)
+pub(crate) async fn views(member: &ClusterMember) -> Vec<NodeView> {
+    views_with(member, fetch_progress(member, 0).await)
 }
 
-pub(crate) fn views_with(c: &ClusterMember, progress: Option<Convergence>) -> Vec<NodeView> {
-    let sources = Sources::of(c);
+/// Lists every node, with the leader's reports that the caller has already fetched.
+pub(crate) fn views_with(member: &ClusterMember, progress: Option<Convergence>) -> Vec<NodeView> {
+    let sources = Sources::of(member);
     let ids = sources.intent.nodes.keys().copied().collect();
-    views_of(c, sources, ids, progress)
+    views_of(member, sources, ids, progress)
 }
 
-fn views_of(c: &ClusterMember, sources: Sources, ids: Vec<NodeId>, progress: Option<Convergence>) -> Vec<NodeView> {
+fn views_of(
+    member: &ClusterMember,
+    sources: Sources,
+    ids: Vec<NodeId>,
+    progress: Option<Convergence>,
+) -> Vec<NodeView> {
     let Sources { intent, facts, .. } = sources;
     let reported: BTreeMap<_, _> = progress
         .iter()
-        .flat_map(|p| &p.nodes)
+        .flat_map(|progress| &progress.nodes)
         .map(|node| (node.id, node))
         .collect();
-    let leader = c.leader();
-    let loads = loads(&intent);
+    let leader = member.leader();
+    let loads = compute_loads(&intent);
+
     ids.iter()
         .filter_map(|id| intent.nodes.get_key_value(id))
-        .map(|(id, n)| {
+        .map(|(id, node)| {
             let row = cluster::view::node_row(&facts, *id);
-            let told = reported.get(id);
+            let report = reported.get(id);
             let load = loads.get(id).copied().unwrap_or_default();
-            let all = n.machine.capacity;
-            // The last report of a node that hangs, or has no manager, lacks just that.
-            let mut problems = told.map(|p| p.problems.clone()).unwrap_or_default();
-            for problem in problems_of(&intent, &facts, *id)
-                .into_iter()
-                .chain(cluster::outage::problem(&intent, &facts, *id))
-            {
-                if !problems.contains(&problem) {
-                    problems.push(problem);
-                }
-            }
+            let capacity = node.machine.capacity;
+            let mut problems = report.map(|report| report.problems.clone()).unwrap_or_default();
+            add_observed_problems(&intent, &facts, *id, &mut problems);
+
             NodeView {
                 meta: intent.meta(&ObjectKey::Node(*id)),
                 annotations: intent.record(&ObjectKey::Node(*id)).annotations.clone(),
                 id: *id,
-                hostname: n.hostname.clone(),
-                role: n.role,
-                availability: n.availability,
-                health: shown_health(&facts, c.me, *id),
+                hostname: node.hostname.clone(),
+                role: node.role,
+                availability: node.availability,
+                health: shown_health(&facts, member.me, *id),
                 leader: Some(*id) == leader,
-                me: *id == c.me,
-                addr: row.map(|r| r.datapath_addr.to_string()),
-                datapath: row.map(|r| r.datapath),
-                datapath_why: if *id == c.me {
-                    Some(c.datapath().chosen().why.clone())
+                me: *id == member.me,
+                addr: row.map(|row| row.datapath_addr.to_string()),
+                datapath: row.map(|row| row.datapath),
+                datapath_why: if *id == member.me {
+                    Some(member.datapath().chosen().why.clone())
                 } else {
-                    told.map(|p| p.datapath.clone()).filter(|why| !why.is_empty())
+                    report
+                        .map(|report| report.datapath.clone())
+                        .filter(|why| !why.is_empty())
                 },
-                here: (*id == c.me).then(|| c.reconciled().locations.host.clone()).flatten(),
-                version: row.map(|r| r.version.clone()),
-                applied: told.map(|p| p.applied),
+                here: if *id == member.me {
+                    member.reconciled().locations.host.clone()
+                } else {
+                    None
+                },
+                version: row.map(|row| row.version.clone()),
+                applied: report.map(|report| report.applied),
                 tasks: u32::try_from(load.tasks)
                     .unwrap_or(u32::MAX)
-                    .saturating_add(ending(&intent, &facts, *id))
-                    .saturating_sub(stopped(&intent, &facts, *id)),
-                labels: n.labels.clone(),
-                max_tasks: n.max_tasks,
-                machine: n.machine.clone(),
+                    .saturating_add(count_ending_tasks(&intent, &facts, *id))
+                    .saturating_sub(count_stopped_tasks(&intent, &facts, *id)),
+                labels: node.labels.clone(),
+                max_tasks: node.max_tasks,
+                machine: node.machine.clone(),
                 reserved: load.reserved,
-                free: (all != Resources::default()).then(|| Resources {
-                    cpu_milli: all.cpu_milli.saturating_sub(load.reserved.cpu_milli),
-                    memory: all.memory.saturating_sub(load.reserved.memory),
+                free: (capacity != Resources::default()).then(|| Resources {
+                    cpu_milli: capacity.cpu_milli.saturating_sub(load.reserved.cpu_milli),
+                    memory: capacity.memory.saturating_sub(load.reserved.memory),
                 }),
                 problems,
             }
@@ -115,11 +124,22 @@ fn views_of(c: &ClusterMember, sources: Sources, ids: Vec<NodeId>, progress: Opt
         .collect()
 }
 
+/// Adds the problems that others observe of `node`. A node that hangs, or reaches no manager, cannot report that
+/// itself.
+fn add_observed_problems(intent: &Intent, facts: &Facts, node: NodeId, problems: &mut Vec<String>) {
+    let outage = cluster::outage::problem(intent, facts, node);
+    for problem in problems_of(intent, facts, node).into_iter().chain(outage) {
+        if !problems.contains(&problem) {
+            problems.push(problem);
+        }
+    }
+}
+
 /// Counts tasks that are no longer placed on a node but still have endpoints there.
-fn ending(intent: &Intent, facts: &Facts, node: NodeId) -> u32 {
+fn count_ending_tasks(intent: &Intent, facts: &Facts, node: NodeId) -> u32 {
     let rows = facts.rows.get(&node).into_iter().flat_map(|rows| rows.values());
-    let ending = rows.filter(|r| match &r.body {
-        RowBody::Endpoint(e) => match (&e.service, e.slot) {
+    let ending = rows.filter(|row| match &row.body {
+        RowBody::Endpoint(endpoint) => match (&endpoint.service, endpoint.slot) {
             (Some(service), Some(slot)) => !intent.holds(service, node, slot),
             _ => false,
         },
@@ -129,7 +149,7 @@ fn ending(intent: &Intent, facts: &Facts, node: NodeId) -> u32 {
 }
 
 /// Counts the slots that are listed as leaving a node although their tasks have stopped there.
-fn stopped(intent: &Intent, facts: &Facts, node: NodeId) -> u32 {
+fn count_stopped_tasks(intent: &Intent, facts: &Facts, node: NodeId) -> u32 {
     let moves = cluster::moves::Moves::new(intent, facts);
     let leaving = intent
         .leaving
@@ -144,48 +164,58 @@ fn stopped(intent: &Intent, facts: &Facts, node: NodeId) -> u32 {
 }
 
 /// The load of each node, including slots that are moving away.
-fn loads(intent: &Intent) -> BTreeMap<NodeId, NodeLoad> {
+fn compute_loads(intent: &Intent) -> BTreeMap<NodeId, NodeLoad> {
     let mut loads: BTreeMap<NodeId, NodeLoad> = BTreeMap::new();
     for (name, placed) in intent.placements.iter().chain(&intent.leaving) {
-        let each = intent.services.get(name).map(|s| s.spec.placement.reserve);
+        let per_task = intent.services.get(name).map(|service| service.spec.placement.reserve);
         for (id, slots) in placed {
-            loads.entry(*id).or_default().add(slots.len(), each.unwrap_or_default());
+            loads
+                .entry(*id)
+                .or_default()
+                .add(slots.len(), per_task.unwrap_or_default());
         }
     }
     loads
 }
 
-pub(crate) async fn list(State(d): State<ApiState>, Query(q): Query<ListQuery>) -> Result<Page<NodeView>, Fail> {
-    let c = d.cluster()?;
-    let number = q.after.as_ref().and_then(|text| text.parse().ok());
-    let range = range_after(number.map_or_else(|| q.after(), |number| Ok(Some(NodeId(number))))?);
-    let (sources, position) = feed::for_list(&d, &c, Resource::Nodes).await;
+pub(crate) async fn list(
+    State(daemon): State<ApiState>,
+    Query(query): Query<ListQuery>,
+) -> Result<Page<NodeView>, Fail> {
+    let member = daemon.cluster()?;
+    // `after` is a node's id, with or without its prefix.
+    let after = match query.after.as_ref().and_then(|text| text.parse().ok()) {
+        Some(number) => Some(NodeId(number)),
+        None => query.after()?,
+    };
+    let range = range_after(after);
+
+    let (sources, position) = feed::for_list(&daemon, &member, Resource::Nodes).await;
     let nodes = sources.intent.nodes.range(range);
-    let (page, next) = q.take(
+    let (page, next) = query.take(
         nodes
-            .filter(|(_, n)| q.label.matches(&n.labels))
+            .filter(|(_, node)| query.label.matches(&node.labels))
             .map(|(id, _)| (id.0, *id)),
     );
     let ids = page.into_iter().map(|(_, id)| id).collect();
-    let items = views_of(&c, sources, ids, progress(&c, 0).await);
+    let items = views_of(&member, sources, ids, fetch_progress(&member, 0).await);
     Ok(Page { items, next, position })
 }
 
-pub(crate) async fn one(State(d): State<ApiState>, Path(text): Path<String>) -> Result<Tagged<NodeView>, Fail> {
-    let c = d.cluster()?;
-    let id = find(&c, &text)?;
-    let intent = c.intent();
-    let view = views(&c).await.into_iter().find(|v| v.id == id);
-    let tag = |v: &NodeView| {
-        let tag = etag::of_node(id, v.role, v.availability, &v.labels, v.max_tasks);
-        etag::with_fields(
-            etag::annotated(tag, &v.annotations),
-            &intent.fields,
-            &ObjectKey::Node(id),
-        )
-    };
-    view.map(|v| Tagged(tag(&v), v))
-        .ok_or_else(|| Fail::new(Code::NotFound, format!("no node {text}"), "netctl node ls"))
+pub(crate) async fn inspect(
+    State(daemon): State<ApiState>,
+    Path(node_name): Path<String>,
+) -> Result<Tagged<NodeView>, Fail> {
+    let member = daemon.cluster()?;
+    let id = find_node(&member, &node_name)?;
+    let intent = member.intent();
+    let view = views(&member).await.into_iter().find(|view| view.id == id);
+    let view = view.ok_or_else(|| Fail::new(Code::NotFound, format!("no node {node_name}"), "netctl node ls"))?;
+
+    let tag = etag::of_node(id, view.role, view.availability, &view.labels, view.max_tasks);
+    let tag = etag::annotated(tag, &view.annotations);
+    let tag = etag::with_fields(tag, &intent.fields, &ObjectKey::Node(id));
+    Ok(Tagged(tag, view))
 }
 
 #[derive(Deserialize, schemars::JsonSchema)]
@@ -197,19 +227,28 @@ pub(crate) struct RemoveQuery {
 }
 
 pub(crate) async fn remove(
-    State(d): State<ApiState>,
+    State(daemon): State<ApiState>,
     IfMatch(condition): IfMatch,
-    Path(text): Path<String>,
-    Query(q): Query<RemoveQuery>,
+    Path(node_name): Path<String>,
+    Query(query): Query<RemoveQuery>,
 ) -> Result<Answer<ChangeAnswer>, Fail> {
-    let c = d.cluster()?;
-    let changed = commit(&c, &condition, async { removal(&c, &text, q.force) }).await?;
-    answer(&changed, "is removed; its id is never used again")
+    let member = daemon.cluster()?;
+    let changed = commit(&member, &condition, async {
+        prepare_removal(&member, &node_name, query.force)
+    })
+    .await?;
+    describe_outcome(&changed, "is removed; its id is never used again")
 }
 
-fn removal(c: &ClusterMember, text: &str, force: bool) -> Result<Command, Fail> {
-    let id = find(c, text)?;
-    if c.intent().nodes.get(&id).is_some_and(|n| n.role == Role::Manager) {
+/// Returns the command that removes a worker. A living one needs `force`.
+fn prepare_removal(member: &ClusterMember, node_name: &str, force: bool) -> Result<Command, Fail> {
+    let id = find_node(member, node_name)?;
+    if member
+        .intent()
+        .nodes
+        .get(&id)
+        .is_some_and(|node| node.role == Role::Manager)
+    {
         return Err(Fail(
             ApiError::new(
                 Code::Conflict,
@@ -220,7 +259,8 @@ fn removal(c: &ClusterMember, text: &str, force: bool) -> Result<Command, Fail> 
             .about("node", id),
         ));
     }
-    if id == c.me || (!force && c.facts().health.get(&id) == Some(&NodeHealth::Ready)) {
+
+    if id == member.me || (!force && member.facts().health.get(&id) == Some(&NodeHealth::Ready)) {
         return Err(Fail(
             ApiError::new(
                 Code::Conflict,
@@ -234,73 +274,83 @@ fn removal(c: &ClusterMember, text: &str, force: bool) -> Result<Command, Fail> 
     Ok(Command::RemoveNode { node: id })
 }
 
-fn answer(changed: &Changed, happened: &str) -> Result<Answer<ChangeAnswer>, Fail> {
+fn describe_outcome(changed: &Changed, outcome: &str) -> Result<Answer<ChangeAnswer>, Fail> {
     let Some(Note::Node(node)) = changed.note else {
         return Err(note_lost(changed));
     };
     Ok(Answer(ChangeAnswer {
         revision: changed.revision,
-        message: format!("{node} {happened}"),
+        message: format!("{node} {outcome}"),
     }))
 }
 
 pub(crate) async fn update(
-    State(d): State<ApiState>,
+    State(daemon): State<ApiState>,
     IfMatch(condition): IfMatch,
-    Path(text): Path<String>,
+    Path(node_name): Path<String>,
     Body(req): Body<NodeChange>,
 ) -> Result<Answer<ChangeAnswer>, Fail> {
-    let c = d.cluster()?;
+    let member = daemon.cluster()?;
     let update = NodeUpdate {
         availability: req.availability,
         labels: req.labels,
-        max_tasks: req.max_tasks.map(|n| (n > 0).then_some(n)),
+        // Zero removes the limit.
+        max_tasks: req.max_tasks.map(|limit| (limit > 0).then_some(limit)),
     };
-    let prepare = async { find(&c, &text).map(|node| Command::UpdateNode { node, update }.annotated(req.annotations)) };
-    answer(&commit(&c, &condition, prepare).await?, "is changed")
+
+    let prepare = async {
+        find_node(&member, &node_name).map(|node| Command::UpdateNode { node, update }.annotated(req.annotations))
+    };
+    describe_outcome(&commit(&member, &condition, prepare).await?, "is changed")
 }
 
-pub(crate) async fn role(
-    State(d): State<ApiState>,
-    Path(text): Path<String>,
+/// Promotes a worker or demotes a manager.
+pub(crate) async fn set_role(
+    State(daemon): State<ApiState>,
+    Path(node_name): Path<String>,
     Body(req): Body<RoleChange>,
 ) -> Result<Prepared<RoleAnswer>, Fail> {
-    let c = d.cluster()?;
-    let id = find(&c, &text)?;
-    let m = c.manager()?;
-    let hostname = c
+    let member = daemon.cluster()?;
+    let id = find_node(&member, &node_name)?;
+    let manager = member.manager()?;
+    let hostname = member
         .intent()
         .nodes
         .get(&id)
-        .map(|n| n.hostname.clone())
+        .map(|node| node.hostname.clone())
         .unwrap_or_default();
     let becomes = match req.role {
         Role::Manager => "a manager",
         Role::Worker => "a worker",
     };
-    let done = match (m.took_effect(), req.role) {
+
+    let result = match (manager.took_effect(), req.role) {
+        // The request is a repeat.
         (Some(revision), _) => Ok(revision),
-        (None, Role::Manager) => m.promote(id).await,
-        (None, Role::Worker) if netd_raft::membership::must_hand_over(&c.intent(), c.me, id) => {
+        (None, Role::Manager) => manager.promote(id).await,
+        (None, Role::Worker) if netd_raft::membership::must_hand_over(&member.intent(), member.me, id) => {
             // The leader cannot remove itself; its successor does that.
-            m.transfer(&c.intent(), None).await?;
+            manager.transfer(&member.intent(), None).await?;
             return Ok(not_leader().into());
         }
-        (None, Role::Worker) => m.demote(&c.intent(), id, req.force).await,
+        (None, Role::Worker) => manager.demote(&member.intent(), id, req.force).await,
     };
-    let revision = match done {
+
+    let revision = match result {
         Ok(revision) => revision,
         // Leadership was lost. The new leader continues from the current state.
-        Err(_) if !m.leads() => return Ok(not_leader().into()),
+        Err(_) if !manager.leads() => return Ok(not_leader().into()),
         Err(e) => return Err(e.into()),
     };
-    Ok(role_answer(&c, id, &hostname, becomes, revision).into())
+    Ok(role_answer(&member, id, &hostname, becomes, revision).into())
 }
 
-/// How far every node has come with a revision; `None` without a leader.
-pub(crate) async fn progress(c: &ClusterMember, revision: u64) -> Option<Convergence> {
+/// Asks the leader how far each node is in applying `revision`. Returns `None` without a leader.
+pub(crate) async fn fetch_progress(member: &ClusterMember, revision: u64) -> Option<Convergence> {
     let query = format!("/v1/convergence?revision={revision}");
-    from_leader(c, &query, |m| m.progress(revision, &c.intent(), &c.facts(), c.me))
-        .await
-        .ok()
+    query_leader(member, &query, |manager| {
+        manager.progress(revision, &member.intent(), &member.facts(), member.me)
+    })
+    .await
+    .ok()
 }

@@ -1,4 +1,5 @@
-//! `/v1/services/NAME/rebalance` and `/preview`.
+//! Handles the routes about the placement of a service's tasks on nodes: rebalancing it, and previewing a
+//! change.
 
 use std::collections::BTreeSet;
 
@@ -14,24 +15,26 @@ use crate::{
     ApiState,
     forward::change::commit,
     http::{
-        answer::{Answer, Fail, segment},
+        answer::{Answer, Fail, parse_segment},
         body::Body,
     },
     pipeline::condition::IfMatch,
 };
 
+/// Spreads a service's tasks anew, within the request's budget of moves.
 pub(crate) async fn rebalance(
-    State(d): State<ApiState>,
+    State(daemon): State<ApiState>,
     IfMatch(condition): IfMatch,
     path: Path<String>,
     Body(req): Body<Rebalance>,
 ) -> Result<Answer<Rebalanced>, Fail> {
-    let service: Name = segment(path)?;
+    let service: Name = parse_segment(path)?;
     let command = Command::Rebalance {
         service,
         budget: req.budget,
     };
-    let changed = commit(&*d.cluster()?, &condition, async { Ok(command) }).await?;
+
+    let changed = commit(&*daemon.cluster()?, &condition, async { Ok(command) }).await?;
     match (changed.revision, changed.applied) {
         (revision, Applied::Moved(moved)) => Ok(Answer(Rebalanced { revision, moved })),
         (_, other) => Err(Fail(ApiError::internal(
@@ -41,45 +44,51 @@ pub(crate) async fn rebalance(
     }
 }
 
-/// Computes the placement that a change would produce now.
+/// Computes the placement that a change would produce, on a copy of the state. Nothing is stored.
 pub(crate) async fn preview(
-    State(d): State<ApiState>,
+    State(daemon): State<ApiState>,
     path: Path<String>,
     Body(req): Body<Preview>,
 ) -> Result<Answer<PlacementView>, Fail> {
-    let name: Name = segment(path)?;
+    let name: Name = parse_segment(path)?;
     let proposal = match req {
         Preview::Spec(mut spec) => {
-            netd_leader::volumes::stay_all::preview(&d.cluster()?.intent(), &name, &mut spec)?;
-            policy::admission::admit(&d.cluster()?.intent(), &name, &mut spec)?;
-            crate::handlers::https::preview(&*d.cluster()?.manager()?, &name, &mut spec).await?;
-            task_check::check_new_host_access(&*d.cluster()?, &name, &spec)?;
+            netd_leader::volumes::stay_all::preview(&daemon.cluster()?.intent(), &name, &mut spec)?;
+            policy::admission::admit(&daemon.cluster()?.intent(), &name, &mut spec)?;
+            crate::handlers::https::preview(&*daemon.cluster()?.manager()?, &name, &mut spec).await?;
+            task_check::check_new_host_access(&*daemon.cluster()?, &name, &spec)?;
             Proposal::Spec(spec)
         }
-        Preview::Replicas(n) => Proposal::Replicas(n),
+        Preview::Replicas(replicas) => Proposal::Replicas(replicas),
         Preview::Rebalance(budget) => Proposal::Rebalance(budget),
     };
-    let m = d.cluster()?.manager()?;
-    let store = m.store.clone();
+
+    let manager = daemon.cluster()?.manager()?;
+    let store = manager.store.clone();
     // Placing up to a million tasks must not block an async thread.
-    let seen = tokio::task::spawn_blocking(move || {
+    let preview = tokio::task::spawn_blocking(move || {
         let state = store.with(cluster::state::State::clone);
         let intent = state.intent();
         (state.preview(&name, &proposal), intent)
     })
     .await;
-    let (seen, intent) = seen.map_err(|e| Fail(ApiError::internal("a preview", e)))?;
-    let seen = seen.map_err(|e| Fail(e.into()))?;
-    let nodes: BTreeSet<NodeId> = seen.before.keys().chain(seen.after.keys()).copied().collect();
+    let (preview, intent) = preview.map_err(|e| Fail(ApiError::internal("a preview", e)))?;
+    let preview = preview.map_err(|e| Fail(e.into()))?;
+
+    let nodes: BTreeSet<NodeId> = preview.before.keys().chain(preview.after.keys()).copied().collect();
     let nodes = nodes.into_iter().map(|node| NodePlacement {
         node,
-        hostname: intent.nodes.get(&node).map(|n| n.hostname.clone()).unwrap_or_default(),
-        before: seen.before.get(&node).cloned().unwrap_or_default(),
-        after: seen.after.get(&node).cloned().unwrap_or_default(),
+        hostname: intent
+            .nodes
+            .get(&node)
+            .map(|node| node.hostname.clone())
+            .unwrap_or_default(),
+        before: preview.before.get(&node).cloned().unwrap_or_default(),
+        after: preview.after.get(&node).cloned().unwrap_or_default(),
     });
     Ok(Answer(PlacementView {
         nodes: nodes.collect(),
-        moved: seen.moves.iter().map(|m| m.slots.len()).sum(),
-        problem: seen.problem,
+        moved: preview.moves.iter().map(|moved| moved.slots.len()).sum(),
+        problem: preview.problem,
     }))
 }

@@ -1,4 +1,7 @@
-//! `/v1/publish` and `/v1/unpublish`
+//! Handles `/v1/publish` and `/v1/unpublish`, which open and close a service's port on the nodes.
+//!
+//! A request may omit the service. netd then infers it from the ports that tasks listen on, or that are
+//! published.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -11,6 +14,7 @@ use cluster::{
 use model::{
     ApiError, Code, Intent, Name, PortRange, PortSpec,
     api::{CallerRole, Publish, PublishAnswer, TaskState, TaskView},
+    intent::Service,
 };
 use netd_lifecycle::ClusterMember;
 use netd_manager::{Changed, Manager};
@@ -33,68 +37,79 @@ use crate::{
 };
 
 /// How long a task may take from its start to its first open port.
-const START_UP: Duration = Duration::from_secs(5);
+const STARTUP_TIME: Duration = Duration::from_secs(5);
 /// Poll interval while services start.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Picks tasks that may still open their first port: no endpoint of their service listens on any, and they started less
-/// than [`START_UP`] ago or are about to start.
-fn starting(intent: &Intent, facts: &Facts) -> impl Fn(&TaskView) -> bool {
-    let listens = endpoints(intent, facts).filter(|e| !e.row.listening.is_empty());
-    let listens: BTreeSet<Name> = listens.filter_map(|e| e.row.service.clone()).collect();
-    move |t| {
-        let young = match t.state {
-            TaskState::Running => t.since_s < START_UP.as_secs(),
+/// Returns a predicate for tasks that may still open their first port: no endpoint of their service listens on
+/// any, and they started less than [`STARTUP_TIME`] ago or are about to start.
+fn is_starting(intent: &Intent, facts: &Facts) -> impl Fn(&TaskView) -> bool {
+    let listens = endpoints(intent, facts).filter(|endpoint| !endpoint.row.listening.is_empty());
+    let listens: BTreeSet<Name> = listens.filter_map(|endpoint| endpoint.row.service.clone()).collect();
+    move |task| {
+        let is_young = match task.state {
+            TaskState::Running => task.since_s < STARTUP_TIME.as_secs(),
             state => !state.is_end(),
         };
-        young && t.desired && !listens.contains(&t.service)
+        is_young && task.desired && !listens.contains(&task.service)
     }
 }
 
 /// Chooses the service for `publish PORT` without a name. Waits for services that are about to listen.
-async fn choose(c: &ClusterMember, m: &Manager, port: PortSpec) -> Result<Name, Fail> {
-    let until = Instant::now() + START_UP;
+async fn choose_service(member: &ClusterMember, manager: &Manager, port: PortSpec) -> Result<Name, Fail> {
+    let deadline = Instant::now() + STARTUP_TIME;
     loop {
-        let (intent, facts) = (c.intent(), c.facts());
-        let waits = || !m.all_tasks(&intent, &facts, starting(&intent, &facts)).is_empty();
-        if intent.services.len() < 2 || Instant::now() >= until || !waits() {
-            return pick(&intent, &facts, port);
+        let intent = member.intent();
+        let facts = member.facts();
+        let has_starting_tasks = || {
+            !manager
+                .all_tasks(&intent, &facts, is_starting(&intent, &facts))
+                .is_empty()
+        };
+        if intent.services.len() < 2 || Instant::now() >= deadline || !has_starting_tasks() {
+            return infer_service(&intent, &facts, port);
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// The service whose endpoints listen on the target port, or the only one there is.
-fn pick(intent: &Intent, facts: &Facts, port: PortSpec) -> Result<Name, Fail> {
+fn infer_service(intent: &Intent, facts: &Facts, port: PortSpec) -> Result<Name, Fail> {
     let listening: BTreeSet<&Name> = endpoints(intent, facts)
-        .filter(|e| e.row.listening.contains(&(port.proto, port.target)))
-        .filter_map(|e| e.row.service.as_ref())
-        .filter(|s| intent.services.contains_key(*s))
+        .filter(|endpoint| endpoint.row.listening.contains(&(port.proto, port.target)))
+        .filter_map(|endpoint| endpoint.row.service.as_ref())
+        .filter(|service| intent.services.contains_key(*service))
         .collect();
     let all: BTreeSet<&Name> = intent.services.keys().collect();
-    let (candidates, why) = match (listening.len(), all.len()) {
-        (1, _) => (&listening, ""),
-        (0, 1) => (&all, ""),
-        (0, 0) => {
-            return Err(Fail::new(
-                Code::NotFound,
-                "there is no service to publish",
-                "netctl service create web --replicas 2 -- COMMAND",
-            ));
-        }
-        (0, _) => (&all, "no service has tasks that listen on that port"),
-        _ => (&listening, "several services have tasks that listen on that port"),
-    };
-    match candidates.iter().next() {
-        Some(one) if candidates.len() == 1 => Ok((*one).clone()),
-        _ => {
-            let lines: Vec<String> = candidates
-                .iter()
-                .map(|s| format!("netctl service publish {s} {port}"))
-                .collect();
-            Err(Fail::new(Code::Ambiguous, format!("{port}: {why}"), lines.join("\n")))
-        }
+    if all.is_empty() {
+        return Err(Fail::new(
+            Code::NotFound,
+            "there is no service to publish",
+            "netctl service create web --replicas 2 -- COMMAND",
+        ));
     }
+
+    let candidates = if listening.is_empty() { &all } else { &listening };
+    if candidates.len() == 1
+        && let Some(&only) = candidates.first()
+    {
+        return Ok(only.clone());
+    }
+
+    let why = if listening.is_empty() {
+        "no service has tasks that listen on that port"
+    } else {
+        "several services have tasks that listen on that port"
+    };
+    let commands: Vec<String> = candidates
+        .iter()
+        .map(|service| format!("netctl service publish {service} {port}"))
+        .collect();
+    Err(Fail::new(
+        Code::Ambiguous,
+        format!("{port}: {why}"),
+        commands.join("\n"),
+    ))
 }
 
 #[derive(serde::Deserialize, schemars::JsonSchema)]
@@ -107,31 +122,36 @@ pub(crate) struct PublishQuery {
     last: Option<u16>,
 }
 
-/// A taken port may be that of sshd or netd, on a node where `operate` can start no task.
-fn may_take_ports(c: &netd_lifecycle::ClusterMember, caller: &Caller) -> Result<(), ApiError> {
+/// Fails unless the caller may take a port from a program of the host.
+///
+/// That needs `administer`: the port may be that of sshd or netd, on a node where `operate` can start no task.
+fn check_may_take_ports(member: &netd_lifecycle::ClusterMember, caller: &Caller) -> Result<(), ApiError> {
     let needs = CallerRole::Administer;
     if !caller.may(needs) {
         let message = "take_from needs the role administer";
         return Err(ApiError::new(Code::Forbidden, message, "the same as root on a manager").because("role"));
     }
-    worker_access::check_caller(c, caller, needs)
+    worker_access::check_caller(member, caller, needs)
 }
 
+/// Publishes a port or a range of ports, after checking that the nodes have them free.
 pub(crate) async fn publish(
-    State(d): State<ApiState>,
+    State(daemon): State<ApiState>,
     Extension(caller): Extension<Caller>,
     IfMatch(condition): IfMatch,
     Query(query): Query<PublishQuery>,
     Body(req): Body<Publish>,
 ) -> Result<Answer<PublishAnswer>, Fail> {
-    let c = d.cluster()?;
-    let m = c.manager()?;
+    let member = daemon.cluster()?;
+    let manager = member.manager()?;
     if query.take_from.is_some() {
-        may_take_ports(&c, &caller)?;
+        check_may_take_ports(&member, &caller)?;
     }
     let programs: Vec<&str> = query.take_from.iter().flat_map(|names| names.split(',')).collect();
+
     if let Some(last) = query.last {
-        let Some(service) = req.service.filter(|_| req.port.published == req.port.target) else {
+        let keeps_number = req.port.published == req.port.target;
+        let (Some(service), true) = (req.service, keeps_number) else {
             let message = format!(
                 "the range from {} to {last} needs a service, and must keep its numbers",
                 req.port
@@ -142,23 +162,26 @@ pub(crate) async fn publish(
                 "name the service, and make target equal to published",
             ));
         };
+
         let range = PortRange {
             last,
             ..PortRange::of(&req.port)
         };
-        let Changed { revision, .. } = commit(&c, &condition, add_range(&c, &service, range, &programs)).await?;
+        let Changed { revision, .. } =
+            commit(&member, &condition, add_range(&member, &service, range, &programs)).await?;
         return Ok(Answer(PublishAnswer {
             revision,
             service,
             port: req.port,
         }));
     }
+
     let prepare = async {
         let service = match req.service {
-            Some(s) => s,
-            None => choose(&c, &m, req.port).await?,
+            Some(service) => service,
+            None => choose_service(&member, &manager, req.port).await?,
         };
-        if !c.intent().services.contains_key(&service) {
+        if !member.intent().services.contains_key(&service) {
             return Err(Fail::new(
                 Code::NotFound,
                 format!("no service {service}"),
@@ -166,37 +189,40 @@ pub(crate) async fn publish(
             ));
         }
 
-        m.port_free_or_held_by(req.port, &programs).await?;
+        manager.port_free_or_held_by(req.port, &programs).await?;
         Ok(Command::Publish {
             service,
             port: req.port,
         })
     };
-    answer(commit(&c, &condition, prepare).await?, req.port)
+    describe_outcome(commit(&member, &condition, prepare).await?, req.port)
 }
 
-async fn add_range(c: &ClusterMember, name: &Name, range: PortRange, take_from: &[&str]) -> Result<Command, Fail> {
-    let had = service_update::newest(c, name, 0).await?;
-    let mut spec = had.spec;
+/// Returns the command that adds a range to a service's specification.
+async fn add_range(member: &ClusterMember, name: &Name, range: PortRange, take_from: &[&str]) -> Result<Command, Fail> {
+    let stored = service_update::read_service(member, name, 0).await?;
+    let mut spec = stored.spec;
     if !spec.fields.port_ranges.contains(&range) {
         spec.fields.port_ranges.push(range);
     }
-    c.manager()?.ranges_free(name, &spec, take_from).await?;
+
+    member.manager()?.ranges_free(name, &spec, take_from).await?;
     Ok(Command::ReplaceService {
         name: name.clone(),
         spec,
-        seen: had.changed,
+        seen: stored.changed,
     })
 }
 
-fn answer(changed: Changed, asked: PortSpec) -> Result<Answer<PublishAnswer>, Fail> {
+fn describe_outcome(changed: Changed, requested: PortSpec) -> Result<Answer<PublishAnswer>, Fail> {
     let Some(Note::Service(service)) = changed.note.clone() else {
         return Err(note_lost(&changed));
     };
+
     // The log's port has the automatic number filled in.
     let port = match changed.applied {
         Applied::Published(port) => port,
-        _ => asked,
+        _ => requested,
     };
     Ok(Answer(PublishAnswer {
         revision: changed.revision,
@@ -206,33 +232,25 @@ fn answer(changed: Changed, asked: PortSpec) -> Result<Answer<PublishAnswer>, Fa
 }
 
 /// The service that publishes a port.
-fn holder(c: &ClusterMember, port: &PortSpec) -> Result<Name, Fail> {
-    let intent = c.intent();
+fn find_publisher(member: &ClusterMember, port: &PortSpec) -> Result<Name, Fail> {
+    let intent = member.intent();
     let services = intent.services.iter();
     let names: Vec<&Name> = services
-        .filter(|(_, s)| {
-            s.ports
-                .values()
-                .any(|p| p.asked() == *port || p.spec.key() == port.key())
-                || s.spec
-                    .fields
-                    .port_ranges
-                    .iter()
-                    .any(|range| range.on == port.on && range.has(port.proto, port.published))
-        })
+        .filter(|(_, service)| publishes(service, port))
         .map(|(name, _)| name)
         .collect();
+
     match names.as_slice() {
         [] => Err(Fail::new(
             Code::NotFound,
             format!("port {} is not published", port.key()),
             "netctl service ls",
         )),
-        [one] => Ok((*one).clone()),
+        [only] => Ok((*only).clone()),
         several => {
             let lines: Vec<String> = several
                 .iter()
-                .map(|s| format!("netctl service unpublish {s} {port}"))
+                .map(|service| format!("netctl service unpublish {service} {port}"))
                 .collect();
             Err(Fail::new(
                 Code::Ambiguous,
@@ -243,23 +261,31 @@ fn holder(c: &ClusterMember, port: &PortSpec) -> Result<Name, Fail> {
     }
 }
 
+/// Returns whether `service` publishes `port`, singly or in a range.
+fn publishes(service: &Service, port: &PortSpec) -> bool {
+    let mut ports = service.ports.values();
+    let mut ranges = service.spec.fields.port_ranges.iter();
+    ports.any(|published| published.asked() == *port || published.spec.key() == port.key())
+        || ranges.any(|range| range.on == port.on && range.has(port.proto, port.published))
+}
+
 pub(crate) async fn unpublish(
-    State(d): State<ApiState>,
+    State(daemon): State<ApiState>,
     IfMatch(condition): IfMatch,
     Body(req): Body<Publish>,
 ) -> Result<Answer<PublishAnswer>, Fail> {
-    let c = d.cluster()?;
+    let member = daemon.cluster()?;
     let prepare = async {
         let service = match req.service {
-            Some(s) => s,
-            None => holder(&c, &req.port)?,
+            Some(service) => service,
+            None => find_publisher(&member, &req.port)?,
         };
         Ok(Command::Unpublish {
             service,
             port: req.port,
         })
     };
-    answer(commit(&c, &condition, prepare).await?, req.port)
+    describe_outcome(commit(&member, &condition, prepare).await?, req.port)
 }
 
 #[cfg(test)]
@@ -347,7 +373,7 @@ mod tests {
     #[test]
     fn a_service_that_has_just_started_is_waited_for() {
         let (intent, facts) = two(&[80]);
-        let waits = starting(&intent, &facts);
+        let waits = is_starting(&intent, &facts);
         assert!(waits(&task("b", TaskState::Starting, 60)) && waits(&task("b", TaskState::Running, 1)));
         assert!(!waits(&task("b", TaskState::Running, 5)), "it had its time");
         assert!(!waits(&task("b", TaskState::Complete, 0)) && !waits(&task("b", TaskState::Failed, 0)));
@@ -357,8 +383,11 @@ mod tests {
     #[test]
     fn the_one_that_listens_is_meant() {
         let (intent, facts) = two(&[80]);
-        assert_eq!(pick(&intent, &facts, "80".parse().unwrap()).unwrap().as_str(), "a");
-        let e = pick(&intent, &facts, "81".parse().unwrap()).unwrap_err();
+        assert_eq!(
+            infer_service(&intent, &facts, "80".parse().unwrap()).unwrap().as_str(),
+            "a"
+        );
+        let e = infer_service(&intent, &facts, "81".parse().unwrap()).unwrap_err();
         assert_eq!(e.0.code, Code::Ambiguous);
     }
 }

@@ -1,4 +1,4 @@
-//! What a backup holds, and what the last restore has found.
+//! Handles the queries around restoring a cluster from a backup. See docs/design/restore.md.
 
 use axum::extract::State;
 use cluster::recovery::EPOCH;
@@ -12,19 +12,24 @@ use crate::{
     },
 };
 
+/// Shows the age and content of a backup, without restoring it.
 pub(crate) async fn preview(Body(request): Body<Restore>) -> Result<Answer<BackupView>, Fail> {
     Ok(Answer(netd_lifecycle::preview_backup(&request).await?))
 }
 
-pub(crate) async fn show(State(d): State<ApiState>) -> Result<Answer<RecoveryView>, Fail> {
-    Ok(Answer(cluster::recovery::view(&d.cluster()?.intent())))
+/// Shows what the last restore has found on the surviving nodes.
+pub(crate) async fn show(State(daemon): State<ApiState>) -> Result<Answer<RecoveryView>, Fail> {
+    Ok(Answer(cluster::recovery::view(&daemon.cluster()?.intent())))
 }
 
-/// Names the nodes that do not follow a restored log: they know a later restore, or would lose their encryption.
-pub(crate) fn other_epochs(progress: &Convergence) -> impl Iterator<Item = String> {
+/// Returns a problem for each node that does not follow the restored log, because it knows a later restore or
+/// would lose its encryption.
+///
+/// A restore starts a new epoch of revisions, so such a node reports a revision of another epoch.
+pub(crate) fn diverged_nodes(progress: &Convergence) -> impl Iterator<Item = String> {
     let reporting = progress.nodes.iter().filter(|node| node.living && node.applied > 0);
-    let apart = reporting.filter(|node| node.applied / EPOCH != progress.revision / EPOCH);
-    apart.map(|node| {
+    let diverged = reporting.filter(|node| node.applied / EPOCH != progress.revision / EPOCH);
+    diverged.map(|node| {
         format!(
             "{} keeps its view from before the restore; if this lasts, it must leave and join again",
             node.hostname

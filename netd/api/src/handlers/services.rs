@@ -1,4 +1,8 @@
-//! `/v1/services`
+//! Handles `/v1/services`. Changes of a service's specification are in `service_update`.
+//!
+//! The description of a service combines the intent (desired state) with the facts (gossip), which show its
+//! backends. Only if tasks are missing or a rollout is under way does it also need the leader. A *slot* is one
+//! replica.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,10 +37,10 @@ use crate::{
     feed::{self, Resource, Sources},
     forward::{
         change::commit,
-        stream_query::{STUCK, TROUBLE, from_leader},
+        stream_query::{STUCK_PATH, TASK_TROUBLE_PATH, query_leader},
     },
     http::{
-        answer::{Answer, Fail, segment},
+        answer::{Answer, Fail, parse_segment},
         body::Body,
         page::{ListQuery, Page},
         parameters::Query,
@@ -45,76 +49,102 @@ use crate::{
 };
 
 /// Why rollouts or moves of these services are stalled. Only the leader knows.
-async fn stuck<'n>(
-    c: &ClusterMember,
+async fn fetch_stall_reasons<'n>(
+    member: &ClusterMember,
     intent: &Intent,
     names: impl Iterator<Item = &'n Name>,
 ) -> BTreeMap<Name, String> {
-    let moves = |(name, s): (&Name, &Service)| Rollouts::concerns(s, intent.leaving.contains_key(name));
-    let mut known = names.filter_map(|n| intent.services.get_key_value(n));
-    // Most often there is nothing to ask for.
-    match known.any(moves) {
-        false => BTreeMap::new(),
-        true => from_leader(c, STUCK, |m| m.stuck()).await.unwrap_or_default(),
+    let is_changing = names
+        .filter_map(|name| intent.services.get_key_value(name))
+        .any(|(name, service)| Rollouts::concerns(service, intent.leaving.contains_key(name)));
+    if !is_changing {
+        return BTreeMap::new();
     }
+    query_leader(member, STUCK_PATH, |manager| manager.stuck())
+        .await
+        .unwrap_or_default()
 }
 
 /// For services with missing tasks, adds the task reports that only the leader holds.
-async fn explain(c: &ClusterMember, intent: &Intent, views: &mut [ServiceView]) {
-    if views.iter().all(|v| v.ready + v.complete + v.failed >= v.wanted) {
+async fn add_task_failures(member: &ClusterMember, intent: &Intent, views: &mut [ServiceView]) {
+    if views
+        .iter()
+        .all(|view| view.ready + view.complete + view.failed >= view.wanted)
+    {
         return;
     }
-    let mut told = from_leader(c, TROUBLE, |m| m.task_trouble(intent))
+
+    let mut trouble = query_leader(member, TASK_TROUBLE_PATH, |manager| manager.task_trouble(intent))
         .await
         .unwrap_or_default();
-    for v in views {
-        if let Some(told) = told.remove(&v.name) {
-            v.failing = told.reason().or(v.failing.take());
-            if v.service.spec.job.is_none() {
-                v.complete = v.complete.max(told.complete);
+    for view in views {
+        if let Some(report) = trouble.remove(&view.name) {
+            view.failing = report.reason().or(view.failing.take());
+            if view.service.spec.job.is_none() {
+                view.complete = view.complete.max(report.complete);
             }
         }
     }
 }
 
-pub(crate) fn seen(
+/// Counts the tasks that a service should have, including the `ended` ones.
+fn count_wanted_tasks(intent: &Intent, name: &Name, service: &Service, ended: u32) -> u32 {
+    if !service.spec.has_tasks() {
+        return 0;
+    }
+    if service.spec.mode == Mode::Replicated {
+        return service.spec.replicas;
+    }
+
+    // A global service wants the tasks that are placed, except the additional ones of a start-first update.
+    let placed: u32 = intent
+        .placements
+        .get(name)
+        .map_or(0, |nodes| nodes.values().map(SlotSet::len).sum());
+    let surge = service.rollout.as_ref().map_or(0, |rollout| rollout.surge.len());
+
+    // Unless the service is a job, ended slots stay placed while their nodes can keep them. Do not count them twice.
+    let ran_on = intent.jobs.get(name).into_iter().flat_map(|ends| &ends.ran_on);
+    let still_placed: u32 = ran_on
+        .filter_map(|(node, ended)| Some(slots::common(ended, intent.slots(name, *node)?).len()))
+        .sum();
+    placed.saturating_sub(surge + still_placed) + ended
+}
+
+/// Counts the tasks whose backends are all in use.
+fn count_ready_tasks(name: &Name, backends: &[BackendView]) -> u32 {
+    let tasks: BTreeSet<_> = backends.iter().map(|backend| backend.unit(name)).collect();
+    let unready: BTreeSet<_> = backends
+        .iter()
+        .filter(|backend| !backend.in_use)
+        .map(|backend| backend.unit(name))
+        .collect();
+    tasks.difference(&unready).count() as u32
+}
+
+/// Describes a service, or returns `None` if it does not exist. `stuck` has the reasons for stalled rollouts.
+pub(crate) fn service_view(
     intent: &Intent,
     name: &Name,
     backends: Vec<BackendView>,
     stuck: &BTreeMap<Name, String>,
 ) -> Option<ServiceView> {
-    let service = feed::unmarked(intent.services.get(name)?);
-    let placed = intent
-        .placements
-        .get(name)
-        .map_or(0, |p| p.values().map(SlotSet::len).sum());
+    let service = feed::without_internal_env(intent.services.get(name)?);
     let (complete, failed) = intent
         .jobs
         .get(name)
         .map_or((0, 0), |job| (job.completed.len(), job.failed.len()));
-    // The ended slots of a lasting service stay placed as long as their nodes can keep them.
-    let ran_on = intent.jobs.get(name).into_iter().flat_map(|ends| &ends.ran_on);
-    let still_placed = ran_on.filter_map(|(node, ended)| Some(slots::common(ended, intent.slots(name, *node)?).len()));
-    let still_placed: u32 = still_placed.sum();
-    let wanted = match service.spec.mode {
-        _ if !service.spec.has_tasks() => 0,
-        Mode::Replicated => service.spec.replicas,
-        // Surge slots do not count as desired.
-        Mode::Global => {
-            let surge = service.rollout.as_ref().map_or(0, |r| r.surge.len());
-            placed.saturating_sub(surge + still_placed) + complete + failed
-        }
-    };
-    let units: BTreeSet<_> = backends.iter().map(|b| b.unit(name)).collect();
-    let out: BTreeSet<_> = backends.iter().filter(|b| !b.in_use).map(|b| b.unit(name)).collect();
-    let ready = units.difference(&out).count() as u32;
+    let wanted = count_wanted_tasks(intent, name, &service, complete + failed);
+    let ready = count_ready_tasks(name, &backends);
+
     let left_behind = cluster::volumes::left_behind(intent, name, &service);
     let stuck = stuck
         .get(name)
         .cloned()
         .into_iter()
         .chain(left_behind)
-        .reduce(|a, b| format!("{a}; {b}"));
+        .reduce(|reasons, next| format!("{reasons}; {next}"));
+
     Some(ServiceView {
         meta: intent.meta(&ObjectKey::Service(name.clone())),
         name: name.clone(),
@@ -130,97 +160,112 @@ pub(crate) fn seen(
     })
 }
 
-pub(crate) async fn views(c: &ClusterMember) -> Vec<ServiceView> {
-    let sources = Sources::of(c);
-    views_of(c, &sources, sources.intent.services.keys().collect()).await
+pub(crate) async fn views(member: &ClusterMember) -> Vec<ServiceView> {
+    let sources = Sources::of(member);
+    views_of(member, &sources, sources.intent.services.keys().collect()).await
 }
 
-async fn views_of(c: &ClusterMember, sources: &Sources, names: BTreeSet<&Name>) -> Vec<ServiceView> {
+async fn views_of(member: &ClusterMember, sources: &Sources, names: BTreeSet<&Name>) -> Vec<ServiceView> {
     let Sources { intent, facts, .. } = sources;
-    let stuck = stuck(c, intent, names.clone().into_iter()).await;
+    let stuck = fetch_stall_reasons(member, intent, names.clone().into_iter()).await;
     let mut backends = view::backends(intent, facts, |name| names.contains(name));
-    let view = |name| seen(intent, name, backends.remove(name).unwrap_or_default(), &stuck);
+    let view = |name| service_view(intent, name, backends.remove(name).unwrap_or_default(), &stuck);
     let mut all: Vec<ServiceView> = names.into_iter().filter_map(view).collect();
-    explain(c, intent, &mut all).await;
+    add_task_failures(member, intent, &mut all).await;
     all
 }
 
-pub(crate) fn unknown(c: &ClusterMember, name: &Name) -> Fail {
-    let have: Vec<String> = c.intent().services.keys().map(|n| n.to_string()).take(8).collect();
-    let have = if have.is_empty() {
+/// Builds the error for a missing service. It names a few that exist.
+pub(crate) fn unknown_service(member: &ClusterMember, name: &Name) -> Fail {
+    let known: Vec<String> = member
+        .intent()
+        .services
+        .keys()
+        .map(|name| name.to_string())
+        .take(8)
+        .collect();
+    let known = if known.is_empty() {
         "there is none".to_owned()
     } else {
-        format!("there are: {}", have.join(", "))
+        format!("there are: {}", known.join(", "))
     };
     Fail::new(
         Code::NotFound,
-        format!("no service {name}; {have}"),
+        format!("no service {name}; {known}"),
         "netctl service ls",
     )
 }
 
-pub(crate) async fn list(State(d): State<ApiState>, Query(q): Query<ListQuery>) -> Result<Page<ServiceView>, Fail> {
-    let c = d.cluster()?;
-    let after = q.after()?;
-    let (sources, position) = feed::for_list(&d, &c, Resource::Services).await;
-    let (page, next) = q.take(
-        sources
-            .intent
-            .services
-            .after(after)
-            .filter(|(_, s)| q.label.matches(&s.spec.labels)),
-    );
+pub(crate) async fn list(
+    State(daemon): State<ApiState>,
+    Query(query): Query<ListQuery>,
+) -> Result<Page<ServiceView>, Fail> {
+    let member = daemon.cluster()?;
+    let after = query.after()?;
+    let (sources, position) = feed::for_list(&daemon, &member, Resource::Services).await;
+
+    let rest = sources.intent.services.after(after);
+    let (page, next) = query.take(rest.filter(|(_, service)| query.label.matches(&service.spec.labels)));
     let names = page.into_iter().map(|(name, _)| name).collect();
-    let items = views_of(&c, &sources, names).await;
+    let items = views_of(&member, &sources, names).await;
     Ok(Page { items, next, position })
 }
 
-pub(crate) async fn one(State(d): State<ApiState>, path: Path<String>) -> Result<Tagged<ServiceView>, Fail> {
-    let name: Name = segment(path)?;
-    let c = d.cluster()?;
-    let (intent, facts) = (c.intent(), c.facts());
-    let stuck = stuck(&c, &intent, [&name].into_iter()).await;
+pub(crate) async fn inspect(State(daemon): State<ApiState>, path: Path<String>) -> Result<Tagged<ServiceView>, Fail> {
+    let name: Name = parse_segment(path)?;
+    let member = daemon.cluster()?;
+    let intent = member.intent();
+    let facts = member.facts();
+    let stuck = fetch_stall_reasons(&member, &intent, [&name].into_iter()).await;
+
     let mut backends = view::backends(&intent, &facts, |service| *service == name);
     let backends = backends.remove(&name).unwrap_or_default();
-    let mut view = seen(&intent, &name, backends, &stuck).ok_or_else(|| unknown(&c, &name))?;
-    explain(&c, &intent, std::slice::from_mut(&mut view)).await;
+    let mut view = service_view(&intent, &name, backends, &stuck).ok_or_else(|| unknown_service(&member, &name))?;
+    add_task_failures(&member, &intent, std::slice::from_mut(&mut view)).await;
     Ok(Tagged(etag::of_service(&view.service), view))
 }
 
+/// Creates a service, after checking its policy, HTTPS routes, tasks, ports and volumes.
 pub(crate) async fn create(
-    State(d): State<ApiState>,
+    State(daemon): State<ApiState>,
     IfNoneMatch(condition): IfNoneMatch,
     path: Path<String>,
     Query(query): Query<task_check::CheckQuery>,
     Body(mut spec): Body<ServiceSpec>,
 ) -> Result<Answer<ChangeAnswer>, Fail> {
-    let name: Name = segment(path)?;
-    let c = d.cluster()?;
-    let m = c.manager()?;
+    let name: Name = parse_segment(path)?;
+    let member = daemon.cluster()?;
+    let manager = member.manager()?;
+
     let prepare = async {
-        let had = m
+        let stored = manager
             .store
             .intent()
             .borrow()
             .services
             .get(&name)
-            .map(|had| had.spec.clone());
+            .map(|stored| stored.spec.clone());
+
         stay_all::complete_policy(&mut spec, None);
-        policy::admission::admit(&c.intent(), &name, &mut spec)?;
-        https::admit(&m, &name, &mut spec).await?;
-        task_check::before_create(&c, &name, &mut spec, had.as_ref(), query).await?;
-        spec.fields.behaviour = cluster::behaviour::to_store(&spec, had.as_ref(), model::format::of(&c.intent()));
+        policy::admission::admit(&member.intent(), &name, &mut spec)?;
+        https::admit(&manager, &name, &mut spec).await?;
+        task_check::before_create(&member, &name, &mut spec, stored.as_ref(), query).await?;
+        spec.fields.behaviour =
+            cluster::behaviour::to_store(&spec, stored.as_ref(), model::format::of(&member.intent()));
+
         for port in &spec.publish {
-            m.port_free(*port).await?;
+            manager.port_free(*port).await?;
         }
-        m.ranges_free(&name, &spec, &[]).await?;
-        find_new_volumes(&d, &name, &spec, had.as_ref()).await?;
+        manager.ranges_free(&name, &spec, &[]).await?;
+        find_new_volumes(&daemon, &name, &spec, stored.as_ref()).await?;
+
         Ok(Command::CreateService {
             name: name.clone(),
             spec,
         })
     };
-    let Changed { revision, applied, .. } = commit(&c, &condition, prepare).await?;
+
+    let Changed { revision, applied, .. } = commit(&member, &condition, prepare).await?;
     Ok(Answer(ChangeAnswer {
         revision,
         message: match applied {
@@ -230,26 +275,29 @@ pub(crate) async fn create(
     }))
 }
 
+/// Restores the previous specification. It is checked again, since the cluster may have changed.
 pub(crate) async fn rollback(
-    State(d): State<ApiState>,
+    State(daemon): State<ApiState>,
     IfMatch(condition): IfMatch,
     path: Path<String>,
 ) -> Result<Answer<ChangeAnswer>, Fail> {
-    let name: Name = segment(path)?;
-    let c = d.cluster()?;
+    let name: Name = parse_segment(path)?;
+    let member = daemon.cluster()?;
+
     let prepare = async {
-        let intent = c.manager()?.store.intent().borrow().clone();
+        let intent = member.manager()?.store.intent().borrow().clone();
         if let Some(service) = intent.services.get(&name)
             && let Some(previous) = &service.previous
         {
-            task_check::check_new_host_access(&c, &name, previous)?;
-            https::admit_rollback(&*c.manager()?, &name, previous).await?;
-            c.manager()?.new_ports_free(&name, previous, &service.spec).await?;
-            stay_all::prepare_service(&d, &name, service, previous).await?;
+            task_check::check_new_host_access(&member, &name, previous)?;
+            https::admit_rollback(&*member.manager()?, &name, previous).await?;
+            member.manager()?.new_ports_free(&name, previous, &service.spec).await?;
+            stay_all::prepare_service(&daemon, &name, service, previous).await?;
         }
         Ok(Command::Rollback { name: name.clone() })
     };
-    let Changed { revision, .. } = commit(&c, &condition, prepare).await?;
+
+    let Changed { revision, .. } = commit(&member, &condition, prepare).await?;
     Ok(Answer(ChangeAnswer {
         revision,
         message: format!("service {name} is rolling back"),
@@ -257,30 +305,31 @@ pub(crate) async fn rollback(
 }
 
 pub(crate) async fn scale(
-    State(d): State<ApiState>,
+    State(daemon): State<ApiState>,
     IfMatch(condition): IfMatch,
     path: Path<String>,
     Body(req): Body<Scale>,
 ) -> Result<Answer<ChangeAnswer>, Fail> {
-    let name: Name = segment(path)?;
-    let c = d.cluster()?;
+    let name: Name = parse_segment(path)?;
+    let member = daemon.cluster()?;
+
     let prepare = async {
-        let intent = c.intent();
-        if let Some(had) = intent
-            .services
-            .get(&name)
-            .filter(|had| cluster::volumes::is_tracked(&intent, &name, &had.spec))
+        let intent = member.intent();
+        // Additional replicas may have volumes of their own.
+        if let Some(stored) = intent.services.get(&name)
+            && cluster::volumes::is_tracked(&intent, &name, &stored.spec)
         {
-            let mut spec = had.spec.clone();
+            let mut spec = stored.spec.clone();
             spec.replicas = req.replicas;
-            find_new_volumes(&d, &name, &spec, Some(&had.spec)).await?;
+            find_new_volumes(&daemon, &name, &spec, Some(&stored.spec)).await?;
         }
         Ok(Command::Scale {
             name: name.clone(),
             replicas: req.replicas,
         })
     };
-    let Changed { revision, .. } = commit(&c, &condition, prepare).await?;
+
+    let Changed { revision, .. } = commit(&member, &condition, prepare).await?;
     Ok(Answer(ChangeAnswer {
         revision,
         message: format!("service {name}: {} replicas", req.replicas),
@@ -288,14 +337,14 @@ pub(crate) async fn scale(
 }
 
 pub(crate) async fn remove(
-    State(d): State<ApiState>,
+    State(daemon): State<ApiState>,
     IfMatch(condition): IfMatch,
     path: Path<String>,
 ) -> Result<Answer<ChangeAnswer>, Fail> {
-    let name: Name = segment(path)?;
-    let c = d.cluster()?;
+    let name: Name = parse_segment(path)?;
+    let member = daemon.cluster()?;
     let command = Command::RemoveService { name: name.clone() };
-    let Changed { revision, applied, .. } = commit(&c, &condition, async { Ok(command) }).await?;
+    let Changed { revision, applied, .. } = commit(&member, &condition, async { Ok(command) }).await?;
     Ok(Answer(ChangeAnswer {
         revision,
         message: match applied {
@@ -307,54 +356,65 @@ pub(crate) async fn remove(
 
 /// Tasks that are no longer placed but still have endpoints.
 fn ending_tasks(intent: &Intent, facts: &Facts, me: NodeId, name: &Name) -> BTreeSet<EndingTask> {
-    let of_service = view::endpoints(intent, facts).filter(|e| e.row.service.as_ref() == Some(name));
-    let ending = of_service.filter_map(|e| {
-        let slot = e.row.slot.filter(|slot| !intent.holds(name, e.node, *slot))?;
+    let of_service = view::endpoints(intent, facts).filter(|endpoint| endpoint.row.service.as_ref() == Some(name));
+    let ending = of_service.filter_map(|endpoint| {
+        let slot = endpoint
+            .row
+            .slot
+            .filter(|slot| !intent.holds(name, endpoint.node, *slot))?;
         Some(EndingTask {
             id: EndpointId::task(name, slot),
-            node: e.node,
+            node: endpoint.node,
             hostname: intent
                 .nodes
-                .get(&e.node)
-                .map(|n| n.hostname.clone())
+                .get(&endpoint.node)
+                .map(|node| node.hostname.clone())
                 .unwrap_or_default(),
-            answers: e.node == me || facts.health.get(&e.node) == Some(&NodeHealth::Ready),
+            answers: endpoint.node == me || facts.health.get(&endpoint.node) == Some(&NodeHealth::Ready),
         })
     });
     ending.collect()
 }
 
 pub(crate) async fn ending(
-    State(d): State<ApiState>,
+    State(daemon): State<ApiState>,
     path: Path<String>,
 ) -> Result<Answer<BTreeSet<EndingTask>>, Fail> {
-    let name: Name = segment(path)?;
-    let c = d.cluster()?;
-    Ok(Answer(ending_tasks(&c.intent(), &c.facts(), c.me, &name)))
+    let name: Name = parse_segment(path)?;
+    let member = daemon.cluster()?;
+    Ok(Answer(ending_tasks(
+        &member.intent(),
+        &member.facts(),
+        member.me,
+        &name,
+    )))
 }
 
 /// Returns the next chunk of a service's logs.
 pub(crate) async fn logs(
-    State(d): State<ApiState>,
+    State(daemon): State<ApiState>,
     Extension(caller): Extension<Caller>,
     path: Path<String>,
-    Body(ask): Body<LogsRequest>,
+    Body(req): Body<LogsRequest>,
 ) -> Result<Answer<Logs>, Fail> {
-    let name: Name = segment(path)?;
-    let c = d.cluster()?;
-    if !c.intent().services.contains_key(&name) {
-        return Err(unknown(&c, &name));
+    let name: Name = parse_segment(path)?;
+    let member = daemon.cluster()?;
+    if !member.intent().services.contains_key(&name) {
+        return Err(unknown_service(&member, &name));
     }
     Ok(Answer(
-        c.manager()?.logs(&name, None, &ask, &c.facts(), caller.node).await?,
+        member
+            .manager()?
+            .logs(&name, None, &req, &member.facts(), caller.node)
+            .await?,
     ))
 }
 
-pub(crate) async fn tasks(State(d): State<ApiState>, path: Path<String>) -> Result<Answer<Vec<TaskView>>, Fail> {
-    let name: Name = segment(path)?;
-    let c = d.cluster()?;
-    if !c.intent().services.contains_key(&name) {
-        return Err(unknown(&c, &name));
+pub(crate) async fn tasks(State(daemon): State<ApiState>, path: Path<String>) -> Result<Answer<Vec<TaskView>>, Fail> {
+    let name: Name = parse_segment(path)?;
+    let member = daemon.cluster()?;
+    if !member.intent().services.contains_key(&name) {
+        return Err(unknown_service(&member, &name));
     }
-    Ok(Answer(c.manager()?.tasks(&name, &c.facts())))
+    Ok(Answer(member.manager()?.tasks(&name, &member.facts())))
 }

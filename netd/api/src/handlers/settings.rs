@@ -1,4 +1,6 @@
-//! `/v1/cluster` and `/v1/cluster/update`: settings of the cluster.
+//! Handles `/v1/cluster` and `/v1/cluster/update`, which show and change the settings of the whole cluster.
+
+use std::sync::Arc;
 
 use axum::extract::State;
 use cluster::{
@@ -10,6 +12,7 @@ use model::{
     api::{ChangeAnswer, ClusterUpdate, ClusterView},
     intent::{ObjectKey, Role},
 };
+use netd_lifecycle::ClusterMember;
 use netd_manager::{Changed, Condition};
 
 use crate::{
@@ -22,19 +25,23 @@ use crate::{
     pipeline::condition::{IfMatch, Tagged},
 };
 
-pub(crate) async fn inspect(State(d): State<ApiState>) -> Result<Tagged<ClusterView>, Fail> {
-    let c = d.cluster()?;
-    let access = worker_access::read(&c).await;
-    let intent = c.intent();
-    let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
+/// Returns the cluster's identity and settings.
+pub(crate) async fn inspect(State(daemon): State<ApiState>) -> Result<Tagged<ClusterView>, Fail> {
+    let member = daemon.cluster()?;
+    let access = worker_access::read_cluster_cap(&member).await;
+    let intent = member.intent();
+    let to_u32 = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
     let root = intent
         .trust
         .roots
         .iter()
         .find(|pem| netd_identity::fingerprint(pem) == intent.trust.issuer);
+
+    // The ETag covers netd's internal annotation, which clients do not see.
     let mut annotations = intent.record(&ObjectKey::Cluster).annotations.clone();
     let tag = etag::annotated(etag::of_settings(&intent.settings), &annotations);
     annotations.remove(Intent::CONFINES_WORKERS);
+
     Ok(Tagged(
         etag::with_fields(tag, &intent.fields, &ObjectKey::Cluster),
         ClusterView {
@@ -44,20 +51,21 @@ pub(crate) async fn inspect(State(d): State<ApiState>) -> Result<Tagged<ClusterV
             ca_rotating: intent.trust.roots.len() > 1,
             id: intent.cluster.clone(),
             revision: intent.revision,
-            managers: count(intent.nodes.values().filter(|n| n.role == Role::Manager).count()),
-            nodes: count(intent.nodes.len()),
+            managers: to_u32(intent.nodes.values().filter(|node| node.role == Role::Manager).count()),
+            nodes: to_u32(intent.nodes.len()),
             table: settings::views(&intent, access),
             settings: intent.settings.clone(),
         },
     ))
 }
 
+/// Changes settings and annotations, and responds with the new values.
 pub(crate) async fn update(
-    State(d): State<ApiState>,
+    State(daemon): State<ApiState>,
     IfMatch(condition): IfMatch,
     Body(req): Body<ClusterUpdate>,
 ) -> Result<Answer<ChangeAnswer>, Fail> {
-    let c = d.cluster()?;
+    let member = daemon.cluster()?;
     if req.set.is_empty() && req.annotations.is_empty() {
         return Err(Fail::new(
             Code::Invalid,
@@ -73,19 +81,25 @@ pub(crate) async fn update(
             "netctl cluster update worker-access=read",
         ));
     }
-    let before = c.intent();
+
+    let before = member.intent();
     let mut change = SettingsChange::parse(req.set.clone(), &before.fields.cluster)?;
     crate::handlers::https::check_constraints(&before, &change.fields)?;
-    netd_leader::volumes::stay_all::prepare_cluster(&d, &change.fields).await?;
-    let mut set = change.show();
-    set.extend((!req.annotations.is_empty()).then(|| "annotations".to_owned()));
-    let older_access = change
-        .fields
-        .worker_access
-        .take_if(|_| before.fields.cluster.format.is_none());
+    netd_leader::volumes::stay_all::prepare_cluster(&daemon, &change.fields).await?;
+
+    let mut summary = change.show();
+    if !req.annotations.is_empty() {
+        summary.push("annotations".to_owned());
+    }
+
+    // A cluster in the oldest format stores `worker-access` apart from the other settings.
+    let older_access = match before.fields.cluster.format {
+        None => change.fields.worker_access.take(),
+        Some(_) => None,
+    };
     let command = change.command(&before);
     let Changed { revision, applied, .. } = match older_access {
-        None => commit(&c, &condition, async { Ok(command?.annotated(req.annotations)) }).await?,
+        None => commit(&member, &condition, async { Ok(command?.annotated(req.annotations)) }).await?,
         Some(_) if matches!(condition, Condition::Tags(_)) => {
             let message = "the cluster's ETag does not cover worker-access until its upgrade is finished";
             return Err(Fail::new(
@@ -95,32 +109,39 @@ pub(crate) async fn update(
             ));
         }
         Some(role) => {
-            c.manager()?
+            member
+                .manager()?
                 .change_with_older_worker_access(role, command?, req.annotations)
                 .await?
         }
     };
+
     let mut message = match applied {
         Applied::Unchanged => "unchanged".to_owned(),
-        _ => set.join(" "),
+        _ => summary.join(" "),
     };
-    let intent = c.intent();
     if req.set.contains_key("autolock") && applied != Applied::Unchanged {
-        let m = c.manager()?;
-        match intent.settings.autolock {
-            true => {
-                let key = m.unlock_key(&intent, false).await?;
-                d.seal(&c, Some(key.clone())).await?;
-                message.push_str(&format!(
-                    "\nafter a restart a manager is opened by: netctl cluster unlock\nkeep this key where no manager's disk is:\n  {}",
-                    key.reveal()
-                ));
-            }
-            false => {
-                m.forget_unlock_key().await?;
-                d.seal(&c, None).await?;
-            }
-        }
+        apply_autolock(&daemon, &member, &mut message).await?;
     }
     Ok(Answer(ChangeAnswer { revision, message }))
+}
+
+/// Seals or unseals this manager's files after `autolock` has changed. Appends the unlock key, if any, to `message`.
+async fn apply_autolock(daemon: &ApiState, member: &Arc<ClusterMember>, message: &mut String) -> Result<(), Fail> {
+    let intent = member.intent();
+    let manager = member.manager()?;
+    if !intent.settings.autolock {
+        manager.forget_unlock_key().await?;
+        daemon.seal(member, None).await?;
+        return Ok(());
+    }
+
+    let key = manager.unlock_key(&intent, false).await?;
+    daemon.seal(member, Some(key.clone())).await?;
+    message.push_str(&format!(
+        "\nafter a restart a manager is opened by: netctl cluster unlock\n\
+         keep this key where no manager's disk is:\n  {}",
+        key.reveal()
+    ));
+    Ok(())
 }

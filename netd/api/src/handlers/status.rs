@@ -1,14 +1,18 @@
-//! `/v1/status`, `/v1/convergence`, health.
+//! Handles `/v1/status`, the health probes, and `/v1/convergence`.
+//!
+//! The status is everything that this node knows, with a list of problems for the user. It works without a
+//! leader. The cluster has *converged* on a revision of its desired state once every living node has applied
+//! it.
 
 use axum::extract::State;
 use cluster::{floating, upgrade};
 use model::{
-    Code,
+    Code, Intent,
     api::{Convergence, Liveness, ServiceView, Status, StatusSummary},
 };
 use netd_lifecycle::{ClusterMember, Daemon};
 
-use super::{networks, nodes, services};
+use super::{cluster::quorum_of, leader_problems, networks, nodes, recovery, services, volumes};
 use crate::{
     ApiState,
     forward::stream_query::ConvergenceQuery,
@@ -19,7 +23,7 @@ use crate::{
 };
 
 /// A summary lists all backends up to this number.
-const FEW_BACKENDS: usize = 1000;
+const MAX_LISTED_BACKENDS: usize = 1000;
 
 pub(crate) async fn healthz() -> Answer<Liveness> {
     Answer(Liveness {
@@ -27,8 +31,9 @@ pub(crate) async fn healthz() -> Answer<Liveness> {
     })
 }
 
-pub(crate) async fn readyz(State(d): State<ApiState>) -> Result<Answer<Liveness>, Fail> {
-    if d.is_ready() {
+/// Succeeds once this node has configured its kernel for the first time.
+pub(crate) async fn readyz(State(daemon): State<ApiState>) -> Result<Answer<Liveness>, Fail> {
+    if daemon.is_ready() {
         Ok(Answer(Liveness {
             status: "ready".to_owned(),
         }))
@@ -41,85 +46,97 @@ pub(crate) async fn readyz(State(d): State<ApiState>) -> Result<Answer<Liveness>
     }
 }
 
-pub(crate) async fn status(State(d): State<ApiState>) -> Result<Answer<Status>, Fail> {
-    let c = match d.cluster() {
-        Ok(c) => c,
+pub(crate) async fn status(State(daemon): State<ApiState>) -> Result<Answer<Status>, Fail> {
+    let member = match daemon.cluster() {
+        Ok(member) => member,
         Err(e) if e.code == Code::Locked => return Err(e.into()),
-        Err(_) => {
-            return Ok(Answer(Status {
-                me: None,
-                cluster: String::new(),
-                revision: 0,
-                applied: 0,
-                leader: None,
-                converged: None,
-                nodes: Vec::new(),
-                networks: Vec::new(),
-                services: Vec::new(),
-                taken: Default::default(),
-                writes: Default::default(),
-                counters: Default::default(),
-                names: None,
-                encryption: None,
-                problems: d.problems(),
-            }));
-        }
+        Err(_) => return Ok(Answer(standalone_status(&daemon))),
     };
-    let intent = c.intent();
-    let reconciled = c.reconciled();
-    let progress = nodes::progress(&c, intent.revision).await;
-    let converged = progress.as_ref().map(|p| p.converged);
-    let mut problems = local_problems(&d, &c);
-    // Only the leader can see NAT, or a copy of this node.
-    let own = progress
-        .iter()
-        .flat_map(|p| &p.nodes)
-        .filter(|node| node.id == c.me)
-        .flat_map(|node| node.leader_findings());
-    problems.extend(own.cloned());
-    problems.extend(progress.iter().flat_map(crate::handlers::recovery::other_epochs));
-    problems.extend(
-        floating::views(&intent, &c.facts())
-            .into_iter()
-            .filter_map(|view| view.problem),
-    );
-    problems.extend(
-        upgrade::refused_nodes(&intent, &c.facts())
-            .map(|refusal| model::hint::inline(&refusal.message, &refusal.hint).to_string()),
-    );
-    problems.extend(crate::handlers::volumes::moves::failures(&intent));
-    problems.extend(frozen_policy(&intent, &c.facts()));
-    if converged.is_some()
-        && let Ok(told) = crate::handlers::leader_problems::read(&c).await
-    {
-        problems.extend(told.https.into_iter().chain(told.images));
-    }
-    if let Some(waiting) = c.leading().and_then(|m| m.custody().ok()).and_then(|v| ca_waits(&v)) {
-        problems.push(waiting);
-    }
-    if let Some(m) = c.manager_now() {
-        problems.extend(crate::handlers::cluster::quorum_of(&c, &m).problem);
-        problems.extend(m.problems());
-    } else if converged.is_none() {
-        problems.push("no manager is reached: the status shown is this node's last view".to_owned());
-    }
+    let intent = member.intent();
+    let reconciled = member.reconciled();
+    let progress = nodes::fetch_progress(&member, intent.revision).await;
+    let converged = progress.as_ref().map(|progress| progress.converged);
+    let mut problems = local_problems(&daemon, &member);
+    problems.extend(cluster_problems(&member, &intent, progress.as_ref()).await);
+
     Ok(Answer(Status {
-        me: Some(c.me),
+        me: Some(member.me),
         cluster: intent.cluster.clone(),
         revision: intent.revision,
         applied: reconciled.applied,
-        leader: c.leader(),
+        leader: member.leader(),
         converged,
-        nodes: nodes::views_with(&c, progress),
-        networks: networks::views(&c),
-        services: services::views(&c).await,
-        taken: c.to_manager.intent_transfers(),
+        nodes: nodes::views_with(&member, progress),
+        networks: networks::views(&member),
+        services: services::views(&member).await,
+        taken: member.to_manager.intent_transfers(),
         writes: reconciled.writes,
-        counters: c.datapath().read_counters().await,
-        names: Some(c.names().server().status().await),
-        encryption: c.encryption(),
+        counters: member.datapath().read_counters().await,
+        names: Some(member.names().server().status().await),
+        encryption: member.encryption(),
         problems,
     }))
+}
+
+/// Returns the status of a node that is in no cluster.
+fn standalone_status(daemon: &Daemon) -> Status {
+    Status {
+        me: None,
+        cluster: String::new(),
+        revision: 0,
+        applied: 0,
+        leader: None,
+        converged: None,
+        nodes: Vec::new(),
+        networks: Vec::new(),
+        services: Vec::new(),
+        taken: Default::default(),
+        writes: Default::default(),
+        counters: Default::default(),
+        names: None,
+        encryption: None,
+        problems: daemon.problems(),
+    }
+}
+
+/// Lists the problems that involve other nodes. `progress` is `None` if the leader did not answer.
+async fn cluster_problems(member: &ClusterMember, intent: &Intent, progress: Option<&Convergence>) -> Vec<String> {
+    let mut problems = Vec::new();
+    if let Some(progress) = progress {
+        // Only the leader can see that this node is behind NAT, or that a copy of it runs.
+        let own_reports = progress.nodes.iter().filter(|node| node.id == member.me);
+        problems.extend(own_reports.flat_map(|node| node.leader_findings()).cloned());
+        problems.extend(recovery::diverged_nodes(progress));
+    }
+
+    for address in floating::views(intent, &member.facts()) {
+        problems.extend(address.problem);
+    }
+    for refusal in upgrade::refused_nodes(intent, &member.facts()) {
+        problems.push(model::hint::inline(&refusal.message, &refusal.hint).to_string());
+    }
+    problems.extend(volumes::moves::failures(intent));
+    problems.extend(frozen_policy(intent, &member.facts()));
+
+    if progress.is_some()
+        && let Ok(of_leader) = leader_problems::read(member).await
+    {
+        problems.extend(of_leader.https);
+        problems.extend(of_leader.images);
+    }
+    if let Some(leader) = member.leading()
+        && let Ok(custody) = leader.custody()
+    {
+        problems.extend(overdue_ca_rotation(&custody));
+    }
+
+    if let Some(manager) = member.manager_now() {
+        problems.extend(quorum_of(member, &manager).problem);
+        problems.extend(manager.problems());
+    } else if progress.is_none() {
+        problems.push("no manager is reached: the status shown is this node's last view".to_owned());
+    }
+    problems
 }
 
 /// One problem for each node without netd whose kernel enforces policy.
@@ -129,6 +146,7 @@ fn frozen_policy(intent: &model::Intent, facts: &cluster::rows::Facts) -> Vec<St
     guards.iter().map(|guard| guard.problem()).collect()
 }
 
+/// Returns the status without the healthy backends of a large cluster.
 pub(crate) async fn summary(daemon: State<ApiState>) -> Result<Answer<StatusSummary>, Fail> {
     let Answer(mut status) = status(daemon).await?;
     let omitted_backends = omit_backends(&mut status.services);
@@ -138,64 +156,76 @@ pub(crate) async fn summary(daemon: State<ApiState>) -> Result<Answer<StatusSumm
     }))
 }
 
-/// Removes the backends of whole services, if the cluster has many. Returns how many it removed.
+/// Removes the backends of healthy services, if the cluster has many. Returns how many it removed.
 fn omit_backends(services: &mut [ServiceView]) -> u64 {
-    if services.iter().map(|view| view.backends.len()).sum::<usize>() <= FEW_BACKENDS {
+    if services.iter().map(|view| view.backends.len()).sum::<usize>() <= MAX_LISTED_BACKENDS {
         return 0;
     }
+
     let mut omitted = 0;
-    for view in services.iter_mut().filter(|view| is_whole(view)) {
+    for view in services.iter_mut().filter(|view| is_healthy(view)) {
         omitted += std::mem::take(&mut view.backends).len() as u64;
     }
     omitted
 }
 
-fn is_whole(view: &ServiceView) -> bool {
+fn is_healthy(view: &ServiceView) -> bool {
     view.service.spec.job.is_none()
         && view.ready == view.wanted
-        && view.backends.iter().all(|b| b.in_use && b.silent.is_empty())
+        && view
+            .backends
+            .iter()
+            .all(|backend| backend.in_use && backend.silent.is_empty())
 }
 
 /// The problems that concern this node alone.
-pub(crate) fn local_problems(d: &Daemon, c: &ClusterMember) -> Vec<String> {
-    let mut problems = c.reconciled().all_problems();
-    problems.extend(c.addresses().problem);
-    problems.extend(c.observed_problems());
-    problems.extend(c.encryption_switch_problem());
-    problems.extend(c.gossip.tunnel_problem());
-    problems.extend(d.problems());
-    problems.extend(c.credentials().renewal_problem());
-    problems.extend(c.names().problems());
-    problems.extend(c.confinement_problems());
-    problems.extend(c.sweep_problem());
-    problems.extend(c.rate_limit_problems());
-    problems.extend(c.save_problem.borrow().clone());
-    problems.extend(c.manager_now().and_then(|m| m.held_slots_problem()));
-    problems.extend(c.endpoints().address_problems(&c.intent(), c.me));
+pub(crate) fn local_problems(daemon: &Daemon, member: &ClusterMember) -> Vec<String> {
+    let mut problems = member.reconciled().all_problems();
+    problems.extend(member.addresses().problem);
+    problems.extend(member.observed_problems());
+    problems.extend(member.encryption_switch_problem());
+    problems.extend(member.gossip.tunnel_problem());
+    problems.extend(daemon.problems());
+    problems.extend(member.credentials().renewal_problem());
+    problems.extend(member.names().problems());
+    problems.extend(member.confinement_problems());
+    problems.extend(member.sweep_problem());
+    problems.extend(member.rate_limit_problems());
+    problems.extend(member.save_problem.borrow().clone());
+    problems.extend(member.manager_now().and_then(|manager| manager.held_slots_problem()));
+    problems.extend(member.endpoints().address_problems(&member.intent(), member.me));
     problems.extend(
-        c.role_problem()
+        member
+            .role_problem()
             .map(|why| format!("this node's role is not applied yet: {why}")),
     );
     problems
 }
 
 pub(crate) async fn convergence(
-    State(d): State<ApiState>,
-    Query(q): Query<ConvergenceQuery>,
+    State(daemon): State<ApiState>,
+    Query(query): Query<ConvergenceQuery>,
 ) -> Result<Answer<Convergence>, Fail> {
-    let c = d.cluster()?;
-    Ok(Answer(c.manager()?.progress(q.revision, &c.intent(), &c.facts(), c.me)))
+    let member = daemon.cluster()?;
+    Ok(Answer(member.manager()?.progress(
+        query.revision,
+        &member.intent(),
+        &member.facts(),
+        member.me,
+    )))
 }
 
 /// A warning if a CA rotation is overdue.
-fn ca_waits(v: &model::api::CustodyView) -> Option<String> {
+fn overdue_ca_rotation(custody: &model::api::CustodyView) -> Option<String> {
     /// A change is usually over in seconds.
-    const LONG_S: u64 = 20;
-    let (phase, since) = (v.ca.phase.as_ref()?, v.ca.since_s.filter(|s| *s >= LONG_S)?);
-    let who: Vec<String> = v.ca.waits_for.iter().map(ToString::to_string).collect();
+    const OVERDUE_SECS: u64 = 20;
+
+    let phase = custody.ca.phase.as_ref()?;
+    let since = custody.ca.since_s.filter(|seconds| *seconds >= OVERDUE_SECS)?;
+    let nodes: Vec<String> = custody.ca.waits_for.iter().map(ToString::to_string).collect();
     Some(format!(
         "the change of the CA has waited for {} for {since} s ({phase}): netctl cluster ca show",
-        who.join(", ")
+        nodes.join(", ")
     ))
 }
 

@@ -1,4 +1,6 @@
 //! `POST /v1/nodes/ID/stream`: connects the client to a program's socket on any node.
+//!
+//! Programs use this to talk to their peers on other nodes through netd's authenticated connections.
 
 use axum::{
     Extension,
@@ -21,6 +23,7 @@ use crate::{
     },
 };
 
+/// The protocol of such a stream. netd does not interpret its bytes.
 pub(crate) struct RawBytes;
 
 impl Protocol for RawBytes {
@@ -35,30 +38,34 @@ pub(crate) struct OpenStream {
     socket: Name,
 }
 
+/// Opens the stream, and then copies its bytes in the background for as long as the caller's role suffices.
 pub(crate) async fn open(
-    State(d): State<ApiState>,
+    State(daemon): State<ApiState>,
     Extension(mut caller): Extension<Caller>,
     Upgrade(upgrade, _): Upgrade<RawBytes>,
     Path(node): Path<String>,
     Body(OpenStream { socket }): Body<OpenStream>,
 ) -> Result<Switched<RawBytes>, Fail> {
-    let c = d.cluster()?;
-    let to = node_ref::find(&c, &node)?;
+    let member = daemon.cluster()?;
+    let to = node_ref::find_node(&member, &node)?;
+
     caller.request_id = caller.request_id.map(|id| format!("{id:.512}"));
     let request = StreamRequest {
-        from: c.me,
+        from: member.me,
         to,
         socket: LocalSocket::Program(socket),
         caller,
         method: "POST".to_owned(),
         path: format!("/v1/nodes/{to}/stream"),
     };
-    check_role(&c.intent(), &request)?;
-    let stream = NodeStream::open(&c, &request).await?;
-    c.clone().spawn(async move {
+
+    check_role(&member.intent(), &request)?;
+    let stream = NodeStream::open(&member, &request).await?;
+
+    member.clone().spawn(async move {
         if let Ok(client) = upgrade.await {
-            let allowed = || check_role(&c.intent(), &request).is_ok();
-            stream.splice(&c, TokioIo::new(client), allowed).await;
+            let allowed = || check_role(&member.intent(), &request).is_ok();
+            stream.splice(&member, TokioIo::new(client), allowed).await;
         }
     });
     Ok(Switched(RawBytes))

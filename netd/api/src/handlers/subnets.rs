@@ -14,24 +14,26 @@ use netd_leader::network_check::{check_hosts, clear_removed_networks};
 use netd_lifecycle::ClusterMember;
 use netd_manager::Changed;
 
+use super::networks::find_network;
 use crate::{
     ApiState,
     forward::change::commit,
     http::{
-        answer::{Answer, Fail, segment},
+        answer::{Answer, Fail, parse_segment},
         body::Body,
     },
     pipeline::condition::IfMatch,
 };
 
+/// Adds the subnets that the network does not have yet.
 pub(crate) async fn add(
-    State(d): State<ApiState>,
+    State(daemon): State<ApiState>,
     IfMatch(condition): IfMatch,
     path: Path<String>,
     Body(AddSubnets { subnets }): Body<AddSubnets>,
 ) -> Result<Answer<ChangeAnswer>, Fail> {
-    let name: Name = segment(path)?;
-    let c = d.cluster()?;
+    let name: Name = parse_segment(path)?;
+    let member = daemon.cluster()?;
     if subnets.is_empty() {
         return Err(Fail::new(
             Code::Invalid,
@@ -40,7 +42,9 @@ pub(crate) async fn add(
         ));
     }
     check_subnet_count(&name, &subnets).map_err(ApiError::from)?;
-    let Changed { revision, applied, .. } = commit(&c, &condition, addition(&c, &name, &subnets)).await?;
+
+    let Changed { revision, applied, .. } =
+        commit(&member, &condition, prepare_addition(&member, &name, &subnets)).await?;
     let list = Vec::from_iter(subnets.iter().map(IpNet::to_string)).join(", ");
     let message = match applied {
         Applied::Unchanged => format!("network {name} has {list} already"),
@@ -49,20 +53,17 @@ pub(crate) async fn add(
     Ok(Answer(ChangeAnswer { revision, message }))
 }
 
-async fn addition(c: &ClusterMember, name: &Name, asked: &[IpNet]) -> Result<Command, Fail> {
-    let intent = c.intent();
-    let Some(network) = intent.networks.get(name).filter(|_| !intent.fields.is_removed(name)) else {
-        return Err(Fail::new(
-            Code::NotFound,
-            format!("no network {name}"),
-            "netctl network ls",
-        ));
-    };
+/// Checks that no host uses the new subnets, and returns the command that adds them.
+async fn prepare_addition(member: &ClusterMember, name: &Name, requested: &[IpNet]) -> Result<Command, Fail> {
+    let intent = member.intent();
+    let network = find_network(&intent, name)?;
+
     let mut known: BTreeSet<IpNet> = network.subnets().collect();
-    let mut added = asked.to_vec();
+    let mut added = requested.to_vec();
     added.retain(|subnet| known.insert(*subnet));
-    clear_removed_networks(c, name, &added, None).await?;
-    check_hosts(c, &added, "give a subnet that no host uses").await?;
+    clear_removed_networks(member, name, &added, None).await?;
+    check_hosts(member, &added, "give a subnet that no host uses").await?;
+
     // The log refuses the patch if another subnet was added since this reading.
     let old = intent.fields.network(name);
     let mut new = old.clone();

@@ -1,6 +1,7 @@
-//! The road of a task's secrets and configs: from a manager's log over the node's stream to the runner.
+//! Delivers a task's secrets and configs to the runner that starts the task.
 //!
-//! A worker's netd keeps no copy.
+//! The files are in the managers' log. A worker fetches them over its stream for each request, and keeps no
+//! copy.
 
 use axum::{
     Extension,
@@ -15,13 +16,14 @@ use serde::Deserialize;
 
 use crate::{
     ApiState,
-    forward::stream_query::{from_manager, not_offered},
+    forward::stream_query::{not_offered, query_manager},
     http::{
-        answer::{Answer, Fail, segment},
+        answer::{Answer, Fail, parse_segment},
         parameters::Query,
     },
 };
 
+/// The managers' internal route for these requests.
 pub(crate) const PATH: &str = "/internal/task-files/{id}";
 
 #[derive(Deserialize, JsonSchema)]
@@ -33,25 +35,25 @@ pub(crate) struct FilesQuery {
     run: Option<EndpointId>,
 }
 
+/// Returns the files of a task on this node to its runner.
 pub(crate) async fn for_runner(
-    State(d): State<ApiState>,
+    State(daemon): State<ApiState>,
     path: Path<String>,
     Query(FilesQuery { generation, run }): Query<FilesQuery>,
 ) -> Result<Answer<TaskFiles>, Fail> {
-    let id: EndpointId = segment(path)?;
-    let c = d.cluster()?;
-    placed_task(&c.intent(), c.me, &id, generation)?;
-    let files = match c.manager_now() {
-        Some(m) => deliver(&m, c.me, &id, generation, run),
+    let id: EndpointId = parse_segment(path)?;
+    let member = daemon.cluster()?;
+    placed_task(&member.intent(), member.me, &id, generation)?;
+
+    let files = match member.manager_now() {
+        Some(manager) => read_files(&manager, member.me, &id, generation, run),
         None => {
             let run = run.map(|run| format!("&run={run}")).unwrap_or_default();
-            from_manager(
-                &c,
-                &format!("{}?generation={generation}{run}", PATH.replace("{id}", id.as_str())),
-            )
-            .await
+            let path = PATH.replace("{id}", id.as_str());
+            query_manager(&member, &format!("{path}?generation={generation}{run}")).await
         }
     };
+
     match files {
         Err(e) if e.reason == "not_placed_here" => {
             let message = format!("this node and its manager do not agree yet on the task {id}");
@@ -63,28 +65,36 @@ pub(crate) async fn for_runner(
     }
 }
 
-/// The caller's node comes from the certificate of its stream.
+/// Handles [`PATH`] on a manager. The certificate of its stream identifies the node, which gets only its own
+/// tasks' files.
 pub(crate) async fn for_node(
-    State(d): State<ApiState>,
+    State(daemon): State<ApiState>,
     Extension(caller): Extension<Caller>,
     path: Path<String>,
     Query(FilesQuery { generation, run }): Query<FilesQuery>,
 ) -> Result<Answer<TaskFiles>, Fail> {
     let node = caller.node.ok_or_else(|| not_offered(PATH))?;
-    let c = d.cluster()?;
-    let m = c.manager()?;
-    Ok(Answer(deliver(&m, node, &segment(path)?, generation, run)?))
+    let member = daemon.cluster()?;
+    let manager = member.manager()?;
+    Ok(Answer(read_files(
+        &manager,
+        node,
+        &parse_segment(path)?,
+        generation,
+        run,
+    )?))
 }
 
-fn deliver(
-    m: &Manager,
+/// Reads a task's files from the log. Fails unless the task is placed on `node`.
+fn read_files(
+    manager: &Manager,
     node: NodeId,
     id: &EndpointId,
     generation: u64,
     run: Option<EndpointId>,
 ) -> Result<TaskFiles, ApiError> {
-    let (files, intent) = m.store.with(|state| (state.files().clone(), state.intent()));
+    let (files, intent) = manager.store.with(|state| (state.files().clone(), state.intent()));
     let mut delivered = files.deliver(&intent, node, id, generation, run.as_ref().map(EndpointId::as_str))?;
-    netd_leader::https::Stored::insert_bundle(m, id, &mut delivered)?;
+    netd_leader::https::Stored::insert_bundle(manager, id, &mut delivered)?;
     Ok(delivered)
 }

@@ -1,11 +1,13 @@
-//! `/v1/tasks` and the tasks of a node.
+//! Handles `/v1/tasks` and `/v1/nodes/{id}/tasks`. The leader answers from the nodes' reports.
+//!
+//! A task's id is `SERVICE.SLOT`, where the slot numbers a replica. One slot can have several tasks over time.
 
 use axum::{
     Extension,
     extract::{Path, State},
 };
 use model::{
-    Code, EndpointId,
+    BadValue, Code, EndpointId, Name,
     api::{Logs, LogsRequest, TaskView},
 };
 use netd_peer::Caller;
@@ -13,10 +15,10 @@ use netd_peer::Caller;
 use crate::{
     ApiState,
     http::{
-        answer::{Answer, Fail, segment},
+        answer::{Answer, Fail, parse_segment},
         body::Body,
         labels,
-        node_ref::find,
+        node_ref::find_node,
         page::{FROM_SNAPSHOT, ListQuery, Page},
         parameters::Query,
     },
@@ -24,47 +26,47 @@ use crate::{
 
 /// Returns the next chunk of a slot's logs.
 pub(crate) async fn logs(
-    State(d): State<ApiState>,
+    State(daemon): State<ApiState>,
     Extension(caller): Extension<Caller>,
     path: Path<String>,
-    Body(ask): Body<LogsRequest>,
+    Body(req): Body<LogsRequest>,
 ) -> Result<Answer<Logs>, Fail> {
-    let id: EndpointId = segment(path)?;
-    let c = d.cluster()?;
-    let known = id.slot().filter(|(name, _)| c.intent().services.contains_key(name));
-    let (service, slot) = known.ok_or_else(|| unknown(&id))?;
+    let id: EndpointId = parse_segment(path)?;
+    let member = daemon.cluster()?;
+    let known = id
+        .slot()
+        .filter(|(name, _)| member.intent().services.contains_key(name));
+    let (service, slot) = known.ok_or_else(|| unknown_task(&id))?;
+
     Ok(Answer(
-        c.manager()?
-            .logs(&service, Some(slot), &ask, &c.facts(), caller.node)
+        member
+            .manager()?
+            .logs(&service, Some(slot), &req, &member.facts(), caller.node)
             .await?,
     ))
 }
 
-pub(crate) async fn list(State(d): State<ApiState>, Query(q): Query<ListQuery>) -> Result<Page<TaskView>, Fail> {
-    let c = d.cluster()?;
-    let no_task = |id: &EndpointId| {
-        model::BadValue::new(
-            "after",
-            id.as_str(),
-            "is not the id of a task",
-            "SERVICE.SLOT, such as web.1",
-        )
-    };
-    let after = q
-        .after::<EndpointId>()?
-        .map(|id| id.slot().ok_or_else(|| no_task(&id)))
-        .transpose()?;
-    let intent = c.intent();
-    let begun = after.as_ref().map(|(name, slot)| (name, slot.saturating_add(1)));
+/// Lists a page of tasks, ordered by service and slot.
+pub(crate) async fn list(
+    State(daemon): State<ApiState>,
+    Query(query): Query<ListQuery>,
+) -> Result<Page<TaskView>, Fail> {
+    let member = daemon.cluster()?;
+    let after = parse_after(&query)?;
+    let intent = member.intent();
+
+    // Pair each service with its first slot to list. The previous page may have ended within a service.
+    let resumed = after.as_ref().map(|(name, slot)| (name, slot.saturating_add(1)));
     let later = intent
         .services
-        .after(begun.map(|(name, _)| name.clone()))
+        .after(resumed.map(|(name, _)| name.clone()))
         .map(|(name, _)| (name, 0));
-    let services = begun
+    let services = resumed
         .into_iter()
         .chain(later)
-        .filter(|(name, _)| q.label.matches(labels::of_service(&intent, Some(name))));
-    let (items, last) = c.manager()?.task_page(services, q.limit(), &c.facts());
+        .filter(|(name, _)| query.label.matches(labels::of_service(&intent, Some(name))));
+    let (items, last) = member.manager()?.task_page(services, query.limit(), &member.facts());
+
     // The leader answers, and its positions are not valid on the node that was asked.
     let position = Ok(FROM_SNAPSHOT.to_owned());
     Ok(Page {
@@ -74,29 +76,52 @@ pub(crate) async fn list(State(d): State<ApiState>, Query(q): Query<ListQuery>) 
     })
 }
 
-pub(crate) async fn one(State(d): State<ApiState>, path: Path<String>) -> Result<Answer<Vec<TaskView>>, Fail> {
-    let id: EndpointId = segment(path)?;
-    let c = d.cluster()?;
-    let m = c.manager()?;
-    let mut tasks = id
-        .slot()
-        .map(|(name, _)| m.tasks(&name, &c.facts()))
-        .unwrap_or_default();
-    tasks.retain(|t| t.id == id);
-    match tasks.is_empty() {
-        false => Ok(Answer(tasks)),
-        true => Err(unknown(&id)),
+/// Parses the parameter `after` into a service and a slot.
+fn parse_after(query: &ListQuery) -> Result<Option<(Name, u32)>, BadValue> {
+    let Some(id) = query.after::<EndpointId>()? else {
+        return Ok(None);
+    };
+    match id.slot() {
+        Some(slot) => Ok(Some(slot)),
+        None => Err(BadValue::new(
+            "after",
+            id.as_str(),
+            "is not the id of a task",
+            "SERVICE.SLOT, such as web.1",
+        )),
     }
 }
 
-pub(crate) async fn on(State(d): State<ApiState>, Path(text): Path<String>) -> Result<Answer<Vec<TaskView>>, Fail> {
-    let c = d.cluster()?;
-    let node = find(&c, &text)?;
-    Ok(Answer(
-        c.manager()?.all_tasks(&c.intent(), &c.facts(), |t| t.node == node),
-    ))
+/// Lists the tasks of one slot, newest first.
+pub(crate) async fn inspect(State(daemon): State<ApiState>, path: Path<String>) -> Result<Answer<Vec<TaskView>>, Fail> {
+    let id: EndpointId = parse_segment(path)?;
+    let member = daemon.cluster()?;
+    let manager = member.manager()?;
+
+    let mut tasks = id
+        .slot()
+        .map(|(name, _)| manager.tasks(&name, &member.facts()))
+        .unwrap_or_default();
+    tasks.retain(|task| task.id == id);
+    if tasks.is_empty() {
+        return Err(unknown_task(&id));
+    }
+    Ok(Answer(tasks))
 }
 
-pub(crate) fn unknown(id: &EndpointId) -> Fail {
+pub(crate) async fn list_on_node(
+    State(daemon): State<ApiState>,
+    Path(node_name): Path<String>,
+) -> Result<Answer<Vec<TaskView>>, Fail> {
+    let member = daemon.cluster()?;
+    let node = find_node(&member, &node_name)?;
+    Ok(Answer(member.manager()?.all_tasks(
+        &member.intent(),
+        &member.facts(),
+        |task| task.node == node,
+    )))
+}
+
+pub(crate) fn unknown_task(id: &EndpointId) -> Fail {
     Fail::new(Code::NotFound, format!("no task {id}"), "netctl task ls")
 }

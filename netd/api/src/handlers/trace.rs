@@ -1,4 +1,7 @@
-//! `/v1/trace`
+//! Handles `/v1/trace`, which sends a probe packet and follows it through the cluster.
+//!
+//! The package `netd-trace` has the logic. This module carries its steps from the coordinating node to the
+//! others.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +27,7 @@ use crate::{
 };
 
 /// Traces that this node leads at a time. Further requests wait.
-static LEADING: Semaphore = Semaphore::const_new(4);
+static TRACE_SLOTS: Semaphore = Semaphore::const_new(4);
 
 /// A request or answer between the nodes of a trace.
 #[derive(Serialize, Deserialize, schemars::JsonSchema)]
@@ -34,22 +37,26 @@ pub(crate) struct TraceMessage<T = Value> {
     content: T,
 }
 
+/// Coordinates a trace, and returns the probe's path.
 pub(crate) async fn trace(
     State(daemon): State<ApiState>,
     Extension(caller): Extension<Caller>,
     Body(request): Body<TraceRequest>,
 ) -> Result<Answer<Trace>, Fail> {
-    let (c, permit) = (daemon.cluster()?, LEADING.acquire().await);
-    // The task closes the nodes' taps even if the client hangs up.
+    let member = daemon.cluster()?;
+    let permit = TRACE_SLOTS.acquire().await;
+
+    // In a task of its own, the trace stops the nodes' packet captures even if the client hangs up.
     let task = tokio::spawn(async move {
         let _permit = permit;
-        netd_trace::trace(&c, &Calls { daemon, caller }, &request).await
+        netd_trace::trace(&member, &RemoteNodes { daemon, caller }, &request).await
     });
     Ok(Answer(task.await.map_err(|e| ApiError::internal("the trace", e))??))
 }
 
+/// Performs one step on this node, at the request of the coordinator.
 pub(crate) async fn step(
-    State(d): State<ApiState>,
+    State(daemon): State<ApiState>,
     Body(request): Body<TraceMessage>,
 ) -> Result<Answer<TraceMessage>, Fail> {
     let unknown = |e| {
@@ -60,16 +67,18 @@ pub(crate) async fn step(
         )
     };
     let step = serde_json::from_value(request.content).map_err(unknown)?;
-    let content = netd_trace::perform(d.cluster()?.agent.clone(), step).await?;
+
+    let content = netd_trace::perform(daemon.cluster()?.agent.clone(), step).await?;
     Ok(Answer(TraceMessage { content }))
 }
 
-struct Calls {
+/// Gives the coordinator access to the nodes, on behalf of the client.
+struct RemoteNodes {
     daemon: ApiState,
     caller: Caller,
 }
 
-impl Calls {
+impl RemoteNodes {
     fn call(&self, step: &Step) -> NodeCall {
         let call = NodeCall::post(
             &self.daemon,
@@ -81,13 +90,13 @@ impl Calls {
     }
 }
 
-impl Nodes for Calls {
+impl Nodes for RemoteNodes {
     fn find(&self, name: &str) -> Result<NodeId, ApiError> {
-        node_ref::find(&*self.daemon.cluster()?, name).map_err(|fail| fail.0)
+        node_ref::find_node(&*self.daemon.cluster()?, name).map_err(|fail| fail.0)
     }
 
     async fn ask<T: DeserializeOwned + Send>(&self, node: NodeId, step: Step) -> Result<T, ApiError> {
-        content(self.call(&step).on(node).await)
+        decode_content(self.call(&step).on(node).await)
     }
 
     async fn ask_each<T: DeserializeOwned + Send>(
@@ -98,7 +107,7 @@ impl Nodes for Calls {
         let answers = self.call(&step).on_each(nodes).await;
         answers
             .into_iter()
-            .map(|(node, answer)| (node, content(answer)))
+            .map(|(node, answer)| (node, decode_content(answer)))
             .collect()
     }
 
@@ -110,6 +119,6 @@ impl Nodes for Calls {
     }
 }
 
-fn content<T: DeserializeOwned>(answer: Result<TraceMessage, ApiError>) -> Result<T, ApiError> {
+fn decode_content<T: DeserializeOwned>(answer: Result<TraceMessage, ApiError>) -> Result<T, ApiError> {
     serde_json::from_value(answer?.content).map_err(|e| ApiError::internal("a node's answer in the trace", e))
 }

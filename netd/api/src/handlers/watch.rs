@@ -1,4 +1,7 @@
-//! `/v1/watch`
+//! Handles `/v1/watch?resource=...`, which streams a node's assignments, the nodes' health, or the endpoints.
+//!
+//! Runners learn their tasks this way. The first line always has the whole state. The watches that can resume
+//! from a position, `/v1/watch/RESOURCE`, are in `feed`.
 
 use std::{collections::BTreeMap, convert::Infallible, sync::Arc};
 
@@ -19,7 +22,7 @@ use serde::Deserialize;
 use super::assignments::RunnerWatch;
 use crate::{
     ApiState,
-    feed::endpoint_info::endpoint,
+    feed::endpoint_info::describe_endpoint,
     http::{
         answer::{Fail, Lines},
         parameters::Query,
@@ -68,19 +71,19 @@ enum WatchPosition {
 
 impl WatchPosition {
     /// Waits until a runner gets a slot from another one.
-    async fn handed_over(&self, c: Option<&ClusterMember>) {
-        match (self, c) {
-            (WatchPosition::Assignments(runner), Some(c)) => runner.released(c).await,
+    async fn handed_over(&self, member: Option<&ClusterMember>) {
+        match (self, member) {
+            (WatchPosition::Assignments(runner), Some(member)) => runner.released(member).await,
             _ => std::future::pending().await,
         }
     }
 
     /// Returns the next line if anything has changed.
-    fn line(&mut self, c: Option<&ClusterMember>, assigned: &AssignmentWatch) -> Option<Vec<u8>> {
+    fn line(&mut self, member: Option<&ClusterMember>, assigned: &AssignmentWatch) -> Option<Vec<u8>> {
         match self {
-            WatchPosition::Assignments(runner) => runner.line(c, assigned),
+            WatchPosition::Assignments(runner) => runner.line(member, assigned),
             WatchPosition::Nodes(last) => {
-                let now = c.map(|c| c.facts().health.clone()).unwrap_or_default();
+                let now = member.map(|member| member.facts().health.clone()).unwrap_or_default();
                 if last.as_ref() == Some(&now) {
                     return None;
                 }
@@ -89,11 +92,15 @@ impl WatchPosition {
                 line
             }
             WatchPosition::Endpoints(last) => {
-                let now = c.map(|c| c.facts()).unwrap_or_default();
-                let seen = endpoints_since(last.as_deref(), &now);
-                let quiet = !seen.snapshot && seen.changed.is_empty() && seen.removed.is_empty();
+                let now = member.map(|member| member.facts()).unwrap_or_default();
+                let update = endpoints_since(last.as_deref(), &now);
+                let is_empty = !update.snapshot && update.changed.is_empty() && update.removed.is_empty();
                 *last = Some(now);
-                if quiet { None } else { serde_json::to_vec(&seen).ok() }
+                if is_empty {
+                    None
+                } else {
+                    serde_json::to_vec(&update).ok()
+                }
             }
         }
     }
@@ -101,39 +108,39 @@ impl WatchPosition {
 
 /// The endpoint changes from `last` to `now`, or all endpoints without `last`.
 fn endpoints_since(last: Option<&Facts>, now: &Facts) -> EndpointsUpdate {
-    let mut seen = EndpointsUpdate {
+    let mut update = EndpointsUpdate {
         snapshot: last.is_none(),
         ..EndpointsUpdate::default()
     };
     cluster::view::each_row(last.unwrap_or(&Facts::default()), now, |node, key, _, row| {
         match (key, row) {
-            (_, Some(row)) => seen.changed.extend(endpoint(node, key, row)),
-            (RowKey::Endpoint(id), None) => seen.removed.push(EndpointKey { node, id: id.clone() }),
+            (_, Some(row)) => update.changed.extend(describe_endpoint(node, key, row)),
+            (RowKey::Endpoint(id), None) => update.removed.push(EndpointKey { node, id: id.clone() }),
             (RowKey::Node | RowKey::Address(_), None) => {}
         }
     });
-    seen
+    update
 }
 
 /// Streams one NDJSON line for each change. The stream ends when netd stops, and the client reconnects.
 pub(crate) async fn watch(
-    State(d): State<ApiState>,
+    State(daemon): State<ApiState>,
     Extension(caller): Extension<Caller>,
-    Query(q): Query<WatchQuery>,
+    Query(query): Query<WatchQuery>,
     headers: axum::http::HeaderMap,
 ) -> Result<Lines<ResourceUpdate>, Fail> {
-    let resource: Result<Resource, serde_json::Error> = serde_json::from_value(q.resource.clone().into());
-    let known = match resource {
+    let resource: Result<Resource, serde_json::Error> = serde_json::from_value(query.resource.clone().into());
+    let position = match resource {
         Ok(Resource::Assignments) => WatchPosition::Assignments(RunnerWatch::new(
-            &d.runners,
-            q.runner,
+            &daemon.runners,
+            query.runner,
             &caller,
             crate::compat::older_client::release(&headers),
         )),
-        Ok(_) if q.runner.is_some() => {
+        Ok(_) if query.runner.is_some() => {
             return Err(Fail::new(
                 Code::Invalid,
-                format!("{} have no runner", q.resource),
+                format!("{} have no runner", query.resource),
                 "/v1/watch?resource=assignments&runner=NAME",
             ));
         }
@@ -142,66 +149,70 @@ pub(crate) async fn watch(
         Err(_) => {
             return Err(Fail::new(
                 Code::Invalid,
-                format!("no resource {} to watch", q.resource),
+                format!("no resource {} to watch", query.resource),
                 "/v1/watch?resource=assignments\n/v1/watch/services, networks, nodes, tasks, endpoints or events",
             ));
         }
     };
-    let facts_too = !matches!(known, WatchPosition::Assignments(_));
-    let lines = stream::unfold((d, known), move |(d, mut known)| async move {
-        loop {
-            // Subscribe before reading, so that no change is missed.
-            let mut joined = d.cluster_changes();
-            joined.mark_unchanged();
-            let c = d.cluster_now();
-            if d.is_stopping() {
-                // The end of the stream says nothing about tasks, nodes or endpoints. An empty list would.
-                return None;
-            }
-            let mut intent = c.as_ref().map(|c| c.intent_changes());
-            let mut facts = c.as_ref().filter(|_| facts_too).map(|c| c.facts_changes());
-            if let Some(i) = &mut intent {
-                i.mark_unchanged();
-            }
-            if let Some(f) = &mut facts {
-                f.mark_unchanged();
-            }
-            if c.is_none() && d.is_suspended() {
-                // The assignments are unknown, not empty. End a stream that has sent some: its client reconnects, as
-                // after a restart, and reports its tasks to the new subsystems.
-                if matches!(&known, WatchPosition::Assignments(runner) if runner.has_sent())
-                    || joined.changed().await.is_err()
-                {
-                    return None;
-                }
-                continue;
-            }
-            if c.is_none() && joined.has_changed().unwrap_or_default() {
-                continue;
-            }
-            if let Some(mut line) = known.line(c.as_deref(), &d.assigned) {
-                line.push(b'\n');
-                return Some((Ok::<Bytes, Infallible>(Bytes::from(line)), (d, known)));
-            }
-            let ended = match (&mut intent, &mut facts) {
-                (Some(i), Some(f)) => tokio::select! {
-                    r = i.changed() => r.is_err(),
-                    r = f.changed() => r.is_err(),
-                    r = joined.changed() => r.is_err(),
-                },
-                (Some(i), None) => tokio::select! {
-                    () = known.handed_over(c.as_deref()) => false,
-                    r = i.changed() => r.is_err(),
-                    r = joined.changed() => r.is_err(),
-                },
-                (None, _) => joined.changed().await.is_err(),
-            };
-            if ended {
-                return None;
-            }
-        }
+
+    let lines = stream::unfold((daemon, position), |(daemon, mut position)| async move {
+        let line = next_line(&daemon, &mut position).await?;
+        Some((Ok::<Bytes, Infallible>(line), (daemon, position)))
     });
     Ok(Lines(HttpBody::from_stream(lines).into_response().into()))
+}
+
+/// Waits for the next change, and returns its line. `None` ends the stream.
+async fn next_line(daemon: &ApiState, position: &mut WatchPosition) -> Option<Bytes> {
+    let follows_facts = !matches!(position, WatchPosition::Assignments(_));
+    loop {
+        // Subscribe before reading, so that no change is missed.
+        let mut membership = daemon.cluster_changes();
+        membership.mark_unchanged();
+        let member = daemon.cluster_now();
+        if daemon.is_stopping() {
+            // The end of the stream says nothing about tasks, nodes or endpoints. An empty list would.
+            return None;
+        }
+
+        let mut intent = None;
+        let mut facts = None;
+        if let Some(member) = &member {
+            intent.insert(member.intent_changes()).mark_unchanged();
+            if follows_facts {
+                facts.insert(member.facts_changes()).mark_unchanged();
+            }
+        } else if daemon.is_suspended() {
+            // The assignments are unknown, not empty. End a stream that has sent some: its client reconnects, as
+            // after a restart, and reports its tasks to the new subsystems.
+            if matches!(position, WatchPosition::Assignments(runner) if runner.has_sent()) {
+                return None;
+            }
+            membership.changed().await.ok()?;
+            continue;
+        } else if membership.has_changed().unwrap_or_default() {
+            continue;
+        }
+
+        if let Some(mut line) = position.line(member.as_deref(), &daemon.assigned) {
+            line.push(b'\n');
+            return Some(Bytes::from(line));
+        }
+
+        match (&mut intent, &mut facts) {
+            (Some(intent), Some(facts)) => tokio::select! {
+                changed = intent.changed() => changed.ok()?,
+                changed = facts.changed() => changed.ok()?,
+                changed = membership.changed() => changed.ok()?,
+            },
+            (Some(intent), None) => tokio::select! {
+                () = position.handed_over(member.as_deref()) => {}
+                changed = intent.changed() => changed.ok()?,
+                changed = membership.changed() => changed.ok()?,
+            },
+            (None, _) => membership.changed().await.ok()?,
+        }
+    }
 }
 
 #[cfg(test)]

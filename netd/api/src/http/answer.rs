@@ -1,4 +1,6 @@
-//! JSON responses and errors of the API.
+//! The types that handlers return: [`Answer`] for JSON, [`Lines`] for a stream, and [`Fail`] for an error.
+//!
+//! Their type parameters also give the OpenAPI document the schema of each response.
 
 use std::marker::PhantomData;
 
@@ -49,18 +51,20 @@ impl<T> IntoResponse for Prepared<T> {
     }
 }
 
-/// A stream with one `T` a line.
+/// A stream of newline-delimited JSON with one `T` on each line.
 pub(crate) struct Lines<T>(pub(crate) Prepared<T>);
 
 impl<T> IntoResponse for Lines<T> {
     fn into_response(self) -> Response {
-        if !self.0.0.status().is_success() {
-            return self.0.0;
+        let response = self.0.into_response();
+        if !response.status().is_success() {
+            return response;
         }
-        ([(header::CONTENT_TYPE, "application/x-ndjson")], self.0).into_response()
+        ([(header::CONTENT_TYPE, "application/x-ndjson")], response).into_response()
     }
 }
 
+/// An error response. The HTTP status follows from the error's code, and the body is the error as JSON.
 #[derive(Debug)]
 pub(crate) struct Fail(pub ApiError);
 
@@ -84,21 +88,23 @@ impl From<model::BadValue> for Fail {
 
 impl IntoResponse for Fail {
     fn into_response(self) -> Response {
-        let mut e = self.0;
-        if e.request_id.is_empty() {
-            e.request_id = format!("{:016x}", rand::random::<u64>());
+        let mut error = self.0;
+        if error.request_id.is_empty() {
+            error.request_id = format!("{:016x}", rand::random::<u64>());
         }
-        // Clients repeat such requests for as long as an outage lasts, and its cause has a line of its own.
-        if e.code.http() >= 500 && e.code != Code::Unavailable {
-            tracing::warn!(request_id = %e.request_id, code = ?e.code, "request failed: {}", e.message);
+
+        // `Unavailable` is no warning: clients retry for as long as an outage lasts, and its cause is logged elsewhere.
+        if error.code.http() >= 500 && error.code != Code::Unavailable {
+            tracing::warn!(request_id = %error.request_id, code = ?error.code, "request failed: {}", error.message);
         } else {
-            tracing::debug!(request_id = %e.request_id, code = ?e.code, "request refused: {}", e.message);
+            tracing::debug!(request_id = %error.request_id, code = ?error.code, "request refused: {}", error.message);
         }
-        let status = StatusCode::from_u16(e.code.http()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-        let body = serde_json::to_vec(&e).unwrap_or_default();
+
+        let status = StatusCode::from_u16(error.code.http()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+        let body = serde_json::to_vec(&error).unwrap_or_default();
         (
             status,
-            axum::Extension(e.code),
+            axum::Extension(error.code),
             [(header::CONTENT_TYPE, "application/json")],
             body,
         )
@@ -106,11 +112,12 @@ impl IntoResponse for Fail {
     }
 }
 
-/// A path segment read as `T`.
-pub(crate) fn segment<T: std::str::FromStr<Err = model::BadValue>>(Path(text): Path<String>) -> Result<T, Fail> {
+/// Parses the parameter in a route's path as `T`.
+pub(crate) fn parse_segment<T: std::str::FromStr<Err = model::BadValue>>(Path(text): Path<String>) -> Result<T, Fail> {
     Ok(text.parse::<T>()?)
 }
 
+/// Handles a request that matches no route.
 pub(crate) async fn unknown_path(req: Request) -> Fail {
     Fail::new(
         Code::NotFound,
@@ -119,7 +126,7 @@ pub(crate) async fn unknown_path(req: Request) -> Fail {
     )
 }
 
-/// axum adds the header `Allow`.
+/// Handles a known path with an unsupported method. axum adds the header `Allow`.
 pub(crate) async fn wrong_method(req: Request) -> (StatusCode, Fail) {
     let message = format!("{} is not offered on {}", req.method(), req.uri().path());
     let hint = "one of the methods in this answer's header Allow";
@@ -127,12 +134,13 @@ pub(crate) async fn wrong_method(req: Request) -> (StatusCode, Fail) {
 }
 
 /// Gives axum's own refusals, such as of a path that is not UTF-8, the API's form.
-pub(crate) async fn text_to_json(answer: Response) -> Response {
-    let content_type = answer.headers().get(header::CONTENT_TYPE);
-    if answer.status() != StatusCode::BAD_REQUEST || content_type.is_some_and(|t| t == "application/json") {
-        return answer;
+pub(crate) async fn text_to_json(response: Response) -> Response {
+    let content_type = response.headers().get(header::CONTENT_TYPE);
+    if response.status() != StatusCode::BAD_REQUEST || content_type.is_some_and(|t| t == "application/json") {
+        return response;
     }
-    let text = axum::body::to_bytes(answer.into_body(), MAX_BODY)
+
+    let text = axum::body::to_bytes(response.into_body(), MAX_BODY)
         .await
         .unwrap_or_default();
     Fail::new(Code::Invalid, String::from_utf8_lossy(&text), "").into_response()

@@ -1,4 +1,7 @@
-//! JSON bodies of requests. An error names the field, the form that it needs, and an example.
+//! Extracts JSON bodies from requests.
+//!
+//! A body is checked against the JSON schema of its type, so that an error can name the field, the expected
+//! type and an example of a valid value.
 
 use std::{
     borrow::Cow,
@@ -69,8 +72,10 @@ fn validate<'a>(bytes: &'a [u8], schema: &Value) -> Result<&'a [u8], Fail> {
     Ok(text)
 }
 
+/// Strips a UTF-8 byte order mark, and replaces an empty body with `{}`.
 fn json_text(bytes: &[u8]) -> Result<&[u8], Fail> {
     match bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes) {
+        // A UTF-16 byte order mark, or the zero byte of an ASCII character in UTF-16.
         [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [0, ..] | [_, 0, ..] => Err(Fail::new(
             Code::Invalid,
             "the body is UTF-16 or binary",
@@ -93,17 +98,17 @@ fn cached_schema(id: Cow<'static, str>, generate: fn(SchemaGenerator) -> Schema)
     schema.clone()
 }
 
-/// The alternatives of an enum or option, else the schema itself.
-fn forms(schema: &Value) -> Vec<&Value> {
+/// Returns the alternatives of an enum or option, or else the schema itself.
+fn alternatives(schema: &Value) -> Vec<&Value> {
     match schema["oneOf"].as_array().or(schema["anyOf"].as_array()) {
-        Some(alternatives) => alternatives.iter().flat_map(forms).collect(),
+        Some(options) => options.iter().flat_map(alternatives).collect(),
         None => vec![schema],
     }
 }
 
 /// The JSON types that a schema allows; empty if it does not say.
-fn types(schema: &Value) -> Vec<&str> {
-    let named = forms(schema).into_iter().flat_map(|form| match &form["type"] {
+fn allowed_types(schema: &Value) -> Vec<&str> {
+    let named = alternatives(schema).into_iter().flat_map(|form| match &form["type"] {
         Value::Array(several) => several.as_slice(),
         one => std::slice::from_ref(one),
     });
@@ -112,17 +117,19 @@ fn types(schema: &Value) -> Vec<&str> {
     types
 }
 
-fn field<'s>(schema: &'s Value, name: &str) -> Option<&'s Value> {
-    let any = |form: &'s Value| form.get("additionalProperties").filter(|any| any.is_object());
-    forms(schema)
-        .into_iter()
-        .find_map(|form| form["properties"].get(name).or(any(form)))
+/// Returns the schema of a struct's field, or of a map's values.
+fn field_schema<'s>(schema: &'s Value, name: &str) -> Option<&'s Value> {
+    alternatives(schema).into_iter().find_map(|form| {
+        let map_values = form.get("additionalProperties").filter(|values| values.is_object());
+        form["properties"].get(name).or(map_values)
+    })
 }
 
-fn items(schema: &Value) -> Option<&Value> {
-    forms(schema).into_iter().find_map(|form| form.get("items"))
+fn item_schema(schema: &Value) -> Option<&Value> {
+    alternatives(schema).into_iter().find_map(|form| form.get("items"))
 }
 
+/// Checks the JSON types of `value` recursively. `path` locates it in the body, as in `.ports[0]`.
 fn check_types(schema: &Value, value: &Value, path: &str) -> Result<(), Fail> {
     let found = match value {
         Value::Null => "null",
@@ -133,17 +140,20 @@ fn check_types(schema: &Value, value: &Value, path: &str) -> Result<(), Fail> {
         Value::Array(_) => "array",
         Value::Object(_) => "object",
     };
-    let allowed = types(schema);
-    if !(allowed.is_empty() || allowed.contains(&found) || (found == "integer" && allowed.contains(&"number"))) {
+    let allowed = allowed_types(schema);
+    let is_allowed =
+        allowed.is_empty() || allowed.contains(&found) || (found == "integer" && allowed.contains(&"number"));
+    if !is_allowed {
         let why = format!("must be of type {}, not {found}", allowed.join(" or "));
         return Err(refusal(path, &why, schema));
     }
+
     for (name, value) in value.as_object().into_iter().flatten() {
-        if let Some(schema) = field(schema, name) {
+        if let Some(schema) = field_schema(schema, name) {
             check_types(schema, value, &format!("{path}.{name}"))?;
         }
     }
-    if let (Some(list), Some(schema)) = (value.as_array(), items(schema)) {
+    if let (Some(list), Some(schema)) = (value.as_array(), item_schema(schema)) {
         for (index, value) in list.iter().enumerate() {
             check_types(schema, value, &format!("{path}[{index}]"))?;
         }
@@ -151,20 +161,20 @@ fn check_types(schema: &Value, value: &Value, path: &str) -> Result<(), Fail> {
     Ok(())
 }
 
-/// Blames the innermost field that the schema knows.
+/// Converts serde's error into one about the innermost field that the schema knows.
 fn invalid_value(mut schema: &Value, error: &serde_path_to_error::Error<serde_json::Error>) -> Fail {
     let mut path = String::new();
     for segment in error.path() {
-        let (Some(inner), step) = (match segment {
-            Segment::Seq { index } => (items(schema), format!("[{index}]")),
-            Segment::Map { key } | Segment::Enum { variant: key } => (field(schema, key), format!(".{key}")),
+        let (inner, step) = match segment {
+            Segment::Seq { index } => (item_schema(schema), format!("[{index}]")),
+            Segment::Map { key } | Segment::Enum { variant: key } => (field_schema(schema, key), format!(".{key}")),
             Segment::Unknown => break,
-        }) else {
-            break;
         };
+        let Some(inner) = inner else { break };
         schema = inner;
         path.push_str(&step);
     }
+
     // The path says more than serde's line and column.
     let why = error.inner().to_string();
     let why = why.rsplit_once(" at line ").map_or(why.as_str(), |(why, _)| why);
@@ -178,20 +188,22 @@ fn refusal(path: &str, why: &str, schema: &Value) -> Fail {
     Fail::new(
         Code::Invalid,
         format!("{subject} {why}"),
-        format!("a value such as {}", example(schema)),
+        format!("a value such as {}", example_value(schema)),
     )
 }
 
-fn example(schema: &Value) -> Value {
-    let form = forms(schema).first().copied().unwrap_or(schema);
+/// Makes up a value for an error's hint, preferring one that the schema itself gives.
+fn example_value(schema: &Value) -> Value {
+    let form = alternatives(schema).first().copied().unwrap_or(schema);
     let given = [&form["examples"][0], &form["const"], &form["enum"][0]];
     if let Some(given) = given.into_iter().find(|value| !value.is_null()) {
         return given.clone();
     }
-    match types(form).first().copied() {
-        Some("array") => json!([example(&form["items"])]),
+
+    match allowed_types(form).first().copied() {
+        Some("array") => json!([example_value(&form["items"])]),
         Some("object") if form["additionalProperties"].is_object() => {
-            json!({ "key": example(&form["additionalProperties"]) })
+            json!({ "key": example_value(&form["additionalProperties"]) })
         }
         _ if !schema["default"].is_null() => schema["default"].clone(),
         Some("object") => {
@@ -201,7 +213,7 @@ fn example(schema: &Value) -> Value {
                 .flatten()
                 .filter_map(Value::as_str);
             required
-                .map(|name| (name, example(&form["properties"][name])))
+                .map(|name| (name, example_value(&form["properties"][name])))
                 .collect()
         }
         Some("boolean") => json!(true),

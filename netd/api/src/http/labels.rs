@@ -1,4 +1,4 @@
-//! The parameter `label` of lists and watches.
+//! Label selectors, by which the parameter `label` filters lists and watches. An example is `tier=web,!canary`.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ pub(crate) type Labels = BTreeMap<String, String>;
 
 pub(crate) static NO_LABELS: Labels = Labels::new();
 
-/// Tasks and endpoints have the labels of their service.
+/// Returns the labels of a service, which also apply to its tasks and endpoints. An unknown service has none.
 pub(crate) fn of_service<'a>(intent: &'a Intent, name: Option<&Name>) -> &'a Labels {
     let service = name.and_then(|name| intent.services.get(name));
     service.map_or(&NO_LABELS, |service| &service.spec.labels)
@@ -24,6 +24,7 @@ pub(crate) fn of_network<'a>(intent: &'a Intent, name: &Name) -> &'a Labels {
 #[serde(try_from = "String")]
 pub(crate) struct Selector(Vec<Term>);
 
+/// One condition: `KEY`, `!KEY`, `KEY=VALUE` or `KEY!=VALUE`.
 #[derive(Debug)]
 struct Term {
     key: String,
@@ -34,19 +35,33 @@ struct Term {
 
 impl Term {
     fn parse(text: &str) -> Result<Term, String> {
-        let (key, value, negated) = match text.split_once('=') {
-            Some((key, value)) => (key, Some(value.to_owned()), key.strip_suffix('!')),
-            None => (text, None, text.strip_prefix('!')),
+        let (key, value) = match text.split_once('=') {
+            Some((key, value)) => (key, Some(value.to_owned())),
+            None => (text, None),
         };
-        let key = negated.unwrap_or(key).to_owned();
+        let negated_key = if value.is_some() {
+            key.strip_suffix('!')
+        } else {
+            key.strip_prefix('!')
+        };
+
+        let key = negated_key.unwrap_or(key).to_owned();
         if key.is_empty() || key.starts_with('!') {
             return Err(format!("{text:?} is not KEY, !KEY, KEY=VALUE or KEY!=VALUE"));
         }
         Ok(Term {
             key,
             value,
-            negated: negated.is_some(),
+            negated: negated_key.is_some(),
         })
+    }
+
+    fn matches(&self, labels: &Labels) -> bool {
+        let is_present = match &self.value {
+            Some(wanted) => labels.get(&self.key) == Some(wanted),
+            None => labels.contains_key(&self.key),
+        };
+        is_present != self.negated
     }
 }
 
@@ -62,10 +77,7 @@ impl TryFrom<String> for Selector {
 
 impl Selector {
     pub(crate) fn matches(&self, labels: &Labels) -> bool {
-        self.0.iter().all(|term| {
-            let fits = |value| term.value.as_ref().is_none_or(|wanted| wanted == value);
-            labels.get(&term.key).is_some_and(fits) != term.negated
-        })
+        self.0.iter().all(|term| term.matches(labels))
     }
 }
 

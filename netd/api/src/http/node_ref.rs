@@ -5,30 +5,33 @@ use netd_lifecycle::ClusterMember;
 
 use super::answer::Fail;
 
-/// By id or host name.
-pub(crate) fn find(c: &ClusterMember, text: &str) -> Result<NodeId, Fail> {
-    named(&c.intent(), text)
+/// Finds the node that a user means by `text`, among the current members of the cluster.
+pub(crate) fn find_node(member: &ClusterMember, text: &str) -> Result<NodeId, Fail> {
+    resolve_node(&member.intent(), text)
 }
 
 /// Resolves `@2`, a host name, or the alternative id form `n2`. Refuses ambiguous input, so that a command never
 /// reaches the wrong host.
-fn named(intent: &Intent, text: &str) -> Result<NodeId, Fail> {
+fn resolve_node(intent: &Intent, text: &str) -> Result<NodeId, Fail> {
     let unknown = || Fail::new(Code::NotFound, format!("no node {text}"), "netctl node ls");
-    let known = |id: &NodeId| intent.nodes.contains_key(id);
+    let is_member = |id: &NodeId| intent.nodes.contains_key(id);
     if let Some(id) = NodeId::certain(text) {
-        return Some(id).filter(known).ok_or_else(unknown);
+        return if is_member(&id) { Ok(id) } else { Err(unknown()) };
     }
-    let hosts = intent.nodes.iter().filter(|(_, n)| n.hostname == text);
-    let mut meant: Vec<(NodeId, String)> = hosts
+
+    // Host names may repeat, and may look like an id. Each candidate comes with the reason why it matches.
+    let hosts = intent.nodes.iter().filter(|(_, node)| node.hostname == text);
+    let mut candidates: Vec<(NodeId, String)> = hosts
         .map(|(id, _)| (*id, format!("{id} is a host of that name")))
         .collect();
-    if let Some(id) = text.parse().ok().filter(known)
-        && meant.iter().all(|(host, _)| *host != id)
+    if let Some(id) = text.parse().ok().filter(is_member)
+        && candidates.iter().all(|(host, _)| *host != id)
     {
-        let hostname = intent.nodes.get(&id).map_or("", |n| n.hostname.as_str());
-        meant.push((id, format!("{id} (host {hostname}) has that id")));
+        let hostname = intent.nodes.get(&id).map_or("", |node| node.hostname.as_str());
+        candidates.push((id, format!("{id} (host {hostname}) has that id")));
     }
-    match &*meant {
+
+    match &*candidates {
         [] => Err(unknown()),
         [(id, _)] => Ok(*id),
         several => {
@@ -81,7 +84,7 @@ mod tests {
     #[test]
     fn a_text_that_may_mean_another_host_is_refused() {
         let intent = intent();
-        let found = |text: &str| named(&intent, text).map_err(|Fail(e)| (e.message, e.hint));
+        let found = |text: &str| resolve_node(&intent, text).map_err(|Fail(e)| (e.message, e.hint));
         for (text, id) in [("@2", 2), ("n+2", 2), ("n1", 1), ("n4", 4), ("n9", 6), ("@6", 6)] {
             assert_eq!(found(text), Ok(NodeId(id)), "{text}");
         }

@@ -1,4 +1,5 @@
-//! The parameters and headers of lists.
+//! Pagination of lists. A client passes `limit`, and continues with `after` set to the last key that it
+//! received.
 
 use std::{fmt::Display, num::NonZeroUsize, ops::Bound, str::FromStr};
 
@@ -40,22 +41,27 @@ impl ListQuery {
         self.limit.map_or(usize::MAX, NonZeroUsize::get)
     }
 
+    /// Parses the parameter `after` as a key of the list.
     pub(crate) fn after<K: FromStr<Err = BadValue>>(&self) -> Result<Option<K>, BadValue> {
         self.after.as_deref().map(str::parse).transpose()
     }
 
-    /// The entries of the page, and its last key if more follow.
+    /// Takes one page from `entries`. Also returns the page's last key if more entries follow.
     pub(crate) fn take<K: Display, V>(
         &self,
         mut entries: impl Iterator<Item = (K, V)>,
     ) -> (Vec<(K, V)>, Option<String>) {
         let page: Vec<_> = entries.by_ref().take(self.limit()).collect();
-        let more = page.len() == self.limit() && entries.next().is_some();
-        let next = page.last().filter(|_| more).map(|(key, _)| key.to_string());
+        let has_more = page.len() == self.limit() && entries.next().is_some();
+        let next = match page.last() {
+            Some((key, _)) if has_more => Some(key.to_string()),
+            _ => None,
+        };
         (page, next)
     }
 }
 
+/// Returns the range of all keys after `key`, or the full range without one.
 pub(crate) fn range_after<K>(key: Option<K>) -> (Bound<K>, Bound<K>) {
     (key.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded)
 }
@@ -63,6 +69,7 @@ pub(crate) fn range_after<K>(key: Option<K>) -> (Bound<K>, Bound<K>) {
 /// A part of a list. Its body is a plain array.
 pub(crate) struct Page<T> {
     pub(crate) items: Vec<T>,
+    /// The value of `after` for the next page. `None` on the last page.
     pub(crate) next: Option<String>,
     /// The position to watch from, or the reason why the list is stale.
     pub(crate) position: Result<String, String>,

@@ -42,7 +42,7 @@ fn invalid_parameters(uri: &Uri, error: &(dyn Error + 'static), schema_of: fn(&m
     )
 }
 
-/// For routes without parameters.
+/// Fails if the request has a query string. The pipeline calls this for routes without parameters.
 pub(crate) fn refuse_any(req: &Request) -> Result<(), Fail> {
     match req.uri().query().unwrap_or_default() {
         "" => Ok(()),

@@ -12,12 +12,13 @@ use netd_manager::RequestId;
 
 use super::answer::{Fail, MAX_BODY, MAX_COMMAND_BODY};
 
-/// In bytes. With the body, they must fit into one frame of a worker's stream.
-const MAX_HEADERS: usize = 64 << 10;
+/// The limit for all headers together. With the body, they must fit into one frame of a worker's stream.
+const MAX_HEADER_BYTES: usize = 64 << 10;
 
+/// A buffered request, which can be forwarded or handled any number of times.
 pub(crate) struct Repeatable {
     pub(crate) method: Method,
-    /// With the query string.
+    /// The path, including the query string.
     pub(crate) path: String,
     pub(crate) headers: HeaderMap,
     pub(crate) extensions: axum::http::Extensions,
@@ -27,6 +28,7 @@ pub(crate) struct Repeatable {
 }
 
 impl Repeatable {
+    /// Buffers a request, and gives it a random id unless the client has chosen one.
     pub(crate) async fn read(req: Request) -> Result<Repeatable, Fail> {
         let (head, body) = req.into_parts();
         let body = Limited::new(body, MAX_BODY + MAX_COMMAND_BODY)
@@ -39,19 +41,24 @@ impl Repeatable {
                     format!("at most {MAX_BODY} bytes of JSON"),
                 )
             })?;
-        let headers: usize = head
+
+        let header_bytes: usize = head
             .headers
             .iter()
             .map(|(name, value)| name.as_str().len() + value.len())
             .sum();
-        if headers > MAX_HEADERS {
+        if header_bytes > MAX_HEADER_BYTES {
             return Err(Fail::new(
                 Code::Invalid,
-                format!("the headers have {headers} bytes"),
-                format!("at most {MAX_HEADERS}"),
+                format!("the headers have {header_bytes} bytes"),
+                format!("at most {MAX_HEADER_BYTES}"),
             ));
         }
-        let given = head.headers.get(REQUEST_HEADER).map(request_id);
+
+        let id = match head.headers.get(REQUEST_HEADER) {
+            Some(header) => parse_request_id(header)?,
+            None => u128::from_le_bytes(netd_identity::random().map_err(|e| Fail(e.into()))?),
+        };
         Ok(Repeatable {
             path: head
                 .uri
@@ -61,13 +68,11 @@ impl Repeatable {
             headers: head.headers,
             extensions: head.extensions,
             body: body.to_bytes(),
-            id: match given {
-                Some(id) => id?,
-                None => u128::from_le_bytes(netd_identity::random().map_err(|e| Fail(e.into()))?),
-            },
+            id,
         })
     }
 
+    /// Makes a fresh copy of the request for one attempt.
     pub(crate) fn rebuild(&self) -> Request {
         let mut req = Request::new(Body::from(self.body.clone()));
         *req.method_mut() = self.method.clone();
@@ -79,7 +84,7 @@ impl Repeatable {
     }
 }
 
-fn request_id(header: &HeaderValue) -> Result<u128, Fail> {
+fn parse_request_id(header: &HeaderValue) -> Result<u128, Fail> {
     header.to_str().ok().and_then(RequestId::parse).ok_or_else(|| {
         let message = format!(
             "{REQUEST_HEADER} must have 1 to {} visible ASCII characters",
@@ -95,7 +100,7 @@ mod tests {
 
     #[tokio::test]
     async fn headers_that_no_frame_holds_are_refused() {
-        for (bytes, taken) in [(1000, true), (MAX_HEADERS, false)] {
+        for (bytes, taken) in [(1000, true), (MAX_HEADER_BYTES, false)] {
             let req = Request::get("/v1/tasks").header("netd-x", "\"".repeat(bytes));
             assert_eq!(Repeatable::read(req.body(Body::empty()).unwrap()).await.is_ok(), taken);
         }

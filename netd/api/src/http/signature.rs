@@ -1,4 +1,8 @@
-//! Reads the schemas of a route from the types of its handler, so that the description cannot differ from the server.
+//! Derives a route's [`Signature`] from the types of its handler, so that the OpenAPI document cannot differ
+//! from the server.
+//!
+//! Each extractor and response type implements [`SignaturePart`]. [`Described`] combines them for a whole
+//! function.
 
 use axum::{
     Extension,
@@ -14,6 +18,7 @@ use super::{
     parameters::Query,
 };
 
+/// Generates the JSON schema of one type.
 pub(crate) type SchemaOf = fn(&mut SchemaGenerator) -> Schema;
 
 /// The input and output of a handler.
@@ -41,6 +46,7 @@ pub(crate) struct Signature {
 
 /// An argument or the result of a handler.
 pub(crate) trait SignaturePart {
+    /// Records what this type adds to the route's interface. By default, it adds nothing.
     fn describe(_: &mut Signature) {}
 }
 
@@ -99,6 +105,7 @@ pub(crate) trait Described<Arguments> {
     fn signature() -> Signature;
 }
 
+/// Implements [`Described`] for async functions with the given arguments.
 macro_rules! described {
     ($($argument:ident)*) => {
         impl<F, R, $($argument: SignaturePart),*> Described<($($argument,)*)> for F

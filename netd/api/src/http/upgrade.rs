@@ -1,4 +1,7 @@
 //! The switch from HTTP to another protocol (RFC 9110 7.8).
+//!
+//! A handler takes [`Upgrade`] as an argument and returns [`Switched`]. Exec, image uploads and streams work
+//! this way.
 
 use std::marker::PhantomData;
 
@@ -15,25 +18,26 @@ use super::{
     signature::{Signature, SignaturePart},
 };
 
+/// A protocol that a connection can switch to.
 pub(crate) trait Protocol {
     /// The value of the header `Upgrade`.
     const NAME: &str;
 
-    /// A further header of the answer.
+    /// Returns the name and value of an additional response header, if the protocol has one.
     fn header(&self) -> Option<(&'static str, &str)> {
         None
     }
 }
 
-/// Yields the connection after [`Switched`] was sent.
+/// An extractor that requires an upgrade to `P`. Its future yields the connection after [`Switched`] was sent.
 pub(crate) struct Upgrade<P>(pub(crate) OnUpgrade, pub(crate) PhantomData<P>);
 
 impl<P: Protocol, S: Sync> FromRequestParts<S> for Upgrade<P> {
     type Rejection = Fail;
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Fail> {
-        let asked = parts.headers.get(header::UPGRADE).is_some_and(|to| to == P::NAME);
+        let is_requested = parts.headers.get(header::UPGRADE).is_some_and(|to| to == P::NAME);
         match parts.extensions.remove() {
-            Some(upgrade) if asked => Ok(Upgrade(upgrade, PhantomData)),
+            Some(upgrade) if is_requested => Ok(Upgrade(upgrade, PhantomData)),
             _ => Err(Fail::new(
                 Code::Invalid,
                 format!("{} needs an upgrade of the connection", parts.uri.path()),
@@ -43,7 +47,7 @@ impl<P: Protocol, S: Sync> FromRequestParts<S> for Upgrade<P> {
     }
 }
 
-/// The answer 101.
+/// The response `101 Switching Protocols`.
 pub(crate) struct Switched<P>(pub(crate) P);
 
 impl<P: Protocol> IntoResponse for Switched<P> {

@@ -1,4 +1,4 @@
-//! The certificates of HTTPS, from a manager's own log.
+//! Metrics about the HTTPS certificates of public names: their lifetimes, and failed orders.
 
 use model::api::HttpsView;
 use netd_leader::https::Stored;
@@ -7,28 +7,35 @@ use netd_util::clock::unix_secs;
 
 use super::exposition::Exposition;
 
-pub(super) fn write(out: &mut Exposition, c: &ClusterMember) {
-    let Some(m) = c.manager_now() else { return };
-    let views = Stored::read(&m).routes().views(unix_secs(), |_, _| false);
-    let mut family = |name, help, value: fn(&HttpsView) -> Option<u64>| {
-        out.gauge(name, help);
-        for (view, value) in views.iter().filter_map(|view| Some((view, value(view)?))) {
-            out.sample(&[("name", &view.name), ("service", view.service.as_str())], value);
-        }
-    };
-    family(
+/// Writes one series for each name. Does nothing on a worker, since the certificates are in the managers' log.
+pub(super) fn write(out: &mut Exposition, member: &ClusterMember) {
+    let Some(manager) = member.manager_now() else { return };
+    let views = Stored::read(&manager).routes().views(unix_secs(), |_, _| false);
+
+    out.gauge(
         "netd_https_issue_timestamp_seconds",
         "Start of a public name's certificate.",
-        |view| view.issued_at,
     );
-    family(
+    write_samples(out, &views, |view| view.issued_at);
+
+    out.gauge(
         "netd_https_expiry_timestamp_seconds",
         "End of a public name's certificate.",
-        |view| view.expires_at,
     );
-    family(
+    write_samples(out, &views, |view| view.expires_at);
+
+    out.gauge(
         "netd_https_order_failed",
         "Whether the last order for a name has failed.",
-        |view| Some(view.order_failed.into()),
     );
+    write_samples(out, &views, |view| Some(view.order_failed.into()));
+}
+
+/// Adds a sample to the current metric for each name that has a value.
+fn write_samples(out: &mut Exposition, views: &[HttpsView], value_of: fn(&HttpsView) -> Option<u64>) {
+    for view in views {
+        if let Some(value) = value_of(view) {
+            out.sample(&[("name", &view.name), ("service", view.service.as_str())], value);
+        }
+    }
 }

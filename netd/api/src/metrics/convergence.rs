@@ -1,4 +1,5 @@
-//! Times each revision from its arrival on this node until the kernel holds it.
+//! The histogram `netd_convergence_seconds`: how long this node takes to apply a new revision of the cluster's
+//! desired state to its kernel.
 
 use std::{
     sync::{Arc, Mutex},
@@ -18,25 +19,29 @@ pub(super) struct ConvergenceTimes(Arc<Mutex<Histogram>>);
 
 #[derive(Default)]
 struct Histogram {
-    /// Cumulative.
+    /// The number of observations at or below each of [`BOUNDS`].
     buckets: [u64; BOUNDS.len()],
     count: u64,
     sum: f64,
 }
 
 impl ConvergenceTimes {
-    pub(super) fn of(c: &ClusterMember) -> Self {
+    /// Returns the histogram of this membership. It starts empty when the node enters a cluster.
+    pub(super) fn of(member: &ClusterMember) -> Self {
         static HISTOGRAM: MemberLocal<Mutex<Histogram>> = MemberLocal::new();
-        Self(HISTOGRAM.get(c))
+        Self(HISTOGRAM.get(member))
     }
 
-    /// Revisions that arrive during a wait count as one, from the end of that wait.
-    pub(super) async fn follow(&self, c: &ClusterMember) {
-        let (mut intent, mut reconciled) = (c.intent_changes(), c.reconcile_changes());
+    /// Times each new revision. Those that arrive during a measurement count as one, from the end of that
+    /// measurement.
+    pub(super) async fn follow(&self, member: &ClusterMember) {
+        let mut intent = member.intent_changes();
+        let mut reconciled = member.reconcile_changes();
         intent.mark_unchanged();
         while intent.changed().await.is_ok() {
-            let (revision, arrived) = (intent.borrow_and_update().revision, Instant::now());
-            if reconciled.wait_for(|r| r.applied >= revision).await.is_ok() {
+            let revision = intent.borrow_and_update().revision;
+            let arrived = Instant::now();
+            if reconciled.wait_for(|status| status.applied >= revision).await.is_ok() {
                 self.record(arrived.elapsed().as_secs_f64());
             }
         }

@@ -1,4 +1,6 @@
-//! What policy has denied on this node.
+//! The metric `netd_policy_denied_total`: packets that network policy has denied on this node.
+//!
+//! The kernel counts them by *edge*, which is a combination of source, destination and ports.
 
 use std::collections::BTreeMap;
 
@@ -6,31 +8,29 @@ use netd_lifecycle::ClusterMember;
 
 use super::exposition::Exposition;
 
-/// A scan of ports must not flood Prometheus.
+/// The most edges that are exported, so that a port scan cannot flood Prometheus with series.
 const MAX_EDGES: usize = 200;
 
-pub(super) async fn write(out: &mut Exposition, c: &ClusterMember) {
-    let Ok(node) = crate::handlers::policy::views::read(c).await else {
+/// Writes the denials of the busiest edges. Writes nothing if the counters cannot be read.
+pub(super) async fn write(out: &mut Exposition, member: &ClusterMember) {
+    let Ok(node) = crate::handlers::policy::views::read(member).await else {
         return;
     };
+
     let mut series = BTreeMap::<_, u64>::new();
-    for edge in node
-        .edges
-        .iter()
-        .filter(|edge| edge.denials().next().is_some())
-        .take(MAX_EDGES)
-    {
+    let denied_edges = node.edges.iter().filter(|edge| edge.denials().next().is_some());
+    for edge in denied_edges.take(MAX_EDGES) {
         for (reason, packets) in edge.denials() {
-            *series
-                .entry([
-                    ("from", &*edge.from),
-                    ("to", &edge.to),
-                    ("port", &edge.ports),
-                    ("reason", reason),
-                ])
-                .or_default() += packets;
+            let labels = [
+                ("from", &*edge.from),
+                ("to", &edge.to),
+                ("port", &edge.ports),
+                ("reason", reason),
+            ];
+            *series.entry(labels).or_default() += packets;
         }
     }
+
     out.counter("netd_policy_denied_total", "Packets that no rule allowed.");
     for (labels, packets) in series {
         out.sample(&labels, packets);

@@ -1,4 +1,6 @@
 //! The metrics that netd reads from its own memory.
+//!
+//! Each function writes the metric families of one subsystem. docs/reference/monitoring.md lists them all.
 
 use std::collections::BTreeMap;
 
@@ -14,39 +16,44 @@ use netd_util::clock::since_epoch;
 use super::exposition::Exposition;
 use crate::handlers::{cluster::quorum_of, services, status};
 
-pub(super) fn daemon(out: &mut Exposition, d: &Daemon) {
+/// Writes the metrics that exist even outside a cluster.
+pub(super) fn write_daemon(out: &mut Exposition, daemon: &Daemon) {
     out.gauge("netd_build_info", "Release of netd.")
         .sample(&[("version", env!("CARGO_PKG_VERSION"))], 1);
-    let member = d.cluster_now();
+
+    let member = daemon.cluster_now();
     out.gauge("netd_cluster_joined", "Whether this node is in a cluster and unlocked.")
         .flag(member.is_some());
-    let problems = member.map_or_else(|| d.problems(), |c| status::local_problems(d, &c));
+
+    let problems = member.map_or_else(|| daemon.problems(), |member| status::local_problems(daemon, &member));
     out.gauge("netd_problems", "Problems of this node that `netctl status` lists.")
         .value(problems.len());
 }
 
-pub(super) fn member(out: &mut Exposition, c: &ClusterMember) {
-    node(out, c);
-    members(out, c);
-    floating_addresses(out, c);
-    raft(out, c);
-    reconciler(out, c);
-    backends(out, c);
-    addresses(out, c);
-    dns(out, c);
-    encryption(out, c);
+/// Writes the metrics of a node that is in a cluster.
+pub(super) fn write_member(out: &mut Exposition, member: &ClusterMember) {
+    write_node(out, member);
+    write_peer_health(out, member);
+    write_floating_addresses(out, member);
+    write_raft(out, member);
+    write_reconciler(out, member);
+    write_backends(out, member);
+    write_address_usage(out, member);
+    write_dns(out, member);
+    write_encryption(out, member);
 }
 
-fn node(out: &mut Exposition, c: &ClusterMember) {
-    let datapath = match c.datapath().chosen().datapath {
+fn write_node(out: &mut Exposition, member: &ClusterMember) {
+    let datapath = match member.datapath().chosen().datapath {
         Datapath::Ebpf => "ebpf",
         Datapath::Ipvs => "ipvs",
     };
     out.gauge("netd_node_info", "Name and data path of this node.")
-        .sample(&[("node", &c.hostname), ("datapath", datapath)], 1);
+        .sample(&[("node", &member.hostname), ("datapath", datapath)], 1);
     out.gauge("netd_manager_connected", "Whether this node has a stream to a manager.")
-        .flag(*c.to_manager.connected().borrow());
-    let (issued, expiry) = c.credentials().tls().life();
+        .flag(*member.to_manager.connected().borrow());
+
+    let (issued, expiry) = member.credentials().tls().life();
     let [issued, expiry] = [issued, expiry].map(|time| since_epoch(time).as_secs());
     out.gauge(
         "netd_certificate_issue_timestamp_seconds",
@@ -60,14 +67,17 @@ fn node(out: &mut Exposition, c: &ClusterMember) {
     .value(expiry);
 }
 
-fn members(out: &mut Exposition, c: &ClusterMember) {
-    let (intent, facts) = (c.intent(), c.facts());
-    let health = |id| view::shown_health(&facts, c.me, id);
+/// Writes how this node judges the cluster's nodes: each fault that it has found, and the totals by health.
+fn write_peer_health(out: &mut Exposition, member: &ClusterMember) {
+    let intent = member.intent();
+    let facts = member.facts();
+    let health = |id| view::shown_health(&facts, member.me, id);
+
     out.gauge("netd_node_finding", "A finding of this node's verdict on a member.");
     let unreached = facts
         .unreached
         .iter()
-        .filter(|id| view::forwards(&facts, **id) && !cluster::nat::hides_both(&intent, c.me, **id));
+        .filter(|id| view::forwards(&facts, **id) && !cluster::nat::hides_both(&intent, member.me, **id));
     let findings = facts
         .verdicts
         .iter()
@@ -76,6 +86,7 @@ fn members(out: &mut Exposition, c: &ClusterMember) {
         let peer = intent.nodes.get(id).map_or("", |node| &node.hostname);
         out.sample(&[("peer", peer), ("peer_id", &id.to_string()), ("finding", finding)], 1);
     }
+
     out.gauge("netd_members", "Nodes of the cluster, as this node sees them.");
     for (state, wanted) in [
         ("ready", NodeHealth::Ready),
@@ -88,8 +99,8 @@ fn members(out: &mut Exposition, c: &ClusterMember) {
     }
 }
 
-fn floating_addresses(out: &mut Exposition, c: &ClusterMember) {
-    let views = floating::views(&c.intent(), &c.facts());
+fn write_floating_addresses(out: &mut Exposition, member: &ClusterMember) {
+    let views = floating::views(&member.intent(), &member.facts());
     out.gauge(
         "netd_address_held",
         "Whether this node holds an address of the cluster.",
@@ -97,28 +108,30 @@ fn floating_addresses(out: &mut Exposition, c: &ClusterMember) {
     for view in &views {
         out.sample(
             &[("address", &view.address.to_string())],
-            usize::from(view.is_held_by(c.me)),
+            usize::from(view.is_held_by(member.me)),
         );
     }
+
     out.gauge(
         "netd_address_nodes",
         "Nodes that hold an address of the cluster, or could take it.",
     );
     for view in &views {
-        for (state, n) in [
+        for (state, count) in [
             ("holding", view.holder.iter().count()),
             ("standby", view.standbys().count()),
         ] {
-            out.sample(&[("address", &view.address.to_string()), ("state", state)], n);
+            out.sample(&[("address", &view.address.to_string()), ("state", state)], count);
         }
     }
 }
 
-fn raft(out: &mut Exposition, c: &ClusterMember) {
+fn write_raft(out: &mut Exposition, member: &ClusterMember) {
     out.gauge("netd_raft_is_leader", "Whether this node leads the managers.")
-        .flag(c.leading().is_some());
-    let Some(manager) = c.manager_now() else { return };
-    let quorum = quorum_of(c, &manager);
+        .flag(member.leading().is_some());
+
+    let Some(manager) = member.manager_now() else { return };
+    let quorum = quorum_of(member, &manager);
     out.gauge("netd_raft_term", "Raft term; each election raises it.")
         .value(quorum.term);
     out.gauge("netd_raft_voters", "Managers that vote.")
@@ -127,10 +140,10 @@ fn raft(out: &mut Exposition, c: &ClusterMember) {
         .value(quorum.reachable);
 }
 
-fn reconciler(out: &mut Exposition, c: &ClusterMember) {
-    let reconciled = c.reconciled();
+fn write_reconciler(out: &mut Exposition, member: &ClusterMember) {
+    let reconciled = member.reconciled();
     out.gauge("netd_intent_revision", "Newest revision that this node knows.")
-        .value(c.intent().revision);
+        .value(member.intent().revision);
     out.gauge("netd_reconcile_revision", "Newest revision that its kernel holds.")
         .value(reconciled.applied);
     out.counter("netd_reconcile_passes_total", "Passes of the reconciler.")
@@ -139,26 +152,28 @@ fn reconciler(out: &mut Exposition, c: &ClusterMember) {
         .value(reconciled.writes.total);
 }
 
-fn addresses(out: &mut Exposition, c: &ClusterMember) {
-    let intent = c.intent();
+fn write_address_usage(out: &mut Exposition, member: &ClusterMember) {
+    let intent = member.intent();
     out.gauge("netd_network_addresses", "Used and free addresses of a network.");
-    for (name, usage) in cluster::addresses::usage(&intent, &c.facts(), |name| !intent.fields.is_removed(name)) {
+    for (name, usage) in cluster::addresses::usage(&intent, &member.facts(), |name| !intent.fields.is_removed(name)) {
         for (state, count) in [("used", usage.used), ("free", usage.capacity - usage.used)] {
             out.sample(&[("network", name.as_str()), ("state", state)], count);
         }
     }
 }
 
-fn encryption(out: &mut Exposition, c: &ClusterMember) {
-    let view = c.encryption().unwrap_or_default();
+fn write_encryption(out: &mut Exposition, member: &ClusterMember) {
+    let view = member.encryption().unwrap_or_default();
     out.gauge("netd_encryption_on", "Whether this node has only the encrypted tunnel.")
         .flag(view.phase == EncryptionPhase::On);
-    // Host names may repeat.
+
+    // Host names may repeat, so each series also has the node's id.
     let peers = Vec::from_iter(view.peers.iter().map(|peer| (peer.node.to_string(), peer)));
     out.gauge("netd_encryption_peer_up", "Whether a node answers through WireGuard.");
     for (id, peer) in &peers {
         out.sample(&[("peer", &peer.hostname), ("peer_id", id)], u8::from(peer.reached));
     }
+
     out.gauge(
         "netd_encryption_handshake_age_seconds",
         "Time since the last handshake with a node.",
@@ -170,35 +185,40 @@ fn encryption(out: &mut Exposition, c: &ClusterMember) {
     }
 }
 
-fn backends(out: &mut Exposition, c: &ClusterMember) {
-    let intent = c.intent();
-    let mut backends = view::backends(&intent, &c.facts(), |_| true);
+fn write_backends(out: &mut Exposition, member: &ClusterMember) {
+    let intent = member.intent();
+    let mut backends = view::backends(&intent, &member.facts(), |_| true);
     let view = |name| {
-        services::seen(
+        services::service_view(
             &intent,
             name,
             backends.remove(name).unwrap_or_default(),
             &BTreeMap::new(),
         )
     };
-    let all: Vec<ServiceView> = intent.services.keys().filter_map(view).collect();
+    let service_views: Vec<ServiceView> = intent.services.keys().filter_map(view).collect();
+
     out.gauge("netd_vip_backends", "Endpoints of a service, as this node sees them.");
-    for service in &all {
+    for service in &service_views {
         for state in ["ready", "starting", "draining", "down"] {
-            let backends = service.backends.iter().filter(|b| backend_state(b) == state);
+            let backends = service
+                .backends
+                .iter()
+                .filter(|backend| backend_state(backend) == state);
             out.sample(
                 &[("service", service.name.as_str()), ("state", state)],
                 backends.count(),
             );
         }
     }
+
     out.gauge(
         "netd_service_tasks",
         "Desired and ready tasks of a service that is no job.",
     );
-    for service in all.iter().filter(|s| s.service.spec.job.is_none()) {
-        for (state, n) in [("desired", service.wanted), ("ready", service.ready)] {
-            out.sample(&[("service", service.name.as_str()), ("state", state)], n);
+    for service in service_views.iter().filter(|s| s.service.spec.job.is_none()) {
+        for (state, count) in [("desired", service.wanted), ("ready", service.ready)] {
+            out.sample(&[("service", service.name.as_str()), ("state", state)], count);
         }
     }
 }
@@ -212,14 +232,16 @@ fn backend_state(backend: &BackendView) -> &'static str {
     }
 }
 
-fn dns(out: &mut Exposition, c: &ClusterMember) {
-    let mut stats = c.names().server().stats();
+fn write_dns(out: &mut Exposition, member: &ClusterMember) {
+    let mut stats = member.names().server().stats();
+    // Export the usual codes even while their count is zero.
     for usual in ["NOERROR", "NXDOMAIN", "SERVFAIL"] {
         stats.replies.entry(usual).or_default();
     }
+
     out.counter("netd_dns_requests_total", "Answered queries of this node's tasks.");
-    for (rcode, n) in stats.replies {
-        out.sample(&[("rcode", rcode)], n);
+    for (rcode, count) in stats.replies {
+        out.sample(&[("rcode", rcode)], count);
     }
     out.counter(
         "netd_dns_upstream_failures_total",

@@ -37,54 +37,66 @@ use crate::{
 
 /// The key of this module's problem in `netctl status`.
 pub(super) const PROBLEM: &str = "metrics in tasks";
-/// netd counts no listener on this address as the task's own.
+/// The listener's address in each task. netd does not count a listener on this IP as one of the task's own.
 const ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(dns_server::ADDRESS), 9377);
 /// Shortest time between two passes, and the wait after a failure.
-const PAUSE: Duration = Duration::from_millis(500);
+const PASS_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Dropping a set closes its listener.
+/// The accept loop in each network namespace. Dropping a set closes its listener.
 type Listeners = BTreeMap<NetnsId, JoinSet<()>>;
 
-/// Keeps one listener in each such namespace.
-pub(super) async fn serve(d: &ApiState, c: &ClusterMember) {
+/// Keeps one listener in the network namespace of each task with `read_metrics`.
+pub(super) async fn serve(daemon: &ApiState, member: &ClusterMember) {
     let router = Router::new()
         .route("/targets", get(targets))
-        .route("/nodes/{node}/metrics", get(of_node))
-        .with_state(d.clone());
+        .route("/nodes/{node}/metrics", get(node_metrics))
+        .with_state(daemon.clone());
+
     // Each change of an endpoint or a service ends in a pass of the reconciler.
-    let mut passes = c.reconcile_changes();
+    let mut passes = member.reconcile_changes();
     let mut listeners = Listeners::new();
     loop {
         passes.mark_unchanged();
-        let (mut before, mut problem) = (std::mem::take(&mut listeners), None);
-        for (id, netns) in namespaces(c).await {
-            let key = netns.id();
-            let running = match before.remove(&key).or_else(|| listeners.remove(&key)) {
-                Some(running) => Ok(running),
-                None => listen(netns, router.clone()).await,
-            };
-            match running {
-                Ok(running) => drop(listeners.insert(key, running)),
-                Err(e) => {
-                    problem = Some(format!(
-                        "cannot serve metrics on {ADDRESS} in {id}: {}; hint: give the task's own listener another port",
-                        chain(&e)
-                    ))
-                }
-            }
-        }
-        drop(before);
-        d.set_problem(PROBLEM, problem.clone());
-        sleep(PAUSE).await;
+        let problem = update_listeners(member, &router, &mut listeners).await;
+        daemon.set_problem(PROBLEM, problem.clone());
+
+        sleep(PASS_INTERVAL).await;
         if problem.is_none() && passes.changed().await.is_err() {
             return;
         }
     }
 }
 
-/// Skips a namespace that cannot be opened, which the reconciler reports.
-async fn namespaces(c: &ClusterMember) -> Vec<(EndpointId, Netns)> {
-    let paths = paths(c);
+/// Opens the missing listeners, and closes those that are no longer needed. Returns the last failure, if any.
+async fn update_listeners(member: &ClusterMember, router: &Router, listeners: &mut Listeners) -> Option<String> {
+    let mut previous = std::mem::take(listeners);
+    let mut problem = None;
+    for (id, netns) in open_namespaces(member).await {
+        // Several paths may lead to one namespace.
+        let key = netns.id();
+        let listener = match previous.remove(&key).or_else(|| listeners.remove(&key)) {
+            Some(listener) => Ok(listener),
+            None => listen(netns, router.clone()).await,
+        };
+
+        match listener {
+            Ok(listener) => {
+                listeners.insert(key, listener);
+            }
+            Err(e) => {
+                problem = Some(format!(
+                    "cannot serve metrics on {ADDRESS} in {id}: {}; hint: give the task's own listener another port",
+                    chain(&e)
+                ));
+            }
+        }
+    }
+    problem
+}
+
+/// Opens the namespaces that need a listener. Skips one that cannot be opened, which the reconciler reports.
+async fn open_namespaces(member: &ClusterMember) -> Vec<(EndpointId, Netns)> {
+    let paths = namespace_paths(member);
     if paths.is_empty() {
         return Vec::new();
     }
@@ -94,13 +106,13 @@ async fn namespaces(c: &ClusterMember) -> Vec<(EndpointId, Netns)> {
     spawn_blocking(|| opened.collect()).await.unwrap_or_default()
 }
 
-fn paths(c: &ClusterMember) -> BTreeMap<PathBuf, EndpointId> {
-    let intent = c.intent();
+fn namespace_paths(member: &ClusterMember) -> BTreeMap<PathBuf, EndpointId> {
+    let intent = member.intent();
     let mut paths = BTreeMap::new();
-    for (id, e) in c.endpoints().all() {
-        let service = e.service.as_ref().and_then(|name| intent.services.get(name));
-        if !e.ended && e.primary.is_none() && service.is_some_and(|s| s.spec.fields.read_metrics) {
-            paths.insert(e.netns.clone(), id.clone());
+    for (id, endpoint) in member.endpoints().all() {
+        let service = endpoint.service.as_ref().and_then(|name| intent.services.get(name));
+        if !endpoint.ended && endpoint.primary.is_none() && service.is_some_and(|s| s.spec.fields.read_metrics) {
+            paths.insert(endpoint.netns.clone(), id.clone());
         }
     }
     paths
@@ -115,14 +127,15 @@ async fn listen(netns: Netns, router: Router) -> io::Result<JoinSet<()>> {
 }
 
 /// The nodes in the format of Prometheus's `http_sd_configs`. Dead ones stay, so that their `up` is 0.
-async fn targets(State(d): State<ApiState>) -> Result<Json<Vec<Value>>, Fail> {
-    let intent = d.cluster()?.intent();
-    let mut namesakes = BTreeMap::<&str, usize>::new();
+async fn targets(State(daemon): State<ApiState>) -> Result<Json<Vec<Value>>, Fail> {
+    let intent = daemon.cluster()?.intent();
+    let mut hostname_counts = BTreeMap::<&str, usize>::new();
     for node in intent.nodes.values() {
-        *namesakes.entry(&node.hostname).or_default() += 1;
+        *hostname_counts.entry(&node.hostname).or_default() += 1;
     }
+
     let all = intent.nodes.iter().map(|(id, node)| {
-        let instance = match namesakes.get(node.hostname.as_str()) {
+        let instance = match hostname_counts.get(node.hostname.as_str()) {
             Some(1) => node.hostname.clone(),
             _ => format!("{}{id}", node.hostname),
         };
@@ -132,11 +145,12 @@ async fn targets(State(d): State<ApiState>) -> Result<Json<Vec<Value>>, Fail> {
     Ok(Json(all.collect()))
 }
 
-async fn of_node(State(d): State<ApiState>, Path(node): Path<String>) -> Result<Response, Fail> {
-    let node = node_ref::find(&*d.cluster()?, &node)?;
+/// Fetches the metrics of one node on behalf of the task.
+async fn node_metrics(State(daemon): State<ApiState>, Path(node): Path<String>) -> Result<Response, Fail> {
+    let node = node_ref::find_node(&*daemon.cluster()?, &node)?;
     let caller = Caller {
         role: Some(CallerRole::Read),
         ..Caller::default()
     };
-    Ok(NodeCall::get(&d, &caller, "/v1/metrics").relay(node, true).await?)
+    Ok(NodeCall::get(&daemon, &caller, "/v1/metrics").relay(node, true).await?)
 }

@@ -1,4 +1,6 @@
-//! The TCP listener at `metrics.listen`. It knows no roles, so its router must hold nothing but the metrics.
+//! Serves metrics over TCP, at the address in the setting `metrics.listen`.
+//!
+//! Callers are not authenticated, so the router must hold nothing but the metrics.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -14,40 +16,46 @@ use tokio::{
 use crate::ApiState;
 
 /// Connections served at a time. Further ones wait in the kernel's queue.
-const CONNECTIONS: usize = 16;
+const MAX_CONNECTIONS: usize = 16;
 /// The life of a connection: Prometheus's default `scrape_timeout`.
-const TIMEOUT: Duration = Duration::from_secs(10);
-const RETRY: Duration = Duration::from_secs(1);
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-pub(super) async fn serve(d: &ApiState, router: Router) {
-    let Some(address) = d.config.metrics.listen else { return };
-    accept(bind(d, address).await, address, router).await;
+/// Serves `router` at `metrics.listen`. Returns at once if that is not set.
+pub(super) async fn serve(daemon: &ApiState, router: Router) {
+    let Some(address) = daemon.config.metrics.listen else {
+        return;
+    };
+    accept(bind(daemon, address).await, address, router).await;
 }
 
+/// Accepts connections for ever, and serves one request on each.
 pub(super) async fn accept(listener: TcpListener, address: SocketAddr, router: Router) {
-    let slots = Arc::new(Semaphore::new(CONNECTIONS));
+    let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     while let Ok(slot) = slots.clone().acquire_owned().await {
         let stream = match listener.accept().await {
             Ok((stream, _)) => TokioIo::new(stream),
             Err(e) => {
                 tracing::warn!("cannot accept a connection on {address}: {e}");
-                sleep(RETRY).await;
+                sleep(RETRY_DELAY).await;
                 continue;
             }
         };
+
         let service = TowerToHyperService::new(router.clone());
         let served = http1::Builder::new()
             .keep_alive(false)
             .serve_connection(stream, service);
         tokio::spawn(async move {
-            let _ = timeout(TIMEOUT, served).await;
+            let _ = timeout(CONNECTION_TIMEOUT, served).await;
             drop(slot);
         });
     }
 }
 
-/// Retries, because a taken port must not stop the node.
-async fn bind(d: &ApiState, address: SocketAddr) -> TcpListener {
+/// Binds `address`, and retries until that works. A taken port shows in the node's status, but must not stop
+/// the node.
+async fn bind(daemon: &ApiState, address: SocketAddr) -> TcpListener {
     loop {
         let bound = TcpListener::bind(address).await;
         let problem = bound.as_ref().err().map(|e| {
@@ -55,10 +63,11 @@ async fn bind(d: &ApiState, address: SocketAddr) -> TcpListener {
                 "cannot serve metrics on {address}: {e}; hint: set another metrics.listen, or free the port: ss -ltnp"
             )
         });
-        d.set_problem("metrics", problem);
+        daemon.set_problem("metrics", problem);
+
         match bound {
             Ok(listener) => return listener,
-            Err(_) => sleep(RETRY).await,
+            Err(_) => sleep(RETRY_DELAY).await,
         }
     }
 }

@@ -1,4 +1,8 @@
 //! Prometheus metrics. A node answers from its own view and kernel, so a scrape never waits for another node.
+//!
+//! They are served in three places: `/v1/metrics` on the socket, a TCP port (`listener`), and the loopback
+//! interface of monitoring tasks (`in_tasks`). `exposition` writes the text format, and the other modules
+//! supply the values.
 
 mod certificates;
 mod convergence;
@@ -16,39 +20,42 @@ use axum::{Router, extract::State, routing::get};
 use self::{convergence::ConvergenceTimes, exposition::Exposition, traffic::TrafficTotals};
 use crate::ApiState;
 
-pub(crate) async fn scrape(State(d): State<ApiState>) -> Exposition {
+/// Collects all metrics of this node.
+pub(crate) async fn scrape(State(daemon): State<ApiState>) -> Exposition {
     let mut out = Exposition::default();
-    families::daemon(&mut out, &d);
-    if let Some(c) = d.cluster_now() {
-        families::member(&mut out, &c);
-        certificates::write(&mut out, &c);
-        denials::write(&mut out, &c).await;
-        ConvergenceTimes::of(&c).write(&mut out);
-        TrafficTotals::of(&c).write(&mut out, &c).await;
+    families::write_daemon(&mut out, &daemon);
+    if let Some(member) = daemon.cluster_now() {
+        families::write_member(&mut out, &member);
+        certificates::write(&mut out, &member);
+        denials::write(&mut out, &member).await;
+        ConvergenceTimes::of(&member).write(&mut out);
+        TrafficTotals::of(&member).write(&mut out, &member).await;
     }
     out
 }
 
 /// Serves `metrics.listen` and times the revisions, until the task is dropped.
-pub async fn run_metrics(d: ApiState) {
-    let router = Router::new().route("/metrics", get(scrape)).with_state(d.clone());
-    tokio::join!(listener::serve(&d, router), follow_membership(&d));
+pub async fn run_metrics(daemon: ApiState) {
+    let router = Router::new().route("/metrics", get(scrape)).with_state(daemon.clone());
+    tokio::join!(listener::serve(&daemon, router), follow_membership(&daemon));
 }
 
 /// Runs the background work of the metrics for each cluster that this node enters.
 ///
 /// Unlike `Daemon::while_member`, this loop also acts when the node leaves: it clears the problem of
 /// `in_tasks`.
-async fn follow_membership(d: &ApiState) {
-    let mut membership = d.cluster_changes();
+async fn follow_membership(daemon: &ApiState) {
+    let mut membership = daemon.cluster_changes();
     loop {
         let member = membership.borrow_and_update().clone();
-        d.set_problem(in_tasks::PROBLEM, None);
+        daemon.set_problem(in_tasks::PROBLEM, None);
+
         let follow = async {
-            if let Some(c) = member {
-                TrafficTotals::of(&c).update(&c).await;
-                let times = ConvergenceTimes::of(&c);
-                tokio::join!(times.follow(&c), in_tasks::serve(d, &c));
+            if let Some(member) = member {
+                // Take the baseline from which traffic is counted.
+                TrafficTotals::of(&member).update(&member).await;
+                let times = ConvergenceTimes::of(&member);
+                tokio::join!(times.follow(&member), in_tasks::serve(daemon, &member));
             }
             pending::<()>().await;
         };

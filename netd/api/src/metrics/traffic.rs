@@ -1,7 +1,7 @@
-//! Traffic by service since netd started.
+//! Metrics of each service's traffic since netd started.
 //!
-//! The kernel's counters go with their backends. Prometheus would take a sum that falls for a reset, and show a burst.
-//! So this module adds up the increases between readings.
+//! The kernel's counters disappear with their backends, so their sum can fall. Prometheus would take that for a
+//! reset, and show a burst. This module therefore adds up the increases between readings.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -20,8 +20,9 @@ pub(super) struct TrafficTotals(Arc<Mutex<Ledger>>);
 
 #[derive(Default)]
 struct Ledger {
+    /// The kernel's counters at the previous reading, if there was one.
     last: Option<BTreeMap<FlowKey, FlowCounts<u64>>>,
-    /// `None` holds the drops of no known service.
+    /// The sums by service. The key `None` holds the drops that belong to no known service.
     totals: BTreeMap<Option<Name>, Totals>,
 }
 
@@ -34,12 +35,14 @@ struct Totals {
 }
 
 impl Ledger {
-    /// The first reading adds nothing: an earlier netd has reported that traffic.
+    /// Adds the increase since the last reading. The first reading adds nothing: an earlier netd has reported that
+    /// traffic.
     fn record(&mut self, rows: Vec<FlowRow>) {
         if let Some(last) = &mut self.last {
             for row in &rows {
                 let mut increase = row.counts.since(&last.remove(&row.key).unwrap_or_default());
                 let totals = self.totals.entry(row.key.service.clone()).or_default();
+                // A row without an ingress node counts a backend's interfaces, which overlaps with the balanced bytes.
                 if row.key.ingress.is_none() {
                     totals.task_bytes_in += std::mem::take(&mut increase.bytes_in);
                     totals.task_bytes_out += std::mem::take(&mut increase.bytes_out);
@@ -52,26 +55,31 @@ impl Ledger {
 }
 
 impl TrafficTotals {
-    pub(super) fn of(c: &ClusterMember) -> Self {
+    pub(super) fn of(member: &ClusterMember) -> Self {
         static LEDGER: MemberLocal<Mutex<Ledger>> = MemberLocal::new();
-        Self(LEDGER.get(c))
+        Self(LEDGER.get(member))
     }
 
-    /// Returns whether the kernel could be read.
-    pub(super) async fn update(&self, c: &Arc<ClusterMember>) -> bool {
+    /// Reads the kernel's counters into the totals, and forgets removed services. Returns whether the reading
+    /// succeeded.
+    pub(super) async fn update(&self, member: &Arc<ClusterMember>) -> bool {
         let mut ledger = self.0.lock().await;
-        let read = reading::read(c.clone()).await.map(|flows| ledger.record(flows.rows));
+        let read = reading::read(member.clone())
+            .await
+            .map(|flows| ledger.record(flows.rows));
+
         // An idle service has series too, or `rate` would miss its first traffic.
         let mut before = std::mem::take(&mut ledger.totals);
-        for service in c.intent().services.keys().cloned().map(Some).chain([None]) {
+        for service in member.intent().services.keys().cloned().map(Some).chain([None]) {
             let counts = before.remove(&service).unwrap_or_default();
             ledger.totals.insert(service, counts);
         }
+
         read.inspect_err(|e| tracing::warn!("{}", e.message)).is_ok()
     }
 
-    pub(super) async fn write(&self, out: &mut Exposition, c: &Arc<ClusterMember>) {
-        let readable = self.update(c).await;
+    pub(super) async fn write(&self, out: &mut Exposition, member: &Arc<ClusterMember>) {
+        let readable = self.update(member).await;
         out.gauge(
             "netd_traffic_readable",
             "Whether this scrape could read the traffic counters.",
@@ -87,15 +95,18 @@ fn write_totals(out: &mut Exposition, totals: &BTreeMap<Option<Name>, Totals>) {
             .iter()
             .filter_map(|(name, counts)| Some((("service", name.as_ref()?.as_str()), counts)))
     };
+
     out.counter("netd_service_connections_total", "Connections that this node balanced.");
     for (service, counts) in services() {
         out.sample(&[service], counts.flows.connections);
     }
+
     out.counter("netd_service_bytes_total", "Bytes from clients (in) and to them (out).");
     for (service, counts) in services() {
         out.sample(&[service, ("direction", "in")], counts.flows.bytes_in);
         out.sample(&[service, ("direction", "out")], counts.flows.bytes_out);
     }
+
     out.counter(
         "netd_service_retransmissions_total",
         "Clients' repeated SYNs, and TCP segments that local backends sent again.",
@@ -103,6 +114,7 @@ fn write_totals(out: &mut Exposition, totals: &BTreeMap<Option<Name>, Totals>) {
     for (service, counts) in services() {
         out.sample(&[service], counts.flows.retransmissions);
     }
+
     out.counter(
         "netd_task_bytes_total",
         "All bytes that local backends received (in) and sent (out).",
@@ -111,12 +123,13 @@ fn write_totals(out: &mut Exposition, totals: &BTreeMap<Option<Name>, Totals>) {
         out.sample(&[service, ("direction", "in")], counts.task_bytes_in);
         out.sample(&[service, ("direction", "out")], counts.task_bytes_out);
     }
+
     out.counter("netd_drops_total", "Dropped or refused packets.");
     for (name, counts) in totals {
-        for (reason, n) in &counts.flows.drops {
+        for (reason, packets) in &counts.flows.drops {
             out.sample(
                 &[("reason", reason), ("service", name.as_ref().map_or("", Name::as_str))],
-                n,
+                packets,
             );
         }
     }

@@ -1,4 +1,7 @@
-//! The audit log's entry for a request. It never holds a body.
+//! Records in the audit log who has made which request, and with what result. An entry never holds a body.
+//!
+//! The log has several files, so that frequent requests, such as task reports, cannot push out the changes of
+//! users.
 
 use std::time::Duration;
 
@@ -31,15 +34,18 @@ use crate::{
     },
 };
 
-/// An answer waits so long for its line, which then survives the death of netd.
+/// How long a response waits for its entry to be written. A written entry survives a crash of netd.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// The file for a request; `None` for a permitted read of nothing secret.
+/// Chooses the file for a request's entry. Returns `None` if it needs none, like a permitted read of nothing
+/// secret.
 pub(crate) fn file_for(access: Access, caller: &Caller) -> Option<AuditFile> {
     match access.path {
         _ if !caller.may(access.role) => Some(AuditFile::Denied),
         _ if access.role == CallerRole::Read || !access.on_socket => None,
-        "/v1/audit" => (!caller.is_root()).then_some(AuditFile::Denied),
+        // The handler writes the entry that root has sent.
+        "/v1/audit" if caller.is_root() => None,
+        "/v1/audit" => Some(AuditFile::Denied),
         "/v1/nodes/{id}/stream" | "/v1/trace/steps" | "/v1/volumes/search" | "/v1/volumes/search/local" => {
             Some(AuditFile::Streams)
         }
@@ -78,8 +84,9 @@ pub(crate) struct AuditRecord {
     request_id: Option<String>,
 }
 
+/// Handles `POST /v1/audit`, by which a proxy records a request that it has served itself.
 pub(crate) async fn record(
-    State(d): State<ApiState>,
+    State(daemon): State<ApiState>,
     Extension(proxy): Extension<Caller>,
     Body(record): Body<AuditRecord>,
 ) -> Result<Answer<Done>, Fail> {
@@ -91,6 +98,7 @@ pub(crate) async fn record(
         );
         return Err(Fail(error.because("role")));
     }
+
     let client = Caller {
         user: match record.node {
             Some(_) => record.user,
@@ -103,7 +111,8 @@ pub(crate) async fn record(
         via: Some(record.via),
         node: record.node.or(proxy.node),
     };
-    let mut entry = AuditEntry::of(&d.audit, AuditFile::Changes, &client, &record.method, &record.path);
+
+    let mut entry = AuditEntry::of(&daemon.audit, AuditFile::Changes, &client, &record.method, &record.path);
     if let (Some(fields), Some(time)) = (&mut entry.fields, record.time) {
         fields.time = format!("{time:.40}");
     }
@@ -113,6 +122,7 @@ pub(crate) async fn record(
     Ok(Answer(Done {}))
 }
 
+/// One line of the audit log.
 #[derive(Serialize)]
 struct Fields {
     time: String,
@@ -129,10 +139,13 @@ struct Fields {
     status: Option<u16>,
 }
 
+/// The entry of a request in progress.
+///
 /// If dropped, it is written without a status: the client has hung up, and its change may still take effect.
 pub(crate) struct AuditEntry<'a> {
     log: &'a AuditLog,
     file: AuditFile,
+    /// `None` once the entry is written or discarded.
     fields: Option<Fields>,
 }
 
@@ -142,9 +155,11 @@ impl<'a> AuditEntry<'a> {
         AuditEntry::of(log, file, caller, req.method().as_str(), path)
     }
 
+    /// Starts an entry at the current time. Truncates the texts that a client controls.
     pub(crate) fn of(log: &'a AuditLog, file: AuditFile, caller: &Caller, method: &str, path: &str) -> AuditEntry<'a> {
         let mut time = String::new();
         let _ = SystemTime.format_time(&mut Writer::new(&mut time));
+
         let shorten = |text: &str| format!("{text:.512}");
         let fields = Some(Fields {
             time,
@@ -162,15 +177,17 @@ impl<'a> AuditEntry<'a> {
         AuditEntry { log, file, fields }
     }
 
-    pub(crate) async fn finish(mut self, answer: Response) -> Response {
+    /// Writes the entry with the response's status, and passes the response on.
+    pub(crate) async fn finish(mut self, response: Response) -> Response {
         // A request that is sent on to another manager gets its entry there.
-        if answer.headers().contains_key(NOT_LEADER) {
+        if response.headers().contains_key(NOT_LEADER) {
             self.fields = None;
         }
-        self.write(answer.status().as_u16()).await;
-        answer
+        self.write(response.status().as_u16()).await;
+        response
     }
 
+    /// Writes the entry with `status`. A refusal goes to the file of denied requests.
     pub(crate) async fn write(mut self, status: u16) {
         if let Some(mut fields) = self.fields.take() {
             fields.status = Some(status);

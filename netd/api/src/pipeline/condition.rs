@@ -40,7 +40,10 @@ impl<T: JsonSchema> SignaturePart for Tagged<T> {
     }
 }
 
+/// Extracts `If-Match`: the object must exist, or have one of the given tags.
 pub(crate) struct IfMatch(pub(crate) Condition);
+
+/// Extracts `If-None-Match: *`: the object must not exist yet.
 pub(crate) struct IfNoneMatch(pub(crate) Condition);
 
 macro_rules! extractor {
@@ -48,7 +51,7 @@ macro_rules! extractor {
         impl<S: Sync> FromRequestParts<S> for $type {
             type Rejection = Fail;
             async fn from_request_parts(head: &mut Parts, _: &S) -> Result<Self, Fail> {
-                read(&head.headers, &$header).map($type)
+                parse_condition(&head.headers, &$header).map($type)
             }
         }
 
@@ -63,14 +66,16 @@ macro_rules! extractor {
 extractor!(IfMatch, IF_MATCH);
 extractor!(IfNoneMatch, IF_NONE_MATCH);
 
-fn read(headers: &HeaderMap, name: &HeaderName) -> Result<Condition, Fail> {
+/// Parses the conditional header `name`, which may occur at most once.
+fn parse_condition(headers: &HeaderMap, name: &HeaderName) -> Result<Condition, Fail> {
     let mut lines = headers.get_all(name).iter();
     let condition = match (lines.next(), lines.next()) {
         (None, _) => Some(Condition::None),
         (Some(value), None) if value == "*" => Some(Condition::Strict),
-        (Some(value), None) if name == IF_MATCH => tags(value).map(Condition::Tags),
+        (Some(value), None) if name == IF_MATCH => parse_tags(value).map(Condition::Tags),
         _ => None,
     };
+
     condition.ok_or_else(|| {
         let form = if name == IF_MATCH {
             "* or an ETag such as \"77\""
@@ -85,15 +90,18 @@ fn read(headers: &HeaderMap, name: &HeaderName) -> Result<Condition, Fail> {
     })
 }
 
-/// Also takes tags without quotes, which shells like to remove.
-fn tags(value: &HeaderValue) -> Option<Vec<String>> {
+/// Parses a list of entity tags, or returns `None` if it is invalid. Quotes are optional, as shells often
+/// remove them.
+fn parse_tags(value: &HeaderValue) -> Option<Vec<String>> {
     let list = value.to_str().ok().filter(|list| list.len() <= MAX_TAGS)?;
     let valid = |tag: &str| !tag.is_empty() && tag.bytes().all(|b| b.is_ascii_graphic() && b != b'"');
     let tags = list.split(',').map(|tag| tag.trim().trim_matches('"'));
     tags.map(|tag| valid(tag).then(|| tag.to_owned())).collect()
 }
 
-/// The middleware of each change, before the road to the leader. `honoured` is the header that the handler takes.
+/// Validates a write's conditional headers, runs `next`, and reports a failed condition as 412.
+///
+/// `honoured` is the header that the route's handler takes, if any. This runs before the request is forwarded.
 pub(crate) async fn check<F: Future<Output = Response>>(
     honoured: Option<HeaderName>,
     mut req: Request,
@@ -108,26 +116,29 @@ pub(crate) async fn check<F: Future<Output = Response>>(
     let Some(name) = honoured else {
         return Ok(next(req).await);
     };
-    let condition = read(req.headers(), &name)?;
+
+    let condition = parse_condition(req.headers(), &name)?;
     let failure = match condition {
         Condition::Tags(_) => Some("changed"),
         Condition::Strict if name == IF_NONE_MATCH => Some("exists"),
         _ => None,
     };
+
     // `create` and `rm` of netctl 0.1 rely on 409 and 404 for their exit codes.
     if condition == Condition::None && crate::compat::older_client::release(req.headers()) == Some(model::Release(0, 1))
     {
         req.headers_mut().insert(name, HeaderValue::from_static("*"));
     }
-    with_status(next(req).await, failure).await
+    set_conflict_status(next(req).await, failure).await
 }
 
 /// Gives a conflict the status 412 if its reason is the `failure` of the client's own condition, else 409.
-async fn with_status(answer: Response, failure: Option<&str>) -> Result<Response, Fail> {
-    if ![StatusCode::CONFLICT, StatusCode::PRECONDITION_FAILED].contains(&answer.status()) {
-        return Ok(answer);
+async fn set_conflict_status(response: Response, failure: Option<&str>) -> Result<Response, Fail> {
+    if ![StatusCode::CONFLICT, StatusCode::PRECONDITION_FAILED].contains(&response.status()) {
+        return Ok(response);
     }
-    let (mut head, body) = answer.into_parts();
+
+    let (mut head, body) = response.into_parts();
     let body = axum::body::to_bytes(body, MAX_BODY).await;
     let body = body.map_err(|e| ApiError::internal("reading a refusal", e))?;
     head.status = match serde_json::from_slice::<ApiError>(&body) {

@@ -27,50 +27,59 @@ use crate::{
     },
 };
 
+/// What the middleware knows about its route.
 pub(crate) struct Steps {
     pub(crate) daemon: ApiState,
     pub(crate) access: Access,
     /// `None` for a route between nodes.
     pub(crate) signature: Option<Signature>,
+    /// Translates the route's responses for clients of older releases.
     pub(crate) vocabularies: older_client::Vocabularies,
 }
 
+/// The middleware of every route. Runs the steps and the handler under the watchdog, which detects a hang.
 pub(crate) async fn run(State(steps): State<Arc<Steps>>, req: Request, next: Next) -> Response {
     netd_watchdog::watch_task(steps.access.path, run_steps(&steps, req, next)).await
 }
 
 async fn run_steps(steps: &Steps, mut req: Request, next: Next) -> Response {
     DefaultBodyLimit::max(MAX_BODY).apply(&mut req);
-    let permitted = |req| async { steps.check_and_route(req, next).await.into_response() };
+    let if_permitted = |req| async { steps.check_and_route(req, next).await.into_response() };
+
     // The client's own node has marked a request that another node sends, and translates the answer.
     let is_from_node = leader_route::is_passed_on(&req) || req.extensions().get::<CalledByNode>().is_some();
-    let older = if is_from_node {
+    let older_release = if is_from_node {
         None
     } else {
         older_client::mark(req.headers_mut())
     };
-    let mut answer = guard::guard(&steps.daemon, steps.access, req, permitted).await;
-    if let (Some(release), Some(signature)) = (older, &steps.signature) {
-        answer = steps.vocabularies.translate(release, signature, answer);
+
+    let mut response = guard::guard(&steps.daemon, steps.access, req, if_permitted).await;
+    if let (Some(release), Some(signature)) = (older_release, &steps.signature) {
+        response = steps.vocabularies.translate(release, signature, response);
     }
-    version::add_headers(answer::text_to_json(answer).await)
+    version::add_headers(answer::text_to_json(response).await)
 }
 
 impl Steps {
+    /// Validates the headers and parameters of an authorised request, and sends it to the node that answers it.
     async fn check_and_route(&self, req: Request, next: Next) -> Result<Response, Fail> {
         let names_node = req.headers().contains_key(NODE_HEADER);
-        let called = req.extensions().get::<CalledByNode>().is_some();
-        // Only a call reaches a route between nodes that every node answers itself.
-        if called && !self.access.on_socket && self.access.by == AnsweredBy::Here {
+        let is_node_call = req.extensions().get::<CalledByNode>().is_some();
+
+        // An internal route that each node answers itself is reached only by a `NodeCall`, and needs no routing.
+        if is_node_call && !self.access.on_socket && self.access.by == AnsweredBy::Here {
             return Ok(next.run(req).await);
         }
-        if names_node || called {
+
+        if names_node || is_node_call {
             self.check_any_node(&req)?;
         }
         if names_node {
             let is_text = self.signature.as_ref().is_some_and(|s| s.text);
             return Box::pin(named_node::pass_on(&self.daemon, self.access.role, is_text, req)).await;
         }
+
         let route = |req| Box::pin(leader_route::route(&self.daemon, self.access, req, next));
         if let Some(signature) = &self.signature {
             if signature.query.is_none() {
@@ -83,11 +92,14 @@ impl Steps {
         Ok(route(req).await)
     }
 
-    /// A relayed request must not name a node: it would go on as this manager's, past `worker-access`.
+    /// Fails unless the request may be addressed to a particular node.
+    ///
+    /// A relayed request must not name a node: it would go on as this manager's, and so bypass `worker-access`.
     fn check_any_node(&self, req: &Request) -> Result<(), Fail> {
         if self.signature.as_ref().is_some_and(|s| s.any_node) && !leader_route::is_passed_on(req) {
             return Ok(());
         }
+
         let message = format!("{} {} cannot be sent to another node", req.method(), req.uri().path());
         Err(Fail::new(
             Code::Invalid,

@@ -1,4 +1,4 @@
-//! `/v1/version`, and the version headers of every answer.
+//! Tells clients which netd they talk to: in the body of `/v1/version`, and in two headers of every response.
 
 use std::collections::BTreeSet;
 
@@ -12,16 +12,19 @@ use crate::{ApiState, http::answer::Answer};
 
 const RELEASE: &str = env!("CARGO_PKG_VERSION");
 
-pub(crate) fn version(d: &ApiState, features: &[&str]) -> Answer<Version> {
+/// Describes this netd, and lists the distinct releases that the cluster's nodes announce by gossip.
+pub(crate) fn version(daemon: &ApiState, features: &[&str]) -> Answer<Version> {
     let mut cluster_versions = BTreeSet::new();
-    if let Some(c) = d.cluster_now() {
-        let (intent, facts) = (c.intent(), c.facts());
+    if let Some(member) = daemon.cluster_now() {
+        let intent = member.intent();
+        let facts = member.facts();
         let rows = intent
             .nodes
             .keys()
             .filter_map(|id| cluster::view::node_row(&facts, *id));
         cluster_versions.extend(rows.map(|row| row.version.clone()));
     }
+
     Answer(Version {
         version: RELEASE.to_owned(),
         api: API_VERSION.to_owned(),
@@ -30,10 +33,11 @@ pub(crate) fn version(d: &ApiState, features: &[&str]) -> Answer<Version> {
     })
 }
 
-pub(crate) fn add_headers(answer: impl IntoResponse) -> Response {
-    let mut answer = answer.into_response();
-    let headers = answer.headers_mut();
+/// Adds the release of netd and the version of the API to a response.
+pub(crate) fn add_headers(response: impl IntoResponse) -> Response {
+    let mut response = response.into_response();
+    let headers = response.headers_mut();
     headers.insert(VERSION_HEADER, HeaderValue::from_static(RELEASE));
     headers.insert(API_VERSION_HEADER, HeaderValue::from_static(API_VERSION));
-    answer
+    response
 }

@@ -29,7 +29,7 @@ use crate::{
             Access,
             AnsweredBy::{self, AnyManager, Here, Leader, Reports, View},
         },
-        stream_query::{STUCK, TROUBLE},
+        stream_query::{STUCK_PATH, TASK_TROUBLE_PATH},
         worker_access,
     },
     handlers::{
@@ -74,8 +74,9 @@ const FEATURES: &[&str] = &[
     "stay-all",
 ];
 
+/// Lists the public routes. The columns are: request, answering node, required role, handler and summary.
 #[rustfmt::skip]
-fn on_socket() -> Vec<Route> {
+fn socket_routes() -> Vec<Route> {
     vec![
         route("GET /v1/version", Here, Read, versions, "Versions and features"),
         route("GET /v1/openapi.json", Here, Read, description, "The OpenAPI description"),
@@ -128,30 +129,30 @@ fn on_socket() -> Vec<Route> {
         route("POST /v1/trace", Here, Operate, trace::trace, "Send a probe and follow it"),
         route("POST /v1/trace/steps", Here, Operate, trace::step, "One node's part in a trace").on_any_node(),
         route("GET /v1/nodes", View, Read, nodes::list, "List nodes"),
-        route("GET /v1/nodes/{id}", View, Read, nodes::one, "One node"),
+        route("GET /v1/nodes/{id}", View, Read, nodes::inspect, "One node"),
         route("POST /v1/nodes/{id}", Leader(Assumed), Administer, nodes::update,
             "Change availability, labels or task limit"),
         route("DELETE /v1/nodes/{id}", Leader(Assumed), Administer, nodes::remove, "Remove a node"),
-        route("POST /v1/nodes/{id}/role", Leader(Assumed), Administer, nodes::role, "Promote or demote"),
+        route("POST /v1/nodes/{id}/role", Leader(Assumed), Administer, nodes::set_role, "Promote or demote"),
         route("POST /v1/nodes/{id}/rekey", Leader(Confirmed), Administer, encryption::rekey,
             "Replace its WireGuard key"),
         route("GET /v1/nodes/{id}/access", View, Read, node_access::get, "What root on a node may do"),
         route("PUT /v1/nodes/{id}/access", Leader(Assumed), Administer, node_access::set,
             "Give a worker its own access"),
         route("GET /v1/nodes/{id}/verdict", Here, Read, diagnosis::verdict, "Whether it serves, and why").on_any_node(),
-        route("GET /v1/nodes/{id}/tasks", Reports, Read, tasks::on, "Tasks of a node"),
+        route("GET /v1/nodes/{id}/tasks", Reports, Read, tasks::list_on_node, "Tasks of a node"),
         route("POST /v1/nodes/{id}/stream", Here, Operate, streams::open, "Connect to a program on a node"),
         route("GET /v1/addresses", Here, Read, addresses::list, "List the cluster's addresses"),
         route("POST /v1/addresses/handover", Here, Operate, addresses::hand_over, "Pass on this node's addresses"),
         route("DELETE /v1/addresses/{address}", Leader(Confirmed), Administer, addresses::remove, "Remove an address"),
-        route("GET /v1/addresses/{address}", Here, Read, addresses::one, "One address and its holder"),
+        route("GET /v1/addresses/{address}", Here, Read, addresses::inspect, "One address and its holder"),
         route("PUT /v1/addresses/{address}", Leader(Confirmed), Administer, addresses::add, "Add or change an address"),
         route("GET /v1/networks", View, Read, networks::list, "List networks"),
         route("PUT /v1/networks/{name}", Leader(Assumed), Operate, networks::create, "Create a network"),
-        route("GET /v1/networks/{name}", View, Read, networks::one, "One network"),
+        route("GET /v1/networks/{name}", View, Read, networks::inspect, "One network"),
         route("DELETE /v1/networks/{name}", Leader(Assumed), Operate, networks::remove, "Remove a network"),
         route("POST /v1/networks/{name}/subnets", Leader(Confirmed), Operate, subnets::add, "Add subnets"),
-        route("POST /v1/networks/{name}/policy", Leader(Confirmed), Operate, policy::changes::network,
+        route("POST /v1/networks/{name}/policy", Leader(Confirmed), Operate, policy::changes::set_network_modes,
             "Set modes of policy"),
         route("GET /v1/policy", Here, Read, policy::views::all, "Rules, modes and the traffic of all nodes"),
         route("POST /v1/policy/check", Here, Read, policy::views::check, "Whether a connection would pass"),
@@ -159,7 +160,7 @@ fn on_socket() -> Vec<Route> {
         route("POST /v1/policy/reset", Here, Operate, policy::views::reset, "Forget the counted traffic"),
         route("POST /v1/policy/reset/local", Here, Operate, policy::views::reset_here, "The same on this node")
             .on_any_node(),
-        route("POST /v1/policy/rules", Leader(Confirmed), Operate, policy::changes::rules, "Add and remove rules"),
+        route("POST /v1/policy/rules", Leader(Confirmed), Operate, policy::changes::change_rules, "Add and remove rules"),
         route("GET /v1/volumes", Here, Read, search::list, "Volumes of all nodes"),
         route("GET /v1/volumes/local", Here, Read, search::list_here, "Volumes of this node").on_any_node(),
         route("POST /v1/volumes/search", Here, Operate, search::search, "Find volumes and paths on all nodes"),
@@ -189,19 +190,19 @@ fn on_socket() -> Vec<Route> {
         route("GET /v1/secrets", Leader(Assumed), Read, files::list::<Secrets>, "List secrets"),
         route("PUT /v1/secrets/{name}", Leader(Assumed), Operate, files::create::<Secrets>, "Create a secret")
             .body_limit(files::MAX_BODY),
-        route("GET /v1/secrets/{name}", Leader(Assumed), Read, files::one::<Secrets>,
+        route("GET /v1/secrets/{name}", Leader(Assumed), Read, files::inspect::<Secrets>,
             "One secret, without its content"),
-        route("PATCH /v1/secrets/{name}", Leader(Assumed), Operate, files::label::<Secrets>, "Change its labels"),
+        route("PATCH /v1/secrets/{name}", Leader(Assumed), Operate, files::set_labels::<Secrets>, "Change its labels"),
         route("DELETE /v1/secrets/{name}", Leader(Assumed), Operate, files::remove::<Secrets>, "Remove a secret"),
         route("GET /v1/configs", Leader(Assumed), Read, files::list::<Configs>, "List configs"),
         route("PUT /v1/configs/{name}", Leader(Assumed), Operate, files::create::<Configs>, "Create a config")
             .body_limit(files::MAX_BODY),
-        route("GET /v1/configs/{name}", Leader(Assumed), Read, files::one::<Configs>, "One config, with its content"),
-        route("PATCH /v1/configs/{name}", Leader(Assumed), Operate, files::label::<Configs>, "Change its labels"),
+        route("GET /v1/configs/{name}", Leader(Assumed), Read, files::inspect::<Configs>, "One config, with its content"),
+        route("PATCH /v1/configs/{name}", Leader(Assumed), Operate, files::set_labels::<Configs>, "Change its labels"),
         route("DELETE /v1/configs/{name}", Leader(Assumed), Operate, files::remove::<Configs>, "Remove a config"),
         route("GET /v1/services", View, Read, services::list, "List services"),
         route("PUT /v1/services/{name}", Leader(Assumed), Operate, services::create, "Create a service"),
-        route("GET /v1/services/{name}", View, Read, services::one, "One service"),
+        route("GET /v1/services/{name}", View, Read, services::inspect, "One service"),
         route("PATCH /v1/services/{name}", Leader(Assumed), Operate, service_update::patch, "Change some fields"),
         route("DELETE /v1/services/{name}", Leader(Assumed), Operate, services::remove, "Remove a service"),
         route("POST /v1/services/{name}/scale", Leader(Assumed), Operate, services::scale, "Set the number of tasks"),
@@ -233,7 +234,7 @@ fn on_socket() -> Vec<Route> {
         route("GET /v1/watch/events", View, Read, feed::handlers::events, "Follow events"),
         route("GET /v1/tasks", Reports, Read, tasks::list, "List tasks"),
         route("GET /v1/tasks/{id}/files", Here, Operate, task_files::for_runner, "Secrets and configs of a task"),
-        route("GET /v1/tasks/{id}", Reports, Read, tasks::one, "The tasks of one slot, newest first"),
+        route("GET /v1/tasks/{id}", Reports, Read, tasks::inspect, "The tasks of one slot, newest first"),
         route("POST /v1/tasks/{id}/logs", Reports, Read, tasks::logs, "Output of a task"),
         route("POST /v1/tasks/{id}/exec", Here, Operate, exec::exec, "Run a command in a task of any node"),
         route("PUT /v1/tasks/{id}/status", Here, Operate, assignments::task_status, "Report the state of a task"),
@@ -241,14 +242,14 @@ fn on_socket() -> Vec<Route> {
         route("PUT /v1/engine", Here, Operate, assignments::describe_engine, "Describe this node's Docker engine"),
         route("GET /v1/endpoints", Here, Read, endpoints::list, "List this node's endpoints"),
         route("PUT /v1/endpoints/{id}", Here, Operate, endpoints::attach, "Attach a namespace"),
-        route("GET /v1/endpoints/{id}", Here, Read, endpoints::one, "One endpoint"),
+        route("GET /v1/endpoints/{id}", Here, Read, endpoints::inspect, "One endpoint"),
         route("DELETE /v1/endpoints/{id}", Here, Operate, endpoints::detach, "Detach it"),
         route("POST /v1/endpoints/{id}/drain", Here, Operate, endpoints::drain, "Stop new flows, await the rest"),
         route("DELETE /v1/endpoints/{id}/drain", Here, Operate, endpoints::undrain, "Take a drain back"),
-        route("PUT /v1/endpoints/{id}/health", Here, Operate, endpoints::health, "Report its health"),
-        route("PUT /v1/endpoints/{id}/weight", Here, Operate, endpoints::weight, "Set its share of new flows"),
-        route("PUT /v1/endpoints/{id}/aliases", Here, Operate, endpoints::aliases, "Set its DNS names"),
-        route("PUT /v1/endpoints/{id}/dns", Here, Operate, endpoints::dns, "Set its servers for foreign names"),
+        route("PUT /v1/endpoints/{id}/health", Here, Operate, endpoints::set_health, "Report its health"),
+        route("PUT /v1/endpoints/{id}/weight", Here, Operate, endpoints::set_weight, "Set its share of new flows"),
+        route("PUT /v1/endpoints/{id}/aliases", Here, Operate, endpoints::set_aliases, "Set its DNS names"),
+        route("PUT /v1/endpoints/{id}/dns", Here, Operate, endpoints::set_dns, "Set its servers for foreign names"),
         route("POST /v1/networks/{name}/reservations", Here, Operate, endpoints::reserve, "Hold an address"),
         route("GET /v1/attachments", Here, Read, attachments::list, "List this node's attachments"),
         route("PUT /v1/attachments/{id}", Here, Operate, attachments::create, "Attach a container with names and ports"),
@@ -261,10 +262,11 @@ async fn versions(State(daemon): State<ApiState>) -> Answer<Version> {
 }
 
 async fn description() -> Answer<serde_json::Value> {
-    Answer(openapi::describe(&on_socket()))
+    Answer(openapi::describe(&socket_routes()))
 }
 
-fn between_nodes() -> Vec<(&'static str, AnsweredBy, MethodRouter<ApiState>)> {
+/// Lists the routes that only other nodes may call, each with its path, answering node and handler.
+fn internal_routes() -> Vec<(&'static str, AnsweredBy, MethodRouter<ApiState>)> {
     vec![
         (
             COMMAND_PATH,
@@ -275,20 +277,20 @@ fn between_nodes() -> Vec<(&'static str, AnsweredBy, MethodRouter<ApiState>)> {
         (task_files::PATH, AnyManager, get(task_files::for_node)),
         (worker_access::PATH, AnyManager, get(worker_access::get)),
         (feed::TASK_CHANGES, Reports, get(feed::handlers::task_changes)),
-        (doctor::step::PATH, Here, post(doctor::step::answer)),
+        (doctor::step::PATH, Here, post(doctor::step::perform)),
         (leader_problems::PATH, Reports, get(leader_problems::get)),
-        (diagnosis::OUTAGES, Reports, get(diagnosis::outages_of_leader)),
-        (STUCK, Reports, get(internal::stuck)),
-        (TROUBLE, Reports, get(internal::task_trouble)),
+        (diagnosis::OUTAGES_PATH, Reports, get(diagnosis::outages_of_leader)),
+        (STUCK_PATH, Reports, get(internal::stuck)),
+        (TASK_TROUBLE_PATH, Reports, get(internal::task_trouble)),
     ]
 }
 
-/// Every route. Those by which a client may change something come with their signature.
-fn all() -> impl Iterator<Item = (Access, MethodRouter<ApiState>, Option<Signature>)> {
-    let public = on_socket()
+/// Lists the public and the internal routes. Only the public ones have a signature.
+fn all_routes() -> impl Iterator<Item = (Access, MethodRouter<ApiState>, Option<Signature>)> {
+    let public = socket_routes()
         .into_iter()
         .map(|route| (route.access, route.handler, Some(route.signature)));
-    let internal = between_nodes().into_iter().map(|(path, by, handler)| {
+    let internal = internal_routes().into_iter().map(|(path, by, handler)| {
         let role = if matches!(by, Leader(_)) { Administer } else { Read };
         (
             Access {
@@ -301,13 +303,14 @@ fn all() -> impl Iterator<Item = (Access, MethodRouter<ApiState>, Option<Signatu
             None,
         )
     });
+
     public.chain(internal)
 }
 
-/// The one router, for the socket and for other nodes.
+/// Builds the router, which serves both the socket and the requests of other nodes.
 pub fn router(daemon: ApiState) -> Router {
     let mut router = Router::new();
-    for (access, handler, signature) in all() {
+    for (access, handler, signature) in all_routes() {
         let steps = Arc::new(Steps {
             daemon: daemon.clone(),
             access,
@@ -316,6 +319,7 @@ pub fn router(daemon: ApiState) -> Router {
         });
         router = router.route(access.path, handler.route_layer(from_fn_with_state(steps, steps::run)));
     }
+
     router
         .fallback(|req| async { version::add_headers(answer::unknown_path(req).await) })
         .method_not_allowed_fallback(|req| async { version::add_headers(answer::wrong_method(req).await) })
@@ -329,7 +333,7 @@ mod tests {
     #[test]
     fn only_routes_that_write_a_difference_confirm_the_lead() {
         let mut confirming = Vec::new();
-        for route in on_socket() {
+        for route in socket_routes() {
             if let Leader(leadership) = route.access.by
                 && leadership != Assumed
             {
@@ -356,7 +360,7 @@ mod tests {
     /// secret other than those of that worker's tasks.
     #[test]
     fn workers_may_ask_for_these_routes_only() {
-        let open: Vec<&str> = all()
+        let open: Vec<&str> = all_routes()
             .filter(|(access, ..)| matches!(access.by, AnyManager | Reports))
             .map(|(access, ..)| access.path)
             .collect();
@@ -381,9 +385,9 @@ mod tests {
                 worker_access::PATH,
                 feed::TASK_CHANGES,
                 "/internal/problems",
-                diagnosis::OUTAGES,
-                STUCK,
-                TROUBLE
+                diagnosis::OUTAGES_PATH,
+                STUCK_PATH,
+                TASK_TROUBLE_PATH
             ]
         );
     }

@@ -1,4 +1,4 @@
-//! The OpenAPI 3.1 description, made from the table of routes and the types of their handlers.
+//! Generates the OpenAPI 3.1 document of `/v1/openapi.json` from the route table and the types of its handlers.
 
 use std::collections::BTreeSet;
 
@@ -25,28 +25,37 @@ struct Generators {
     answers: SchemaGenerator,
 }
 
+/// Builds the document for `routes`.
 pub(crate) fn describe(routes: &[Route]) -> Value {
     let settings = |path: &'static str| SchemaSettings::draft2020_12().with(|s| s.definitions_path = path.into());
-    let mut types = Generators {
+    let mut generators = Generators {
         requests: settings(REQUESTS).into_generator(),
         answers: settings(SCHEMAS).for_serialize().into_generator(),
     };
+
     let mut paths = json!({});
     for route in routes {
-        paths[route.access.path][route.method.as_str().to_lowercase()] = operation(route, &mut types);
+        paths[route.access.path][route.method.as_str().to_lowercase()] = describe_operation(route, &mut generators);
     }
-    let mut schemas = Value::Object(types.answers.take_definitions(true));
+
+    let mut schemas = Value::Object(generators.answers.take_definitions(true));
     // Later releases add fields to answers, and generated clients must accept them.
-    each_object(&mut schemas, &|object| {
+    visit_objects(&mut schemas, &|object| {
         object.retain(|key, value| key != "additionalProperties" || *value != false)
     });
-    let requests = types.requests.take_definitions(true);
-    let differs = |(name, schema): &(&String, &Value)| schemas.get(*name).is_some_and(|answer| answer != *schema);
-    let in_both: BTreeSet<String> = requests.iter().filter(differs).map(|(name, _)| name.clone()).collect();
-    let request_name = |name: &str| format!("{name}{}", if in_both.contains(name) { "Input" } else { "" });
+
+    // Requests and responses share one namespace in the document.
+    let requests = generators.requests.take_definitions(true);
+    let is_ambiguous = |(name, schema): &(&String, &Value)| schemas.get(*name).is_some_and(|answer| answer != *schema);
+    let ambiguous: BTreeSet<String> = requests
+        .iter()
+        .filter(is_ambiguous)
+        .map(|(name, _)| name.clone())
+        .collect();
     for (name, schema) in requests {
-        schemas[request_name(&name)] = schema;
+        schemas[request_schema_name(&name, &ambiguous)] = schema;
     }
+
     let mut document = json!({
         "openapi": "3.1.0",
         "info": {
@@ -58,31 +67,45 @@ pub(crate) fn describe(routes: &[Route]) -> Value {
         "paths": paths,
         "components": { "schemas": schemas },
     });
-    each_object(&mut document, &|object| {
+
+    // Point the references to request types at their final names.
+    visit_objects(&mut document, &|object| {
         if let Some(Value::String(target)) = object.get_mut("$ref")
             && let Some(name) = target.strip_prefix(REQUESTS)
         {
-            *target = format!("{SCHEMAS}{}", request_name(name));
+            *target = format!("{SCHEMAS}{}", request_schema_name(name, &ambiguous));
         }
     });
     document
 }
 
-fn each_object(value: &mut Value, visit: &dyn Fn(&mut Map<String, Value>)) {
+/// Appends `Input` to the name of a type whose schema differs between requests and responses.
+fn request_schema_name(name: &str, ambiguous: &BTreeSet<String>) -> String {
+    if ambiguous.contains(name) {
+        format!("{name}Input")
+    } else {
+        name.to_owned()
+    }
+}
+
+/// Calls `visit` on each JSON object in `value`, parents first.
+fn visit_objects(value: &mut Value, visit: &dyn Fn(&mut Map<String, Value>)) {
     match value {
         Value::Object(object) => {
             visit(object);
-            object.values_mut().for_each(|inner| each_object(inner, visit));
+            object.values_mut().for_each(|inner| visit_objects(inner, visit));
         }
-        Value::Array(list) => list.iter_mut().for_each(|inner| each_object(inner, visit)),
+        Value::Array(list) => list.iter_mut().for_each(|inner| visit_objects(inner, visit)),
         _ => {}
     }
 }
 
-fn operation(route: &Route, types: &mut Generators) -> Value {
+/// Builds the Operation Object of a route. Its id and tag come from the words of the path after `v1`.
+fn describe_operation(route: &Route, generators: &mut Generators) -> Value {
     let signature = &route.signature;
     let words = route.access.path.split(|c: char| !c.is_ascii_alphanumeric());
     let words: Vec<&str> = words.filter(|word| !word.is_empty()).skip(1).collect();
+
     let media_type = if signature.lines {
         "application/x-ndjson"
     } else if signature.text {
@@ -90,30 +113,34 @@ fn operation(route: &Route, types: &mut Generators) -> Value {
     } else {
         "application/json"
     };
-    let error = json!({ "application/json": { "schema": types.answers.subschema_for::<ApiError>() } });
+
+    let error = json!({ "application/json": { "schema": generators.answers.subschema_for::<ApiError>() } });
     let mut operation = json!({
         "operationId": format!("{}_{}", route.method.as_str().to_lowercase(), words.join("_")),
         "summary": route.summary,
         "tags": [words.first()],
         "x-role": route.access.role,
         "x-answered-by": answered_by(route.access.by),
-        "parameters": parameters(route, &mut types.requests),
+        "parameters": describe_parameters(route, &mut generators.requests),
         "responses": {
             "200": {
                 "description": route.summary,
                 "headers": answer_headers(route),
-                "content": { media_type: { "schema": signature.answer.map(|of| of(&mut types.answers)) } },
+                "content": { media_type: { "schema": signature.answer.map(|schema_of| schema_of(&mut generators.answers)) } },
             },
             "default": { "description": "The request failed.", "content": error },
         },
     });
+
     if let Some(protocol) = signature.upgrade {
-        let about = format!("The connection now speaks {protocol}, which the request's header `Upgrade` must name.");
+        let description =
+            format!("The connection now speaks {protocol}, which the request's header `Upgrade` must name.");
         let failed = operation["responses"]["default"].take();
-        operation["responses"] = json!({ "101": { "description": about }, "default": failed });
+        operation["responses"] = json!({ "101": { "description": description }, "default": failed });
     }
-    if let Some(of) = signature.body {
-        operation["requestBody"] = json!({ "content": { "application/json": { "schema": of(&mut types.requests) } } });
+    if let Some(schema_of) = signature.body {
+        operation["requestBody"] =
+            json!({ "content": { "application/json": { "schema": schema_of(&mut generators.requests) } } });
     }
     operation
 }
@@ -127,38 +154,50 @@ fn answered_by(by: AnsweredBy) -> &'static str {
     }
 }
 
-fn parameters(route: &Route, types: &mut SchemaGenerator) -> Vec<Value> {
-    let text = json!({ "type": "string" });
+/// Lists a route's parameters: those in the path, in the query string and in headers.
+fn describe_parameters(route: &Route, generators: &mut SchemaGenerator) -> Vec<Value> {
+    let string_schema = json!({ "type": "string" });
     let in_path = route
         .access
         .path
         .split('/')
         .filter_map(|s| s.strip_prefix('{')?.strip_suffix('}'));
-    let in_path = in_path.map(|name| json!({ "name": name, "in": "path", "required": true, "schema": text }));
-    let mut all: Vec<Value> = in_path.collect();
-    let query = route.signature.query.map(|of| of(types).to_value()).unwrap_or_default();
+    let in_path = in_path.map(|name| json!({ "name": name, "in": "path", "required": true, "schema": string_schema }));
+    let mut parameters: Vec<Value> = in_path.collect();
+
+    let query = route
+        .signature
+        .query
+        .map(|schema_of| schema_of(generators).to_value())
+        .unwrap_or_default();
     for (name, schema) in query["properties"].as_object().into_iter().flatten() {
         let required = query["required"]
             .as_array()
             .is_some_and(|names| names.iter().any(|n| n == name));
-        all.push(json!({ "name": name, "in": "query", "required": required, "schema": schema }));
+        parameters.push(json!({ "name": name, "in": "query", "required": required, "schema": schema }));
     }
+
     if let Some(name) = &route.signature.condition {
-        let about = match name.as_str() {
+        let description = match name.as_str() {
             "if-match" => "The object's ETag: the change fails with 412 if it has another. `*`: it must exist.",
             _ => "`*`: the request fails with 412 if the object exists, even if nothing differs.",
         };
-        all.push(json!({ "name": name.as_str(), "in": "header", "description": about, "schema": text }));
+        parameters.push(
+            json!({ "name": name.as_str(), "in": "header", "description": description, "schema": string_schema }),
+        );
     }
     if route.signature.any_node {
-        let about = "The id or host name of the node that is to answer. Default: this one.";
-        all.push(json!({ "name": NODE_HEADER, "in": "header", "description": about, "schema": text }));
+        let description = "The id or host name of the node that is to answer. Default: this one.";
+        parameters
+            .push(json!({ "name": NODE_HEADER, "in": "header", "description": description, "schema": string_schema }));
     }
     if route.method != Method::GET {
-        let about = "An id that the client chooses. A repeated request with the same id takes effect once.";
-        all.push(json!({ "name": REQUEST_HEADER, "in": "header", "description": about, "schema": text }));
+        let description = "An id that the client chooses. A repeated request with the same id takes effect once.";
+        parameters.push(
+            json!({ "name": REQUEST_HEADER, "in": "header", "description": description, "schema": string_schema }),
+        );
     }
-    all
+    parameters
 }
 
 fn answer_headers(route: &Route) -> Value {
@@ -185,6 +224,12 @@ fn answer_headers(route: &Route) -> Value {
     if route.signature.etag {
         headers.push(("etag", "The object's tag, for `If-Match`."));
     }
-    let header = |(name, about)| (name, json!({ "description": about, "schema": { "type": "string" } }));
+
+    let header = |(name, description)| {
+        (
+            name,
+            json!({ "description": description, "schema": { "type": "string" } }),
+        )
+    };
     headers.into_iter().map(header).collect()
 }

@@ -1,4 +1,4 @@
-//! One row of the table of routes.
+//! One row of the route table, from which both the router and the OpenAPI document are built.
 
 use std::sync::Arc;
 
@@ -21,6 +21,7 @@ use crate::{
 /// A handler whose arguments and result no longer show in its type.
 type ErasedHandler = Arc<dyn Fn(Request, ApiState) -> BoxFuture<'static, Response> + Send + Sync>;
 
+/// A public route: its handler, who may call it, and how it is documented.
 pub(crate) struct Route {
     pub(crate) method: Method,
     pub(crate) access: Access,

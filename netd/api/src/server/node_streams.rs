@@ -1,4 +1,8 @@
 //! Authorises, audits and serves the streams that other nodes open.
+//!
+//! A stream is a byte connection to a local socket: that of the API, of a runner or of another program. A
+//! worker's stream passes through a manager, which enforces `worker-access`, the cap on the role of a worker's
+//! clients. So this node is either the stream's destination or that intermediate hop.
 
 use std::sync::Arc;
 
@@ -16,79 +20,93 @@ use tokio::task::JoinSet;
 
 use crate::{ApiState, forward::worker_access, pipeline::audit::AuditEntry};
 
-/// Open streams and those that wait for their answer. netd closes any more.
+/// The most streams that are open or being opened. netd closes any more.
 const MAX_CONNECTIONS: usize = 1024;
 
 /// Serves the streams of every cluster that this node enters. Runs until it is dropped.
-pub async fn serve_streams(d: ApiState) {
-    d.while_member(|c| accept(&d, c)).await;
+pub async fn serve_streams(daemon: ApiState) {
+    daemon.while_member(|member| accept_streams(&daemon, member)).await;
 }
 
-async fn accept(d: &ApiState, c: Arc<ClusterMember>) {
-    let (mut incoming, mut open) = (c.gossip.incoming_streams(), JoinSet::new());
+async fn accept_streams(daemon: &ApiState, member: Arc<ClusterMember>) {
+    let mut incoming = member.gossip.incoming_streams();
+    let mut open = JoinSet::new();
     while let Some(stream) = incoming.recv().await {
         while open.try_join_next().is_some() {}
         if open.len() < MAX_CONNECTIONS {
-            open.spawn(serve(d.clone(), c.clone(), stream));
+            open.spawn(serve_stream(daemon.clone(), member.clone(), stream));
         }
     }
 }
 
-async fn serve(d: ApiState, c: Arc<ClusterMember>, incoming: IncomingStream) -> std::io::Result<()> {
+/// Opens the requested stream, and copies its bytes for as long as the peer stays authorised.
+async fn serve_stream(daemon: ApiState, member: Arc<ClusterMember>, incoming: IncomingStream) -> std::io::Result<()> {
     let IncomingStream {
         peer,
         request,
         mut connection,
     } = incoming;
-    match open_audited(&d, &c, &peer, &request).await {
+    match open_audited(&daemon, &member, &peer, &request).await {
         Ok((request, stream)) => {
             frame::write(&mut connection, &StreamAnswer::Ok(())).await?;
-            let allowed = || is_live_member(&c, &peer) && authorise(&c, &peer, &request).is_ok();
-            stream.splice(&c, connection, allowed).await;
+            let allowed = || is_live_member(&member, &peer) && authorise(&member, &peer, &request).is_ok();
+            stream.splice(&member, connection, allowed).await;
             Ok(())
         }
         Err(e) => frame::write(&mut connection, &StreamAnswer::Err(e)).await,
     }
 }
 
+/// Parses and authorises a request for a stream, opens the stream, and records the outcome in the audit log.
 async fn open_audited(
-    d: &ApiState,
-    c: &ClusterMember,
+    daemon: &ApiState,
+    member: &ClusterMember,
     peer: &PeerId,
     json: &[u8],
 ) -> Result<(StreamRequest, NodeStream), ApiError> {
     let mut request: StreamRequest = serde_json::from_slice(json).map_err(|e| {
-        let message = format!("{} does not understand the request for a stream: {e}", c.hostname);
-        ApiError::new(Code::Unsupported, message, format!("upgrade netd on {}", c.hostname))
+        let message = format!("{} does not understand the request for a stream: {e}", member.hostname);
+        ApiError::new(
+            Code::Unsupported,
+            message,
+            format!("upgrade netd on {}", member.hostname),
+        )
     })?;
-    let from_worker = admit_manager(&c.intent(), peer).is_err();
-    // A manager's word for the origin counts on the last hop only.
-    if from_worker || request.to != c.me {
+
+    let from_worker = admit_manager(&member.intent(), peer).is_err();
+    // Only a manager is trusted to name another node as the origin, and only on the last hop.
+    let trusts_peer = !from_worker && request.to == member.me;
+    if !trusts_peer {
         request.from = peer.node;
     }
     request.caller.node = Some(request.from);
+
     // Every value of `worker-access` allows reads, so they need no majority.
-    let reads = matches!(request.socket, LocalSocket::Api(CallerRole::Read));
-    let settled = if from_worker && !reads {
-        worker_access::confirm(c).await
+    let is_read = matches!(request.socket, LocalSocket::Api(CallerRole::Read));
+    let settled = if from_worker && !is_read {
+        worker_access::confirm(member).await
     } else {
         Ok(())
     };
+
     let to_program = matches!(request.socket, LocalSocket::Program(_));
-    if to_program && (from_worker || request.to != c.me) {
-        request.caller.role = request.caller.role.min(worker_access::local_cap(c, peer.node));
+    if to_program && !trusts_peer {
+        request.caller.role = request.caller.role.min(worker_access::local_cap(member, peer.node));
     }
-    let (file, opened) = match settled.and_then(|()| authorise(c, peer, &request)) {
+
+    let to_own_api = matches!(request.socket, LocalSocket::Api(_)) && request.to == member.me;
+    let (file, opened) = match settled.and_then(|()| authorise(member, peer, &request)) {
         // The route's guard audits a call on its last node.
-        Ok(()) if reads || (matches!(request.socket, LocalSocket::Api(_)) && request.to == c.me) => {
-            let stream = NodeStream::open(c, &request).await?;
+        Ok(()) if is_read || to_own_api => {
+            let stream = NodeStream::open(member, &request).await?;
             return Ok((request, stream));
         }
-        Ok(()) if to_program => (AuditFile::Streams, NodeStream::open(c, &request).await),
-        Ok(()) => (AuditFile::Changes, NodeStream::open(c, &request).await),
+        Ok(()) if to_program => (AuditFile::Streams, NodeStream::open(member, &request).await),
+        Ok(()) => (AuditFile::Changes, NodeStream::open(member, &request).await),
         Err(e) => (AuditFile::Denied, Err(e)),
     };
-    let entry = AuditEntry::of(&d.audit, file, &request.caller, &request.method, &request.path);
+
+    let entry = AuditEntry::of(&daemon.audit, file, &request.caller, &request.method, &request.path);
     let status = opened
         .as_ref()
         .map_or_else(|e| e.code.http(), |_| StatusCode::SWITCHING_PROTOCOLS.as_u16());
@@ -96,16 +114,18 @@ async fn open_audited(
     Ok((request, opened?))
 }
 
-fn authorise(c: &ClusterMember, peer: &PeerId, request: &StreamRequest) -> Result<(), ApiError> {
-    let intent = c.intent();
+/// Checks that `peer` is a member, and that both it and the client behind it may use the requested socket.
+fn authorise(member: &ClusterMember, peer: &PeerId, request: &StreamRequest) -> Result<(), ApiError> {
+    let intent = member.intent();
     admit_node(&intent, peer)?;
-    if request.to != c.me || admit_manager(&intent, peer).is_err() {
+
+    if request.to != member.me || admit_manager(&intent, peer).is_err() {
         let mut needs = request.socket.role(intent.nodes.get(&request.to));
         if let (LocalSocket::Program(_), Some(granted)) = (&request.socket, request.caller.role) {
             // The last node may have relied on this role.
             needs = needs.max(granted);
         }
-        worker_access::check(c, Some(peer.node), needs)?;
+        worker_access::check(member, Some(peer.node), needs)?;
     }
     check_role(&intent, request)
 }

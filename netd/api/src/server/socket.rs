@@ -1,4 +1,7 @@
-//! The socket's accept loop: peer credentials, connection limit and header timeout.
+//! Binds the API's Unix socket and serves its connections.
+//!
+//! The peer credentials of a connection determine the caller's role. Each role has its own limit of
+//! connections.
 
 use std::{
     collections::BTreeMap,
@@ -32,7 +35,7 @@ const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
 const LINGER: Duration = Duration::from_secs(1);
 
 /// How long a killed daemon may keep its socket.
-const DYING: Duration = Duration::from_secs(3);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Binds the socket, replacing a stale socket file. Fails if another daemon answers on it.
 ///
@@ -41,7 +44,8 @@ pub async fn listen(path: &Path, for_groups: bool) -> std::io::Result<UnixListen
     if let Some(dir) = path.parent() {
         std::fs::create_dir_all(dir)?;
     }
-    let until = Instant::now() + DYING;
+
+    let deadline = Instant::now() + RELEASE_TIMEOUT;
     loop {
         match UnixStream::connect(path).await {
             Err(e) if e.kind() == ErrorKind::NotFound => break,
@@ -51,7 +55,7 @@ pub async fn listen(path: &Path, for_groups: bool) -> std::io::Result<UnixListen
             }
             // A killed daemon keeps its socket until its last thread leaves the kernel. If it closes the socket just
             // now, the connection is reset.
-            _ if Instant::now() < until => tokio::time::sleep(Duration::from_millis(50)).await,
+            _ if Instant::now() < deadline => tokio::time::sleep(Duration::from_millis(50)).await,
             Ok(_) => {
                 return Err(std::io::Error::other(format!(
                     "another netd answers on {}; hint: use another node.run_dir for a second one: systemctl status netd",
@@ -61,6 +65,7 @@ pub async fn listen(path: &Path, for_groups: bool) -> std::io::Result<UnixListen
             Err(e) => return Err(e),
         }
     }
+
     let listener = UnixListener::bind(path)?;
     let mode = if for_groups { 0o666 } else { 0o600 };
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode))?;
@@ -72,7 +77,7 @@ pub async fn serve(listener: UnixListener, router: Router, roles: BTreeMap<u32, 
     let mut pools = BTreeMap::new();
     loop {
         let stream = match listener.accept().await {
-            Ok((s, _)) => s,
+            Ok((stream, _)) => stream,
             Err(e) => {
                 // For example, out of descriptors. A later accept may succeed.
                 tracing::warn!("the socket cannot accept: {e}");
@@ -80,6 +85,7 @@ pub async fn serve(listener: UnixListener, router: Router, roles: BTreeMap<u32, 
                 continue;
             }
         };
+
         let mut caller = Caller::on_socket(&stream, &roles).unwrap_or_else(|e| {
             tracing::warn!("cannot read the credentials of a caller, who therefore has no role: {e}");
             Caller::default()
@@ -88,6 +94,7 @@ pub async fn serve(listener: UnixListener, router: Router, roles: BTreeMap<u32, 
         let Some((admission, permit)) = pool.or_insert_with(|| Pool::for_caller(&caller)).admit() else {
             continue;
         };
+
         let router = router.clone();
         tokio::spawn(async move {
             caller.user = user_name(caller.uid).await;
@@ -97,6 +104,7 @@ pub async fn serve(listener: UnixListener, router: Router, roles: BTreeMap<u32, 
     }
 }
 
+/// Serves HTTP/1.1 on one connection, and attaches `caller` and `admission` to each of its requests.
 async fn serve_connection(stream: UnixStream, router: Router, caller: Caller, admission: Admission) {
     let refused = matches!(admission, Admission::Refused);
     let service = router.map_request(move |mut req: hyper::Request<hyper::body::Incoming>| {
@@ -104,7 +112,8 @@ async fn serve_connection(stream: UnixStream, router: Router, caller: Caller, ad
         req.extensions_mut().insert(admission.clone());
         req
     });
-    let mut gone = std::pin::pin!(peer_gone(&stream));
+
+    let mut client_closed = std::pin::pin!(peer_gone(&stream));
     let served = hyper::server::conn::http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(HEAD_TIMEOUT)
@@ -113,15 +122,16 @@ async fn serve_connection(stream: UnixStream, router: Router, caller: Caller, ad
         .half_close(true)
         .serve_connection(TokioIo::new(stream), TowerToHyperService::new(service))
         .with_upgrades();
+
     tokio::select! {
         served = served => match served {
-            // `gone` holds the socket open. A refusal may precede its request's body, whose sender would else see a
-            // broken pipe instead of the answer.
-            Ok(()) if !refused => drop(tokio::time::timeout(LINGER, gone).await),
+            // `client_closed` holds the socket open. A refusal may precede its request's body, whose sender would
+            // else see a broken pipe instead of the answer.
+            Ok(()) if !refused => drop(tokio::time::timeout(LINGER, client_closed).await),
             Ok(()) => {}
             Err(e) => tracing::debug!("a connection on the socket ended: {e}"),
         },
-        () = &mut gone => {}
+        () = &mut client_closed => {}
         () = tokio::time::sleep(REFUSAL_TIMEOUT), if refused => {}
     }
 }
@@ -134,8 +144,8 @@ async fn serve_connection(stream: UnixStream, router: Router, caller: Caller, ad
 )]
 fn peer_gone(stream: &UnixStream) -> impl Future<Output = ()> + use<> {
     // Nobody sends urgent data on a Unix socket, so this interest reports only EPOLLHUP: both directions closed.
-    let own = stream.as_fd().try_clone_to_owned();
-    let polled = own.and_then(|fd| AsyncFd::with_interest(fd, Interest::PRIORITY));
+    let duplicate = stream.as_fd().try_clone_to_owned();
+    let polled = duplicate.and_then(|fd| AsyncFd::with_interest(fd, Interest::PRIORITY));
     async move {
         match polled {
             Ok(fd) => drop(fd.ready(Interest::PRIORITY).await),

@@ -31,7 +31,7 @@ pub(crate) fn keep_data(name: &Name, stored: &ServiceSpec, sent: &mut ServiceSpe
     keep_pin(name, stored, sent)
 }
 
-/// Returns whether a volume was restored.
+/// Restores the volumes that netctl has named. Returns whether there was any.
 fn keep_volumes(name: &Name, stored: &ServiceSpec, sent: &mut ServiceSpec) -> bool {
     let mut has_restored = false;
     for kept in stored
@@ -67,6 +67,7 @@ fn is_named_by_netctl(service: &Name, mount: &Mount) -> bool {
     mount.kind == MountKind::Volume && (is_random || is_derived)
 }
 
+/// Restores the constraint that pins the service to its home, the node that has its data.
 fn keep_pin(name: &Name, stored: &ServiceSpec, sent: &mut ServiceSpec) -> Result<(), ApiError> {
     let Some(home) = stored.labels.get(ServiceSpec::HOME_LABEL) else {
         return Ok(());

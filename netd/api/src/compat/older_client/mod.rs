@@ -1,4 +1,5 @@
-//! Serves programs that were built with an older `netd-client`, which fail at a key, value or name that they do not know.
+//! Serves programs that were built with an older `netd-client`, which fail at a key, value or name that they do
+//! not know.
 //!
 //! They get answers in the [`Vocabulary`] of their release, and their updates keep what they could not see.
 
@@ -33,15 +34,18 @@ const RELEASE_HEADER: &str = "netd-client-release";
 /// The same for clients before 0.3. A leader of 0.3 knows only this header, and takes any value for 0.2.
 const BEFORE_0_3_HEADER: &str = "netd-older-client";
 
-/// Recognises an older client, and notes its release in the request.
+/// Recognises an older client, notes its release in the headers, and returns it. Returns `None` for any other
+/// client.
 pub(crate) fn mark(headers: &mut HeaderMap) -> Option<Release> {
     let release = match headers.get(header::USER_AGENT) {
         Some(agent) => Release::read(agent.to_str().ok()?.strip_prefix("netd-client/")?)?,
-        None => is_first_netctl(headers).then_some(Release(0, 1))?,
+        None if is_first_netctl(headers) => Release(0, 1),
+        None => return None,
     };
     if release >= CURRENT {
         return None;
     }
+
     let name = if release < Release(0, 3) {
         BEFORE_0_3_HEADER
     } else {
@@ -57,7 +61,7 @@ pub(crate) fn release(headers: &HeaderMap) -> Option<Release> {
     Release::read(noted.to_str().ok()?)
 }
 
-/// netctl 0.1 sends no `User-Agent`, but exactly these headers.
+/// Recognises netctl 0.1, which sends no `User-Agent`, by its exact sequence of headers.
 fn is_first_netctl(headers: &HeaderMap) -> bool {
     const IN_ORDER: [(&str, &[u8]); 3] = [
         ("host", b"netd"),
@@ -70,10 +74,10 @@ fn is_first_netctl(headers: &HeaderMap) -> bool {
         .is_some_and(|rest| rest.iter().all(is_added))
 }
 
-/// Completes the `T` that a client has `sent` with the parts of `had` that it could not see.
-pub(crate) fn keep_unseen<T: JsonSchema>(release: Release, had: &Value, sent: &mut Value) {
+/// Completes the `T` that a client has `sent` with the parts of `stored` that it could not see.
+pub(crate) fn keep_unseen<T: JsonSchema>(release: Release, stored: &Value, sent: &mut Value) {
     if let Some(vocabulary) = Vocabulary::of(T::json_schema, release) {
-        vocabulary.restore(had, sent);
+        vocabulary.restore(stored, sent);
     }
 }
 
@@ -83,29 +87,33 @@ pub(crate) struct Vocabularies(Mutex<BTreeMap<Release, Option<Arc<Vocabulary>>>>
 
 impl Vocabularies {
     /// Translates an answer line by line, so that a watch stays a stream.
-    pub(crate) fn translate(&self, release: Release, signature: &Signature, mut answer: Response) -> Response {
-        let Some(vocabulary) = self.get(release, signature).filter(|_| answer.status().is_success()) else {
-            return answer;
+    pub(crate) fn translate(&self, release: Release, signature: &Signature, mut response: Response) -> Response {
+        let vocabulary = match self.get(release, signature) {
+            Some(vocabulary) if response.status().is_success() => vocabulary,
+            _ => return response,
         };
+
         let mut translator = Translator {
             vocabulary,
             is_stream: signature.lines,
             pending: Vec::new(),
         };
-        answer.headers_mut().remove(header::CONTENT_LENGTH);
-        answer.map(|body| {
+        response.headers_mut().remove(header::CONTENT_LENGTH);
+        response.map(|body| {
             let chunks = body.into_data_stream().map_ok(Some).chain(stream::iter([Ok(None)]));
             Body::from_stream(chunks.map_ok(move |chunk| translator.push(chunk.as_deref())))
         })
     }
 
+    /// Returns the cached vocabulary, or `None` if the release needs no translation.
     fn get(&self, release: Release, signature: &Signature) -> Option<Arc<Vocabulary>> {
         let make = || Vocabulary::of(signature.answer?, release).map(Arc::new);
-        let mut made = self.0.lock().ignore_poison();
-        made.entry(release).or_insert_with(make).clone()
+        let mut cache = self.0.lock().ignore_poison();
+        cache.entry(release).or_insert_with(make).clone()
     }
 }
 
+/// Reassembles the chunks of a body into lines, and translates each.
 struct Translator {
     vocabulary: Arc<Vocabulary>,
     is_stream: bool,
@@ -119,6 +127,7 @@ impl Translator {
         let Some(chunk) = chunk else {
             return self.take_line();
         };
+
         let mut complete = Vec::new();
         for part in chunk.split_inclusive(|byte| *byte == b'\n') {
             self.pending.extend_from_slice(part);
@@ -129,11 +138,13 @@ impl Translator {
         complete
     }
 
+    /// Translates the pending line. Drops a line of a stream that the client could not read.
     fn take_line(&mut self) -> Vec<u8> {
         let line = std::mem::take(&mut self.pending);
         let Ok(mut value) = serde_json::from_slice(&line) else {
             return line;
         };
+
         // A single answer is sent even so: the client has named the object, and its change may have taken effect.
         if !self.vocabulary.translate(&mut value) && self.is_stream {
             return Vec::new();

@@ -1,4 +1,6 @@
-//! What one release can read of one type. It derives from marks in the type's JSON schema:
+//! Rewrites JSON so that a client of an older release can parse it, and undoes that in the client's updates.
+//!
+//! A [`Vocabulary`] describes what one release can read of one type. It derives from marks in the type's JSON schema:
 //!
 //! | mark | on | an older client gets |
 //! |---|---|---|
@@ -37,54 +39,57 @@ pub(super) struct Vocabulary {
 const ALL_NAMES: Release = Release(0, 3);
 
 impl Vocabulary {
-    /// `None` if the release can read each value of the type.
+    /// Derives the vocabulary of a type. Returns `None` if the release can read each of its values.
     pub(super) fn of(schema: SchemaOf, release: Release) -> Option<Vocabulary> {
         let settings = SchemaSettings::draft2020_12().for_serialize();
         let mut generator = settings.with(|s| s.inline_subschemas = true).into_generator();
         Vocabulary::default().with(schema(&mut generator).as_value(), release)
     }
 
+    /// Adds the rules of `schema`. Returns `None` if there are still no rules at all.
     fn with(mut self, schema: &Value, release: Release) -> Option<Vocabulary> {
         self.add(schema, release);
         (self != Vocabulary::default()).then_some(self)
     }
 
+    /// Adds a rule for each mark in `schema` that concerns `release`, recursively.
     fn add(&mut self, schema: &Value, release: Release) {
-        let is_newer = |schema: &Value| schema["x-since"].as_str().and_then(Release::read) > Some(release);
-        let list = |key: &str| schema[key].as_array().into_iter().flatten();
-        let members = |key: &str| schema[key].as_object().into_iter().flatten();
-        if let Some(value) = schema["const"].as_str().filter(|_| is_newer(schema)) {
+        if let Some(value) = schema["const"].as_str()
+            && is_newer(schema, release)
+        {
             self.newer_values.insert(value.to_owned(), schema["x-older"].clone());
         }
         if release < ALL_NAMES && schema["x-name"] == true {
             self.name = Some(release);
-            self.is_optional_name = list("type").any(|kind| kind == "null");
+            self.is_optional_name = array_items(&schema["type"]).any(|kind| kind == "null");
         }
         if release < ALL_NAMES && schema["x-keys-are-names"] == true {
             self.key_names = Some(release);
         }
-        for (key, field) in members("properties") {
-            if is_newer(field) {
+
+        for (key, field) in object_members(&schema["properties"]) {
+            if is_newer(field, release) {
                 self.newer_keys.insert(key.clone());
             } else if let Some(field) = self.fields.remove(key).unwrap_or_default().with(field, release) {
                 self.fields.insert(key.clone(), field);
             }
         }
-        let by_pattern = members("patternProperties").map(|(_, entry)| entry);
+
+        let by_pattern = object_members(&schema["patternProperties"]).map(|(_, entry)| entry);
         for entry in by_pattern
             .chain(schema.get("items"))
             .chain(schema.get("additionalProperties"))
         {
-            self.entries = self
-                .entries
-                .take()
-                .unwrap_or_default()
-                .with(entry, release)
-                .map(Box::new);
+            let entries = self.entries.take().unwrap_or_default();
+            self.entries = entries.with(entry, release).map(Box::new);
         }
         self.is_indivisible |= self.entries.is_some() && schema["x-indivisible"] == true;
+
         // The rules of one alternative find nothing to change in the values of another.
-        for alternative in ["oneOf", "anyOf", "allOf"].into_iter().flat_map(list) {
+        for alternative in ["oneOf", "anyOf", "allOf"]
+            .into_iter()
+            .flat_map(|key| array_items(&schema[key]))
+        {
             self.add(alternative, release);
         }
     }
@@ -95,6 +100,7 @@ impl Vocabulary {
         while let Some(older) = value.as_str().and_then(|text| self.newer_values.get(text)) {
             value.clone_from(older);
         }
+
         match value {
             Value::String(text) if is_newer_name(text, self.name) => {
                 if self.is_optional_name {
@@ -127,20 +133,24 @@ impl Vocabulary {
         self.entries.as_ref().is_none_or(|entries| entries.translate(entry))
     }
 
-    /// Undoes [`Vocabulary::translate`] in a client's edit of `had`, wherever the client has not set a value itself.
-    pub(super) fn restore(&self, had: &Value, sent: &mut Value) {
-        let mut seen = had.clone();
-        self.translate(&mut seen);
-        match (had, sent) {
-            (_, sent) if *sent == seen => sent.clone_from(had),
-            (Value::Array(had), Value::Array(sent)) => self.restore_items(had, sent),
-            (Value::Object(had), Value::Object(sent)) => {
-                for (key, had) in had {
+    /// Undoes [`Vocabulary::translate`] in a client's edit of `stored`, wherever the client has not set a value itself.
+    pub(super) fn restore(&self, stored: &Value, sent: &mut Value) {
+        let mut visible = stored.clone();
+        self.translate(&mut visible);
+
+        match (stored, sent) {
+            (_, sent) if *sent == visible => sent.clone_from(stored),
+            (Value::Array(stored), Value::Array(sent)) => self.restore_items(stored, sent),
+            (Value::Object(stored), Value::Object(sent)) => {
+                for (key, stored) in stored {
                     let inner = self.fields.get(key).or(self.entries.as_deref());
                     match (sent.get_mut(key), inner) {
-                        (Some(sent), Some(inner)) => inner.restore(had, sent),
-                        (None, _) if seen.get(key).is_none() => drop(sent.insert(key.clone(), had.clone())),
-                        (None, Some(inner)) => sent.extend(inner.unseen_part(had).map(|part| (key.clone(), part))),
+                        (Some(sent), Some(inner)) => inner.restore(stored, sent),
+                        // The client never saw this key.
+                        (None, _) if visible.get(key).is_none() => {
+                            sent.insert(key.clone(), stored.clone());
+                        }
+                        (None, Some(inner)) => sent.extend(inner.unseen_part(stored).map(|part| (key.clone(), part))),
                         (_, None) => {}
                     }
                 }
@@ -149,11 +159,12 @@ impl Vocabulary {
         }
     }
 
-    fn restore_items(&self, had: &[Value], sent: &mut Vec<Value>) {
-        for (index, item) in had.iter().enumerate() {
-            let mut seen = item.clone();
-            let is_readable = self.translate_entry(&mut seen);
-            match sent.iter_mut().find(|sent| **sent == seen) {
+    /// Restores the items of a list that the client has left unchanged, or could not see.
+    fn restore_items(&self, stored: &[Value], sent: &mut Vec<Value>) {
+        for (index, item) in stored.iter().enumerate() {
+            let mut visible = item.clone();
+            let is_readable = self.translate_entry(&mut visible);
+            match sent.iter_mut().find(|sent| **sent == visible) {
                 Some(sent) => sent.clone_from(item),
                 // At its old place: a task's first network differs from the others.
                 None if !is_readable => sent.insert(index.min(sent.len()), item.clone()),
@@ -163,18 +174,32 @@ impl Vocabulary {
     }
 
     /// What remains of a field that the client has omitted, as it does with an empty one.
-    fn unseen_part(&self, had: &Value) -> Option<Value> {
-        let empty = match had {
+    fn unseen_part(&self, stored: &Value) -> Option<Value> {
+        let empty = match stored {
             Value::Array(_) => Value::Array(Vec::new()),
             Value::Object(_) => Value::Object(serde_json::Map::new()),
             _ => Value::Null,
         };
         let mut part = empty.clone();
-        self.restore(had, &mut part);
+        self.restore(stored, &mut part);
         (part != empty).then_some(part)
     }
 }
 
+/// Returns whether `schema` is marked as added after `release`.
+fn is_newer(schema: &Value, release: Release) -> bool {
+    schema["x-since"].as_str().and_then(Release::read) > Some(release)
+}
+
+fn array_items(value: &Value) -> impl Iterator<Item = &Value> {
+    value.as_array().into_iter().flatten()
+}
+
+fn object_members(value: &Value) -> impl Iterator<Item = (&String, &Value)> {
+    value.as_object().into_iter().flatten()
+}
+
+/// Returns whether `text` is a name whose syntax the client's release rejects.
 fn is_newer_name(text: &str, client: Option<Release>) -> bool {
     client.is_some_and(|client| text.parse::<Name>().is_ok_and(|name| name.since() > client))
 }

@@ -1,4 +1,8 @@
-//! Leads the nodes through the steps of one examination.
+//! Coordinates one run of `netctl doctor` across the nodes.
+//!
+//! The coordinator makes all nodes listen for probes, lets them probe each other, and collects what has
+//! arrived. `step` is the other side of these calls. The package `netd-doctor` turns the observations into
+//! findings.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,16 +26,18 @@ use super::step::{Listening, PATH, Step, probed_row};
 use crate::ApiState;
 
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
-/// Covers a stalled disk and dead resolvers.
+/// The time for a node to check its host. It covers a stalled disk and dead resolvers.
 const HOST_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// Directed links, each as its sender and receiver.
 type Pairs = BTreeSet<(NodeId, NodeId)>;
 
-/// The nodes listen for probes until this is dropped.
+/// An examination in progress. The nodes listen for probes until it is dropped.
 pub(crate) struct Examination {
     daemon: ApiState,
     caller: Caller,
     me: NodeId,
+    /// A random id that tells this examination's probes from those of others.
     run: u64,
     members: Members,
     clocks: BTreeMap<NodeId, ClockOffset>,
@@ -40,32 +46,38 @@ pub(crate) struct Examination {
 }
 
 impl Examination {
-    pub(crate) async fn begin(d: &ApiState, caller: &Caller, nodes: &[NodeId]) -> Result<Examination, ApiError> {
-        let c = d.cluster()?;
-        let mut this = Examination {
-            daemon: d.clone(),
+    /// Makes `nodes` listen for probes, and records their network settings and the offsets of their clocks.
+    pub(crate) async fn begin(daemon: &ApiState, caller: &Caller, nodes: &[NodeId]) -> Result<Examination, ApiError> {
+        let cluster_member = daemon.cluster()?;
+        let mut examination = Examination {
+            daemon: daemon.clone(),
             caller: caller.clone(),
-            me: c.me,
+            me: cluster_member.me,
             run: rand::random(),
             members: Members::new(),
             clocks: BTreeMap::new(),
             contested: BTreeSet::new(),
         };
-        let call = &this.call(&Step::Listen { run: this.run });
-        let timed = |node| async move {
-            let asked = clock::now_ms();
+
+        let call = &examination.call(&Step::Listen { run: examination.run });
+        let listen_and_read_clock = |node| async move {
+            let asked_at_ms = clock::now_ms();
             let answer: Listening = call.on(node).await?;
             Ok((
                 answer.network,
-                ClockOffset::new(asked, answer.clock_ms, clock::now_ms()),
+                ClockOffset::new(asked_at_ms, answer.clock_ms, clock::now_ms()),
             ))
         };
         let nodes = Vec::from_iter(BTreeSet::from_iter(nodes.to_vec()));
-        let answers = call.fan_out(nodes, timed).await;
-        let (intent, facts) = (c.intent(), c.facts());
+        let answers = call.fan_out(nodes, listen_and_read_clock).await;
+
+        let intent = cluster_member.intent();
+        let facts = cluster_member.facts();
         for (id, answer) in answers {
             let Some(node) = intent.nodes.get(&id) else { continue };
-            this.clocks.extend(answer.iter().map(|(_, offset)| (id, *offset)));
+            examination
+                .clocks
+                .extend(answer.iter().map(|(_, offset)| (id, *offset)));
             let member = Member {
                 id,
                 name: node.hostname.clone(),
@@ -75,23 +87,32 @@ impl Examination {
                 row: probed_row(&intent, &facts, id),
                 answer: answer.map(|(network, _)| network),
             };
-            this.members.insert(id, member);
+            examination.members.insert(id, member);
         }
-        this.contested
-            .extend(contested_addresses(&this.members).into_iter().map(|(owner, _)| owner));
-        Ok(this)
+
+        examination.contested.extend(
+            contested_addresses(&examination.members)
+                .into_iter()
+                .map(|(owner, _)| owner),
+        );
+        Ok(examination)
     }
 
-    /// Silent nodes, clocks, and addresses that two nodes have.
+    /// Reports silent nodes, skewed clocks, and addresses that two nodes have.
     pub(super) fn members(&self) -> Vec<Finding> {
         let mut findings = clock::judge(&self.members, &self.clocks);
+
+        // If this node has lost its own address, the silence of the others is not their fault.
         let cut_off = self.members.get(&self.me).filter(|me| me.has_lost_address());
-        findings.extend(self.members.values().map(|m| match cut_off {
-            Some(me) if m.answer.is_err() => {
-                m.assign(Check::NETD.skipped(format!("{} has lost the address that {} calls", me.name, m.name), ""))
+        findings.extend(self.members.values().map(|peer| match cut_off {
+            Some(me) if peer.answer.is_err() => {
+                peer.assign(
+                    Check::NETD.skipped(format!("{} has lost the address that {} calls", me.name, peer.name), ""),
+                )
             }
-            _ => m.presence(self.contested.contains(&m.id)),
+            _ => peer.presence(self.contested.contains(&peer.id)),
         }));
+
         findings.extend(
             contested_addresses(&self.members)
                 .into_iter()
@@ -100,6 +121,7 @@ impl Examination {
         findings
     }
 
+    /// Lets each node that answers check its own host.
     pub(super) async fn hosts(&self) -> Vec<Finding> {
         let call = self.call(&Step::ExamineHost).timeout(HOST_TIMEOUT);
         let mut findings = Vec::new();
@@ -110,45 +132,56 @@ impl Examination {
         findings
     }
 
-    /// The checks `ports` and `mtu`.
+    /// Probes the links between the nodes, for the checks `ports` and `mtu`.
     pub(super) async fn links(&self) -> Vec<Finding> {
         self.check_links(|_| {}).await
     }
 
-    /// The same for the tunnel's port alone.
+    /// Like [`Self::links`], but reports only on the tunnel's port.
     pub(crate) async fn tunnels(&self) -> Vec<Finding> {
         self.check_links(Link::ignore_control_ports).await
     }
 
-    /// Links that fail a quick round get a thorough one.
+    /// Probes all links in a quick round, and those that fail again in a thorough one.
+    ///
+    /// `adjust` edits each link's observations before they are judged.
     async fn check_links(&self, adjust: fn(&mut Link)) -> Vec<Finding> {
         let mut links = Links::new();
-        let mut gaps = self.probe(self.pairs(), false, &mut links).await;
+        let mut failures = self.probe(self.pairs(), false, &mut links).await;
         links.values_mut().for_each(adjust);
+
         let suspects = self.take_suspects(&mut links);
-        gaps.extend(self.probe(suspects, true, &mut links).await);
+        failures.extend(self.probe(suspects, true, &mut links).await);
         links.values_mut().for_each(adjust);
+
         let mut findings = links::judge(&self.members, &links);
-        for (id, e) in gaps {
+        for (id, e) in failures {
             findings.push(self.members[&id].assign(Check::PORTS.skipped(e.message, "netctl doctor")));
         }
         findings
     }
 
+    /// Chooses the links to probe.
+    ///
     /// A node that gossips but did not answer is a receiver too, since a closed TCP port may be the cause.
     fn pairs(&self) -> Pairs {
         let living = self
             .members
             .values()
-            .filter(|m| m.answer.is_ok() || m.health == NodeHealth::Ready)
-            .filter(|m| !m.has_lost_address());
-        let nodes: Vec<NodeId> = living.map(|m| m.id).filter(|id| !self.contested.contains(id)).collect();
+            .filter(|peer| peer.answer.is_ok() || peer.health == NodeHealth::Ready)
+            .filter(|peer| !peer.has_lost_address());
+        let nodes: Vec<NodeId> = living
+            .map(|peer| peer.id)
+            .filter(|id| !self.contested.contains(id))
+            .collect();
+
         let mut pairs = links::pairs(&nodes, self.me);
         // Only WireGuard reaches a node behind NAT. The check `encryption` covers that direction.
         pairs.retain(|(from, to)| self.members[from].answer.is_ok() && !self.members[to].behind_nat);
         pairs
     }
 
+    /// Removes the links that look faulty from `links`, and returns them.
     fn take_suspects(&self, links: &mut Links) -> Pairs {
         let suspects = links.extract_if(.., |(from, to), link| {
             !link.is_sound(&self.members[from], &self.members[to])
@@ -158,13 +191,17 @@ impl Examination {
 
     /// Adds the observations to `links`, and returns the nodes that failed a step.
     async fn probe(&self, pairs: Pairs, thorough: bool, links: &mut Links) -> BTreeMap<NodeId, ApiError> {
-        let (run, mut gaps) = (self.run, BTreeMap::new());
+        let run = self.run;
+        let mut failures = BTreeMap::new();
         let mut peers: BTreeMap<NodeId, BTreeSet<NodeId>> = BTreeMap::new();
         let mut receivers = BTreeSet::new();
         for (from, to) in &pairs {
             peers.entry(*from).or_default().insert(*to);
-            receivers.extend(self.members[to].answer.is_ok().then_some(*to));
+            if self.members[to].answer.is_ok() {
+                receivers.insert(*to);
+            }
         }
+
         let send = |from: NodeId| {
             let call = self.call(&Step::Send {
                 run,
@@ -173,9 +210,11 @@ impl Examination {
             });
             async move { call.on(from).await }
         };
-        let (collect, senders) = (self.call(&Step::Collect { run }), Vec::from_iter(peers.keys().copied()));
-        let sent = by_peer::<Sent>(collect.fan_out(senders, send).await, &mut gaps);
-        let received = by_peer::<Received>(collect.on_each(Vec::from_iter(receivers)).await, &mut gaps);
+        let collect = self.call(&Step::Collect { run });
+        let senders = Vec::from_iter(peers.keys().copied());
+        let sent = index_by_peer::<Sent>(collect.fan_out(senders, send).await, &mut failures);
+        let received = index_by_peer::<Received>(collect.on_each(Vec::from_iter(receivers)).await, &mut failures);
+
         for (from, to) in pairs {
             if let Some(sent) = sent.get(&from).and_then(|peers| peers.get(&to)).cloned() {
                 let received = received
@@ -184,14 +223,14 @@ impl Examination {
                 links.insert((from, to), Link { sent, received });
             }
         }
-        gaps
+        failures
     }
 
     fn listening(&self) -> Vec<NodeId> {
         self.members
             .values()
-            .filter(|m| m.answer.is_ok())
-            .map(|m| m.id)
+            .filter(|peer| peer.answer.is_ok())
+            .map(|peer| peer.id)
             .collect()
     }
 
@@ -202,23 +241,29 @@ impl Examination {
 
 impl Drop for Examination {
     fn drop(&mut self) {
-        let (call, nodes) = (self.call(&Step::Stop { run: self.run }), self.listening());
+        let call = self.call(&Step::Stop { run: self.run });
+        let nodes = self.listening();
         tokio::spawn(async move { call.on_each::<Done>(nodes).await });
     }
 }
 
 type PeerAnswer<T> = Result<Vec<(NodeId, T)>, ApiError>;
 
-fn by_peer<T>(
+/// Indexes the observations by reporting node and peer. Moves the errors to `failures`.
+fn index_by_peer<T>(
     answers: BTreeMap<NodeId, PeerAnswer<T>>,
-    gaps: &mut BTreeMap<NodeId, ApiError>,
+    failures: &mut BTreeMap<NodeId, ApiError>,
 ) -> BTreeMap<NodeId, BTreeMap<NodeId, T>> {
-    let mut out = BTreeMap::new();
+    let mut observations = BTreeMap::new();
     for (node, answer) in answers {
         match answer {
-            Ok(peers) => drop(out.insert(node, BTreeMap::from_iter(peers))),
-            Err(e) => drop(gaps.insert(node, e)),
+            Ok(peers) => {
+                observations.insert(node, BTreeMap::from_iter(peers));
+            }
+            Err(e) => {
+                failures.insert(node, e);
+            }
         }
     }
-    out
+    observations
 }

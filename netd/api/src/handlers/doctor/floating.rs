@@ -1,27 +1,31 @@
-//! The checks of the cluster's floating addresses.
+//! The doctor's checks of floating addresses, which one node holds at a time while others stand by to take
+//! over.
 
 use cluster::floating;
 use model::api::{AddressState, AddressView, Finding};
 use netd_doctor::Check;
 use netd_lifecycle::ClusterMember;
 
-pub(super) fn examine(c: &ClusterMember) -> Vec<Finding> {
-    let views = floating::views(&c.intent(), &c.facts());
-    let failure = c.floating().failure().map(|text| Check::ADDRESS.problem(&text));
+/// Reports on this node's part in each floating address.
+pub(super) fn examine(member: &ClusterMember) -> Vec<Finding> {
+    let views = floating::views(&member.intent(), &member.facts());
+    let failure = member.floating().failure().map(|text| Check::ADDRESS.problem(&text));
     views
         .iter()
-        .filter_map(|view| examine_one(c, view))
+        .filter_map(|view| examine_address(member, view))
         .chain(failure)
         .collect()
 }
 
-fn examine_one(c: &ClusterMember, view: &AddressView) -> Option<Finding> {
+/// Checks one address. Returns `None` if it has no problem, and this node neither holds it nor is unable to.
+fn examine_address(member: &ClusterMember, view: &AddressView) -> Option<Finding> {
     let address = view.address;
     let inspect = format!("netctl address inspect {address}");
     if let Some(problem) = &view.problem {
         return Some(Check::ADDRESS.problem(problem));
     }
-    if view.is_held_by(c.me) {
+
+    if view.is_held_by(member.me) {
         return Some(if view.standbys().next().is_some() {
             Check::ADDRESS.ok(format!("this node holds the cluster's address {address}"))
         } else {
@@ -31,9 +35,10 @@ fn examine_one(c: &ClusterMember, view: &AddressView) -> Option<Finding> {
             )
         });
     }
-    let facts = c.facts();
+
+    let facts = member.facts();
     let mut rows = floating::rows(&facts, address).into_iter();
-    let (_, row) = rows.find(|(id, row)| *id == c.me && row.state == AddressState::Unable)?;
+    let (_, row) = rows.find(|(id, row)| *id == member.me && row.state == AddressState::Unable)?;
     let reason = format!(
         "this node cannot take the cluster's address {address}: {}",
         row.obstacle.as_ref()?

@@ -1,4 +1,8 @@
 //! `/v1/doctor`: runs the checks of `netd-doctor` on the nodes.
+//!
+//! The node that receives the request coordinates an `examination`, in which every node performs each `step`
+//! and checks its `own_host`. The checks in `networks`, `services` and `workers` concern the whole cluster, and
+//! run once.
 
 mod examination;
 mod floating;
@@ -28,7 +32,7 @@ use crate::{
 pub(crate) use examination::Examination;
 
 /// Examinations that this node leads at a time. Further requests wait.
-static LEADING: Semaphore = Semaphore::const_new(2);
+static EXAMINATION_SLOTS: Semaphore = Semaphore::const_new(2);
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -37,55 +41,65 @@ pub(crate) struct DoctorQuery {
     nodes: Option<String>,
 }
 
+/// Runs all checks on the chosen nodes. A node outside a cluster checks only its own host.
 pub(crate) async fn examine(
-    State(d): State<ApiState>,
+    State(daemon): State<ApiState>,
     Extension(caller): Extension<Caller>,
     Query(query): Query<DoctorQuery>,
 ) -> Result<Answer<DoctorReport>, Fail> {
-    let _turn = LEADING.acquire().await;
-    let is_member = d.cluster_now().is_some_and(|c| c.intent().nodes.contains_key(&c.me));
+    let _permit = EXAMINATION_SLOTS.acquire().await;
+    let is_member = daemon
+        .cluster_now()
+        .is_some_and(|member| member.intent().nodes.contains_key(&member.me));
     if !is_member && query.nodes.is_none() {
-        return Ok(Answer(netd_doctor::report(own_host::examine(d).await?)));
+        return Ok(Answer(netd_doctor::report(own_host::examine(daemon).await?)));
     }
-    let c = d.cluster()?;
+
+    let member = daemon.cluster()?;
     let nodes: Vec<NodeId> = match &query.nodes {
         Some(names) => names
             .split(',')
-            .map(|name| node_ref::find(&c, name))
-            .chain([Ok(c.me)])
+            .map(|name| node_ref::find_node(&member, name))
+            .chain([Ok(member.me)])
             .collect::<Result<_, _>>()?,
-        None => c.intent().nodes.keys().copied().collect(),
+        None => member.intent().nodes.keys().copied().collect(),
     };
-    let labels = netd_doctor::prefer::judge(&c.intent(), &nodes);
-    let endpoints = cluster::view::endpoints(&c.intent(), &c.facts()).count();
-    let size = netd_doctor::size::examine(c.intent().nodes.len(), endpoints);
-    let examination = Examination::begin(&d, &caller, &nodes).await?;
+
+    let labels = netd_doctor::prefer::judge(&member.intent(), &nodes);
+    let endpoints = cluster::view::endpoints(&member.intent(), &member.facts()).count();
+    let size = netd_doctor::size::examine(member.intent().nodes.len(), endpoints);
+
+    let examination = Examination::begin(&daemon, &caller, &nodes).await?;
     let (links, hosts, workers, services) = tokio::join!(
         examination.links(),
         examination.hosts(),
-        workers::examine(&c),
-        services::examine(&c)
+        workers::examine(&member),
+        services::examine(&member)
     );
-    Ok(Answer(netd_doctor::report(
-        [
-            examination.members(),
-            links,
-            hosts,
-            labels,
-            netd_doctor::assign(size, &d.hostname, Some(c.me)),
-            workers,
-            networks::examine(&c),
-            services,
-        ]
-        .concat(),
-    )))
+
+    let findings = [
+        examination.members(),
+        links,
+        hosts,
+        labels,
+        assign(size, &daemon.hostname, Some(member.me)),
+        workers,
+        networks::examine(&member),
+        services,
+    ];
+    Ok(Answer(netd_doctor::report(findings.concat())))
 }
 
-pub(crate) async fn fix(State(d): State<ApiState>) -> Result<Answer<DoctorReport>, Fail> {
+/// Applies the fixes that are safe to this host, and reports them.
+pub(crate) async fn fix(State(daemon): State<ApiState>) -> Result<Answer<DoctorReport>, Fail> {
     let fixed = blocking(move || {
-        let c = d.cluster_now();
-        let nodes = c.as_ref().map_or(1, |c| c.intent().nodes.len());
-        assign(host::fix(&d.config, nodes), &d.hostname, c.map(|c| c.me))
+        let member = daemon.cluster_now();
+        let nodes = member.as_ref().map_or(1, |member| member.intent().nodes.len());
+        assign(
+            host::fix(&daemon.config, nodes),
+            &daemon.hostname,
+            member.map(|member| member.me),
+        )
     });
     Ok(Answer(netd_doctor::report(fixed.await?)))
 }
@@ -94,6 +108,10 @@ pub(crate) async fn fix(State(d): State<ApiState>) -> Result<Answer<DoctorReport
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, ApiError> {
     static THREADS: Semaphore = Semaphore::const_new(8);
     let permit = THREADS.acquire().await;
-    let done = tokio::task::spawn_blocking(move || (work(), permit).0).await;
+    let done = tokio::task::spawn_blocking(move || {
+        let _permit = permit;
+        work()
+    })
+    .await;
     done.map_err(|e| ApiError::new(Code::Internal, format!("a check failed: {e}"), "journalctl -u netd"))
 }

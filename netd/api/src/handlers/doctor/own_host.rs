@@ -1,4 +1,7 @@
-//! The checks of this host, with the knowledge of its netd.
+//! The doctor's checks of this node's own host.
+//!
+//! They combine the generic checks of `netd-doctor` with what only the running daemon knows: its addresses, its
+//! published ports, and the problems of its subsystems.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -28,47 +31,41 @@ use crate::{ApiState, handlers::cluster::quorum_of};
 
 /// Addresses that a node in no cluster tests, since it has chosen none yet.
 const MAX_ADDRESSES: usize = 4;
-/// Naming the holder of a port reads all of /proc.
+/// The most port conflicts that are examined. Naming the holder of a port reads all of /proc.
 const MAX_CONFLICTS: usize = 16;
 /// Time for netd-run to try the runtime of containers.
-const TRIAL: Duration = Duration::from_secs(8);
+const RUNTIME_CHECK_TIMEOUT: Duration = Duration::from_secs(8);
 
-pub(super) async fn examine(d: ApiState) -> Result<Vec<Finding>, ApiError> {
-    let engine = container_runtime(&d).await;
+/// Runs all checks of this host.
+pub(super) async fn examine(daemon: ApiState) -> Result<Vec<Finding>, ApiError> {
+    let engine = check_container_runtime(&daemon).await;
     blocking(move || {
-        let cluster = d.cluster();
+        let cluster = daemon.cluster();
         let mut findings = match &cluster {
-            Ok(c) => as_member(&d, c),
-            Err(why) => alone(&d, why),
+            Ok(member) => examine_member(&daemon, member),
+            Err(why) => examine_standalone(&daemon, why),
         };
         findings.extend(engine);
-        let file = &d.config.dns.resolv_conf;
+
+        let file = &daemon.config.dns.resolv_conf;
         findings.push(resolvers::examine(file, &read_resolv_conf(file).servers));
-        assign(findings, &d.hostname, cluster.ok().map(|c| c.me))
+        assign(findings, &daemon.hostname, cluster.ok().map(|member| member.me))
     })
     .await
 }
 
-fn alone(d: &Daemon, why: &ApiError) -> Vec<Finding> {
-    let config = &d.config;
+/// Checks a host whose netd is in no cluster, or cannot enter it for the reason `why`.
+fn examine_standalone(daemon: &Daemon, why: &ApiError) -> Vec<Finding> {
+    let config = &daemon.config;
     let mut findings = host::examine(config, None, 1);
     findings.push(match why.code {
         Code::NoCluster => Check::NETD.ok("netd answers, and is in no cluster"),
         _ => Check::NETD.failed(&why.message, &why.hint),
     });
-    let ports = RequiredPorts {
-        rpc: Some(config.cluster.listen),
-        gossip: config.cluster.gossip_port,
-        vxlan: Some(config.datapath.port),
-        sandboxes: config.netns_dir(),
-    };
-    findings.extend((why.code == Code::NoCluster).then(|| match check_ports_free(&ports) {
-        Ok(()) => listeners::free(),
-        Err(e) => Check::LISTENERS.failed(
-            e.message.replace('\n', "; "),
-            format!("stop that program, or create or join the cluster with {}", e.hint),
-        ),
-    }));
+    if why.code == Code::NoCluster {
+        findings.push(check_required_ports(config));
+    }
+
     let addresses = local_addresses().unwrap_or_default();
     findings.extend(
         addresses
@@ -77,96 +74,128 @@ fn alone(d: &Daemon, why: &ApiError) -> Vec<Finding> {
             .map(|local| address::examine(local.address)),
     );
     findings.extend(firewall::examine(config, None));
-    findings.push(runner(d));
-    findings.extend(status(&d.problems()));
+    findings.push(check_runner(daemon));
+    findings.extend(status_findings(&daemon.problems()));
     findings
 }
 
-fn as_member(d: &Daemon, c: &ClusterMember) -> Vec<Finding> {
-    let intent = c.intent();
-    let mut findings = host::examine(&c.config, Some(c.datapath().chosen().datapath), intent.nodes.len());
-    let own = c.addresses();
-    match &own.problem {
+/// Checks that the ports which a member of a cluster needs are free.
+fn check_required_ports(config: &netd_config::Config) -> Finding {
+    let ports = RequiredPorts {
+        rpc: Some(config.cluster.listen),
+        gossip: config.cluster.gossip_port,
+        vxlan: Some(config.datapath.port),
+        sandboxes: config.netns_dir(),
+    };
+    match check_ports_free(&ports) {
+        Ok(()) => listeners::free(),
+        Err(e) => Check::LISTENERS.failed(
+            e.message.replace('\n', "; "),
+            format!("stop that program, or create or join the cluster with {}", e.hint),
+        ),
+    }
+}
+
+/// Checks a host that is in a cluster.
+fn examine_member(daemon: &Daemon, member: &ClusterMember) -> Vec<Finding> {
+    let intent = member.intent();
+    let mut findings = host::examine(
+        &member.config,
+        Some(member.datapath().chosen().datapath),
+        intent.nodes.len(),
+    );
+
+    let addresses = member.addresses();
+    match &addresses.problem {
         Some(lost) => findings.push(Check::ADDRESS.problem(lost)),
         None => findings.extend(
-            BTreeSet::from([own.advertise, own.source])
+            BTreeSet::from([addresses.advertise, addresses.source])
                 .into_iter()
                 .map(address::examine),
         ),
     }
-    findings.extend(floating::examine(c));
+    findings.extend(floating::examine(member));
+
     findings.push(listeners::free());
     findings.extend(listeners::held(
         Proto::Udp,
         intent.settings.data_path_port,
         "data-path-port",
     ));
-    findings.extend(published_ports(c));
-    findings.extend(c.names().problems().iter().map(|text| Check::NAMES.problem(text)));
+    findings.extend(check_published_ports(member));
+    findings.extend(member.names().problems().iter().map(|text| Check::NAMES.problem(text)));
 
-    let reconciled = c.reconciled();
-    let mut problems = [reconciled.problems.clone(), d.problems(), control_problems(c)].concat();
-    let of_runners = c.tasks().runner_problems();
-    problems.retain(|text| !reconciled.obstacles.contains(text) && !of_runners.contains(text));
-    if let Some((status, view)) = reconciled.encryption.as_ref().zip(c.encryption()) {
+    // The check `status` gets the problems that no more specific check reports.
+    let reconciled = member.reconciled();
+    let mut problems = [reconciled.problems.clone(), daemon.problems(), control_problems(member)].concat();
+    let runner_problems = member.tasks().runner_problems();
+    problems.retain(|text| !reconciled.obstacles.contains(text) && !runner_problems.contains(text));
+    if let Some((status, view)) = reconciled.encryption.as_ref().zip(member.encryption()) {
         problems.retain(|text| !status.problems.contains(text) && !status.apart.contains(text));
         let apart = status.apart.iter().map(|text| model::hint::split(text));
         findings.extend(apart.map(|(reason, fix)| Check::ENCRYPTION.warning(reason, fix)));
         findings.extend(Check::ENCRYPTION.problems(&status.problems, Check::ENCRYPTION.ok(view.summary())));
     }
-    findings.extend(status(&problems));
-    findings.extend(firewall::examine(&c.config, Some(&reconciled.obstacles)));
-    if c.datapath().chosen().datapath == Datapath::Ebpf {
-        findings.extend(limits_of_ebpf(d, c));
+    findings.extend(status_findings(&problems));
+
+    findings.extend(firewall::examine(&member.config, Some(&reconciled.obstacles)));
+    if member.datapath().chosen().datapath == Datapath::Ebpf {
+        findings.extend(check_ebpf_limits(daemon, member));
     }
-    let active = intent
+
+    let is_active = intent
         .nodes
-        .get(&c.me)
+        .get(&member.me)
         .is_some_and(|node| node.availability == Availability::Active);
-    let otherwise = if active {
-        runner(d)
+    let if_no_problem = if is_active {
+        check_runner(daemon)
     } else {
         Check::RUNNER.ok("the node takes no new tasks")
     };
-    findings.extend(Check::RUNNER.problems(&of_runners, otherwise));
+    findings.extend(Check::RUNNER.problems(&runner_problems, if_no_problem));
     findings
 }
 
-fn limits_of_ebpf(d: &Daemon, c: &ClusterMember) -> Vec<Finding> {
-    let (intent, facts) = (c.intent(), c.facts());
-    let bypassed = firewall::bypassed_rules(&intent, &d.hostname, &c.reconciled().bypassed);
+/// Finds firewall rules that the eBPF data path bypasses, and checks the source address of its tunnel.
+fn check_ebpf_limits(daemon: &Daemon, member: &ClusterMember) -> Vec<Finding> {
+    let intent = member.intent();
+    let facts = member.facts();
+    let bypassed = firewall::bypassed_rules(&intent, &daemon.hostname, &member.reconciled().bypassed);
+
     let peers = intent
         .nodes
         .keys()
-        .filter(|id| **id != c.me && !cluster::nat::is_between(&intent, c.me, **id));
+        .filter(|id| **id != member.me && !cluster::nat::is_between(&intent, member.me, **id));
     let peers = Vec::from_iter(peers.filter_map(|id| Some(node_row(&facts, *id)?.datapath_addr)));
-    let wrong_source = tunnel_source::examine(c.addresses().source, &peers);
+    let wrong_source = tunnel_source::examine(member.addresses().source, &peers);
     bypassed.into_iter().chain(wrong_source).collect()
 }
 
-fn status(problems: &[String]) -> Vec<Finding> {
+fn status_findings(problems: &[String]) -> Vec<Finding> {
     Check::STATUS.problems(problems, Check::STATUS.ok("netd reports no other problem"))
 }
 
-fn control_problems(c: &ClusterMember) -> Vec<String> {
-    let managers = match c.manager_now() {
-        Some(m) => quorum_of(c, &m).problem,
-        None if *c.to_manager.connected().borrow() => None,
+/// Lists the problems of the control plane: quorum, the connection to the managers, the certificate and the
+/// role.
+fn control_problems(member: &ClusterMember) -> Vec<String> {
+    let managers = match member.manager_now() {
+        Some(manager) => quorum_of(member, &manager).problem,
+        None if *member.to_manager.connected().borrow() => None,
         None => Some("this worker reaches no manager; try: netctl node ls".to_owned()),
     };
     [
         managers,
-        c.credentials().renewal_problem(),
-        c.role_problem(),
-        c.gossip.tunnel_problem(),
+        member.credentials().renewal_problem(),
+        member.role_problem(),
+        member.gossip.tunnel_problem(),
     ]
     .into_iter()
     .flatten()
     .collect()
 }
 
-fn runner(d: &Daemon) -> Finding {
-    if d.runners.any_connected() {
+fn check_runner(daemon: &Daemon) -> Finding {
+    if daemon.runners.any_connected() {
         return Check::RUNNER.ok("a runner is connected");
     }
     Check::RUNNER.warning(
@@ -175,16 +204,16 @@ fn runner(d: &Daemon) -> Finding {
     )
 }
 
-/// Only a warning, since a node with Docker may be meant for processes alone.
-async fn container_runtime(d: &Daemon) -> Option<Finding> {
+/// Asks netd-run to try the container runtime. Returns a finding only if the runtime is refused.
+///
+/// That is only a warning, since a node with Docker may be meant for processes alone.
+async fn check_container_runtime(daemon: &Daemon) -> Option<Finding> {
     let trial = RunnerRequest::Check(Box::new(TaskCheck {
         engine_only: true,
         ..TaskCheck::default()
     }));
-    let CheckVerdict::Refused { why } = runner_socket::ask::<CheckVerdict>(&d.config, None, &trial, TRIAL)
-        .await
-        .ok()?
-    else {
+    let verdict = runner_socket::ask::<CheckVerdict>(&daemon.config, None, &trial, RUNTIME_CHECK_TIMEOUT).await;
+    let Ok(CheckVerdict::Refused { why }) = verdict else {
         return None;
     };
     let (reason, fix) = model::hint::split(&why);
@@ -192,23 +221,29 @@ async fn container_runtime(d: &Daemon) -> Option<Finding> {
 }
 
 /// Finds programs that began to listen on a port after it was published.
-fn published_ports(c: &ClusterMember) -> Vec<Finding> {
+fn check_published_ports(member: &ClusterMember) -> Vec<Finding> {
     let listening: BTreeSet<(Proto, u16)> = match sockdiag::listeners() {
-        Ok(all) => all.iter().map(|l| (l.proto, l.at.port())).collect(),
+        Ok(all) => all
+            .iter()
+            .map(|listener| (listener.proto, listener.at.port()))
+            .collect(),
         Err(e) => return vec![Check::LISTENERS.unobserved(&e)],
     };
-    let intent = c.intent();
+
+    let intent = member.intent();
     let ports = intent
         .services
         .iter()
-        .flat_map(|(name, s)| Vec::from_iter(s.published().places().map(|port| (name, port))));
+        .flat_map(|(name, service)| Vec::from_iter(service.published().places().map(|port| (name, port))));
     let contested = ports.filter(|(name, port)| {
-        listening
-            .range((port.proto, port.first)..=(port.proto, port.last))
-            .next()
-            .is_some()
-            && (port.mode != PublishMode::Host || intent.tasks_on(c.me).any(|(service, ..)| service == *name))
+        let mut listeners = listening.range((port.proto, port.first)..=(port.proto, port.last));
+        if listeners.next().is_none() {
+            return false;
+        }
+        // A port in host mode is published only on the nodes that have a task of the service.
+        port.mode != PublishMode::Host || intent.tasks_on(member.me).any(|(service, ..)| service == *name)
     });
+
     let findings = contested
         .take(MAX_CONFLICTS)
         .filter_map(|(name, port)| match check_range(&port, &[]) {

@@ -1,4 +1,5 @@
-//! The checks `https` and `images`.
+//! The doctor's checks `https` and `images`, which show the problems that the leader has with certificates and
+//! with pushed images.
 
 use model::api::Finding;
 use netd_doctor::{Check, assign};
@@ -6,20 +7,23 @@ use netd_lifecycle::ClusterMember;
 
 use crate::handlers::leader_problems;
 
-pub(super) async fn examine(c: &ClusterMember) -> Vec<Finding> {
-    let told = leader_problems::read(c).await;
-    let mut findings = match &told {
-        _ if !netd_https::has_routes(&c.intent()) => Vec::new(),
-        Ok(told) => Check::HTTPS.problems(
-            &told.https,
-            Check::HTTPS.ok("no order has failed, and no certificate is near its end"),
-        ),
-        Err(e) => vec![Check::HTTPS.unobserved(e)],
-    };
-    findings.extend(
-        told.iter()
-            .flat_map(|told| &told.images)
-            .map(|text| Check::IMAGES.problem(text)),
-    );
-    assign(findings, &c.hostname, Some(c.me))
+/// Asks the leader for its problems. The check `https` appears only if a service uses HTTPS.
+pub(super) async fn examine(member: &ClusterMember) -> Vec<Finding> {
+    let problems = leader_problems::read(member).await;
+    let mut findings = Vec::new();
+
+    if netd_https::has_routes(&member.intent()) {
+        match &problems {
+            Ok(problems) => {
+                let if_none = Check::HTTPS.ok("no order has failed, and no certificate is near its end");
+                findings.extend(Check::HTTPS.problems(&problems.https, if_none));
+            }
+            Err(e) => findings.push(Check::HTTPS.unobserved(e)),
+        }
+    }
+    if let Ok(problems) = &problems {
+        findings.extend(problems.images.iter().map(|text| Check::IMAGES.problem(text)));
+    }
+
+    assign(findings, &member.hostname, Some(member.me))
 }

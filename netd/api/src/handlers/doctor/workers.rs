@@ -1,4 +1,6 @@
-//! The check `workers`: what root on a worker can do to the other nodes.
+//! The doctor's check `workers`, which warns if root on a worker can take over other nodes.
+//!
+//! That depends on the cluster's setting `worker-access`, unless a worker was given its own access.
 
 use model::{
     api::{CallerRole, Finding},
@@ -11,16 +13,17 @@ use crate::forward::worker_access;
 
 const FIX: &str = "on a manager: netctl cluster update worker-access=read";
 
-pub(super) async fn examine(c: &ClusterMember) -> Vec<Finding> {
-    let intent = c.intent();
-    let has_followers = intent
+pub(super) async fn examine(member: &ClusterMember) -> Vec<Finding> {
+    let intent = member.intent();
+    let setting_applies = intent
         .nodes
         .iter()
         .any(|(id, node)| node.role == Role::Worker && intent.fields.node(*id).access.is_none());
-    let finding = if intent.confines_workers() || !has_followers {
+
+    let finding = if intent.confines_workers() || !setting_applies {
         Check::WORKERS.ok("each worker is confined to its tasks, or was given its own access")
     } else {
-        match worker_access::read(c).await {
+        match worker_access::read_cluster_cap(member).await {
             Some(CallerRole::Read) => Check::WORKERS.warning(
                 "worker-access=read was set while a node ran an older release, so a worker can still take any name",
                 FIX,
@@ -35,5 +38,5 @@ pub(super) async fn examine(c: &ClusterMember) -> Vec<Finding> {
             None => Check::WORKERS.skipped("no manager is reached", "netctl cluster members"),
         }
     };
-    assign(vec![finding], &c.hostname, Some(c.me))
+    assign(vec![finding], &member.hostname, Some(member.me))
 }

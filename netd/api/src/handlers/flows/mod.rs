@@ -1,4 +1,6 @@
-//! `/v1/flows`
+//! Handles `/v1/flows`: counters of connections, bytes and drops, by service and backend.
+//!
+//! A row's *ingress* is the node that has balanced the traffic. A row without one counts at the backend itself.
 
 pub(crate) mod reading;
 
@@ -29,44 +31,56 @@ pub(crate) struct FlowsQuery {
     task_bytes: bool,
 }
 
-pub(crate) async fn local(State(d): State<ApiState>, Query(q): Query<FlowsQuery>) -> Result<Answer<NodeFlows>, Fail> {
-    let mut flows = reading::read(d.cluster()?).await?;
-    if !q.task_bytes {
+/// Returns this node's counters.
+pub(crate) async fn local(
+    State(daemon): State<ApiState>,
+    Query(query): Query<FlowsQuery>,
+) -> Result<Answer<NodeFlows>, Fail> {
+    let mut flows = reading::read(daemon.cluster()?).await?;
+    if !query.task_bytes {
         for row in flows.rows.iter_mut().filter(|row| row.key.ingress.is_none()) {
-            (row.counts.bytes_in, row.counts.bytes_out) = (0, 0);
+            row.counts.bytes_in = 0;
+            row.counts.bytes_out = 0;
         }
         flows.rows.retain(|row| row.counts != FlowCounts::default());
     }
+
     flows
         .rows
-        .retain(|row| q.service.is_none() || row.key.service == q.service);
+        .retain(|row| query.service.is_none() || row.key.service == query.service);
     Ok(Answer(flows))
 }
 
+/// Collects the counters of all nodes. A node that does not answer is listed in `gaps`.
 pub(crate) async fn all(
-    State(d): State<ApiState>,
+    State(daemon): State<ApiState>,
     Extension(caller): Extension<Caller>,
-    Query(q): Query<FlowsQuery>,
+    Query(query): Query<FlowsQuery>,
 ) -> Result<Answer<Flows>, Fail> {
-    let c = d.cluster()?;
-    let intent = c.intent();
-    let mut path = match &q.service {
-        Some(name) if !intent.services.contains_key(name) => return Err(services::unknown(&c, name)),
+    let member = daemon.cluster()?;
+    let intent = member.intent();
+
+    let mut path = match &query.service {
+        Some(name) if !intent.services.contains_key(name) => return Err(services::unknown_service(&member, name)),
         Some(name) => format!("/v1/flows/local?service={name}"),
         None => "/v1/flows/local".to_owned(),
     };
-    let nodes = intent.nodes.keys().copied().collect();
-    let mut flows = Flows::default();
-    if q.task_bytes {
-        path.push(if q.service.is_some() { '&' } else { '?' });
+    if query.task_bytes {
+        path.push(if query.service.is_some() { '&' } else { '?' });
         path.push_str("task_bytes=true");
     }
 
-    let call = NodeCall::get(&d, &caller, &path);
+    let nodes = intent.nodes.keys().copied().collect();
+    let mut flows = Flows::default();
+    let call = NodeCall::get(&daemon, &caller, &path);
     for (node, answer) in call.on_each::<NodeFlows>(nodes).await {
         match answer {
-            Ok(counters) => drop(flows.nodes.insert(node, counters)),
-            Err(e) => drop(flows.gaps.insert(node, e.message)),
+            Ok(counters) => {
+                flows.nodes.insert(node, counters);
+            }
+            Err(e) => {
+                flows.gaps.insert(node, e.message);
+            }
         }
     }
     Ok(Answer(flows))

@@ -18,70 +18,89 @@ use tokio::sync::Mutex;
 
 type Rows = BTreeMap<FlowKey, FlowCounts<u64>>;
 
-/// However many clients poll, they occupy one thread.
-static TURN: Mutex<()> = Mutex::const_new(());
+/// Serialises readings, so that they occupy one blocking thread however many clients poll.
+static READ_LOCK: Mutex<()> = Mutex::const_new(());
 
+/// Reads all counters, for `/v1/flows` and the metrics.
+///
 /// Rows without an ingress node have the bytes of the backend's interfaces, which overlap with those of other rows.
 ///
 /// Fails as a whole: a row that is missing once would later look like a burst of traffic.
-pub(crate) async fn read(c: Arc<ClusterMember>) -> Result<NodeFlows, ApiError> {
-    let turn = TURN.lock().await;
+pub(crate) async fn read(member: Arc<ClusterMember>) -> Result<NodeFlows, ApiError> {
+    let guard = READ_LOCK.lock().await;
     let reading = tokio::task::spawn_blocking(move || {
-        let _turn = turn;
-        read_kernel(&c).map_err(|e| {
-            let message = format!("{} cannot read its traffic counters: {}", c.hostname, chain(&e));
+        // The thread holds the lock, since it outlives a cancelled request.
+        let _guard = guard;
+        read_kernel(&member).map_err(|e| {
+            let message = format!("{} cannot read its traffic counters: {}", member.hostname, chain(&e));
             ApiError::new(Code::Unavailable, message, "netctl status")
         })
     });
     reading.await.map_err(|e| ApiError::internal("traffic counters", e))?
 }
 
-fn read_kernel(c: &ClusterMember) -> Result<NodeFlows, TrafficError> {
+fn read_kernel(member: &ClusterMember) -> Result<NodeFlows, TrafficError> {
     let clock_ms = traffic::clock_ms();
-    let (counters, sampling) = match c.datapath().chosen().datapath {
-        Datapath::Ebpf => (FlowCounters::read(&c.config.node.bpffs_dir)?, c.config.metrics.sampling),
-        Datapath::Ipvs => (traffic::of_sandboxes(&sandboxes(c))?, 1),
+    let (counters, sampling) = match member.datapath().chosen().datapath {
+        Datapath::Ebpf => (
+            FlowCounters::read(&member.config.node.bpffs_dir)?,
+            member.config.metrics.sampling,
+        ),
+        Datapath::Ipvs => (traffic::of_sandboxes(&sandbox_paths(member))?, 1),
     };
-    let mut rows = name_counters(c, counters);
-    for (netns, key) in local_backends(c) {
+
+    let mut rows = name_counters(member, counters);
+    for (netns, key) in local_backends(member) {
         rows.insert(key, traffic::of_task(&netns)?);
     }
     rows.retain(|_, counts| *counts != FlowCounts::default());
+
     Ok(NodeFlows {
-        hostname: c.hostname.clone(),
+        hostname: member.hostname.clone(),
         clock_ms,
         sampling,
         rows: rows.into_iter().map(|(key, counts)| FlowRow { key, counts }).collect(),
     })
 }
 
-fn sandboxes(c: &ClusterMember) -> Vec<PathBuf> {
-    let (intent, folder) = (c.intent(), c.config.netns_dir());
+/// Lists the network namespaces in which IPVS balances, one for each network.
+fn sandbox_paths(member: &ClusterMember) -> Vec<PathBuf> {
+    let intent = member.intent();
+    let directory = member.config.netns_dir();
     let networks = intent.networks.values();
-    networks.map(|n| overlay::names::sandbox(&folder, n.vni)).collect()
+    networks
+        .map(|network| overlay::names::sandbox(&directory, network.vni))
+        .collect()
 }
 
-/// Leaves out the counters of services and backends that have just gone.
-fn name_counters(c: &ClusterMember, mut counters: FlowCounters) -> Rows {
-    let (intent, facts) = (c.intent(), c.facts());
+/// Maps the kernel's service indexes and backend addresses to names. Omits those that have just been removed.
+fn name_counters(member: &ClusterMember, mut counters: FlowCounters) -> Rows {
+    let intent = member.intent();
+    let facts = member.facts();
     let key = |service| FlowKey {
         service,
-        ingress: Some(c.me),
+        ingress: Some(member.me),
         ..FlowKey::default()
     };
+
     let mut rows = Rows::from([(key(None), counters.node)]);
     for (name, service) in intent.services.iter() {
         if let Some(counts) = counters.services.remove(&service.index) {
             rows.insert(key(Some(name.clone())), counts);
         }
     }
-    for e in view::endpoints(&intent, &facts) {
-        let addresses = [e.row.v4.map(IpAddr::from), e.row.v6.map(IpAddr::from)];
-        for counts in addresses.iter().flatten().filter_map(|a| counters.backends.remove(a)) {
+
+    for endpoint in view::endpoints(&intent, &facts) {
+        let addresses = [endpoint.row.v4.map(IpAddr::from), endpoint.row.v6.map(IpAddr::from)];
+        for counts in addresses
+            .iter()
+            .flatten()
+            .filter_map(|address| counters.backends.remove(address))
+        {
             let backend = FlowKey {
-                backend: Some(e.id.clone()),
-                backend_node: Some(e.node),
-                ..key(e.row.service.clone())
+                backend: Some(endpoint.id.clone()),
+                backend_node: Some(endpoint.node),
+                ..key(endpoint.row.service.clone())
             };
             *rows.entry(backend).or_default() += &counts;
         }
@@ -89,18 +108,18 @@ fn name_counters(c: &ClusterMember, mut counters: FlowCounters) -> Rows {
     rows
 }
 
-/// One endpoint of each namespace that serves a service.
-fn local_backends(c: &ClusterMember) -> BTreeMap<PathBuf, FlowKey> {
-    let mut out = BTreeMap::new();
-    for (id, e) in c.endpoints().all() {
-        if e.service.is_some() && e.primary.is_none() && !e.ended {
-            out.entry(e.netns.clone()).or_insert_with(|| FlowKey {
-                service: e.service.clone(),
+/// Maps the namespace of each backend on this node to the key of its row.
+fn local_backends(member: &ClusterMember) -> BTreeMap<PathBuf, FlowKey> {
+    let mut backends = BTreeMap::new();
+    for (id, endpoint) in member.endpoints().all() {
+        if endpoint.service.is_some() && endpoint.primary.is_none() && !endpoint.ended {
+            backends.entry(endpoint.netns.clone()).or_insert_with(|| FlowKey {
+                service: endpoint.service.clone(),
                 backend: Some(id.clone()),
-                backend_node: Some(c.me),
+                backend_node: Some(member.me),
                 ingress: None,
             });
         }
     }
-    out
+    backends
 }

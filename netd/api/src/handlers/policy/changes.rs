@@ -1,4 +1,4 @@
-//! Changes of rules and of networks' modes.
+//! Handles changes of network policy: the cluster's rules, and the modes that say how a network applies them.
 
 use axum::extract::{Path, State};
 use cluster::state::{Applied, Command};
@@ -15,24 +15,27 @@ use tokio::sync::Mutex;
 use crate::{
     ApiState,
     forward::change::commit,
+    handlers::networks::find_network,
     http::{
-        answer::{Answer, Fail, segment},
+        answer::{Answer, Fail, parse_segment},
         body::Body,
     },
     pipeline::condition::IfMatch,
 };
 
-/// All rules are one stored field, so concurrent changes would refuse each other.
-static ONE_CHANGE: Mutex<()> = Mutex::const_new(());
+/// Serialises changes of rules. They are all one stored field, so concurrent changes would refuse each other.
+static CHANGE_LOCK: Mutex<()> = Mutex::const_new(());
 
-pub(crate) async fn rules(
-    State(d): State<ApiState>,
+/// Adds and removes rules.
+pub(crate) async fn change_rules(
+    State(daemon): State<ApiState>,
     Body(change): Body<PolicyChange>,
 ) -> Result<Answer<ChangeAnswer>, Fail> {
-    let c = d.cluster()?;
-    let _turn = ONE_CHANGE.lock().await;
+    let member = daemon.cluster()?;
+    let _guard = CHANGE_LOCK.lock().await;
+
     let prepare = async {
-        let (intent, tag) = c
+        let (intent, tag) = member
             .manager()?
             .store
             .with(|state| (state.intent(), state.tag(&ObjectKey::Cluster)));
@@ -43,12 +46,15 @@ pub(crate) async fn rules(
             patch: ObjectPatch::Cluster(Patch::between(before, &after)),
             command: None,
         };
+
+        // The new list derives from the old one, so it must not overwrite a change that came in between.
         Ok(Command::IfMatch {
             tags: Vec::from_iter(tag),
             command: Box::new(command),
         })
     };
-    let changed = commit(&c, &Condition::None, prepare).await?;
+    let changed = commit(&member, &Condition::None, prepare).await?;
+
     let state = if changed.applied == Applied::Unchanged {
         "unchanged"
     } else {
@@ -60,20 +66,23 @@ pub(crate) async fn rules(
     }))
 }
 
-pub(crate) async fn network(
-    State(d): State<ApiState>,
+/// Sets a network's modes for incoming and outgoing connections. A mode that the request omits stays as it is.
+pub(crate) async fn set_network_modes(
+    State(daemon): State<ApiState>,
     IfMatch(condition): IfMatch,
     path: Path<String>,
     Body(modes): Body<PolicyModes>,
 ) -> Result<Answer<ChangeAnswer>, Fail> {
-    let name: Name = segment(path)?;
-    let c = d.cluster()?;
-    let given = [("policy-in", modes.policy_in), ("policy-out", modes.policy_out)];
-    let given = Vec::from_iter(
-        given
-            .iter()
-            .filter_map(|(key, mode)| Some(format!("{key} {}", (*mode)?))),
-    );
+    let name: Name = parse_segment(path)?;
+    let member = daemon.cluster()?;
+
+    let mut given = Vec::new();
+    if let Some(mode) = modes.policy_in {
+        given.push(format!("policy-in {mode}"));
+    }
+    if let Some(mode) = modes.policy_out {
+        given.push(format!("policy-out {mode}"));
+    }
     if given.is_empty() {
         return Err(Fail::new(
             Code::Invalid,
@@ -81,15 +90,12 @@ pub(crate) async fn network(
             "send policy_in, policy_out or both",
         ));
     }
+
     let prepare = async {
-        let intent = c.manager()?.store.intent().borrow().clone();
-        if !intent.networks.contains_key(&name) || intent.fields.is_removed(&name) {
-            return Err(Fail::new(
-                Code::NotFound,
-                format!("no network {name}"),
-                "netctl network ls",
-            ));
-        }
+        let intent = member.manager()?.store.intent().borrow().clone();
+        find_network(&intent, &name)?;
+
+        // `Off` is stored as the absence of a mode.
         let before = intent.fields.network(&name);
         let mut after = before.clone();
         after.policy_in = modes
@@ -105,7 +111,8 @@ pub(crate) async fn network(
             command: None,
         })
     };
-    let revision = commit(&c, &condition, prepare).await?.revision;
+
+    let revision = commit(&member, &condition, prepare).await?.revision;
     Ok(Answer(ChangeAnswer {
         revision,
         message: format!("network {name} has {}", given.join(" and ")),

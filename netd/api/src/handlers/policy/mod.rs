@@ -1,4 +1,6 @@
-//! `/v1/policy`: who may talk to whom. The core `policy` decides.
+//! Handles `/v1/policy`, the rules about which services may connect to each other.
+//!
+//! `changes` has the writes and `views` the reads. The rules themselves are evaluated by the package `policy`.
 
 pub(crate) mod changes;
 pub(crate) mod views;

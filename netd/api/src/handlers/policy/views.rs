@@ -1,4 +1,7 @@
-//! The rules, and the traffic that the nodes have counted.
+//! Shows the rules of network policy, and the traffic that they have allowed or denied.
+//!
+//! Each node's kernel counts traffic by *edge*, a combination of source, destination and ports. A *gap* is a
+//! message that explains why a node's counts are missing or incomplete.
 
 use std::collections::BTreeMap;
 
@@ -21,28 +24,32 @@ use crate::{
     },
 };
 
-/// A scan of ports must not make a node's answer too large to pass.
+/// The most edges in a node's response, so that a port scan cannot make it too large to pass between nodes.
 const MAX_EDGES: usize = 2_000;
 
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, ApiError> {
+async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, ApiError> {
     tokio::task::spawn_blocking(work)
         .await
         .map_err(|e| ApiError::internal("policy", e))
 }
 
-/// The busiest edges come first.
-pub(crate) async fn read(c: &ClusterMember) -> Result<NodePolicy, ApiError> {
-    let (intent, pins) = (c.intent(), c.config.policy_pin_dir());
-    let cannot_enforce = c.reconciled().policy_failure.clone();
+/// Reads this node's counters from the kernel, with the busiest edges first.
+pub(crate) async fn read(member: &ClusterMember) -> Result<NodePolicy, ApiError> {
+    let intent = member.intent();
+    let pin_dir = member.config.policy_pin_dir();
+    let cannot_enforce = member.reconciled().policy_failure.clone();
     let mut node = NodePolicy {
         gaps: Vec::from_iter(cannot_enforce.clone()),
         cannot_enforce,
         ..NodePolicy::default()
     };
-    blocking(move || {
-        let Some(counters) = Counters::read(&pins).map_err(|e| ApiError::internal("the counters of policy", e))? else {
+
+    run_blocking(move || {
+        let Some(counters) = Counters::read(&pin_dir).map_err(|e| ApiError::internal("the counters of policy", e))?
+        else {
             return Ok(node);
         };
+
         node.counted_s = Some(edges::seconds(counters.now.saturating_sub(counters.since)));
         node.edges = edges::name(&intent, &counters.edges, counters.now);
         node.edges
@@ -59,17 +66,19 @@ pub(crate) async fn read(c: &ClusterMember) -> Result<NodePolicy, ApiError> {
     .await?
 }
 
-pub(crate) async fn local(State(d): State<ApiState>) -> Result<Answer<NodePolicy>, Fail> {
-    Ok(Answer(read(&*d.cluster()?).await?))
+pub(crate) async fn local(State(daemon): State<ApiState>) -> Result<Answer<NodePolicy>, Fail> {
+    Ok(Answer(read(&*daemon.cluster()?).await?))
 }
 
+/// Returns the rules and modes, with the counters of all nodes.
 pub(crate) async fn all(
-    State(d): State<ApiState>,
+    State(daemon): State<ApiState>,
     Extension(caller): Extension<Caller>,
 ) -> Result<Answer<PolicyView>, Fail> {
-    let (intent, mut view) = (d.cluster()?.intent(), PolicyView::default());
+    let intent = daemon.cluster()?.intent();
+    let mut view = PolicyView::default();
     if modes::are_used(&intent) {
-        let answers = NodeCall::get(&d, &caller, "/v1/policy/local")
+        let answers = NodeCall::get(&daemon, &caller, "/v1/policy/local")
             .on_each::<NodePolicy>(intent.nodes.keys().copied().collect())
             .await;
         for (node, answer) in intent.nodes.values().zip(answers.into_values()) {
@@ -77,6 +86,7 @@ pub(crate) async fn all(
                 gaps: vec![e.message],
                 ..NodePolicy::default()
             });
+
             view.gaps
                 .extend(answer.gaps.iter().map(|why| format!("{}: {why}", node.hostname)));
             if view.cannot_enforce.is_none() {
@@ -86,31 +96,36 @@ pub(crate) async fn all(
             view.edges.extend(answer.edges);
         }
     }
-    Ok(Answer(blocking(move || complete(&intent, view)).await?))
+
+    Ok(Answer(run_blocking(move || complete_view(&intent, view)).await?))
 }
 
-fn complete(intent: &Intent, mut view: PolicyView) -> PolicyView {
-    // netctl prints these as commands, and a worker may send any text.
+/// Merges the nodes' edges, and adds the rules with their hits and the modes of networks and services.
+fn complete_view(intent: &Intent, mut view: PolicyView) -> PolicyView {
+    // Drop invalid suggestions of rules: netctl prints them as commands, and a worker may send any text.
     view.edges
         .retain(|edge| edge.missing.as_ref().is_none_or(|text| edges::is_learnable(text)));
     view.edges = edges::merge(view.edges);
+
     let mut hits = BTreeMap::<&str, u64>::new();
     for edge in &view.edges {
         let sum = hits.entry(edge.rule.as_deref().unwrap_or_default()).or_default();
         *sum = sum.saturating_add(edge.connections());
     }
-    let set = RuleSet::new(intent);
-    for (rule, origin) in &set.rules {
+
+    let rule_set = RuleSet::new(intent);
+    for (rule, origin) in &rule_set.rules {
         let text = rule.to_string();
         view.rules.push(PolicyRule {
             hits: hits.get(text.as_str()).copied().unwrap_or(0),
             rule: text,
             origin: origin.to_string(),
-            problem: set.problem(rule),
-            unenforced: set.unenforced(rule, origin),
+            problem: rule_set.problem(rule),
+            unenforced: rule_set.unenforced(rule, origin),
         });
     }
-    view.warnings = set.warnings();
+    view.warnings = rule_set.warnings();
+
     view.networks = intent
         .networks
         .keys()
@@ -118,6 +133,7 @@ fn complete(intent: &Intent, mut view: PolicyView) -> PolicyView {
         .collect();
     view.networks
         .retain(|name, modes| modes::is_on(modes) && !intent.fields.is_removed(name));
+
     view.services = intent
         .services
         .iter()
@@ -128,44 +144,45 @@ fn complete(intent: &Intent, mut view: PolicyView) -> PolicyView {
     view
 }
 
+/// Says whether the rules would allow a connection.
 pub(crate) async fn check(
-    State(d): State<ApiState>,
+    State(daemon): State<ApiState>,
     Body(question): Body<PolicyQuestion>,
 ) -> Result<Answer<PolicyAnswer>, Fail> {
-    let c = d.cluster()?;
-    let (intent, facts) = (c.intent(), c.facts());
-    Ok(Answer(
-        blocking(move || {
-            let frozen = frozen::guards(&intent, outage::frozen_endpoints(&facts));
-            RuleSet::new(&intent).check(
-                &question,
-                |address| view::service_at(&intent, &facts, address).cloned(),
-                &frozen,
-            )
-        })
-        .await??,
-    ))
+    let member = daemon.cluster()?;
+    let intent = member.intent();
+    let facts = member.facts();
+
+    let verdict = run_blocking(move || {
+        let frozen = frozen::guards(&intent, outage::frozen_endpoints(&facts));
+        let service_at = |address| view::service_at(&intent, &facts, address).cloned();
+        RuleSet::new(&intent).check(&question, service_at, &frozen)
+    });
+    Ok(Answer(verdict.await??))
 }
 
-pub(crate) async fn reset_here(State(d): State<ApiState>) -> Result<Answer<Done>, Fail> {
-    let c = d.cluster()?;
-    let pins = c.config.policy_pin_dir();
-    blocking(move || Counters::reset(&pins))
+/// Clears this node's counters.
+pub(crate) async fn reset_here(State(daemon): State<ApiState>) -> Result<Answer<Done>, Fail> {
+    let member = daemon.cluster()?;
+    let pin_dir = member.config.policy_pin_dir();
+    run_blocking(move || Counters::reset(&pin_dir))
         .await?
         .map_err(|e| ApiError::internal("the counters of policy", e))?;
-    c.datapath().resync();
+    member.datapath().resync();
     Ok(Answer(Done {}))
 }
 
+/// Clears the counters of all nodes. Fails if any node does not confirm that.
 pub(crate) async fn reset(
-    State(d): State<ApiState>,
+    State(daemon): State<ApiState>,
     Extension(caller): Extension<Caller>,
 ) -> Result<Answer<Done>, Fail> {
-    let nodes = d.cluster()?.intent().nodes.keys().copied().collect();
-    let answers = NodeCall::post(&d, &caller, "/v1/policy/reset/local", &Done {})
+    let nodes = daemon.cluster()?.intent().nodes.keys().copied().collect();
+    let answers = NodeCall::post(&daemon, &caller, "/v1/policy/reset/local", &Done {})
         .role(CallerRole::Operate)
         .on_each::<Done>(nodes)
         .await;
+
     match answers.into_values().find_map(Result::err) {
         Some(e) => Err(Fail(ApiError {
             message: format!("not every node has reset its counters: {}", e.message),

@@ -1,4 +1,8 @@
-//! The routes that show the register, and that choose or remove a copy.
+//! Handles the routes that list, choose and remove the copies of volumes.
+//!
+//! A volume is local to a node, so one name can have a *copy* on several. The *register* in the managers' log
+//! records these copies, and tasks are placed by it. During a move, the target's copy is `Incoming`.
+//! Afterwards, the source's copy is `Outdated`. See docs/design/volumes.md.
 
 use axum::extract::{Path, State};
 use cluster::volumes::{self, VolumeChange};
@@ -15,52 +19,60 @@ use netd_leader::volumes::leader::Leader;
 use crate::{
     ApiState,
     http::{
-        answer::{Answer, Fail, segment},
+        answer::{Answer, Fail, parse_segment},
         body::Body,
         node_ref,
     },
 };
 
-pub(crate) async fn register(State(d): State<ApiState>) -> Result<Answer<Vec<RecordedCopy>>, Fail> {
-    let intent = d.cluster()?.manager()?.store.intent().borrow().clone();
+/// Lists the recorded copies.
+pub(crate) async fn register(State(daemon): State<ApiState>) -> Result<Answer<Vec<RecordedCopy>>, Fail> {
+    let intent = daemon.cluster()?.manager()?.store.intent().borrow().clone();
     let mut copies = volumes::recorded(&intent);
-    for shown in &mut copies {
+    for recorded in &mut copies {
         // A project that is deployed anew must know which copies its removed services had left.
-        let left_by = volumes::copy(&intent, &shown.name, shown.node)
+        let left_by = volumes::copy(&intent, &recorded.name, recorded.node)
             .into_iter()
             .flat_map(|copy| copy.left_by.keys());
-        shown
+        recorded
             .left_by
             .extend(left_by.filter(|name| !intent.services.contains_key(*name)).cloned());
     }
     Ok(Answer(copies))
 }
 
-pub(crate) async fn left_behind(State(d): State<ApiState>) -> Result<Answer<Vec<LeftBehind>>, Fail> {
-    Ok(Answer(volumes::all_left_behind(&d.cluster()?.intent())))
+/// Lists the tasks that run without their data, which is on another node.
+pub(crate) async fn left_behind(State(daemon): State<ApiState>) -> Result<Answer<Vec<LeftBehind>>, Fail> {
+    Ok(Answer(volumes::all_left_behind(&daemon.cluster()?.intent())))
 }
 
+/// Records the node on which each replica of a service has its data.
 pub(crate) async fn set_homes(
-    State(d): State<ApiState>,
+    State(daemon): State<ApiState>,
     path: Path<String>,
     Body(SlotHomes { slots }): Body<SlotHomes>,
 ) -> Result<Answer<ChangeAnswer>, Fail> {
-    let service: Name = segment(path)?;
+    let service: Name = parse_segment(path)?;
     let message = format!("the nodes with the volumes of {service} are recorded");
-    let revision = Leader::of(&d)?.record(VolumeChange::Homes { service, slots }).await?;
+    let revision = Leader::of(&daemon)?
+        .record(VolumeChange::Homes { service, slots })
+        .await?;
     Ok(Answer(ChangeAnswer { revision, message }))
 }
 
+/// Makes the tasks of a volume use its copy on one node.
 pub(crate) async fn choose(
-    State(d): State<ApiState>,
+    State(daemon): State<ApiState>,
     Path(name): Path<String>,
     Body(request): Body<UseVolume>,
 ) -> Result<Answer<ChangeAnswer>, Fail> {
     check_volume_name(&name)?;
-    let leader = Leader::settled(&d).await?;
-    let node = node_ref::find(&leader.member, &request.node)?;
-    let (intent, host) = (leader.intent(), leader.hostname(node));
-    // Only netd-run reports volumes.
+    let leader = Leader::settled(&daemon).await?;
+    let node = node_ref::find_node(&leader.member, &request.node)?;
+    let intent = leader.intent();
+    let host = leader.hostname(node);
+
+    // Only netd-run reports volumes, so a copy cannot be verified for the services of other runners.
     let copies = volumes::recorded(&intent).into_iter().filter(|copy| copy.name == name);
     let has_other_runner = copies.flat_map(|copy| copy.services).any(|user| {
         intent
@@ -68,6 +80,7 @@ pub(crate) async fn choose(
             .get(&user)
             .is_some_and(|service| service.spec.runner.is_some())
     });
+
     for volume in leader.manager.store.with(|state| state.chosen_with(&name, node)) {
         if volumes::copy(&intent, &volume, node).is_some_and(|copy| copy.state == CopyState::Incoming) {
             let message = format!("the move of {volume} to {host} has not finished, so that copy may lack files");
@@ -81,6 +94,7 @@ pub(crate) async fn choose(
             leader.require_copy(node, &volume).await?;
         }
     }
+
     let message = format!("the tasks of {name} use its copy on {host}");
     let change = VolumeChange::Choose { volume: name, node };
     leader.dry_run(&change).await?;
@@ -90,13 +104,14 @@ pub(crate) async fn choose(
     }))
 }
 
+/// Deletes one copy and its record. With `forget`, removes only the record.
 pub(crate) async fn remove(
-    State(d): State<ApiState>,
+    State(daemon): State<ApiState>,
     Path(name): Path<String>,
     Body(request): Body<RemoveVolume>,
 ) -> Result<Answer<ChangeAnswer>, Fail> {
     check_volume_name(&name)?;
-    let leader = Leader::settled(&d).await?;
+    let leader = Leader::settled(&daemon).await?;
     let (node, host) = node_to_clear(&leader, &name, &request)?;
     let intent = leader.intent();
     let change = VolumeChange::Forget {
@@ -104,6 +119,7 @@ pub(crate) async fn remove(
         node,
     };
     leader.dry_run(&change).await?;
+
     let state = volumes::copy(&intent, &name, node).map(|copy| copy.state);
     let is_stale = matches!(state, Some(CopyState::Incoming | CopyState::Outdated));
     let message = if request.forget {
@@ -123,29 +139,37 @@ pub(crate) async fn remove(
         } else if !is_stale {
             refuse_while_needed(&intent, &name, node, &host)?;
         }
-        let of_docker = match leader.require_copy(node, &name).await {
-            // An interrupted move or removal may have left files in the staging folder.
-            Err(e) if e.code == Code::NotFound && state.is_some() => false,
-            Err(e) if e.code == Code::Unavailable => {
-                return Err(Fail::new(
-                    Code::Conflict,
-                    e.message,
-                    format!("if that node is lost: netctl volume rm {name} --node {host} --forget"),
-                ));
-            }
-            kind => kind?,
-        };
-        leader
-            .request_action::<Done>(node, &name, of_docker, VolumeAction::Remove)
-            .await?;
+        delete_files(&leader, &name, node, &host, state.is_some()).await?;
         format!("the volume {name} on {host} is deleted")
     };
+
     Ok(Answer(ChangeAnswer {
         revision: leader.record(change).await?,
         message,
     }))
 }
 
+/// Asks `node` to delete its copy of a volume. `is_recorded` says whether the register has that copy.
+async fn delete_files(leader: &Leader, name: &str, node: NodeId, host: &str, is_recorded: bool) -> Result<(), Fail> {
+    let is_docker_volume = match leader.require_copy(node, name).await {
+        // An interrupted move or removal may have left files in the staging directory.
+        Err(e) if e.code == Code::NotFound && is_recorded => false,
+        Err(e) if e.code == Code::Unavailable => {
+            let hint = format!("if that node is lost: netctl volume rm {name} --node {host} --forget");
+            return Err(Fail::new(Code::Conflict, e.message, hint));
+        }
+        result => result?,
+    };
+
+    leader
+        .request_action::<Done>(node, name, is_docker_volume, VolumeAction::Remove)
+        .await?;
+    Ok(())
+}
+
+/// Returns the id and host name of the node whose copy is to be removed.
+///
+/// The request may name a node that has left the cluster. If it names none, the only outdated copy is meant.
 fn node_to_clear(leader: &Leader, name: &str, request: &RemoveVolume) -> Result<(NodeId, String), Fail> {
     let intent = leader.intent();
     let copies = Vec::from_iter(volumes::recorded(&intent).into_iter().filter(|copy| copy.name == name));
@@ -154,11 +178,12 @@ fn node_to_clear(leader: &Leader, name: &str, request: &RemoveVolume) -> Result<
             !intent.nodes.contains_key(&copy.node)
                 && (copy.hostname == *text || NodeId::certain(text) == Some(copy.node))
         };
-        return match (copies.iter().find(has_left), node_ref::find(&leader.member, text)) {
-            (Some(copy), member) if request.forget || member.is_err() => Ok((copy.node, copy.hostname.clone())),
-            (_, member) => member.map(|node| (node, leader.hostname(node))),
+        return match (copies.iter().find(has_left), node_ref::find_node(&leader.member, text)) {
+            (Some(copy), found) if request.forget || found.is_err() => Ok((copy.node, copy.hostname.clone())),
+            (_, found) => found.map(|node| (node, leader.hostname(node))),
         };
     }
+
     match Vec::from_iter(copies.iter().filter(|copy| copy.state == CopyState::Outdated))[..] {
         [source] => Ok((source.node, source.hostname.clone())),
         _ => Err(Fail::new(
@@ -169,7 +194,8 @@ fn node_to_clear(leader: &Leader, name: &str, request: &RemoveVolume) -> Result<
     }
 }
 
-/// The source of a move may be all that is left.
+/// Fails unless the volume has current copies, and all of them exist. Otherwise the outdated copy on `host` may
+/// be all that is left of the data.
 async fn require_successor(leader: &Leader, name: &str, host: &str) -> Result<(), Fail> {
     let copies = volumes::recorded(&leader.intent());
     let mut found = Err("no other node has a current one".to_owned());
@@ -186,6 +212,7 @@ async fn require_successor(leader: &Leader, name: &str, host: &str) -> Result<()
             break;
         }
     }
+
     found.map_err(|why| {
         let hint = format!("to run on it, or before you delete it all the same: netctl volume use {name} {host}");
         Fail::new(
@@ -196,7 +223,10 @@ async fn require_successor(leader: &Leader, name: &str, host: &str) -> Result<()
     })
 }
 
-/// A slot that waits or is scaled to 0 needs its copy as much as one that runs. That of a surplus replica may go.
+/// Fails if a service needs this copy.
+///
+/// A replica that waits or is scaled to 0 needs its copy as much as one that runs. That of a surplus replica
+/// may go.
 fn refuse_while_needed(intent: &Intent, name: &str, node: NodeId, host: &str) -> Result<(), Fail> {
     let listed = volumes::copy(intent, name, node)
         .into_iter()
@@ -205,11 +235,13 @@ fn refuse_while_needed(intent: &Intent, name: &str, node: NodeId, host: &str) ->
     let waiting =
         listed.filter(|(user, service, _)| service.problem.is_some() || !intent.placements.contains_key(*user));
     let mut users = intent.tasks_on(node).chain(waiting);
-    match users.find(|(user, service, slot)| {
+
+    let needed_by = users.find(|(user, service, slot)| {
         volumes::of_slot(intent, user, &service.spec, *slot)
             .iter()
             .any(|mount| mount.source == name)
-    }) {
+    });
+    match needed_by {
         Some((user, ..)) => Err(Fail::new(
             Code::Conflict,
             format!("{user} has its data in the volume {name} on {host}"),

@@ -1,4 +1,8 @@
-//! `/v1/volumes/prepare-drain`: finds all that stands against moving a node's data, before the first task stops.
+//! Handles `/v1/volumes/prepare-drain`, which checks that all data on a node can move before any task is
+//! stopped.
+//!
+//! Volumes that share tasks form a [`Group`], and move together. netd does not copy bind mounts, so these can
+//! stand in the way. A *slot* is one replica of a service.
 
 use std::collections::BTreeSet;
 
@@ -27,13 +31,13 @@ use crate::{
 };
 
 pub(crate) async fn prepare(
-    State(d): State<ApiState>,
+    State(daemon): State<ApiState>,
     Body(request): Body<PrepareDrain>,
 ) -> Result<Answer<Done>, Fail> {
-    let leader = Leader::settled(&d).await?;
-    let node = node_ref::find(&leader.member, &request.node)?;
+    let leader = Leader::settled(&daemon).await?;
+    let node = node_ref::find_node(&leader.member, &request.node)?;
 
-    // In a task of its own, its commands take no ids from the client's request.
+    // In a task of their own, the checks' commands do not use the ids of the client's request.
     let checks = tokio::spawn(check_node(leader, node, request.ignore_binds));
     checks
         .await
@@ -41,6 +45,7 @@ pub(crate) async fn prepare(
     Ok(Answer(Done {}))
 }
 
+/// Collects every obstacle to moving the data of `node`, and fails with all of them at once.
 async fn check_node(leader: Leader, node: NodeId, ignore_binds: bool) -> Result<(), ApiError> {
     let mut slots = Users::new();
     for (name, _, slot) in leader.intent().tasks_on(node) {
@@ -57,7 +62,7 @@ async fn check_node(leader: Leader, node: NodeId, ignore_binds: bool) -> Result<
     refusals.extend(bind_refusals);
     for (volume, _) in &groups {
         let mut moves = intent.register().moves.values();
-        let is_moving = moves.any(|open| open.failure.is_none() && open.volumes.contains(volume));
+        let is_moving = moves.any(|volume_move| volume_move.failure.is_none() && volume_move.volumes.contains(volume));
         if !is_moving {
             refusals.extend(try_move(&leader, volume, node, ignore_binds).await.err());
         }
@@ -70,12 +75,14 @@ async fn check_node(leader: Leader, node: NodeId, ignore_binds: bool) -> Result<
     task_data::refuse_all(&outcome, &refusals)
 }
 
+/// Plans a move without starting it.
 async fn try_move(leader: &Leader, volume: &str, from: NodeId, ignore_binds: bool) -> Result<(), ApiError> {
     let source = Source::examine(leader, volume, from, ignore_binds).await?;
     source.plan_move_to_any_node().await.map(drop)
 }
 
-/// Each group with one of its volumes. The volumes of global services stay, since each node has its own.
+/// Lists the groups on `node`, each with one of its volumes. Those of global services stay, since each node has
+/// its own.
 fn groups_to_move(intent: &Intent, node: NodeId) -> Vec<(String, Group)> {
     let mut groups: Vec<(String, Group)> = Vec::new();
     for copy in volumes::recorded(intent).into_iter().filter(|copy| copy.node == node) {
@@ -111,7 +118,12 @@ async fn refuse_binds(
     for (name, slots) in slots.iter().filter(|(name, _)| is_replicated(&intent, name)) {
         // The move of a volume also gives its tasks' binds a new home.
         let moves_with_volume = groups.iter().any(|(_, group)| group.slots.contains_key(name));
-        match pinning_bind(&intent, name, slots, node).filter(|_| !moves_with_volume) {
+        let pinned_by = if moves_with_volume {
+            None
+        } else {
+            pinning_bind(&intent, name, slots, node)
+        };
+        match pinned_by {
             Some(path) => {
                 let message = format!("{name} stays with {path} on {host}, which netd does not copy");
                 let hint = format!(
@@ -150,8 +162,8 @@ fn pinning_bind(intent: &Intent, name: &Name, slots: &BTreeSet<u32>, node: NodeI
             .into_iter()
             .map(|mount| mount.source);
         sources.find(|source| {
-            let copy = volumes::copy(intent, source, node).filter(|_| volumes::is_bind(source));
-            copy.is_some_and(|copy| volumes::lists(&copy.users, name, slot))
+            volumes::is_bind(source)
+                && volumes::copy(intent, source, node).is_some_and(|copy| volumes::lists(&copy.users, name, slot))
         })
     })
 }

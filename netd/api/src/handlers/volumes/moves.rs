@@ -1,4 +1,7 @@
-//! `/v1/volumes/NAME/move`
+//! Handles `/v1/volumes/{name}/move`, which begins, shows and cancels the move of a volume to another node.
+//!
+//! The handlers only record a move in the managers' log, and the leader's controller carries it out. Volumes
+//! that share tasks form a [`Group`], and move together.
 
 use std::collections::BTreeSet;
 
@@ -29,78 +32,94 @@ use crate::{
 };
 
 /// The move that includes this volume, with the name that it is listed under.
-fn find(leader: &Leader, name: &str) -> Option<(String, VolumeMove)> {
+fn find_move(leader: &Leader, name: &str) -> Option<(String, VolumeMove)> {
     let intent = leader.intent();
     let found = intent
         .register()
         .moves
         .iter()
-        .find(|(_, open)| open.volumes.contains(name));
-    found.map(|(named, open)| (named.clone(), open.clone()))
+        .find(|(_, volume_move)| volume_move.volumes.contains(name));
+    found.map(|(key, volume_move)| (key.clone(), volume_move.clone()))
 }
 
-fn view(leader: &Leader, open: VolumeMove) -> Answer<MoveView> {
-    let progress = transfer::progress(&open);
+fn describe_move(leader: &Leader, volume_move: VolumeMove) -> Answer<MoveView> {
+    let progress = transfer::progress(&volume_move);
     Answer(MoveView {
-        from: leader.hostname(open.from),
-        node: open.to,
-        to: leader.hostname(open.to),
-        services: Group::around(&leader.intent(), open.volumes.clone(), open.from)
+        from: leader.hostname(volume_move.from),
+        node: volume_move.to,
+        to: leader.hostname(volume_move.to),
+        services: Group::around(&leader.intent(), volume_move.volumes.clone(), volume_move.from)
             .slots
             .into_keys()
             .collect(),
-        volumes: open.volumes,
+        volumes: volume_move.volumes,
         sent: progress.as_ref().map_or(0, |progress| progress.sent),
         bytes: progress.as_ref().and_then(|progress| progress.bytes),
         step: progress.map_or_else(|| "waiting".to_owned(), |progress| progress.step),
-        failure: open.failure,
+        failure: volume_move.failure,
     })
 }
 
+/// Begins a move. If the same move is under way or has finished, returns its state instead.
 pub(crate) async fn begin(
-    State(d): State<ApiState>,
+    State(daemon): State<ApiState>,
     Path(name): Path<String>,
     Body(request): Body<MoveVolume>,
 ) -> Result<Answer<MoveView>, Fail> {
     check_volume_name(&name)?;
-    let leader = Leader::settled(&d).await?;
-    let node = |text: Option<String>| text.map(|text| node_ref::find(&leader.member, &text)).transpose();
-    let (from, to) = (node(request.from)?, node(request.to)?);
-    let is_meant = |open: &VolumeMove| {
-        open.failure.is_none() && from.is_none_or(|from| from == open.from) && to.is_none_or(|to| to == open.to)
+    let leader = Leader::settled(&daemon).await?;
+    let resolve = |text: Option<String>| text.map(|text| node_ref::find_node(&leader.member, &text)).transpose();
+    let from = resolve(request.from)?;
+    let to = resolve(request.to)?;
+
+    let matches_request = |volume_move: &VolumeMove| {
+        volume_move.failure.is_none()
+            && from.is_none_or(|from| from == volume_move.from)
+            && to.is_none_or(|to| to == volume_move.to)
     };
-    if let Some((_, open)) = find(&leader, &name).filter(|(_, open)| is_meant(open)) {
-        return Ok(view(&leader, open));
+    if let Some((_, volume_move)) = find_move(&leader, &name).filter(|(_, volume_move)| matches_request(volume_move)) {
+        return Ok(describe_move(&leader, volume_move));
     }
-    let state = |node| volumes::copy(&leader.intent(), &name, node).map(|copy| copy.state);
+
     let from = match from {
         Some(from) => from,
         None => find_source(&leader, &name).await?,
     };
-    let has_arrived = |to: &NodeId| *to == from || (state(from), state(*to)) == (Some(Outdated), Some(Current));
-    let is_moving = find(&leader, &name).is_some_and(|(_, open)| open.failure.is_none());
-    if let Some(to) = to.filter(|to| has_arrived(to) && !is_moving) {
+    let is_moving = find_move(&leader, &name).is_some_and(|(_, volume_move)| volume_move.failure.is_none());
+    if let Some(to) = to
+        && has_arrived(&leader, &name, from, to)
+        && !is_moving
+    {
         leader.require_copy(to, &name).await?;
-        return Ok(view(&leader, VolumeMove::new(from, to, Default::default(), 0)));
+        return Ok(describe_move(&leader, VolumeMove::new(from, to, Default::default(), 0)));
     }
-    // In a task of its own, its commands take no ids from the client's request.
+
+    // In a task of its own, this step's commands do not use the ids of the client's request.
     let kept = tokio::spawn(keep_unnamed_of_group(leader.clone(), name.clone(), from));
     kept.await
         .map_err(|e| ApiError::internal("keeping unnamed volumes", e))??;
+
     let source = Source::examine(&leader, &name, from, request.ignore_binds).await?;
     let planned = match to {
         Some(to) => source.plan_move_to(to).await?,
         None => source.plan_move_to_any_node().await?,
     };
-    let answer = view(&leader, planned.clone());
+    let answer = describe_move(&leader, planned.clone());
     leader.record(source.begin_command(planned.to)).await?;
     Ok(answer)
+}
+
+/// Returns whether the volume is on `to` already, so that there is nothing to move.
+fn has_arrived(leader: &Leader, name: &str, from: NodeId, to: NodeId) -> bool {
+    let state_on = |node| volumes::copy(&leader.intent(), name, node).map(|copy| copy.state);
+    to == from || (state_on(from) == Some(Outdated) && state_on(to) == Some(Current))
 }
 
 /// Records the unnamed volumes of the tasks that the move will stop, so that they move too.
 async fn keep_unnamed_of_group(leader: Leader, name: String, from: NodeId) -> Result<(), ApiError> {
     let intent = leader.intent();
     let named = BTreeSet::from([name.clone()]);
+
     // If `name` is itself an unnamed volume, only the node may know its task.
     let data = leader.data_on(from, &search_for(&named)).await?;
     let users = data.volume(&name).into_iter().flat_map(|store| &store.users);
@@ -111,69 +130,79 @@ async fn keep_unnamed_of_group(leader: Leader, name: String, from: NodeId) -> Re
             owners.entry(service).or_default().insert(slot);
         }
     }
+
     let outcome = format!("the volume {name} cannot move, so no task was stopped");
     if volumes::copy(&intent, &name, from).is_none() {
-        task_data::refuse_all(
-            &outcome,
-            &task_inventory::keep_before_stop(&leader, from, &owners).await?,
-        )?;
+        let refusals = task_inventory::keep_before_stop(&leader, from, &owners).await?;
+        task_data::refuse_all(&outcome, &refusals)?;
     }
 
     let intent = leader.intent();
     let mut slots = Group::around(&intent, named, from).slots;
     // A service of a Compose project moves with the project, also if no volume of it is known yet.
-    for (service, own) in slots.iter_mut().filter(|(_, own)| own.is_empty()) {
-        own.extend(intent.slots(service, from).into_iter().flat_map(|placed| placed.iter()));
+    for (service, service_slots) in slots.iter_mut().filter(|(_, service_slots)| service_slots.is_empty()) {
+        service_slots.extend(intent.slots(service, from).into_iter().flat_map(|placed| placed.iter()));
     }
-    slots.retain(|service, own| {
-        own.retain(|slot| intent.holds(service, from, *slot));
-        !own.is_empty()
+    slots.retain(|service, service_slots| {
+        service_slots.retain(|slot| intent.holds(service, from, *slot));
+        !service_slots.is_empty()
     });
-    task_data::refuse_all(
-        &outcome,
-        &task_inventory::keep_before_stop(&leader, from, &slots).await?,
-    )
+
+    let refusals = task_inventory::keep_before_stop(&leader, from, &slots).await?;
+    task_data::refuse_all(&outcome, &refusals)
 }
 
-pub(crate) async fn show(State(d): State<ApiState>, Path(name): Path<String>) -> Result<Answer<MoveView>, Fail> {
+pub(crate) async fn show(State(daemon): State<ApiState>, Path(name): Path<String>) -> Result<Answer<MoveView>, Fail> {
     check_volume_name(&name)?;
-    let leader = Leader::settled(&d).await?;
-    let none = || {
-        Fail::new(
+    let leader = Leader::settled(&daemon).await?;
+    let Some((_, volume_move)) = find_move(&leader, &name) else {
+        return Err(Fail::new(
             Code::NotFound,
             format!("the volume {name} is not being moved"),
             "netctl volume ls",
-        )
+        ));
     };
-    Ok(view(&leader, find(&leader, &name).ok_or_else(none)?.1))
+    Ok(describe_move(&leader, volume_move))
 }
 
-pub(crate) async fn cancel(State(d): State<ApiState>, Path(name): Path<String>) -> Result<Answer<ChangeAnswer>, Fail> {
+/// Cancels a move, and says where the volume is. Succeeds also if there is no move.
+pub(crate) async fn cancel(
+    State(daemon): State<ApiState>,
+    Path(name): Path<String>,
+) -> Result<Answer<ChangeAnswer>, Fail> {
     check_volume_name(&name)?;
-    let leader = Leader::settled(&d).await?;
-    let Some((volume, open)) = find(&leader, &name) else {
+    let leader = Leader::settled(&daemon).await?;
+    let Some((volume, volume_move)) = find_move(&leader, &name) else {
         return Ok(Answer(ChangeAnswer {
             revision: leader.intent().revision,
             message: format!("the volume {name} is not being moved"),
         }));
     };
+
     let revision = leader.record(VolumeChange::CancelMove { volume }).await?;
-    let has_arrived = volumes::copy(&leader.intent(), &name, open.from).is_some_and(|copy| copy.state == Outdated);
-    let message = match has_arrived {
-        true => format!("{name} had arrived on {} already", leader.hostname(open.to)),
-        false => format!(
-            "the move is cancelled: {name} stays on {}; to clear the target: netctl volume rm {name} --node {}",
-            leader.hostname(open.from),
-            leader.hostname(open.to)
-        ),
+    let has_arrived =
+        volumes::copy(&leader.intent(), &name, volume_move.from).is_some_and(|copy| copy.state == Outdated);
+    let target = leader.hostname(volume_move.to);
+    let message = if has_arrived {
+        format!("{name} had arrived on {target} already")
+    } else {
+        let source = leader.hostname(volume_move.from);
+        format!(
+            "the move is cancelled: {name} stays on {source}; \
+             to clear the target: netctl volume rm {name} --node {target}"
+        )
     };
     Ok(Answer(ChangeAnswer { revision, message }))
 }
 
 /// The moves that have failed, as problems of the cluster.
 pub(crate) fn failures(intent: &Intent) -> impl Iterator<Item = String> {
-    intent.register().moves.iter().filter_map(|(name, open)| {
-        let (why, to) = (open.failure.as_ref()?, intent.nodes.get(&open.to).map_or("NODE", |node| &node.hostname));
-        Some(format!("the volume {name} has not moved ({why}); to repeat: netctl volume move {name} {to}; to leave it: netctl volume move {name} --cancel"))
+    intent.register().moves.iter().filter_map(|(name, volume_move)| {
+        let why = volume_move.failure.as_ref()?;
+        let to = intent.nodes.get(&volume_move.to).map_or("NODE", |node| &node.hostname);
+        Some(format!(
+            "the volume {name} has not moved ({why}); to repeat: netctl volume move {name} {to}; \
+             to leave it: netctl volume move {name} --cancel"
+        ))
     })
 }

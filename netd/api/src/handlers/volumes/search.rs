@@ -1,4 +1,7 @@
-//! `/v1/volumes`: asks each node's netd-run where data is. Only a caller who could mount a path may ask about one.
+//! Handles the routes that find volumes and host paths, by asking the runner (netd-run) of each node.
+//!
+//! Listing volumes needs the role `read`. A search needs `operate`, so that only a caller who could mount a
+//! path may ask about it.
 
 use std::time::Duration;
 
@@ -24,7 +27,9 @@ use crate::{
 };
 
 const RUNNER_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time for a request that may have to pull an image.
 const PULL_TIMEOUT: Duration = Duration::from_secs(3600);
+
 #[derive(Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct VolumesQuery {
@@ -33,7 +38,7 @@ pub(crate) struct VolumesQuery {
 }
 
 impl VolumesQuery {
-    /// It needs no escapes in a query.
+    /// Returns the validated pattern of names, which can go into a query string without escaping.
     fn pattern(self) -> Result<String, Fail> {
         let pattern = self.name.unwrap_or_else(|| "*".to_owned());
         let name = pattern.strip_suffix('*').unwrap_or(&pattern);
@@ -44,61 +49,69 @@ impl VolumesQuery {
     }
 }
 
+/// Lists the volumes of all nodes.
 pub(crate) async fn list(
-    State(d): State<ApiState>,
+    State(daemon): State<ApiState>,
     Extension(caller): Extension<Caller>,
     Query(query): Query<VolumesQuery>,
 ) -> Result<Answer<Vec<DataReport>>, Fail> {
     let path = format!("/v1/volumes/local?name={}", query.pattern()?);
-    ask_all(&d, NodeCall::get(&d, &caller, &path)).await
+    query_all_nodes(&daemon, NodeCall::get(&daemon, &caller, &path)).await
 }
 
-pub(crate) async fn list_here(d: State<ApiState>, Query(query): Query<VolumesQuery>) -> Result<Answer<NodeData>, Fail> {
+/// Lists the volumes of this node, with their sizes.
+pub(crate) async fn list_here(
+    daemon: State<ApiState>,
+    Query(query): Query<VolumesQuery>,
+) -> Result<Answer<NodeData>, Fail> {
     let search = DataSearch {
         volumes: [query.pattern()?].into(),
         sizes: true,
         ..DataSearch::default()
     };
-    search_here(d, Body(search)).await
+    search_here(daemon, Body(search)).await
 }
 
+/// Looks for the given volumes and paths on all nodes.
 pub(crate) async fn search(
-    State(d): State<ApiState>,
+    State(daemon): State<ApiState>,
     Extension(caller): Extension<Caller>,
     Body(search): Body<DataSearch>,
 ) -> Result<Answer<Vec<DataReport>>, Fail> {
-    check(&search)?;
-    let call = NodeCall::post(&d, &caller, "/v1/volumes/search/local", &search);
-    ask_all(&d, call.role(CallerRole::Operate)).await
+    validate_search(&search)?;
+    let call = NodeCall::post(&daemon, &caller, "/v1/volumes/search/local", &search);
+    query_all_nodes(&daemon, call.role(CallerRole::Operate)).await
 }
 
 pub(crate) async fn search_here(
-    State(d): State<ApiState>,
+    State(daemon): State<ApiState>,
     Body(search): Body<DataSearch>,
 ) -> Result<Answer<NodeData>, Fail> {
-    check(&search)?;
+    validate_search(&search)?;
     let request = RunnerRequest::Data { search };
     Ok(Answer(
-        runner_socket::ask(&d.config, None, &request, RUNNER_TIMEOUT).await?,
+        runner_socket::ask(&daemon.config, None, &request, RUNNER_TIMEOUT).await?,
     ))
 }
 
+/// Returns the volumes that an image declares.
 pub(crate) async fn declared(
-    State(d): State<ApiState>,
+    State(daemon): State<ApiState>,
     Body(question): Body<ImageQuestion>,
 ) -> Result<Answer<DeclaredVolumes>, Fail> {
     let request = RunnerRequest::DeclaredVolumes { question };
     Ok(Answer(
-        runner_socket::ask(&d.config, None, &request, PULL_TIMEOUT).await?,
+        runner_socket::ask(&daemon.config, None, &request, PULL_TIMEOUT).await?,
     ))
 }
 
-fn check(search: &DataSearch) -> Result<(), Fail> {
+fn validate_search(search: &DataSearch) -> Result<(), Fail> {
     let count = search.volumes.len() + search.paths.len() + search.images.len();
     if count > MAX_SOURCES {
         let message = format!("the search has {count} volumes and paths, more than {MAX_SOURCES}");
         return Err(Fail::new(Code::Invalid, message, "ask for fewer at a time"));
     }
+
     match search.paths.iter().find(|path| !path.starts_with('/')) {
         Some(path) => Err(Fail::new(
             Code::Invalid,
@@ -109,9 +122,11 @@ fn check(search: &DataSearch) -> Result<(), Fail> {
     }
 }
 
-async fn ask_all(d: &ApiState, call: NodeCall) -> Result<Answer<Vec<DataReport>>, Fail> {
-    let intent = d.cluster()?.intent();
+/// Makes `call` on every node, and returns a report with the data or the error of each.
+async fn query_all_nodes(daemon: &ApiState, call: NodeCall) -> Result<Answer<Vec<DataReport>>, Fail> {
+    let intent = daemon.cluster()?.intent();
     let call = call.timeout(NODE_TIMEOUT);
+
     let mut reports = Vec::new();
     for (node, mut answer) in call.on_each::<NodeData>(intent.nodes.keys().copied().collect()).await {
         if let Err(e) = &mut answer
@@ -123,6 +138,7 @@ async fn ask_all(d: &ApiState, call: NodeCall) -> Result<Answer<Vec<DataReport>>
                 "upgrade netd on that node",
             );
         }
+
         reports.push(DataReport {
             node,
             hostname: intent
