@@ -19,6 +19,9 @@ const MAX_EVENT_HISTORY_BYTES: usize = 1 << 20;
 /// Estimated memory of a record beside its texts, in bytes.
 const RECORD_OVERHEAD: usize = 256;
 
+/// The version of objects whose newest value always replaces the previous one.
+pub(super) const UNVERSIONED: u64 = 0;
+
 /// An object as watchers receive it, with the labels that they filter by.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct Object {

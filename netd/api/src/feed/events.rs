@@ -14,7 +14,7 @@ use netd_util::clock::unix_ms;
 use serde::Serialize;
 
 use super::{
-    change_log::{Change, ChangeLog, Object},
+    change_log::{Change, ChangeLog, Object, UNVERSIONED},
     endpoint_info::describe_endpoint,
     objects::{Sources, changed_nodes},
 };
@@ -53,7 +53,7 @@ fn new_event(kind: &str, name: impl Display, action: EventAction, state: impl Se
 }
 
 fn encode(event: Event, labels: &Labels) -> Change {
-    let object = Object::encode(&event, labels, 0);
+    let object = Object::encode(&event, labels, UNVERSIONED);
     (event.name, Some(object))
 }
 

@@ -203,7 +203,7 @@ pub(crate) async fn task_changes(
         let mut intent = member.intent_changes();
         tokio::select! {
             _ = timeout(LONG_POLL, changes.wait_for(|log| log.end != end)) => {}
-            _ = intent.wait_for(|i| query.revision.is_some_and(|known| i.revision > known)) => {}
+            _ = intent.wait_for(|intent| query.revision.is_some_and(|known| intent.revision > known)) => {}
         }
     }
 

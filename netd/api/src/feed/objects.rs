@@ -15,7 +15,7 @@ use cluster::{
     view::{changed_node_rows, each_difference, each_row, node_row, service_of},
 };
 use model::{
-    EndpointId, Intent, Name, NodeId, Row, RowKey, ServiceSpec,
+    EndpointId, Intent, Name, NodeId, Row, RowKey,
     api::{FileInfo, FileKind, NetworkInfo, NodeHealth, NodeInfo, ServiceInfo, TaskInfo, TaskState, TaskStatus},
     intent::{ObjectKey, Service},
 };
@@ -23,7 +23,7 @@ use netd_lifecycle::ClusterMember;
 use netd_manager::ReceivedReport;
 
 use super::{
-    change_log::{Change, Object},
+    change_log::{Change, Object, UNVERSIONED},
     endpoint_info::describe_endpoint,
 };
 use crate::http::labels;
@@ -60,11 +60,13 @@ impl Sources {
 /// Copies a service without the environment variables that netd has added to its specifications.
 pub(crate) fn without_internal_env(service: &Service) -> Service {
     let mut service = service.clone();
-    let pending = service.rollout.iter_mut().flat_map(|rollout| &mut rollout.pending);
-    let kept = pending
-        .map(|step| &mut *step.spec)
-        .chain(service.previous.as_deref_mut());
-    kept.chain([&mut service.spec]).for_each(ServiceSpec::unmark);
+    service.spec.unmark();
+    if let Some(previous) = &mut service.previous {
+        previous.unmark();
+    }
+    for pending in service.rollout.iter_mut().flat_map(|rollout| &mut rollout.pending) {
+        pending.spec.unmark();
+    }
     service
 }
 
@@ -76,13 +78,8 @@ fn changed_metadata<K: FromStr + Ord>(kind: &str, before: &Sources, now: &Source
 
 pub(super) fn services(before: &Sources, now: &Sources) -> Vec<Change> {
     let mut names: BTreeSet<Name> = changed_metadata("service", before, now);
-    names.extend(
-        before
-            .intent
-            .services
-            .diff(&now.intent.services)
-            .map(|(name, ..)| name.clone()),
-    );
+    let changed = before.intent.services.diff(&now.intent.services);
+    names.extend(changed.map(|(name, ..)| name.clone()));
 
     let changes = names.into_iter().map(|name| {
         let info = now.intent.services.get(&name).map(|service| ServiceInfo {
@@ -92,7 +89,7 @@ pub(super) fn services(before: &Sources, now: &Sources) -> Vec<Change> {
         });
         (
             name.to_string(),
-            info.map(|info| Object::encode(&info, &info.service.spec.labels, 0)),
+            info.map(|info| Object::encode(&info, &info.service.spec.labels, UNVERSIONED)),
         )
     });
     changes.collect()
@@ -121,7 +118,7 @@ pub(super) fn networks(before: &Sources, now: &Sources) -> Vec<Change> {
         });
         (
             name.to_string(),
-            info.map(|info| Object::encode(&info, &info.labels, 0)),
+            info.map(|info| Object::encode(&info, &info.labels, UNVERSIONED)),
         )
     });
     changes.collect()
@@ -137,7 +134,10 @@ pub(super) fn files(kind: FileKind, before: &Sources, now: &Sources) -> Vec<Chan
             annotations: record.annotations.clone(),
             template: record.template,
         });
-        (name.to_owned(), info.map(|info| Object::encode(&info, &info.labels, 0)))
+        (
+            name.to_owned(),
+            info.map(|info| Object::encode(&info, &info.labels, UNVERSIONED)),
+        )
     });
     changes.collect()
 }
@@ -187,7 +187,7 @@ pub(super) fn nodes(before: &Sources, now: &Sources) -> Vec<Change> {
         });
         (
             id.0.to_string(),
-            info.map(|info| Object::encode(&info, &info.labels, 0)),
+            info.map(|info| Object::encode(&info, &info.labels, UNVERSIONED)),
         )
     });
     changes.collect()
@@ -251,6 +251,7 @@ pub(super) fn tasks(before: &Sources, now: &Sources) -> Vec<Change> {
     let changes = changed.into_iter().map(|(id, node)| {
         let object = describe_task(now, &id, node).map(|info| {
             // After a restart or an election, a task is `assigned` or `accepted` until its runner reports it again.
+            // The lower version keeps that state from replacing a reported one.
             let version = u64::from(info.state > TaskState::Accepted || info.generation > 0);
             let mut object = Object::encode(&info, labels::of_service(&now.intent, Some(&info.service)), version);
             object.incarnation = now

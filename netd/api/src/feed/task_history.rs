@@ -13,7 +13,7 @@ use model::{
 };
 
 use super::{
-    change_log::{Change, Object},
+    change_log::{Change, Object, UNVERSIONED},
     objects::{Sources, moved_tasks, replaced_entries},
 };
 
@@ -34,7 +34,7 @@ pub(super) fn jobs(before: &Sources, now: &Sources) -> Vec<Change> {
                 failed: job.failed.clone(),
                 ran_on: job.ran_on.clone(),
             };
-            Object::encode(&info, &service.spec.labels, 0)
+            Object::encode(&info, &service.spec.labels, UNVERSIONED)
         });
         (name.to_string(), object)
     });
@@ -93,7 +93,8 @@ fn has_image(service: &Service) -> bool {
 
 /// Encodes the history of one task. Returns `None` if it has no runs, or its service runs no containers.
 fn encode_history(now: &Sources, id: &EndpointId, node: NodeId) -> Option<Shared<Object>> {
-    let (intent, (name, slot)) = (&now.intent, id.slot()?);
+    let intent = &now.intent;
+    let (name, slot) = id.slot()?;
     let service = intent.services.get(&name).filter(|service| has_image(service))?;
     let service_id = intent.meta(&ObjectKey::Service(name.clone())).id;
     let report = now.reports.get(&node).map(|received| &received.report);

@@ -55,7 +55,10 @@ impl Content {
     fn new(headers: &HeaderMap, body: &[u8]) -> Content {
         let text = |value: &HeaderValue| String::from_utf8_lossy(value.as_bytes()).into_owned();
         Content {
-            headers: headers.iter().map(|(k, v)| (k.to_string(), text(v))).collect(),
+            headers: headers
+                .iter()
+                .map(|(name, value)| (name.to_string(), text(value)))
+                .collect(),
             body: BASE64_STANDARD.encode(body),
         }
     }

@@ -11,7 +11,7 @@ use netd_lifecycle::ClusterMember;
 use crate::http::{answer::Answer, node_ref::find_node};
 
 fn count_managers(intent: &Intent) -> usize {
-    intent.nodes.values().filter(|n| n.role == Role::Manager).count()
+    intent.nodes.values().filter(|node| node.role == Role::Manager).count()
 }
 
 /// Builds the response to a change of role. `becomes` names the new role, as in "a worker".

@@ -45,7 +45,9 @@ pub(crate) async fn query_leader<T: DeserializeOwned>(
         None => tokio::select! {
             biased;
             response = query_manager(member, query) => response,
-            () = wait_for_leader_loss(member) => Err(ApiError::new(Code::Unavailable, "no manager is reached", "netctl doctor")),
+            () = wait_for_leader_loss(member) => {
+                Err(ApiError::new(Code::Unavailable, "no manager is reached", "netctl doctor"))
+            }
         },
     }
 }

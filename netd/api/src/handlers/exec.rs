@@ -27,6 +27,7 @@ use crate::{
         body::Body,
         upgrade::{Protocol, Switched, Upgrade},
     },
+    pipeline::audit,
 };
 
 /// Tasks of a service that are tried for one request.
@@ -55,7 +56,7 @@ pub(crate) async fn exec(
 ) -> Result<Switched<ExecFrames>, Fail> {
     exec.check()?;
     let member = daemon.cluster()?;
-    caller.request_id = caller.request_id.map(|id| format!("{id:.512}"));
+    caller.request_id = caller.request_id.as_deref().map(audit::truncate);
     let (task, stream) = start_command(&member, &caller, &parse_segment(path)?, &exec).await?;
 
     member.clone().spawn(async move {

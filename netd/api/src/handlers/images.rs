@@ -27,6 +27,7 @@ use crate::{
         body::Body,
         upgrade::{Protocol, Switched, Upgrade},
     },
+    pipeline::audit,
 };
 
 const RUNNER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -104,7 +105,7 @@ pub(crate) async fn upload(
         ));
     }
 
-    caller.request_id = caller.request_id.map(|id| format!("{id:.512}"));
+    caller.request_id = caller.request_id.as_deref().map(audit::truncate);
     let request = RunnerRequest::ReceiveImage {
         name: push.name.clone(),
     };

@@ -32,6 +32,7 @@ use crate::{
         not_leader::not_leader,
         role_change::role_answer,
         stream_query::query_leader,
+        worker_access::is_manager,
     },
     http::{
         answer::{Answer, Fail, Prepared},
@@ -106,6 +107,7 @@ fn views_of(
                 },
                 version: row.map(|row| row.version.clone()),
                 applied: report.map(|report| report.applied),
+                // Count the tasks that run, which can differ from those that are placed while some are stopping.
                 tasks: u32::try_from(load.tasks)
                     .unwrap_or(u32::MAX)
                     .saturating_add(count_ending_tasks(&intent, &facts, *id))
@@ -233,43 +235,24 @@ pub(crate) async fn remove(
     Query(query): Query<RemoveQuery>,
 ) -> Result<Answer<ChangeAnswer>, Fail> {
     let member = daemon.cluster()?;
-    let changed = commit(&member, &condition, async {
-        prepare_removal(&member, &node_name, query.force)
-    })
-    .await?;
+    let prepare = async { prepare_removal(&member, &node_name, query.force) };
+    let changed = commit(&member, &condition, prepare).await?;
     describe_outcome(&changed, "is removed; its id is never used again")
 }
 
 /// Returns the command that removes a worker. A living one needs `force`.
 fn prepare_removal(member: &ClusterMember, node_name: &str, force: bool) -> Result<Command, Fail> {
     let id = find_node(member, node_name)?;
-    if member
-        .intent()
-        .nodes
-        .get(&id)
-        .is_some_and(|node| node.role == Role::Manager)
-    {
-        return Err(Fail(
-            ApiError::new(
-                Code::Conflict,
-                format!("{id} is a manager"),
-                format!("netctl node demote {id}"),
-            )
-            .because("wrong_state")
-            .about("node", id),
-        ));
+    if is_manager(&member.intent(), id) {
+        let hint = format!("netctl node demote {id}");
+        let error = ApiError::new(Code::Conflict, format!("{id} is a manager"), hint);
+        return Err(Fail(error.because("wrong_state").about("node", id)));
     }
 
     if id == member.me || (!force && member.facts().health.get(&id) == Some(&NodeHealth::Ready)) {
-        return Err(Fail(
-            ApiError::new(
-                Code::Conflict,
-                format!("{id} is alive"),
-                format!("netctl node rm --force {id}\non that node: netctl cluster leave"),
-            )
-            .because("wrong_state")
-            .about("node", id),
-        ));
+        let hint = format!("netctl node rm --force {id}\non that node: netctl cluster leave");
+        let error = ApiError::new(Code::Conflict, format!("{id} is alive"), hint);
+        return Err(Fail(error.because("wrong_state").about("node", id)));
     }
     Ok(Command::RemoveNode { node: id })
 }

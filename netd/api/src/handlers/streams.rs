@@ -21,6 +21,7 @@ use crate::{
         node_ref,
         upgrade::{Protocol, Switched, Upgrade},
     },
+    pipeline::audit,
 };
 
 /// The protocol of such a stream. netd does not interpret its bytes.
@@ -49,7 +50,7 @@ pub(crate) async fn open(
     let member = daemon.cluster()?;
     let to = node_ref::find_node(&member, &node)?;
 
-    caller.request_id = caller.request_id.map(|id| format!("{id:.512}"));
+    caller.request_id = caller.request_id.as_deref().map(audit::truncate);
     let request = StreamRequest {
         from: member.me,
         to,

@@ -136,7 +136,7 @@ pub(crate) async fn wrong_method(req: Request) -> (StatusCode, Fail) {
 /// Gives axum's own refusals, such as of a path that is not UTF-8, the API's form.
 pub(crate) async fn text_to_json(response: Response) -> Response {
     let content_type = response.headers().get(header::CONTENT_TYPE);
-    if response.status() != StatusCode::BAD_REQUEST || content_type.is_some_and(|t| t == "application/json") {
+    if response.status() != StatusCode::BAD_REQUEST || content_type.is_some_and(|value| value == "application/json") {
         return response;
     }
 

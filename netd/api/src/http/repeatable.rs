@@ -63,7 +63,7 @@ impl Repeatable {
             path: head
                 .uri
                 .path_and_query()
-                .map_or_else(|| "/".to_owned(), |p| p.to_string()),
+                .map_or_else(|| "/".to_owned(), |path| path.to_string()),
             method: head.method,
             headers: head.headers,
             extensions: head.extensions,

@@ -216,7 +216,7 @@ fn write_backends(out: &mut Exposition, member: &ClusterMember) {
         "netd_service_tasks",
         "Desired and ready tasks of a service that is no job.",
     );
-    for service in service_views.iter().filter(|s| s.service.spec.job.is_none()) {
+    for service in service_views.iter().filter(|view| view.service.spec.job.is_none()) {
         for (state, count) in [("desired", service.wanted), ("ready", service.ready)] {
             out.sample(&[("service", service.name.as_str()), ("state", state)], count);
         }

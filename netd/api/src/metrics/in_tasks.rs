@@ -111,7 +111,8 @@ fn namespace_paths(member: &ClusterMember) -> BTreeMap<PathBuf, EndpointId> {
     let mut paths = BTreeMap::new();
     for (id, endpoint) in member.endpoints().all() {
         let service = endpoint.service.as_ref().and_then(|name| intent.services.get(name));
-        if !endpoint.ended && endpoint.primary.is_none() && service.is_some_and(|s| s.spec.fields.read_metrics) {
+        let reads_metrics = service.is_some_and(|service| service.spec.fields.read_metrics);
+        if reads_metrics && !endpoint.ended && endpoint.primary.is_none() {
             paths.insert(endpoint.netns.clone(), id.clone());
         }
     }

@@ -37,6 +37,14 @@ use crate::{
 /// How long a response waits for its entry to be written. A written entry survives a crash of netd.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(100);
 
+/// The most characters that an entry keeps of a text that the client controls.
+const MAX_TEXT_CHARS: usize = 512;
+
+/// Cuts a client's text to the length that the audit log keeps.
+pub(crate) fn truncate(text: &str) -> String {
+    format!("{text:.MAX_TEXT_CHARS$}")
+}
+
 /// Chooses the file for a request's entry. Returns `None` if it needs none, like a permitted read of nothing
 /// secret.
 pub(crate) fn file_for(access: Access, caller: &Caller) -> Option<AuditFile> {
@@ -160,18 +168,17 @@ impl<'a> AuditEntry<'a> {
         let mut time = String::new();
         let _ = SystemTime.format_time(&mut Writer::new(&mut time));
 
-        let shorten = |text: &str| format!("{text:.512}");
         let fields = Some(Fields {
             time,
             uid: caller.uid,
-            user: caller.user.as_deref().map(shorten),
+            user: caller.user.as_deref().map(truncate),
             pid: caller.pid,
             role: caller.role,
             node: caller.node,
-            via: caller.via.as_deref().map(shorten),
-            method: shorten(method),
-            path: shorten(path),
-            request_id: caller.request_id.as_deref().map(shorten),
+            via: caller.via.as_deref().map(truncate),
+            method: truncate(method),
+            path: truncate(path),
+            request_id: caller.request_id.as_deref().map(truncate),
             status: None,
         });
         AuditEntry { log, file, fields }

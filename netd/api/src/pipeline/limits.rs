@@ -95,7 +95,7 @@ fn too_many(limit: usize, what: &str, reason: &str) -> Response {
 /// If the answer is a stream, it holds one of `watches` until it ends.
 pub(crate) fn count_watch(response: Response, watches: Arc<Semaphore>) -> Response {
     let content_type = response.headers().get(header::CONTENT_TYPE);
-    if content_type.is_none_or(|t| t != "application/x-ndjson") {
+    if content_type.is_none_or(|value| value != "application/x-ndjson") {
         return response;
     }
     let Ok(permit) = watches.try_acquire_owned() else {

@@ -76,7 +76,7 @@ impl Steps {
             self.check_any_node(&req)?;
         }
         if names_node {
-            let is_text = self.signature.as_ref().is_some_and(|s| s.text);
+            let is_text = self.signature.as_ref().is_some_and(|signature| signature.text);
             return Box::pin(named_node::pass_on(&self.daemon, self.access.role, is_text, req)).await;
         }
 
@@ -96,7 +96,7 @@ impl Steps {
     ///
     /// A relayed request must not name a node: it would go on as this manager's, and so bypass `worker-access`.
     fn check_any_node(&self, req: &Request) -> Result<(), Fail> {
-        if self.signature.as_ref().is_some_and(|s| s.any_node) && !leader_route::is_passed_on(req) {
+        if self.signature.as_ref().is_some_and(|signature| signature.any_node) && !leader_route::is_passed_on(req) {
             return Ok(());
         }
 

@@ -83,7 +83,8 @@ fn socket_routes() -> Vec<Route> {
         route("GET /v1/healthz", Here, Read, status::healthz, "Whether netd is alive"),
         route("GET /v1/readyz", Here, Read, status::readyz, "Whether its first plan is applied"),
         route("GET /v1/status", Here, Read, status::status, "Everything that this node knows").on_any_node(),
-        route("GET /v1/status/summary", Here, Read, status::summary, "The same without a large cluster's healthy backends"),
+        route("GET /v1/status/summary", Here, Read, status::summary,
+            "The same without a large cluster's healthy backends"),
         route("GET /v1/convergence", Reports, Read, status::convergence, "The nodes that have a revision"),
         route("GET /v1/metrics", Here, Read, metrics::scrape, "This node's metrics, for Prometheus").on_any_node(),
         route("GET /v1/flows", Here, Read, flows::all, "Traffic counters of all nodes"),
@@ -160,7 +161,8 @@ fn socket_routes() -> Vec<Route> {
         route("POST /v1/policy/reset", Here, Operate, policy::views::reset, "Forget the counted traffic"),
         route("POST /v1/policy/reset/local", Here, Operate, policy::views::reset_here, "The same on this node")
             .on_any_node(),
-        route("POST /v1/policy/rules", Leader(Confirmed), Operate, policy::changes::change_rules, "Add and remove rules"),
+        route("POST /v1/policy/rules", Leader(Confirmed), Operate, policy::changes::change_rules,
+            "Add and remove rules"),
         route("GET /v1/volumes", Here, Read, search::list, "Volumes of all nodes"),
         route("GET /v1/volumes/local", Here, Read, search::list_here, "Volumes of this node").on_any_node(),
         route("POST /v1/volumes/search", Here, Operate, search::search, "Find volumes and paths on all nodes"),
@@ -197,7 +199,8 @@ fn socket_routes() -> Vec<Route> {
         route("GET /v1/configs", Leader(Assumed), Read, files::list::<Configs>, "List configs"),
         route("PUT /v1/configs/{name}", Leader(Assumed), Operate, files::create::<Configs>, "Create a config")
             .body_limit(files::MAX_BODY),
-        route("GET /v1/configs/{name}", Leader(Assumed), Read, files::inspect::<Configs>, "One config, with its content"),
+        route("GET /v1/configs/{name}", Leader(Assumed), Read, files::inspect::<Configs>,
+            "One config, with its content"),
         route("PATCH /v1/configs/{name}", Leader(Assumed), Operate, files::set_labels::<Configs>, "Change its labels"),
         route("DELETE /v1/configs/{name}", Leader(Assumed), Operate, files::remove::<Configs>, "Remove a config"),
         route("GET /v1/services", View, Read, services::list, "List services"),
@@ -252,7 +255,8 @@ fn socket_routes() -> Vec<Route> {
         route("PUT /v1/endpoints/{id}/dns", Here, Operate, endpoints::set_dns, "Set its servers for foreign names"),
         route("POST /v1/networks/{name}/reservations", Here, Operate, endpoints::reserve, "Hold an address"),
         route("GET /v1/attachments", Here, Read, attachments::list, "List this node's attachments"),
-        route("PUT /v1/attachments/{id}", Here, Operate, attachments::create, "Attach a container with names and ports"),
+        route("PUT /v1/attachments/{id}", Here, Operate, attachments::create,
+            "Attach a container with names and ports"),
         route("GET /v1/attachments/{id}", Here, Read, attachments::check, "Check one attachment"),
     ]
 }

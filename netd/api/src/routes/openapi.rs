@@ -115,6 +115,7 @@ fn describe_operation(route: &Route, generators: &mut Generators) -> Value {
     };
 
     let error = json!({ "application/json": { "schema": generators.answers.subschema_for::<ApiError>() } });
+    let response_schema = signature.answer.map(|schema_of| schema_of(&mut generators.answers));
     let mut operation = json!({
         "operationId": format!("{}_{}", route.method.as_str().to_lowercase(), words.join("_")),
         "summary": route.summary,
@@ -126,7 +127,7 @@ fn describe_operation(route: &Route, generators: &mut Generators) -> Value {
             "200": {
                 "description": route.summary,
                 "headers": answer_headers(route),
-                "content": { media_type: { "schema": signature.answer.map(|schema_of| schema_of(&mut generators.answers)) } },
+                "content": { media_type: { "schema": response_schema } },
             },
             "default": { "description": "The request failed.", "content": error },
         },
@@ -161,7 +162,7 @@ fn describe_parameters(route: &Route, generators: &mut SchemaGenerator) -> Vec<V
         .access
         .path
         .split('/')
-        .filter_map(|s| s.strip_prefix('{')?.strip_suffix('}'));
+        .filter_map(|segment| segment.strip_prefix('{')?.strip_suffix('}'));
     let in_path = in_path.map(|name| json!({ "name": name, "in": "path", "required": true, "schema": string_schema }));
     let mut parameters: Vec<Value> = in_path.collect();
 
@@ -173,7 +174,7 @@ fn describe_parameters(route: &Route, generators: &mut SchemaGenerator) -> Vec<V
     for (name, schema) in query["properties"].as_object().into_iter().flatten() {
         let required = query["required"]
             .as_array()
-            .is_some_and(|names| names.iter().any(|n| n == name));
+            .is_some_and(|names| names.iter().any(|required| required == name));
         parameters.push(json!({ "name": name, "in": "query", "required": required, "schema": schema }));
     }
 
