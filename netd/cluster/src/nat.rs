@@ -133,7 +133,7 @@ mod tests {
 
     #[test]
     fn only_a_worker_of_an_encrypted_cluster_is_behind_nat() {
-        for (node, wanted, phase, wrong_state_error) in [
+        for (node, wanted, phase, refusal) in [
             (2, true, On, None),
             (1, true, On, Some("a manager's token")),
             (2, true, Send, Some("still turning")),
@@ -145,7 +145,7 @@ mod tests {
             intent.fields.cluster.encryption_phase = phase;
             let mut fields = intent.fields.clone();
             fields.apply(&mark(NodeId(node)));
-            match (check_fields(&intent, &fields), wrong_state_error) {
+            match (check_fields(&intent, &fields), refusal) {
                 (Ok(()), None) => {}
                 (Err(e), Some(text)) if e.message.contains(text) => {}
                 other => panic!("{other:?}"),

@@ -117,7 +117,7 @@ impl HealthTracker {
         }
     }
 
-    /// Returns the nodes to ping now. None is returned again until the caller has reported its result.
+    /// Returns the nodes to ping now. A node is not returned again until the caller has reported its result.
     pub fn due(&mut self, now: Duration) -> Vec<NodeId> {
         let mut due = Vec::new();
         for (id, next_ping) in &mut self.next_pings {

@@ -103,7 +103,7 @@ fn may_repeat(spec: &ServiceSpec) -> bool {
     !job::can_complete(spec) && !job::can_fail(spec) && !writes_to_bind(spec) && !spec.run().host_network
 }
 
-/// Whether any task on `node` has data there, or constraints that no other node may meet.
+/// Whether any task on `node` has data there, or may find no other node.
 pub(super) fn has_bound_slot(intent: &Intent, node: NodeId) -> bool {
     intent.tasks_on(node).any(|(name, service, slot)| {
         let spec = &service.spec;

@@ -506,9 +506,9 @@ impl<'a> Seeder<'a> {
     }
 }
 
-fn count_by_node(homes: &[DataLocation<'_>]) -> BTreeMap<NodeId, usize> {
+fn count_by_node(locations: &[DataLocation<'_>]) -> BTreeMap<NodeId, usize> {
     let mut counts = BTreeMap::new();
-    for location in homes {
+    for location in locations {
         *counts.entry(location.node).or_default() += 1;
     }
     counts
